@@ -57,7 +57,7 @@ impl EndpointDiscovery for LanDiscovery {
         if *datacenter != self.own_datacenter {
             return Vec::new();
         }
-        let servers = self.verified_servers.select(&self.pool.members());
+        let servers = self.verified_servers.select(self.pool.members().servers());
         let to_gateway = |member: &GossipMember| {
             let endpoint =
                 NodeEndpoint { address: membership::rpc_address(member)?, datacenter: self.own_datacenter.clone() };
@@ -68,7 +68,14 @@ impl EndpointDiscovery for LanDiscovery {
     }
 
     fn has_live_gateway(&self, _: &DatacenterName) -> bool {
-        self.verified_servers.select(&self.pool.members()).iter().any(|server| server.status == MemberStatus::Alive)
+        self.verified_servers
+            .select(self.pool.members().servers())
+            .iter()
+            .any(|server| server.status == MemberStatus::Alive)
+    }
+
+    fn fleet_size(&self) -> usize {
+        self.pool.members().len()
     }
 
     fn datacenters(&self) -> Vec<DatacenterName> {

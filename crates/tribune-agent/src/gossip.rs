@@ -10,6 +10,7 @@ use std::sync::Arc;
 use tribune_gossip::{CLUSTER_TAG, Config, GossipPool, GossipTasks, GossipTiming};
 
 use crate::data_dir::{self, DataDir, GOSSIP_DIR};
+use crate::listeners::connection_limits::{GOSSIP_SIXTEENTHS, open_files_share};
 use crate::listeners::sockets::GossipSockets;
 use crate::membership;
 use crate::start_context::StartContext;
@@ -32,6 +33,7 @@ pub(crate) async fn start_lan_pool(
     config.tags.extend(stored_cluster_id(context)?.map(|cluster| (CLUSTER_TAG.to_owned(), cluster)));
     config.allowed_networks = settings.network.lan_networks.clone();
     config.sweeps = settings.cluster.is_server();
+    config.probes_max = open_files_share(GOSSIP_SIXTEENTHS);
     config.confirms_departures = settings.cluster.is_server();
     config.role_tags = membership::ROLE_TAGS;
     if security.uses_tls() {

@@ -19,6 +19,7 @@ mod isolated_leader;
 mod kubernetes_access;
 mod mass_failure_guard;
 mod member_restriction;
+mod node_batches;
 mod node_expiry;
 mod restored_nodes;
 pub(crate) mod session_expiry;
@@ -53,6 +54,7 @@ use gossip_quorum::GossipQuorum;
 use mass_failure_guard::{GuardState, MassFailureGuard};
 use member_restriction::MemberRestriction;
 pub(crate) use member_restriction::share_registered_addresses;
+use node_batches::propose_by_node;
 use restored_nodes::RestoredNodes;
 
 /// Interval between rounds when nothing changes.
@@ -175,12 +177,8 @@ impl LeaderLoop {
                 let servers: Vec<_> = self.replica.cluster().servers.iter().map(|it| it.server.clone()).collect();
                 restriction.apply(&mut members, &servers, unknown_nodes, state.view(&self.authority));
             }
-            for command in restored_nodes.retire_servers(state.view(&self.authority)) {
-                self.propose_command(term, command).await;
-            }
-            for command in self.apply_guard(&guard, &mut members, &state) {
-                self.propose_command(term, command).await;
-            }
+            self.propose_commands(term, restored_nodes.retire_servers(state.view(&self.authority))).await;
+            self.propose_commands(term, self.apply_guard(&guard, &mut members, &state)).await;
 
             let seen = self.reconcile_once(term, &members, unknown_nodes, &state).await;
             // Do not hold on to an old state while idle.
@@ -239,15 +237,15 @@ impl LeaderLoop {
         let started = Instant::now();
         let seen = state.index();
         match reconcile_members(members, unknown_nodes, state.view(&self.authority)) {
-            Ok(commands) => {
-                for command in commands {
-                    self.propose_command(term, command).await;
-                }
-            }
+            Ok(commands) => self.propose_commands(term, commands).await,
             Err(error) => warn!(%error, "failed to map a gossip member to a catalog node"),
         }
         metrics::histogram!("leader.reconcile").record(started.elapsed().as_secs_f64() * 1e3);
         seen
+    }
+
+    async fn propose_commands(&self, term: u64, commands: Vec<Command>) {
+        propose_by_node(commands, |command| self.propose_command(term, command)).await;
     }
 
     /// Proposes a command. On failure, the next round proposes it again if it is still needed.

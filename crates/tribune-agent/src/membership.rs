@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use smol_str::SmolStr;
 use tribune_api::agent::MemberBody as Listed;
@@ -11,15 +10,14 @@ use tribune_api::timestamp::format_rfc3339;
 use tribune_core::membership::{AGENT_META_KEY, Liveness, Member, ServerRegistration, VERSION_META_KEY};
 use tribune_core::state::ProvisionalStatus;
 use tribune_core::{FeatureLevel, InvalidName, Node, NodeName, SmallMap, Timestamp};
-use tribune_gossip::{CLUSTER_TAG, GossipMember as Gossiped, GossipPool, MemberStatus};
+use tribune_gossip::{CLUSTER_TAG, GossipMember as Gossiped, MemberSnapshot, MemberStatus, ROLE_TAG, SERVER_ROLE};
 use tribune_net::PeerRole;
 use tribune_raft::ServerInfo;
 
 use crate::config::settings::{BootstrapMode, NodeRole, Settings};
 use crate::version;
 
-/// The value of the tag `role` for servers and client agents.
-const SERVER_ROLE: &str = "consul";
+/// The value of [`ROLE_TAG`] for client agents.
 const CLIENT_ROLE: &str = "node";
 
 /// The tag with the address at which other datacenters reach a server.
@@ -50,7 +48,7 @@ const RELEASE: &str = "tribune";
 const FEATURE_LEVEL: &str = "feature_level";
 
 /// The tags that determine whether and where a member is called as a server, and its role in Raft.
-pub(crate) const ROLE_TAGS: &[&str] = &["role", "port", "read_replica", CLUSTER_TAG, FEATURE_LEVEL, WAN_ADDRESS_TAG];
+pub(crate) const ROLE_TAGS: &[&str] = &[ROLE_TAG, "port", "read_replica", CLUSTER_TAG, FEATURE_LEVEL, WAN_ADDRESS_TAG];
 
 /// This node's advertised addresses, with automatically chosen ports resolved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,10 +103,10 @@ pub(crate) fn gossip_tags(
     put("vsn_max", "3".to_owned());
     put("vsn_min", "2".to_owned());
     let NodeRole::Server { bootstrap, votes } = settings.cluster.role else {
-        put("role", CLIENT_ROLE.to_owned());
+        put(ROLE_TAG, CLIENT_ROLE.to_owned());
         return tags;
     };
-    put("role", SERVER_ROLE.to_owned());
+    put(ROLE_TAG, SERVER_ROLE.to_owned());
     put("raft_vsn", "3".to_owned());
     put(FEATURE_LEVEL, FeatureLevel::CURRENT.to_string());
     put("port", advertised.rpc.map_or(0, |rpc| rpc.port()).to_string());
@@ -133,11 +131,11 @@ pub(crate) fn gossip_tags(
 
 /// Whether a member is a server of its datacenter.
 pub(crate) fn is_server(member: &Gossiped) -> bool {
-    member.tags.get("role").is_some_and(|role| role == SERVER_ROLE)
+    member.is_server()
 }
 
 /// Returns the role of the member whose name or address is among a certificate's `names`. Servers take precedence.
-pub(crate) fn role_of_host(members: &[Gossiped], names: &[String]) -> Option<PeerRole> {
+pub(crate) fn role_of_host(members: &MemberSnapshot, names: &[String]) -> Option<PeerRole> {
     let is_named = |member: &&Gossiped| {
         member.status != MemberStatus::Left && tribune_net::names_host(names, &member.name, member.address.ip())
     };
@@ -174,16 +172,6 @@ pub(crate) fn rpc_address(member: &Gossiped) -> Option<SocketAddr> {
 /// Returns a server's WAN address, if it accepts calls from other datacenters.
 pub(crate) fn wan_address(member: &Gossiped) -> Option<SocketAddr> {
     member.tags.get(WAN_ADDRESS_TAG)?.parse().ok()
-}
-
-/// A node's name and round-trip time.
-pub(crate) type PeerRoundTrip = (String, Duration);
-
-/// Returns the measured round-trip times to live members.
-pub(crate) fn measured_round_trips(pool: &GossipPool) -> Vec<PeerRoundTrip> {
-    let members = pool.members();
-    let alive = members.iter().filter(|member| member.status == MemberStatus::Alive);
-    alive.filter_map(|member| Some((member.name.clone(), member.round_trip?))).collect()
 }
 
 /// Converts a member to its Raft server record.

@@ -39,7 +39,7 @@ use tribune_core::Authorizer;
 use tribune_core::acl::TokenSecret;
 use tribune_dns::LiveDnsConfig;
 use tribune_federation::{DcLayer, PreparedQueryExecutor};
-use tribune_gossip::{GossipPool, MemberStatus};
+use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_http::{
     AgentApiConfig, AgentOperations, DatacenterApiConfig, ForwardedRequestMetrics, HttpService, OperationError,
     ReceivedEvents, ServerOperations as _,
@@ -340,20 +340,19 @@ impl AgentOperations for RunningNode {
     }
 
     fn list_members(&self, wan: bool) -> Vec<MemberBody> {
-        let members = match self.federation() {
-            _ if !wan => self.parts.lan_pool.members(),
-            Some(federation) => federation.members().into(),
-            None => return self.members_without_federation(),
-        };
         let refusals = self.parts.security.refusals.current();
-        let to_api = |member| {
+        let to_api = |member: &GossipMember| {
             let mut body = membership::api_member(member);
             let addresses = [Some(member.address), membership::rpc_address(member)];
             let refusal = addresses.iter().flatten().find_map(|address| refusals.get(address));
             body.tags.extend(refusal.map(|reason| (REFUSED_TAG.to_owned(), reason.clone())));
             body
         };
-        members.iter().map(to_api).collect()
+        match self.federation() {
+            _ if !wan => self.parts.lan_pool.members().iter().map(to_api).collect(),
+            Some(federation) => federation.members().iter().map(to_api).collect(),
+            None => self.members_without_federation(),
+        }
     }
 
     fn agent_ca(&self) -> Option<tribune_http::AgentCaWatch> {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use foca::{BroadcastHandler, Invalidates};
 use metrics::Histogram;
 use parking_lot::Mutex;
+use tribune_core::coordinate::Coordinate;
 
 use crate::event::{UserEvent, UserEventLog};
 use crate::member::{GossipPeer, MemberKey, MemberMetadata};
@@ -68,6 +69,8 @@ pub(crate) struct BroadcastStore {
     queue_room: usize,
     events: UserEventLog,
     effects: Vec<BroadcastEffect>,
+    /// The coordinate in the packet that is being handled.
+    pub(crate) reported_coordinate: Option<Coordinate>,
 }
 
 impl BroadcastStore {
@@ -83,6 +86,7 @@ impl BroadcastStore {
             queue_room: usize::MAX,
             events: UserEventLog::new(clock, horizon.get()),
             effects: Vec::new(),
+            reported_coordinate: None,
         }
     }
 
@@ -211,8 +215,12 @@ impl BroadcastStore {
             // delivers it again.
             GossipBroadcast::Event(event) => self.events.has_joined() && self.take_event(event),
             GossipBroadcast::ForceLeave { peer, prune } => self.take_force_leave(peer, prune),
+            GossipBroadcast::Coordinate(coordinate) => {
+                self.reported_coordinate = Some(coordinate);
+                false
+            }
         };
-        (new && self.queue_room > 0).then_some(topic)
+        topic.filter(|_| new && self.queue_room > 0)
     }
 
     /// Records a force-leave. Returns whether it is new.
@@ -259,13 +267,15 @@ impl BroadcastStore {
 }
 
 impl GossipBroadcast {
-    fn broadcast_key(&self) -> BroadcastKey {
-        match self {
+    /// Returns `None` for what is never queued.
+    fn broadcast_key(&self) -> Option<BroadcastKey> {
+        Some(match self {
             Self::Metadata(metadata) => BroadcastKey::Metadata(metadata.key(), metadata.version),
             Self::Newer { key, version } => BroadcastKey::Metadata(*key, *version),
             Self::Event(event) => BroadcastKey::Event(event.key()),
             Self::ForceLeave { peer, .. } => BroadcastKey::ForceLeave(peer.key, peer.generation),
-        }
+            Self::Coordinate(_) => return None,
+        })
     }
 }
 
@@ -306,11 +316,13 @@ impl BroadcastHandler<GossipPeer> for BroadcastReceiver {
         let Some(broadcast) = decode_message::<GossipBroadcast>(data) else { return Ok(None) };
         match sender {
             Some(sender) => {
-                self.received.record(data.len() as f64);
+                if !matches!(broadcast, GossipBroadcast::Coordinate(_)) {
+                    self.received.record(data.len() as f64);
+                }
                 Ok(self.store.lock().receive_broadcast(broadcast, sender.key))
             }
             // Local broadcasts are always new.
-            None => Ok(Some(broadcast.broadcast_key())),
+            None => Ok(broadcast.broadcast_key()),
         }
     }
 }

@@ -53,6 +53,9 @@ pub struct Config {
     /// Whether to probe all members when several fail together. Intended for the few nodes that act on failures.
     /// Default: false.
     pub sweeps: bool,
+    /// Maximum number of concurrent probes over streams, each of which needs a file descriptor. Up to it, the limit
+    /// grows with the pool, from 128. Default: no maximum.
+    pub probes_max: usize,
     /// Whether to probe a member before accepting a report that it has failed or is leaving. Intended for the few nodes
     /// that act on departures. Default: false.
     pub confirms_departures: bool,
@@ -91,6 +94,7 @@ impl Config {
             reconnect_timeout: RECONNECT_TIMEOUT,
             left_timeout: Duration::from_secs(24 * 3600),
             sweeps: false,
+            probes_max: usize::MAX,
             confirms_departures: false,
             role_tags: &[],
             generation: u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX / 2),

@@ -13,10 +13,12 @@
 
 mod admission;
 mod commands;
+mod coordinates;
 mod disputes;
 mod exchanges;
 mod maintenance;
 mod packets;
+mod publication;
 mod push_pull;
 mod refutation;
 mod requests;
@@ -39,12 +41,14 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info, warn};
 use tribune_core::LogThrottle;
+use tribune_core::coordinate::CoordinateEstimator;
 
 use crate::broadcast::{BroadcastEffect, BroadcastReceiver, BroadcastStore, GuardedMetadata, METADATA_BYTES_IN_PACKET};
 use crate::config::{Config, GossipTiming};
 use crate::lifeguard::{Awareness, IsolationDetector};
 use crate::member::{GossipPeer, MemberKey, MemberMetadata};
-use crate::member_list::{MemberList, VisibleMembers};
+use crate::member_list::MemberList;
+use crate::member_view::MemberView;
 use crate::pool::{EngineCommand, PoolShared};
 use crate::state_file::StateFile;
 use crate::timer_queue::{TimedTask, TimerQueue};
@@ -59,10 +63,6 @@ use sweep::FailureSweep;
 
 /// Maximum size of a foca packet, chosen so that it fits [`PACKET_BYTES_MAX`](crate::PACKET_BYTES_MAX) when encrypted.
 const BODY_BYTES_MAX: usize = 1180;
-
-/// Time for which changes are coalesced before publishing, so that a burst of joins does not produce one list per
-/// member.
-const PUBLISH_PAUSE: Duration = Duration::from_millis(10);
 
 /// Number of members used for an indirect probe.
 const INDIRECT_PROBES: usize = 3;
@@ -124,6 +124,8 @@ pub(crate) struct GossipEngine {
     runtime: AccumulatingRuntime<GossipPeer>,
     broadcasts: Arc<Mutex<BroadcastStore>>,
     member_list: MemberList,
+    view: MemberView,
+    coordinate: CoordinateEstimator,
     timers: TimerQueue,
     lifeguard: LifeguardState,
     sweep: FailureSweep,
@@ -135,6 +137,10 @@ pub(crate) struct GossipEngine {
     without_metadata: usize,
     leaving: LeaveProgress,
     exchanges: JoinSet<CompletedExchange>,
+    /// The exchanges that are probes, which have a limit of their own.
+    probes: JoinSet<CompletedExchange>,
+    /// See [`Config::probes_max`].
+    probes_max: usize,
     rng: StdRng,
     /// Addresses to try when no other member remains, taken from the state file and from joins.
     seeds: BTreeSet<SocketAddr>,
@@ -192,6 +198,8 @@ impl GossipEngine {
             runtime: AccumulatingRuntime::new(),
             broadcasts,
             member_list,
+            view: MemberView::default(),
+            coordinate: CoordinateEstimator::default(),
             timers: TimerQueue::default(),
             lifeguard: LifeguardState::new(now),
             sweep: FailureSweep::new(config.sweeps),
@@ -201,6 +209,8 @@ impl GossipEngine {
             without_metadata: 0,
             leaving: LeaveProgress { waiting: Vec::new(), started: false, done: false },
             exchanges: JoinSet::new(),
+            probes: JoinSet::new(),
+            probes_max: config.probes_max,
             rng,
             seeds: state_file.as_ref().map(|it| it.seed_addresses().collect()).unwrap_or_default(),
             state_file,
@@ -234,24 +244,21 @@ impl GossipEngine {
                 () = stop.cancelled() => break,
                 () = sleep_until(wake_up) => self.run_due_tasks(Instant::now()),
                 Some(order) = self.channels.commands.recv() => self.handle_command(order, Instant::now()),
-                Some(done) = self.exchanges.join_next(), if !self.exchanges.is_empty() => {
-                    match done {
-                        Ok(finished) => self.finish_exchange(finished, Instant::now()),
-                        Err(error) => warn!(%error, "gossip exchange task failed"),
-                    }
-                }
+                Some(done) = self.exchanges.join_next() => self.finish_exchange(done, Instant::now()),
+                Some(done) = self.probes.join_next() => self.finish_exchange(done, Instant::now()),
                 Some(packet) = self.channels.packets.recv() => self.handle_packets(packet, Instant::now()),
             }
             self.finish_iteration(Instant::now());
         }
         self.exchanges.shutdown().await;
+        self.probes.shutdown().await;
         self.save_state().await;
     }
 
     /// Returns the time at which the loop must wake up even without input.
     fn next_wake_up(&self) -> Instant {
         let next_timer = self.timers.next_due().unwrap_or_else(|| Instant::now() + Duration::from_secs(1));
-        if self.dirty { next_timer.min(self.published + PUBLISH_PAUSE) } else { next_timer }
+        if self.dirty { next_timer.min(self.next_publication()) } else { next_timer }
     }
 
     /// The current identity of this node.
@@ -297,7 +304,7 @@ impl GossipEngine {
     fn drain_protocol(&mut self, now: Instant) {
         while self.runtime.backlog() > 0 {
             while let Some((to, packet)) = self.runtime.to_send() {
-                self.send_packet(to, &packet, now);
+                self.send_packet(to, packet, now);
             }
             while let Some((after, timer)) = self.runtime.to_schedule() {
                 self.schedule_protocol_timer(timer, after, now);
@@ -308,10 +315,12 @@ impl GossipEngine {
         }
     }
 
-    fn send_packet(&mut self, to: GossipPeer, packet: &[u8], now: Instant) {
-        if let Some((header, _)) = decode_header(packet) {
-            if let Message::Ping(number) = header.message {
-                self.lifeguard.current_probe = Some((to, number, now));
+    fn send_packet(&mut self, to: GossipPeer, mut packet: Bytes, now: Instant) {
+        if let Some((header, _)) = decode_header(&packet) {
+            match header.message {
+                Message::Ping(number) => self.lifeguard.current_probe = Some((to, number, now)),
+                Message::Ack(_) => packet = self.append_coordinate(packet),
+                _ => {}
             }
             // A higher incarnation is this node's refutation of a suspicion.
             if header.src_incarnation > self.lifeguard.sent_incarnation {
@@ -320,7 +329,7 @@ impl GossipEngine {
             self.lifeguard.sent_incarnation = header.src_incarnation;
         }
 
-        let sealed = self.shared.stream_client.crypto.seal_packet(packet);
+        let sealed = self.shared.stream_client.crypto.seal_packet(&packet);
         metrics::counter!("memberlist.udp.sent", "network" => "lan").increment(sealed.len() as u64);
         if self.channels.outgoing.try_send((to.address, sealed)).is_err() {
             metrics::counter!("memberlist.queue.dropped", "network" => "lan").increment(1);
@@ -332,6 +341,7 @@ impl GossipEngine {
             Timer::ChangeSuspectToDown { member_id, incarnation, .. } => {
                 self.lifeguard.probe_failed = true;
                 self.suspect_member(member_id, incarnation, now);
+                self.probe_sample(now);
             }
             // The member list decides which members are removed, and when.
             Timer::RemoveDown(_) => {}
@@ -409,14 +419,14 @@ impl GossipEngine {
         }
         self.start_disputes(now);
         self.drain_protocol(now);
-        if self.dirty && now >= self.published + PUBLISH_PAUSE {
+        if self.dirty && now >= self.next_publication() {
             self.publish_members(now);
         }
     }
 
     fn apply_broadcast_effect(&mut self, effect: BroadcastEffect, now: Instant) {
         match effect {
-            BroadcastEffect::MetadataChanged(_) => self.dirty = true,
+            BroadcastEffect::MetadataChanged(key) => self.mark_changed(key),
             BroadcastEffect::TagsChanged => {
                 metrics::counter!("serf.member.update", "network" => "lan").increment(1);
             }
@@ -437,7 +447,7 @@ impl GossipEngine {
     fn update_own_metadata(&mut self, metadata: MemberMetadata) {
         self.broadcasts.lock().set_own_metadata(metadata.clone());
         self.broadcast_metadata(&metadata);
-        self.dirty = true;
+        self.mark_changed(metadata.key());
     }
 
     /// Broadcasts metadata in full, or only its version if it is large.
@@ -463,42 +473,6 @@ impl GossipEngine {
     /// Returns a member's name for logging.
     fn member_name(&self, key: MemberKey) -> String {
         self.broadcasts.lock().metadata(key).map_or_else(|| format!("{key:?}"), |metadata| metadata.name.clone())
-    }
-
-    /// Publishes the current member list and wakes watchers.
-    fn publish_members(&mut self, now: Instant) {
-        self.published = now;
-        self.dirty = false;
-        let VisibleMembers { conflicts, other_clusters: foreign_servers, .. } = self.store_visible_members();
-        self.publish_suspicions();
-        self.shared.changes.send_modify(|count| *count += 1);
-        for conflict in conflicts {
-            if let Some(more) = self.conflict_throttle.admit((), now) {
-                let name = &conflict.shown.name;
-                let shown = conflict.shown.address;
-                let hidden = conflict.hidden.address;
-                warn!(%name, %shown, %hidden, more, "Node name conflicts: two live agents have this name; change node_name on one of them");
-            }
-        }
-
-        if let Some(foreign) = foreign_servers.first()
-            && let Some(more) = self.other_cluster_throttle.admit((), now)
-        {
-            let name = &foreign.name;
-            let address = foreign.address;
-            let count = foreign_servers.len();
-            warn!(%name, %address, count, more, "ignoring a server of another cluster in this pool: an agent has joined both clusters; correct its \
-                 retry_join, or stop the server");
-        }
-    }
-
-    /// Stores the list for the handles to read, without waking watchers, so that round-trip updates alone cause no
-    /// wakeups.
-    fn store_visible_members(&mut self) -> VisibleMembers {
-        let broadcasts = self.broadcasts.lock();
-        let mut shown = self.member_list.visible_members(&broadcasts);
-        self.shared.members.store(Arc::new(std::mem::take(&mut shown.members).into()));
-        shown
     }
 }
 

@@ -4,7 +4,7 @@
 //! [`GossipMember`]s, joins, leaves, fires [`UserEvent`]s and rotates keys. Behind it, one event loop drives foca, an
 //! implementation of SWIM, and adds the features of memberlist and Serf: full-state push-pull over a stream on join and
 //! periodically, tags, encryption, a final stream probe before a member is declared failed, Lifeguard awareness, a
-//! sweep of all members when several fail, and persistence of known members across restarts.
+//! sweep of all members when several fail, network coordinates, and persistence of known members across restarts.
 //!
 //! foca is private to this crate. Messages are sent over a [`GossipTransport`].
 
@@ -23,6 +23,8 @@ mod lan;
 mod lifeguard;
 mod member;
 mod member_list;
+mod member_snapshot;
+mod member_view;
 mod packet_sender;
 mod pool;
 mod rotation;
@@ -35,6 +37,8 @@ mod wire;
 
 #[cfg(test)]
 mod attacks;
+#[cfg(test)]
+mod fleet;
 
 pub use allowed_networks::AllowedNetworks;
 pub use config::{Config, GossipTiming, RECONNECT_TIMEOUT};
@@ -43,7 +47,8 @@ pub use crypto::EncryptionStage;
 pub use error::Error;
 pub use event::{UserEvent, UserEventError};
 pub use keyring::{KeyError, Keyring, KeyringFileError, generate_key};
-pub use member::{CLUSTER_TAG, GossipMember, MemberStatus, Suspicions};
+pub use member::{CLUSTER_TAG, GossipMember, MemberStatus, ROLE_TAG, SERVER_ROLE, Suspicions};
+pub use member_snapshot::MemberSnapshot;
 pub use pool::{GossipPool, GossipTasks, JoinOutcome, start_lan_pool, start_pool_with_transport};
 pub use rotation::{KeyringError, KeyringReport, KeyringServers};
 pub use transport::{GossipTransport, PACKET_BYTES_MAX};

@@ -30,6 +30,12 @@ const TAG_BYTES_MAX: usize = 4096;
 /// each other's member lists.
 pub const CLUSTER_TAG: &str = "cluster";
 
+/// The tag with a member's role.
+pub const ROLE_TAG: &str = "role";
+
+/// The value of [`ROLE_TAG`] for servers.
+pub const SERVER_ROLE: &str = "consul";
+
 /// The public view of a pool member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GossipMember {
@@ -49,6 +55,13 @@ pub struct GossipMember {
     pub since: Instant,
     /// The smoothed round-trip time to the member, once measured.
     pub round_trip: Option<Duration>,
+}
+
+impl GossipMember {
+    /// Returns whether the member claims to be a server.
+    pub fn is_server(&self) -> bool {
+        self.tags.get(ROLE_TAG).is_some_and(|role| role == SERVER_ROLE)
+    }
 }
 
 /// The members that are still listed as alive but failed a probe.

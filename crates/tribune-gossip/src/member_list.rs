@@ -1,6 +1,6 @@
-//! The member list: each member's status, the time of its last status change, and the published view. Performs no I/O.
+//! The member list: each member's status, and the time of its last status change. Performs no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use tribune_core::FoldedName;
 
 use crate::broadcast::BroadcastStore;
-use crate::member::{GossipMember, GossipPeer, MemberKey, MemberMetadata, MemberStatus};
+use crate::member::{GossipPeer, MemberKey, MemberStatus};
 use crate::version::GossipVersion;
 
 /// The inverse weight of a new sample in the smoothed round-trip time.
@@ -45,28 +45,13 @@ impl MemberEntry {
     }
 }
 
-/// Two live members with the same name.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct MemberNameConflict {
-    pub(crate) shown: GossipMember,
-    pub(crate) hidden: GossipMember,
-}
-
-/// The published part of a member list.
-#[derive(Debug, Default)]
-pub(crate) struct VisibleMembers {
-    /// Sorted by name.
-    pub(crate) members: Vec<GossipMember>,
-    pub(crate) conflicts: Vec<MemberNameConflict>,
-    /// Live members that are hidden because they belong to another cluster.
-    pub(crate) other_clusters: Vec<GossipMember>,
-}
-
 /// All known members, this node included.
 #[derive(Debug, Default)]
 pub(crate) struct MemberList {
     entries: BTreeMap<MemberKey, MemberEntry>,
     active: usize,
+    /// The members whose published form may be outdated.
+    changed: BTreeSet<MemberKey>,
     /// See [`GossipPool::set_registered_addresses`](crate::GossipPool::set_registered_addresses).
     registered_addresses: BTreeMap<FoldedName, IpAddr>,
 }
@@ -98,6 +83,16 @@ impl MemberList {
         self.active
     }
 
+    /// Records that a member must be published again, for a reason that this list does not see.
+    pub(crate) fn mark_changed(&mut self, key: MemberKey) {
+        self.changed.insert(key);
+    }
+
+    /// Returns and clears the members that changed since the last call.
+    pub(crate) fn take_changed(&mut self) -> BTreeSet<MemberKey> {
+        std::mem::take(&mut self.changed)
+    }
+
     /// Marks a member as up. Returns its previous entry, if any.
     pub(crate) fn mark_up(&mut self, peer: GossipPeer, now: Instant) -> Option<MemberEntry> {
         let before = self.entries.get(&peer.key).cloned();
@@ -122,14 +117,14 @@ impl MemberList {
 
     /// Updates a member's generation and address.
     pub(crate) fn update_peer(&mut self, peer: GossipPeer) {
-        if let Some(entry) = self.entries.get_mut(&peer.key) {
+        if let Some(entry) = self.entry_mut(peer.key) {
             entry.peer = peer;
         }
     }
 
     /// Updates this node's own identity after other members had declared it failed.
     pub(crate) fn note_rejoin(&mut self, own: GossipPeer, now: Instant) {
-        if let Some(entry) = self.entries.get_mut(&own.key) {
+        if let Some(entry) = self.entry_mut(own.key) {
             entry.peer = own;
             entry.since = now;
         }
@@ -138,7 +133,7 @@ impl MemberList {
     /// Forces a failed member to leave. Returns whether its status changed.
     pub(crate) fn force_leave(&mut self, key: MemberKey, generation: GossipVersion, now: Instant) -> bool {
         let dismissed = |entry: &&mut MemberEntry| !entry.active && !entry.left && entry.peer.generation <= generation;
-        let Some(entry) = self.entries.get_mut(&key).filter(dismissed) else { return false };
+        let Some(entry) = self.entry_mut(key).filter(dismissed) else { return false };
         entry.left = true;
         entry.since = now;
         true
@@ -147,12 +142,13 @@ impl MemberList {
     pub(crate) fn remove(&mut self, key: MemberKey) -> Option<MemberEntry> {
         let entry = self.entries.remove(&key)?;
         self.active -= usize::from(entry.active);
+        self.changed.insert(key);
         Some(entry)
     }
 
     /// Records a round-trip time sample for a member.
     pub(crate) fn record_round_trip(&mut self, key: MemberKey, sample: Duration) {
-        if let Some(entry) = self.entries.get_mut(&key) {
+        if let Some(entry) = self.entry_mut(key) {
             let smooth = |old: Duration| (old * (ROUND_TRIP_WEIGHT - 1) + sample) / ROUND_TRIP_WEIGHT;
             entry.round_trip = Some(entry.round_trip.map_or(sample, smooth));
         }
@@ -175,14 +171,14 @@ impl MemberList {
                 MemberStatus::Alive | MemberStatus::Leaving => false,
             }
         };
-        self.iter().filter(overdue).map(|entry| entry.peer).collect()
+        self.iter().filter(|entry| !entry.active).filter(overdue).map(|entry| entry.peer).collect()
     }
 
     /// Returns the departed members that can be removed because a live member has their name.
     pub(crate) fn replaced_peers(&self, broadcasts: &BroadcastStore) -> Vec<GossipPeer> {
         let metadata = |entry: &MemberEntry| broadcasts.metadata(entry.peer.key).cloned();
         let live = self.iter().filter(|it| it.active).filter_map(metadata).map(|it| FoldedName::new(&it.name));
-        let live: std::collections::BTreeSet<FoldedName> = live.collect();
+        let live: BTreeSet<FoldedName> = live.collect();
         let downtime = self.iter().filter(|it| !it.active);
         downtime
             .filter(|it| metadata(it).is_some_and(|metadata| live.contains(&FoldedName::new(&metadata.name))))
@@ -190,73 +186,39 @@ impl MemberList {
             .collect()
     }
 
-    /// Builds the published list. Omits members without metadata. Of several members with the same name, includes only
-    /// the live one, or the most senior live one. Omits servers of another cluster, introduced by an agent that joined
-    /// both, so that they are not mistaken for ours.
-    pub(crate) fn visible_members(&self, broadcasts: &BroadcastStore) -> VisibleMembers {
-        let mut by_name: BTreeMap<FoldedName, (&MemberEntry, GossipMember)> = BTreeMap::new();
-        let mut shown = VisibleMembers::default();
-        for entry in self.iter() {
-            let Some(metadata) = broadcasts.metadata(entry.peer.key) else { continue };
-            if broadcasts.own_metadata().conflicting_clusters(metadata).is_some() {
-                shown.other_clusters.extend(entry.active.then(|| build_member(entry, metadata)));
-                continue;
-            }
-
-            let candidate = (entry, build_member(entry, metadata));
-            let name = FoldedName::new(&metadata.name);
-            let Some(holder) = by_name.remove(&name) else {
-                by_name.insert(name, candidate);
-                continue;
-            };
-
-            let (first, hidden) =
-                if self.precedes(&candidate, &holder) { (candidate, holder) } else { (holder, candidate) };
-            if is_present(&hidden.1) && hidden.1.address != first.1.address {
-                shown.conflicts.push(MemberNameConflict { shown: first.1.clone(), hidden: hidden.1 });
-            }
-            by_name.insert(name, first);
+    /// Returns up to `count` members that departed at least `age_min` ago: those that left before those that failed,
+    /// and the oldest first.
+    pub(crate) fn evictable_peers(
+        &self,
+        count: usize,
+        age_min: Duration,
+        now: Instant,
+        broadcasts: &BroadcastStore,
+    ) -> Vec<GossipPeer> {
+        let rank = |entry: &MemberEntry| {
+            let leaving = broadcasts.metadata(entry.peer.key).is_some_and(|metadata| metadata.leaving);
+            (entry.status(leaving) == MemberStatus::Failed, entry.since, entry.peer)
+        };
+        let departed = self.iter().filter(|entry| !entry.active && now.duration_since(entry.since) >= age_min);
+        let mut ranked: Vec<_> = departed.map(rank).collect();
+        if count < ranked.len() {
+            ranked.select_nth_unstable(count);
         }
-        shown.members = by_name.into_values().map(|(_, member)| member).collect();
-        shown
+        ranked.into_iter().take(count).map(|(_, _, peer)| peer).collect()
     }
 
-    /// Returns whether `one` is published instead of the same-named `two`. A live member wins; between two live
-    /// members, the one at the registered address, then the more senior; between two departed members, the later
-    /// generation.
-    fn precedes(&self, one: &(&MemberEntry, GossipMember), two: &(&MemberEntry, GossipMember)) -> bool {
-        let rank = |(entry, member): &(&MemberEntry, GossipMember)| {
-            (!self.is_registered_at(&member.name, member.address), entry.seniority())
-        };
-        match (is_present(&one.1), is_present(&two.1)) {
-            (true, true) => rank(one) < rank(two),
-            (false, false) => one.0.peer.generation > two.0.peer.generation,
-            (one, _) => one,
-        }
+    fn entry_mut(&mut self, key: MemberKey) -> Option<&mut MemberEntry> {
+        let entry = self.entries.get_mut(&key)?;
+        self.changed.insert(key);
+        Some(entry)
     }
 
     fn insert_entry(&mut self, entry: MemberEntry) {
         self.active += usize::from(entry.active);
+        self.changed.insert(entry.peer.key);
         if let Some(before) = self.entries.insert(entry.peer.key, entry) {
             self.active -= usize::from(before.active);
         }
-    }
-}
-
-fn is_present(member: &GossipMember) -> bool {
-    matches!(member.status, MemberStatus::Alive | MemberStatus::Leaving)
-}
-
-fn build_member(entry: &MemberEntry, metadata: &MemberMetadata) -> GossipMember {
-    GossipMember {
-        name: metadata.name.clone(),
-        id: metadata.id.clone(),
-        datacenter: metadata.datacenter.clone(),
-        address: entry.peer.address,
-        tags: metadata.tags.clone(),
-        status: entry.status(metadata.leaving),
-        since: entry.since,
-        round_trip: entry.round_trip,
     }
 }
 
@@ -265,7 +227,8 @@ mod tests {
     use tribune_core::DatacenterName;
 
     use super::*;
-    use crate::member::CLUSTER_TAG;
+    use crate::member::{CLUSTER_TAG, MemberMetadata};
+    use crate::member_view::MemberView;
 
     const HORIZON: GossipVersion = GossipVersion::new(1 << 42);
 
@@ -287,7 +250,7 @@ mod tests {
     }
 
     fn statuses(member_list: &MemberList, broadcasts: &BroadcastStore) -> Vec<String> {
-        let shown = member_list.visible_members(broadcasts).members;
+        let shown = MemberView::rebuild(member_list, broadcasts).snapshot;
         shown.iter().map(|member| format!("{} {} {}", member.name, member.id, member.status)).collect()
     }
 
@@ -337,10 +300,14 @@ mod tests {
             broadcasts.accept_metadata(metadata("web", id));
             member_list.mark_up(peer("web", id, generation), now);
         }
-        let shown = member_list.visible_members(&broadcasts);
-        let conflicts = shown.conflicts;
-        assert_eq!((shown.members[0].id.as_str(), conflicts.len()), ("1", 1), "two living: the older stays");
-        assert_eq!(conflicts[0].hidden.id, "2");
+        let shown = MemberView::rebuild(&member_list, &broadcasts);
+        let conflicts = &shown.conflicts;
+        assert_eq!(
+            (shown.snapshot.get("web").unwrap().id.as_str(), conflicts.len()),
+            ("1", 1),
+            "two living: the older stays"
+        );
+        assert_eq!(conflicts["web"].hidden.id, "2");
         member_list.mark_down(peer("web", "1", 1), now);
         assert_eq!(statuses(&member_list, &broadcasts), ["web 2 alive"]);
         assert_eq!(member_list.replaced_peers(&broadcasts), [peer("web", "1", 1)]);
@@ -355,8 +322,8 @@ mod tests {
             let address = SocketAddr::from(([10, 0, 0, 1], 8301));
             member_list.mark_up(GossipPeer { address, ..peer("web", id, generation) }, Instant::now());
         }
-        let shown = member_list.visible_members(&broadcasts);
-        assert_eq!((shown.members[0].id.as_str(), shown.conflicts), ("9", vec![]));
+        let shown = MemberView::rebuild(&member_list, &broadcasts);
+        assert_eq!((shown.snapshot.get("web").unwrap().id.as_str(), shown.conflicts.len()), ("9", 0));
     }
 
     #[test]
@@ -389,15 +356,34 @@ mod tests {
         }
         assert_eq!(statuses(&member_list, &broadcasts), ["agent 3 alive", "web 2 alive"]);
 
-        let shown = member_list.visible_members(&broadcasts);
-        assert_eq!(
-            (shown.other_clusters[0].id.as_str(), shown.other_clusters.len(), shown.conflicts),
-            ("1", 1, vec![])
-        );
+        let shown = MemberView::rebuild(&member_list, &broadcasts);
+        let foreign: Vec<&str> = shown.other_clusters.values().map(|member| member.id.as_str()).collect();
+        assert_eq!((foreign, shown.conflicts.len()), (vec!["1"], 0));
 
         // A node without a cluster sees all.
         broadcasts.set_own_metadata(metadata("me", "0"));
-        assert_eq!(member_list.visible_members(&broadcasts).other_clusters, []);
+        assert_eq!(MemberView::rebuild(&member_list, &broadcasts).other_clusters.len(), 0);
+    }
+
+    #[test]
+    fn eviction_spares_live_and_recently_departed_members() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let broadcasts = BroadcastStore::new(metadata("me", "0"), 0, HORIZON);
+        let mut member_list = MemberList::default();
+        member_list.mark_up(peer("live", "1", 1), start);
+        for (name, left, since) in [("failed", false, 0), ("later", true, 20), ("early", true, 10), ("new", true, 90)] {
+            member_list.add_departed(peer(name, "1", 1), left, at(since), at(since));
+        }
+
+        let check = |count, expected: &[&str]| {
+            let evicted = member_list.evictable_peers(count, Duration::from_secs(60), at(100), &broadcasts);
+            let expected: BTreeSet<GossipPeer> = expected.iter().map(|name| peer(name, "1", 1)).collect();
+            assert_eq!(BTreeSet::from_iter(evicted), expected, "{count}");
+        };
+        check(1, &["early"]);
+        check(2, &["early", "later"]);
+        check(5, &["early", "later", "failed"]);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
+use tribune_core::coordinate::Coordinate;
 use tribune_core::{DatacenterName, FoldedName, LogThrottle};
 
 use crate::allowed_networks::AllowedNetworks;
@@ -25,7 +26,8 @@ use crate::error::Error;
 use crate::event::{UserEvent, UserEventError};
 use crate::keyring::{Keyring, fingerprint};
 use crate::lan::{LanListeners, LanTransport};
-use crate::member::{GossipMember, MemberMetadata, Suspicions, check_name_and_id, check_tags};
+use crate::member::{MemberMetadata, Suspicions, check_name_and_id, check_tags};
+use crate::member_snapshot::MemberSnapshot;
 use crate::packet_sender::send_packets;
 use crate::rotation::{KeyringChallenges, KeyringServers, SentKeyringOperation};
 use crate::state_file::StateFile;
@@ -99,7 +101,8 @@ pub(crate) enum EngineCommand {
 pub(crate) struct PoolShared {
     pub(crate) commands: mpsc::Sender<EngineCommand>,
     pub(crate) packets: mpsc::Sender<Vec<u8>>,
-    pub(crate) members: ArcSwap<Arc<[GossipMember]>>,
+    pub(crate) members: ArcSwap<MemberSnapshot>,
+    pub(crate) coordinate: ArcSwapOption<Coordinate>,
     pub(crate) changes: watch::Sender<u64>,
     pub(crate) events: ArcSwap<Arc<[Arc<UserEvent>]>>,
     pub(crate) event_changes: watch::Sender<u64>,
@@ -202,7 +205,8 @@ async fn start_pool(
     let shared = Arc::new(PoolShared {
         commands,
         packets,
-        members: ArcSwap::from_pointee(Arc::from([])),
+        members: ArcSwap::default(),
+        coordinate: ArcSwapOption::empty(),
         changes: watch::Sender::new(0),
         events: ArcSwap::from_pointee(Arc::from([])),
         event_changes: watch::Sender::new(0),
@@ -244,9 +248,14 @@ async fn open_state_file(config: &Config) -> Option<StateFile> {
 }
 
 impl GossipPool {
-    /// Returns all known members, including this node, sorted by name.
-    pub fn members(&self) -> Arc<[GossipMember]> {
-        Arc::clone(&self.shared.members.load())
+    /// Returns all known members, including this node.
+    pub fn members(&self) -> Arc<MemberSnapshot> {
+        self.shared.members.load_full()
+    }
+
+    /// Returns this node's network coordinate, or `None` until it has measured a round trip to another member.
+    pub fn coordinate(&self) -> Option<Coordinate> {
+        self.shared.coordinate.load().as_deref().copied()
     }
 
     /// Returns the addresses of the members known before the restart, which the pool rejoins on its own.

@@ -6,6 +6,7 @@
 mod bounded;
 
 use serde::{Deserialize, Serialize};
+use tribune_core::coordinate::Coordinate;
 
 use crate::event::{EVENTS_MAX, UserEvent};
 use crate::member::{GossipPeer, MemberKey, MemberMetadata};
@@ -172,6 +173,8 @@ pub(crate) enum GossipBroadcast {
     Event(UserEvent),
     /// A failed member was forced to leave.
     ForceLeave { peer: GossipPeer, prune: bool },
+    /// The sender's network coordinate. Sent only with acks, and never passed on.
+    Coordinate(Coordinate),
 }
 
 /// Encodes a message. Encoding cannot fail for these types, and all receivers reject the empty fallback.

@@ -12,7 +12,6 @@ use crate::client::lookup_reports::report_lookups;
 use crate::federation::{Federation, WanJoiner};
 use crate::gossip::coordinate_updater::CoordinateUpdater;
 use crate::gossip::retry_join::PoolJoiner;
-use crate::membership;
 use crate::node::RunningRole;
 use crate::telemetry::{self, MetricsSender};
 
@@ -186,7 +185,7 @@ impl Daemon {
         let lan = self.node.parts.lan_pool.clone();
         let stop = self.stop_serving.clone();
         self.tasks.spawn(async move {
-            updater.run(move || membership::measured_round_trips(&lan), stop).await;
+            updater.run(lan, stop).await;
             "the coordinate updater"
         });
     }

@@ -196,7 +196,7 @@ impl ServerDescriber {
         let cluster = self.replica.cluster();
         let mut current = ServerObservations::new();
         let mut changes = Vec::new();
-        for member in members.iter().filter(|member| membership::is_server(member) && member.name != self.name) {
+        for member in members.servers().iter().filter(|member| member.name != self.name) {
             let name = SmolStr::new(&member.name);
             let known = entry.servers.get(member.name.as_str());
             // The leader adds a server to Raft only after it has presented its certificate.

@@ -148,7 +148,7 @@ fn is_pruned(server: &WanServer) -> bool {
 pub(crate) fn local_status(datacenter: DatacenterName, lan: &GossipPool, own_id: &str) -> FederationStatus {
     let mut entry = DatacenterEntry::new(datacenter);
     let members = lan.members();
-    for member in members.iter().filter(|member| membership::is_server(member)) {
+    for member in members.servers() {
         let address = membership::wan_address(member).unwrap_or(member.address);
         entry.servers.insert(SmolStr::new(&member.name), observe_server(member, address));
     }

@@ -1,20 +1,22 @@
-//! Keeps this node's network coordinate up to date in the catalog. The coordinate is estimated from round-trip times to
-//! other nodes and their coordinates.
+//! Keeps this node's network coordinate up to date in the catalog. The gossip pool estimates it from its probes, so the
+//! agent's token needs no access to other nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
-use tribune_core::coordinate::{Coordinate, CoordinateEstimator, NodeCoordinate};
-use tribune_core::{AgentCommand, Authority, CallError, Catalog, FoldedName, Index, NodeName, Topic};
+use tribune_core::coordinate::{Coordinate, NodeCoordinate};
+use tribune_core::{AgentCommand, CallError, Catalog, Index, NodeName, Topic};
+use tribune_gossip::GossipPool;
 use tribune_local::SyncAuthorizer;
 
-use crate::membership::PeerRoundTrip;
+/// Minimum interval between updates.
+const ROUND_INTERVAL_MIN: Duration = Duration::from_secs(15);
 
-/// Interval between updates.
-const ROUND_INTERVAL: Duration = Duration::from_secs(15);
+/// Maximum number of updates per second by all members together, as in Consul. Larger pools have longer intervals.
+const POOL_UPDATES_PER_SECOND_MAX: f64 = 64.0;
 
 /// Delay before the first update, which gives the leader time to register the node in the catalog.
 const FIRST_ROUND_DELAY: Duration = Duration::from_secs(3);
@@ -22,37 +24,38 @@ const FIRST_ROUND_DELAY: Duration = Duration::from_secs(3);
 /// Minimum movement that triggers a write, because every write is stored by all servers.
 const MOVEMENT_MIN: Duration = Duration::from_micros(500);
 
-/// Maximum number of peer coordinates that a client agent fetches per round.
-const PEERS_QUERIED_MAX: usize = 8;
-
 pub(crate) struct CoordinateUpdater {
     catalog: Arc<dyn Catalog>,
     authorizer: Arc<dyn SyncAuthorizer>,
     node: NodeName,
-    /// `None` until the node's coordinate was read from the catalog.
-    locator: Option<CoordinateEstimator>,
+    /// The estimate at the last update.
+    previous: Coordinate,
     /// Whether the last update was denied by ACLs. Used to log the denial only once.
     is_denied: bool,
 }
 
 impl CoordinateUpdater {
-    /// Creates an updater that starts from the coordinate stored in the catalog.
     pub(crate) fn new(catalog: Arc<dyn Catalog>, authorizer: Arc<dyn SyncAuthorizer>, node: NodeName) -> Self {
-        Self { catalog, authorizer, node, locator: None, is_denied: false }
+        Self { catalog, authorizer, node, previous: Coordinate::unknown(), is_denied: false }
     }
 
-    /// Updates the coordinate regularly from the round trips that `measured` returns, until `stop`.
-    pub(crate) async fn run(mut self, measured: impl Fn() -> Vec<PeerRoundTrip> + Send, stop: CancellationToken) {
-        let mut ticks = tokio::time::interval_at(Instant::now() + FIRST_ROUND_DELAY, ROUND_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-            self.run_round(&measured(), rand::random()).await;
+    /// Writes the pool's estimate regularly, until `stop`.
+    pub(crate) async fn run(mut self, pool: GossipPool, stop: CancellationToken) {
+        let mut pause = FIRST_ROUND_DELAY;
+        while stop.run_until_cancelled(sleep(pause)).await.is_some() {
+            let members = pool.members().len();
+            let measured = pool.coordinate();
+            // Without a measurement a node would seem to be near all others. Only one that is alone is at the origin.
+            if measured.is_some() || members == 1 {
+                self.run_round(measured).await;
+                pause = Duration::from_secs_f64(members as f64 / POOL_UPDATES_PER_SECOND_MAX).max(ROUND_INTERVAL_MIN);
+            }
         }
     }
 
     /// Runs one update. Failed reads and writes are retried in the next round.
-    async fn run_round(&mut self, measured: &[PeerRoundTrip], seed: u64) {
-        let updated = self.update_coordinate(measured, seed).await;
+    async fn run_round(&mut self, measured: Option<Coordinate>) {
+        let updated = self.update_coordinate(measured).await;
         let was_denied = std::mem::replace(&mut self.is_denied, updated.as_ref().is_err_and(CallError::is_denied));
         match updated {
             Err(error) if self.is_denied && !was_denied => {
@@ -63,56 +66,30 @@ impl CoordinateUpdater {
         }
     }
 
-    async fn update_coordinate(&mut self, measured: &[PeerRoundTrip], seed: u64) -> Result<(), CallError> {
-        let catalog = &*self.catalog;
-        let reader = &self.authorizer.reader();
-        let stored = read_coordinate(catalog, reader, self.node.as_str()).await?;
-        let locator =
-            self.locator.get_or_insert_with(|| stored.map(CoordinateEstimator::starting_at).unwrap_or_default());
-        let before = locator.coordinate();
-        locator.retain_peers(|peer| measured.iter().any(|(node, _)| node == peer));
-        for (number, (node, round_trip)) in choose_peers(catalog, reader, measured, seed).into_iter().enumerate() {
-            if let Some(peer_coordinate) = read_coordinate(catalog, reader, node).await? {
-                locator.record_round_trip(node, &peer_coordinate, *round_trip, seed.wrapping_add(number as u64));
-            }
-        }
-
-        let coordinate = locator.coordinate();
+    async fn update_coordinate(&mut self, measured: Option<Coordinate>) -> Result<(), CallError> {
+        let coordinate = measured.unwrap_or_else(Coordinate::unknown);
+        let previous = std::mem::replace(&mut self.previous, coordinate);
         metrics::histogram!("serf.coordinate.adjustment-ms", "network" => "lan")
-            .record(before.distance_to(&coordinate).as_secs_f64() * 1e3);
-        if stored.is_some_and(|published| !has_moved(&published, &coordinate)) {
+            .record(previous.distance_to(&coordinate).as_secs_f64() * 1e3);
+
+        let is_outdated =
+            |stored| measured.is_some() && (stored == Coordinate::unknown() || has_moved(&stored, &coordinate));
+        if !self.read_coordinate().await?.is_none_or(is_outdated) {
             return Ok(());
         }
 
         let placed = NodeCoordinate { node: self.node.clone(), coordinate };
         let authority = self.authorizer.node_writer().await.map_err(CallError::from)?;
-        catalog.propose(AgentCommand::PutCoordinates([placed]), &authority).await.map(drop)
+        self.catalog.propose(AgentCommand::PutCoordinates([placed]), &authority).await.map(drop)
     }
-}
 
-/// Reads a node's coordinate, if it has one. A stale value is acceptable.
-async fn read_coordinate(
-    catalog: &dyn Catalog,
-    reader: &Authority,
-    node: &str,
-) -> Result<Option<Coordinate>, CallError> {
-    let key = FoldedName::new(node);
-    let topic = Topic::Node(key.clone());
-    let state = catalog.wait_for_change(&topic, Index(0), Duration::ZERO, reader).await?;
-    Ok(state.coordinate(key.as_str()).copied())
-}
-
-/// Selects the peers for this round: all of them if coordinates are available locally, otherwise a random subset.
-fn choose_peers<'m>(
-    catalog: &dyn Catalog,
-    reader: &Authority,
-    measured: &'m [PeerRoundTrip],
-    seed: u64,
-) -> Vec<&'m PeerRoundTrip> {
-    let is_cached = catalog.cached(&Topic::Coordinates, reader).is_some();
-    let peers_max = if is_cached { usize::MAX } else { PEERS_QUERIED_MAX };
-    let start = usize::try_from(seed % measured.len().max(1) as u64).unwrap_or(0);
-    measured.iter().cycle().skip(start).take(measured.len().min(peers_max)).collect()
+    /// Reads this node's coordinate from the catalog, if it has one. A stale value is acceptable.
+    async fn read_coordinate(&self) -> Result<Option<Coordinate>, CallError> {
+        let key = self.node.folded();
+        let topic = Topic::Node(key.clone());
+        let state = self.catalog.wait_for_change(&topic, Index(0), Duration::ZERO, &self.authorizer.reader()).await?;
+        Ok(state.coordinate(key.as_str()).copied())
+    }
 }
 
 fn has_moved(from: &Coordinate, to: &Coordinate) -> bool {
@@ -124,7 +101,7 @@ fn has_moved(from: &Coordinate, to: &Coordinate) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use tribune_core::{Command, Node, Registration};
+    use tribune_core::{Authority, Command, Node, Registration};
     use tribune_raft::{Config, Replica, ReplicaStorage, ServerInfo};
 
     use super::*;
@@ -143,33 +120,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn coordinates_converge_to_the_round_trip_time() {
+    async fn only_the_first_measurement_and_movements_are_written() {
         let replica = replica().await;
-        for name in ["n1", "n2"] {
-            register(&replica, name).await;
+        register(&replica, "n1").await;
+        let name = NodeName::new("n1").unwrap();
+        let mut updater =
+            CoordinateUpdater::new(Arc::new(replica.clone()), Arc::new(tribune_local::OwnAuthority), name);
+        let at = |micros| Some(Coordinate::at_distance(Duration::from_micros(micros)));
+        let rounds = [
+            (None, Some(Coordinate::unknown())),
+            (at(100), at(100)),
+            (at(300), at(100)),
+            (at(900), at(900)),
+            (None, at(900)),
+        ];
+        for (measured, stored) in rounds {
+            updater.run_round(measured).await;
+            assert_eq!(replica.state().coordinate("n1").copied(), stored, "{measured:?}");
         }
-
-        let updater = |name: &str| {
-            let name = NodeName::new(name).unwrap();
-            CoordinateUpdater::new(Arc::new(replica.clone()), Arc::new(tribune_local::OwnAuthority), name)
-        };
-        let mut first = updater("n1");
-        let mut second = updater("n2");
-        for seed in 0..200 {
-            first.run_round(&[("n2".to_owned(), Duration::from_millis(40))], seed).await;
-            second.run_round(&[("n1".to_owned(), Duration::from_millis(40))], seed + 1000).await;
-        }
-
-        let state = replica.state();
-        let distance = state.coordinate("n1").unwrap().distance_to(state.coordinate("n2").unwrap());
-        assert!((30..50).contains(&distance.as_millis()), "{distance:?}");
-        // An unchanged coordinate is not written again.
-        let index = state.index();
-        let coordinate = *state.coordinate("n1").unwrap();
-        let mut again = updater("n1");
-        again.run_round(&[], 7).await;
-        assert_eq!(replica.state().coordinate("n1"), Some(&coordinate));
-        assert_eq!(replica.state().index(), index);
         replica.shutdown().await;
     }
 }

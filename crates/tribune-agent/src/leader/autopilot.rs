@@ -99,7 +99,7 @@ impl AutopilotLoop {
     }
 
     fn server_members(&self) -> Vec<Gossiped> {
-        self.certified_servers.trusted_members().into_iter().filter(membership::is_server).collect()
+        self.certified_servers.trusted_servers()
     }
 
     async fn take_step(&self, step: &AutopilotStep) -> Result<(), ClusterAdminError> {

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 use tribune_core::membership::Liveness;
 use tribune_core::{DatacenterName, LogThrottle};
-use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
+use tribune_gossip::{GossipMember, GossipPool, MemberSnapshot, MemberStatus};
 use tribune_net::{NodeClient, NodeEndpoint};
 use tribune_raft::{Replica, ServerInfo};
 
@@ -62,13 +62,27 @@ impl CertifiedServers {
 
     /// Returns the members, excluding unverified servers and members that use a live server's ID under another name.
     pub(crate) fn trusted_members(&self) -> Vec<GossipMember> {
-        let unproven: BTreeSet<(String, SocketAddr)> = self.uncertified_servers().into_iter().collect();
         let members = self.pool.members();
+        self.retain_trusted(&members, members.iter())
+    }
+
+    /// Returns the servers among the [trusted members](Self::trusted_members).
+    pub(crate) fn trusted_servers(&self) -> Vec<GossipMember> {
+        let members = self.pool.members();
+        self.retain_trusted(&members, members.servers().iter())
+    }
+
+    fn retain_trusted<'a>(
+        &self,
+        members: &MemberSnapshot,
+        candidates: impl Iterator<Item = &'a GossipMember>,
+    ) -> Vec<GossipMember> {
+        let unproven: BTreeSet<(String, SocketAddr)> = self.uncertified_servers().into_iter().collect();
         let cluster = self.replica.cluster();
         let is_alive = |server: &&ServerInfo| {
-            members
-                .iter()
-                .any(|it| it.id == server.id && it.name == server.name.as_str() && it.status == MemberStatus::Alive)
+            members.get(server.name.as_str()).is_some_and(|it| {
+                it.id == server.id && it.name == server.name.as_str() && it.status == MemberStatus::Alive
+            })
         };
         let alive: Vec<&ServerInfo> = cluster.servers.iter().map(|it| &it.server).filter(is_alive).collect();
         let is_trusted = |member: &&GossipMember| {
@@ -76,7 +90,7 @@ impl CertifiedServers {
                 membership::is_server(member) && unproven.contains(&(member.id.clone(), call_address(member)));
             !is_unproven && !alive.iter().any(|server| server.id == member.id && server.name.as_str() != member.name)
         };
-        members.iter().filter(is_trusted).cloned().collect()
+        candidates.filter(is_trusted).cloned().collect()
     }
 
     /// Repeatedly calls the members that have not presented a certificate yet.
@@ -136,14 +150,12 @@ impl CertifiedServers {
         let members = self.pool.members();
         let cluster = self.replica.cluster();
         let mut certified = self.certified.lock();
-        certified.retain(|id, _| members.iter().any(|member| member.id == *id));
+        certified.retain(|id, _| members.servers().iter().any(|member| member.id == *id));
 
         let takes_part = |id: &str| cluster.servers.iter().any(|it| it.server.id == id);
         // Autopilot handles failed members.
-        let servers = members.iter().filter(|member| {
-            membership::member_liveness(member.status, false) == Liveness::Alive
-                && membership::is_server(member)
-                && !takes_part(&member.id)
+        let servers = members.servers().iter().filter(|member| {
+            membership::member_liveness(member.status, false) == Liveness::Alive && !takes_part(&member.id)
         });
         let addresses = servers.map(|member| (member.id.clone(), call_address(member)));
         addresses.filter(|(id, address)| certified.get(id) != Some(address)).collect()

@@ -13,7 +13,7 @@ use tribune_rpc::DownPolicy;
 
 use super::{RunningNode, RunningRole};
 use crate::config::settings::AgentTokenPurpose;
-use crate::membership::{self, ACCESS_CONTROL_TAG};
+use crate::membership::ACCESS_CONTROL_TAG;
 
 /// Delay before retrying a token that is unknown or could not be resolved by any server.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -155,7 +155,7 @@ impl RunningNode {
         loop {
             changes.mark_unchanged();
             let members = pool.members();
-            let others = members.iter().filter(|member| membership::is_server(member));
+            let others = members.servers().iter();
             let differing = others.filter(|member| member.tags.get(ACCESS_CONTROL_TAG).is_some_and(|tag| *tag != own));
             let differing: BTreeSet<String> = differing.map(|member| member.name.clone()).collect();
             for server in differing.difference(&reported) {

@@ -46,13 +46,13 @@ pub(super) fn describe_agent(node: &RunningNode) -> AgentSelf {
     }
 }
 
-/// Returns the node's network coordinate if it is known locally. A client agent's is stored only on the servers.
+/// Returns the node's network coordinate: on a server the one in the catalog, and otherwise the measured one.
 fn node_coordinate(node: &RunningNode, record: &Record) -> Coordinate {
     let known = node
         .require_server()
         .ok()
         .and_then(|server| server.replica.state().coordinate(record.name.folded().as_str()).cloned());
-    known.unwrap_or_else(Coordinate::unknown)
+    known.or_else(|| node.parts.lan_pool.coordinate()).unwrap_or_else(Coordinate::unknown)
 }
 
 type StatsSection = BTreeMap<String, String>;
@@ -68,7 +68,7 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
         agent_section(node),
         named_section("build", build),
         runtime_section(),
-        pool_section("serf_lan", &node.parts.lan_pool.members(), node.parts.lan_pool.is_encrypted()),
+        pool_section("serf_lan", node.parts.lan_pool.members().iter(), node.parts.lan_pool.is_encrypted()),
     ]);
     stats.extend(node.parts.security.certificate_expiry().map(certificate_section));
     stats.extend(nacos_section(node).into_iter().chain(xds_section(node)));
@@ -91,12 +91,11 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
             let cluster = server.replica.cluster();
             let known = federation.as_ref().map_or(1, |it| it.forwarder.datacenters().len());
             stats.extend([server_section(settings, &cluster, known), raft_section(&cluster)]);
-            stats.extend(federation.as_ref().map(|it| pool_section("serf_wan", &it.members(), false)));
+            stats.extend(federation.as_ref().map(|it| pool_section("serf_wan", it.members().iter(), false)));
             stats.extend(federation.as_deref().into_iter().flat_map(link_sections));
         }
         RunningRole::Client(uplink) => {
-            let members = node.parts.lan_pool.members();
-            let known = members.iter().filter(|member| membership::is_server(member)).count();
+            let known = node.parts.lan_pool.members().servers().len();
             let last_contact =
                 uplink.last_contact().map_or("never".to_owned(), |contact| go_duration(contact.elapsed()));
             let entries =
@@ -107,13 +106,18 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
     stats
 }
 
-fn pool_section(name: &str, members: &[GossipMember], has_keyring: bool) -> (String, StatsSection) {
-    let count = |status| members.iter().filter(|member| member.status == status).count().to_string();
+fn pool_section<'a>(
+    name: &str,
+    members: impl Iterator<Item = &'a GossipMember>,
+    has_keyring: bool,
+) -> (String, StatsSection) {
+    let statuses: Vec<MemberStatus> = members.map(|member| member.status).collect();
+    let count = |status| statuses.iter().filter(|it| **it == status).count().to_string();
     let entries = [
         ("encrypted", has_keyring.to_string()),
         ("failed", count(MemberStatus::Failed)),
         ("left", count(MemberStatus::Left)),
-        ("members", members.len().to_string()),
+        ("members", statuses.len().to_string()),
     ];
     named_section(name, entries)
 }

@@ -137,9 +137,7 @@ impl NacosFrontend {
 
 impl NacosAgent {
     fn member(&self, name: &str) -> Option<GossipMember> {
-        let members = self.pool.members();
-        let named = members.iter().filter(|member| member.name == name);
-        named.max_by_key(|member| member.status == MemberStatus::Alive).cloned()
+        self.pool.members().get(name).filter(|member| member.name == name).cloned()
     }
 }
 

@@ -274,18 +274,23 @@ impl ServerOperations for RunningNode {
             segment: String::new(),
             coord: (&coordinate).into(),
         };
+        let own = self.settings.load().datacenter.clone();
         let Some(federation) = self.federation() else {
-            let own = self.settings.load().datacenter.clone();
             return vec![(own, entry(self.record.name.as_str(), Coordinate::unknown()))];
         };
         let located = |member: &tribune_gossip::GossipMember| {
             let suffix = format!(".{}", member.datacenter);
             let node = member.name.strip_suffix(&suffix).unwrap_or(&member.name);
-            let coordinate = member.round_trip.map_or_else(Coordinate::unknown, Coordinate::at_distance);
-            (member.datacenter.clone(), entry(node, coordinate))
+            let coordinate = wan_coordinate(member.datacenter == own, member.round_trip)?;
+            Some((member.datacenter.clone(), entry(node, coordinate)))
         };
-        federation.members().iter().map(located).collect()
+        federation.members().iter().filter_map(located).collect()
     }
+}
+
+/// Returns the coordinate of a datacenter's servers. The local ones are the origin; others need a measurement.
+fn wan_coordinate(is_local: bool, round_trip: Option<Duration>) -> Option<Coordinate> {
+    round_trip.map(Coordinate::at_distance).or_else(|| is_local.then(Coordinate::unknown))
 }
 
 fn build_request(call: ForwardedCall) -> Result<Request<Bytes>, OperationError> {
@@ -328,4 +333,17 @@ fn keyring_failure(datacenter: &str, error: &str, messages: &BTreeMap<String, St
 fn pool_keys(datacenter: String, report: KeyringReport) -> KeyringPool {
     let KeyringReport { nodes, keys, primary_keys, messages, .. } = report;
     KeyringPool { datacenter, messages, keys, primary_keys, num_nodes: nodes, ..KeyringPool::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unmeasured_datacenter_has_no_coordinate() {
+        let far = Duration::from_millis(80);
+        assert_eq!(wan_coordinate(false, Some(far)), Some(Coordinate::at_distance(far)));
+        assert_eq!(wan_coordinate(false, None), None);
+        assert_eq!(wan_coordinate(true, None), Some(Coordinate::unknown()));
+    }
 }

@@ -53,7 +53,7 @@ impl RunningNode {
         loop {
             changes.borrow_and_update();
             let members = self.parts.lan_pool.members();
-            let alive = members.iter().filter(|member| member.status == MemberStatus::Alive);
+            let alive = members.servers().iter().filter(|member| member.status == MemberStatus::Alive);
             let target = |member| Some((membership::provisional_status(member)?.id, self.target(member, &transport)?));
             let targets: ProvisionalTargets = alive.filter_map(target).take(TARGETS_MAX).collect();
             self.parts.local_agent.set_provisional_targets(targets);

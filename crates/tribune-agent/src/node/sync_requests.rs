@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tracing::debug;
-use tribune_core::{FoldedName, NodeName};
+use tribune_core::NodeName;
 use tribune_gossip::{CLUSTER_TAG, GossipMember, MemberStatus};
 
 use super::RunningNode;
-use crate::membership::{self, RESTORED_TAG};
+use crate::membership::RESTORED_TAG;
 
 /// Minimum interval between requested syncs, because any gossip member can request them. Those in between are merged.
 const REQUESTED_SYNC_INTERVAL: Duration = Duration::from_millis(500);
@@ -31,7 +31,7 @@ impl RunningNode {
         let mut known = BTreeMap::new();
         loop {
             changes.borrow_and_update();
-            let announced = announced_states(&pool.members());
+            let announced = announced_states(pool.members().servers());
             let is_replaced = announced.iter().any(|(cluster, restored)| known.get(cluster) != Some(restored));
             // The sync at startup covers the first state.
             if !known.is_empty() && is_replaced {
@@ -72,16 +72,15 @@ impl RunningNode {
     /// Returns the member with a node's name, unless it has left.
     pub(super) fn member_of_node(&self, node: &NodeName) -> Option<GossipMember> {
         let members = self.parts.lan_pool.members();
-        let name = node.folded();
-        members.iter().find(|it| it.status != MemberStatus::Left && FoldedName::new(&it.name) == name).cloned()
+        members.get(node.as_str()).filter(|member| member.status != MemberStatus::Left).cloned()
     }
 }
 
 /// Returns the index of the last restore by cluster ID, which a quorum recovery or a rebuild changes. The highest index
 /// counts, because a server that has just started announces none.
-fn announced_states(members: &[GossipMember]) -> BTreeMap<String, u64> {
+fn announced_states(servers: &[GossipMember]) -> BTreeMap<String, u64> {
     let mut states = BTreeMap::<String, u64>::new();
-    for server in members.iter().filter(|member| membership::is_server(member)) {
+    for server in servers {
         let Some(cluster) = server.tags.get(CLUSTER_TAG) else { continue };
         let restored: u64 = server.tags.get(RESTORED_TAG).and_then(|index| index.parse().ok()).unwrap_or(0);
         let latest = states.entry(cluster.clone()).or_default();

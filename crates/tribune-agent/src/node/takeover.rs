@@ -157,12 +157,9 @@ fn list_members(pool: &GossipPool) -> Vec<TakeoverMember> {
     pool.members().iter().filter(|member| member.status != MemberStatus::Left).map(takeover_member).collect()
 }
 
-/// Falls back to another case of the name, because the catalog ignores case.
+/// Ignores the case of the name, as the catalog does.
 fn find_member(pool: &GossipPool, name: &str) -> Option<TakeoverMember> {
-    let members = pool.members();
-    let exact = members.binary_search_by(|member| member.name.as_str().cmp(name)).ok();
-    let position = exact.or_else(|| members.iter().position(|member| member.name.eq_ignore_ascii_case(name)))?;
-    Some(takeover_member(&members[position]))
+    pool.members().get(name).map(takeover_member)
 }
 
 fn takeover_member(member: &GossipMember) -> TakeoverMember {

@@ -160,7 +160,7 @@ impl CertificateRenewal {
 
     fn servers(&self) -> Vec<SocketAddr> {
         let members = self.pool.members();
-        let servers = members.iter().filter(|it| membership::is_server(it) && it.status == MemberStatus::Alive);
+        let servers = members.servers().iter().filter(|it| it.status == MemberStatus::Alive);
         servers.filter_map(membership::rpc_address).collect()
     }
 
@@ -189,7 +189,7 @@ impl CertificateRenewal {
     /// count, so that a failure does not make agents reconnect to the others.
     fn is_issuer_replaced(&self, issuer_end: &str) -> bool {
         let members = self.pool.members();
-        let servers = members.iter().filter(|it| membership::is_server(it) && it.status != MemberStatus::Left);
+        let servers = members.servers().iter().filter(|it| it.status != MemberStatus::Left);
         let mut expires_at = servers.map(|server| server.tags.get(membership::CERTIFICATE_END_TAG)).peekable();
         expires_at.peek().is_some() && expires_at.all(|end| end.is_some_and(|end| end != issuer_end))
     }

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 use tribune_core::DatacenterName;
-use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
+use tribune_gossip::{GossipMember, GossipPool, MemberSnapshot, MemberStatus};
 use tribune_net::NodeEndpoint;
 
 use super::identity::confirms_identity;
@@ -75,14 +75,14 @@ impl VerifiedServers {
     }
 
     /// The servers to send requests to: the verified ones, and while none of those is alive, all that gossip lists.
-    pub(crate) fn select(&self, members: &[GossipMember]) -> Vec<GossipMember> {
+    /// Runs for every request, so it is given only the servers among the members.
+    pub(crate) fn select(&self, listed: &[GossipMember]) -> Vec<GossipMember> {
         let verified = self.servers.load();
-        let listed: Vec<&GossipMember> = members.iter().filter(|member| membership::is_server(member)).collect();
         let mut selected = Vec::new();
         let mut leaving = Vec::new();
         for server in verified.values() {
             match listed.iter().find(|member| is_same_server(member, &server.member)) {
-                Some(&member) if may_serve(member) => selected.push(member.clone()),
+                Some(member) if may_serve(member) => selected.push(member.clone()),
                 _ if server.silent_since.is_some() => {}
                 Some(_) => leaving.push(server.member.clone()),
                 None => selected.push(server.member.clone()),
@@ -91,7 +91,7 @@ impl VerifiedServers {
 
         if !selected.iter().any(|server| server.status == MemberStatus::Alive) {
             let is_new = |member: &&GossipMember| !selected.iter().any(|server| is_same_server(server, member));
-            let unverified: Vec<_> = listed.into_iter().filter(|it| may_serve(it)).filter(is_new).cloned().collect();
+            let unverified: Vec<_> = listed.iter().filter(|it| may_serve(it)).filter(is_new).cloned().collect();
             selected.extend(leaving.into_iter().chain(unverified));
         }
         selected
@@ -112,7 +112,7 @@ impl VerifiedServers {
             candidates.retain(|address, _| !called.contains_key(address));
             called.extend(candidates.keys().map(|address| (*address, Instant::now())));
             self.verify(candidates, security, datacenter).await;
-            self.follow_gossip(&members);
+            self.follow_gossip(members.servers());
             self.write_file(&mut saved).await;
             if let Ok(Err(_)) = timeout(if is_settled { Duration::MAX } else { RETRY_PAUSE }, changes.changed()).await {
                 return std::future::pending().await;
@@ -125,22 +125,22 @@ impl VerifiedServers {
     /// unverified member with its name, because the agent may have been moved to another cluster.
     fn servers_to_verify(
         &self,
-        members: &[GossipMember],
+        members: &MemberSnapshot,
         former: &[GossipMember],
     ) -> BTreeMap<SocketAddr, GossipMember> {
         let verified = self.servers.load();
         let known = || verified.values().map(|server| &server.member);
-        let is_listed = |server: &GossipMember| members.iter().any(|it| is_same_server(it, server) && may_serve(it));
+        let is_listed =
+            |server: &GossipMember| members.servers().iter().any(|it| is_same_server(it, server) && may_serve(it));
         let is_displaced = |server: &&GossipMember| {
             let has_name = |other: &GossipMember| other.name.eq_ignore_ascii_case(&server.name);
-            !is_listed(server) && members.iter().any(has_name) && !known().any(has_name)
+            !is_listed(server) && members.get(&server.name).is_some() && !known().any(has_name)
         };
-        let unverified = members.iter().filter(|member| {
+        let unverified = members.servers().iter().filter(|member| {
             let is_verified = |server: &VerifiedServer| {
                 server.silent_since.is_none() && is_listed(&server.member) && server.member.id == member.id
             };
             member.status == MemberStatus::Alive
-                && membership::is_server(member)
                 && membership::rpc_address(member).is_some_and(|at| !verified.get(&at).is_some_and(is_verified))
         });
         let candidates =
@@ -182,10 +182,10 @@ impl VerifiedServers {
     }
 
     /// Takes the current tags of the verified servers, and forgets those that have left and stopped responding.
-    fn follow_gossip(&self, members: &[GossipMember]) {
+    fn follow_gossip(&self, gossiped: &[GossipMember]) {
         let mut servers = BTreeMap::clone(&self.servers.load());
         servers.retain(|_, server| {
-            let listed = members.iter().find(|member| is_same_server(member, &server.member));
+            let listed = gossiped.iter().find(|member| is_same_server(member, &server.member));
             if let Some(member) = listed.filter(|member| member.status == MemberStatus::Alive) {
                 server.member = member.clone();
             }

@@ -4,16 +4,18 @@
 //! reached, and new members when the pool is full. Naming members in packets is cheap for the sender, so only a limited
 //! number are admitted that way until their metadata is known. Changes that contradict a known member are deferred
 //! until that member has been probed (see `disputes.rs`).
+//!
+//! Members that have departed are evicted before the pool is full, so that they never keep a new one out.
 
 use std::collections::BTreeMap;
 
 use foca::{Member, State};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 use tracing::{debug, warn};
 
-use super::GossipEngine;
 use super::suspicion::Suspicion;
+use super::{CHANGES_PER_REQUEST_MAX, GossipEngine};
 use crate::allowed_networks::AllowedNetworks;
 use crate::broadcast::BroadcastStore;
 use crate::member::{GossipPeer, MemberKey};
@@ -25,6 +27,14 @@ use crate::wire::MEMBERS_MAX;
 /// hundred several times a second, so a burst of joins normally stays below this; otherwise a catch-up push-pull adds
 /// the rest.
 const WITHOUT_METADATA_MAX: usize = 1024;
+
+/// Number of members above which departed ones are evicted, and no longer learned from others. The room up to
+/// [`MEMBERS_MAX`] holds the new members of one tick.
+pub(super) const EVICTION_THRESHOLD: usize = MEMBERS_MAX - CHANGES_PER_REQUEST_MAX;
+
+/// Time for which a departed member is not evicted. In it, a live member refutes a forged departure, and the leader acts
+/// on a real one.
+const EVICTION_AGE_MIN: Duration = Duration::from_secs(60);
 
 /// Decides which members are passed to the protocol.
 pub(super) struct MemberFilter<'a> {
@@ -140,6 +150,15 @@ impl GossipEngine {
             debug!(%error, "failed to apply membership changes");
         }
         self.drain_protocol(now);
+    }
+
+    /// Removes departed members while there are more than [`EVICTION_THRESHOLD`]. Never removes a live one.
+    pub(super) fn evict_departed_members(&mut self, now: Instant) {
+        let excess = self.member_list.len().saturating_sub(EVICTION_THRESHOLD);
+        if excess > 0 {
+            let evicted = self.member_list.evictable_peers(excess, EVICTION_AGE_MIN, now, &self.broadcasts.lock());
+            self.reap_peers(evicted, now);
+        }
     }
 
     /// Counts members that are known from packets alone.

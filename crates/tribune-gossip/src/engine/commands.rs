@@ -44,7 +44,10 @@ impl GossipEngine {
                 let _ = reply.send(self.set_tag(name, value));
             }
             EngineCommand::SetRegisteredAddresses(addresses) => {
-                self.dirty |= self.member_list.set_registered_addresses(addresses);
+                if self.member_list.set_registered_addresses(addresses) {
+                    self.view.contested_members().for_each(|key| self.member_list.mark_changed(key));
+                    self.dirty = true;
+                }
             }
             EngineCommand::FireEvent { event, reply } => {
                 let _ = reply.send(self.fire_event(event));

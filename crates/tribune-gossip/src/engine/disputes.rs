@@ -21,8 +21,8 @@ use super::exchanges::PendingExchange;
 use crate::member::{GossipPeer, MemberKey, MemberMetadata};
 use crate::wire::{GossipRequest, GossipResponse, MEMBERS_MAX};
 
-/// Maximum number of concurrent disputes. Leaves exchange capacity for sweeps and suspect probes.
-const DISPUTE_PROBES_MAX: usize = 48;
+/// Eighths of the probe limit that disputes may use. The rest is for sweeps and suspect probes.
+const DISPUTE_PROBE_EIGHTHS: usize = 3;
 
 /// Number of probe intervals before a member that disproved a claim is probed again, so that repeated claims cannot
 /// flood it with probes.
@@ -107,13 +107,14 @@ impl GossipEngine {
 
     /// Starts probes for pending claims.
     pub(super) fn start_disputes(&mut self, now: Instant) {
+        let limit = self.probe_limit() * DISPUTE_PROBE_EIGHTHS / 8;
         let DisputeQueue { waiting, busy, in_flight } = &mut self.disputes;
         if waiting.is_empty() && busy.is_empty() {
             return;
         }
         busy.retain(|_, until| until.is_none_or(|until| until > now));
         let due = waiting.keys().filter(|key| !busy.contains_key(key));
-        let due: Vec<MemberKey> = due.take(DISPUTE_PROBES_MAX.saturating_sub(*in_flight)).copied().collect();
+        let due: Vec<MemberKey> = due.take(limit.saturating_sub(*in_flight)).copied().collect();
         for key in due {
             if let (Some(claim), Some(entry)) = (self.disputes.waiting.remove(&key), self.member_list.get(key)) {
                 self.contact_holder(OpenDispute { holder: entry.peer, claim, step: DisputeStep::FirstProbe });

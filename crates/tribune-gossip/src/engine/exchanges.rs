@@ -7,8 +7,9 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::seq::IteratorRandom;
 use tokio::sync::oneshot;
+use tokio::task::JoinError;
 use tokio::time::Instant;
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use super::GossipEngine;
 use super::disputes::OpenDispute;
@@ -18,8 +19,19 @@ use crate::pool::PushPullOutcome;
 use crate::timer_queue::TimedTask;
 use crate::wire::{GossipRequest, GossipResponse, METADATA_BATCH_MAX, PushPullPurpose};
 
-/// Maximum number of concurrent exchanges.
+/// Maximum number of concurrent exchanges other than probes.
 const EXCHANGES_MAX: usize = 128;
+
+/// The limit on concurrent probes in a small pool.
+const PROBE_LIMIT_MIN: usize = 128;
+
+/// In a larger pool, one in this many members can be probed at once. A probe of a failed member lasts until its timeout,
+/// so with a fixed limit the time to detect the loss of a zone would grow with the pool.
+const MEMBERS_PER_PROBE: usize = 4;
+
+/// Number of members, servers aside, that try to reconnect in one interval. In a larger pool each skips intervals, or a
+/// member that returns would get a push-pull from all the others at once.
+const RECONNECTING_MEMBERS_MAX: usize = 64;
 
 /// Push-pull timeout, as a multiple of the stream probe timeout.
 const PUSH_PULL_TIMEOUT_FACTOR: u32 = 10;
@@ -61,6 +73,11 @@ pub(super) struct CompletedExchange {
 }
 
 impl GossipEngine {
+    /// Returns the current limit on concurrent probes.
+    pub(super) fn probe_limit(&self) -> usize {
+        (self.member_list.active_count() / MEMBERS_PER_PROBE).min(self.probes_max).max(PROBE_LIMIT_MIN)
+    }
+
     /// Starts an exchange. Returns it unstarted if too many are running.
     pub(super) fn start_exchange(
         &mut self,
@@ -69,12 +86,19 @@ impl GossipEngine {
         request: GossipRequest,
         wait: Duration,
     ) -> Option<PendingExchange> {
-        if self.exchanges.len() >= EXCHANGES_MAX {
+        let probe_limit = self.probe_limit();
+        let (tasks, limit) = match exchange {
+            PendingExchange::ProbeSuspect { .. } | PendingExchange::Sweep { .. } | PendingExchange::Dispute(_) => {
+                (&mut self.probes, probe_limit)
+            }
+            _ => (&mut self.exchanges, EXCHANGES_MAX),
+        };
+        if tasks.len() >= limit {
             metrics::counter!("memberlist.queue.dropped", "network" => "lan").increment(1);
             return Some(exchange);
         }
         let client = self.shared.stream_client.clone();
-        self.exchanges.spawn(async move {
+        tasks.spawn(async move {
             let start = Instant::now();
             let response = client.send_request(to, &request, wait).await;
             CompletedExchange { exchange, response, elapsed: start.elapsed() }
@@ -83,8 +107,11 @@ impl GossipEngine {
     }
 
     /// Handles the response of a completed exchange.
-    pub(super) fn finish_exchange(&mut self, finished: CompletedExchange, now: Instant) {
-        let CompletedExchange { exchange, response, elapsed } = finished;
+    pub(super) fn finish_exchange(&mut self, finished: Result<CompletedExchange, JoinError>, now: Instant) {
+        let CompletedExchange { exchange, response, elapsed } = match finished {
+            Ok(finished) => finished,
+            Err(error) => return warn!(%error, "gossip exchange task failed"),
+        };
         match exchange {
             PendingExchange::Join { address, reply } => self.finish_join(address, reply, response, now),
             PendingExchange::PushPull { peer } => {
@@ -186,8 +213,10 @@ impl GossipEngine {
 
     /// Tries to reconnect to failed members, and to seed addresses if no other member remains.
     pub(super) fn reconnect_to_failed(&mut self, now: Instant) {
-        for peer in self.choose_failed_members() {
-            self.push_pull_with(peer, PushPullPurpose::Reconnect, now);
+        if self.takes_turn_to_reconnect() {
+            for peer in self.choose_failed_members() {
+                self.push_pull_with(peer, PushPullPurpose::Reconnect, now);
+            }
         }
         if self.member_list.active_count() <= 1 && !self.leaving.started {
             let seeds: Vec<SocketAddr> = self.seeds.iter().copied().sample(&mut self.rng, SEEDS_AT_ONCE);
@@ -197,6 +226,14 @@ impl GossipEngine {
         }
         let pause = self.timing.reconnect_interval.mul_f64(self.rng.random_range(0.75..1.25));
         self.timers.schedule(now + pause, TimedTask::Reconnect);
+    }
+
+    /// Decides whether to reconnect in this interval. The few members that act on failures always do.
+    fn takes_turn_to_reconnect(&mut self) -> bool {
+        let members = self.member_list.active_count();
+        members <= RECONNECTING_MEMBERS_MAX
+            || self.sweep.is_enabled
+            || self.rng.random_range(0..members) < RECONNECTING_MEMBERS_MAX
     }
 
     fn choose_failed_members(&mut self) -> Vec<GossipPeer> {

@@ -57,6 +57,7 @@ impl GossipEngine {
 
     pub(super) fn tick(&mut self, now: Instant) {
         self.ticks += 1;
+        self.evict_departed_members(now);
         self.sweep_if_due(now);
         self.publish_suspicions();
         self.fetch_missing_metadata();
@@ -97,7 +98,12 @@ impl GossipEngine {
         let overdue = self.member_list.expired_peers(now, &broadcasts, self.reconnect_timeout, self.left_timeout);
         let succeeded = self.member_list.replaced_peers(&broadcasts);
         drop(broadcasts);
-        for peer in overdue.into_iter().chain(succeeded) {
+        self.reap_peers([overdue, succeeded].concat(), now);
+    }
+
+    /// Removes departed members, and logs that.
+    pub(super) fn reap_peers(&mut self, peers: Vec<GossipPeer>, now: Instant) {
+        for peer in peers {
             // This node is in the list too, once it has left.
             if peer.key != self.own_peer().key {
                 if let Some(more) = self.throttles.forgotten.admit((), now) {
@@ -132,6 +138,7 @@ impl GossipEngine {
             let _ = self.foca.handle_timer(Timer::RemoveDown(*peer), &mut self.runtime);
         }
         self.orphans = orphans;
+        self.coordinate.retain_peers(|name| self.view.snapshot.get(name).is_some());
         self.forget_unknown_members();
     }
 

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use bytes::Buf;
 use foca::{Codec, Header, Member, Message, PostcardCodec, State};
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 use tracing::{debug, warn};
 
 use super::GossipEngine;
@@ -47,18 +47,15 @@ impl GossipEngine {
             return;
         };
         self.lifeguard.isolation.record_contact(now);
-        if let (Message::Ack(number), Some((peer, expected, sent))) = (&header.message, self.lifeguard.current_probe)
-            && (header.src, *number) == (peer, expected)
-        {
-            self.member_list.record_round_trip(peer.key, now.duration_since(sent));
-            self.lifeguard.current_probe = None;
-            metrics::histogram!("memberlist.probeNode", "network" => "lan")
-                .record(now.duration_since(sent).as_secs_f64() * 1000.0);
-        }
-
+        let round_trip = self.measure_round_trip(&header, now);
         let declared_failed = header.message == Message::TurnUndead && header.dst == self.own_peer();
         if let Err(error) = self.foca.handle_data(&packet, &mut self.runtime) {
             debug!(%error, from = %header.src.address, "failed to handle packet");
+        }
+
+        let reported = self.broadcasts.lock().reported_coordinate.take();
+        if let Some((reported, round_trip)) = reported.zip(round_trip) {
+            self.update_coordinate(header.src.key, &reported, round_trip);
         }
 
         self.drain_protocol(now);
@@ -68,6 +65,18 @@ impl GossipEngine {
         if declared_failed {
             self.handle_declared_failed(header.src, now);
         }
+    }
+
+    /// Records and returns the round trip of the current probe, if this packet is its ack.
+    fn measure_round_trip(&mut self, header: &Header<GossipPeer>, now: Instant) -> Option<Duration> {
+        let is_ack = |(peer, number, _): &mut (GossipPeer, u8, Instant)| {
+            header.src == *peer && header.message == Message::Ack(*number)
+        };
+        let (peer, _, sent) = self.lifeguard.current_probe.take_if(is_ack)?;
+        let round_trip = now.duration_since(sent);
+        self.member_list.record_round_trip(peer.key, round_trip);
+        metrics::histogram!("memberlist.probeNode", "network" => "lan").record(round_trip.as_secs_f64() * 1000.0);
+        Some(round_trip)
     }
 
     fn count_unreadable(&self) {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use foca::{Member, State};
 use tokio::time::{Duration, Instant};
 
+use super::admission::EVICTION_THRESHOLD;
 use super::exchanges::PendingExchange;
 use super::{BROADCASTS_MAX, GossipEngine};
 use crate::member::{GossipPeer, MemberKey, MemberMetadata, MemberStatus};
@@ -190,8 +191,7 @@ impl GossipEngine {
 
             let local = known.get(&peer.key).copied();
             match (record.state, local) {
-                (PeerState::Alive | PeerState::Suspect, None)
-                    if self.member_list.len() + changes.len() >= MEMBERS_MAX => {}
+                (PeerState::Alive | PeerState::Suspect, None) if self.member_list.len() + unknown >= MEMBERS_MAX => {}
                 // Skip unchanged records, the common case, because foca would search for each one.
                 (PeerState::Alive, Some(known)) if known == (peer, record.incarnation, State::Alive) => {}
                 (PeerState::Failed | PeerState::Left, Some((same, _, State::Down))) if same == peer => {
@@ -214,6 +214,8 @@ impl GossipEngine {
                     changes.push(Member::new(peer, record.incarnation, State::Down));
                     left.extend((record.state == PeerState::Left).then_some(peer));
                 }
+                (PeerState::Failed | PeerState::Left, None)
+                    if self.member_list.len() + unknown >= EVICTION_THRESHOLD => {}
                 (PeerState::Failed | PeerState::Left, None) => {
                     changes.extend(self.add_departed_member(*record, now));
                 }
@@ -250,7 +252,7 @@ impl GossipEngine {
         let left = record.state == PeerState::Left;
         let bound = if left { self.left_timeout } else { self.reconnect_timeout };
         let pruned = self.broadcasts.lock().is_pruned(record.peer);
-        if downtime >= bound || pruned || self.member_list.len() >= MEMBERS_MAX {
+        if downtime >= bound || pruned {
             return None;
         }
         self.member_list.add_departed(record.peer, left, now.checked_sub(downtime).unwrap_or(now), now);

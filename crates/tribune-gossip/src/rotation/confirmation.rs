@@ -150,7 +150,7 @@ impl PoolShared {
     ) -> Result<Bytes, String> {
         let sealed = self.stream_client.crypto.seal_keyring_proof(&encode_message(request));
         let members = self.members.load_full();
-        let response = self.stop.run_until_cancelled(servers.request(&members, sealed)).await;
+        let response = self.stop.run_until_cancelled(servers.request(members.servers(), sealed)).await;
         response.unwrap_or_else(|| Err("this agent is stopping".to_owned()))
     }
 }

@@ -20,8 +20,8 @@ async fn joined_nodes_list_each_other() {
     let members = nodes[0].pool.members();
     let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
     assert_eq!(names, ["a", "b"]);
-    assert_eq!(members[1].address, nodes[1].address());
-    assert_eq!(members[1].datacenter, dc("dc1"));
+    assert_eq!(members.get("b").unwrap().address, nodes[1].address());
+    assert_eq!(members.get("b").unwrap().datacenter, dc("dc1"));
     eventually("round trips are measured", || is_measured(&nodes[0].pool, "b") && is_measured(&nodes[1].pool, "a"))
         .await;
     stop(nodes).await;

@@ -78,6 +78,11 @@ impl SimulatedNetwork {
         self.0.lock().loss = loss;
     }
 
+    /// Sets the mean delay in one direction.
+    pub(crate) fn set_delay(&self, delay: Duration) {
+        self.0.lock().delay = delay;
+    }
+
     /// Hosts that are started from now on encrypt with these keys.
     pub(crate) fn encrypt(&self, keyring: Keyring) {
         self.0.lock().keyring = Some(keyring);

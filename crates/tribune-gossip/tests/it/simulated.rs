@@ -289,6 +289,24 @@ async fn left_members_are_reaped_before_failed_ones() {
     stop(hosts).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn coordinates_converge_to_the_round_trip_time() {
+    let network = SimulatedNetwork::new(15);
+    network.set_delay(Duration::from_millis(20));
+    network.encrypt(Keyring::new(KEY_32).unwrap());
+    let hosts = network.hosts(4, &GossipTiming::lan()).await;
+    assert_eq!(hosts[3].pool.coordinate(), None);
+
+    sleep(Duration::from_secs(60)).await;
+    let own = hosts[0].pool.coordinate().unwrap();
+    let distance = |other: &Host| own.distance_to(&other.pool.coordinate().unwrap()).as_millis();
+    let distances: Vec<u128> = hosts[1..].iter().map(distance).collect();
+    // Single round trips take 20 to 60 ms.
+    assert!(distances.iter().all(|millis| (20..60).contains(millis)), "{distances:?}");
+    assert!((30..50).contains(&(distances.iter().sum::<u128>() / 3)), "{distances:?}");
+    stop(hosts).await;
+}
+
 /// Returns one host's member list.
 fn view(host: &Host) -> Vec<(String, MemberStatus)> {
     host.pool.members().iter().map(|member| (member.name.clone(), member.status)).collect()
