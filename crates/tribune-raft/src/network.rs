@@ -31,6 +31,7 @@ use crate::cluster_identity::ClusterIdentity;
 use crate::codec::{self, CodecError, EntryRecord};
 use crate::config::{Config, RESPONSE_TIME_MAX, ServerInfo};
 use crate::follower_contact::FollowerContacts;
+use crate::log::LogStore;
 use crate::quorum_check::{AppendPermit, QuorumCheck};
 use crate::recovery::lost_logs::LostLogs;
 use crate::snapshot::outgoing::OutgoingSnapshot;
@@ -146,6 +147,7 @@ pub(crate) struct NetworkClientFactory {
     /// See [`Config::retry_interval`].
     retry_interval: Duration,
     contacts: Arc<FollowerContacts>,
+    log: LogStore,
     pub(crate) quorum_check: Arc<QuorumCheck>,
     pub(crate) lost_logs: Arc<LostLogs>,
     pub(crate) stale_servers: Arc<StaleServers>,
@@ -159,6 +161,7 @@ impl NetworkClientFactory {
     pub(crate) fn new(
         config: &Config,
         client: RaftClient,
+        log: LogStore,
         snapshots: &SnapshotStore,
         visible_index: VisibleIndex,
         offload: BlockingPool,
@@ -168,6 +171,7 @@ impl NetworkClientFactory {
             contact_timeout: config.contact_timeout(),
             retry_interval: config.retry_interval(),
             contacts: Arc::default(),
+            log,
             quorum_check: Arc::new(QuorumCheck::new(config)),
             lost_logs: Arc::default(),
             stale_servers: Arc::default(),
@@ -251,11 +255,11 @@ impl NetworkClient {
 
     /// Translates an append or a heartbeat. Fails while the leader is paused.
     fn append_call(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> RpcResult<AppendEntriesCall> {
-        let permit = self.factory.quorum_check.permit_append();
+        let is_log_stalled = self.factory.log.is_stalled();
+        let permit = self.factory.quorum_check.permit_append(is_log_stalled);
         if permit == AppendPermit::Paused {
-            return Err(unreachable_error(
-                "no response from a quorum; pausing so that the other servers can elect a leader".to_owned(),
-            ));
+            let cause = if is_log_stalled { "a log write hangs" } else { "no response from a quorum" };
+            return Err(unreachable_error(format!("{cause}; pausing so that the other servers can elect a leader")));
         }
         Ok(AppendEntriesCall {
             vote: (&rpc.vote).into(),

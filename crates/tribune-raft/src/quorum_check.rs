@@ -3,6 +3,9 @@
 //! If requests arrive but responses are lost, the leader's heartbeats would suppress elections forever. It therefore
 //! pauses long enough for the other servers to elect a new leader, and retries between pauses. A leader whose machine
 //! was suspended has no unacknowledged requests, so it resumes immediately, before the others time out.
+//!
+//! A leader whose own disk hangs pauses too. It counts itself toward every quorum, so it would otherwise look current
+//! while it cannot commit, and prevent both an election and a provisional catalog.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -73,7 +76,7 @@ impl QuorumCheck {
     }
 
     /// Returns whether entries and heartbeats may be sent now.
-    pub(crate) fn permit_append(&self) -> AppendPermit {
+    pub(crate) fn permit_append(&self, is_log_stalled: bool) -> AppendPermit {
         let Some(metrics) = self.metrics.get() else { return AppendPermit::WithQuorum };
         let (term, last_ack) = {
             let metrics = metrics.borrow_watched();
@@ -83,6 +86,9 @@ impl QuorumCheck {
             }
             (metrics.current_term, metrics.last_quorum_acked.as_deref().copied())
         };
+        if is_log_stalled {
+            return AppendPermit::Paused;
+        }
 
         let now = Instant::now();
         let mut unacked = self.unacked.lock();
@@ -149,11 +155,11 @@ mod tests {
         let beats = (config.election_timeout_min.as_millis() / heartbeat.as_millis()) as u32;
         for _ in 0..2 {
             for _ in 0..beats {
-                assert_eq!(quorum.permit_append(), AppendPermit::WithQuorum);
+                assert_eq!(quorum.permit_append(false), AppendPermit::WithQuorum);
                 advance(heartbeat).await;
             }
             advance(heartbeat).await;
-            assert_eq!(quorum.permit_append(), AppendPermit::Paused, "no heartbeat was acknowledged for a whole lease");
+            assert_eq!(quorum.permit_append(false), AppendPermit::Paused, "no heartbeat was acknowledged for a lease");
             advance(config.election_timeout_max).await;
         }
     }

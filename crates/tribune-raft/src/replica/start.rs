@@ -92,8 +92,9 @@ impl Replica {
         let id = consensus_id(&config.server.id);
         let identity = Arc::new(ClusterIdentity::new(&config, notes));
         let client = RaftClient::new(&config, identity.clone());
+        let visible_index = machine.visible_index.clone();
         let network =
-            NetworkClientFactory::new(&config, client.clone(), &snapshots, machine.visible_index.clone(), offload);
+            NetworkClientFactory::new(&config, client.clone(), log.clone(), &snapshots, visible_index, offload);
         let recovery = LogRecovery::new(&log);
         let raft = start_raft(id, consensus, network.clone(), &log, machine).await?;
         network.quorum_check.set_metrics(raft.metrics());

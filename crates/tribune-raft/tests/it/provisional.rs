@@ -160,3 +160,71 @@ async fn a_leader_whose_followers_have_hung_disks_starts_a_catalog() {
     until("the handover", || leader.provisional_status().is_none()).await;
     cluster.end().await;
 }
+
+/// Hangs the leader's disk in a write, which the followers still commit. Returns the leader's number.
+async fn hang_leader(cluster: &Cluster) -> usize {
+    let leader = cluster.leader().await;
+    cluster.disks[&id(leader)].set_fsync_latency(MINUTE);
+    propose(cluster.get(leader), harness::register(2, "web")).await;
+    leader
+}
+
+/// Ends the hang, and waits until every server is back on the log and accepts a write.
+async fn assert_recovers(cluster: &Cluster) {
+    cluster.disks.values().for_each(|disk| disk.set_fsync_latency(Duration::ZERO));
+    sleep(MINUTE).await;
+    until("the handover", || cluster.running.values().all(|it| it.provisional_status().is_none())).await;
+    for server in cluster.running.values() {
+        propose(server, harness::register(4, "web")).await;
+        assert!(holds(&server.read(ReadConsistency::Default).await.unwrap(), 2));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_with_a_hung_disk_is_replaced() {
+    let (cluster, _tasks) = start(3, true).await;
+    let hung = hang_leader(&cluster).await;
+    sleep(MINUTE / 3).await;
+    let successor = cluster.running.iter().find(|(_, server)| server.cluster().is_leader);
+    let (name, successor) = successor.expect("no server leads");
+    assert_ne!(*name, id(hung));
+    propose(successor, harness::register(3, "web")).await;
+    let old = cluster.get(hung);
+    assert!(holds(&old.state(), 3) || !old.leader_status().is_current());
+
+    assert_recovers(&cluster).await;
+    cluster.end().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_with_a_hung_disk_and_a_dead_follower_starts_a_catalog() {
+    let (mut cluster, _tasks) = start(3, true).await;
+    let follower = cluster.follower().await;
+    hang_leader(&cluster).await;
+    cluster.kill(follower).await;
+    sleep(MINUTE / 3).await;
+    for server in cluster.running.values() {
+        assert!(server.provisional_status().is_some() && !server.leader_status().is_current());
+        register(server, &Authority::Unrestricted).await.unwrap();
+        assert!(holds(&server.discovery().state(), 1));
+    }
+
+    assert_recovers(&cluster).await;
+    cluster.end().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sole_voter_with_a_hung_disk_keeps_replicating() {
+    let (mut cluster, _tasks) = start(1, true).await;
+    let learner = cluster.start(2).await;
+    let leader = cluster.get(1);
+    leader.admin().add_learner(harness::cluster::server(2)).await.unwrap();
+    cluster.disks[&id(1)].set_fsync_latency(MINUTE);
+    let write = harness::cluster::try_propose(leader, harness::register(2, "web"));
+    assert!(tokio::time::timeout(Duration::from_secs(1), write).await.is_err());
+    sleep(MINUTE / 3).await;
+    assert!(leader.cluster().is_leader && learner.leader_status().known_leader);
+
+    assert_recovers(&cluster).await;
+    cluster.end().await;
+}
