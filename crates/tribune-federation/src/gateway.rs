@@ -256,7 +256,7 @@ impl Gateway {
         let holder = self.holder(request.headers(), client);
         let mut permit = match is_internal {
             true => self.limits.acquire_internal(&payer)?,
-            false => self.limits.acquire_ordinary(&payer, holder)?,
+            false => self.limits.acquire_ordinary(&payer, holder, request::announced_bytes(&request))?,
         };
         metrics::counter!("tribune.wan.answered", "datacenter" => from.to_string()).increment(1);
         accept_reported_origin(&mut request, &payer);

@@ -362,7 +362,10 @@ impl HttpFrontend {
         let Some(demand) = self.admission.classify(request, &active.rates, is_forwarded, self.is_for_nodes()) else {
             return active.backend.handle(&route, request).await;
         };
-        let admitted = self.admission.admit(demand, &active.rates).await;
+        let mut admitted = self.admission.admit(demand, &active.rates).await;
+        if let Ok(admitted) = &mut admitted {
+            admitted.meter_body(request);
+        }
         let refusal = match admitted {
             Ok(ref admitted) => tokio::select! {
                 biased;
@@ -372,7 +375,7 @@ impl HttpFrontend {
                         Err(refusal) => refusal,
                     }
                 }
-                refusal = admitted.evicted() => refusal,
+                refusal = self.admission.evicted(admitted) => refusal,
             },
             Err(refusal) => refusal,
         };

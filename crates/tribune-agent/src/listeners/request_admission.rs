@@ -8,11 +8,14 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use axum::extract::Request;
 use axum::response::Response;
+use futures::future::{OptionFuture, select};
 use http::Method;
 use http::header::RETRY_AFTER;
+use http_body_util::BodyExt;
+use tokio::sync::watch;
 use tribune_api::query_parameters::{is_likely_blocking, routed_path};
 use tribune_api::request_token::find_token;
 use tribune_api::{ApiError, QueryParameters};
@@ -21,6 +24,7 @@ use tribune_core::fair_share::ShareHolder;
 use tribune_core::{Authority, Authorizer};
 use tribune_http::HttpService;
 use tribune_net::{ClientAddress, FairShare, SharePermit, remote_body};
+use tribune_rpc::forward::request::{REQUEST_BYTES_MAX, announced_bytes};
 use tribune_rpc::{ForwardError, StreamedResponse, UNREAD_BYTES_MAX, evictable_body, unread_cost};
 
 use super::rate_limits::RateLimits;
@@ -31,8 +35,8 @@ use crate::config::settings::AgentTokenPurpose;
 const CLIENT_REQUESTS_MAX: usize = 12_288;
 /// The same at a server: one for each connection that it accepts.
 const SERVER_REQUESTS_MAX: usize = 131_072;
-/// A request counts once more for each such part of its URL and headers.
-const HEAD_UNIT_BYTES: usize = 8 << 10;
+/// A request counts once more for each such part of its URL, headers and body.
+const REQUEST_UNIT_BYTES: usize = 8 << 10;
 /// The lowest cost of a streamed response, which bounds their number.
 const STREAM_COST_MIN: usize = 128 << 10;
 /// Maximum number of concurrent token lookups. They have their own share, so that a token is recognized even if
@@ -75,6 +79,8 @@ pub(super) struct AdmittedRequest {
     /// The token, unless `holder` accounts for it.
     unresolved: Option<TokenSecret>,
     permit: Option<SharePermit>,
+    /// How many bytes have arrived of a body whose length was not announced.
+    received: Option<watch::Receiver<usize>>,
     is_write: bool,
 }
 
@@ -119,7 +125,7 @@ impl RequestAdmission {
         let address = request.extensions().get::<ClientAddress>().map(|client| client.0);
         let address = address.or(is_from_node.then_some(IpAddr::V4(Ipv4Addr::UNSPECIFIED)))?;
         let needs_permit = is_wait || (is_forwarded && !is_from_node);
-        let cost = needs_permit.then(|| 1 + head_bytes(request) / HEAD_UNIT_BYTES);
+        let cost = needs_permit.then(|| 1 + announced_bytes(request) / REQUEST_UNIT_BYTES);
         Some(RequestDemand {
             address,
             secret: self.own_token(request),
@@ -155,8 +161,42 @@ impl RequestAdmission {
             holder,
             unresolved: demand.secret.filter(|_| holder == anonymous),
             permit: permit.map_err(|_| OverloadRefusal::Share)?,
+            received: None,
             is_write: demand.is_write,
         })
+    }
+
+    /// Returns once a request has lost its permit to another client, or its body has outgrown its share.
+    pub(super) async fn evicted(&self, admitted: &AdmittedRequest) -> OverloadRefusal {
+        let Some(permit) = &admitted.permit else { return std::future::pending().await };
+        match admitted.received.clone() {
+            None => permit.evicted().await,
+            Some(received) => {
+                // Boxed to keep the future of all other requests small.
+                select(permit.evicted(), Box::pin(self.charge_body(admitted.holder, received))).await;
+            }
+        }
+        admitted.interruption()
+    }
+
+    /// Holds a permit for as much of a body as has arrived. Returns once that is refused or evicted.
+    async fn charge_body(&self, holder: ShareHolder, mut received: watch::Receiver<usize>) {
+        let mut charged = 0;
+        let mut permit = None::<SharePermit>;
+        loop {
+            let evicted = OptionFuture::from(permit.as_ref().map(SharePermit::evicted));
+            let grown = async { received.wait_for(|bytes| bytes / REQUEST_UNIT_BYTES > charged).await.map(|it| *it) };
+            let bytes = tokio::select! {
+                biased;
+                Some(()) = evicted => return,
+                Ok(bytes) = grown => bytes,
+                else => return std::future::pending().await,
+            };
+            charged = bytes / REQUEST_UNIT_BYTES;
+            drop(permit.take());
+            let Ok(larger) = self.requests.acquire(holder, charged) else { return };
+            permit = Some(larger);
+        }
     }
 
     /// Charges a response to its reader if it still occupies a connection to another node.
@@ -198,13 +238,19 @@ impl RequestAdmission {
 }
 
 impl AdmittedRequest {
-    /// Returns once the request has lost its permit to another client.
-    pub(super) async fn evicted(&self) -> OverloadRefusal {
-        match &self.permit {
-            Some(permit) => permit.evicted().await,
-            None => std::future::pending().await,
+    /// Makes a body of unknown length count as it arrives. The permit covers one of announced length.
+    pub(super) fn meter_body(&mut self, request: &mut Request) {
+        if self.permit.is_none() || request.body().size_hint().exact().is_some() {
+            return;
         }
-        self.interruption()
+        let (sender, received) = watch::channel(0);
+        let metered = std::mem::take(request.body_mut()).map_frame(move |frame| {
+            let bytes = frame.data_ref().map_or(0, |data| data.len());
+            sender.send_modify(|total| *total = REQUEST_BYTES_MAX.min(*total + bytes));
+            frame
+        });
+        *request.body_mut() = Body::new(metered);
+        self.received = Some(received);
     }
 
     fn interruption(&self) -> OverloadRefusal {
@@ -237,14 +283,13 @@ fn may_block(query: &str) -> bool {
     is_likely_blocking(query) || pairs.any(|(name, _)| name == "wait" || name.contains('%'))
 }
 
-fn head_bytes(request: &Request) -> usize {
-    let headers: usize = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
-    headers + request.uri().path_and_query().map_or(0, |target| target.as_str().len())
-}
-
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
+
+    use bytes::Bytes;
     use futures::future::BoxFuture;
+    use futures::{FutureExt, stream};
     use tribune_core::acl::{AclId, DefaultPolicy, Rights};
     use tribune_core::{AuthorizeError, TokenAuthority};
 
@@ -291,6 +336,50 @@ mod tests {
         let flood: Vec<_> = (0..16).map(attack).collect();
         assert!(flood.iter().any(Result::is_err));
         assert!(axum::body::to_bytes(response.into_body(), usize::MAX).await.is_ok());
+    }
+
+    fn client_admission() -> RequestAdmission {
+        let tokens = Arc::new(AgentTokenStore::open(Default::default(), None).unwrap());
+        RequestAdmission::new(false, Arc::new(UncachedAuthorizer), tokens)
+    }
+
+    fn request_from(host: u8) -> http::request::Builder {
+        http::Request::get("/v1/catalog/services?index=1").extension(ClientAddress([10, 0, 0, host].into()))
+    }
+
+    /// Admits a request and reads its body. Returns `None` if it is refused on the way.
+    async fn receive(admission: &RequestAdmission, mut request: Request) -> Option<AdmittedRequest> {
+        let rates = RateLimits::default();
+        let demand = admission.classify(&request, &rates, true, false).unwrap();
+        let mut admitted = admission.admit(demand, &rates).await.ok()?;
+        admitted.meter_body(&mut request);
+        request.into_body().collect().await.unwrap();
+        Some(admitted)
+    }
+
+    #[tokio::test]
+    async fn request_bodies_count_toward_the_share_and_yield_to_a_token() {
+        const MEGABYTE: usize = 1 << 20;
+        let data = Bytes::from(vec![0; MEGABYTE]);
+        let announced = || Body::from(data.clone());
+        let chunked = || Body::from_stream(stream::iter([Ok::<_, Infallible>(data.clone())]));
+        for body in [&announced as &dyn Fn() -> Body, &chunked] {
+            let admission = &client_admission();
+            let hold = async |request| {
+                let admitted = receive(admission, request).await?;
+                Some(Box::pin(tokio::task::unconstrained(async move { admission.evicted(&admitted).await })))
+            };
+            let mut held = Vec::new();
+            for host in (0..16).cycle().take(345) {
+                held.extend(hold(request_from(host).body(body()).unwrap()).await);
+                held.retain_mut(|evicted| evicted.now_or_never().is_none());
+            }
+            assert_eq!(held.len(), CLIENT_REQUESTS_MAX / (1 + MEGABYTE / REQUEST_UNIT_BYTES));
+
+            let request = request_from(0).header("x-consul-token", "secret").body(body()).unwrap();
+            assert!(hold(request).await.unwrap().now_or_never().is_none());
+            assert!(held.iter_mut().any(|evicted| evicted.now_or_never().is_some()));
+        }
     }
 
     #[test]

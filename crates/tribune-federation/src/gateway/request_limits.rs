@@ -18,6 +18,8 @@ use tribune_rpc::{NodeCall, UNREAD_BYTES_MAX, evictable_body, unread_cost};
 
 /// Maximum number of concurrent ordinary requests per calling datacenter.
 const ORDINARY_REQUESTS_MAX: usize = 4096;
+/// An ordinary request counts once more for each such part of its URL, headers and body, which bounds them to 256 MiB.
+const ORDINARY_UNIT_BYTES: usize = 64 << 10;
 /// Maximum number of concurrent internal calls per calling datacenter. A hub that relays for 500 spokes of five servers
 /// has six for each of them.
 const INTERNAL_REQUESTS_MAX: usize = 16 * 1024;
@@ -75,13 +77,15 @@ impl GatewayLimits {
         Ok(GatewayPermit::Internal { _slot: slot })
     }
 
-    /// Admits a client's request that does not block.
+    /// Admits a client's request that does not block, whose URL, headers and body have this size.
     pub(crate) fn acquire_ordinary(
         &self,
         from: &DatacenterName,
         holder: ShareHolder,
+        bytes: usize,
     ) -> Result<GatewayPermit, ForwardError> {
-        self.budgets(from).ordinary.acquire(holder, 1).map(GatewayPermit::Ordinary).map_err(|_| ordinary_refusal(from))
+        let permit = self.budgets(from).ordinary.acquire(holder, 1 + bytes / ORDINARY_UNIT_BYTES);
+        permit.map(GatewayPermit::Ordinary).map_err(|_| ordinary_refusal(from))
     }
 
     /// Admits a client's blocking query, whose URL, headers and body have this size.
@@ -191,7 +195,7 @@ mod tests {
         let from = DatacenterName::new(from).unwrap();
         let holder = ShareHolder::anonymous([10, 0, 0, 1].into());
         let acquire = || match class {
-            Ordinary => limits.acquire_ordinary(&from, holder).ok(),
+            Ordinary => limits.acquire_ordinary(&from, holder, 0).ok(),
             Blocking { bytes } => limits.acquire_blocking(&from, holder, bytes).ok(),
             Internal => limits.acquire_internal(&from).ok(),
         };
@@ -226,5 +230,7 @@ mod tests {
         let requests = BLOCKING_KIB_MAX / BLOCKING_QUERY_KIB + ORDINARY_REQUESTS_MAX + INTERNAL_REQUESTS_MAX;
         assert!(requests < usize::try_from(connection.http2_streams_max).unwrap());
         assert!(BLOCKING_KIB_MAX * 1024 < connection.memory_bytes_max);
+        let bytes = BLOCKING_KIB_MAX * 1024 + ORDINARY_REQUESTS_MAX * ORDINARY_UNIT_BYTES;
+        assert!(bytes < connection.memory_per_client_bytes_max);
     }
 }

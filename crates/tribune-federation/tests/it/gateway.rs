@@ -313,6 +313,21 @@ async fn request_limits_apply_per_datacenter() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn large_requests_take_more_of_a_gateway() {
+    let gateway = slow_gateway(&World::default());
+    let body = Bytes::from(vec![0; 8 << 20]);
+    let put = |uri: &'static str| {
+        let request = Request::put(uri).body(Body::from(body.clone())).unwrap();
+        status_of(gateway.clone(), "dc1", request)
+    };
+    let slow: Vec<_> = (0..31).map(|_| tokio::spawn(put("/v1/kv/slow"))).collect();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(put("/v1/kv/a").await, 429);
+    assert_eq!(status_of(gateway.clone(), "dc1", get("/v1/kv/a").map(Body::new)).await, 200);
+    slow.iter().for_each(tokio::task::JoinHandle::abort);
+}
+
+#[tokio::test(start_paused = true)]
 async fn relayed_requests_count_against_the_limits_of_their_origin() {
     let gateway = slow_gateway(&World::default());
     let fetch = |via: &'static str, uri: &'static str| status_of(gateway.clone(), via, get(uri).map(Body::new));

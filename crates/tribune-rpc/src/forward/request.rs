@@ -42,7 +42,7 @@ const PUBLIC_HEADERS: [&str; 4] =
     [headers::POLICY_WARNINGS, headers::PROVISIONAL, headers::SKIPPED_DATACENTERS, headers::UNREACHABLE];
 
 /// Maximum size of a forwarded request body, in bytes. The destination enforces per-endpoint limits.
-const REQUEST_BYTES_MAX: usize = 8 << 20;
+pub const REQUEST_BYTES_MAX: usize = 8 << 20;
 /// Creates a session, by default for the node at which the request entered.
 const SESSION_CREATE_PATH: &str = "/v1/session/create";
 /// The snapshot endpoint, which transfers the full state in either direction.
@@ -361,6 +361,15 @@ pub async fn collect_request(
         CollectError::Broken(reason) => ApiError::body_not_received(&reason).into(),
     })?;
     ForwardedRequest::new(target, head, body)
+}
+
+/// Returns the size of a request's URL, headers and announced body. A body counts with at most [`REQUEST_BYTES_MAX`]:
+/// a larger one is either refused, or a snapshot whose sender is authorized before it is read.
+pub fn announced_bytes(request: &Request<impl Body>) -> usize {
+    let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
+    let headers: usize = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+    let body = request.body().size_hint().lower().min(REQUEST_BYTES_MAX as u64);
+    target + headers + body as usize
 }
 
 fn request_kind(head: &request::Parts, query: &QueryParameters) -> Result<RequestKind, ForwardError> {
