@@ -30,7 +30,7 @@ use tribune_rpc::calls::leaderless_error;
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::origin_header::accept_reported_origin;
 use tribune_rpc::forward::request::{
-    self, CLUSTER_HEADER, FROM_HEADER, ForwardedRequest, RequestKind, TO_CLUSTER_HEADER,
+    self, CLUSTER_HEADER, DEFAULT_TOKEN_HEADER, FROM_HEADER, ForwardedRequest, RequestKind, TO_CLUSTER_HEADER,
 };
 use tribune_rpc::forward::target::RequestTarget;
 use tribune_rpc::{NodeCall, NodeCaller};
@@ -221,12 +221,12 @@ impl Gateway {
         if is_believed { caller.origin().clone() } else { from.clone() }
     }
 
-    /// Returns whose share of its datacenter's budget a request takes. An unknown token counts as none.
+    /// Returns whose share of its datacenter's budget a request takes. An unknown or default token counts as none.
     fn holder(&self, headers: &HeaderMap, client: Option<ClientAddress>) -> ShareHolder {
         let address = client.map_or(Ipv4Addr::UNSPECIFIED.into(), |client| client.0);
         match self.rpc.authorizer.cached(&request::read_token(headers)) {
-            Some(authority) => ShareHolder::new(address, &authority),
-            None => ShareHolder::anonymous(address),
+            Some(authority) if !headers.contains_key(DEFAULT_TOKEN_HEADER) => ShareHolder::new(address, &authority),
+            _ => ShareHolder::anonymous(address),
         }
     }
 

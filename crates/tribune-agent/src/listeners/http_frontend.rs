@@ -359,7 +359,9 @@ impl HttpFrontend {
     async fn handle_within_limits(&self, active: &ActiveBackend, request: &mut Request) -> Response {
         let route = active.backend.route(request);
         let is_forwarded = !matches!(route, RequestRoute::Local);
-        let Some(demand) = self.admission.classify(request, &active.rates, is_forwarded, self.is_for_nodes()) else {
+        let demand = self.admission.classify(request, &active.rates, is_forwarded, self.is_for_nodes());
+        self.admission.update_default_mark(request, is_forwarded);
+        let Some(demand) = demand else {
             return active.backend.handle(&route, request).await;
         };
         let mut admitted = self.admission.admit(demand, &active.rates).await;

@@ -24,7 +24,7 @@ use tribune_core::fair_share::ShareHolder;
 use tribune_core::{Authority, Authorizer};
 use tribune_http::HttpService;
 use tribune_net::{ClientAddress, FairShare, SharePermit, remote_body};
-use tribune_rpc::forward::request::{REQUEST_BYTES_MAX, announced_bytes};
+use tribune_rpc::forward::request::{DEFAULT_TOKEN_HEADER, REQUEST_BYTES_MAX, announced_bytes, mark_default_token};
 use tribune_rpc::{ForwardError, StreamedResponse, UNREAD_BYTES_MAX, evictable_body, unread_cost};
 
 use super::rate_limits::RateLimits;
@@ -137,6 +137,16 @@ impl RequestAdmission {
         })
     }
 
+    /// Tells the next node that a classified request has this agent's default token, which that node does not know.
+    /// A request that is served here loses the mark, because an unknown header bypasses the cache of responses.
+    pub(super) fn update_default_mark(&self, request: &mut Request, is_forwarded: bool) {
+        if !is_forwarded {
+            request.headers_mut().remove(DEFAULT_TOKEN_HEADER);
+        } else if self.has_default_token(request) {
+            mark_default_token(request.headers_mut());
+        }
+    }
+
     /// Applies the rate limits and takes a permit.
     pub(super) async fn admit(
         &self,
@@ -223,8 +233,14 @@ impl RequestAdmission {
     fn own_token(&self, request: &Request) -> Option<TokenSecret> {
         self.authorizer.default_policy()?;
         let secret = find_token(&QueryParameters::default(), request.headers()).map(TokenSecret::new)?;
-        let is_default = self.tokens.load().get(AgentTokenPurpose::Default) == Some(&secret);
+        let is_default = request.headers().contains_key(DEFAULT_TOKEN_HEADER) || self.has_default_token(request);
         (!is_default && secret != TokenSecret::ANONYMOUS).then_some(secret)
+    }
+
+    fn has_default_token(&self, request: &Request) -> bool {
+        self.tokens.load().get(AgentTokenPurpose::Default).is_some_and(|default| {
+            find_token(&QueryParameters::default(), request.headers()) == Some(default.expose_secret())
+        })
     }
 
     async fn look_up(&self, secret: &TokenSecret, holder: ShareHolder) -> Option<Authority> {
@@ -292,8 +308,10 @@ mod tests {
     use futures::{FutureExt, stream};
     use tribune_core::acl::{AclId, DefaultPolicy, Rights};
     use tribune_core::{AuthorizeError, TokenAuthority};
+    use tribune_rpc::forward::request::from_client_request;
 
     use super::*;
+    use crate::config::settings::AgentTokenSet;
 
     /// Accepts every token, and caches none.
     struct UncachedAuthorizer;
@@ -379,6 +397,24 @@ mod tests {
             let request = request_from(0).header("x-consul-token", "secret").body(body()).unwrap();
             assert!(hold(request).await.unwrap().now_or_never().is_none());
             assert!(held.iter_mut().any(|evicted| evicted.now_or_never().is_some()));
+        }
+    }
+
+    #[tokio::test]
+    async fn the_default_token_of_a_client_agent_is_anonymous_at_its_server() {
+        let mut configured = AgentTokenSet::default();
+        configured.set(AgentTokenPurpose::Default, Some(TokenSecret::new("default")));
+        let tokens = Arc::new(AgentTokenStore::open(configured, None).unwrap());
+        let agent = RequestAdmission::new(false, Arc::new(UncachedAuthorizer), tokens);
+        let server = client_admission();
+        for (secret, is_anonymous) in [("default", true), ("secret", false)] {
+            let request = request_from(1).header("x-consul-token", secret).header("connection", DEFAULT_TOKEN_HEADER);
+            let mut request = request.body(Body::empty()).unwrap();
+            agent.update_default_mark(&mut request, true);
+            let mut sent = from_client_request(request).await.unwrap().to_request().unwrap().map(Body::from);
+            assert_eq!(server.own_token(&sent).is_none(), is_anonymous, "{secret}");
+            server.update_default_mark(&mut sent, false);
+            assert!(!sent.headers().contains_key(DEFAULT_TOKEN_HEADER));
         }
     }
 

@@ -17,6 +17,7 @@ use tribune_core::federation::DatacenterTrust;
 use tribune_federation::{Gateway, RpcService, WanRoute};
 use tribune_net::{ClientAddress, PeerIdentity, PeerRole, RemoteBody};
 use tribune_rpc::NodeCall;
+use tribune_rpc::forward::request::mark_default_token;
 
 use crate::tokens::{Guard, put_reader};
 use crate::topology::{cluster_of, direct_route};
@@ -412,6 +413,22 @@ async fn a_token_displaces_anonymous_requests_at_a_full_gateway() {
         let statuses = futures::future::try_join_all(slow).await.unwrap();
         assert_eq!(statuses.into_iter().filter(|status| *status != 200).collect::<Vec<_>>(), [evicted]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_default_token_is_anonymous_at_a_full_gateway() {
+    let gateway = slow_gateway_with_acls(&World::default());
+    let send = |uri: &'static str, is_default: bool| {
+        let mut request = Request::get(uri).header("x-consul-token", "reader").body(Body::empty()).unwrap();
+        if is_default {
+            mark_default_token(request.headers_mut());
+        }
+        status_of(gateway.clone(), "dc1", request)
+    };
+    let slow: Vec<_> = (0..4096).map(|_| tokio::spawn(send("/v1/kv/slow", true))).collect();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!((send("/v1/kv/a", true).await, send("/v1/kv/a", false).await), (429, 200));
+    slow.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
 #[tokio::test(start_paused = true)]

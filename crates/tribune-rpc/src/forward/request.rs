@@ -35,6 +35,9 @@ pub const CLUSTER_HEADER: HeaderName = HeaderName::from_static("x-tribune-cluste
 pub const TO_CLUSTER_HEADER: HeaderName = HeaderName::from_static("x-tribune-to-cluster");
 /// The caller's token.
 pub const TOKEN_HEADER: HeaderName = HeaderName::from_static(headers::TOKEN);
+/// Marks a request whose token is an agent's `default` token, so that limits treat it as anonymous. It is accepted
+/// from anyone, because it only lowers the sender's priority.
+pub const DEFAULT_TOKEN_HEADER: HeaderName = HeaderName::from_static("x-tribune-default-token");
 /// Prefix of the headers reserved for node-to-node requests.
 const INTERNAL_PREFIX: &str = "x-tribune-";
 /// The headers with that prefix that clients receive.
@@ -124,7 +127,11 @@ impl ForwardedRequest {
         let mut query = ForwardedQuery::parse(head.uri.query().unwrap_or_default())?;
         let kind = request_kind(&head, &query)?;
         let origin = head.extensions.get().cloned();
+        let has_default_token = head.headers.contains_key(DEFAULT_TOKEN_HEADER);
         let mut headers = move_token(&query, strip_hop_headers(head.headers));
+        if has_default_token {
+            mark_default_token(&mut headers);
+        }
         // The agent has already checked the origin, and node-to-node ports reject requests that have one.
         headers.remove(header::ORIGIN);
         query.remove(TOKEN_PARAMETER);
@@ -411,6 +418,11 @@ pub fn strip_hop_headers(mut headers: HeaderMap) -> HeaderMap {
 pub fn read_token(headers: &HeaderMap) -> TokenSecret {
     let shown = headers.get(TOKEN_HEADER).and_then(|value| value.to_str().ok());
     shown.map_or(TokenSecret::ANONYMOUS, TokenSecret::new)
+}
+
+/// Sets [`DEFAULT_TOKEN_HEADER`].
+pub fn mark_default_token(headers: &mut HeaderMap) {
+    headers.insert(DEFAULT_TOKEN_HEADER, HeaderValue::from_static("1"));
 }
 
 /// Returns the datacenters that a request has passed through.
