@@ -17,7 +17,7 @@ use tokio_util::task::TaskTracker;
 use tribune_core::acl::TokenSecret;
 use tribune_core::fair_share::ShareHolder;
 use tribune_core::{Authority, Backoff};
-use tribune_net::{ClientConnection, MemoryReservation, ShareFull, SharePermit};
+use tribune_net::{ClientConnection, FairShare, MemoryReservation, ShareFull, SharePermit};
 
 use crate::agent_api::{AgentApi, NacosCaller};
 use crate::error::Error;
@@ -34,6 +34,9 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 /// How long a subscription to pushes waits for its token to be resolved. Clients cancel a call after three seconds.
 const AUTHORIZATION_WAIT: Duration = Duration::from_secs(1);
+/// The same while an anonymous watch might be refused. It is long, because a flood that slows the servers must not cost
+/// a token its priority.
+const CROWDED_WAIT: Duration = Duration::from_secs(60);
 
 /// Interval at which a subscriber tries to restart an evicted watch.
 const RESTART_INTERVAL: Duration = Duration::from_secs(5);
@@ -140,7 +143,8 @@ impl<S: FollowedSubject> SharedWatches<S> {
         subject: &S,
         caller: &NacosCaller,
     ) -> Result<WatchSubscription<S::Value>, Error> {
-        let authority = match timeout(AUTHORIZATION_WAIT, self.api.authorize(caller.token.as_ref())).await {
+        let wait = authorization_wait(self.api.host.share(), caller.token.as_ref());
+        let authority = match timeout(wait, self.api.authorize(caller.token.as_ref())).await {
             Err(_) | Ok(Err(Error::Failed(_))) => return self.join(subject, caller, caller.holder(None)),
             Ok(authority) => authority?,
         };
@@ -303,5 +307,25 @@ impl<S: FollowedSubject> WatchTask<S> {
             }
             is_new
         });
+    }
+}
+
+/// Returns how long a subscription waits for its token to be resolved before it proceeds as anonymous.
+fn authorization_wait(share: &FairShare, token: Option<&TokenSecret>) -> Duration {
+    if token.is_some() && share.is_crowded() { CROWDED_WAIT } else { AUTHORIZATION_WAIT }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_token_in_a_crowded_share_waits_for_a_slow_lookup() {
+        let share = FairShare::new(4);
+        let token = TokenSecret::new("secret");
+        assert_eq!(authorization_wait(&share, Some(&token)), AUTHORIZATION_WAIT);
+        let _flood = share.acquire(ShareHolder::anonymous([10, 0, 0, 1].into()), 4).unwrap();
+        assert_eq!(authorization_wait(&share, Some(&token)), CROWDED_WAIT);
+        assert_eq!(authorization_wait(&share, None), AUTHORIZATION_WAIT);
     }
 }
