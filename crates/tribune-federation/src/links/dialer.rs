@@ -76,7 +76,7 @@ impl Links {
                 return Err(WanJoinError("this is not the WAN port of a server (ports.serf_wan)".to_owned()));
             };
             let endpoint = |address| NodeEndpoint { address, datacenter: datacenter.clone() };
-            match self.exchange(&self.0.transports.direct, &endpoint(address), Duration::ZERO, true).await {
+            match self.exchange_to_join(&endpoint(address)).await {
                 Ok(_) => Ok(datacenter),
                 Err(LinkFailure { reason, servers, .. }) => {
                     let others: Vec<_> = servers

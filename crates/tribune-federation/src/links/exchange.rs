@@ -20,8 +20,9 @@ use crate::topology::{FeedHeartbeat, WanTopology};
 const ANNOUNCED_SERVERS_MAX: usize = 8;
 /// Maximum length of a peer's error message, in bytes.
 const REASON_BYTES_MAX: usize = 1024;
-/// Maximum size of a restricted peer's response, in bytes. A probe reads one from each server that the peer lists.
-const RESTRICTED_BYTES_MAX: usize = 4 << 20;
+/// Maximum size of the response of a peer that is not trusted, in bytes. A probe reads one from each server that the
+/// peer lists.
+const UNTRUSTED_BYTES_MAX: usize = 4 << 20;
 
 /// The reason a call on a link failed.
 #[derive(Debug, Default)]
@@ -50,11 +51,29 @@ impl Links {
         wait: Duration,
         introduces: bool,
     ) -> Result<PeerQuality, LinkFailure> {
+        let bytes_max = response_bytes_max(self.trust(&to.datacenter), self.0.config.via.contains(&to.datacenter));
+        self.exchange_within(transport, to, wait, introduces, bytes_max).await
+    }
+
+    /// Makes the first link call to a server whose address an operator has given.
+    pub(super) async fn exchange_to_join(&self, to: &NodeEndpoint) -> Result<PeerQuality, LinkFailure> {
+        let bytes_max = response_bytes_max(self.trust(&to.datacenter), true);
+        self.exchange_within(&self.0.transports.direct, to, Duration::ZERO, true, bytes_max).await
+    }
+
+    async fn exchange_within(
+        &self,
+        transport: &LinkChannel,
+        to: &NodeEndpoint,
+        wait: Duration,
+        introduces: bool,
+        bytes_max: usize,
+    ) -> Result<PeerQuality, LinkFailure> {
         let cursor = self.0.table.read().links.get(&to.datacenter).and_then(|link| link.cursor);
         let sent = Instant::now();
-        let mut response = self.call(transport, to, cursor, wait, introduces).await?;
+        let mut response = self.call(transport, to, cursor, wait, introduces, bytes_max).await?;
         if matches!(response, LinkResponse::UnknownCaller) {
-            response = self.call(transport, to, cursor, Duration::ZERO, true).await?;
+            response = self.call(transport, to, cursor, Duration::ZERO, true, bytes_max).await?;
         }
 
         match response {
@@ -81,6 +100,7 @@ impl Links {
         cursor: Option<LinkCursor>,
         wait: Duration,
         introduces: bool,
+        bytes_max: usize,
     ) -> Result<LinkResponse, CallError> {
         let request = {
             let table = self.0.table.read();
@@ -96,8 +116,8 @@ impl Links {
             let response =
                 transport.send(to, request, due + REQUEST_TIME_MAX).await.map_err(|it| it.without_peer(to))?;
             let status = response.status();
-            let is_restricted = self.trust(&to.datacenter) == DatacenterTrust::Restricted;
-            let bytes_max = if is_restricted { RESTRICTED_BYTES_MAX } else { RESPONSE_BYTES_MAX };
+            // The peer may have been restricted during the wait.
+            let bytes_max = bytes_max.min(response_bytes_max(self.trust(&to.datacenter), true));
             let body = collect_body(response.into_body(), bytes_max, BODY_STALL_MAX).await;
             Ok::<_, CallError>((status, body.map_err(|error| CallError::Unknown(error.to_string()))?))
         };
@@ -181,5 +201,29 @@ impl Links {
         self.0.config.acl_primary.is_some()
             && self.trust(sender) == DatacenterTrust::Trusted
             && state.follows_promotion(&self.0.config.datacenter, promotion)
+    }
+}
+
+/// Returns the size limit for a peer's response. `is_chosen` says that an operator has named the peer as the source of
+/// the whole directory, in a join or in `federation.via`. Others send only what differs from this server's digest.
+fn response_bytes_max(trust: DatacenterTrust, is_chosen: bool) -> usize {
+    match trust {
+        DatacenterTrust::Trusted => RESPONSE_BYTES_MAX,
+        DatacenterTrust::Unadmitted if is_chosen => RESPONSE_BYTES_MAX,
+        DatacenterTrust::Unadmitted | DatacenterTrust::Restricted => UNTRUSTED_BYTES_MAX,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_trusted_or_chosen_peer_may_send_a_large_response() {
+        let is_large =
+            |trust| [false, true].map(|is_chosen| response_bytes_max(trust, is_chosen) > UNTRUSTED_BYTES_MAX);
+        assert_eq!(is_large(DatacenterTrust::Trusted), [true, true]);
+        assert_eq!(is_large(DatacenterTrust::Unadmitted), [false, true]);
+        assert_eq!(is_large(DatacenterTrust::Restricted), [false, false]);
     }
 }
