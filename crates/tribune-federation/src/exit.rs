@@ -19,9 +19,10 @@ use std::time::Duration;
 use http::{HeaderName, HeaderValue, Method, Response, header};
 use tokio::time::Instant;
 use tribune_api::query_parameters::routed_path;
+use tribune_api::{EntrySettings, OriginAgent};
 use tribune_core::acl::TokenSecret;
 use tribune_core::federation::DatacenterTrust;
-use tribune_core::{CallError, Catalog, DatacenterName};
+use tribune_core::{CallError, Catalog, DatacenterName, NodeName};
 use tribune_net::{
     BalancedRequest, Balancer, DiscoveredEndpoint, EndpointStatus, NodeEndpoint, NodeTransport, RemoteBody,
     RequestKind, WAN_SILENCE_MAX, wait_for_silence,
@@ -43,6 +44,8 @@ const STATUS_PREFIX: &str = "/v1/status/";
 const ACL_PREFIX: &str = "/v1/acl/";
 /// The exceptions, which show an operator whether a datacenter replicates and what it makes of a request.
 const ACL_DIAGNOSTIC_PATHS: [&str; 2] = ["/v1/acl/replication", "/v1/acl/token/self"];
+/// Replaces the name of the agent at which a request entered.
+const ANONYMOUS_NODE: &str = "unknown";
 /// The request headers that are passed on to a datacenter that is not trusted.
 static UNTRUSTED_HEADERS: [HeaderName; 5] =
     [header::ACCEPT, header::CACHE_CONTROL, VIA_HEADER, TO_CLUSTER_HEADER, RESTRICTED_HEADER];
@@ -160,6 +163,11 @@ impl WanExit {
 
         let with_value = |name: &HeaderName| Some((name.clone(), request.headers.get(name)?.clone()));
         request.headers = UNTRUSTED_HEADERS.iter().filter_map(with_value).collect();
+        // A client agent has replaced `near=_agent` with its name.
+        if request.origin.as_ref().is_some_and(|it| request.query.get_non_empty("near") == Some(it.node.as_str())) {
+            request.query.remove("near");
+        }
+        request.origin = request.origin.as_deref().and_then(anonymous_origin).map(Arc::new);
         Ok(())
     }
 
@@ -246,6 +254,15 @@ impl WanExit {
     pub(crate) fn note_contact(&self, datacenter: &DatacenterName) {
         self.balancer.note_contact(datacenter);
     }
+}
+
+/// Returns as much of an origin as the response to a read in another datacenter depends on.
+fn anonymous_origin(origin: &OriginAgent) -> Option<OriginAgent> {
+    let EntrySettings { discovery_max_stale, use_cache, translates_addresses, is_pretty, .. } = origin.settings;
+    let settings =
+        EntrySettings { discovery_max_stale, use_cache, translates_addresses, is_pretty, ..EntrySettings::default() };
+    let node = NodeName::new(ANONYMOUS_NODE).ok()?;
+    Some(OriginAgent { node, datacenter: origin.datacenter.clone(), settings, writer: None })
 }
 
 /// Returns whether an API request is a read whose path holds no secret.

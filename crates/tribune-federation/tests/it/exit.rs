@@ -13,9 +13,10 @@ use http::{HeaderMap, Request, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use tokio::time::{sleep, timeout};
+use tribune_api::{EntrySettings, OriginAgent, WriterAddress};
 use tribune_core::acl::TokenSecret;
 use tribune_core::dns::DnsSubject;
-use tribune_core::{Authority, RemoteLookup};
+use tribune_core::{Authority, NodeName, RemoteLookup};
 use tribune_federation::{PreparedQueryExecutor, forward_to_consul};
 use tribune_net::remote_body;
 
@@ -71,6 +72,27 @@ async fn no_secret_leaves_for_an_untrusted_datacenter() {
     for sent in world.sent() {
         assert!(!sent.uri.contains("canary") && sent.headers.values().all(|value| value != "canary"), "{sent:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_untrusted_datacenter_learns_only_the_settings_that_shape_its_response() {
+    let world = responding(200, &[]);
+    world.topology("dc1").restrict("edge");
+    let shown = EntrySettings { is_pretty: true, use_cache: false, ..EntrySettings::default() };
+    let origin = OriginAgent {
+        node: NodeName::new("canary").unwrap(),
+        datacenter: dc("dc1"),
+        settings: EntrySettings { value_bytes_max: 7, txn_bytes_max: 7, ..shown },
+        writer: Some(WriterAddress::Observed([10, 0, 0, 1].into())),
+    };
+    let mut request = get("/v1/catalog/nodes?near=canary");
+    request.extensions_mut().insert(Arc::new(origin));
+    assert_eq!(world.forwarder("dc1").handle(&dc("edge"), request).await.status(), 200);
+
+    let sent = world.sent().pop().unwrap();
+    assert!(!sent.uri.contains("canary"), "{sent:?}");
+    let origin = OriginAgent::from_header(sent.headers["x-tribune-origin"].as_bytes()).unwrap();
+    assert_eq!((origin.node.as_str(), origin.settings, origin.writer), ("unknown", shown, None));
 }
 
 #[tokio::test(start_paused = true)]
