@@ -27,6 +27,7 @@ use tribune_net::{ClientAddress, FairShare, SharePermit, remote_body};
 use tribune_rpc::forward::request::{DEFAULT_TOKEN_HEADER, REQUEST_BYTES_MAX, announced_bytes, mark_default_token};
 use tribune_rpc::{ForwardError, StreamedResponse, UNREAD_BYTES_MAX, evictable_body, unread_cost};
 
+use super::failed_lookups::FailedLookups;
 use super::rate_limits::RateLimits;
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::AgentTokenPurpose;
@@ -55,6 +56,7 @@ pub(crate) struct RequestAdmission {
     pub(super) requests: FairShare,
     unread: FairShare,
     lookups: FairShare,
+    failed_lookups: FailedLookups,
     authorizer: Arc<dyn Authorizer>,
     tokens: Arc<AgentTokenStore>,
 }
@@ -100,6 +102,7 @@ impl RequestAdmission {
             requests: FairShare::new(if is_server { SERVER_REQUESTS_MAX } else { CLIENT_REQUESTS_MAX }),
             unread: FairShare::new(UNREAD_BYTES_MAX),
             lookups: FairShare::new(LOOKUPS_MAX),
+            failed_lookups: FailedLookups::default(),
             authorizer,
             tokens,
         }
@@ -157,13 +160,19 @@ impl RequestAdmission {
         let mut authority = demand.secret.as_ref().and_then(|secret| self.authorizer.cached(secret));
         if let (None, Some(secret)) = (&authority, &demand.secret)
             && (demand.is_wait || demand.is_rated || self.requests.is_crowded() || self.unread.is_crowded())
+            && self.failed_lookups.allows(anonymous, secret)
         {
             authority = Box::pin(self.look_up(secret, anonymous)).await;
         }
         let holder = authority.map_or(anonymous, |authority| ShareHolder::new(demand.address, &authority));
 
-        if demand.is_rated {
-            rates.check(demand.is_write, demand.is_forwarded, holder == anonymous).map_err(OverloadRefusal::Rate)?;
+        if demand.is_rated
+            && let Err(wait) = rates.check(demand.is_write, demand.is_forwarded, holder == anonymous)
+        {
+            if let Some(secret) = demand.secret.as_ref().filter(|_| holder == anonymous) {
+                self.failed_lookups.record(anonymous, secret);
+            }
+            return Err(OverloadRefusal::Rate(wait));
         }
         let permit = demand.cost.map(|cost| self.requests.acquire(holder, cost)).transpose();
         Ok(AdmittedRequest {
@@ -302,6 +311,7 @@ fn may_block(query: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
+    use std::sync::atomic::{AtomicUsize, Ordering};
 
     use bytes::Bytes;
     use futures::future::BoxFuture;
@@ -311,7 +321,8 @@ mod tests {
     use tribune_rpc::forward::request::from_client_request;
 
     use super::*;
-    use crate::config::settings::AgentTokenSet;
+    use crate::config::ConfigSources;
+    use crate::config::settings::{AgentTokenSet, RequestRate, Settings};
 
     /// Accepts every token, and caches none.
     struct UncachedAuthorizer;
@@ -416,6 +427,59 @@ mod tests {
             server.update_default_mark(&mut sent, false);
             assert!(!sent.headers().contains_key(DEFAULT_TOKEN_HEADER));
         }
+    }
+
+    /// Counts lookups, and knows only the token `secret`.
+    #[derive(Default)]
+    struct CountingAuthorizer(AtomicUsize);
+
+    impl Authorizer for CountingAuthorizer {
+        fn default_policy(&self) -> Option<DefaultPolicy> {
+            Some(DefaultPolicy::Deny)
+        }
+
+        fn cached(&self, _: &TokenSecret) -> Option<Authority> {
+            None
+        }
+
+        fn authorize<'a>(&'a self, secret: &'a TokenSecret) -> BoxFuture<'a, Result<Authority, AuthorizeError>> {
+            self.0.fetch_add(1, Ordering::Relaxed);
+            match secret.expose_secret() {
+                "secret" => UncachedAuthorizer.authorize(secret),
+                _ => Box::pin(std::future::ready(Err(AuthorizeError::UnknownToken))),
+            }
+        }
+
+        fn wait_for_change<'a>(&'a self, _: &'a Authority) -> BoxFuture<'a, ()> {
+            Box::pin(std::future::pending())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn made_up_tokens_over_the_rate_cause_few_lookups_and_spare_other_clients() {
+        let mut settings = Settings::read(&ConfigSources { is_dev: true, ..ConfigSources::default() }).unwrap().0;
+        settings.acl.enabled = true;
+        settings.rates.is_permissive = false;
+        settings.rates.forwarded = Some(RequestRate { per_second: 0.01, burst: 10 });
+        let rates = RateLimits::new(&settings);
+        let authorizer = Arc::new(CountingAuthorizer::default());
+        let tokens = Arc::new(AgentTokenStore::open(Default::default(), None).unwrap());
+        let admission = RequestAdmission::new(false, authorizer.clone(), tokens);
+        let is_admitted = async |host: u8, secret: &str| {
+            let request = request_from(host).header("x-consul-token", secret).body(Body::empty()).unwrap();
+            admission.admit(admission.classify(&request, &rates, true, false).unwrap(), &rates).await.is_ok()
+        };
+
+        for number in 0..100 {
+            assert_eq!(is_admitted(1, &format!("made-up-{number}")).await, number < 5);
+        }
+        for _ in 0..100 {
+            assert!(!is_admitted(2, "deleted").await);
+        }
+        assert_eq!(authorizer.0.load(Ordering::Relaxed), 5 + 8 + 1);
+        assert!(is_admitted(2, "secret").await && !is_admitted(1, "secret").await);
+        tokio::time::advance(Duration::from_secs(5)).await;
+        assert!(is_admitted(1, "secret").await);
     }
 
     #[test]
