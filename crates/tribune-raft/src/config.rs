@@ -31,6 +31,9 @@ const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_millis(100);
 /// in Consul.
 pub(crate) const RESPONSE_TIME_MAX: Duration = Duration::from_secs(10);
 
+/// How long a write may take before the disk counts as hung, and its server as dead. No leader waits any longer.
+pub const DISK_STALL_MAX: Duration = RESPONSE_TIME_MAX;
+
 /// Configuration of a replica. [`Config::new`] returns the defaults; any field may be changed before starting.
 #[derive(Debug, Clone)]
 pub struct Config {

@@ -49,7 +49,7 @@ pub mod simulation;
 
 pub use admin::{ClusterAdmin, ClusterAdminError, ReplicationProgress, StateBackup};
 pub use cluster::{ClusterServer, ClusterView, LeaderStatus, LogRecoveryStage, RaftRole};
-pub use config::{Config, RaftSettings, ReplicaStorage, ServerInfo};
+pub use config::{Config, DISK_STALL_MAX, RaftSettings, ReplicaStorage, ServerInfo};
 pub use data_directory::read_cluster_id;
 pub use error::{Error, ReplicaStartError};
 pub use leadership::LeadershipWatch;

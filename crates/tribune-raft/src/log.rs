@@ -36,7 +36,7 @@ use tokio::time::Instant;
 use tribune_core::Command;
 
 use crate::blocking_pool::BlockingPool;
-use crate::config::RESPONSE_TIME_MAX;
+use crate::config::DISK_STALL_MAX;
 use crate::faults::Fault;
 use crate::telemetry::log_writes::AppendMetrics;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
@@ -162,7 +162,7 @@ impl LogStore {
     /// Returns whether the current write has taken longer than any leader waits for it.
     pub(crate) fn is_stalled(&self) -> bool {
         let since = self.0.disk.load_full().and_then(|disk| *disk.writing_since.lock());
-        since.is_some_and(|since| since.elapsed() > RESPONSE_TIME_MAX)
+        since.is_some_and(|since| since.elapsed() > DISK_STALL_MAX)
     }
 
     /// Returns whether the log has never held a vote or an entry.

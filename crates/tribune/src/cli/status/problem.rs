@@ -9,6 +9,7 @@ use serde::Serialize;
 use tribune_agent::membership::AWAITS_LOG;
 use tribune_api::federation::FederationProblem;
 use tribune_api::node_lease::NodeLeaseBody;
+use tribune_raft::DISK_STALL_MAX;
 
 use super::cluster_status::{AclCopy, ClusterStatus, CriticalCheck, ServerStatus};
 
@@ -75,9 +76,13 @@ pub(super) fn warnings(status: &ClusterStatus) -> Vec<Problem> {
 }
 
 fn slow_disk(server: &ServerStatus) -> Option<Problem> {
-    let latency = Some(server.vitals.fsync_ms).filter(|latency| *latency >= SLOW_MS)?;
+    let latency = Some(server.vitals.fsync_ms).filter(|latency| *latency >= SLOW_MS && !has_hung_disk(server))?;
     let next = "Writes and elections wait for it. Check the volume's IOPS limit, and what else uses the disk.";
     Some(problem(format!("Server {} has a slow disk: fsync takes {latency} ms.", server.name), next.to_owned()))
+}
+
+fn has_hung_disk(server: &ServerStatus) -> bool {
+    u128::from(server.vitals.fsync_ms) > DISK_STALL_MAX.as_millis()
 }
 
 fn slow_link(server: &ServerStatus) -> Option<Problem> {
@@ -162,6 +167,11 @@ fn damaged(server: &ServerStatus) -> Option<Problem> {
     if server.vitals.diverged {
         let next = "The leader's log says how to replace its data.";
         return Some(problem(format!("The state of server {name} differs from that of the others."), next.to_owned()));
+    }
+    if has_hung_disk(server) {
+        let what = format!("The disk of server {name} hangs: fsync takes {} s.", server.vitals.fsync_ms / 1000);
+        let next = format!("It cannot store writes. Check the volume and the kernel log on {}.", server.address);
+        return Some(problem(what, next));
     }
     let next = format!("Free space in the data directory on {}.", server.address);
     server.vitals.disk_full.then(|| problem(format!("The disk of server {name} is nearly full."), next))
