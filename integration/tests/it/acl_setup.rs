@@ -52,8 +52,8 @@ fn denied_registrations_are_reported_without_blocking_setup() {
     let text = String::from_utf8_lossy(&status.stdout);
     // Long lines are broken.
     let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    assert_eq!(status.status.code(), Some(2), "{text}");
-    // Node writes are denied too until the leader has registered the node. Each denial suggests a command.
+    // The exit code varies, because node writes are denied too until the leader has registered the node.
+    assert!(words.contains("! Warning: service web ") && !words.contains("! service web "), "{text}");
     assert!(words.contains("cannot be registered") && words.contains("tribune acl set"), "{text}");
 
     let started = Instant::now();

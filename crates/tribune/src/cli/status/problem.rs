@@ -55,9 +55,7 @@ pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
     problems.extend(missing_servers(status));
     problems.extend(federation(status, now));
     problems.extend(status.acl_copy.as_ref().and_then(outdated_acl));
-    problems.extend(status.leases.iter().filter_map(overdue_lease));
-    problems.extend(blocked_registrations(status));
-    problems.extend(left_out_definitions(status));
+    problems.extend(blocked_node(status));
     problems.extend(status.servers.iter().filter_map(|server| old_certificate(server, now)));
 
     let unanswered = status.unanswered.iter();
@@ -72,7 +70,9 @@ pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
 pub(super) fn warnings(status: &ClusterStatus) -> Vec<Problem> {
     let disks = status.servers.iter().filter_map(slow_disk);
     let links = status.servers.iter().filter_map(slow_link);
-    disks.chain(links).chain(critical(status)).collect()
+    let leases = status.leases.iter().filter_map(overdue_lease);
+    let applications = [blocked_definitions(status), left_out_definitions(status), critical(status)];
+    disks.chain(links).chain(leases).chain(applications.into_iter().flatten()).collect()
 }
 
 fn slow_disk(server: &ServerStatus) -> Option<Problem> {
@@ -243,17 +243,29 @@ fn overdue_lease(lease: &NodeLeaseBody) -> Option<Problem> {
     Some(problem(what, next))
 }
 
-fn blocked_registrations(status: &ClusterStatus) -> Option<Problem> {
-    let (subject, reason) = status.blocked_by_acls.first_key_value()?;
-    let more = and_more(status.blocked_by_acls.len());
-    let what = format!("{subject}{more} on {} cannot be registered: {reason}", status.node);
-    let next = match subject.split_once(' ') {
-        Some(("node", _)) => "Give the agent a token for its node: tribune acl setup".to_owned(),
-        _ => "Register it with a token that has write access, or give the agent a default token for requests without \
-             one: tribune acl set-agent-token default TOKEN"
-            .to_owned(),
-    };
-    Some(problem(what.trim_end_matches('.').to_owned() + ".", next))
+fn blocked_node(status: &ClusterStatus) -> Option<Problem> {
+    let what = describe_blocked(status, is_node)?;
+    Some(problem(what, "Give the agent a token for its node: tribune acl setup".to_owned()))
+}
+
+/// Reports the services and checks that ACLs keep out of the catalog.
+fn blocked_definitions(status: &ClusterStatus) -> Option<Problem> {
+    let what = describe_blocked(status, |subject| !is_node(subject))?;
+    let next = "Register it with a token that has write access, or give the agent a default token for requests without \
+                one: tribune acl set-agent-token default TOKEN";
+    Some(problem(what, next.to_owned()))
+}
+
+fn is_node(subject: &str) -> bool {
+    subject.starts_with("node ")
+}
+
+/// Describes the denied registrations whose subject is selected, if there are any.
+fn describe_blocked(status: &ClusterStatus, is_selected: fn(&str) -> bool) -> Option<String> {
+    let mut blocked = status.blocked_by_acls.iter().filter(|(subject, _)| is_selected(subject));
+    let (subject, reason) = blocked.next()?;
+    let more = and_more(1 + blocked.count());
+    Some(format!("{subject}{more} on {} cannot be registered: {}.", status.node, reason.trim_end_matches('.')))
 }
 
 /// Returns " and N more" for all but the first of `count` items.

@@ -463,24 +463,41 @@ mod tests {
     }
 
     #[test]
-    fn registrations_blocked_by_acls_are_a_problem() {
+    fn services_blocked_by_acls_are_a_warning() {
         let reason = "Permission denied: anonymous token lacks permission 'service:write' on \"web\".";
         let blocked_by_acls = ["service web", "service x"].map(|it| (it.to_owned(), reason.to_owned())).into();
         let report = report(&ClusterStatus { blocked_by_acls, ..healthy_status() }).replace("\n  ", " ");
-        assert!(report.starts_with("dc1: 1 problem"), "{report}");
+        assert!(report.starts_with("dc1: healthy") && report.contains("! Warning: service web"), "{report}");
         assert!(report.contains("service web and 1 more on alpha cannot be registered: Permission denied"), "{report}");
         assert!(report.contains("set-agent-token default TOKEN"), "{report}");
     }
 
     #[test]
-    fn invalid_definitions_are_a_problem() {
+    fn invalid_definitions_are_a_warning() {
         let left_out = ["a.hcl:3:1", "b.hcl:1:1"].map(|it| (it.to_owned(), "service \"web\": why".to_owned())).into();
         let report = report(&ClusterStatus { left_out, ..healthy_status() }).replace("\n  ", " ");
-        assert!(report.starts_with("dc1: 1 problem"), "{report}");
+        assert!(report.starts_with("dc1: healthy") && report.contains("! Warning: alpha skipped"), "{report}");
         assert!(
             report.contains("alpha skipped the invalid definition at a.hcl:3:1 and 1 more: service \"web\": why."),
             "{report}"
         );
+    }
+
+    #[test]
+    fn a_node_blocked_by_acls_is_a_problem() {
+        let blocked_by_acls = ["check c", "node alpha"].map(|it| (it.to_owned(), "ACL not found".to_owned())).into();
+        let report = report(&ClusterStatus { blocked_by_acls, ..healthy_status() });
+        assert!(report.starts_with("dc1: 1 problem"), "{report}");
+        assert!(report.contains("! node alpha on alpha cannot be registered: ACL not found."), "{report}");
+        assert!(report.contains("! Warning: check c on alpha cannot be registered"), "{report}");
+    }
+
+    #[test]
+    fn an_overdue_lease_is_a_warning() {
+        let lease = serde_json::json!({"Node": "k8s", "TTL": "1h", "IdleSeconds": 90});
+        let leases = vec![serde_json::from_value(lease).unwrap()];
+        let report = report(&ClusterStatus { leases, ..healthy_status() });
+        assert!(report.starts_with("dc1: healthy") && report.contains("! Warning: The lease of node k8s"), "{report}");
     }
 
     #[test]
