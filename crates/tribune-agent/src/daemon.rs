@@ -57,6 +57,13 @@ const SILENT_WAIT: Duration = Duration::from_secs(1);
 /// open then are disconnected.
 const RESPONSE_GRACE: Duration = Duration::from_millis(400);
 
+/// The longest time that leaving the datacenter adds to a shutdown: the sum of the timeouts of its steps.
+pub const LEAVE_TIME_MAX: Duration = crate::server::SUCCESSOR_WAIT
+    .saturating_add(crate::node::nacos::LEAVE_DELAY)
+    .saturating_add(crate::federation::description::ANNOUNCE_TIMEOUT)
+    .saturating_add(crate::listeners::request_drain::DRAIN_TIMEOUT)
+    .saturating_add(crate::server::LEAVE_TIMEOUT);
+
 /// The reason a node stops on its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DaemonExit {

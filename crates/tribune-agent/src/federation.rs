@@ -2,7 +2,7 @@
 //! port for their calls. All traffic uses mTLS.
 
 mod cache_files;
-mod description;
+pub(crate) mod description;
 mod joiner;
 mod members;
 mod replica_log;

@@ -41,7 +41,7 @@ mod daemon;
 pub mod node;
 
 pub use banner::startup_banner;
-pub use daemon::{Daemon, DaemonExit};
+pub use daemon::{Daemon, DaemonExit, LEAVE_TIME_MAX};
 
 #[cfg(test)]
 #[path = "../../tribune-core/src/fuzzer.rs"]

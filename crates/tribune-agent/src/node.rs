@@ -9,7 +9,7 @@ mod events;
 mod host_info;
 mod local_agent;
 mod login;
-mod nacos;
+pub(crate) mod nacos;
 mod operator;
 mod provisional;
 mod readiness;

@@ -45,13 +45,13 @@ use rpc_server::RpcServer;
 use server_addresses::ServerAddresses;
 
 /// How long a server that leaves waits for others to take over. Autopilot promotes a new server after ten seconds.
-const SUCCESSOR_WAIT: Duration = Duration::from_secs(15);
+pub(crate) const SUCCESSOR_WAIT: Duration = Duration::from_secs(15);
 
 /// Interval between checks for a restore.
 const RESTORE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a server that leaves waits to be removed from the Raft configuration.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a removal is retried after it was rejected for lack of a quorum.
 const QUORUM_CONTACT_WAIT: Duration = Duration::from_secs(1);

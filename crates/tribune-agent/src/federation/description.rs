@@ -31,7 +31,7 @@ const LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for which changes are collected. It also lets the probe that brought a change bring its link up.
 const BATCH_TIME: Duration = Duration::from_millis(200);
 /// Timeout for telling the other servers.
-const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time for which a leaving server waits for the log to record that.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between checks of the log during that time.

@@ -14,7 +14,7 @@ use tribune_net::STOPPING_HEADER;
 use tribune_rpc::{NodeCall, RetryClass, is_api_path};
 
 /// How long a stop waits for writes in flight.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This request waits for the stop, so the stop must not wait for it.
 const LEAVE_PATH: &str = "/v1/agent/leave";

@@ -31,7 +31,7 @@ use crate::listeners::http_frontend::HttpFrontend;
 const FORWARD_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// How long a node that leaves waits for its clients to move: two heartbeat intervals.
-const LEAVE_DELAY: Duration = Duration::from_secs(10);
+pub(crate) const LEAVE_DELAY: Duration = Duration::from_secs(10);
 
 /// Interval between checks whether this node has been declared failed.
 const REJOIN_INTERVAL: Duration = Duration::from_secs(2);

@@ -18,7 +18,7 @@ use tribune_agent::data_dir::{RejectedDataDir, check_format, create_directory};
 use tribune_agent::logging::{LogHandle, LoggingThread};
 use tribune_agent::runtimes::Runtimes;
 use tribune_agent::telemetry;
-use tribune_agent::{Daemon, DaemonExit};
+use tribune_agent::{Daemon, DaemonExit, LEAVE_TIME_MAX};
 
 use super::output::CommandResult;
 use crate::signals::HandledSignals;
@@ -27,7 +27,7 @@ pub(super) use flags::AgentArguments;
 
 use notify::notify_systemd;
 
-/// Timeout for a graceful shutdown, after which the process exits anyway. systemd and Kubernetes allow 30 s.
+/// Timeout for a graceful shutdown without a leave, after which the process exits anyway. Kubernetes allows 30 s.
 const STOP_WAIT: Duration = Duration::from_secs(28);
 
 /// Open file limit that a busy server needs: one file per watcher or client connection.
@@ -168,18 +168,24 @@ async fn reload_config(daemon: &Daemon) {
     notify_systemd("READY=1");
 }
 
-/// Shuts down gracefully within [`STOP_WAIT`]. A second signal exits immediately.
+/// Returns the timeout of a shutdown. It must not end a server's removal from Raft halfway.
+fn stop_timeout(leaves: bool) -> Duration {
+    if leaves { LEAVE_TIME_MAX + STOP_WAIT } else { STOP_WAIT }
+}
+
+/// Shuts down gracefully within [`stop_timeout`]. A second signal exits immediately.
 async fn stop_daemon(daemon: Daemon, reason: &str, leaves: bool, signals: &mut HandledSignals) -> ExitCode {
     if leaves {
         info!(reason, "Gracefully shutting down agent: leaving the datacenter");
     } else {
         info!(reason, "Graceful shutdown disabled. Exiting: the node stays in the catalog");
     }
+    let timeout = stop_timeout(leaves);
     tokio::select! {
-        stopped = tokio::time::timeout(STOP_WAIT, daemon.stop(leaves)) => match stopped {
+        stopped = tokio::time::timeout(timeout, daemon.stop(leaves)) => match stopped {
             Ok(true) => return ExitCode::SUCCESS,
             Ok(false) => {}
-            Err(_) => warn!(waited = ?STOP_WAIT, "shutdown timed out; acknowledged writes are on disk"),
+            Err(_) => warn!(waited = ?timeout, "shutdown timed out; acknowledged writes are on disk"),
         },
         signal = next_stop_signal(signals) => {
             warn!(%signal, "caught a second signal, exiting immediately; acknowledged writes are on disk");
@@ -216,5 +222,18 @@ impl Drop for PidFile {
         if let Err(error) = std::fs::remove_file(&self.0) {
             eprintln!("failed to remove pid_file {}: {error}", self.0.display());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_leave_ends_before_the_agent_and_systemd_give_up() {
+        let unit = include_str!("../../../../configs/tribune.service");
+        let seconds = unit.lines().find_map(|line| line.strip_prefix("TimeoutStopSec=")).unwrap();
+        assert!(LEAVE_TIME_MAX < stop_timeout(true));
+        assert!(stop_timeout(true) < Duration::from_secs(seconds.parse().unwrap()));
     }
 }
