@@ -61,6 +61,19 @@ fn a_mass_failure_keeps_only_the_instances_of_services_that_would_have_none() {
 
 #[test]
 #[ignore = "slow; run .ci/run"]
+fn status_reports_an_agent_that_is_registered_but_no_member() {
+    let federation = start_secured(vec![Member::new("dc1", 1, 1)], &json!({}));
+    let cluster = federation.dc(0);
+    for (node, key) in [("external", "rack"), ("refused", "consul-network-segment")] {
+        let registration = json!({"Node": node, "Address": "192.0.2.1", "NodeMeta": {key: ""}});
+        cluster.node(0).put("/v1/catalog/register", &registration).unwrap();
+    }
+    let status = status_output(cluster);
+    assert!(status.contains("Gossip does not monitor the agent of refused: "), "{status}");
+}
+
+#[test]
+#[ignore = "slow; run .ci/run"]
 fn a_replaced_agent_takes_over_from_its_dead_address() {
     let mut federation = start_secured(vec![Member::new("dc1", 1, 1)], &json!({}));
     let cluster = federation.dc_mut(0);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tribune_agent::membership::{CERTIFICATE_END_TAG, RECOVERY_TAG};
 use tribune_api::GoDuration;
 use tribune_api::acl::ACL_DISABLED;
@@ -16,13 +16,13 @@ use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance
 use tribune_api::federation::FederationProblem;
 use tribune_api::operator::VitalsBody;
 use tribune_client::agent::{self, MemberBody};
-use tribune_client::catalog::{self, NodeLeaseBody};
+use tribune_client::catalog::{self, NodeBody, NodeLeaseBody};
 use tribune_client::federation::DatacenterBody;
 use tribune_client::health::{self, HealthCheck};
 use tribune_client::operator::{self, AclReplicationBody, AutopilotServer, AutopilotState};
 use tribune_client::takeover::{self, TakeoverRoute};
 use tribune_client::{ApiQuery, Client, Error, status};
-use tribune_core::membership::KEPT_OUTPUT;
+use tribune_core::membership::{AGENT_META_KEY, KEPT_OUTPUT};
 use tribune_core::state::LIVENESS_CHECK;
 use tribune_core::takeover::{ActiveRegistry, TRIBUNE_IS_IDLE};
 use tribune_gossip::MemberStatus;
@@ -33,6 +33,13 @@ use crate::cli::output::{error_text, request_failed};
 
 /// Timeout for one request. Anything slower is effectively down for its clients.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Pause before looking again at a node without a liveness check. A new agent may register before the leader has added
+/// the check, which it does about once a second.
+const MONITORING_PAUSE: Duration = Duration::from_secs(1);
+
+/// Number of such pauses after which the node counts as not monitored.
+const MONITORING_PAUSES_MAX: usize = 4;
 
 /// The status of a datacenter, its view of the other datacenters, and its critical checks.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -61,6 +68,8 @@ pub(super) struct ClusterStatus {
     pub(super) maintenance: Vec<MaintenanceStatus>,
     /// Failed nodes that the mass-failure guard keeps in service.
     pub(super) kept_nodes: Vec<String>,
+    /// Nodes that an agent has registered but that have no liveness check, so that their failure would go unnoticed.
+    pub(super) unmonitored_nodes: Vec<String>,
     /// The status of ACL replication from the primary datacenter, or `None` if this datacenter does not replicate.
     pub(super) acl_copy: Option<AclCopy>,
     /// This agent's registrations that ACLs deny, with the reasons.
@@ -246,12 +255,14 @@ impl ClusterStatus {
             fetch(client, operator::acl_replication(), remote),
         );
         let leases = if has_leader { fetch(client, catalog::leases(), remote).await } else { Ok(Vec::new()) };
+        let unmonitored = if has_leader { query_unmonitored(client, remote).await } else { Ok(Vec::new()) };
         let mut unanswered = Vec::new();
         let mut members = or_note(members, "the members", &mut unanswered);
         let is_consul = matches!(federation, Ok(None));
         let federation = or_note(federation, "the datacenters", &mut unanswered).unwrap_or_default();
         let mut checks = or_note(checks, "the critical checks", &mut unanswered);
         let kept = or_note(kept, "the nodes kept after a mass failure", &mut unanswered);
+        let unmonitored_nodes = or_note(unmonitored, "the monitoring of nodes", &mut unanswered);
 
         let has_acls = !acl_copy.as_ref().is_err_and(|reason| reason.contains(ACL_DISABLED));
         let acl_copy = (has_leader && has_acls).then(|| or_note(acl_copy, "ACL replication", &mut unanswered));
@@ -280,6 +291,7 @@ impl ClusterStatus {
             maintenance: maintenance(&checks, &since),
             critical_checks: critical_checks(checks, &since),
             kept_nodes: kept.into_iter().map(|check| check.node).collect(),
+            unmonitored_nodes,
             acl_copy: acl_copy.and_then(read_acl_copy),
             // Consul has no leases.
             leases: leases.unwrap_or_default(),
@@ -287,6 +299,32 @@ impl ClusterStatus {
             ..Self::default()
         }
     }
+}
+
+/// Returns the nodes of agents that stay without a liveness check.
+async fn query_unmonitored(client: &Client, remote: Option<&str>) -> Result<Vec<String>, String> {
+    let mut names = fetch_unmonitored(client, remote).await?;
+    for _ in 0..MONITORING_PAUSES_MAX {
+        if names.is_empty() {
+            break;
+        }
+        sleep(MONITORING_PAUSE).await;
+        names = &names & &fetch_unmonitored(client, remote).await?;
+    }
+    Ok(names.into_iter().collect())
+}
+
+async fn fetch_unmonitored(client: &Client, remote: Option<&str>) -> Result<BTreeSet<String>, String> {
+    let nodes = fetch(client, catalog::nodes().stale(), remote).await?;
+    let liveness = health::state("any").stale().filter(format!("CheckID == {LIVENESS_CHECK:?}"));
+    Ok(unmonitored_nodes(nodes, &fetch(client, liveness, remote).await?))
+}
+
+fn unmonitored_nodes(nodes: Vec<NodeBody>, liveness: &[HealthCheck]) -> BTreeSet<String> {
+    let monitored: BTreeSet<&String> =
+        liveness.iter().filter(|it| it.service_id.is_empty()).map(|it| &it.node).collect();
+    let agents = nodes.into_iter().filter(|node| node.meta.contains_key(AGENT_META_KEY));
+    agents.map(|node| node.node).filter(|name| !monitored.contains(name)).collect()
 }
 
 /// Adds the replication error to a denial: a secondary that has never replicated rejects every token.
@@ -468,6 +506,23 @@ fn critical_checks(mut checks: Vec<HealthCheck>, since: &CheckTimes) -> Vec<Crit
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_agents_need_a_liveness_check() {
+        let node = |(name, key): (&str, &str)| NodeBody {
+            node: name.into(),
+            meta: [(key.to_owned(), String::new())].into(),
+            ..NodeBody::default()
+        };
+        let nodes = [("monitored", AGENT_META_KEY), ("unmonitored", AGENT_META_KEY), ("external", "rack")].map(node);
+        let check = |(node, instance): (&str, &str)| HealthCheck {
+            node: node.into(),
+            service_id: instance.into(),
+            ..HealthCheck::default()
+        };
+        let liveness = [("monitored", ""), ("unmonitored", "web")].map(check);
+        assert_eq!(unmonitored_nodes(nodes.into(), &liveness), ["unmonitored".to_owned()].into());
+    }
 
     #[test]
     fn maintenance_hides_only_the_failures_of_its_node_or_instance() {

@@ -53,6 +53,7 @@ pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
         damaged(server).or_else(|| recovering(server)).or_else(|| unhealthy(server)).or_else(|| joining(status, server))
     }));
     problems.extend(missing_servers(status));
+    problems.extend(unmonitored_nodes(status));
     problems.extend(federation(status, now));
     problems.extend(status.acl_copy.as_ref().and_then(outdated_acl));
     problems.extend(blocked_node(status));
@@ -136,6 +137,15 @@ fn mass_failure(status: &ClusterStatus) -> Option<Problem> {
     );
     let next =
         "Check the network with tribune members. The guard ends when they return, or after mass_failure_timeout.";
+    Some(problem(what, next.to_owned()))
+}
+
+fn unmonitored_nodes(status: &ClusterStatus) -> Option<Problem> {
+    let first = status.unmonitored_nodes.first()?;
+    let more = and_more(status.unmonitored_nodes.len());
+    let what = format!("Gossip does not monitor the agent of {first}{more}: its services stay healthy if it fails.");
+    let next =
+        "Check that tribune members lists it on the leader, and the logs of both. If it is gone, deregister the node.";
     Some(problem(what, next.to_owned()))
 }
 

@@ -313,6 +313,7 @@ mod tests {
     fn healthy_status() -> ClusterStatus {
         ClusterStatus {
             kept_nodes: Vec::new(),
+            unmonitored_nodes: Vec::new(),
             datacenter: "dc1".into(),
             node: "alpha".into(),
             is_remote: false,
@@ -470,6 +471,14 @@ mod tests {
         assert!(report.starts_with("dc1: healthy") && report.contains("! Warning: service web"), "{report}");
         assert!(report.contains("service web and 1 more on alpha cannot be registered: Permission denied"), "{report}");
         assert!(report.contains("set-agent-token default TOKEN"), "{report}");
+    }
+
+    #[test]
+    fn unmonitored_agents_are_a_problem() {
+        let unmonitored_nodes = vec!["web-1".to_owned(), "web-2".to_owned()];
+        let report = report(&ClusterStatus { unmonitored_nodes, ..healthy_status() });
+        assert!(report.starts_with("dc1: 1 problem"), "{report}");
+        assert!(report.contains("Gossip does not monitor the agent of web-1 and 1 more"), "{report}");
     }
 
     #[test]
