@@ -25,7 +25,7 @@ use tribune_net::{
     DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint, NodeTransport, PeerIdentity, PeerRole, RemoteBody, remote_body,
 };
 use tribune_raft::{Config, ReplicaStorage, ServerInfo};
-use tribune_rpc::ForwardError;
+use tribune_rpc::{ForwardError, NodeCall};
 
 use super::*;
 
@@ -64,6 +64,8 @@ fn token(number: u32, secret: &str, policy: &AclId) -> AclToken {
 struct Link {
     gateway: Mutex<Option<Router>>,
     is_cut: AtomicBool,
+    /// While this is locked, replication calls wait, and pings pass.
+    stall: tokio::sync::Mutex<()>,
 }
 
 impl NodeTransport for Link {
@@ -76,11 +78,19 @@ impl NodeTransport for Link {
         Box::pin(async move {
             let gateway = self.gateway.lock().clone().filter(|_| !self.is_cut.load(Ordering::Relaxed));
             let gateway = gateway.ok_or_else(|| CallError::NotSent("the link is cut".to_owned()))?;
+            if request.uri().path() == NodeCall::AclCopy.path() {
+                drop(self.stall.lock().await);
+            }
             let peer = PeerIdentity { role: PeerRole::Server, datacenter: dc("dc2"), expires: UNIX_EPOCH };
             request.extensions_mut().insert(peer);
             let Ok(response) = gateway.oneshot(request.map(Body::from)).await;
             Ok(response.map(remote_body))
         })
+    }
+
+    /// Other traffic keeps a stalled connection from looking dead.
+    fn last_received(&self, _: &NodeEndpoint) -> Option<Instant> {
+        self.stall.try_lock().is_err().then(Instant::now)
     }
 }
 
@@ -175,7 +185,8 @@ impl Datacenter {
 
         let scope = AccessScope { datacenter: dc(name), default: DefaultPolicy::Deny };
         let authorizer = Arc::new(CatalogAuthorizer::new(Arc::new(replica.clone()), scope));
-        let link = Arc::new(Link { gateway: Mutex::new(None), is_cut: AtomicBool::new(false) });
+        let link =
+            Arc::new(Link { gateway: Mutex::new(None), is_cut: AtomicBool::new(false), stall: Default::default() });
         let catalog = Arc::new(replica.clone());
         let forwarder = Forwarder::new(dc(name), catalog, link.clone(), Arc::new(BothKnown), Default::default());
         Self { replica, authorizer, forwarder, link }
@@ -395,6 +406,20 @@ async fn a_write_can_be_read_after_a_sync_and_a_promotion_ends_replication() {
     primary.change(Vec::new(), vec![AclKey::Token(id(2))]).await;
     copy.change_federation(FederationChange::Promote(back)).await;
     eventually("replication resumes", async || !copy.accessors().contains(&id(2))).await;
+    federation.stop(replicating).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; run .ci/run"]
+async fn the_status_reports_stalled_replication_until_it_resumes() {
+    let federation = Federation::start().await;
+    federation.admit_by_name().await;
+    let Federation { copy, status, .. } = &federation;
+    let stall = copy.link.stall.lock().await;
+    let replicating = federation.replicate();
+    federation.wait_for_error("stalled").await;
+    drop(stall);
+    eventually("replication resumes", async || status.load().current_error().is_none()).await;
     federation.stop(replicating).await;
 }
 
