@@ -20,7 +20,7 @@ use cluster_affinity::ClusterAffinity;
 
 /// Creates a client agent's uplink to the servers discovered through `pool`.
 pub(crate) fn create_uplink(settings: &Settings, pool: &GossipPool, security: &NodeSecurity) -> Uplink {
-    let client = Arc::new(security.lan_client());
+    let client = Arc::new(security.uplink_client());
     let own_datacenter = settings.datacenter.clone();
     let discovery = Arc::new(LanDiscovery {
         pool: pool.clone(),

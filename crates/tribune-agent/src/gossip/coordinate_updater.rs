@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 use tribune_core::coordinate::{Coordinate, NodeCoordinate};
-use tribune_core::{AgentCommand, CallError, Catalog, Index, NodeName, Topic};
+use tribune_core::{AgentCommand, CallError, Catalog, CommandOutcome, Index, NodeName, Topic};
 use tribune_gossip::GossipPool;
 use tribune_local::SyncAuthorizer;
 
@@ -24,19 +24,27 @@ const FIRST_ROUND_DELAY: Duration = Duration::from_secs(3);
 /// Minimum movement that triggers a write, because every write is stored by all servers.
 const MOVEMENT_MIN: Duration = Duration::from_micros(500);
 
+/// Number of rounds after which the stored coordinate is read again, in case the catalog has lost it. That read returns
+/// all records of the node, and would otherwise be most of an idle agent's traffic.
+const ROUNDS_PER_READ: u32 = 8;
+
 pub(crate) struct CoordinateUpdater {
     catalog: Arc<dyn Catalog>,
     authorizer: Arc<dyn SyncAuthorizer>,
     node: NodeName,
     /// The estimate at the last update.
     previous: Coordinate,
+    /// The coordinate that was last read from the catalog or written to it.
+    stored: Option<Coordinate>,
+    rounds_since_read: u32,
     /// Whether the last update was denied by ACLs. Used to log the denial only once.
     is_denied: bool,
 }
 
 impl CoordinateUpdater {
     pub(crate) fn new(catalog: Arc<dyn Catalog>, authorizer: Arc<dyn SyncAuthorizer>, node: NodeName) -> Self {
-        Self { catalog, authorizer, node, previous: Coordinate::unknown(), is_denied: false }
+        let previous = Coordinate::unknown();
+        Self { catalog, authorizer, node, previous, stored: None, rounds_since_read: 0, is_denied: false }
     }
 
     /// Writes the pool's estimate regularly, until `stop`.
@@ -74,13 +82,25 @@ impl CoordinateUpdater {
 
         let is_outdated =
             |stored| measured.is_some() && (stored == Coordinate::unknown() || has_moved(&stored, &coordinate));
-        if !self.read_coordinate().await?.is_none_or(is_outdated) {
+        if !self.stored_coordinate().await?.is_none_or(is_outdated) {
             return Ok(());
         }
 
         let placed = NodeCoordinate { node: self.node.clone(), coordinate };
         let authority = self.authorizer.node_writer().await.map_err(CallError::from)?;
-        self.catalog.propose(AgentCommand::PutCoordinates([placed]), &authority).await.map(drop)
+        let outcome = self.catalog.propose(AgentCommand::PutCoordinates([placed]), &authority).await;
+        self.stored = matches!(outcome, Ok(CommandOutcome::Applied)).then_some(coordinate);
+        outcome.map(drop)
+    }
+
+    /// Returns this node's coordinate in the catalog, which is read only if it is unknown or due.
+    async fn stored_coordinate(&mut self) -> Result<Option<Coordinate>, CallError> {
+        self.rounds_since_read = self.rounds_since_read.saturating_add(1);
+        if self.stored.is_none() || self.rounds_since_read >= ROUNDS_PER_READ {
+            self.stored = self.read_coordinate().await?;
+            self.rounds_since_read = 0;
+        }
+        Ok(self.stored)
     }
 
     /// Reads this node's coordinate from the catalog, if it has one. A stale value is acceptable.
@@ -137,6 +157,25 @@ mod tests {
         for (measured, stored) in rounds {
             updater.run_round(measured).await;
             assert_eq!(replica.state().coordinate("n1").copied(), stored, "{measured:?}");
+        }
+        replica.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn the_stored_coordinate_is_read_only_every_few_rounds() {
+        let replica = replica().await;
+        register(&replica, "n1").await;
+        let node = NodeName::new("n1").unwrap();
+        let mut updater =
+            CoordinateUpdater::new(Arc::new(replica.clone()), Arc::new(tribune_local::OwnAuthority), node.clone());
+        let measured = Coordinate::at_distance(Duration::from_millis(1));
+        updater.run_round(Some(measured)).await;
+
+        let overwrite = Command::PutCoordinates(vec![NodeCoordinate { node, coordinate: Coordinate::unknown() }]);
+        replica.propose(&Authority::unrestricted(), overwrite).await.unwrap();
+        for round in 1..=ROUNDS_PER_READ {
+            updater.run_round(Some(measured)).await;
+            assert_eq!(replica.state().coordinate("n1") == Some(&measured), round == ROUNDS_PER_READ, "{round}");
         }
         replica.shutdown().await;
     }

@@ -181,12 +181,21 @@ impl NodeSecurity {
 
     /// Returns a client for calls to servers of this datacenter.
     pub(crate) fn lan_client(&self) -> NodeClient {
+        self.lan_client_with(NodeClientConfig::default())
+    }
+
+    /// Like [`NodeSecurity::lan_client`], for a client agent's uplink, whose idle connections send no pings.
+    pub(crate) fn uplink_client(&self) -> NodeClient {
+        self.lan_client_with(NodeClientConfig::for_client_agent())
+    }
+
+    fn lan_client_with(&self, config: NodeClientConfig) -> NodeClient {
         let client = match &self.rpc {
             Some(tls) if self.is_rpc_tls_optional => NodeClient::tls(tls.clone(), true).with_optional_tls(),
             Some(tls) => NodeClient::tls(tls.clone(), true),
             None => NodeClient::plain(),
         };
-        let config = NodeClientConfig { source_address: self.lan_source, ..Default::default() };
+        let config = NodeClientConfig { source_address: self.lan_source, ..config };
         client.with_config(config).with_refusals(self.refusals.clone())
     }
 
