@@ -21,7 +21,7 @@ use crate::time::Timestamp;
 pub use entry::{ClaimRejection, DATACENTERS_MAX, DatacenterEntry, WanServer, WanServerStatus};
 pub use promotion::{AclVersion, Promotion};
 pub use records::{FederatedRecords, RemoteCatalogs, RemoteServiceList, SearchScope, ServiceSearch};
-pub use status::{DatacenterStatus, FederationStatus, LinkState, NameConflict};
+pub use status::{CacheProblem, DatacenterStatus, FederationStatus, LinkState, NameConflict};
 pub use trust::{DatacenterTrust, RESTRICTIONS_MAX, Restrictions};
 
 /// The datacenter name that selects all datacenters in a read.

@@ -8,6 +8,7 @@ mod acl;
 mod address_index;
 mod autopilot;
 mod catalog;
+mod change_journal;
 mod change_recorder;
 mod command_permissions;
 mod comparison;
@@ -27,6 +28,8 @@ mod session;
 mod session_checks;
 mod size_estimate;
 mod slice;
+mod slice_changes;
+mod slice_replica;
 mod snapshot;
 mod tables;
 mod topic;
@@ -53,13 +56,16 @@ pub use federation::FederationTable;
 pub use provisional::{
     InvalidProvisionalStatus, ProvisionalCatalog, ProvisionalChanges, ProvisionalOrigin, ProvisionalStatus,
 };
-pub use service_summary::{InstanceCounts, NodeRecords, OutlineCounts, ServiceOutline, SummaryChanges};
+pub use service_summary::{InstanceCounts, OutlineCounts, ServiceOutline, SummaryChanges};
+pub use slice_changes::{SliceChanges, SliceCursor, SliceExports, SlicePosition, SliceQuery};
+pub use slice_replica::{SliceError, SliceReplica};
 pub use snapshot::{RestoreMark, SnapshotError, SnapshotRecord};
 pub use topic::Topic;
 pub use view::{CheckView, InstanceView, NodeView, ServiceView, View};
 
 use address_index::AddressIndex;
 use catalog::StateChange;
+use change_journal::ChangeJournal;
 use change_recorder::ChangeRecorder;
 use kv::KvTable;
 use session::SessionTable;
@@ -78,6 +84,7 @@ pub struct State {
     addresses: AddressIndex,
     services: PersistentMap<FoldedName, Arc<ServiceRow>>,
     topics: TopicIndexes,
+    journal: ChangeJournal,
     autopilot: Option<Versioned<crate::autopilot::Config>>,
     keys: KvTable,
     sessions: SessionTable,

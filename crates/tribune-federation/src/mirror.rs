@@ -7,7 +7,8 @@
 //!                                     MirrorStore
 //! ```
 //!
-//! A datacenter is followed from its first read, or always if it is replicated. The cache holds each service once for
+//! A datacenter is followed whole, within its share of the memory, from the first read of one of its services or nodes,
+//! and always if it is replicated or the target of a failover. The cache holds each service once for
 //! all tokens, and applies the reader's permissions to each read. A source that has no feed for this datacenter is
 //! read through a [`CatalogCache`] instead, per token and in memory only.
 //!
@@ -24,7 +25,7 @@ mod search;
 mod slice;
 mod store;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,7 +35,9 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tribune_core::acl::DefaultPolicy;
-use tribune_core::federation::DatacenterTrust;
+use tribune_core::config_entry::ConfigKind;
+use tribune_core::federation::{CacheProblem, DatacenterTrust, RemoteCatalogs};
+use tribune_core::prepared_query::failover_datacenters;
 use tribune_core::{Authority, Catalog, DatacenterName, State, Topic};
 use tribune_rpc::NodeCall;
 
@@ -49,14 +52,17 @@ use tribune_rpc::calls::encode_message;
 use tribune_rpc::catalog_cache::{CatalogCache, CatalogCacheConfig};
 use tribune_rpc::forward::error::ForwardError;
 
-/// Minimum time for which an unused service stays cached, however short `max_stale` is.
+/// Minimum time for which an unused datacenter stays cached, however short `max_stale` is.
 const RETENTION_MIN: Duration = Duration::from_secs(600);
 
-/// Interval at which replicated datacenters are looked for and unused services are forgotten.
+/// Interval at which the datacenters to follow are looked for and unused ones are forgotten.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Time for which newly used services are collected before the other servers are told.
 const SHARE_DELAY: Duration = Duration::from_millis(200);
+
+/// Interval at which the other servers are told again which datacenters are in use. One of them may have been down.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The settings of the cache of remote services.
 #[derive(Clone)]
@@ -65,7 +71,7 @@ pub struct MirrorConfig {
     pub datacenter: DatacenterName,
     /// The local default policy, or `None` if ACLs are disabled.
     pub default_policy: Option<DefaultPolicy>,
-    /// The datacenters whose services are all cached, whether they are read or not.
+    /// The datacenters that are cached even if they are never read.
     pub replicate_from: Vec<DatacenterName>,
     /// Maximum age of data that cannot be confirmed (default 24 hours). With zero, only current data is served.
     pub max_stale: Duration,
@@ -93,7 +99,7 @@ struct MirrorShared {
     /// The slices in use that the other servers have yet to be told about.
     unshared: watch::Sender<Vec<(DatacenterName, Topic)>>,
     /// The datacenters in the store. Locked while saving.
-    stored: tokio::sync::Mutex<Vec<DatacenterName>>,
+    stored: Arc<tokio::sync::Mutex<Vec<DatacenterName>>>,
 }
 
 impl MirrorConfig {
@@ -130,20 +136,26 @@ impl CatalogMirror {
             generation: watch::Sender::new(0),
             added: Notify::new(),
             unshared: watch::Sender::default(),
-            stored: tokio::sync::Mutex::new(stored),
+            stored: Arc::new(tokio::sync::Mutex::new(stored)),
         }))
     }
 
     /// Follows the datacenters in use and saves the cache. Never returns; dropping the future stops its tasks.
     pub fn run(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            tokio::join!(self.run_followers(), self.save_changes(), self.share_names());
+            tokio::join!(self.run_followers(), self.save_changes(), self.share_names(), self.remind_servers());
         })
     }
 
     /// Returns the time since the cached services of a datacenter were last confirmed, if there are any.
     pub fn cache_age(&self, datacenter: &DatacenterName) -> Option<Duration> {
         self.edit(datacenter, |mirror| mirror.cursor.is_some().then(|| mirror.confirmed_at.elapsed())).flatten()
+    }
+
+    /// Returns why a partition would find the cached services of a datacenter incomplete or outdated.
+    pub fn cache_problem(&self, datacenter: &DatacenterName) -> Option<CacheProblem> {
+        let share = Some(self.share_of(datacenter)).filter(|share| *share > 0)?;
+        self.edit(datacenter, |mirror| mirror.problem(share, Instant::now())).flatten()
     }
 
     /// Returns the cache for reads that the feed does not cover.
@@ -158,11 +170,12 @@ impl CatalogMirror {
             if self.0.forwarder.topology().route(datacenter).is_err() {
                 continue;
             }
-            self.add(datacenter);
+            self.follow_whole(datacenter);
             self.edit(datacenter, |mirror| {
-                mirror.last_use = now;
                 match mirror.slices.get_mut(topic).filter(|slice| slice.is_followed) {
                     Some(slice) => (slice.last_use, slice.shared_at) = (Some(now), Some(now)),
+                    // A reminder names the nodes. It must not fetch them again if they were evicted.
+                    None if *topic == Topic::Nodes => {}
                     None => {
                         mirror.request(topic);
                         mirror.request_refresh(now);
@@ -176,15 +189,12 @@ impl CatalogMirror {
         let mut followers = HashMap::new();
         loop {
             let config = &self.0.config;
-            let replicated = config.replicate_from.iter().filter(|name| self.replicates(name));
-            replicated.filter(|name| self.0.forwarder.topology().route(name).is_ok()).for_each(|name| self.add(name));
+            self.needed_datacenters().iter().for_each(|name| self.follow_whole(name));
             {
                 let now = Instant::now();
                 let mut datacenters = self.0.datacenters.lock();
-                datacenters.retain(|name, mirror| {
-                    mirror.forget_unused(self.replicates(name), config.retention(), now);
-                    self.replicates(name) || now - mirror.last_use <= config.retention()
-                });
+                datacenters.retain(|_, mirror| now - mirror.last_use <= config.retention());
+                datacenters.values_mut().for_each(DatacenterMirror::forget_removed);
                 // A datacenter that was forgotten and added again has other signals, and needs another task.
                 followers.retain(|name, (signals, _)| {
                     datacenters.get(name).is_some_and(|it| Arc::ptr_eq(&it.signals, signals))
@@ -197,6 +207,44 @@ impl CatalogMirror {
                 }
             }
             let _ = timeout(MAINTENANCE_INTERVAL, self.0.added.notified()).await;
+        }
+    }
+
+    /// Returns the datacenters that are replicated, or that a sameness group or a prepared query may fail over to.
+    fn needed_datacenters(&self) -> BTreeSet<DatacenterName> {
+        let own = &self.0.config.datacenter;
+        let mut needed: BTreeSet<_> = self.0.config.replicate_from.iter().cloned().collect();
+        if let Some(state) = self.local_state() {
+            let others = self.nearest();
+            let groups = state.config_entries(ConfigKind::SamenessGroup).filter_map(|it| it.value.as_sameness_group());
+            needed.extend(groups.flat_map(|group| group.failover_order(&state, own, &others)));
+            let queries = state.prepared_queries().map(|query| &query.value.service).filter(|it| it.fails_over());
+            needed.extend(queries.filter_map(|query| failover_datacenters(query, &state, own, &others)).flatten());
+        }
+        let has_cache = !self.0.config.max_stale.is_zero();
+        needed.retain(|name| has_cache && name != own && self.0.forwarder.topology().route(name).is_ok());
+        needed
+    }
+
+    fn follow_whole(&self, datacenter: &DatacenterName) {
+        let now = Instant::now();
+        self.add(datacenter);
+        self.edit(datacenter, |mirror| {
+            mirror.last_use = now;
+            if !std::mem::replace(&mut mirror.is_followed_whole, true) && mirror.has_been_called {
+                mirror.request_refresh(now);
+            }
+        });
+    }
+
+    async fn remind_servers(&self) {
+        loop {
+            sleep(REMINDER_INTERVAL).await;
+            let is_read =
+                |it: &DatacenterMirror| it.read_at.is_some_and(|at| at.elapsed() <= self.0.config.retention());
+            for (name, _) in self.0.datacenters.lock().iter().filter(|(_, mirror)| is_read(mirror)) {
+                self.share(name, &Topic::Nodes);
+            }
         }
     }
 
@@ -225,10 +273,6 @@ impl CatalogMirror {
 
     fn edit<T>(&self, datacenter: &DatacenterName, edit: impl FnOnce(&mut DatacenterMirror) -> T) -> Option<T> {
         self.0.datacenters.lock().get_mut(datacenter).map(edit)
-    }
-
-    fn replicates(&self, datacenter: &DatacenterName) -> bool {
-        self.0.config.replicate_from.contains(datacenter) && !self.0.config.max_stale.is_zero()
     }
 
     fn is_unknown(&self, datacenter: &DatacenterName) -> bool {

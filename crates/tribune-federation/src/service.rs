@@ -7,6 +7,7 @@ mod feed;
 mod lookup;
 mod provisional;
 mod slice;
+mod slice_pages;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,9 +37,9 @@ use tribune_rpc::{NodeCall, NodeCaller};
 pub(crate) use self::call_kind::call_kind;
 pub use self::client_report::ServiceClientObserver;
 pub(crate) use self::feed::{
-    FEED_WAIT_MAX, FeedChanges, FeedCursor, FeedNodes, FeedRequest, FeedResponse, WANTED_SLICES_MAX, last_feed_change,
+    FEED_WAIT_MAX, FeedChanges, FeedCursor, FeedRequest, FeedResponse, PAGE_BYTES_MAX, SLICE_BYTES_MAX,
+    WANTED_SLICES_MAX, last_feed_change,
 };
-use self::slice::SharedSlices;
 use crate::acl_replication::AdmissionWriter;
 use crate::acl_replication::acl_stamp::AclStampCache;
 use crate::forwarder::Forwarder;
@@ -61,8 +62,6 @@ pub struct RpcService {
     pub(crate) provisional: Option<Arc<dyn SyncTarget>>,
     pub(crate) forwarder: Option<Forwarder>,
     pub(crate) query_executor: PreparedQueryExecutor,
-    /// The most recent large slices, so that one with many waiters is encoded once.
-    pub(crate) shared_slices: Arc<SharedSlices>,
     pub(crate) acl_stamps: Arc<AclStampCache>,
     pub(crate) client_observer: ServiceClientObserver,
 }
@@ -78,7 +77,6 @@ impl RpcService {
     ) -> Self {
         let executor = PreparedQueryExecutor::new(own.clone(), catalog.clone());
         let configured_primary = own.clone();
-        let shared_slices = Arc::default();
         Self {
             own,
             configured_primary,
@@ -89,7 +87,6 @@ impl RpcService {
             catalog,
             forwarder,
             query_executor: executor,
-            shared_slices,
             acl_stamps: Arc::default(),
             client_observer: Arc::new(|_, _, _, _| {}),
         }

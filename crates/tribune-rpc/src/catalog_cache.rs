@@ -1,8 +1,9 @@
 //! A cache of slices of remote catalog state, used to answer DNS queries without a local catalog. Prepared query
 //! results are cached in the same way.
 //!
-//! An entry is fetched once for all callers (single-flight), then refreshed by one blocking query while in use. While
-//! the remote side is unreachable, the last good slice is served up to a maximum age.
+//! An entry is fetched once for all callers (single-flight), then refreshed by one blocking query while in use, which
+//! returns only what has changed. While the remote side is unreachable, the last good slice is served up to a
+//! maximum age.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -16,10 +17,13 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 use tribune_core::dns::DnsSubject;
 use tribune_core::prepared_query::{NEAR_CLIENT, QueryOrigin};
-use tribune_core::state::SnapshotRecord;
+use tribune_core::state::{SliceError, SnapshotRecord};
 use tribune_core::{Authority, Backoff, CallError, DatacenterName, FoldedName, FoundRecords, Index, State, Topic};
 
-use crate::calls::{self, PreparedQueryRequest, PreparedQueryResponse, QueryResultVersion, SliceRequest};
+use crate::calls::{
+    self, PreparedQueryRequest, PreparedQueryResponse, QueryResultVersion, SliceRequest, SliceResponse,
+};
+use crate::followed_slice::FollowedSlice;
 use crate::forward::cache_refresher::{BACKOFF_MAX, BACKOFF_MIN, QUERY_WAIT, UPDATE_INTERVAL_MIN};
 use crate::forward::error::ForwardError;
 use crate::forward::fetcher::DatacenterTransport;
@@ -34,6 +38,9 @@ const CLIENT_SLICE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of fetches that may outlast their callers.
 const BACKGROUND_FETCHES_MAX: usize = 16;
+
+/// Size beyond which changes no longer extend a slice: that of a response, plus the error of the estimate.
+const FOLLOWED_BYTES_MAX: usize = calls::RESPONSE_BYTES_MAX / 4 * 5;
 
 /// Limits of the catalog cache.
 #[derive(Debug, Clone)]
@@ -70,6 +77,8 @@ pub(crate) struct CatalogSlice {
     pub(crate) records: FoundRecords,
     /// For a prepared query, the result version for the next blocking query.
     version: Option<QueryResultVersion>,
+    /// For a topic, the replica that the next changes apply to.
+    followed: FollowedSlice,
     bytes: usize,
     /// For a topic, the staleness of the server when it responded.
     staleness: Duration,
@@ -213,14 +222,14 @@ impl SliceTable {
         }
     }
 
-    /// Returns the position for the next blocking query. Removes the entry and returns `None` if it is idle.
-    fn next_request(&mut self, key: &SliceKey, now: Instant) -> Option<KnownSlice> {
+    /// Returns the slice that the next query continues from. Removes the entry and returns `None` if it is idle.
+    fn next_request(&mut self, key: &SliceKey, now: Instant) -> Option<CatalogSlice> {
         let entry = self.entries.get(key)?;
         if now.saturating_duration_since(entry.last_use) > self.config.idle_max {
             self.remove(key);
             return None;
         }
-        Some((entry.slice.index, entry.slice.version.clone()))
+        Some(entry.slice.clone())
     }
 
     fn peek(&mut self, key: &SliceKey, now: Instant) -> Option<FoundRecords> {
@@ -361,7 +370,7 @@ impl CatalogCacheInner {
     /// Fetches a slice and starts refreshing it. Only an unknown datacenter is a rejection; after any other failure the
     /// records may exist.
     async fn fetch_and_follow(&self, key: SliceKey) -> Result<FoundRecords, CallError> {
-        let slice = match fetch_slice(&*self.transport, &key, None).await {
+        let slice = match fetch_slice(&*self.transport, &key, None, false).await {
             Ok(Ok(slice)) => slice,
             Err(error @ ForwardError::UnknownDatacenter) => {
                 return Err(CallError::Refused(error.to_string()));
@@ -395,7 +404,7 @@ async fn follow_slice(transport: Arc<dyn DatacenterTransport>, table: Arc<Mutex<
     loop {
         let Some(known) = table.lock().next_request(&key, Instant::now()) else { return };
         // After a failure, do not block, so that recovery is detected immediately.
-        let fetched = fetch_slice(&*transport, &key, Some(known).filter(|_| !is_lost)).await;
+        let fetched = fetch_slice(&*transport, &key, Some(known), !is_lost).await;
         is_lost = !matches!(fetched, Ok(Ok(_)));
         match fetched {
             Ok(Ok(slice)) => {
@@ -426,58 +435,69 @@ async fn follow_slice(transport: Arc<dyn DatacenterTransport>, table: Arc<Mutex<
     }
 }
 
-/// The cached position from which the next blocking query continues.
-type KnownSlice = (Index, Option<QueryResultVersion>);
-
 type Fetched = Result<Result<CatalogSlice, CallError>, ForwardError>;
 
-/// Fetches the current slice, or waits for one newer than `known`.
-async fn fetch_slice(transport: &dyn DatacenterTransport, key: &SliceKey, known: Option<KnownSlice>) -> Fetched {
-    match &key.subject {
-        SliceSubject::Topic(topic) => {
+/// Fetches the current slice, or if it `blocks`, waits for one newer than `known`.
+async fn fetch_slice(
+    transport: &dyn DatacenterTransport,
+    key: &SliceKey,
+    known: Option<CatalogSlice>,
+    blocks: bool,
+) -> Fetched {
+    match (&key.subject, known) {
+        (SliceSubject::Topic(topic), Some(known)) if blocks => {
             // A topic that never changed has no index. The lowest valid index is 1.
-            let newer = known.map(|(index, _)| (index.max(Index(1)), QUERY_WAIT));
-            let (after, wait) = newer.unwrap_or_default();
-            request_slice(transport, key, topic, after, wait, false).await
+            let request = SliceRequest::new(topic).blocking(known.index.max(Index(1)), QUERY_WAIT);
+            request_slice(transport, key, request, known.followed).await
         }
-        SliceSubject::Query(name, origin) => {
-            request_query(transport, key, name, origin, known.and_then(|(_, version)| version)).await
+        (SliceSubject::Topic(topic), known) => {
+            let base = known.map(|known| known.followed.unverified()).unwrap_or_default();
+            request_slice(transport, key, SliceRequest::new(topic), base).await
+        }
+        (SliceSubject::Query(name, origin), known) => {
+            let version = known.filter(|_| blocks).and_then(|known| known.version);
+            request_query(transport, key, name, origin, version).await
         }
     }
 }
 
-/// Requests a topic's slice, immediately or once it is newer than `after`. The key supplies the datacenter and
-/// authority.
+/// Requests the changes to `base`, and applies them. The key supplies the datacenter and authority.
 pub(crate) async fn request_slice(
     transport: &dyn DatacenterTransport,
     SliceKey { datacenter, authority, .. }: &SliceKey,
-    topic: &Topic,
-    after: Index,
-    wait: Duration,
-    fresh: bool,
+    mut request: SliceRequest,
+    mut base: FollowedSlice,
 ) -> Fetched {
-    if !topic.is_of_catalog() {
-        return Ok(Err(CallError::Refused(format!("a slice contains only nodes, services and checks, not {topic:?}"))));
+    if !request.topic.is_of_catalog() {
+        let text = format!("a slice contains only nodes, services and checks, not {:?}", request.topic);
+        return Ok(Err(CallError::Refused(text)));
     }
-    let request = SliceRequest {
-        topic: topic.clone(),
-        index: after,
-        wait_ms: calls::wait_ms(wait),
-        fresh,
-        address: None,
-        with_failover_group: true,
-    };
+    loop {
+        request.cursor = base.cursor();
+        let response = match calls::call_server(transport, datacenter, &request, authority).await?.0 {
+            Ok(response) => response,
+            Err(error) => return Ok(Err(error.into())),
+        };
+        let SliceResponse { index, changes, provisional, staleness_secs } = response;
+        let followed = match base.apply(&request.topic, changes) {
+            Ok(followed) if followed.is_complete() && followed.bytes() <= FOLLOWED_BYTES_MAX => followed,
+            // Without a cursor, the server sends the whole slice or rejects it as too large.
+            Ok(_) | Err(SliceError::Diverged) if request.cursor.position.is_some() => {
+                base = FollowedSlice::default();
+                request.index = Index(0);
+                continue;
+            }
+            Ok(_) => return Ok(Err(CallError::Unknown("another node sent an incomplete slice".to_owned()))),
+            Err(error) => return Ok(Err(CallError::Unknown(format!("another node sent an invalid slice: {error}")))),
+        };
 
-    let (response, bytes) = calls::call_server(transport, datacenter, &request, authority).await?;
-    Ok(response.map_err(CallError::from).and_then(|response| {
-        let datacenter = datacenter.clone();
-        let index = response.index;
-        let staleness = Duration::from_secs(response.staleness_secs);
-        let state = response.into_state()?;
-        let records =
-            FoundRecords { version: Some(rand::random()), ..FoundRecords::new(datacenter, state, authority.clone()) };
-        Ok(CatalogSlice { index, records, version: None, bytes, staleness })
-    }))
+        let mut state = State::clone(followed.state());
+        state.set_provisional_origin(provisional);
+        let found = FoundRecords::new(datacenter.clone(), Arc::new(state), authority.clone());
+        let records = FoundRecords { version: Some(rand::random()), ..found };
+        let staleness = Duration::from_secs(staleness_secs);
+        return Ok(Ok(CatalogSlice { index, records, version: None, bytes: followed.bytes(), followed, staleness }));
+    }
 }
 
 /// Executes a prepared query on a server of a datacenter, immediately or once its result differs from `known`.
@@ -498,7 +518,8 @@ async fn request_query(
         let authority = authority.clone();
         let records =
             FoundRecords { query: query.map(Arc::new), age, ..FoundRecords::new(datacenter, state, authority) };
-        Ok(CatalogSlice { index: mark.index, records, version: Some(mark), bytes, staleness: Duration::ZERO })
+        let followed = FollowedSlice::default();
+        Ok(CatalogSlice { index: mark.index, records, version: Some(mark), followed, bytes, staleness: Duration::ZERO })
     }))
 }
 
@@ -533,6 +554,7 @@ mod tests {
                 index: Index(1),
                 records: records.clone(),
                 version: None,
+                followed: FollowedSlice::default(),
                 bytes: 0,
                 staleness: Duration::ZERO,
             };
@@ -552,7 +574,14 @@ mod tests {
             let datacenter = DatacenterName::new(datacenter).unwrap();
             let key = SliceKey::of_topic(&datacenter, &Topic::Service(FoldedName::new(service)), &Authority::Anonymous);
             let records = FoundRecords::new(datacenter, Arc::default(), Authority::Anonymous);
-            let slice = CatalogSlice { index: Index(1), records, version: None, bytes: 100, staleness: Duration::ZERO };
+            let slice = CatalogSlice {
+                index: Index(1),
+                records,
+                version: None,
+                followed: FollowedSlice::default(),
+                bytes: 100,
+                staleness: Duration::ZERO,
+            };
             now += Duration::from_millis(1);
             table.insert(key, slice, tokio::spawn(async {}).abort_handle(), now);
         }

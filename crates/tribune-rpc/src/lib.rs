@@ -6,6 +6,7 @@
 
 pub mod calls;
 pub mod catalog_cache;
+mod followed_slice;
 pub mod forward;
 
 mod remote_catalog;
@@ -13,6 +14,7 @@ mod uplink;
 
 pub use calls::{CallRequest, CallSpec, NodeCall, NodeCaller, RemoteProvisionalCatalog, RetryClass};
 pub use catalog_cache::{CatalogCache, CatalogCacheConfig};
+pub use followed_slice::FollowedSlice;
 pub use forward::error::ForwardError;
 pub use forward::fetcher::ForwardingConfig;
 pub use forward::origin_header::{accept_origin, accept_reported_origin, write_origin};

@@ -13,7 +13,8 @@ use tribune_core::{
 };
 
 use crate::calls::{self, SliceRequest};
-use crate::catalog_cache::{CatalogCache, CatalogSlice, SliceKey, request_slice};
+use crate::catalog_cache::{CatalogCache, CatalogSlice, SliceKey, request_slice, state_from_records};
+use crate::followed_slice::FollowedSlice;
 use crate::forward::error::ForwardError;
 
 /// The catalog of one datacenter. Stale reads are served from the cache, whose slices are refreshed while in use. All
@@ -27,6 +28,12 @@ pub struct RemoteCatalog {
 impl RemoteCatalog {
     fn key(&self, topic: &Topic, authority: &Authority) -> SliceKey {
         SliceKey::of_topic(&self.datacenter, topic, authority)
+    }
+
+    /// Fetches a whole slice without caching it.
+    async fn fetch(&self, request: SliceRequest, authority: &Authority) -> Result<CatalogSlice, CallError> {
+        let key = self.key(&request.topic, authority);
+        request_slice(self.cache.transport(), &key, request, FollowedSlice::default()).await?
     }
 }
 
@@ -53,11 +60,8 @@ impl Catalog for RemoteCatalog {
             match consistency {
                 ReadConsistency::Stale => Ok(self.cache.get(self.key(topic, authority)).await?.state),
                 ReadConsistency::Default => {
-                    let transport = self.cache.transport();
-                    let fetched =
-                        request_slice(transport, &self.key(topic, authority), topic, Index(0), Duration::ZERO, true)
-                            .await?;
-                    Ok(fetched?.records.state)
+                    let request = SliceRequest { fresh: true, ..SliceRequest::new(topic) };
+                    Ok(self.fetch(request, authority).await?.records.state)
                 }
                 ReadConsistency::Consistent => Err(CallError::Refused(
                     "consistent reads of a slice are not supported: use the HTTP API".to_owned(),
@@ -79,9 +83,8 @@ impl Catalog for RemoteCatalog {
             let mut known = if wait.is_zero() { Index(0) } else { after.max(Index(1)) };
             loop {
                 let wait = until.saturating_duration_since(Instant::now());
-                let transport = self.cache.transport();
-                let fetched = request_slice(transport, &self.key(topic, authority), topic, known, wait, false).await?;
-                let CatalogSlice { index, records, .. } = fetched?;
+                let request = SliceRequest::new(topic).blocking(known, wait);
+                let CatalogSlice { index, records, .. } = self.fetch(request, authority).await?;
                 if records.state.index_of(topic) > after || Instant::now() >= until {
                     return Ok(records.state);
                 }
@@ -100,18 +103,13 @@ impl Catalog for RemoteCatalog {
         Box::pin(async move {
             // The address takes precedence over the topic.
             let topic = Topic::Service(FoldedName::new(""));
-            let request = SliceRequest {
-                topic,
-                index: Index(0),
-                wait_ms: 0,
-                fresh: false,
-                address: Some(address),
-                with_failover_group: false,
-            };
-
+            let request = SliceRequest { address: Some(address), ..SliceRequest::new(&topic) };
             let transport = self.cache.transport();
             let (response, _) = calls::call_server(transport, &self.datacenter, &request, authority).await?;
-            response?.into_state()
+            let response = response?;
+            let mut state = state_from_records(response.changes.records)?;
+            Arc::make_mut(&mut state).set_provisional_origin(response.provisional);
+            Ok(state)
         })
     }
 

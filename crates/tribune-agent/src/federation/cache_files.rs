@@ -1,7 +1,7 @@
 //! Stores the cached services of each remote datacenter in a file of its own.
 
 use std::fs::{self, File};
-use std::io::{self, Read as _};
+use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use tracing::warn;
@@ -60,6 +60,12 @@ impl MirrorStore for CacheFiles {
         write_atomically(&self.path_of(datacenter)?, bytes, FILE_MODE).map_err(io::Error::other)
     }
 
+    fn append(&self, datacenter: &DatacenterName, bytes: &[u8]) -> io::Result<()> {
+        let mut file = File::options().append(true).open(self.path_of(datacenter)?)?;
+        file.write_all(bytes)?;
+        file.sync_data()
+    }
+
     fn remove(&self, datacenter: &DatacenterName) {
         if let Ok(path) = self.path_of(datacenter) {
             remove_file(&path);
@@ -97,7 +103,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let files = CacheFiles { dir: dir.path().to_owned(), bytes_max: 4 };
         let name = |name| DatacenterName::new(name).unwrap();
-        files.save(&name("hub"), b"abc").unwrap();
+        assert!(files.append(&name("hub"), b"a").is_err());
+        files.save(&name("hub"), b"ab").unwrap();
+        files.append(&name("hub"), b"c").unwrap();
         files.save(&name("large"), b"abcde").unwrap();
         assert!(DatacenterName::new("../hub").ok().is_none_or(|name| files.save(&name, b"").is_err()));
         assert_eq!(files.load(), [(name("hub"), b"abc".to_vec())]);

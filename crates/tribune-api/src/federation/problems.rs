@@ -5,7 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tribune_core::federation::{DatacenterStatus, FederationStatus, LinkState, NameConflict, WanServerStatus};
+use tribune_core::federation::{
+    CacheProblem, DatacenterStatus, FederationStatus, LinkState, NameConflict, WanServerStatus,
+};
 use tribune_core::{DatacenterName, Timestamp};
 
 use super::{FederationDisclosure, FederationProblem, first_certificate_end, list_distinct, printable};
@@ -70,6 +72,7 @@ pub(super) fn find(
     problems.extend(primary_disagreement(status));
     problems.extend(describe_unadmitted(status, disclosure));
     problems.extend(describe_dangling_groups(status, disclosure));
+    problems.extend(status.cache_problems.iter().map(|(name, problem)| describe_cache(name, *problem)));
 
     let certificates = members().filter_map(|datacenter| {
         let text = printable(&describe_old_certificate(datacenter, now, disclosure)?);
@@ -145,6 +148,23 @@ fn describe_dangling_groups(status: &FederationStatus, disclosure: FederationDis
     let names = list_distinct(status.dangling_groups.iter().map(|name| name.as_str()));
     let next = format!("Join them, or correct its members: `tribune config read -kind=sameness-group -name={first}`.");
     Some(explain("A sameness group names only unknown datacenters, so it cannot fail over", &names, &next, disclosure))
+}
+
+fn describe_cache(datacenter: &DatacenterName, problem: CacheProblem) -> String {
+    match problem {
+        CacheProblem::Stalled => format!(
+            "The cached services of datacenter {datacenter} have not been updated for 30 seconds, although it is \
+             reachable. Check that it has a leader, and that ACL replication works here."
+        ),
+        CacheProblem::TooLarge => format!(
+            "The services of datacenter {datacenter} do not all fit into this server's cache. During a partition, \
+             only those that were looked up most recently resolve."
+        ),
+        CacheProblem::Unsaved => format!(
+            "This server cannot save the cached services of datacenter {datacenter}, so a restart during a partition \
+             would lose them. Check its log and the free space in its data directory."
+        ),
+    }
 }
 
 fn describe_old_certificate(

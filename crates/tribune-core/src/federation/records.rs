@@ -74,6 +74,12 @@ pub trait RemoteCatalogs: Send + Sync + 'static {
     /// Returns once the generation exceeds `seen`, and after two seconds at the latest. A blocking query must then read
     /// again, because only reads detect a silent partition promptly.
     fn wait_for_change(&self, seen: u64) -> BoxFuture<'_, ()>;
+
+    /// Like [`RemoteCatalogs::wait_for_change`], but relies on the heartbeats of the links to detect a partition, so
+    /// that an idle query of many datacenters causes no traffic.
+    fn wait_without_polling(&self, seen: u64) -> BoxFuture<'_, ()> {
+        self.wait_for_change(seen)
+    }
 }
 
 /// The records of a service in several datacenters.

@@ -26,6 +26,19 @@ pub struct FederationStatus {
     pub unadmitted: Vec<DatacenterName>,
     /// The sameness groups that name other datacenters, none of which is known.
     pub dangling_groups: Vec<SmolStr>,
+    /// The datacenters whose services this server would not fully know in a partition.
+    pub cache_problems: Vec<(DatacenterName, CacheProblem)>,
+}
+
+/// The reason that the cached services of another datacenter are incomplete, outdated or not durable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CacheProblem {
+    /// Changes have been outstanding for a long time.
+    Stalled,
+    /// Not all services fit into the datacenter's share of the cache.
+    TooLarge,
+    /// The last attempt to save them failed.
+    Unsaved,
 }
 
 impl FederationStatus {

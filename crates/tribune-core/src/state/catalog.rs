@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::State;
+use super::change_journal::RecordName;
 use super::change_recorder::ChangeRecorder;
 use super::tables::{InstanceRow, NodeRow, ServiceRow};
 use super::topic::Topic;
@@ -130,6 +131,7 @@ impl<'a> StateChange<'a> {
         }
 
         self.state.addresses.replace_node(old.map(|old| &**old), &node);
+        self.state.journal.record_node(self.state.index, old.map(|old| &**old), &node.name);
         self.recorder.record_node(&node, if old.is_some() { RecordChange::Changed } else { RecordChange::Added });
         let created = old.map_or(self.index, |old| old.node.created);
         let stored = Versioned { value: node, created, modified: self.index };
@@ -203,7 +205,7 @@ impl<'a> StateChange<'a> {
                 self.touched.insert(Topic::Checks);
             }
             if old.service.value.name.folded() != service.name.folded() {
-                self.remove_from_service(node_key, old);
+                self.remove_from_service(&node.node.value.name.clone(), old);
             }
         }
 
@@ -286,9 +288,9 @@ impl<'a> StateChange<'a> {
         };
         if let Some(node) = self.state.nodes.get(node_key) {
             self.recorder.record_instance(&node.node.value, &instance.service.value, RecordChange::Removed);
+            self.remove_from_service(&node.node.value.name.clone(), &instance);
         }
 
-        self.remove_from_service(node_key, &instance);
         self.state.index_address(node_key, Some(&instance), None);
         self.edit_node(node_key, |node| {
             node.instances.remove(id);
@@ -303,8 +305,9 @@ impl<'a> StateChange<'a> {
     fn remove_node(&mut self, node_key: &FoldedName) {
         let Some(node) = self.state.nodes.remove(node_key) else { return };
         self.recorder.record_node(&node.node.value, RecordChange::Removed);
+        self.state.journal.record(self.state.index, RecordName::of_node(&node.node.value.name));
         for instance in node.instances.values() {
-            self.remove_from_service(node_key, instance);
+            self.remove_from_service(&node.node.value.name, instance);
             self.state.addresses.remove_instance(&node.node.value, &instance.service.value);
         }
 
@@ -318,16 +321,10 @@ impl<'a> StateChange<'a> {
         self.touched.extend([Topic::Nodes, Topic::Node(node_key.clone())]);
     }
 
-    /// Removes an instance from its service, and the service from the catalog with its last instance.
-    fn remove_from_service(&mut self, node_key: &FoldedName, instance: &InstanceRow) {
-        let service_key = instance.service.value.name.folded();
-        let Some(service) = self.state.services.get_mut(&service_key) else { return };
-        let entry = Arc::make_mut(service);
-        entry.remove_instance(&(node_key.clone(), instance.service.value.id.folded()));
-        if entry.instances.is_empty() {
-            self.state.services.remove(&service_key);
-        }
-        self.touched.extend([Topic::Services, Topic::Service(service_key)]);
+    fn remove_from_service(&mut self, node: &NodeName, instance: &InstanceRow) {
+        self.state.unlist_instance(&node.folded(), instance);
+        self.state.journal.record(self.state.index, RecordName::of_instance(node, instance));
+        self.touched.extend([Topic::Services, Topic::Service(instance.service.value.name.folded())]);
     }
 
     fn edit_node(&mut self, key: &FoldedName, edit: impl FnOnce(&mut NodeRow)) {
@@ -360,6 +357,11 @@ impl<'a> StateChange<'a> {
     fn store_in_service(&mut self, node_key: &FoldedName, instance: InstanceRow) -> Arc<InstanceRow> {
         let key = (node_key.clone(), instance.service.value.id.folded());
         let service_key = instance.service.value.name.folded();
+        if let Some(node) = self.state.nodes.get(node_key) {
+            let old = node.instances.get(&key.1).map(|old| &**old);
+            self.state.journal.record_instance(self.state.index, &node.node.value.name, old, &instance);
+        }
+
         let instance = Arc::new(instance);
         let service: &mut Arc<ServiceRow> = self.state.services.entry(service_key.clone()).or_default();
         Arc::make_mut(service).insert_instance(key, instance.clone());
@@ -369,6 +371,7 @@ impl<'a> StateChange<'a> {
 
     fn touch_all_services_on(&mut self, node_key: &FoldedName) {
         if let Some(node) = self.state.nodes.get(node_key).cloned() {
+            self.state.journal.record(self.state.index, RecordName::of_node(&node.node.value.name));
             self.touch_services_of(&node);
         }
     }
@@ -393,6 +396,16 @@ impl State {
         let is_own = |check: &Check| check.service_id.as_ref() == Some(&service.id);
         !node.instances.contains_key(&service.id.folded())
             && checks.iter().all(|check| is_own(check) && !node.checks.contains_key(&check.id.folded()))
+    }
+
+    /// Removes an instance from its service, and the service from the catalog with its last instance.
+    pub(super) fn unlist_instance(&mut self, node: &FoldedName, instance: &InstanceRow) {
+        let service_key = instance.service.value.name.folded();
+        let Some(service) = self.services.get_mut(&service_key).map(Arc::make_mut) else { return };
+        service.remove_instance(&(node.clone(), instance.service.value.id.folded()));
+        if service.instances.is_empty() {
+            self.services.remove(&service_key);
+        }
     }
 
     /// Updates the address index for a changed instance.

@@ -175,6 +175,16 @@ impl State {
         }
     }
 
+    /// Returns the ID of the provisional catalog that has changed a topic with this index, if any, and the highest index
+    /// up to which the topic's history is known. A topic that is unchanged here still belongs to the log.
+    pub(super) fn provisional_position(&self, topic_index: Index) -> (Option<u64>, Index) {
+        match self.provisional {
+            Some(origin) if topic_index > origin.base => (Some(origin.id), self.index),
+            Some(origin) => (None, origin.base),
+            None => (None, self.index),
+        }
+    }
+
     /// Returns whether a client can have received `index` from this state or an earlier one. Otherwise it comes from a
     /// server that is ahead, from the other side of a partition, or from another datacenter.
     pub fn has_reached(&self, index: Index) -> bool {

@@ -1,9 +1,10 @@
-//! The changes that one datacenter streams to others: a summary of each service, and the records of those in use.
+//! The changes that one datacenter streams to others: a summary of each service. The records follow as slices.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use super::{SnapshotRecord, State, Topic};
+use super::slice_changes::hash_of;
+use super::{SnapshotRecord, State};
 use crate::authority::Authority;
 use crate::check::is_maintenance_check;
 use crate::ids::{FoldedName, Index, ServiceName};
@@ -84,8 +85,12 @@ pub struct SummaryChanges {
     pub removed: Vec<FoldedName>,
 }
 
-/// The records of a slice by node, in order. A node has `None` if it has not changed since the caller's index.
-pub type NodeRecords = Vec<(FoldedName, Option<Vec<SnapshotRecord>>)>;
+impl ServiceOutline {
+    /// Returns the share of this service in [`State::summary_checksum`].
+    pub fn checksum(&self) -> u64 {
+        hash_of((self.name.folded(), self.index))
+    }
+}
 
 impl SnapshotRecord {
     /// Returns whether this record of a slice has an index above [`Index::MAX`], which no honest server sends.
@@ -124,6 +129,12 @@ impl State {
         Some(SummaryChanges { changed: changed.collect(), removed: removed.map(|(key, _)| key.clone()).collect() })
     }
 
+    /// Returns the wrapping sum of the checksums of the visible services, whose indexes are raised to `index_min`.
+    pub fn summary_checksum(&self, index_min: Index, is_visible: impl Fn(&FoldedName) -> bool) -> u64 {
+        let visible = self.services.iter().filter(|(key, _)| is_visible(key));
+        visible.map(|(key, service)| hash_of((key, service.index.max(index_min)))).fold(0, u64::wrapping_add)
+    }
+
     fn outline_counts(&self, service: &ServiceName) -> OutlineCounts {
         let everything = Authority::Unrestricted;
         let mut maintenance = 0;
@@ -136,29 +147,5 @@ impl State {
         });
         let in_service = InstanceCounts::count_statuses(statuses);
         OutlineCounts { in_service, maintenance }
-    }
-
-    /// Returns the slice of a service by node, for a caller that has it as of `known`.
-    pub fn service_records_after(&self, service: &FoldedName, known: Index) -> NodeRecords {
-        let mut nodes = NodeRecords::new();
-        for record in self.whole_slice(&Topic::Service(service.clone())) {
-            if let SnapshotRecord::Node(node) = &record {
-                let key = node.value.name.folded();
-                let has_changed = self.index_of(&Topic::Node(key.clone())) > known;
-                nodes.push((key, has_changed.then(Vec::new)));
-            }
-            if let Some((_, Some(records))) = nodes.last_mut() {
-                records.push(record);
-            }
-        }
-        nodes
-    }
-
-    /// Returns the node records for a caller that has them as of `known`. With `runs`, includes only the nodes that run
-    /// a matching service.
-    pub fn node_records_after(&self, known: Index, runs: Option<&dyn Fn(&FoldedName) -> bool>) -> NodeRecords {
-        let visible =
-            self.nodes.iter().filter(|(_, node)| runs.is_none_or(|runs| node.service_keys().iter().any(runs)));
-        visible.map(|(key, node)| (key.clone(), (node.index > known).then(|| vec![node.record()]))).collect()
     }
 }

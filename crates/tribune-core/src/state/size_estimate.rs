@@ -2,6 +2,7 @@
 //! requests.
 
 use super::State;
+use super::snapshot::SnapshotRecord;
 use super::topic::Topic;
 use super::view::{InstanceView, NodeView};
 use crate::authority::Authority;
@@ -66,6 +67,17 @@ fn sum_until(sizes: impl Iterator<Item = usize>, enough: usize) -> usize {
 fn bytes_on_node(node: &NodeView<'_>, enough: usize) -> usize {
     let instances = node.instances().map(|instance| instance_bytes(instance.service));
     sum_until(instances.chain(node.checks().map(|check| check_bytes(check.check))), enough)
+}
+
+/// Returns the size of a record in a slice.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the other records of a slice are small")]
+pub(super) fn record_bytes(record: &SnapshotRecord) -> usize {
+    match record {
+        SnapshotRecord::Node(node) => node_bytes(node),
+        SnapshotRecord::Instance(service) => instance_bytes(service),
+        SnapshotRecord::Check(check) => check_bytes(check),
+        _ => RECORD_BYTES,
+    }
 }
 
 fn node_bytes(node: &Versioned<Node>) -> usize {

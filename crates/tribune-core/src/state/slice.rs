@@ -8,7 +8,7 @@ use super::command_permissions::retain_visible;
 use super::snapshot::SnapshotRecord;
 use super::tables::NodeRow;
 use super::topic::Topic;
-use super::{InstanceView, State, View};
+use super::{InstanceView, SliceCursor, SliceQuery, State, View};
 use crate::coordinate::{Coordinate, NodeCoordinate};
 use crate::ids::{FoldedName, Index, NodeName};
 use crate::model::{Node, Versioned};
@@ -27,12 +27,12 @@ impl View<'_> {
     ///
     /// A node may be named by an ID prefix: if no node has the name, the nodes whose IDs start with it are included.
     pub fn slice(self, topic: &Topic) -> Vec<SnapshotRecord> {
+        if matches!(topic, Topic::Service(_) | Topic::Nodes) {
+            return self.slice_changes(SliceQuery::new(topic, &SliceCursor::default())).records;
+        }
+
         let mut records = self.state().whole_slice(topic);
         retain_visible(&mut records, self.authority());
-        if matches!(topic, Topic::Service(_)) && !records.iter().any(|it| matches!(it, SnapshotRecord::Instance(_))) {
-            // Also hide the nodes that a hidden service runs on.
-            records.retain(|it| !matches!(it, SnapshotRecord::Node(_) | SnapshotRecord::Check(_)));
-        }
         if *topic == Topic::Services {
             records = abridge_to_listing(records);
         }
@@ -106,10 +106,11 @@ impl View<'_> {
 }
 
 impl State {
-    pub(super) fn whole_slice(&self, topic: &Topic) -> Vec<SnapshotRecord> {
+    fn whole_slice(&self, topic: &Topic) -> Vec<SnapshotRecord> {
         let mut records = vec![self.header_record()];
         match topic {
-            Topic::Service(key) => self.push_service(key, &mut records),
+            // See `slice_changes`.
+            Topic::Service(_) | Topic::Nodes => {}
             Topic::Node(key) => match self.nodes.get(key) {
                 Some(entry) => {
                     records.extend(entry.records());
@@ -118,9 +119,6 @@ impl State {
                 }
                 None => records.extend(self.nodes_by_id_prefix(key).flat_map(NodeRow::records)),
             },
-            Topic::Nodes => {
-                records.extend(self.nodes.values().map(|entry| entry.record()));
-            }
             Topic::Services => {
                 for entry in self.nodes.values() {
                     records.push(entry.record());
@@ -143,25 +141,6 @@ impl State {
             | Topic::Acl => {}
         }
         records
-    }
-
-    /// The instances of a service, each node with its own checks and the checks of those instances only.
-    fn push_service(&self, key: &FoldedName, records: &mut Vec<SnapshotRecord>) {
-        let Some(service) = self.services.get(key) else { return };
-        let mut last: Option<&FoldedName> = None;
-        let mut instance_checks = Vec::new();
-        for ((node, _), instance) in &service.instances {
-            if last != Some(node) {
-                records.append(&mut instance_checks);
-                let Some(entry) = self.nodes.get(node) else { continue };
-                last = Some(node);
-                records.push(entry.record());
-                records.extend(entry.own_checks.values().cloned().map(SnapshotRecord::Check));
-            }
-            records.push(instance.record());
-            instance_checks.extend(instance.checks.iter().cloned().map(SnapshotRecord::Check));
-        }
-        records.append(&mut instance_checks);
     }
 
     /// Returns the first nodes whose IDs start with `prefix`.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::State;
+use super::change_journal::ChangeJournal;
 use super::departed_nodes::DepartedNode;
 use super::kv::KvTable;
 use super::session::SessionTable;
@@ -351,7 +352,7 @@ impl State {
         let Some(SnapshotRecord::Header { index, node_floor, service_floor }) = records.next() else {
             return Err(SnapshotError::Header);
         };
-        let mut state = State { index, ..State::default() };
+        let mut state = State { index, journal: ChangeJournal::starting_at(index), ..State::default() };
         state.topics.node_tombstones.floor = node_floor;
         state.topics.service_tombstones.floor = service_floor;
 

@@ -7,4 +7,5 @@ mod filter;
 mod follower;
 mod kv;
 mod node;
+mod slice_changes;
 mod state;

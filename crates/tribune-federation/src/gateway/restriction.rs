@@ -17,7 +17,7 @@ use tribune_api::query_parameters::PercentEncoded;
 use tribune_api::{Layout, headers, json};
 use tribune_core::config_entry::ExportedServices;
 use tribune_core::federation::DatacenterTrust;
-use tribune_core::state::SnapshotRecord;
+use tribune_core::state::{SliceCursor, SnapshotRecord};
 use tribune_core::{Authority, Catalog, DatacenterName, FoldedName, Index, State, Topic};
 use tribune_rpc::NodeCall;
 use tribune_rpc::calls::{
@@ -224,6 +224,8 @@ impl ExportFilter {
             }
             if !may_block || request.index < exports.index {
                 request.index = Index(0);
+                // It may be a position in a service that is no longer exported.
+                request.cursor = SliceCursor::default();
                 forwarded.kind = RequestKind::Read;
             }
             forwarded.body = encode_message(&request)?;
@@ -297,7 +299,7 @@ impl ExportFilter {
         let mut result: Result<SliceResponse, CallErrorMessage> = decode_message(body)?;
         if let Ok(slice) = &mut result {
             slice.index = slice.index.max(exports.index);
-            for record in &mut slice.records {
+            for record in &mut slice.changes.records {
                 if let SnapshotRecord::Topic(Topic::Service(service), index) = record {
                     *index = slice.index;
                     if *service == self.absent {
@@ -371,14 +373,7 @@ mod tests {
         assert_eq!(call(NodeCall::Feed, Bytes::new()), Unfiltered);
 
         let web = FoldedName::new("web");
-        let slice = |topic, address| SliceRequest {
-            topic,
-            index: Index(0),
-            wait_ms: 0,
-            fresh: false,
-            address,
-            with_failover_group: false,
-        };
+        let slice = |topic, address| SliceRequest { address, ..SliceRequest::new(&topic) };
 
         for (request, is_allowed) in [
             (slice(Topic::Service(web.clone()), None), true),

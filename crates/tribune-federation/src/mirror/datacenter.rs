@@ -7,10 +7,13 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tribune_core::acl::DefaultPolicy;
+use tribune_core::federation::CacheProblem;
 use tribune_core::state::ServiceOutline;
 use tribune_core::{FoldedName, Index, State, Topic};
+use tribune_rpc::FollowedSlice;
 
-use super::slice::{MirroredSlice, state_without_services};
+use super::slice::{CachedSlice, state_without_services};
+use super::store::SaveProgress;
 use crate::service::{FeedChanges, FeedCursor, WANTED_SLICES_MAX};
 use crate::topology::FeedHeartbeat;
 
@@ -27,6 +30,9 @@ const UNCONFIRMED_MAX: Duration = Duration::from_secs(30);
 /// Minimum interval between calls that list the cached services that were read, which keeps all other calls small.
 const READ_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Time for which the feed of a reachable datacenter may fail before that is reported.
+const STALL_MAX: Duration = Duration::from_secs(30);
+
 /// Maximum number of requested names that are not known to exist.
 const UNKNOWN_NAMES_MAX: usize = 1024;
 
@@ -41,6 +47,10 @@ pub(super) struct DatacenterMirror {
     pub(super) cursor: Option<FeedCursor>,
     /// Whether the source has no feed for this datacenter, so that it must be read with each caller's token.
     pub(super) is_per_token: bool,
+    /// Whether all services are fetched while they fit, because one was read or a failover may need them.
+    pub(super) is_followed_whole: bool,
+    /// Whether the list of services alone exceeds its limit.
+    pub(super) is_list_too_large: bool,
     pub(super) default_policy: Option<DefaultPolicy>,
     pub(super) services: BTreeMap<FoldedName, ServiceOutline>,
     pub(super) services_index: Index,
@@ -55,17 +65,24 @@ pub(super) struct DatacenterMirror {
     pub(super) is_lost: bool,
     /// Whether changes are held back until the local ACLs catch up with those of the source. Implies `is_lost`.
     pub(super) is_held: bool,
+    /// Whether the summaries differ from those of the source, so that the next call starts over.
+    pub(super) has_diverged: bool,
+    /// Since when calls have failed although there is a route.
+    pub(super) failing_since: Option<Instant>,
     /// Whether a call has returned since this server started.
     pub(super) has_been_called: bool,
     /// When a reader first asked for the call that has yet to return.
     pub(super) refresh_requested_at: Option<Instant>,
     pub(super) last_use: Instant,
+    /// When a client of this server last read a slice.
+    pub(super) read_at: Option<Instant>,
     /// When the source was last told which cached services were read.
     reads_reported_at: Instant,
     /// The memory for the summaries, in bytes.
     pub(super) summary_bytes: usize,
-    /// The last activity in the saved copy. `None` if more than that has changed since.
-    pub(super) saved: Option<Instant>,
+    /// The sum of the checksums of the summaries.
+    checksum: u64,
+    pub(super) saved: SaveProgress,
     pub(super) signals: Arc<FollowerSignals>,
 }
 
@@ -74,25 +91,8 @@ pub(super) struct DatacenterMirror {
 pub(super) struct FollowerSignals {
     /// Makes the task call now.
     pub(super) wake: Notify,
-    /// Notified after each call.
-    pub(super) rounds: watch::Sender<()>,
-}
-
-/// A slice that is cached, or that was.
-#[derive(Debug)]
-pub(super) struct CachedSlice {
-    /// `None` while the service does not exist, and after an eviction.
-    pub(super) content: Option<Arc<MirroredSlice>>,
-    /// Whether changes are fetched. An evicted slice is fetched again only when it is read.
-    pub(super) is_followed: bool,
-    /// Whether changes can be applied to the content, which is not so after the source has started over.
-    pub(super) is_base: bool,
-    /// The last time at which the content was current, if the source has reported a change since.
-    pub(super) outdated_at: Option<Instant>,
-    /// `None` for a replicated slice that nobody has read.
-    pub(super) last_use: Option<Instant>,
-    /// When the other servers were last told that it is in use.
-    pub(super) shared_at: Option<Instant>,
+    /// Notified after each call. Counts those that did not leave further pages to fetch.
+    pub(super) rounds: watch::Sender<usize>,
 }
 
 impl DatacenterMirror {
@@ -100,6 +100,8 @@ impl DatacenterMirror {
         Self {
             cursor: None,
             is_per_token: false,
+            is_followed_whole: false,
+            is_list_too_large: false,
             default_policy: None,
             services: BTreeMap::new(),
             services_index: Index(0),
@@ -110,12 +112,16 @@ impl DatacenterMirror {
             confirmed_at: now,
             is_lost: false,
             is_held: false,
+            has_diverged: false,
+            failing_since: None,
             has_been_called: false,
             refresh_requested_at: None,
             last_use: now,
+            read_at: None,
             reads_reported_at: now,
             summary_bytes: 0,
-            saved: None,
+            checksum: 0,
+            saved: SaveProgress::default(),
             signals: Arc::default(),
         }
     }
@@ -148,25 +154,48 @@ impl DatacenterMirror {
         })
     }
 
-    /// Returns the slices to fetch, those that readers wait for first, each with the content that changes apply to.
-    pub(super) fn wanted(&self, replicates: bool) -> Vec<(Topic, Option<Arc<MirroredSlice>>)> {
-        let is_due = |(topic, slice): &(&Topic, &CachedSlice)| {
+    /// Returns the topics to fetch: those that readers wait for, other changes, those that take several pages, and
+    /// last, while the datacenter takes less than `share` bytes, those that nobody has read.
+    pub(super) fn wanted(&self, share: usize) -> impl Iterator<Item = Topic> {
+        let is_due = |topic: &Topic, slice: &CachedSlice| {
             slice.is_followed
                 && (slice.outdated_at.is_some() || slice.content.is_none())
                 && self.index_of(topic).is_some()
         };
-        let mut due: Vec<_> = self.slices.iter().filter(is_due).collect();
-        due.sort_by_key(|(topic, slice)| (slice.outdated_at, *topic));
+        let due = self.slices.iter().filter(|(topic, slice)| is_due(topic, slice) && !self.requested.contains(topic));
+        let mut due: Vec<_> = due.map(|(topic, _)| topic).chain(&self.requested).collect();
+        due.sort_by_cached_key(|topic| {
+            let slice = self.slices.get(topic);
+            let is_long = slice.is_some_and(|slice| slice.pending.is_some());
+            (is_long, !self.requested.contains(topic), slice.and_then(|slice| slice.outdated_at), *topic)
+        });
 
-        let all = self.services.keys().cloned().map(Topic::Service).chain([Topic::Nodes]);
-        let missing = replicates.then_some(all).into_iter().flatten().filter(|it| !self.slices.contains_key(it));
-        let others = due.into_iter().map(|(topic, _)| topic.clone()).chain(missing);
-        let topics = self.requested.iter().cloned().chain(others.filter(|topic| !self.requested.contains(topic)));
-        let with_base = |topic: Topic| {
-            let base = self.slices.get(&topic).filter(|slice| slice.is_base).and_then(|slice| slice.content.clone());
-            (topic, base)
-        };
-        topics.take(WANTED_SLICES_MAX).map(with_base).collect()
+        let has_room = self.is_followed_whole && self.cursor.is_some() && self.bytes() < share;
+        let missing = has_room.then(|| self.missing()).into_iter().flatten();
+        due.into_iter().cloned().chain(missing.filter(|topic| !self.requested.contains(topic)))
+    }
+
+    /// Returns the topics that have never been fetched.
+    fn missing(&self) -> impl Iterator<Item = Topic> {
+        let all = [Topic::Nodes].into_iter().chain(self.services.keys().cloned().map(Topic::Service));
+        all.filter(|topic| !self.slices.contains_key(topic))
+    }
+
+    /// Returns why a partition would find this cache incomplete or outdated, given its share in bytes.
+    pub(super) fn problem(&self, share: usize, now: Instant) -> Option<CacheProblem> {
+        let is_dropped = |(topic, slice): (&Topic, &CachedSlice)| !slice.is_followed && self.index_of(topic).is_some();
+        let is_full = || self.bytes() >= share && self.missing().next().is_some();
+        if self.failing_since.is_some_and(|since| now - since > STALL_MAX) {
+            Some(CacheProblem::Stalled)
+        } else if self.saved.has_failed {
+            Some(CacheProblem::Unsaved)
+        } else if self.is_list_too_large
+            || (self.is_followed_whole && (is_full() || self.slices.iter().any(is_dropped)))
+        {
+            Some(CacheProblem::TooLarge)
+        } else {
+            None
+        }
     }
 
     /// Returns the services that readers wait for and, if a report is due, those that were read since the last one.
@@ -201,27 +230,34 @@ impl DatacenterMirror {
         let was_current_at = self.confirmed_at;
         let mut changed: Vec<Topic> = nodes_index.map(|_| Topic::Nodes).into_iter().collect();
         if is_full {
-            (self.services, self.summary_bytes) = Default::default();
-            self.slices.values_mut().for_each(|slice| slice.is_base = false);
+            (self.services, self.summary_bytes, self.checksum) = Default::default();
+            self.saved.start_over();
             changed.extend(self.slices.keys().cloned());
         }
 
         for name in summaries.removed {
-            self.summary_bytes -= self.services.remove(&name).as_ref().map_or(0, summary_bytes);
+            self.set_summary(&name, None);
             changed.push(Topic::Service(name));
         }
 
         for summary in summaries.changed {
-            changed.push(Topic::Service(summary.name.folded()));
-            self.insert_summary(summary);
+            let name = summary.name.folded();
+            self.set_summary(&name, Some(summary));
+            changed.push(Topic::Service(name));
         }
 
         for topic in changed {
             let exists = self.index_of(&topic).is_some();
             if let Some(slice) = self.slices.get_mut(&topic) {
-                slice.content.take_if(|_| !exists);
+                if !exists {
+                    slice.clear();
+                } else if self.has_diverged {
+                    slice.pending = None;
+                    slice.content = slice.content.take().map(FollowedSlice::unverified);
+                }
                 slice.outdated_at = slice.content.as_ref().map(|_| slice.outdated_at.unwrap_or(was_current_at));
             }
+            self.saved.note_change(Some(&topic));
         }
 
         if self.services_index != changes.services_index {
@@ -233,57 +269,66 @@ impl DatacenterMirror {
         self.cursor = Some(cursor);
         self.default_policy = default_policy;
         self.is_per_token = false;
+        self.is_list_too_large = false;
         self.is_held = false;
-        self.is_lost = is_leaderless;
-        self.confirmed_at = if is_leaderless { self.confirmed_at } else { as_of };
-        self.saved.take_if(|_| has_changed);
-        has_changed
+        self.failing_since = None;
+        self.has_diverged = !is_full && self.checksum != changes.checksum;
+        self.is_lost = is_leaderless || self.has_diverged;
+        self.confirmed_at = if self.is_lost { self.confirmed_at } else { as_of };
+        if has_changed {
+            self.saved.note_change(None);
+        }
+        has_changed || self.has_diverged
     }
 
-    pub(super) fn insert_summary(&mut self, summary: ServiceOutline) {
-        self.summary_bytes += summary_bytes(&summary);
-        self.summary_bytes -= self.services.insert(summary.name.folded(), summary).as_ref().map_or(0, summary_bytes);
+    /// Replaces the summary of a service, or removes it.
+    pub(super) fn set_summary(&mut self, name: &FoldedName, summary: Option<ServiceOutline>) {
+        if let Some(old) = self.services.remove(name) {
+            self.summary_bytes -= summary_bytes(&old);
+            self.checksum = self.checksum.wrapping_sub(old.checksum());
+        }
+        if let Some(new) = summary {
+            self.summary_bytes += summary_bytes(&new);
+            self.checksum = self.checksum.wrapping_add(new.checksum());
+            self.services.insert(name.clone(), new);
+        }
     }
 
-    /// Stores a slice of the response whose summaries were applied last. It has no content if it is too large or
+    /// Stores a slice after a page of the response whose summaries were applied last, or `None` if it is too large or
     /// invalid. Returns whether readers may see a difference.
-    pub(super) fn store(&mut self, topic: Topic, content: Option<Arc<MirroredSlice>>, now: Instant) -> bool {
+    pub(super) fn store(&mut self, topic: Topic, next: Option<FollowedSlice>, now: Instant) -> bool {
         let was_requested = self.requested.remove(&topic);
         if self.index_of(&topic).is_none() {
             return false;
         }
-        let old = self.slices.remove(&topic);
-        let last_use = was_requested.then_some(now).or(old.as_ref().and_then(|old| old.last_use));
-        let is_followed = content.is_some();
-        let shared_at = old.and_then(|old| old.shared_at);
-        self.slices
-            .insert(topic, CachedSlice { content, is_followed, is_base: true, outdated_at: None, last_use, shared_at });
-        self.saved = None;
-        is_followed
+        let is_complete = next.as_ref().is_some_and(FollowedSlice::is_complete);
+        if is_complete || next.is_none() {
+            self.saved.note_change(Some(&topic));
+        }
+
+        let slice = self.slices.entry(topic).or_default();
+        slice.last_use = was_requested.then_some(now).or(slice.last_use);
+        slice.store(next);
+        is_complete
     }
 
     /// Discards everything, because the source must be read with each caller's token.
     pub(super) fn switch_to_per_token(&mut self) {
         let signals = Arc::clone(&self.signals);
         let last_use = self.last_use;
-        *self = Self { is_per_token: true, signals, last_use, ..Self::new(self.confirmed_at) };
+        let is_followed_whole = self.is_followed_whole;
+        *self = Self { is_per_token: true, is_followed_whole, signals, last_use, ..Self::new(self.confirmed_at) };
     }
 
     /// Returns the approximate memory in bytes.
     pub(super) fn bytes(&self) -> usize {
-        let contents = self.slices.values().filter_map(|slice| slice.content.as_ref());
-        self.summary_bytes + contents.map(|content| content.bytes).sum::<usize>()
+        self.summary_bytes + self.slices.values().map(CachedSlice::bytes).sum::<usize>()
     }
 
-    /// Forgets the slices that were not read within `retention`, except replicated ones that exist.
-    pub(super) fn forget_unused(&mut self, replicates: bool, retention: Duration, now: Instant) {
-        let before = self.slices.len();
+    /// Forgets the services that no longer exist. They are fetched again if they return.
+    pub(super) fn forget_removed(&mut self) {
         let services = &self.services;
-        self.slices.retain(|topic, slice| {
-            let exists = !matches!(topic, Topic::Service(name) if !services.contains_key(name));
-            (replicates && exists) || slice.last_use.is_some_and(|last| now - last <= retention)
-        });
-        self.saved.take_if(|_| self.slices.len() != before);
+        self.slices.retain(|topic, _| !matches!(topic, Topic::Service(name) if !services.contains_key(name)));
     }
 }
 
@@ -302,14 +347,7 @@ mod tests {
         let web = FoldedName::new("web");
         let mut mirror = DatacenterMirror::new(start);
         let last_use = Some(start + CONFIRM_AFTER);
-        let slice = CachedSlice {
-            content: None,
-            is_followed: true,
-            is_base: true,
-            outdated_at: None,
-            last_use,
-            shared_at: None,
-        };
+        let slice = CachedSlice { is_followed: true, last_use, ..CachedSlice::default() };
 
         mirror.slices.insert(Topic::Service(web.clone()), slice);
         let reports = [1, 2, 4].map(|halves| mirror.take_read_services(start + READ_REPORT_INTERVAL / 2 * halves));

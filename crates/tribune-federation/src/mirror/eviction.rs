@@ -1,7 +1,11 @@
 //! Divides the memory of the cache among datacenters.
 
+use tribune_core::{DatacenterName, Topic};
+
 use super::CatalogMirror;
-use super::datacenter::{CachedSlice, DatacenterMirror};
+use super::datacenter::DatacenterMirror;
+use super::slice::CachedSlice;
+use super::store::SaveProgress;
 
 /// The datacenters that are not trusted can together claim this fraction of a full cache.
 const UNTRUSTED_SHARE_DIVISOR: usize = 8;
@@ -9,19 +13,28 @@ const UNTRUSTED_SHARE_DIVISOR: usize = 8;
 /// The memory of one datacenter, and its slices with the least recently used one last.
 struct EvictionQueue<'a> {
     bytes: usize,
-    slices: Vec<&'a mut CachedSlice>,
+    slices: Vec<(&'a Topic, &'a mut CachedSlice)>,
+    saved: &'a mut SaveProgress,
 }
 
 impl<'a> EvictionQueue<'a> {
     fn new(mirror: &'a mut DatacenterMirror) -> Self {
         let bytes = mirror.bytes();
-        let mut slices: Vec<_> = mirror.slices.values_mut().filter(|slice| slice.content.is_some()).collect();
-        slices.sort_by_key(|slice| std::cmp::Reverse(slice.last_use));
-        Self { bytes, slices }
+        let mut slices: Vec<_> = mirror.slices.iter_mut().filter(|(_, slice)| slice.bytes() > 0).collect();
+        slices.sort_by_key(|(_, slice)| std::cmp::Reverse(slice.last_use));
+        Self { bytes, slices, saved: &mut mirror.saved }
     }
 }
 
 impl CatalogMirror {
+    /// Returns the memory up to which services of a datacenter are fetched without being read. Zero without a cache.
+    pub(super) fn share_of(&self, datacenter: &DatacenterName) -> usize {
+        let config = &self.0.config;
+        let followed = self.0.datacenters.lock().values().filter(|mirror| mirror.is_followed_whole).count();
+        let divisor = if self.is_trusted(datacenter) { 1 } else { UNTRUSTED_SHARE_DIVISOR };
+        if config.max_stale.is_zero() { 0 } else { config.bytes_max / divisor / followed.max(1) }
+    }
+
     /// Evicts slices until the memory limit holds.
     pub(super) fn make_room(&self) {
         let bytes_max = self.0.config.bytes_max;
@@ -50,10 +63,11 @@ fn total_bytes(queues: &[EvictionQueue<'_>]) -> usize {
 fn shrink(queues: &mut [EvictionQueue<'_>], bytes_max: usize) {
     while total_bytes(queues) > bytes_max
         && let Some(largest) = queues.iter_mut().filter(|queue| !queue.slices.is_empty()).max_by_key(|it| it.bytes)
-        && let Some(slice) = largest.slices.pop()
+        && let Some((topic, slice)) = largest.slices.pop()
     {
-        largest.bytes -= slice.content.take().map_or(0, |content| content.bytes);
-        slice.is_followed = false;
+        largest.bytes -= slice.bytes();
+        largest.saved.note_change(Some(topic));
+        slice.store(None);
         metrics::counter!("tribune.wan.cache_evictions").increment(1);
     }
 }

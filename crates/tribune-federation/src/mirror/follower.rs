@@ -1,20 +1,19 @@
 //! The task that keeps the cache of one datacenter current, by calling its feed.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, warn};
 use tribune_core::federation::ClusterId;
-use tribune_core::{Authority, DatacenterName, Index, Topic};
-use tribune_rpc::calls::{self};
+use tribune_core::{Authority, DatacenterName, Topic};
 use tribune_rpc::forward::error::ForwardError;
+use tribune_rpc::{FollowedSlice, calls};
 
 use super::CatalogMirror;
 use super::datacenter::{DatacenterMirror, FollowerSignals};
-use super::slice::{EncodedSlice, MirroredSlice};
-use crate::service::{FEED_WAIT_MAX, FeedChanges, FeedRequest, FeedResponse};
+use super::slice::{CachedSlice, apply_page};
+use crate::service::{FEED_WAIT_MAX, FeedChanges, FeedRequest, FeedResponse, PAGE_BYTES_MAX};
 
 /// Minimum interval between blocking calls, which batches the changes of a busy datacenter.
 const BATCH_INTERVAL: Duration = Duration::from_millis(200);
@@ -31,12 +30,27 @@ const ACL_WAIT_MAX: Duration = Duration::from_secs(2);
 /// The summaries of one datacenter may take this fraction of the cache.
 const SUMMARY_SHARE_DIVISOR: usize = 4;
 
-type SliceBases = HashMap<Topic, Arc<MirroredSlice>>;
+/// The size of the first page, and the smallest one, which takes a second at 256 kbit/s without compression.
+const PAGE_BYTES_FIRST: usize = 128 << 10;
+const PAGE_BYTES_MIN: usize = 32 << 10;
+
+/// Pages grow while they take less than the first time, and shrink while they take more than the second. Other
+/// changes and confirmations wait for one page.
+const PAGE_TIME_MIN: Duration = Duration::from_millis(500);
+const PAGE_TIME_MAX: Duration = Duration::from_millis(1500);
+
+/// A call names one slice per this many bytes of its page, because no more would fit.
+const SLICE_BYTES_MIN: usize = 1024;
+
+/// The requested slices, each with the version that its page applies to.
+type SliceBases = Vec<(Topic, FollowedSlice)>;
 
 /// What the follower does after a call.
 enum NextCall {
     /// Waits for changes, unless slices are wanted.
     Poll,
+    /// Fetches the next page at once.
+    Continue,
     /// Calls without blocking after this time.
     After(Duration),
 }
@@ -45,8 +59,9 @@ impl CatalogMirror {
     /// Follows a datacenter until the task is dropped.
     pub(super) async fn follow(self, datacenter: DatacenterName, signals: Arc<FollowerSignals>) {
         let mut may_block = false;
+        let mut page_bytes = PAGE_BYTES_FIRST;
         loop {
-            let Some((request, bases)) = self.next_request(&datacenter, may_block) else { return };
+            let Some((request, bases)) = self.next_request(&datacenter, may_block, page_bytes) else { return };
             let started = Instant::now();
             let blocks = request.wait_ms > 0;
             let response = tokio::select! {
@@ -58,15 +73,19 @@ impl CatalogMirror {
                 }
             };
 
-            let is_fetching_more = matches!(&response, Ok(FeedResponse::Changes(it)) if it.is_full || it.slices.len() < request.wanted.len());
+            let took = started.elapsed();
             let next = self.apply_response(&datacenter, &request, response, bases, started).await;
             self.edit(&datacenter, |mirror| (mirror.refresh_requested_at, mirror.has_been_called) = (None, true));
-            signals.rounds.send_replace(());
-            may_block = matches!(next, NextCall::Poll);
+            let is_unfinished = matches!(next, NextCall::Continue);
+            signals.rounds.send_modify(|rounds| *rounds += usize::from(!is_unfinished));
+            if !request.wanted.is_empty() {
+                page_bytes = next_page_bytes(page_bytes, took, is_unfinished);
+            }
+            may_block = !matches!(next, NextCall::After(_));
             match next {
                 NextCall::After(pause) => sleep(pause).await,
-                NextCall::Poll if self.is_behind(&datacenter) && (blocks || is_fetching_more) => {}
-                NextCall::Poll => {
+                _ if (blocks || is_unfinished) && self.is_behind(&datacenter) => {}
+                NextCall::Poll | NextCall::Continue => {
                     let pause = BATCH_INTERVAL.saturating_sub(started.elapsed());
                     let _ = timeout(pause, signals.wake.notified()).await;
                 }
@@ -75,8 +94,8 @@ impl CatalogMirror {
     }
 
     fn is_behind(&self, datacenter: &DatacenterName) -> bool {
-        let replicates = self.replicates(datacenter);
-        self.edit(datacenter, |mirror| !mirror.is_per_token && !mirror.wanted(replicates).is_empty()) == Some(true)
+        let share = self.share_of(datacenter);
+        self.edit(datacenter, |mirror| !mirror.is_per_token && mirror.wanted(share).next().is_some()) == Some(true)
     }
 
     fn acl_origin(&self) -> Option<ClusterId> {
@@ -84,26 +103,37 @@ impl CatalogMirror {
         state.federation().acl_origin().cloned()
     }
 
-    fn next_request(&self, datacenter: &DatacenterName, may_block: bool) -> Option<(FeedRequest, SliceBases)> {
+    fn next_request(
+        &self,
+        datacenter: &DatacenterName,
+        may_block: bool,
+        page_bytes: usize,
+    ) -> Option<(FeedRequest, SliceBases)> {
         let topology = self.0.forwarder.topology();
         // The heartbeats of a relay say nothing about the datacenter behind it.
         let is_direct = topology.route(datacenter).is_ok_and(|route| route.is_direct);
         let wait = if is_direct { FEED_WAIT_MAX } else { topology.heartbeat_interval() };
         let acl_origin = self.acl_origin();
-        let replicates = self.replicates(datacenter);
+        let share = self.share_of(datacenter);
+        let is_compressed = self.is_trusted(datacenter);
         self.edit(datacenter, |mirror| {
-            let wanted = if mirror.is_per_token || mirror.is_held { Vec::new() } else { mirror.wanted(replicates) };
-            let blocks = may_block && wanted.is_empty() && mirror.refresh_requested_at.is_none();
-            let as_of = |base: &Option<Arc<MirroredSlice>>| base.as_ref().map_or(Index(0), |it| it.encoded.as_of);
+            let is_paused = mirror.is_per_token || mirror.is_held || mirror.has_diverged;
+            let count = if is_paused { 0 } else { page_bytes / SLICE_BYTES_MIN };
+            let base = |topic: &Topic| mirror.slices.get(topic).map(CachedSlice::base).unwrap_or_default();
+            let bases: SliceBases = mirror.wanted(share).take(count).map(|it| (it.clone(), base(&it))).collect();
+            let blocks = may_block && bases.is_empty() && mirror.refresh_requested_at.is_none();
             let request = FeedRequest {
                 cursor: mirror.cursor.clone(),
-                wanted: wanted.iter().map(|(topic, base)| (topic.clone(), as_of(base))).collect(),
+                starts_over: mirror.has_diverged,
+                wanted: bases.iter().map(|(topic, base)| (topic.clone(), base.cursor())).collect(),
+                page_bytes,
+                is_compressed: is_compressed && !bases.is_empty(),
                 read: mirror.take_read_services(Instant::now()),
                 acl_origin,
                 was_denied: mirror.is_per_token,
                 wait_ms: if blocks { calls::wait_ms(wait) } else { 0 },
             };
-            (request, wanted.into_iter().filter_map(|(topic, base)| Some((topic, base?))).collect())
+            (request, bases)
         })
     }
 
@@ -140,12 +170,12 @@ impl CatalogMirror {
         sent: Instant,
     ) -> NextCall {
         match response {
-            Ok(FeedResponse::Changes(changes)) if !changes.is_valid_for(request) => {
+            Ok(FeedResponse::Changes(changes)) if !changes.is_valid() => {
                 debug!(%datacenter, "discarding invalid changes to the services of a remote datacenter");
                 self.mark_lost(datacenter);
             }
             Ok(FeedResponse::Changes(changes)) => match self.wait_for_acls(datacenter, &changes).await {
-                true => return self.apply_changes(datacenter, *changes, bases, sent).await,
+                true => return self.apply_changes(datacenter, request, *changes, bases, sent).await,
                 false => self.hold_back(datacenter),
             },
             Ok(FeedResponse::Denied) => {
@@ -199,55 +229,86 @@ impl CatalogMirror {
     async fn apply_changes(
         &self,
         datacenter: &DatacenterName,
+        request: &FeedRequest,
         mut changes: FeedChanges,
         bases: SliceBases,
         sent: Instant,
     ) -> NextCall {
         let responded_at = calls::responded_at(sent, changes.held_ms);
-        let slices = std::mem::take(&mut changes.slices);
-        let as_of = changes.cursor.index;
-        let is_leaderless = changes.is_leaderless;
+        let pages = std::mem::take(&mut changes.pages);
+        let is_compressed = request.is_compressed;
+        let apply_pages = move || {
+            let pages = pages.unpack(is_compressed)?;
+            let apply = |((topic, base), page): ((Topic, FollowedSlice), _)| {
+                let next = apply_page(&topic, &base, page);
+                (topic, next)
+            };
+            Some(bases.into_iter().zip(pages).map(apply).collect::<Vec<_>>())
+        };
+        let slices = match request.wanted.is_empty() {
+            true => Some(Vec::new()),
+            false => tokio::task::spawn_blocking(apply_pages).await.ok().flatten(),
+        };
+        let Some(slices) = slices.filter(|slices| slices.is_empty() == request.wanted.is_empty()) else {
+            debug!(%datacenter, "discarding invalid instances of a remote datacenter");
+            self.mark_lost(datacenter);
+            return NextCall::After(RETRY_PAUSE);
+        };
+
+        let is_unfinished = changes.is_full
+            || slices.len() < request.wanted.len()
+            || slices.len() == request.page_bytes / SLICE_BYTES_MIN
+            || slices.iter().any(|(_, next)| next.as_ref().is_some_and(|next| !next.is_complete()));
+        match self.store_changes(datacenter, changes, slices, responded_at) {
+            NextCall::Poll if is_unfinished => NextCall::Continue,
+            next => next,
+        }
+    }
+
+    /// Stores summaries and slices that were current at `as_of`.
+    fn store_changes(
+        &self,
+        datacenter: &DatacenterName,
+        changes: FeedChanges,
+        slices: Vec<(Topic, Option<FollowedSlice>)>,
+        as_of: Instant,
+    ) -> NextCall {
+        let has_slices = !slices.is_empty();
         let summary_bytes_max = self.0.config.bytes_max / SUMMARY_SHARE_DIVISOR;
         let applied = self.edit(datacenter, |mirror| {
-            let has_changed = mirror.apply_summaries(changes, responded_at);
-            let indexed = |(topic, slice)| (mirror.index_of(&topic).unwrap_or_default(), topic, slice);
-            (
-                has_changed,
-                mirror.summary_bytes <= summary_bytes_max,
-                slices.into_iter().map(indexed).collect::<Vec<_>>(),
-            )
+            let mut has_changed = mirror.apply_summaries(changes, as_of);
+            for (topic, next) in slices {
+                has_changed |= mirror.store(topic, next, Instant::now());
+            }
+            if mirror.has_diverged {
+                warn!(%datacenter, "the cached services of a remote datacenter differ from their source; starting over");
+                metrics::counter!("tribune.stream.mismatches").increment(1);
+            }
+            (has_changed, mirror.is_lost, mirror.summary_bytes <= summary_bytes_max)
         });
-
-        let Some((mut has_changed, true, slices)) = applied else {
+        let Some((has_changed, is_lost, true)) = applied else {
             warn!(%datacenter, "the service list of a remote datacenter is too large to cache");
             self.switch_to_per_token(datacenter);
+            self.edit(datacenter, |mirror| mirror.is_list_too_large = true);
             return NextCall::After(FEED_WAIT_MAX);
         };
-        if !slices.is_empty() {
-            let decode = move |(index, topic, nodes): (Index, Topic, Option<_>)| {
-                let base = bases.get(&topic).map(|base| &base.encoded);
-                let content = nodes.and_then(|nodes| EncodedSlice::merge(base, nodes, as_of, index)?.decode(&topic));
-                (topic, content)
-            };
-            let decoding = tokio::task::spawn_blocking(move || slices.into_iter().map(decode).collect::<Vec<_>>());
-            let Ok(decoded) = decoding.await else { return NextCall::After(RETRY_PAUSE) };
-            self.edit(datacenter, |mirror| {
-                for (topic, content) in decoded {
-                    has_changed |= mirror.store(topic, content, Instant::now());
-                }
-            });
-        }
 
-        if has_changed {
+        if has_changed || has_slices {
             self.make_room();
+        }
+        if has_changed {
             self.note_change();
         }
-        if is_leaderless { NextCall::After(RETRY_PAUSE) } else { NextCall::Poll }
+        if is_lost { NextCall::After(RETRY_PAUSE) } else { NextCall::Poll }
     }
 
     fn mark_lost(&self, datacenter: &DatacenterName) {
+        let has_route = self.0.forwarder.topology().route(datacenter).is_ok_and(|route| route.exists());
         let mark = |mirror: &mut DatacenterMirror| {
-            mirror.saved.take_if(|_| !mirror.is_lost);
+            mirror.failing_since = has_route.then(|| mirror.failing_since.unwrap_or_else(Instant::now));
+            if !mirror.is_lost {
+                mirror.saved.note_change(None);
+            }
             !std::mem::replace(&mut mirror.is_lost, true)
         };
         if self.edit(datacenter, mark) == Some(true) {
@@ -262,4 +323,19 @@ impl CatalogMirror {
             self.note_change();
         }
     }
+}
+
+/// Returns the size of the next page, given how long the last call took and whether it left anything to fetch.
+fn next_page_bytes(last: usize, took: Duration, is_unfinished: bool) -> usize {
+    let next = if took > PAGE_TIME_MAX {
+        last / 2
+    } else if !is_unfinished {
+        // The line may be slower by the time of the next transfer.
+        last.min(PAGE_BYTES_FIRST)
+    } else if took < PAGE_TIME_MIN {
+        last * 2
+    } else {
+        last
+    };
+    next.clamp(PAGE_BYTES_MIN, PAGE_BYTES_MAX)
 }

@@ -32,7 +32,8 @@ const CONFIRMATION_WAIT: Duration = Duration::from_secs(1);
 /// Maximum wait for data that is not cached. It outlasts the silence after which a link is unreachable.
 const FETCH_WAIT: Duration = Duration::from_millis(3500);
 
-/// Maximum number of calls that a read waits for: one that was already in flight, its own, and a retry.
+/// Maximum number of calls that a read waits for: one that was already in flight, its own, and a retry. Calls that
+/// are followed by another page do not count.
 const ROUNDS_MAX: usize = 3;
 
 /// Maximum number of resolved tokens that are remembered.
@@ -211,10 +212,11 @@ impl CatalogMirror {
             };
 
             // The first lookup has added the datacenter if there is no receiver.
-            if let Some(mut receiver) = receiver
-                && timeout_at(until, receiver.changed()).await.is_ok()
-            {
-                rounds += 1;
+            if let Some(mut receiver) = receiver {
+                let before = *receiver.borrow();
+                if timeout_at(until, receiver.changed()).await.is_ok() {
+                    rounds += *receiver.borrow() - before;
+                }
             }
         }
     }
@@ -236,11 +238,13 @@ impl CatalogMirror {
                 |state: &Arc<State>, version: u64| AuthorizedSlice { state: Arc::clone(state), version, authority };
             if !is_allowed {
                 // Nothing is fetched or kept for this caller. Filtering what is there tells it that ACLs hide something.
-                let content = mirror.slices.get(topic).and_then(|slice| slice.content.as_ref());
-                let (state, version) = content.map_or((&mirror.empty, 0), |it| (&it.state, it.version));
+                let content = mirror.slices.get(topic).and_then(|it| Some((it.content.as_ref()?.state(), it.version)));
+                let (state, version) = content.unwrap_or((&mirror.empty, 0));
                 return mirror.cursor.is_some().then(|| (authorized(state, version), None));
             }
 
+            mirror.is_followed_whole = true;
+            mirror.read_at = Some(now);
             if let Some(slice) = mirror.slices.get_mut(topic) {
                 slice.last_use = Some(now);
                 if let Some(content) = &slice.content {
@@ -249,7 +253,7 @@ impl CatalogMirror {
                     {
                         slice.shared_at = Some(now);
                     }
-                    return Some((authorized(&content.state, content.version), slice.outdated_at));
+                    return Some((authorized(content.state(), slice.version), slice.outdated_at));
                 }
             }
             let is_absent = mirror.cursor.is_some() && mirror.index_of(topic).is_none();
@@ -269,7 +273,7 @@ impl CatalogMirror {
     }
 
     /// Queues a slice for the other servers. Returns `false` if the queue is full.
-    fn share(&self, datacenter: &DatacenterName, topic: &Topic) -> bool {
+    pub(super) fn share(&self, datacenter: &DatacenterName, topic: &Topic) -> bool {
         self.0.unshared.send_if_modified(|names| {
             let has_room = names.len() < WANTED_SLICES_MAX;
             names.extend(has_room.then(|| (datacenter.clone(), topic.clone())));

@@ -7,7 +7,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::future::join_all;
 use futures::stream::FuturesOrdered;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tribune_core::federation::{FederatedRecords, RemoteCatalogs, RemoteServiceList};
 use tribune_core::state::OutlineCounts;
 use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, State, Topic};
@@ -17,6 +17,9 @@ use super::read::with_rights;
 
 /// Maximum wait for a change. The read that follows confirms the data before it stops being current.
 const CHANGE_WAIT_MAX: Duration = Duration::from_millis(1500);
+
+/// Maximum wait that relies on heartbeats. The read that follows keeps the datacenters from counting as unused.
+const IDLE_WAIT_MAX: Duration = Duration::from_secs(300);
 
 type RecordMatcher<'a> = &'a (dyn for<'r> Fn(&'r FoundRecords) -> bool + Sync);
 
@@ -143,6 +146,22 @@ impl RemoteCatalogs for CatalogMirror {
         Box::pin(async move {
             let mut generations = self.0.generation.subscribe();
             let _ = timeout(CHANGE_WAIT_MAX, async { generations.wait_for(|now| *now > seen).await.is_ok() }).await;
+        })
+    }
+
+    fn wait_without_polling(&self, seen: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let members = self.nearest();
+            // No feed reports when such data changes or expires.
+            let needs_reads = |name| self.edit(name, |mirror| mirror.is_per_token || mirror.is_lost) != Some(false);
+            let until = Instant::now() + IDLE_WAIT_MAX;
+            loop {
+                self.wait_for_change(seen).await;
+                let has_changed = self.generation() > seen || self.nearest() != members;
+                if has_changed || members.iter().any(needs_reads) || Instant::now() >= until {
+                    return;
+                }
+            }
         })
     }
 }

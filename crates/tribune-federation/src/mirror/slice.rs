@@ -1,77 +1,93 @@
 //! The cached records of one remote service, or of a datacenter's nodes.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-use tribune_core::state::SnapshotRecord;
-use tribune_core::{FoldedName, Index, State, Topic};
+use tokio::time::Instant;
+use tribune_core::state::{SliceError, SlicePosition, SnapshotRecord};
+use tribune_core::{Index, State, Topic};
+use tribune_rpc::FollowedSlice;
 use tribune_rpc::calls::decode_message;
 
-use crate::service::FeedNodes;
+use crate::service::SLICE_BYTES_MAX;
 
-/// The memory for a slice as a multiple of its encoded size: it is held both encoded and decoded.
+/// The memory for a slice as a multiple of its encoded size.
 const MEMORY_FACTOR: usize = 4;
 
 /// The memory for a slice without records, in bytes.
 const EMPTY_BYTES: usize = 2048;
 
-/// A slice in the form in which it is received, updated and saved.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct EncodedSlice {
-    /// The index of the source's state that it was taken from.
-    pub(super) as_of: Index,
-    /// The index of its topic.
-    pub(super) index: Index,
-    /// The encoded records by node.
-    nodes: Vec<(FoldedName, Bytes)>,
-}
-
-/// A slice that can be read.
-#[derive(Debug)]
-pub(super) struct MirroredSlice {
-    pub(super) encoded: EncodedSlice,
-    pub(super) state: Arc<State>,
-    /// Its approximate memory in bytes.
-    pub(super) bytes: usize,
-    /// A random number that identifies this content.
+/// A slice that is cached, or that was.
+#[derive(Debug, Clone, Default)]
+pub(super) struct CachedSlice {
+    /// The last complete version. `None` while the service does not exist, and after an eviction.
+    pub(super) content: Option<FollowedSlice>,
+    /// A random number that identifies the content.
     pub(super) version: u64,
+    /// The next version, while it takes several pages.
+    pub(super) pending: Option<FollowedSlice>,
+    /// Whether changes are fetched. An evicted slice is fetched again only when it is read.
+    pub(super) is_followed: bool,
+    /// The last time at which the content was current, if the source has reported a change since.
+    pub(super) outdated_at: Option<Instant>,
+    /// `None` if nobody has read it.
+    pub(super) last_use: Option<Instant>,
+    /// When the other servers were last told that it is in use.
+    pub(super) shared_at: Option<Instant>,
+    /// The position of the content in the saved copy.
+    pub(super) saved: Option<SlicePosition>,
 }
 
-impl EncodedSlice {
-    /// Completes the received nodes with the unchanged ones of `base`. Returns `None` if it lacks one.
-    pub(super) fn merge(base: Option<&Self>, received: FeedNodes, as_of: Index, index: Index) -> Option<Self> {
-        let known: HashMap<_, _> = base.iter().flat_map(|it| &it.nodes).map(|(name, bytes)| (name, bytes)).collect();
-        let complete = |(name, records): (FoldedName, Option<Bytes>)| {
-            let records = records.or_else(|| known.get(&name).map(|it| Bytes::clone(it)))?;
-            Some((name, records))
-        };
-        Some(Self { as_of, index, nodes: received.into_iter().map(complete).collect::<Option<_>>()? })
+impl CachedSlice {
+    /// Returns the version that the next page applies to.
+    pub(super) fn base(&self) -> FollowedSlice {
+        self.pending.as_ref().or(self.content.as_ref()).cloned().unwrap_or_default()
     }
 
-    /// Returns `None` if the records are invalid.
-    pub(super) fn decode(self, topic: &Topic) -> Option<Arc<MirroredSlice>> {
-        let mut records = vec![header(self.as_of, Index(0))];
-        for (_, encoded) in &self.nodes {
-            records.extend(decode_message::<Vec<SnapshotRecord>>(encoded).ok()?);
+    /// Returns the approximate memory in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        let versions = self.content.iter().chain(&self.pending);
+        versions.map(|version| EMPTY_BYTES + MEMORY_FACTOR * version.bytes()).sum()
+    }
+
+    /// Stores the result of [`apply_page`].
+    pub(super) fn store(&mut self, next: Option<FollowedSlice>) {
+        self.is_followed = true;
+        match next {
+            Some(next) if next.is_complete() => {
+                self.content = Some(next);
+                self.version = rand::random();
+                self.pending = None;
+                self.outdated_at = None;
+            }
+            Some(next) => self.pending = Some(next),
+            None => {
+                self.clear();
+                self.is_followed = false;
+            }
         }
-        records.push(SnapshotRecord::Topic(topic.clone(), self.index));
-        if records.iter().any(SnapshotRecord::has_excessive_index) {
-            return None;
-        }
-        let state = Arc::new(State::from_records(records).ok()?);
-        let size: usize = self.nodes.iter().map(|(name, records)| name.as_str().len() + records.len()).sum();
-        let bytes = EMPTY_BYTES + MEMORY_FACTOR * size;
-        Some(Arc::new(MirroredSlice { encoded: self, state, bytes, version: rand::random() }))
+    }
+
+    /// Drops the records.
+    pub(super) fn clear(&mut self) {
+        self.content = None;
+        self.pending = None;
+        self.outdated_at = None;
+    }
+}
+
+/// Returns the next version of a slice, which is empty if it must start over. Returns `None` if the slice is too large
+/// or the page is invalid.
+pub(super) fn apply_page(topic: &Topic, base: &FollowedSlice, page: Option<Bytes>) -> Option<FollowedSlice> {
+    match base.apply(topic, decode_message(&page?).ok()?) {
+        Ok(next) => (next.bytes() <= SLICE_BYTES_MAX).then_some(next),
+        Err(SliceError::Diverged) if base.cursor().position.is_some() => Some(FollowedSlice::default()),
+        Err(_) => None,
     }
 }
 
 /// Returns a state without services, in which each of them has the given index.
 pub(super) fn state_without_services(index: Index) -> Arc<State> {
-    Arc::new(State::from_records([header(index, index)]).unwrap_or_default())
-}
-
-fn header(index: Index, service_floor: Index) -> SnapshotRecord {
-    SnapshotRecord::Header { index, node_floor: Index(0), service_floor }
+    let header = SnapshotRecord::Header { index, node_floor: Index(0), service_floor: index };
+    Arc::new(State::from_records([header]).unwrap_or_default())
 }

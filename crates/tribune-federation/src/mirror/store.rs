@@ -1,8 +1,10 @@
 //! Saves the cache, so that a server that restarts during a partition still has it.
 //!
-//! Each datacenter is one MessagePack value followed by its CRC-32. A copy that cannot be read is discarded.
+//! The copy of a datacenter is a sequence of frames, each a length, a CRC-32 and a MessagePack value. The first has
+//! everything, and each later one what has changed since. Once those outweigh the first, the copy is replaced. A last
+//! frame that a crash has torn is ignored, which leaves an older copy with its own age. Other damage discards the copy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::{Duration, SystemTime};
 
@@ -11,11 +13,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 use tribune_core::acl::DefaultPolicy;
-use tribune_core::state::ServiceOutline;
-use tribune_core::{DatacenterName, Index, Topic};
+use tribune_core::state::{ServiceOutline, SliceChanges, SliceCursor, SliceQuery};
+use tribune_core::{Authority, DatacenterName, Index, Topic};
 
-use super::datacenter::{CURRENT_MAX, CachedSlice, DatacenterMirror};
-use super::slice::{EncodedSlice, state_without_services};
+use super::datacenter::{CURRENT_MAX, DatacenterMirror};
+use super::slice::{CachedSlice, state_without_services};
 use super::{CatalogMirror, MirrorConfig};
 use crate::service::FeedCursor;
 
@@ -35,11 +37,26 @@ pub trait MirrorStore: Send + Sync + 'static {
     /// Replaces the copy of a datacenter atomically.
     fn save(&self, datacenter: &DatacenterName, bytes: &[u8]) -> io::Result<()>;
 
+    /// Appends to the copy of a datacenter. Fails if there is none.
+    fn append(&self, datacenter: &DatacenterName, bytes: &[u8]) -> io::Result<()>;
+
     /// Removes the copy of a datacenter.
     fn remove(&self, datacenter: &DatacenterName);
 }
 
-/// A datacenter as it is saved. The durations are the times that had elapsed at `saved_at`.
+/// What the saved copy of a datacenter lacks.
+#[derive(Debug, Default)]
+pub(super) struct SaveProgress {
+    /// The last activity in the copy. `None` if more than that has changed since.
+    activity: Option<Instant>,
+    /// The topics whose summary or slice has changed.
+    topics: BTreeSet<Topic>,
+    /// The bytes that may still be appended. With zero, the copy is replaced.
+    room: usize,
+    pub(super) has_failed: bool,
+}
+
+/// One frame. The durations are the times that had elapsed at `saved_at`.
 #[derive(Serialize, Deserialize)]
 struct SavedMirror {
     datacenter: DatacenterName,
@@ -48,19 +65,40 @@ struct SavedMirror {
     last_use: Duration,
     cursor: FeedCursor,
     default_policy: Option<DefaultPolicy>,
-    services: Vec<ServiceOutline>,
+    is_followed_whole: bool,
     services_index: Index,
     nodes_index: Index,
-    slices: Vec<SavedSlice>,
+    topics: Vec<SavedTopic>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct SavedSlice {
+struct SavedTopic {
     topic: Topic,
-    content: Option<EncodedSlice>,
-    is_base: bool,
+    summary: Option<ServiceOutline>,
+    /// The changes since the last frame with this topic, or `None` if it is not cached.
+    changes: Option<SliceChanges>,
     outdated: Option<Duration>,
     last_use: Option<Duration>,
+}
+
+/// A frame that is about to be written. Its changes are computed from `slices` outside the lock of the cache.
+struct PendingFrame {
+    saved: SavedMirror,
+    slices: Vec<CachedSlice>,
+    is_first: bool,
+}
+
+impl SaveProgress {
+    /// Notes a change of a topic, or with `None` of anything else.
+    pub(super) fn note_change(&mut self, topic: Option<&Topic>) {
+        self.activity = None;
+        self.topics.extend(topic.filter(|_| self.room > 0).cloned());
+    }
+
+    /// Makes the next save replace the copy.
+    pub(super) fn start_over(&mut self) {
+        *self = Self { has_failed: self.has_failed, ..Self::default() };
+    }
 }
 
 impl CatalogMirror {
@@ -82,36 +120,53 @@ impl CatalogMirror {
     /// Saves the datacenters that have changed, or whose saved times lag by more than `lag_max`.
     async fn save_older_than(&self, lag_max: Duration) {
         let Some(store) = self.0.config.store.clone().filter(|_| !self.0.config.max_stale.is_zero()) else { return };
-        let mut stored = self.0.stored.lock().await;
+        let mut stored = self.0.stored.clone().lock_owned().await;
         let mut current = Vec::new();
-        let mut changed = Vec::new();
+        let mut frames = Vec::new();
         for (name, mirror) in self.0.datacenters.lock().iter_mut().filter(|(_, mirror)| mirror.cursor.is_some()) {
             current.push(name.clone());
-            if mirror.saved.is_none_or(|saved| mirror.last_activity() - saved > lag_max) {
-                mirror.saved = Some(mirror.last_activity());
-                changed.extend(SavedMirror::new(name, mirror));
+            if mirror.saved.activity.is_none_or(|saved| mirror.last_activity() - saved > lag_max) {
+                frames.extend(PendingFrame::take(name, mirror));
             }
         }
 
         let gone: Vec<_> = stored.iter().filter(|name| !current.contains(name)).cloned().collect();
         *stored = current;
-        if changed.is_empty() && gone.is_empty() {
+        if frames.is_empty() && gone.is_empty() {
             return;
         }
 
+        // The task holds the lock, so that frames stay in order even if this future is dropped.
+        let mirror = self.clone();
         let write = move || {
             gone.iter().for_each(|name| store.remove(name));
-            let save = |saved: SavedMirror| {
-                let result = saved.encode().and_then(|bytes| store.save(&saved.datacenter, &bytes));
-                result.err().map(|error| (saved.datacenter, error))
-            };
-            changed.into_iter().filter_map(save).collect::<Vec<_>>()
+            frames.into_iter().for_each(|frame| mirror.write_frame(&*store, frame));
+            drop(stored);
         };
+        // A panic has already been logged.
+        let _ = tokio::task::spawn_blocking(write).await;
+    }
 
-        for (datacenter, error) in tokio::task::spawn_blocking(write).await.unwrap_or_default() {
+    fn write_frame(&self, store: &dyn MirrorStore, frame: PendingFrame) {
+        let datacenter = frame.saved.datacenter.clone();
+        let is_first = frame.is_first;
+        let written = frame.encode().and_then(|bytes| {
+            let result = if is_first { store.save(&datacenter, &bytes) } else { store.append(&datacenter, &bytes) };
+            result.map(|()| bytes.len())
+        });
+        if let Err(error) = &written {
             warn!(%datacenter, %error, "failed to save the cached services of a remote datacenter; retrying");
-            self.edit(&datacenter, |mirror| mirror.saved = None);
         }
+
+        self.edit(&datacenter, |mirror| {
+            let saved = &mut mirror.saved;
+            saved.has_failed = written.is_err();
+            match written {
+                Ok(bytes) if is_first => saved.room = saved.room.min(bytes),
+                Ok(bytes) => saved.room = saved.room.saturating_sub(bytes),
+                Err(_) => saved.start_over(),
+            }
+        });
     }
 }
 
@@ -121,7 +176,7 @@ pub(super) fn load(config: &MirrorConfig) -> (BTreeMap<DatacenterName, Datacente
     for (store, (datacenter, bytes)) in
         config.store.iter().flat_map(|it| it.load().into_iter().map(move |copy| (it, copy)))
     {
-        match SavedMirror::decode(&bytes).filter(|it| it.datacenter == datacenter).and_then(SavedMirror::restore) {
+        match restore(&datacenter, &bytes) {
             _ if config.max_stale.is_zero() => store.remove(&datacenter),
             Some(mirror) => drop(datacenters.insert(datacenter, mirror)),
             None => {
@@ -130,73 +185,123 @@ pub(super) fn load(config: &MirrorConfig) -> (BTreeMap<DatacenterName, Datacente
             }
         }
     }
+
     let names = datacenters.keys().cloned().collect();
     (datacenters, names)
 }
 
-impl SavedMirror {
-    fn new(datacenter: &DatacenterName, mirror: &DatacenterMirror) -> Option<Self> {
-        let save_slice = |(topic, slice): (&Topic, &CachedSlice)| SavedSlice {
-            topic: topic.clone(),
-            content: slice.content.as_ref().map(|content| content.encoded.clone()),
-            is_base: slice.is_base,
-            outdated: slice.outdated_at.map(|at| at.elapsed()),
-            last_use: slice.last_use.map(|at| at.elapsed()),
-        };
+/// Rebuilds a datacenter from its frames. Its next save replaces them, so nothing is appended to a torn one.
+fn restore(datacenter: &DatacenterName, mut bytes: &[u8]) -> Option<DatacenterMirror> {
+    let mut mirror = DatacenterMirror::new(Instant::now());
+    while let Some((checksum, value, rest)) = split_frame(bytes) {
+        match (crc32fast::hash(value) == checksum, rest.is_empty()) {
+            (true, _) => {}
+            (false, true) => break,
+            (false, false) => return None,
+        }
+        let saved: SavedMirror = rmp_serde::from_slice(value).ok()?;
+        (saved.datacenter == *datacenter).then_some(saved)?.apply(&mut mirror)?;
+        bytes = rest;
+    }
 
-        Some(Self {
+    // Nothing is current until the source has responded.
+    mirror.is_lost = true;
+    mirror.saved.activity = Some(mirror.last_activity());
+    mirror.cursor.is_some().then_some(mirror)
+}
+
+/// Returns the checksum and the value of the first frame, and the bytes after it.
+fn split_frame(bytes: &[u8]) -> Option<(u32, &[u8], &[u8])> {
+    let (length, bytes) = bytes.split_first_chunk()?;
+    let (checksum, bytes) = bytes.split_first_chunk()?;
+    let (value, rest) = bytes.split_at_checked(usize::try_from(u32::from_be_bytes(*length)).ok()?)?;
+    Some((u32::from_be_bytes(*checksum), value, rest))
+}
+
+impl PendingFrame {
+    /// Returns what the saved copy lacks, and counts it as saved.
+    fn take(datacenter: &DatacenterName, mirror: &mut DatacenterMirror) -> Option<Self> {
+        let is_first = mirror.saved.room == 0;
+        let mut topics = std::mem::take(&mut mirror.saved.topics);
+        if is_first {
+            topics.extend(mirror.services.keys().cloned().map(Topic::Service).chain([Topic::Nodes]));
+            // Its size lowers this.
+            mirror.saved.room = usize::MAX;
+        } else if let Some(activity) = mirror.saved.activity {
+            let used = mirror.slices.iter().filter(|(_, slice)| slice.last_use > Some(activity));
+            topics.extend(used.map(|(topic, _)| topic.clone()));
+        }
+        mirror.saved.activity = Some(mirror.last_activity());
+
+        let (topics, slices) = topics.into_iter().map(|topic| take_topic(mirror, topic, is_first)).unzip();
+        let saved = SavedMirror {
             datacenter: datacenter.clone(),
             saved_at: SystemTime::now(),
             confirmed: mirror.confirmed_at.elapsed(),
             last_use: mirror.last_use.elapsed(),
             cursor: mirror.cursor.clone()?,
             default_policy: mirror.default_policy,
-            services: mirror.services.values().cloned().collect(),
+            is_followed_whole: mirror.is_followed_whole,
             services_index: mirror.services_index,
             nodes_index: mirror.nodes_index,
-            slices: mirror.slices.iter().filter(|(_, slice)| slice.is_followed).map(save_slice).collect(),
-        })
+            topics,
+        };
+        Some(Self { saved, slices, is_first })
     }
 
-    fn encode(&self) -> io::Result<Vec<u8>> {
-        let mut bytes = rmp_serde::to_vec_named(self).map_err(io::Error::other)?;
-        bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
-        Ok(bytes)
+    fn encode(mut self) -> io::Result<Vec<u8>> {
+        for (saved, slice) in self.saved.topics.iter_mut().zip(self.slices) {
+            let cursor = SliceCursor { position: slice.saved, wants_checksum: false };
+            let query = SliceQuery::new(&saved.topic, &cursor);
+            saved.changes = slice.content.map(|it| it.state().view(&Authority::Unrestricted).slice_changes(query));
+        }
+        let value = rmp_serde::to_vec_named(&self.saved).map_err(io::Error::other)?;
+        let length = u32::try_from(value.len()).map_err(io::Error::other)?;
+        Ok([&length.to_be_bytes()[..], &crc32fast::hash(&value).to_be_bytes(), &value].concat())
     }
+}
 
-    fn decode(bytes: &[u8]) -> Option<Self> {
-        let (value, checksum) = bytes.split_last_chunk()?;
-        (crc32fast::hash(value) == u32::from_be_bytes(*checksum)).then(|| rmp_serde::from_slice(value).ok())?
+/// Returns a topic without its changes, and its slice with the position from which they are to be saved.
+fn take_topic(mirror: &mut DatacenterMirror, topic: Topic, is_first: bool) -> (SavedTopic, CachedSlice) {
+    let mut taken = CachedSlice::default();
+    if let Some(slice) = mirror.slices.get_mut(&topic) {
+        taken = CachedSlice { saved: slice.saved.take().filter(|_| !is_first), ..slice.clone() };
+        slice.saved = slice.content.as_ref().and_then(|content| content.cursor().position);
     }
+    let summary = if let Topic::Service(name) = &topic { mirror.services.get(name).cloned() } else { None };
+    let outdated = taken.outdated_at.map(|at| at.elapsed());
+    let last_use = taken.last_use.map(|at| at.elapsed());
+    (SavedTopic { topic, summary, changes: None, outdated, last_use }, taken)
+}
 
-    fn restore(self) -> Option<DatacenterMirror> {
+impl SavedMirror {
+    fn apply(self, mirror: &mut DatacenterMirror) -> Option<()> {
         // Without a clock that survives a reboot, only the downtime is missing from the ages. The minimum keeps a
         // slice that turns out to have changed from counting as current until it has been fetched again.
         let now = Instant::now();
         let downtime = self.saved_at.elapsed().unwrap_or_default().max(CURRENT_MAX);
         let instant = |elapsed: Duration| now.checked_sub(elapsed.saturating_add(downtime));
-        let mut mirror = DatacenterMirror::new(instant(self.confirmed)?);
 
-        // Nothing is current until the source has responded.
+        mirror.confirmed_at = instant(self.confirmed)?;
+        mirror.last_use = instant(self.last_use)?;
         mirror.cursor = Some(self.cursor);
         mirror.default_policy = self.default_policy;
-        mirror.is_lost = true;
+        mirror.is_followed_whole = self.is_followed_whole;
         mirror.services_index = self.services_index;
         mirror.nodes_index = self.nodes_index;
         mirror.empty = state_without_services(self.services_index);
-        mirror.last_use = instant(self.last_use)?;
-        mirror.saved = Some(mirror.last_activity());
-        self.services.into_iter().for_each(|summary| mirror.insert_summary(summary));
-        for SavedSlice { topic, content, is_base, outdated, last_use } in self.slices {
-            let content = match content {
-                Some(encoded) => Some(encoded.decode(&topic)?),
-                None => None,
-            };
-            let outdated_at = outdated.and_then(instant);
-            let last_use = last_use.and_then(instant);
-            let slice = CachedSlice { content, is_followed: true, is_base, outdated_at, last_use, shared_at: None };
+
+        for SavedTopic { topic, summary, changes, outdated, last_use } in self.topics {
+            if let Topic::Service(name) = &topic {
+                mirror.set_summary(name, summary);
+            }
+            let mut slice = mirror.slices.remove(&topic).unwrap_or_default();
+            let Some(changes) = changes else { continue };
+            slice.store(Some(slice.base().apply(&topic, changes).ok()?.unverified()));
+            slice.outdated_at = outdated.and_then(instant);
+            slice.last_use = last_use.and_then(instant);
             mirror.slices.insert(topic, slice);
         }
-        Some(mirror)
+        Some(())
     }
 }

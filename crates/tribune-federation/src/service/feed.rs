@@ -1,11 +1,13 @@
 //! Serves `/rpc/feed`: the change stream from which another datacenter caches this one's services.
 //!
 //! A call waits for changes after its cursor and returns a summary of each changed service. The caller then requests
-//! the records of those that it caches, and receives only the nodes that changed. An idle call is therefore small
-//! however much is cached, and this server keeps no state between calls.
+//! the slices of those that it caches, each from its own cursor, and receives one page of the instances that changed.
+//! An idle call is therefore small however much is cached, a large service delays no other for longer than a page,
+//! and this server keeps no state between calls.
 //!
 //! The caller applies the permissions of its clients itself, so it must enforce the same ACLs as this datacenter.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tribune_core::acl::DefaultPolicy;
 use tribune_core::federation::ClusterId;
-use tribune_core::state::{NodeRecords, ProvisionalOrigin, SummaryChanges};
+use tribune_core::state::{ProvisionalOrigin, SliceCursor, SliceExports, SliceQuery, SummaryChanges};
 use tribune_core::{Authority, DatacenterName, FoldedName, Index, State, Topic};
 use tribune_net::ClientAddress;
 use tribune_rpc::calls::{decode_message, encode_message, wait_ms};
@@ -23,6 +25,7 @@ use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::response_body::RemoteBody;
 use tribune_rpc::{CallRequest, NodeCall};
 
+use super::slice_pages::{EncodedPages, SlicePages};
 use super::{RpcService, bounded_response};
 use crate::acl_replication::acl_stamp::AclStamp;
 use crate::gateway::restriction::RemoteCaller;
@@ -36,19 +39,27 @@ pub(crate) const WANTED_SLICES_MAX: usize = 4096;
 /// Interval at which a waiting call checks the caller's access and this server's leader.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Encoded size after which no further slice is added to a response. The caller requests the rest immediately.
-const BATCH_BYTES_MAX: usize = 2 << 20;
+/// Maximum size that a caller may request for the pages of one response.
+pub(crate) const PAGE_BYTES_MAX: usize = 2 << 20;
 
 /// Maximum encoded size of one slice: about 40,000 instances.
-const SLICE_BYTES_MAX: usize = 24 << 20;
+pub(crate) const SLICE_BYTES_MAX: usize = 24 << 20;
 
 /// A request for the changes after a cursor.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct FeedRequest {
     pub(crate) cursor: Option<FeedCursor>,
-    /// The slices to return, each with the index as of which the caller has it, or zero.
-    pub(crate) wanted: Vec<(Topic, Index)>,
+    /// Whether to return all summaries, because those of the caller have diverged.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) starts_over: bool,
+    /// The slices to return, each with what the caller has of it.
+    pub(crate) wanted: Vec<(Topic, SliceCursor)>,
+    /// The size after which no further record is added, before compression. The caller requests the rest immediately.
+    pub(crate) page_bytes: usize,
+    /// Whether to compress the pages. A caller decompresses only what it trusts.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_compressed: bool,
     /// Services that the caller's clients have read from its cache, so that they do not look unused here.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) read: Vec<FoldedName>,
@@ -90,7 +101,7 @@ pub(crate) struct FeedChanges {
     pub(crate) cursor: FeedCursor,
     /// The time from the arrival of the call until its state was read, in milliseconds.
     pub(crate) held_ms: u64,
-    /// Whether the summaries are complete, and the caller's slices are no base for further changes.
+    /// Whether the summaries are complete, and any of the caller's slices may have changed.
     pub(crate) is_full: bool,
     pub(crate) is_leaderless: bool,
     /// `None` if ACLs are disabled.
@@ -98,16 +109,14 @@ pub(crate) struct FeedChanges {
     /// The ACLs that the caller must have before it serves these changes.
     pub(crate) acls: Option<AclStamp>,
     pub(crate) summaries: SummaryChanges,
+    /// The checksum of all summaries, once these have been applied.
+    pub(crate) checksum: u64,
     /// The index of the list of services.
     pub(crate) services_index: Index,
     /// The index of the nodes, if the visible ones may have changed.
     pub(crate) nodes_index: Option<Index>,
-    /// A prefix of the wanted slices. One that is too large has `None`.
-    pub(crate) slices: Vec<(Topic, Option<FeedNodes>)>,
+    pub(crate) pages: SlicePages,
 }
-
-/// All nodes of a slice in order, each with its encoded records unless the caller has them.
-pub(crate) type FeedNodes = Vec<(FoldedName, Option<Bytes>)>;
 
 /// What one caller may read of a state.
 struct FeedView {
@@ -139,15 +148,14 @@ impl FeedChanges {
         !self.is_full
             && self.summaries == SummaryChanges::default()
             && self.nodes_index.is_none()
-            && self.slices.is_empty()
+            && self.pages.is_empty()
     }
 
-    /// Returns whether an honest source can have sent this in response to `request`.
-    pub(crate) fn is_valid_for(&self, request: &FeedRequest) -> bool {
+    /// Returns whether an honest source can have sent this.
+    pub(crate) fn is_valid(&self) -> bool {
         let of_services = self.summaries.changed.iter().map(|summary| summary.index);
         let mut indexes = of_services.chain([self.cursor.index, self.services_index]).chain(self.nodes_index);
-        let wanted = request.wanted.iter().take(self.slices.len()).map(|(topic, _)| topic);
-        indexes.all(|index| index <= Index::MAX) && wanted.eq(self.slices.iter().map(|(topic, _)| topic))
+        indexes.all(|index| index <= Index::MAX)
     }
 }
 
@@ -272,7 +280,7 @@ impl FeedView {
     }
 
     async fn encode(self, request: FeedRequest, held: Duration, acls: Option<AclStamp>) -> Result<Bytes, ForwardError> {
-        let is_small = request.wanted.is_empty() && request.cursor.is_some();
+        let is_small = request.wanted.is_empty() && request.cursor.is_some() && !request.starts_over;
         let encode = move || encode_message(&FeedResponse::Changes(Box::new(self.into_changes(&request, held, acls)?)));
         match is_small {
             true => encode(),
@@ -286,7 +294,7 @@ impl FeedView {
         held: Duration,
         acls: Option<AclStamp>,
     ) -> Result<FeedChanges, ForwardError> {
-        let changes = self.summaries_after(request.cursor.as_ref());
+        let changes = self.summaries_after(request.cursor.as_ref().filter(|_| !request.starts_over));
         let is_full = changes.is_none();
         let known = request.cursor.as_ref().map_or(Index(0), |known| known.index);
         let all = || self.state.summaries_after(Index(0), |service| self.is_visible(service));
@@ -295,17 +303,6 @@ impl FeedView {
         // Blocking queries must see a change of the exports.
         let exports = self.cursor.exports.unwrap_or_default();
         summaries.changed.iter_mut().for_each(|summary| summary.index = summary.index.max(exports));
-        let mut slices = Vec::new();
-        let mut bytes = 0;
-        for (topic, known) in request.wanted.iter().take(WANTED_SLICES_MAX) {
-            let (slice, size) = self.slice(topic, if is_full { Index(0) } else { *known })?;
-            slices.push((topic.clone(), slice));
-            bytes += size;
-            if bytes >= BATCH_BYTES_MAX {
-                break;
-            }
-        }
-
         Ok(FeedChanges {
             held_ms: wait_ms(held),
             is_full,
@@ -315,34 +312,41 @@ impl FeedView {
             services_index: self.state.index_of(&Topic::Services).max(exports),
             nodes_index: if is_full { Some(self.cursor.index) } else { self.nodes_index(known, &summaries) },
             summaries,
-            slices,
+            checksum: self.state.summary_checksum(exports, |service| self.is_visible(service)),
+            pages: SlicePages::new(&self.pages(request)?, request.is_compressed)?,
             cursor: self.cursor,
         })
     }
 
-    /// Returns a slice and the number of bytes that were encoded for it.
-    fn slice(&self, topic: &Topic, known: Index) -> Result<(Option<FeedNodes>, usize), ForwardError> {
-        let nodes = match topic {
-            Topic::Service(name) if self.is_visible(name) => self.state.service_records_after(name, known),
-            Topic::Nodes if self.consumer.is_some() => {
-                // A node can become visible without changing.
-                self.state.node_records_after(Index(0), Some(&|service| self.is_visible(service)))
+    /// Returns a page of each of the first wanted slices.
+    fn pages(&self, request: &FeedRequest) -> Result<EncodedPages, ForwardError> {
+        let allows = |service: &FoldedName| self.is_visible(service);
+        let exports = self.cursor.exports.map(|index| SliceExports { index, allows: &allows });
+        let nothing = State::default();
+        let mut pages = Vec::new();
+        let mut room = request.page_bytes.min(PAGE_BYTES_MAX);
+        // A small page can still take time in proportion to its slice, so none is served twice.
+        let mut served = BTreeSet::new();
+        for (topic, cursor) in request.wanted.iter().take(WANTED_SLICES_MAX).take_while(|it| served.insert(&it.0)) {
+            let state = match topic {
+                Topic::Service(name) if self.exists(name) => &*self.state,
+                Topic::Nodes => &*self.state,
+                _ => &nothing,
+            };
+            let query = SliceQuery { topic, cursor, bytes_max: room, exports };
+            let page = encode_message(&state.view(&Authority::Unrestricted).slice_changes(query))?;
+            room = room.saturating_sub(page.len());
+            pages.push((page.len() <= SLICE_BYTES_MAX).then_some(page));
+            if room == 0 {
+                break;
             }
-            Topic::Nodes => self.state.node_records_after(known, None),
-            _ => NodeRecords::new(),
-        };
-
-        let mut encoded = Vec::with_capacity(nodes.len());
-        let mut bytes = 0;
-        for (name, records) in nodes {
-            let records = records.as_ref().map(encode_message).transpose()?;
-            bytes += name.as_str().len() + records.as_ref().map_or(0, Bytes::len);
-            if bytes > SLICE_BYTES_MAX {
-                return Ok((None, bytes));
-            }
-            encoded.push((name, records));
         }
-        Ok((Some(encoded), bytes))
+        Ok(pages)
+    }
+
+    /// A service that is not exported must look like one that does not exist.
+    fn exists(&self, service: &FoldedName) -> bool {
+        self.is_visible(service) && self.state.view(&Authority::Unrestricted).service(service.as_str()).is_some()
     }
 }
 
@@ -351,16 +355,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unrequested_slices_and_excessive_indexes_are_invalid() {
+    fn excessive_indexes_are_invalid() {
         let lineage = FeedLineage { cluster: None, restored_at: Index(0), provisional: None };
         let cursor = FeedCursor { lineage, exports: None, index: Index(1) };
         let view =
             FeedView { state: Arc::default(), cursor, consumer: None, is_leaderless: false, default_policy: None };
-        let request = FeedRequest { wanted: vec![(Topic::Nodes, Index(0))], ..FeedRequest::default() };
-        let mut changes = view.into_changes(&request, Duration::ZERO, None).unwrap();
-        assert!(changes.is_valid_for(&request));
-        assert!(!changes.is_valid_for(&FeedRequest::default()));
+        let mut changes = view.into_changes(&FeedRequest::default(), Duration::ZERO, None).unwrap();
+        assert!(changes.is_valid());
         changes.services_index = Index(u64::MAX);
-        assert!(!changes.is_valid_for(&request));
+        assert!(!changes.is_valid());
     }
 }

@@ -1,14 +1,9 @@
-//! Serves `/rpc/slice`: the part of the catalog that one topic needs, now or once it has changed for the caller.
+//! Serves `/rpc/slice`: what the caller lacks of the records that one topic needs, now or after a change.
 
-use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use http::{Response, StatusCode};
-use parking_lot::Mutex;
-use tokio::sync::OnceCell;
-use tribune_core::state::{SnapshotRecord, View};
+use tribune_core::state::{SliceChanges, SliceQuery, SnapshotRecord, View};
 use tribune_core::{Authority, AuthorizeError, Index, ReadConsistency, Topic, Watch, WatchOutcome, WatchedTopics};
 use tribune_net::mark_behind;
 use tribune_rpc::calls::{CallErrorMessage, SliceRequest, SliceResponse, WAIT_MAX, encode_message, leaderless_error};
@@ -17,25 +12,8 @@ use tribune_rpc::forward::response_body::RemoteBody;
 
 use super::{RpcService, bounded_response, refuse_caller, result_response};
 
-/// Minimum size at which a slice is encoded once and shared between callers.
-const SHARED_SLICE_BYTES_MIN: usize = 64 << 10;
-/// Maximum number of shared slices retained.
-const SHARED_SLICES_MAX: usize = 4;
-
-/// The most recent large slices, so that one with many waiters is encoded once.
-#[derive(Default)]
-pub(crate) struct SharedSlices(Mutex<VecDeque<(SharedSliceKey, Arc<OnceCell<Bytes>>)>>);
-
-/// Everything that an encoded slice depends on.
-#[derive(PartialEq)]
-struct SharedSliceKey {
-    authority: Authority,
-    topic: Topic,
-    with_failover_group: bool,
-    state_version: u64,
-    rights_index: Index,
-    staleness_secs: u64,
-}
+/// Estimated size from which a whole slice is encoded where it does not delay other requests.
+const LARGE_SLICE_BYTES_MIN: usize = 64 << 10;
 
 impl RpcService {
     pub(super) async fn handle_slice(
@@ -57,7 +35,7 @@ impl RpcService {
                 let records = read.state.view(&read.authority).address_slice(address);
                 result_response(Ok(SliceResponse {
                     index: Index(0),
-                    records,
+                    changes: SliceChanges::whole(records),
                     provisional: read.state.provisional_origin(),
                     staleness_secs: self.staleness_secs(),
                 }))
@@ -95,7 +73,6 @@ impl RpcService {
         Watch { catalog, authorizer, topics, consistency }.wait(&authority, request.index, wait).await
     }
 
-    /// Rounded, so that callers can still share an encoded slice.
     fn staleness_secs(&self) -> u64 {
         self.discovery.staleness(&Topic::Catalog, &Authority::Unrestricted).as_secs_f64().ceil() as u64
     }
@@ -107,58 +84,27 @@ impl RpcService {
     ) -> Result<Response<RemoteBody>, ForwardError> {
         let WatchOutcome { state, authority } = read;
         let staleness_secs = self.staleness_secs();
-        let is_long = state.estimated_bytes(&request.topic, SHARED_SLICE_BYTES_MIN) >= SHARED_SLICE_BYTES_MIN;
-        let shared = is_long.then(|| {
-            let state_version = state.cache_version(state.index());
-            let rights_index = authority.rights_index(&state);
-            let authority = authority.clone();
-            let topic = request.topic.clone();
-            let with_failover_group = request.with_failover_group;
-            self.shared_slices.cell(SharedSliceKey {
-                authority,
-                topic,
-                with_failover_group,
-                state_version,
-                rights_index,
-                staleness_secs,
-            })
-        });
+        let is_large = !state.view(&authority).continues_slice(SliceQuery::new(&request.topic, &request.cursor))
+            && state.estimated_bytes(&request.topic, LARGE_SLICE_BYTES_MIN) >= LARGE_SLICE_BYTES_MIN;
 
         let response = move || {
             let view = state.view(&authority);
-            let mut records = view.slice(&request.topic);
+            let mut changes = view.slice_changes(SliceQuery::new(&request.topic, &request.cursor));
             let group = state.default_failover_group().filter(|_| includes_group(&request));
-            records.extend(group.map(|group| SnapshotRecord::ConfigEntry(Box::new(group.clone()))));
+            changes.records.extend(group.map(|group| SnapshotRecord::ConfigEntry(Box::new(group.clone()))));
             SliceResponse {
                 index: slice_topics(&request, view).visible_index(view),
-                records,
+                changes,
                 provisional: state.provisional_origin(),
                 staleness_secs,
             }
         };
 
-        let Some(shared) = shared else { return result_response(Ok(response())) };
-        let encode = async || {
-            let encoding = tokio::task::spawn_blocking(move || encode_message(&Ok::<_, CallErrorMessage>(response())));
-            encoding.await.unwrap_or(Err(ForwardError::Unreachable))
-        };
-        bounded_response(shared.get_or_try_init(encode).await?.clone())
-    }
-}
-
-impl SharedSlices {
-    /// Returns the cell that holds the encoded slice.
-    fn cell(&self, key: SharedSliceKey) -> Arc<OnceCell<Bytes>> {
-        let mut slices = self.0.lock();
-        if let Some((_, cell)) = slices.iter().find(|(known, _)| *known == key) {
-            return Arc::clone(cell);
+        if !is_large {
+            return result_response(Ok(response()));
         }
-        if slices.len() == SHARED_SLICES_MAX {
-            slices.pop_front();
-        }
-        let cell = Arc::<OnceCell<Bytes>>::default();
-        slices.push_back((key, Arc::clone(&cell)));
-        cell
+        let encoding = tokio::task::spawn_blocking(move || encode_message(&Ok::<_, CallErrorMessage>(response())));
+        bounded_response(encoding.await.unwrap_or(Err(ForwardError::Unreachable))?)
     }
 }
 

@@ -4,6 +4,7 @@
 
 mod authorizer;
 mod cached;
+mod change_stream;
 mod exit;
 mod gateway;
 mod hold;

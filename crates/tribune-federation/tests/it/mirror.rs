@@ -1,6 +1,8 @@
 //! Tests for the cache of remote services: updates, partitions, restarts, exports and limits.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -47,31 +49,49 @@ impl RunningMirror {
         Ok((found.state.view(&found.authority).instances(service).count(), found.age))
     }
 
-    async fn count(&self, service: &str) -> Result<(usize, Option<Duration>), CallError> {
+    pub(crate) async fn count(&self, service: &str) -> Result<(usize, Option<Duration>), CallError> {
         self.count_as("hub", service, &Authority::anonymous()).await
     }
 }
 
 #[derive(Default)]
-struct MemoryMirrorStore(Mutex<BTreeMap<DatacenterName, Vec<u8>>>);
+pub(crate) struct MemoryMirrorStore {
+    pub(crate) copies: Mutex<BTreeMap<DatacenterName, Vec<u8>>>,
+    pub(crate) written_bytes: AtomicUsize,
+    pub(crate) is_full: AtomicBool,
+}
+
+impl MemoryMirrorStore {
+    fn count_write(&self, bytes: &[u8]) -> std::io::Result<()> {
+        self.written_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
+        if self.is_full.load(Ordering::Relaxed) { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
+    }
+}
 
 impl MirrorStore for MemoryMirrorStore {
     fn load(&self) -> Vec<(DatacenterName, Vec<u8>)> {
-        self.0.lock().unwrap().clone().into_iter().collect()
+        self.copies.lock().unwrap().clone().into_iter().collect()
     }
 
     fn save(&self, datacenter: &DatacenterName, bytes: &[u8]) -> std::io::Result<()> {
-        self.0.lock().unwrap().insert(datacenter.clone(), bytes.to_vec());
+        self.count_write(bytes)?;
+        self.copies.lock().unwrap().insert(datacenter.clone(), bytes.to_vec());
+        Ok(())
+    }
+
+    fn append(&self, datacenter: &DatacenterName, bytes: &[u8]) -> std::io::Result<()> {
+        self.count_write(bytes)?;
+        self.copies.lock().unwrap().get_mut(datacenter).ok_or(ErrorKind::NotFound)?.extend(bytes);
         Ok(())
     }
 
     fn remove(&self, datacenter: &DatacenterName) {
-        self.0.lock().unwrap().remove(datacenter);
+        self.copies.lock().unwrap().remove(datacenter);
     }
 }
 
 /// `hub` has one instance each of `web` and `db`.
-fn world() -> (World, Arc<FakeStore>) {
+pub(crate) fn world() -> (World, Arc<FakeStore>) {
     let world = World::default();
     let hub = Arc::new(FakeStore::default());
     hub.register("web", "n1");
@@ -81,20 +101,20 @@ fn world() -> (World, Arc<FakeStore>) {
     (world, hub)
 }
 
-fn config() -> MirrorConfig {
+pub(crate) fn config() -> MirrorConfig {
     MirrorConfig::new(dc("shop-1"))
 }
 
-fn start(world: &World, config: MirrorConfig) -> RunningMirror {
+pub(crate) fn start(world: &World, config: MirrorConfig) -> RunningMirror {
     RunningMirror::start(config, Arc::default(), world.forwarder("shop-1"))
 }
 
-fn partition(world: &World) {
+pub(crate) fn partition(world: &World) {
     world.link("hub", Link::Cut);
     world.topology("shop-1").set_relays("hub", &[]);
 }
 
-fn is_unknown<T>(result: Result<T, CallError>) -> bool {
+pub(crate) fn is_unknown<T>(result: Result<T, CallError>) -> bool {
     matches!(result, Err(CallError::NotSent(_) | CallError::Unknown(_)))
 }
 
@@ -109,11 +129,11 @@ async fn changes_arrive_over_one_call_without_a_token() {
     sleep(SECOND).await;
     assert_eq!(shop.count("web").await, Ok((2, None)));
     sleep(5 * SECOND).await;
-    let before = world.sent().len();
+    let to_hub = || world.sent().into_iter().filter(|sent| sent.to == "hub").collect::<Vec<_>>();
+    let before = to_hub().len();
     sleep(120 * SECOND).await;
-    assert_eq!((world.sent().len(), world.open()), (before, 1));
-    let to_hub = world.sent().into_iter().filter(|sent| sent.to == "hub").collect::<Vec<_>>();
-    assert!(to_hub.iter().all(|it| it.uri.starts_with("/rpc/feed") && !it.headers.contains_key("x-consul-token")));
+    assert_eq!((to_hub().len(), world.open()), (before, 1));
+    assert!(to_hub().iter().all(|it| it.uri.starts_with("/rpc/feed") && !it.headers.contains_key("x-consul-token")));
 }
 
 #[tokio::test(start_paused = true)]
@@ -135,13 +155,16 @@ async fn during_a_partition_cached_services_have_an_age_and_others_are_unknown()
     let (world, hub) = world();
     let shop = start(&world, MirrorConfig { max_stale: 3600 * SECOND, ..config() });
     assert_eq!(shop.count("web").await, Ok((1, None)));
+    sleep(SECOND).await;
     partition(&world);
     hub.register("web", "n3");
+    hub.register("new", "n3");
     sleep(1800 * SECOND).await;
 
     let (count, age) = shop.count("web").await.unwrap();
     assert!(count == 1 && age >= Some(1800 * SECOND), "{count} {age:?}");
-    assert!(is_unknown(shop.count("db").await));
+    assert!(matches!(shop.count("db").await, Ok((1, Some(_)))), "a name that was never looked up");
+    assert!(is_unknown(shop.count("new").await));
     sleep(1900 * SECOND).await;
     assert!(is_unknown(shop.count("web").await));
 
@@ -195,7 +218,7 @@ async fn replicated_services_survive_a_restart_unless_the_store_is_corrupt() {
     drop(shop);
     partition(&world);
     assert!(matches!(start(&world, config()).count("db").await, Ok((1, Some(_)))));
-    for bytes in store.0.lock().unwrap().values_mut() {
+    for bytes in store.copies.lock().unwrap().values_mut() {
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
     }
@@ -211,7 +234,6 @@ async fn a_read_during_a_partition_keeps_a_service_cached_after_a_crash() {
     assert_eq!(shop.count("web").await, Ok((1, None)));
 
     sleep(500 * SECOND).await;
-    // This confirms the cache without using `web`, which is due to be forgotten in 100 s.
     assert_eq!(shop.count("db").await, Ok((1, None)));
     partition(&world);
     sleep(60 * SECOND).await;

@@ -26,6 +26,12 @@ struct SecondarySite {
 
 impl SecondarySite {
     async fn start() -> Self {
+        let site = Self::without_reads();
+        assert_eq!(site.count("web", "revoked").await, Ok((1, None)));
+        site
+    }
+
+    fn without_reads() -> Self {
         let world = World::default();
         let home = Arc::new(FakeStore::default());
         let primary = Arc::new(FakeStore::default());
@@ -45,7 +51,6 @@ impl SecondarySite {
         let running = start_mirror(&world, &home);
         let site = Self { world, home, primary, running };
         site.record_replication();
-        assert_eq!(site.count("web", "revoked").await, Ok((1, None)));
         site
     }
 
@@ -124,7 +129,7 @@ async fn local_tokens_of_the_primary_hold_nothing_back() {
 
 #[tokio::test(start_paused = true)]
 async fn a_denied_read_fetches_nothing() {
-    let site = SecondarySite::start().await;
+    let site = SecondarySite::without_reads();
     assert_eq!(site.count("db", "anonymous").await, Ok((0, None)));
     assert!(site.count("db", "made up").await.is_err());
     sleep(SETTLE).await;

@@ -36,6 +36,8 @@ pub(crate) fn dc(name: &str) -> DatacenterName {
 pub(crate) enum Link {
     /// The node responds after this delay.
     Up(Duration),
+    /// A round trip takes 200 ms, plus the time for the response at this many bytes per second.
+    Thin(u64),
     /// Responses are lost.
     Cut,
     /// Connections are refused at once.
@@ -73,6 +75,8 @@ struct Inside {
     topologies: HashMap<String, Arc<StaticTopology>>,
     /// Number of in-flight requests.
     open: usize,
+    /// The total size of the response bodies.
+    response_bytes: u64,
 }
 
 /// A guard that counts a request as in flight until it completes or is canceled.
@@ -128,6 +132,11 @@ impl World {
     pub(crate) fn sent(&self) -> Vec<Sent> {
         let all = self.0.lock().unwrap().sent.clone();
         all.into_iter().filter(|sent| !sent.uri.starts_with("/rpc/ping")).collect()
+    }
+
+    /// Returns the size of the response bodies since the last call.
+    pub(crate) fn take_response_bytes(&self) -> u64 {
+        std::mem::take(&mut self.0.lock().unwrap().response_bytes)
     }
 
     /// Returns the number of in-flight requests.
@@ -220,6 +229,7 @@ impl NodeTransport for WorldTransport {
                 Link::Closed => return Err(CallError::NotSent("connection refused".into())),
                 Link::Cut => return futures::future::pending().await,
                 Link::Up(delay) => delay,
+                Link::Thin(_) => Duration::from_millis(200),
                 Link::OneWay => Duration::from_millis(1),
             };
 
@@ -234,6 +244,11 @@ impl NodeTransport for WorldTransport {
 
             let is_ping = request.uri().path() == "/rpc/ping";
             let response = (host.serve)(request).await;
+            let bytes = response.body().size_hint().lower();
+            self.world.0.lock().unwrap().response_bytes += bytes;
+            if let Link::Thin(rate) = link {
+                tokio::time::sleep(Duration::from_millis(1000 * bytes / rate)).await;
+            }
             if self.route(to).1 == Link::Cut {
                 return futures::future::pending().await;
             }

@@ -16,7 +16,7 @@ use crate::error::Error;
 use crate::read::blocking::{KNOWN_LEADER, LAST_CONTACT, WaitingQuery};
 use crate::read::content_index::{describes_content, next_content_index};
 use crate::read::datacenter_read::DatacenterRead;
-use crate::read::federated::FederatedResponse;
+use crate::read::federated::{FederatedResponse, FederatedScope};
 use crate::read::response_cache::{RenderedJson, ResponseCacheEntry};
 
 /// Maximum wait of a client whose index is ahead of the cache. The cache lags by a second at most, so after this time
@@ -92,8 +92,11 @@ impl LocalDependency {
     /// Waits for a change here or in another datacenter. Returns `false` if the wait ended without one, at `until` or
     /// because the server is stopping.
     async fn wait(&self, read: &DatacenterRead, generation: u64, until: Instant) -> Result<bool, Error> {
+        // A failover must notice a partition within seconds. A union only marks its response.
+        let is_union = matches!(FederatedScope::of(read), Ok(Some(FederatedScope::All)));
         let remote = async {
             match read.server.remote_catalogs() {
+                Some(remote) if is_union => remote.wait_without_polling(generation).await,
                 Some(remote) => remote.wait_for_change(generation).await,
                 None => std::future::pending().await,
             }

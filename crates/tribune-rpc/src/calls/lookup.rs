@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tribune_core::federation::ServiceSearch;
-use tribune_core::state::SnapshotRecord;
+use tribune_core::state::{SliceChanges, SliceCursor};
 use tribune_core::{DatacenterName, Topic};
 
 use super::{CallRequest, NodeCall};
@@ -16,6 +16,8 @@ pub struct LookupRequest {
     pub subject: LookupSubject,
     /// The version that the caller has.
     pub known: Option<u64>,
+    /// What the caller has of each datacenter.
+    pub cursors: Vec<(DatacenterName, SliceCursor)>,
 }
 
 impl CallRequest for LookupRequest {
@@ -32,6 +34,16 @@ pub enum LookupSubject {
     Search(ServiceSearch),
 }
 
+impl LookupSubject {
+    /// Returns the topic of the records.
+    pub fn topic(&self) -> Topic {
+        match self {
+            Self::Remote(_, topic) => topic.clone(),
+            Self::Search(search) => Topic::Service(search.service.clone()),
+        }
+    }
+}
+
 /// The result of a lookup. A failure is not the server's own, so another server would not do better.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum LookupResponse {
@@ -41,8 +53,8 @@ pub enum LookupResponse {
         version: u64,
         /// The datacenters in order of preference, each with the age of its records if they are stale.
         parts: Vec<(DatacenterName, Option<Duration>)>,
-        /// The records of each part, or `None` if they have the known version.
-        records: Option<Vec<Vec<SnapshotRecord>>>,
+        /// The changes to each part, or `None` if they have the known version.
+        changes: Option<Vec<SliceChanges>>,
         /// The datacenters that could not be read.
         unreachable: Vec<DatacenterName>,
     },

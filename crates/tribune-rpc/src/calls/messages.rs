@@ -12,14 +12,13 @@ use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_core::acl::{AclId, DefaultPolicy, Rights, Rule, TokenSecret};
 use tribune_core::ephemeral::{CopiesQuery, InstanceCopy};
 use tribune_core::prepared_query::{PreparedQueryDefinition, QueryOrigin};
-use tribune_core::state::{ProvisionalOrigin, SnapshotRecord};
+use tribune_core::state::{ProvisionalOrigin, SliceChanges, SliceCursor, SnapshotRecord};
 use tribune_core::{
-    AgentCommand, Authority, AuthorizeError, CallError, CommandOutcome, DatacenterName, Index, State, Timestamp,
+    AgentCommand, Authority, AuthorizeError, CallError, CommandOutcome, DatacenterName, Index, Timestamp,
     TokenAuthority, TokenSource, Topic,
 };
 
 use super::{CallRequest, NodeCall};
-use crate::catalog_cache::state_from_records;
 use crate::forward::error::ForwardError;
 
 /// The wire form of a [`CallError`].
@@ -62,11 +61,14 @@ pub fn leaderless_error() -> CallError {
     CallError::NotSent(NO_CLUSTER_LEADER.to_owned())
 }
 
-/// A request for the records of a topic.
+/// A request for the changes to the records of a topic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SliceRequest {
     /// The topic to read.
     pub topic: Topic,
+    /// What the caller has of it.
+    #[serde(default)]
+    pub cursor: SliceCursor,
     /// Blocks until the slice is newer than this index. Zero returns immediately.
     pub index: Index,
     /// The maximum wait, in milliseconds.
@@ -77,6 +79,27 @@ pub struct SliceRequest {
     pub address: Option<IpAddr>,
     /// Adds the sameness group that plain names fail over in to the slice of a service.
     pub with_failover_group: bool,
+}
+
+impl SliceRequest {
+    /// Returns a request for the whole slice as the server has it now, with its failover group.
+    pub fn new(topic: &Topic) -> Self {
+        Self {
+            topic: topic.clone(),
+            cursor: SliceCursor::default(),
+            index: Index(0),
+            wait_ms: 0,
+            fresh: false,
+            address: None,
+            with_failover_group: true,
+        }
+    }
+
+    /// Makes the request wait for an index above `after`, unless that is zero.
+    #[must_use]
+    pub fn blocking(self, after: Index, wait: Duration) -> Self {
+        Self { index: after, wait_ms: super::wait_ms(wait), ..self }
+    }
 }
 
 impl CallRequest for SliceRequest {
@@ -93,21 +116,12 @@ impl CallRequest for SliceRequest {
 pub struct SliceResponse {
     /// The index for the next blocking call.
     pub index: Index,
-    /// The records that the caller may read.
-    pub records: Vec<SnapshotRecord>,
+    /// What the caller lacks of the records that it may read.
+    pub changes: SliceChanges,
     /// The provisional catalog that the records come from, whose indexes caches must not take for those of the log.
     pub provisional: Option<ProvisionalOrigin>,
     /// The staleness of the server, in whole seconds rounded up.
     pub staleness_secs: u64,
-}
-
-impl SliceResponse {
-    /// Builds the state that serves the slice's topic.
-    pub fn into_state(self) -> Result<Arc<State>, CallError> {
-        let mut state = state_from_records(self.records)?;
-        Arc::make_mut(&mut state).set_provisional_origin(self.provisional);
-        Ok(state)
-    }
 }
 
 /// A request to execute a prepared query.

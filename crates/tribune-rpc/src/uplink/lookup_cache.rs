@@ -13,10 +13,12 @@ use tokio::time::{Instant, timeout};
 use tribune_core::dns::DnsSubject;
 use tribune_core::federation::{FederatedRecords, ServiceSearch};
 use tribune_core::prepared_query::QueryOrigin;
-use tribune_core::{Authority, CallError, DatacenterName, FoundRecords, RemoteLookup};
+use tribune_core::state::SliceChanges;
+use tribune_core::{Authority, CallError, DatacenterName, FoundRecords, RemoteLookup, Topic};
 
 use crate::calls::{self, LookupRequest, LookupResponse, LookupSubject};
-use crate::catalog_cache::{CatalogCache, state_from_records};
+use crate::catalog_cache::CatalogCache;
+use crate::followed_slice::FollowedSlice;
 use crate::forward::error::ForwardError;
 use crate::forward::single_flight::{JoinPolicy, SingleFlight};
 
@@ -59,13 +61,22 @@ pub(crate) struct LookupCache {
 struct CachedLookup {
     records: FederatedRecords,
     version: u64,
-    bytes: usize,
+    /// The replica of each part.
+    slices: Vec<FollowedSlice>,
     confirmed_at: Instant,
     /// When a reader last went to ask a server, and whether the last attempt failed.
     attempt: Mutex<(Instant, bool)>,
 }
 
 impl CachedLookup {
+    fn slices(&self) -> impl Iterator<Item = (&DatacenterName, &FollowedSlice)> {
+        self.records.parts.iter().map(|part| &part.datacenter).zip(&self.slices)
+    }
+
+    fn weight(&self) -> u32 {
+        u32::try_from(ENTRY_BYTES + self.slices.iter().map(FollowedSlice::bytes).sum::<usize>()).unwrap_or(u32::MAX)
+    }
+
     /// Returns the records as they are served while no server responds.
     fn to_stale(&self) -> Option<FederatedRecords> {
         let age = self.confirmed_at.elapsed();
@@ -78,7 +89,7 @@ impl CachedLookup {
 
 impl LookupCache {
     pub(crate) fn new(own: DatacenterName, slices: CatalogCache) -> Self {
-        let weigh = |_: &LookupKey, it: &Arc<CachedLookup>| u32::try_from(ENTRY_BYTES + it.bytes).unwrap_or(u32::MAX);
+        let weigh = |_: &LookupKey, it: &Arc<CachedLookup>| it.weight();
         let results = Cache::builder().max_capacity(CACHE_BYTES_MAX).weigher(weigh).time_to_live(STALE_MAX).build();
         Self { own, slices, results, single_flight: Arc::new(SingleFlight::new()) }
     }
@@ -112,13 +123,12 @@ impl LookupCache {
 
     async fn refresh(&self, key: LookupKey) -> LookupOutcome {
         let cached = self.results.get(&key);
-        let request = LookupRequest { subject: key.0.clone(), known: cached.as_ref().map(|cached| cached.version) };
         let limit =
             if cached.as_ref().is_some_and(|it| it.to_stale().is_some()) { REFRESH_TIMEOUT } else { FETCH_TIMEOUT };
-        let call = calls::call_server(self.slices.transport(), &self.own, &request, &key.1);
+        let call = self.request(&key, cached.as_deref());
         let failure = match timeout(limit, call).await.unwrap_or(Err(ForwardError::TimedOut)) {
-            Ok((response, bytes)) => {
-                let result = to_cached(response, bytes, cached.as_deref(), &key.1).map(Arc::new);
+            Ok(result) => {
+                let result = result.map(Arc::new);
                 match &result {
                     Ok(new) => self.results.insert(key, Arc::clone(new)),
                     Err(_) => self.results.invalidate(&key),
@@ -136,6 +146,25 @@ impl LookupCache {
             cached.to_stale()
         });
         stale.ok_or_else(|| CallError::NotSent(failure.to_string()))
+    }
+
+    /// Requests the changes since `known`, or all records if those do not apply.
+    async fn request(
+        &self,
+        (subject, authority): &LookupKey,
+        mut known: Option<&CachedLookup>,
+    ) -> Result<Result<CachedLookup, CallError>, ForwardError> {
+        loop {
+            let slices = known.iter().flat_map(|known| known.slices());
+            let cursors = slices.map(|(datacenter, slice)| (datacenter.clone(), slice.cursor())).collect();
+            let request = LookupRequest { subject: subject.clone(), known: known.map(|it| it.version), cursors };
+            let (response, _) = calls::call_server(self.slices.transport(), &self.own, &request, authority).await?;
+            match to_cached(response, &subject.topic(), known, authority).transpose() {
+                Some(result) => return Ok(result),
+                None if known.take().is_some() => {}
+                None => return Ok(Err(CallError::NotSent("the server sent an invalid response".to_owned()))),
+            }
+        }
     }
 }
 
@@ -181,34 +210,36 @@ impl RemoteLookup for LookupCache {
     }
 }
 
+/// Returns `None` if the response does not apply to `known`.
 fn to_cached(
     response: LookupResponse,
-    bytes: usize,
+    topic: &Topic,
     known: Option<&CachedLookup>,
     authority: &Authority,
-) -> Result<CachedLookup, CallError> {
-    let (version, parts, records, unreachable) = match response {
-        LookupResponse::Found { version, parts, records, unreachable } => (version, parts, records, unreachable),
+) -> Result<Option<CachedLookup>, CallError> {
+    let (version, parts, changes, unreachable) = match response {
+        LookupResponse::Found { version, parts, changes, unreachable } => (version, parts, changes, unreachable),
         LookupResponse::Unknown(reason) => return Err(CallError::Refused(reason)),
         LookupResponse::Unavailable(reason) => return Err(CallError::NotSent(reason)),
     };
-    let (states, bytes) = match (records, known) {
-        (Some(records), _) => {
-            (records.into_iter().map(|it| state_from_records(it).ok()).collect::<Option<Vec<_>>>(), bytes)
-        }
-        (None, Some(known)) => (Some(known.records.parts.iter().map(|part| part.state.clone()).collect()), known.bytes),
-        (None, None) => (None, 0),
-    };
 
-    let states = states.filter(|states| states.len() == parts.len());
-    let states = states.ok_or_else(|| CallError::NotSent("the server sent an invalid response".to_owned()))?;
-    let to_part = |((datacenter, age), state)| FoundRecords {
+    let apply = |((datacenter, _), changes): (&(DatacenterName, Option<Duration>), SliceChanges)| {
+        let base = known.and_then(|known| known.slices().find(|(name, _)| *name == datacenter));
+        let base = base.map(|(_, slice)| slice.clone()).unwrap_or_default();
+        base.apply(topic, changes).ok().filter(FollowedSlice::is_complete)
+    };
+    let slices: Option<Vec<_>> = match changes {
+        Some(changes) => parts.iter().zip(changes).map(apply).collect(),
+        None => known.map(|known| known.slices.clone()),
+    };
+    let Some(slices) = slices.filter(|slices| slices.len() == parts.len()) else { return Ok(None) };
+
+    let to_part = |((datacenter, age), slice): (_, &FollowedSlice)| FoundRecords {
         age,
         version: Some(version),
-        ..FoundRecords::new(datacenter, state, authority.clone())
+        ..FoundRecords::new(datacenter, Arc::clone(slice.state()), authority.clone())
     };
-
-    let records = FederatedRecords { parts: parts.into_iter().zip(states).map(to_part).collect(), unreachable };
+    let records = FederatedRecords { parts: parts.into_iter().zip(&slices).map(to_part).collect(), unreachable };
     let now = Instant::now();
-    Ok(CachedLookup { records, version, bytes, confirmed_at: now, attempt: Mutex::new((now, false)) })
+    Ok(Some(CachedLookup { records, version, slices, confirmed_at: now, attempt: Mutex::new((now, false)) }))
 }

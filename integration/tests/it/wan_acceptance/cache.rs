@@ -133,7 +133,8 @@ fn queried_services_are_marked_as_stale_until_max_stale() {
         wait("so has the query", || agent.resolves_stale("web.query", WEB));
         wait("HTTP returns the same with its age", || has_age(&agent.finds("/v1/query/web/execute", WEB)?));
         wait("?cached does too", || has_age(&agent.finds("/v1/health/service/web?dc=hub&cached", WEB)?));
-        step("an unqueried name is not absent", || agent.cannot_resolve("unqueried.service.hub"));
+        wait("a name that was never queried resolves", || agent.resolves_stale("unqueried.service.hub", WEB));
+        step("an unknown name is not absent", || agent.cannot_resolve("unknown.service.hub"));
     }
 
     step("the row has the cache's age", || {

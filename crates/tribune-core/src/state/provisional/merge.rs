@@ -166,9 +166,19 @@ impl ProvisionalCatalog {
     /// provisional indexes.
     fn copy_other_tables(&mut self, log: &State) {
         let own = std::mem::take(&mut self.state);
-        let State { index, nodes, node_ids, addresses, services, topics, sessions, provisional, .. } = own;
-        self.state =
-            State { index, nodes, node_ids, addresses, services, topics, sessions, provisional, ..log.clone() };
+        let State { index, nodes, node_ids, addresses, services, topics, journal, sessions, provisional, .. } = own;
+        self.state = State {
+            index,
+            nodes,
+            node_ids,
+            addresses,
+            services,
+            topics,
+            journal,
+            sessions,
+            provisional,
+            ..log.clone()
+        };
         self.state.queries.index = own.queries.index;
         self.state.config.index = own.config.index;
     }

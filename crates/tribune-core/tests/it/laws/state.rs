@@ -78,7 +78,7 @@ fn deregistration() -> impl Strategy<Value = Command> {
     (name(), target).prop_map(|(node, target)| Command::Deregister(Deregistration { node, target }))
 }
 
-fn log() -> impl Strategy<Value = Vec<Command>> {
+pub(crate) fn log() -> impl Strategy<Value = Vec<Command>> {
     vec(prop_oneof![4 => registration(), 1 => deregistration()], 1..60)
 }
 

@@ -259,6 +259,11 @@ impl MirrorStore for MemoryStore {
         Ok(())
     }
 
+    fn append(&self, datacenter: &DatacenterName, bytes: &[u8]) -> io::Result<()> {
+        self.0.lock().get_mut(datacenter).ok_or(io::ErrorKind::NotFound)?.extend(bytes);
+        Ok(())
+    }
+
     fn remove(&self, datacenter: &DatacenterName) {
         self.0.lock().remove(datacenter);
     }

@@ -1,0 +1,236 @@
+//! Tests that a replica that follows the changes of a slice equals its source's view, and receives nothing else.
+
+use std::sync::Arc;
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::select;
+use tribune_core::acl::{AccessLevel, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
+use tribune_core::state::{
+    ProvisionalCatalog, SliceChanges, SliceCursor, SliceError, SliceExports, SliceQuery, SliceReplica,
+};
+use tribune_core::{
+    Authority, Command, Deregistration, DeregistrationTarget, FoldedName, Index, InstanceId, Node, NodeName,
+    Registration, ServiceInstance, ServiceName, State, TokenAuthority, Topic,
+};
+
+use crate::laws::state::log;
+
+/// A subscriber, and what it may read.
+struct Subscriber {
+    topic: Topic,
+    authority: Authority,
+    replica: SliceReplica,
+}
+
+impl Subscriber {
+    fn new(topic: &Topic, authority: &Authority) -> Self {
+        Self { topic: topic.clone(), authority: authority.clone(), replica: SliceReplica::default() }
+    }
+
+    fn request(&self, source: &State, bytes_max: usize, exports: Option<SliceExports<'_>>) -> SliceChanges {
+        let cursor = SliceCursor { position: self.replica.position().cloned(), wants_checksum: true };
+        let query = SliceQuery { topic: &self.topic, cursor: &cursor, bytes_max, exports };
+        let bytes = rmp_serde::to_vec_named(&source.view(&self.authority).slice_changes(query)).unwrap();
+        rmp_serde::from_slice(&bytes).unwrap()
+    }
+
+    /// Applies one page, and returns it. A complete replica must equal the source.
+    fn poll(&mut self, source: &State, bytes_max: usize) -> SliceChanges {
+        let changes = self.request(source, bytes_max, None);
+        self.replica = self.replica.apply(&self.topic, changes.clone()).unwrap();
+        if self.replica.is_complete() {
+            let expected = contents(source, &self.topic, &self.authority);
+            assert_eq!(contents(self.replica.state(), &self.topic, &Authority::Unrestricted), expected);
+            let rebuilt = State::from_records(source.view(&self.authority).slice(&self.topic)).unwrap();
+            assert_eq!(**self.replica.state(), rebuilt);
+        }
+        changes
+    }
+}
+
+fn contents(state: &State, topic: &Topic, authority: &Authority) -> Vec<String> {
+    let view = state.view(authority);
+    let Topic::Service(name) = topic else { return view.nodes().map(|node| format!("{:?}", node.node())).collect() };
+    let instances = view.instances(name.as_str());
+    instances.map(|it| format!("{:?}", (it.node, it.service, it.checks().collect::<Vec<_>>()))).collect()
+}
+
+/// Returns a token that reads the service `web` and these nodes, each in this spelling only.
+fn reader(nodes: &[&str]) -> Authority {
+    let mut rules = vec![Rule::exact(Resource::Service, "web", AccessLevel::Read)];
+    rules.extend(nodes.iter().map(|node| Rule::exact(Resource::Node, *node, AccessLevel::Read)));
+    let rights = Arc::new(Rights::new(DefaultPolicy::Deny, &rules));
+    Authority::Token(Arc::new(TokenAuthority::configured(TokenSecret::new("secret"), rights)))
+}
+
+fn web() -> Topic {
+    Topic::Service(FoldedName::new("web"))
+}
+
+fn topic() -> impl Strategy<Value = Topic> {
+    select(vec![web(), Topic::Nodes])
+}
+
+/// For each command, the size of the page that is requested after it, if any.
+fn polls() -> impl Strategy<Value = Vec<Option<usize>>> {
+    vec(proptest::option::of(select(vec![1, 2000, usize::MAX])), 60)
+}
+
+fn register(node: &str, service: &str, port: u16) -> Command {
+    let instance = ServiceInstance::new(InstanceId::new(service).unwrap(), ServiceName::new(service).unwrap());
+    let node = Node::new(NodeName::new(node).unwrap(), "10.0.0.1");
+    Registration { service: Some(ServiceInstance { port, ..instance }), ..Registration::new(node) }.into()
+}
+
+fn apply(state: &mut State, command: &Command) {
+    state.apply(Index(state.index().0 + 1), command);
+}
+
+/// Returns a state with instances of `web` on this many nodes, and a subscriber that has them.
+fn followed(nodes: usize) -> (State, Subscriber) {
+    let mut state = State::default();
+    (0..nodes).for_each(|node| apply(&mut state, &register(&format!("n{node}"), "web", 80)));
+    let mut subscriber = Subscriber::new(&web(), &Authority::Unrestricted);
+    assert!(subscriber.poll(&state, usize::MAX).is_reset());
+    (state, subscriber)
+}
+
+proptest! {
+    #[test]
+    fn replica_equals_the_view_of_its_token(log in log(), polls in polls(), topic in topic(), is_filtered: bool) {
+        let authority = if is_filtered { reader(&["a", "b"]) } else { Authority::Unrestricted };
+        let mut subscriber = Subscriber::new(&topic, &authority);
+        let mut state = State::default();
+        subscriber.poll(&state, 1);
+        for (command, poll) in log.iter().zip(polls) {
+            apply(&mut state, command);
+            if let Some(bytes_max) = poll {
+                prop_assert!(!subscriber.poll(&state, bytes_max).is_reset());
+            }
+        }
+
+        // No slice has more than twelve records, and at most two passes are left.
+        (0..24).for_each(|_| drop(subscriber.poll(&state, 1)));
+        prop_assert!(subscriber.replica.is_complete());
+    }
+
+    #[test]
+    fn changes_pass_through_any_of_two_replicas(log in log(), polls in polls(), topic in topic()) {
+        let mut servers = [(); 2].map(|()| Subscriber::new(&topic, &Authority::Unrestricted));
+        let mut agent = Subscriber::new(&topic, &reader(&["a", "b"]));
+        let mut state = State::default();
+        for (turn, (command, poll)) in log.iter().zip(polls).enumerate() {
+            apply(&mut state, command);
+            let server = &mut servers[turn % 2];
+            if let Some(bytes_max) = poll {
+                server.poll(&state, bytes_max);
+            }
+            if poll.is_some() && server.replica.is_complete() {
+                agent.poll(server.replica.state(), usize::MAX);
+            }
+        }
+    }
+
+    #[test]
+    fn restricted_replica_has_only_the_nodes_of_exports(log in log(), polls in polls()) {
+        let exports = SliceExports { index: Index(0), allows: &|service| service.as_str() == "web" };
+        let mut subscriber = Subscriber::new(&Topic::Nodes, &Authority::Unrestricted);
+        let mut state = State::default();
+        for (command, poll) in log.iter().zip(polls) {
+            apply(&mut state, command);
+            let Some(bytes_max) = poll else { continue };
+            let changes = subscriber.request(&state, bytes_max, Some(exports));
+            subscriber.replica = subscriber.replica.apply(&Topic::Nodes, changes).unwrap();
+            if subscriber.replica.is_complete() {
+                let instances = state.view(&Authority::Unrestricted).instances("web");
+                let mut expected: Vec<_> = instances.map(|it| format!("{:?}", it.node)).collect();
+                expected.dedup();
+                prop_assert_eq!(contents(subscriber.replica.state(), &Topic::Nodes, &Authority::Unrestricted), expected);
+            }
+        }
+    }
+}
+
+#[test]
+fn size_of_a_change_is_independent_of_the_service() {
+    let sizes = [10, 1000].map(|nodes| {
+        let (mut state, mut subscriber) = followed(nodes);
+        apply(&mut state, &register("n1", "web", 81));
+        subscriber.poll(&state, usize::MAX).records.len()
+    });
+    assert_eq!(sizes, [4, 4], "a header, the node, the instance and the topic");
+}
+
+#[test]
+fn hidden_names_are_not_sent_as_removals() {
+    let mut state = State::default();
+    let mut subscribers = [web(), Topic::Nodes].map(|topic| Subscriber::new(&topic, &reader(&["open"])));
+    apply(&mut state, &register("secret-node", "web", 80));
+    apply(&mut state, &register("open", "secret-service", 80));
+    subscribers.iter_mut().for_each(|subscriber| drop(subscriber.poll(&state, usize::MAX)));
+
+    for node in ["secret-node", "open"] {
+        let node = NodeName::new(node).unwrap();
+        apply(&mut state, &Command::Deregister(Deregistration { node, target: DeregistrationTarget::Node }));
+    }
+    for subscriber in &mut subscribers {
+        let changes = format!("{:?}", subscriber.poll(&state, 1));
+        assert!(!changes.contains("secret"), "{changes}");
+    }
+}
+
+#[test]
+fn other_permissions_restart_the_replica() {
+    let (state, mut subscriber) = followed(3);
+    for nodes in [&["n0", "n1"][..], &["n1"], &["n1", "n2"]] {
+        subscriber.authority = reader(nodes);
+        assert!(subscriber.poll(&state, usize::MAX).is_reset());
+    }
+}
+
+#[test]
+fn cursor_outside_the_journal_restarts_only_a_changed_slice() {
+    let (mut state, mut idle) = followed(3);
+    let mut late = Subscriber { replica: idle.replica.clone(), ..Subscriber::new(&web(), &Authority::Unrestricted) };
+    (0..17_000).for_each(|port| apply(&mut state, &register("other", "db", port)));
+    assert!(!idle.poll(&state, usize::MAX).is_reset());
+
+    apply(&mut state, &register("n1", "web", 81));
+    assert!(!idle.poll(&state, usize::MAX).is_reset());
+    assert!(late.poll(&state, usize::MAX).is_reset());
+
+    apply(&mut state, &register("n2", "web", 81));
+    let restarted = State::from_records(state.records()).unwrap();
+    assert!(idle.poll(&restarted, usize::MAX).is_reset());
+}
+
+#[test]
+fn checksum_detects_a_source_that_returned_to_an_older_disk() {
+    let (mut state, mut subscriber) = followed(3);
+    let mut older = state.clone();
+    apply(&mut state, &register("n1", "web", 81));
+    subscriber.poll(&state, usize::MAX);
+
+    for port in [82, 83] {
+        apply(&mut older, &register("n2", "web", port));
+        let changes = subscriber.request(&older, usize::MAX, None);
+        assert_eq!(subscriber.replica.apply(&web(), changes).unwrap_err(), SliceError::Diverged);
+    }
+}
+
+#[test]
+fn provisional_catalog_restarts_only_the_slices_that_it_changes() {
+    let (mut log, mut subscriber) = followed(3);
+    let mut provisional = ProvisionalCatalog::new(&log, 7);
+    provisional.apply(&register("other", "db", 80));
+    assert!(!subscriber.poll(provisional.state(), usize::MAX).is_reset());
+
+    // The log uses the same index for another change.
+    apply(&mut log, &register("n1", "web", 81));
+    assert!(!subscriber.poll(&log, usize::MAX).is_reset());
+
+    provisional.apply(&register("n2", "web", 82));
+    assert!(subscriber.poll(provisional.state(), usize::MAX).is_reset());
+    assert!(subscriber.poll(&log, usize::MAX).is_reset());
+}

@@ -1,0 +1,234 @@
+//! Tests that the cost of following a service depends on its changes and not on its size, and that a site knows another
+//! datacenter offline.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::Request;
+use http_body_util::Full;
+use tokio::time::{Instant, sleep};
+use tribune_core::config_entry::{ConfigChange, ConfigContent, ConfigEntry, SamenessGroup};
+use tribune_core::dns::DnsSubject;
+use tribune_core::federation::{CacheProblem, DatacenterTrust, RemoteCatalogs};
+use tribune_core::{
+    AgentCommand, Authority, Catalog, Command, FoldedName, NoAccessControl, NodeName, ReadConsistency, State, Topic,
+};
+use tribune_federation::{MirrorConfig, PreparedQueryExecutor, RpcService};
+use tribune_rpc::{CatalogCacheConfig, Uplink};
+
+use crate::mirror::{MemoryMirrorStore, RunningMirror, config, is_unknown, partition, start, world};
+use crate::world::{FakeStore, Link, World, dc, no_leader, registration};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// The most that one change may cost a subscriber.
+const CHANGE_BYTES_MAX: u64 = 4000;
+
+/// Registers instances of `large`, each with about `bytes` of metadata, on `nodes` nodes.
+fn register_large(store: &FakeStore, instances: usize, nodes: usize, bytes: usize) {
+    for number in 0..instances {
+        let AgentCommand::Register(mut registration) = registration("large", &format!("n{}", number % nodes)) else {
+            unreachable!()
+        };
+        let service = registration.service.as_mut().unwrap();
+        service.id = tribune_core::InstanceId::new(format!("large-{number}")).unwrap();
+        service.meta = [("filler".into(), "x".repeat(bytes).into())].into_iter().collect();
+        store.apply(&AgentCommand::Register(registration).into());
+    }
+}
+
+fn count_large(state: &State) -> usize {
+    state.view(&Authority::Unrestricted).instances("large").count()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slice_cache_receives_only_the_changed_instance() {
+    let (world, hub) = world();
+    register_large(&hub, 1000, 1000, 0);
+    let catalog = world.forwarder("shop-1").catalog_cache(CatalogCacheConfig::default()).catalog(dc("hub"));
+    let topic = Topic::Service(FoldedName::new("large"));
+    let count =
+        async || count_large(&catalog.read(&topic, ReadConsistency::Stale, &Authority::Anonymous).await.unwrap());
+    assert_eq!(count().await, 1000);
+    assert!(world.take_response_bytes() > 100_000);
+
+    hub.register("large", "extra");
+    sleep(70 * SECOND).await;
+    assert_eq!(count().await, 1001);
+    assert!(world.take_response_bytes() < CHANGE_BYTES_MAX, "one change and two idle waits");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_crosses_the_wan_and_reaches_an_agent_without_the_rest_of_its_service() {
+    for nodes in [1, 500] {
+        let (world, hub) = world();
+        register_large(&hub, 500, nodes, 0);
+        // Pages from a datacenter that is not trusted are not compressed.
+        world.topology("shop-1").set_trust("hub", DatacenterTrust::Unadmitted);
+        let shop = start(&world, config());
+        let lookup = uplink(&world, &shop).remote_lookup();
+        let subject = DnsSubject::Service { name: "large".into(), tag: None, connect: false, port: None };
+        let count = async || {
+            let found = lookup.fetch(&dc("hub"), &subject, &Default::default(), &Authority::Anonymous).await;
+            count_large(&found.unwrap().state)
+        };
+        assert_eq!(count().await, 500);
+        sleep(5 * SECOND).await;
+        assert!(world.take_response_bytes() > 100_000);
+
+        hub.register("large", "n0");
+        sleep(SECOND).await;
+        assert_eq!(count().await, 501);
+        assert!(world.take_response_bytes() < CHANGE_BYTES_MAX, "{nodes} nodes");
+    }
+}
+
+/// Returns the uplink of a client agent whose server has this mirror.
+fn uplink(world: &World, shop: &RunningMirror) -> Uplink {
+    let home = Arc::new(FakeStore::default());
+    let executor = PreparedQueryExecutor::with_failover(dc("agents"), home.clone(), shop.mirror.clone());
+    let rpc = RpcService::new(Arc::new(NoAccessControl), dc("agents"), home, None).with_query_executor(executor);
+    world.put("agents", "server", move |request: Request<Bytes>| {
+        let rpc = rpc.clone();
+        async move { rpc.handle_call(request.map(Full::new)).await }
+    });
+    let node = NodeName::new("agent").unwrap();
+    Uplink::new(dc("agents"), node, world.transport("agents"), world.discovery("agents"), Default::default())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_service_crosses_a_thin_line_while_others_keep_updating() {
+    const RATE: u64 = 256_000 / 8;
+    let (world, hub) = world();
+    world.topology("shop-1").set_trust("hub", DatacenterTrust::Unadmitted);
+    world.link("hub", Link::Thin(RATE));
+    let shop = start(&world, config());
+    assert_eq!(shop.count("web").await, Ok((1, None)));
+
+    register_large(&hub, 400, 400, 4500);
+    let began = Instant::now();
+    world.take_response_bytes();
+    for round in 1..=5 {
+        hub.register("web", &format!("w{round}"));
+        hub.register("large", &format!("late-{round}"));
+        sleep(10 * SECOND).await;
+        assert_eq!(shop.count("web").await.unwrap().0, 1 + round);
+        assert!(is_unknown(shop.count("large").await), "a part of a service is never served");
+    }
+    while is_unknown(shop.count("large").await) {
+        assert!(began.elapsed() < Duration::from_secs(2 * 2_000_000 / RATE));
+        sleep(SECOND).await;
+    }
+    assert_eq!(shop.count("large").await.unwrap().0, 405);
+    assert!(world.take_response_bytes() > 1_800_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn saves_are_proportional_to_the_changes_and_survive_a_torn_write() {
+    let (world, hub) = world();
+    register_large(&hub, 500, 500, 0);
+    let store = Arc::new(MemoryMirrorStore::default());
+    let config = || MirrorConfig { store: Some(store.clone()), ..config() };
+    let shop = start(&world, config());
+    assert_eq!(shop.count("large").await, Ok((500, None)));
+    sleep(6 * SECOND).await;
+    assert!(store.written_bytes.swap(0, Ordering::Relaxed) > 100_000);
+
+    for round in 0..10 {
+        hub.register("large", &format!("late-{round}"));
+        sleep(5 * SECOND).await;
+    }
+    assert!((store.written_bytes.load(Ordering::Relaxed) as u64) < 10 * CHANGE_BYTES_MAX);
+    drop(shop);
+
+    partition(&world);
+    assert!(matches!(start(&world, config()).count("large").await, Ok((510, Some(_)))));
+    store.copies.lock().unwrap().get_mut(&dc("hub")).unwrap().pop();
+    assert!(matches!(start(&world, config()).count("large").await, Ok((509, Some(_)))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_of_a_sameness_group_is_cached_before_the_first_failover() {
+    let (world, _) = world();
+    let home = Arc::new(FakeStore::default());
+    home.apply(&sameness_group("hub"));
+    let shop = RunningMirror::start(config(), home, world.forwarder("shop-1"));
+    sleep(6 * SECOND).await;
+    partition(&world);
+    sleep(60 * SECOND).await;
+    assert!(matches!(shop.count("db").await, Ok((1, Some(_)))));
+}
+
+fn sameness_group(member: &str) -> Command {
+    let group = SamenessGroup { members: vec![member.into()], includes_local: true, is_default_for_failover: false };
+    let entry =
+        ConfigEntry { name: "sites".into(), meta: Default::default(), content: ConfigContent::SamenessGroup(group) };
+    Command::Config(Box::new(ConfigChange::Put { entry, expected: None }))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_source_that_returns_to_an_older_disk_is_fetched_again() {
+    let (world, hub) = world();
+    let older = hub.newest().as_ref().clone();
+    let shop = start(&world, config());
+    hub.register("web", "lost");
+    assert_eq!(shop.count("web").await, Ok((2, None)));
+    sleep(SECOND).await;
+
+    hub.replace(older);
+    hub.register("db", "n3");
+    hub.register("db", "n4");
+    sleep(5 * SECOND).await;
+    assert_eq!([shop.count("web").await, shop.count("db").await], [Ok((1, None)), Ok((3, None))]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_watcher_of_all_datacenters_causes_no_calls() {
+    let (world, hub) = world();
+    let shop = start(&world, config());
+    assert_eq!(shop.count("web").await, Ok((1, None)));
+    sleep(SECOND).await;
+
+    let began = Instant::now();
+    let change = async {
+        sleep(100 * SECOND).await;
+        hub.register("web", "n3");
+    };
+    let wait = async {
+        shop.mirror.wait_without_polling(shop.mirror.generation()).await;
+        began.elapsed().as_secs()
+    };
+    assert_eq!(tokio::join!(wait, change).0, 100);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cache_that_stalls_does_not_fit_or_cannot_be_saved_is_reported() {
+    let (world, hub) = world();
+    let store = Arc::new(MemoryMirrorStore::default());
+    let shop = start(&world, MirrorConfig { bytes_max: 64 << 10, store: Some(store.clone()), ..config() });
+    assert_eq!(shop.count("web").await, Ok((1, None)));
+    let problem = async || {
+        sleep(40 * SECOND).await;
+        shop.mirror.cache_problem(&dc("hub"))
+    };
+    assert_eq!(problem().await, None);
+
+    store.is_full.store(true, Ordering::Relaxed);
+    hub.register("web", "n3");
+    assert_eq!(problem().await, Some(CacheProblem::Unsaved));
+    store.is_full.store(false, Ordering::Relaxed);
+    assert_eq!(problem().await, None);
+
+    hub.is_blank.store(true, Ordering::Relaxed);
+    *hub.refuses.lock().unwrap() = Some(no_leader());
+    assert_eq!(problem().await, Some(CacheProblem::Stalled));
+    hub.is_blank.store(false, Ordering::Relaxed);
+    *hub.refuses.lock().unwrap() = None;
+    assert_eq!(problem().await, None);
+
+    (0..50).for_each(|number| hub.register(&format!("filler-{number}"), "n1"));
+    assert_eq!(problem().await, Some(CacheProblem::TooLarge));
+    assert_eq!(shop.count("filler-49").await, Ok((1, None)));
+}
