@@ -194,7 +194,6 @@ impl CatalogMirror {
                 let now = Instant::now();
                 let mut datacenters = self.0.datacenters.lock();
                 datacenters.retain(|_, mirror| now - mirror.last_use <= config.retention());
-                datacenters.values_mut().for_each(DatacenterMirror::forget_removed);
                 // A datacenter that was forgotten and added again has other signals, and needs another task.
                 followers.retain(|name, (signals, _)| {
                     datacenters.get(name).is_some_and(|it| Arc::ptr_eq(&it.signals, signals))
@@ -205,6 +204,10 @@ impl CatalogMirror {
                         (mirror.signals.clone(), AbortOnDropHandle::new(task))
                     });
                 }
+            }
+            for name in followers.keys() {
+                let share = self.share_of(name);
+                self.edit(name, |mirror| mirror.forget_missing(share, Instant::now()));
             }
             let _ = timeout(MAINTENANCE_INTERVAL, self.0.added.notified()).await;
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::time::Instant;
 use tribune_core::state::{SliceChanges, SliceCursor, SliceError, SliceReplica};
-use tribune_core::{Authority, State, Topic};
+use tribune_core::{State, Topic};
 
 /// Interval between verifications. It is shorter than an idle blocking call, so each of those verifies.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(20);
@@ -43,7 +43,7 @@ impl FollowedSlice {
     /// Returns the cursor for the next request.
     pub fn cursor(&self) -> SliceCursor {
         let is_due = self.verified_at.is_none_or(|at| at.elapsed() >= VERIFY_INTERVAL);
-        SliceCursor { position: self.replica.position().cloned(), wants_checksum: is_due && self.is_complete() }
+        SliceCursor { position: self.replica.position().cloned(), wants_checksum: is_due }
     }
 
     /// Makes the next request verify the slice, because its source may have been replaced.
@@ -67,7 +67,7 @@ impl FollowedSlice {
             metrics::counter!("tribune.stream.mismatches").increment(u64::from(*error == SliceError::Diverged));
         })?;
         if next.added_bytes > next.measured_bytes / MEASURE_DIVISOR {
-            next.measured_bytes = encoded_bytes(&next.state().view(&Authority::Unrestricted).slice(topic));
+            next.measured_bytes = encoded_bytes(&next.replica.contents(topic));
             next.added_bytes = 0;
         }
         Ok(next)

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::command_permissions::retain_visible;
+use super::slice_changes::is_sent_in_part;
 use super::snapshot::SnapshotRecord;
 use super::tables::NodeRow;
 use super::topic::Topic;
@@ -27,7 +28,7 @@ impl View<'_> {
     ///
     /// A node may be named by an ID prefix: if no node has the name, the nodes whose IDs start with it are included.
     pub fn slice(self, topic: &Topic) -> Vec<SnapshotRecord> {
-        if matches!(topic, Topic::Service(_) | Topic::Nodes) {
+        if is_sent_in_part(topic) {
             return self.slice_changes(SliceQuery::new(topic, &SliceCursor::default())).records;
         }
 

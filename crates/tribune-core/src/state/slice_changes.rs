@@ -103,6 +103,14 @@ type FoundRecord<'a> = (&'a NodeRow, Option<&'a InstanceRow>);
 /// A record to send, with the spellings that it has had and that the subscriber may read.
 type Candidate = (RecordKey, BTreeSet<RecordName>);
 
+impl SliceCursor {
+    /// Returns whether the cursor asks for changes from before `index`.
+    pub fn predates(&self, index: Index) -> bool {
+        let since = |position: &SlicePosition| position.pass.as_ref().map_or(Some(position.index), |pass| pass.since);
+        self.position.as_ref().and_then(since).is_some_and(|since| since < index)
+    }
+}
+
 impl<'a> SliceQuery<'a> {
     /// Returns a query for all changes at once, without exports.
     pub fn new(topic: &'a Topic, cursor: &'a SliceCursor) -> Self {
@@ -150,9 +158,10 @@ impl View<'_> {
         changes
     }
 
-    /// Returns whether [`View::slice_changes`] continues from the subscriber's cursor, instead of starting over.
-    pub fn continues_slice(self, query: SliceQuery<'_>) -> bool {
-        SliceScope::new(self, query).is_some_and(|scope| scope.resume(query.cursor, &scope.position()).is_some())
+    /// Returns whether [`View::slice_changes`] reads only the journal and the changed records, and not the whole slice.
+    pub fn reads_only_changes(self, query: SliceQuery<'_>) -> bool {
+        let resumed = SliceScope::new(self, query).and_then(|scope| scope.resume(query.cursor, &scope.position()));
+        !query.cursor.wants_checksum && resumed.is_some_and(|it| it.pass.is_none_or(|pass| pass.since.is_some()))
     }
 
     pub(super) fn slice_checksum(self, topic: &Topic) -> u64 {
@@ -162,7 +171,7 @@ impl View<'_> {
 
 impl<'a> SliceScope<'a> {
     fn new(view: View<'a>, SliceQuery { topic, exports, .. }: SliceQuery<'a>) -> Option<Self> {
-        matches!(topic, Topic::Service(_) | Topic::Nodes).then_some(Self { view, topic, exports })
+        is_sent_in_part(topic).then_some(Self { view, topic, exports })
     }
 
     /// Returns the position of a subscriber that has the current slice.
@@ -190,6 +199,10 @@ impl<'a> SliceScope<'a> {
     fn resume(&self, cursor: &SliceCursor, now: &SlicePosition) -> Option<SlicePosition> {
         let known = cursor.position.as_ref().filter(|known| known.lineage == now.lineage)?;
         let journal = &self.view.state().journal;
+        // Earlier changes would reveal what was removed before it was exported.
+        if self.exports.is_some_and(|exports| cursor.predates(exports.index)) {
+            return None;
+        }
         match &known.pass {
             None if known.topic_index == now.topic_index => {
                 Some(SlicePosition { index: known.index.max(now.index), ..now.clone() })
@@ -325,6 +338,11 @@ impl<'a> SliceScope<'a> {
         }
         hasher.finish()
     }
+}
+
+/// Returns whether a topic has cursors. Any other is always sent whole.
+pub(super) fn is_sent_in_part(topic: &Topic) -> bool {
+    matches!(topic, Topic::Service(_) | Topic::Nodes)
 }
 
 /// Returns a hash that is equal on all nodes. Should builds ever disagree, they only resend whole slices.

@@ -5,7 +5,10 @@
 
 use std::sync::Arc;
 
+use serde::Serialize;
+
 use super::change_journal::{ChangeJournal, RecordName};
+use super::slice_changes::is_sent_in_part;
 use super::tables::{InstanceRow, NodeRow};
 use super::{SliceChanges, SlicePosition, SnapshotError, SnapshotRecord, State, Topic};
 use crate::authority::Authority;
@@ -29,6 +32,9 @@ pub enum SliceError {
     /// The changes have an index that no honest server reaches.
     #[error("an index is too large")]
     ExcessiveIndex,
+    /// A record belongs to another slice.
+    #[error("a record does not belong to the slice")]
+    ForeignRecord,
     /// The records are not in a valid order.
     #[error(transparent)]
     Records(#[from] SnapshotError),
@@ -56,30 +62,49 @@ impl SliceReplica {
         if records.iter().any(SnapshotRecord::has_excessive_index) {
             return Err(SliceError::ExcessiveIndex);
         }
+        let Some(position) = position.filter(|_| is_sent_in_part(topic)) else {
+            let state = Arc::new(State::from_records(records)?);
+            return Ok(Self { state, position: None, is_complete: is_complete && is_reset });
+        };
+        if records.iter().any(|record| is_foreign(record, topic)) {
+            return Err(SliceError::ForeignRecord);
+        }
+
+        let mut state = match &self.position {
+            _ if is_reset => State { journal: ChangeJournal::starting_at(position.index), ..State::default() },
+            Some(known) if known.lineage == position.lineage => State::clone(&self.state),
+            Some(_) | None => return Err(SliceError::Diverged),
+        };
         let topic_index = records.iter().rev().find_map(|record| {
             let SnapshotRecord::Topic(indexed, index) = record else { return None };
             (indexed == topic).then_some(*index)
         });
-        let mut state = State::from_records(records)?;
-        let source = position.as_ref().map(|position| (position.lineage, position.index));
-
-        if is_reset {
-            state.journal = ChangeJournal::starting_at(source.map_or(state.index, |(_, index)| index));
-            state.journal.source = source;
-        } else {
-            let lineage = self.position.as_ref().map(|position| position.lineage);
-            let (_, index) = source.filter(|(new, _)| Some(*new) == lineage).ok_or(SliceError::Diverged)?;
-            let received = std::mem::replace(&mut state, State::clone(&self.state));
-            state.journal.source = source;
-            removed.into_iter().for_each(|name| state.remove_replicated(topic, index, name));
-            state.merge_replicated(topic, index, received);
-            state.set_topic_index(topic, topic_index.unwrap_or_default());
-        }
+        state.journal.source = Some((position.lineage, position.index));
+        removed.into_iter().for_each(|name| state.remove_replicated(topic, position.index, name));
+        state.merge_replicated(topic, position.index, State::from_records(records)?);
+        state.set_topic_index(topic, topic_index.unwrap_or_default());
 
         if checksum.is_some_and(|expected| expected != state.view(&Authority::Unrestricted).slice_checksum(topic)) {
             return Err(SliceError::Diverged);
         }
-        Ok(Self { state: Arc::new(state), position, is_complete })
+        Ok(Self { state: Arc::new(state), position: Some(position), is_complete })
+    }
+
+    /// Returns all that the source has put into the replica, for measuring its size.
+    pub fn contents(&self, topic: &Topic) -> impl Serialize {
+        let records = self.state.view(&Authority::Unrestricted).slice(topic);
+        let groups: Vec<_> = self.state.config.entries.values().collect();
+        let names: Vec<_> = self.state.journal.after(Index(0)).map(|name| (&name.node, &name.instance)).collect();
+        (records, groups, names, &self.position)
+    }
+}
+
+/// Returns whether a record would be stored without being part of the slice.
+fn is_foreign(record: &SnapshotRecord, topic: &Topic) -> bool {
+    match (record, topic) {
+        (SnapshotRecord::Instance(instance), Topic::Service(name)) => instance.value.name.folded() != *name,
+        (SnapshotRecord::Instance(_) | SnapshotRecord::Check(_), Topic::Nodes) => true,
+        _ => false,
     }
 }
 

@@ -224,9 +224,11 @@ impl ExportFilter {
             }
             if !may_block || request.index < exports.index {
                 request.index = Index(0);
-                // It may be a position in a service that is no longer exported.
-                request.cursor = SliceCursor::default();
                 forwarded.kind = RequestKind::Read;
+            }
+            // The service may have been exported since, or may no longer be.
+            if request.cursor.predates(exports.index) {
+                request.cursor = SliceCursor::default();
             }
             forwarded.body = encode_message(&request)?;
             return Ok(forwarded);

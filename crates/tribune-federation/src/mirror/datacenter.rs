@@ -325,10 +325,21 @@ impl DatacenterMirror {
         self.summary_bytes + self.slices.values().map(CachedSlice::bytes).sum::<usize>()
     }
 
-    /// Forgets the services that no longer exist. They are fetched again if they return.
-    pub(super) fn forget_removed(&mut self) {
+    /// Forgets the services that no longer exist, and the evicted ones that fit well into `share` again. Both are
+    /// fetched like new ones.
+    pub(super) fn forget_missing(&mut self, share: usize, now: Instant) {
+        let mut room = (share / 4 * 3).saturating_sub(self.bytes());
+        let mut has_evicted = false;
         let services = &self.services;
-        self.slices.retain(|topic, _| !matches!(topic, Topic::Service(name) if !services.contains_key(name)));
+        self.slices.retain(|topic, slice| {
+            let fits = slice.evicted_bytes.filter(|bytes| *bytes <= room);
+            room -= fits.unwrap_or_default();
+            has_evicted |= fits.is_some();
+            fits.is_none() && !matches!(topic, Topic::Service(name) if !services.contains_key(name))
+        });
+        if has_evicted {
+            self.request_refresh(now);
+        }
     }
 }
 

@@ -65,9 +65,11 @@ fn shrink(queues: &mut [EvictionQueue<'_>], bytes_max: usize) {
         && let Some(largest) = queues.iter_mut().filter(|queue| !queue.slices.is_empty()).max_by_key(|it| it.bytes)
         && let Some((topic, slice)) = largest.slices.pop()
     {
-        largest.bytes -= slice.bytes();
+        let bytes = slice.bytes();
+        largest.bytes -= bytes;
         largest.saved.note_change(Some(topic));
         slice.store(None);
+        slice.evicted_bytes = Some(bytes);
         metrics::counter!("tribune.wan.cache_evictions").increment(1);
     }
 }

@@ -15,7 +15,8 @@ use super::datacenter::{DatacenterMirror, FollowerSignals};
 use super::slice::{CachedSlice, apply_page};
 use crate::service::{FEED_WAIT_MAX, FeedChanges, FeedRequest, FeedResponse, PAGE_BYTES_MAX};
 
-/// Minimum interval between blocking calls, which batches the changes of a busy datacenter.
+/// Minimum interval between calls unless a reader waits. It batches the changes of a busy datacenter, and limits the
+/// work that a hostile one can cause.
 const BATCH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Delay after a failed call. A call to a datacenter that is known to be unreachable fails without any traffic.
@@ -49,7 +50,7 @@ type SliceBases = Vec<(Topic, FollowedSlice)>;
 enum NextCall {
     /// Waits for changes, unless slices are wanted.
     Poll,
-    /// Fetches the next page at once.
+    /// Fetches the next page.
     Continue,
     /// Calls without blocking after this time.
     After(Duration),
@@ -84,7 +85,7 @@ impl CatalogMirror {
             may_block = !matches!(next, NextCall::After(_));
             match next {
                 NextCall::After(pause) => sleep(pause).await,
-                _ if (blocks || is_unfinished) && self.is_behind(&datacenter) => {}
+                NextCall::Poll if blocks && self.is_behind(&datacenter) => {}
                 NextCall::Poll | NextCall::Continue => {
                     let pause = BATCH_INTERVAL.saturating_sub(started.elapsed());
                     let _ = timeout(pause, signals.wake.notified()).await;
@@ -238,7 +239,7 @@ impl CatalogMirror {
         let pages = std::mem::take(&mut changes.pages);
         let is_compressed = request.is_compressed;
         let apply_pages = move || {
-            let pages = pages.unpack(is_compressed)?;
+            let pages = pages.unpack(is_compressed, bases.len())?;
             let apply = |((topic, base), page): ((Topic, FollowedSlice), _)| {
                 let next = apply_page(&topic, &base, page);
                 (topic, next)

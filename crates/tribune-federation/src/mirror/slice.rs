@@ -28,6 +28,8 @@ pub(super) struct CachedSlice {
     pub(super) pending: Option<FollowedSlice>,
     /// Whether changes are fetched. An evicted slice is fetched again only when it is read.
     pub(super) is_followed: bool,
+    /// Its memory in bytes when it was evicted, if it was.
+    pub(super) evicted_bytes: Option<usize>,
     /// The last time at which the content was current, if the source has reported a change since.
     pub(super) outdated_at: Option<Instant>,
     /// `None` if nobody has read it.
@@ -53,6 +55,7 @@ impl CachedSlice {
     /// Stores the result of [`apply_page`].
     pub(super) fn store(&mut self, next: Option<FollowedSlice>) {
         self.is_followed = true;
+        self.evicted_bytes = None;
         match next {
             Some(next) if next.is_complete() => {
                 self.content = Some(next);

@@ -84,7 +84,7 @@ impl RpcService {
     ) -> Result<Response<RemoteBody>, ForwardError> {
         let WatchOutcome { state, authority } = read;
         let staleness_secs = self.staleness_secs();
-        let is_large = !state.view(&authority).continues_slice(SliceQuery::new(&request.topic, &request.cursor))
+        let is_large = !state.view(&authority).reads_only_changes(SliceQuery::new(&request.topic, &request.cursor))
             && state.estimated_bytes(&request.topic, LARGE_SLICE_BYTES_MIN) >= LARGE_SLICE_BYTES_MIN;
 
         let response = move || {

@@ -35,14 +35,17 @@ impl SlicePages {
         self.0.is_empty()
     }
 
-    /// Returns `None` if the pages are invalid, or larger than a response may be.
-    pub(crate) fn unpack(&self, is_compressed: bool) -> Option<EncodedPages> {
-        if !is_compressed {
-            return decode_message(&self.0).ok();
+    /// Returns `None` if the pages are invalid, more than `wanted`, or larger than a response may be.
+    pub(crate) fn unpack(&self, is_compressed: bool, wanted: usize) -> Option<EncodedPages> {
+        let mut plain = &self.0[..];
+        let mut decompressed = Vec::new();
+        if is_compressed {
+            DeflateDecoder::new(plain).take(RESPONSE_BYTES_MAX as u64).read_to_end(&mut decompressed).ok()?;
+            plain = &decompressed;
         }
-        let mut plain = Vec::new();
-        DeflateDecoder::new(&self.0[..]).take(RESPONSE_BYTES_MAX as u64).read_to_end(&mut plain).ok()?;
-        decode_message(&plain).ok()
+        // A missing page takes one byte here, but 32 in memory.
+        let count = rmp::decode::read_array_len(&mut &*plain).ok()?;
+        (count as usize <= wanted).then(|| decode_message(plain).ok())?
     }
 }
 
@@ -51,12 +54,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn decompression_stops_at_the_size_of_a_response() {
+    fn pages_are_limited_in_number_and_size() {
         for (bytes, fits) in [(1 << 20, true), (RESPONSE_BYTES_MAX, false)] {
             let pages = vec![None, Some(Bytes::from(vec![0; bytes]))];
             let packed = SlicePages::new(&pages, true).unwrap();
             assert!(packed.0.len() < bytes / 50);
-            assert_eq!(packed.unpack(true) == Some(pages), fits);
+            assert_eq!(packed.unpack(true, 1), None);
+            assert_eq!(packed.unpack(true, 2) == Some(pages), fits);
         }
     }
 }

@@ -13,7 +13,8 @@ use tribune_core::config_entry::{ConfigChange, ConfigContent, ConfigEntry, Samen
 use tribune_core::dns::DnsSubject;
 use tribune_core::federation::{CacheProblem, DatacenterTrust, RemoteCatalogs};
 use tribune_core::{
-    AgentCommand, Authority, Catalog, Command, FoldedName, NoAccessControl, NodeName, ReadConsistency, State, Topic,
+    AgentCommand, Authority, Catalog, Command, Deregistration, DeregistrationTarget, FoldedName, NoAccessControl,
+    NodeName, ReadConsistency, State, Topic,
 };
 use tribune_federation::{MirrorConfig, PreparedQueryExecutor, RpcService};
 use tribune_rpc::{CatalogCacheConfig, Uplink};
@@ -231,4 +232,8 @@ async fn a_cache_that_stalls_does_not_fit_or_cannot_be_saved_is_reported() {
     (0..50).for_each(|number| hub.register(&format!("filler-{number}"), "n1"));
     assert_eq!(problem().await, Some(CacheProblem::TooLarge));
     assert_eq!(shop.count("filler-49").await, Ok((1, None)));
+
+    let node = NodeName::new("n1").unwrap();
+    hub.apply(&Command::Deregister(Deregistration { node, target: DeregistrationTarget::Node }));
+    assert_eq!(problem().await, None, "evicted services return once they fit");
 }

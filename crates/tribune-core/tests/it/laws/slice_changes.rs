@@ -234,3 +234,23 @@ fn provisional_catalog_restarts_only_the_slices_that_it_changes() {
     assert!(subscriber.poll(provisional.state(), usize::MAX).is_reset());
     assert!(subscriber.poll(&log, usize::MAX).is_reset());
 }
+
+#[test]
+fn records_of_another_slice_are_rejected() {
+    let (mut state, subscriber) = followed(1);
+    apply(&mut state, &register("n0", "db", 80));
+    let mut changes = subscriber.request(&state, usize::MAX, None);
+    let other = state.view(&Authority::Unrestricted).slice(&Topic::Service(FoldedName::new("db")));
+    changes.records.extend(other.into_iter().skip(1));
+    assert_eq!(subscriber.replica.apply(&web(), changes).unwrap_err(), SliceError::ForeignRecord);
+}
+
+#[test]
+fn removals_from_before_an_export_are_not_sent() {
+    let (mut state, subscriber) = followed(2);
+    let node = NodeName::new("n1").unwrap();
+    apply(&mut state, &Command::Deregister(Deregistration { node, target: DeregistrationTarget::Node }));
+    let exports = SliceExports { index: state.index(), allows: &|_| true };
+    let changes = format!("{:?}", subscriber.request(&state, usize::MAX, Some(exports)));
+    assert!(changes.contains("n0") && !changes.contains("n1"), "{changes}");
+}
