@@ -41,14 +41,14 @@ impl DnsResolver {
         let config = &*scope.context.config;
         let remote = &self.sources.remote;
         let cached = match &lookup.target {
+            // The authority is not that of the DNS token yet, or no longer.
+            _ if !config.may_read_catalog() => return Ok(PreparedAnswer::from_code(ResponseCode::ServFail)),
             RemoteDnsTarget::Datacenter { datacenter, subject } => {
                 let origin = query_origin(&config.zone, datacenter, scope.source());
                 remote.cached(datacenter, subject, &origin, &config.authority).map(single_part)
             }
-            // A search also reads the local catalog, which is not loaded yet or for which the token is not authorized.
-            RemoteDnsTarget::Search(_)
-                if !config.may_read_catalog() || (self.sources.has_whole_catalog && scope.context.state.is_none()) =>
-            {
+            // A search also reads the local catalog, which is not loaded yet.
+            RemoteDnsTarget::Search(_) if self.sources.has_whole_catalog && scope.context.state.is_none() => {
                 return Ok(PreparedAnswer::from_code(ResponseCode::ServFail));
             }
             RemoteDnsTarget::Search(search) => {
@@ -84,6 +84,7 @@ impl DnsResolver {
         let config = &*deferred.config;
         let remote = &self.sources.remote;
         let fetched = match &lookup.target {
+            _ if !config.may_read_catalog() => return AnswerDraft::unreachable(),
             RemoteDnsTarget::Datacenter { datacenter, subject } => {
                 let origin = query_origin(&config.zone, datacenter, deferred.source);
                 remote.fetch(datacenter, subject, &origin, &config.authority).await.map(single_part)

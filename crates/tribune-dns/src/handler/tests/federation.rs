@@ -326,3 +326,15 @@ async fn a_name_with_local_names_below_it_exists_and_still_fails_over() {
         server.check("2.web.service", 0, &["10.2.0.1"], None).await;
     }
 }
+
+#[tokio::test]
+async fn remote_names_are_not_denied_before_the_token_is_resolved() {
+    for mut server in FederatedServer::both() {
+        server.script(vec![part_with("dc2", [])], &[]);
+        server.check("web.service.dc2", NXDOMAIN, &[], None).await;
+        server.config.authorize(None);
+        for name in ["web.service.dc2", "n1.node.dc2", "web.query"] {
+            server.check(name, SERVFAIL, &[], None).await;
+        }
+    }
+}
