@@ -18,7 +18,6 @@ use tribune_integration::{
 };
 
 use self::readers::Reader;
-use crate::LIMIT;
 
 const MANAGEMENT: &str = "5ec0a210-bbbb-4000-8000-000000000001";
 /// The token of all readers, of DNS and of the web UI.
@@ -42,6 +41,9 @@ const BASE: &str = r#"key_prefix "public/" { policy = "read" }"#;
 /// A change takes under 2 s. This allows for a busy machine, and is below every timeout after which a reader would
 /// catch up by itself. The shortest is the age of a cached response, 10 s.
 const FOLLOW_LIMIT: Duration = Duration::from_secs(9);
+
+/// Ends a step that hangs. It must outlast one round of all readers, or those that were asked first get no second one.
+const ROUNDS_LIMIT: Duration = Duration::from_secs(300);
 
 fn send(node: &TestNode, method: &str, target: &str, body: &Value) -> Value {
     let request = Request::new(method, target).header("X-Consul-Token", MANAGEMENT).body(body.to_string());
@@ -108,8 +110,8 @@ fn start_readers(federation: &mut Federation) -> Vec<Reader> {
 fn expect(readers: &[&Reader], is_granted: bool, step: &str) {
     let started = Instant::now();
     let mut behind = readers.to_vec();
-    // A round takes a while itself, so a reader fails only in one that began after the limit.
-    let rounds = eventually(step, LIMIT, || {
+    // A round can take a minute on a busy machine, so a reader fails only in one that began after the limit.
+    let rounds = eventually(step, ROUNDS_LIMIT, || {
         let is_last = started.elapsed() > FOLLOW_LIMIT;
         behind.retain(|reader| (reader.sees)() != Some(is_granted));
         Ok(behind.is_empty() || is_last)
