@@ -23,7 +23,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use tribune_api::clients::DNS_PROGRAM;
 use tribune_api::query_parameters::is_likely_blocking;
-use tribune_core::RemoteLookup;
 use tribune_dns::{DnsServer, DnsSockets, DnsSources, LiveDnsConfig};
 use tribune_federation::RpcService;
 use tribune_gossip::GossipTasks;
@@ -372,7 +371,7 @@ impl Daemon {
 
         let rpc_service = RpcService::new(authorizer, settings.datacenter.clone(), catalog, forwarder)
             .with_discovery(Arc::new(server.replica.discovery()))
-            .with_query_executor(self.node.query_executor(federation.as_deref()))
+            .with_resolver(self.node.server_resolver())
             .with_primary(settings.primary_datacenter.clone())
             .with_client_observer(server.client_observer())
             .with_admission_writer(Arc::new(ReplicaAdmissionWriter(server.replica.clone())));
@@ -423,15 +422,11 @@ impl Daemon {
         over_https: Vec<Acceptor>,
     ) -> anyhow::Result<()> {
         let role = &self.node.parts.role;
-        let remote: Arc<dyn RemoteLookup> = match role {
-            RunningRole::Server(_, federation) => Arc::new(self.node.query_executor(federation.as_deref())),
-            RunningRole::Client(uplink) => uplink.remote_lookup(),
-        };
         let has_whole_catalog = matches!(role, RunningRole::Server(..));
         let sources = DnsSources {
             catalog: role.catalog(),
             has_whole_catalog,
-            remote,
+            remote: self.node.resolver(),
             on_service_query: Some(role.lookup_observer(DNS_PROGRAM)),
         };
         let server = DnsServer::new(&sockets, sources, self.node.parts.dns_config.clone())?;

@@ -22,8 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use tribune_core::{Catalog, DatacenterName};
 use tribune_federation::{
-    CatalogMirror, Forwarder, LinkTransports, Links, LinksConfig, MirrorConfig, MirrorStore, PreparedQueryExecutor,
-    WanAddressFilter,
+    CatalogMirror, Forwarder, LinkTransports, Links, LinksConfig, MirrorConfig, MirrorStore, WanAddressFilter,
 };
 use tribune_gossip::{AllowedNetworks, GossipPool};
 use tribune_net::{Acceptor, ClientAuth, NodeClient, TlsCredentials, TwoWayTransport};
@@ -59,8 +58,6 @@ pub(crate) struct Federation {
     pub(crate) forwarder: Forwarder,
     /// The cached services of other datacenters.
     pub(crate) mirror: CatalogMirror,
-    /// Executes prepared queries, and looks up other datacenters for DNS.
-    pub(crate) query_executor: PreparedQueryExecutor,
     /// Status of ACL replication from the primary datacenter.
     pub(crate) acl_replication: SharedReplicationStatus,
     /// The runtime that serves requests from clients and other datacenters.
@@ -115,10 +112,8 @@ impl Federation {
         let requests = Arc::new(transport.clone());
         let topology = Arc::new(links.clone());
         let forwarder = Forwarder::new(own.clone(), catalog, requests, topology, config);
-        let discovery = Arc::new(replica.discovery());
         let mirror = load_mirror(context, server, forwarder.clone()).await?;
         Ok(Self {
-            query_executor: PreparedQueryExecutor::with_failover(own.clone(), discovery, mirror.clone()),
             own_datacenter: own,
             links,
             forwarder,
@@ -242,7 +237,8 @@ async fn load_mirror(
     // The limit applies to an estimate of the size in memory, so leave room for the encoding.
     let bytes_max = (defaults.bytes_max as u64).saturating_mul(2);
     let config = MirrorConfig {
-        default_policy: server.authorizer.default_policy(),
+        server: Some(settings.identity.name.clone()),
+        authorizer: server.authorizer.clone(),
         replicate_from: settings.federation.replicate_from.clone(),
         max_stale: settings.federation.max_stale,
         store: dir.map(|dir| Arc::new(CacheFiles { dir, bytes_max }) as Arc<dyn MirrorStore>),

@@ -37,8 +37,9 @@ use tracing::Level;
 use tribune_api::agent::{AgentMetrics, AgentSelf, AgentVersion, MemberBody};
 use tribune_core::Authorizer;
 use tribune_core::acl::TokenSecret;
+use tribune_core::lookup::Resolver;
 use tribune_dns::LiveDnsConfig;
-use tribune_federation::{DcLayer, PreparedQueryExecutor};
+use tribune_federation::{DcLayer, ServerResolver};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_http::{
     AgentApiConfig, AgentOperations, DatacenterApiConfig, ForwardedRequestMetrics, HttpService, OperationError,
@@ -185,13 +186,24 @@ impl RunningNode {
         advertised.wan_bind_port.filter(|_| wan).unwrap_or(advertised.lan.port())
     }
 
-    /// Returns a server's executor for prepared queries and DNS lookups in other datacenters.
-    pub(crate) fn query_executor(&self, federation: Option<&Federation>) -> PreparedQueryExecutor {
-        let alone = || PreparedQueryExecutor::new(self.settings.load().datacenter.clone(), self.parts.role.catalog());
-        let executor = federation.map_or_else(alone, |federation| federation.query_executor.clone());
+    /// Returns the resolver of this node's DNS and xDS servers.
+    pub(crate) fn resolver(&self) -> Arc<dyn Resolver> {
+        match &self.parts.role {
+            RunningRole::Server(..) => Arc::new(self.server_resolver()),
+            RunningRole::Client(uplink) => Arc::new(uplink.catalog()),
+        }
+    }
+
+    /// Returns the resolver of a server.
+    pub(crate) fn server_resolver(&self) -> ServerResolver {
+        let own = self.settings.load().datacenter.clone();
+        let mut resolver = ServerResolver::new(own, self.parts.role.catalog(), self.parts.authorizer.clone());
+        if let Some(federation) = self.federation() {
+            resolver = resolver.with_mirror(federation.mirror.clone());
+        }
         match self.parts.takeover.datacenters.clone() {
-            Some(on_consul) => executor.with_foreign(on_consul),
-            None => executor,
+            Some(on_consul) => resolver.with_foreign(on_consul),
+            None => resolver,
         }
     }
 

@@ -45,6 +45,13 @@ pub const FORWARDED_FOR: &str = "x-forwarded-for";
 pub const TRANSLATE_ADDRESSES: &str = "x-consul-translate-addresses";
 /// Lists lint warnings about the rules of a stored policy.
 pub const POLICY_WARNINGS: &str = "x-tribune-policy-warnings";
+/// Between nodes: the [`DIGEST`] of the body that a client agent has, or 0.
+pub const DELTA_BASE: &str = "x-tribune-delta-base";
+/// Between nodes: the digest of the whole, uncompressed body, in response to [`DELTA_BASE`].
+pub const DIGEST: &str = "x-tribune-digest";
+/// Between nodes: marks a body as a [delta](crate::delta), which is empty if nothing has changed. The value is the
+/// encoding for the client: `gzip` or `identity`.
+pub const DELTA: &str = "x-tribune-delta";
 
 /// Returns the client's address from the value of [`FORWARDED_FOR`].
 pub fn parse_forwarded_for(value: &[u8]) -> Option<IpAddr> {

@@ -30,6 +30,7 @@ pub mod request_token;
 pub mod timestamp;
 
 pub mod decode;
+pub mod delta;
 pub mod json;
 pub mod record_size;
 

@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tribune_core::acl::{ANONYMOUS_TOKEN, DefaultPolicy, RefusalCount, Rights, TokenSecret};
 use tribune_core::state::AccessScope;
 use tribune_core::{
-    Authority, AuthorizeError, Authorizer, CallError, Catalog, Index, ReadConsistency, State, Timestamp,
-    TokenAuthority, TokenSource, Topic,
+    Authority, AuthorizeError, Authorizer, CallError, Catalog, DatacenterName, Index, ReadConsistency, State,
+    Timestamp, TokenAuthority, TokenSource, Topic,
 };
 
 use crate::denial_counter::DenialCounter;
@@ -42,8 +42,8 @@ pub struct CatalogAuthorizer {
     scope: AccessScope,
     /// The configured initial management token, which the leader of a new datacenter creates.
     first_token: Option<TokenSecret>,
-    /// Each token's authority and the ACL index at which it was computed.
-    known: Cache<TokenSecret, (Index, Arc<TokenAuthority>)>,
+    /// Each token's authority, here or in another datacenter, and the ACL index at which it was computed.
+    known: Cache<(TokenSecret, Option<DatacenterName>), (Index, Arc<TokenAuthority>)>,
     /// Permission sets interned by digest, so that responses can be shared without comparing every rule.
     shared: Cache<u64, Arc<Rights>>,
     /// Started by the first wait.
@@ -121,7 +121,8 @@ impl CatalogAuthorizer {
         let index = state.index_of(&Topic::Acl);
         let is_valid =
             |token: &TokenAuthority| token.expires.is_none_or(|expires| Timestamp::from(SystemTime::now()) < expires);
-        if let Some((at, token)) = self.known.get(secret)
+        let key = (secret.clone(), None);
+        if let Some((at, token)) = self.known.get(&key)
             && at == index
         {
             self.cache_hits.increment(1);
@@ -135,7 +136,7 @@ impl CatalogAuthorizer {
         });
         let observer = Some(self.refusals.observe(state, found.accessor.as_ref(), strict));
         let token = Arc::new(TokenAuthority { rights: self.share_rights(found.rights), observer, ..found });
-        self.known.insert(secret.clone(), (index, Arc::clone(&token)));
+        self.known.insert(key, (index, Arc::clone(&token)));
         Some(Authority::Token(token))
     }
 
@@ -165,6 +166,27 @@ impl Authorizer for CatalogAuthorizer {
 
     fn cached(&self, secret: &TokenSecret) -> Option<Authority> {
         self.look_up(&*self.local_state()?, secret)
+    }
+
+    fn resolve_remote(
+        &self,
+        state: &State,
+        secret: &TokenSecret,
+        scope: &AccessScope,
+        now: Timestamp,
+    ) -> Option<Authority> {
+        let index = state.index_of(&Topic::Acl);
+        let key = (secret.clone(), Some(scope.datacenter.clone()));
+        if let Some((at, token)) = self.known.get(&key)
+            && (at, token.rights.default_policy()) == (index, scope.default)
+        {
+            return token.expires.is_none_or(|expires| now < expires).then_some(Authority::Token(token));
+        }
+
+        let found = state.authorize_remote(secret, scope, now)?;
+        let token = Arc::new(TokenAuthority { rights: self.share_rights(found.rights), ..found });
+        self.known.insert(key, (index, Arc::clone(&token)));
+        Some(Authority::Token(token))
     }
 
     fn wait_for_change<'a>(&'a self, authority: &'a Authority) -> BoxFuture<'a, ()> {
@@ -220,7 +242,8 @@ impl Authorizer for CatalogAuthorizer {
 #[cfg(test)]
 mod tests {
     use tokio::time::sleep;
-    use tribune_core::{AgentCommand, CommandOutcome, DatacenterName};
+    use tribune_core::acl::{AclChange, AclId, AclKey, AclObject, AclToken, Grants};
+    use tribune_core::{AgentCommand, Command, CommandOutcome};
 
     use super::*;
 
@@ -259,6 +282,48 @@ mod tests {
         fn propose<'a>(&'a self, _: AgentCommand, _: &'a Authority) -> Pending<'a, CommandOutcome> {
             unreachable!()
         }
+    }
+
+    #[test]
+    fn a_remote_authority_is_cached_per_scope_until_its_token_expires_or_changes() {
+        let scope = |name: &str, default| AccessScope { datacenter: DatacenterName::new(name).unwrap(), default };
+        let catalog = Arc::new(SlowCatalog { has_leader: true });
+        let authorizer = CatalogAuthorizer::new(catalog, scope("dc1", DefaultPolicy::Deny));
+        let secret = TokenSecret::new("secret");
+        let accessor = AclId::new("00000001-0000-4000-8000-000000000000").unwrap();
+        let token = AclToken {
+            accessor: accessor.clone(),
+            secret: secret.clone().into(),
+            description: String::new(),
+            roles: Vec::new(),
+            grants: Grants::default(),
+            is_local: false,
+            auth_method: None,
+            created: Timestamp(0),
+            expires: Some(Timestamp(10)),
+        };
+        let change = |put, removed| Command::Acl(Box::new(AclChange::Copy { put, removed }));
+        let mut state = State::default();
+        state.apply(Index(1), &change(vec![AclObject::Token(token)], Vec::new()));
+        let resolve = |state: &State, name: &str, default, now| match authorizer.resolve_remote(
+            state,
+            &secret,
+            &scope(name, default),
+            Timestamp(now),
+        )? {
+            Authority::Token(token) => Some(token),
+            _ => unreachable!(),
+        };
+
+        let first = resolve(&state, "dc2", DefaultPolicy::Deny, 0).unwrap();
+        assert!(!Arc::ptr_eq(&first, &resolve(&state, "dc3", DefaultPolicy::Deny, 0).unwrap()));
+        assert!(Arc::ptr_eq(&first, &resolve(&state, "dc2", DefaultPolicy::Deny, 0).unwrap()));
+        assert!(resolve(&state, "dc2", DefaultPolicy::Deny, 10).is_none());
+        let allowed = resolve(&state, "dc2", DefaultPolicy::Allow, 0).unwrap();
+        assert_eq!(allowed.rights.default_policy(), DefaultPolicy::Allow);
+
+        state.apply(Index(2), &change(Vec::new(), vec![AclKey::Token(accessor)]));
+        assert!(resolve(&state, "dc3", DefaultPolicy::Deny, 0).is_none());
     }
 
     #[tokio::test(start_paused = true)]

@@ -12,11 +12,10 @@ use crate::agent_command::AgentCommand;
 use crate::authority::Authority;
 use crate::call_error::CallError;
 use crate::command::CommandOutcome;
-use crate::dns::DnsSubject;
-use crate::federation::{FederatedRecords, ServiceSearch};
 use crate::ids::{DatacenterName, FoldedName, Index};
-use crate::prepared_query::{PreparedQueryDefinition, QueryOrigin};
-use crate::state::{State, Topic};
+use crate::prepared_query::PreparedQueryDefinition;
+use crate::state::{AccessScope, State, Topic};
+use crate::time::Timestamp;
 
 /// The catalog of one datacenter.
 ///
@@ -137,6 +136,17 @@ pub trait Authorizer: Send + Sync + 'static {
     /// caller without a token. Waits use it through [`reauthorize_after`](crate::reauthorize_after).
     fn wait_for_change<'a>(&'a self, authority: &'a Authority) -> BoxFuture<'a, ()>;
 
+    /// Returns the result of [`State::authorize_remote`] for the whole state of a server, cached if possible.
+    fn resolve_remote(
+        &self,
+        state: &State,
+        secret: &TokenSecret,
+        scope: &AccessScope,
+        now: Timestamp,
+    ) -> Option<Authority> {
+        state.authorize_remote(secret, scope, now).map(|token| Authority::Token(Arc::new(token)))
+    }
+
     /// Returns whether any token is known to exist. A token presented before bootstrap gets a distinct error.
     fn has_tokens(&self) -> bool {
         true
@@ -216,39 +226,6 @@ pub enum ReadConsistency {
     Stale,
 }
 
-/// DNS lookups that the local catalog cannot serve: remote datacenters and prepared queries, which may fail over to yet
-/// another datacenter.
-pub trait RemoteLookup: Send + Sync + 'static {
-    /// Returns the cached result of [`RemoteLookup::fetch`] without blocking.
-    fn cached(
-        &self,
-        datacenter: &DatacenterName,
-        subject: &DnsSubject,
-        origin: &QueryOrigin,
-        authority: &Authority,
-    ) -> Option<FoundRecords>;
-
-    /// Fetches the records for `subject` from `datacenter`. `origin` applies only to prepared queries. Returns
-    /// [`CallError::Refused`] if the datacenter is unknown.
-    fn fetch<'a>(
-        &'a self,
-        datacenter: &'a DatacenterName,
-        subject: &'a DnsSubject,
-        origin: &'a QueryOrigin,
-        authority: &'a Authority,
-    ) -> BoxFuture<'a, Result<FoundRecords, CallError>>;
-
-    /// Returns the cached result of [`RemoteLookup::search`] without blocking.
-    fn cached_search(&self, search: &ServiceSearch, authority: &Authority) -> Option<FederatedRecords>;
-
-    /// Looks up a service across datacenters. Returns [`CallError::Refused`] if the sameness group does not exist.
-    fn search<'a>(
-        &'a self,
-        search: &'a ServiceSearch,
-        authority: &'a Authority,
-    ) -> BoxFuture<'a, Result<FederatedRecords, CallError>>;
-}
-
 /// The catalogs of datacenters outside the federation, such as those that still run Consul.
 pub trait ForeignCatalogs: Send + Sync + 'static {
     /// Returns whether `datacenter` is one of them.
@@ -279,8 +256,8 @@ pub struct FoundRecords {
     /// The time since the records were last confirmed, if their datacenter is unreachable or has no leader. A response
     /// that uses them must be marked as stale.
     pub age: Option<Duration>,
-    /// A cache key for responses: on one node, equal versions of one datacenter and subject have the same visible
-    /// records. `None` if responses must not be cached.
+    /// A cache key for responses: on one node, equal versions of one datacenter and subject have the same records,
+    /// of which `authority` decides which are visible. `None` if responses must not be cached.
     pub version: Option<u64>,
 }
 

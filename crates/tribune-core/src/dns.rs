@@ -36,13 +36,14 @@ pub use subject::DnsSubject;
 pub use zone::{ServiceTtls, SoaTimes, Zone};
 
 use lookup::{AliasBudget, DnsLookup};
-pub(crate) use subject::{SubjectLocation, parse_subject};
+pub(crate) use subject::parse_subject;
 
 use crate::authority::Authority;
 use crate::config_entry::SERVER_SERVICE;
-use crate::federation::ServiceSearch;
+use crate::federation::{SearchScope, ServiceSearch};
 use crate::ids::{DatacenterName, FoldedName};
-use crate::prepared_query::PreparedQueryDefinition;
+use crate::lookup::{FailoverCriteria, Lookup, LookupScope, LookupSubject};
+use crate::prepared_query::{PreparedQueryDefinition, QueryOrigin};
 use crate::state::{State, Topic, View};
 
 /// A question: a name and a type. The class is ignored; every record is of class IN.
@@ -59,7 +60,7 @@ pub struct DnsQuestion {
 pub enum DnsResolution {
     /// Answered from the local state.
     Answer(AnswerDraft),
-    /// Requires a [`RemoteLookup`](crate::RemoteLookup). The caller builds the answer with [`draft_from_records`].
+    /// Requires a [`Resolver`](crate::lookup::Resolver). The caller builds the answer with [`draft_from_records`].
     AskRemote {
         /// The records to look up.
         target: RemoteDnsTarget,
@@ -88,6 +89,35 @@ pub enum RemoteDnsTarget {
     },
     /// A service in a sameness group or in all datacenters.
     Search(ServiceSearch),
+}
+
+impl RemoteDnsTarget {
+    /// Returns the lookup for a question from `client`, or `None` if the subject has no records.
+    pub fn to_lookup(&self, zone: &Zone, client: IpAddr) -> Option<Lookup> {
+        let (datacenter, subject) = match self {
+            Self::Datacenter { datacenter, subject } => (datacenter, subject),
+            Self::Search(search) => return Some(search_lookup(search)),
+        };
+        let subject = match subject {
+            DnsSubject::Service { name, .. } => LookupSubject::Service(FoldedName::new(name)),
+            DnsSubject::Node(name) => LookupSubject::Node(FoldedName::new(name)),
+            DnsSubject::Query(name) => {
+                let node = zone.node.clone().filter(|_| *datacenter == zone.datacenter);
+                LookupSubject::Query(FoldedName::new(name), QueryOrigin { node, client: Some(client) })
+            }
+            DnsSubject::Apex | DnsSubject::Address(_) | DnsSubject::Unsupported => return None,
+        };
+        Some(Lookup::new(subject, LookupScope::of(datacenter)))
+    }
+}
+
+fn search_lookup(search: &ServiceSearch) -> Lookup {
+    let ServiceSearch { scope, service, tag, port, connect, only_passing } = search.clone();
+    let criteria = match scope {
+        SearchScope::Group(_) => FailoverCriteria { tag, port, connect, only_passing },
+        SearchScope::All => FailoverCriteria::default(),
+    };
+    Lookup { criteria, ..Lookup::new(LookupSubject::Service(service), LookupScope::Search(scope)) }
 }
 
 /// Resolves `question` against `view`, the state of the zone's datacenter.
@@ -136,9 +166,9 @@ pub fn resolve_prepared_query(question: &DnsQuestion, zone: &Zone) -> Option<Dns
     let target =
         parse_subject(&labels, question.record_type).filter(|it| matches!(it.subject, DnsSubject::Query(_)))?;
     let datacenter = match target.location {
-        SubjectLocation::Datacenter(named) => DatacenterName::new(named).ok()?,
-        SubjectLocation::Default => zone.datacenter.clone(),
-        SubjectLocation::Search(_) => return None,
+        LookupScope::Datacenter(named) => DatacenterName::new(named).ok()?,
+        LookupScope::Default => zone.datacenter.clone(),
+        LookupScope::Search(_) => return None,
     };
 
     let nothing = State::default();
@@ -202,10 +232,10 @@ fn resolve_at_depth(
     let is_local = target.location.is_local(&zone.datacenter);
     let needs_no_records = matches!(subject, DnsSubject::Address(_) | DnsSubject::Unsupported);
     match target.location {
-        SubjectLocation::Default => lookup.resolve_with_failover(subject),
-        SubjectLocation::Search(scope) => lookup.resolve_by_search(subject, scope, unknown()),
-        SubjectLocation::Datacenter(_) if is_local || needs_no_records => lookup.resolve_locally(subject),
-        SubjectLocation::Datacenter(name) => {
+        LookupScope::Default => lookup.resolve_with_failover(subject),
+        LookupScope::Search(scope) => lookup.resolve_by_search(subject, scope, unknown()),
+        LookupScope::Datacenter(_) if is_local || needs_no_records => lookup.resolve_locally(subject),
+        LookupScope::Datacenter(name) => {
             let Ok(datacenter) = DatacenterName::new(name) else { return DnsResolution::Answer(unknown()) };
             DnsResolution::AskRemote { target: RemoteDnsTarget::Datacenter { datacenter, subject }, unknown: unknown() }
         }

@@ -3,45 +3,29 @@
 //! Unlike a DNS answer, an [`EndpointSet`] includes the datacenters that the name would fail over to, so that a client
 //! can fail over without waiting for an update.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
-use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use crate::acl::TokenSecret;
-use crate::catalog::{AuthorizeError, FoundRecords};
-use crate::dns::{DnsSubject, DomainName, RecordType, SubjectLocation, Zone, parse_subject};
-use crate::federation::SearchScope;
+use crate::catalog::FoundRecords;
+use crate::dns::{DnsSubject, DomainName, RecordType, Zone, parse_subject};
 use crate::ids::{DatacenterName, FoldedName};
 use crate::locality::{instance_zone, node_zone};
+use crate::lookup::{Lookup, LookupScope, LookupSubject, LookupUpdate};
 use crate::model::{HealthStatus, SmallMap};
-use crate::prepared_query::{ServiceQuery, matching_instances};
+use crate::prepared_query::{QueryOrigin, ServiceQuery, matching_instances};
 use crate::state::InstanceView;
 use crate::wan_address::WanAddressUse;
 
-/// Looks up endpoints, on a server or through one.
-pub trait EndpointSource: Send + Sync + 'static {
-    /// Returns the endpoints that `token` may see as soon as their version differs from `known`, or `None` if that has
-    /// not happened after some time.
-    ///
-    /// # Errors
-    ///
-    /// [`AuthorizeError::Call`] if they are unknown, because no datacenter that may have them is reachable.
-    fn wait_for_endpoints<'a>(
-        &'a self,
-        request: &'a EndpointRequest,
-        known: Option<u64>,
-        token: &'a TokenSecret,
-    ) -> BoxFuture<'a, Result<Option<EndpointSet>, AuthorizeError>>;
-}
-
 /// A lookup, with the DNS settings of the agent that received it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndpointRequest {
     /// What to look up.
     pub subject: EndpointSubject,
+    /// The datacenter of the agent.
+    pub datacenter: DatacenterName,
     /// Whether other datacenters are reached at their `wan` addresses.
     pub translates_wan: bool,
     /// The age after which the cached records of an unreachable datacenter are no longer used.
@@ -49,7 +33,7 @@ pub struct EndpointRequest {
 }
 
 /// The subject of a lookup.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EndpointSubject {
     /// The names of the local services, without endpoints.
     ServiceNames,
@@ -60,25 +44,14 @@ pub enum EndpointSubject {
         /// The name of the port, or `None` for the default one.
         port: Option<SmolStr>,
         /// The datacenters.
-        scope: EndpointScope,
+        scope: LookupScope,
     },
     /// The result of a prepared query, in the given datacenter or else the local one.
     Query(SmolStr, Option<SmolStr>),
 }
 
-/// The datacenters that a service name refers to.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum EndpointScope {
-    /// The default failover group, or else the local datacenter.
-    Default,
-    /// One datacenter.
-    Datacenter(SmolStr),
-    /// A sameness group, or all datacenters.
-    Search(SearchScope),
-}
-
 /// The result of a lookup.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct EndpointSet {
     /// Equal for equal content.
     pub version: u64,
@@ -91,7 +64,7 @@ pub struct EndpointSet {
 }
 
 /// The usable instances of one datacenter.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct DatacenterEndpoints {
     /// The datacenter.
     pub datacenter: DatacenterName,
@@ -104,7 +77,7 @@ pub struct DatacenterEndpoints {
 }
 
 /// An instance that a client can connect to.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct ServiceEndpoint {
     /// Its address. The port is not 0.
     pub address: SocketAddr,
@@ -125,33 +98,73 @@ impl EndpointSubject {
             Self::Service { criteria, port, scope }
         };
         let Some(parsed) = DomainName::parse(name) else {
-            return service(name, None, false, None, EndpointScope::Default);
+            return service(name, None, false, None, LookupScope::Default);
         };
 
         let within = zone.split_name(&parsed).map(|(_, labels)| labels).filter(|labels| !labels.is_empty());
         let labels = within.unwrap_or_else(|| parsed.labels().collect());
         match parse_subject(&labels, RecordType::SRV).map(|found| (found.subject, found.location)) {
-            Some((DnsSubject::Service { name, tag, connect, port }, location)) => {
-                let scope = match location {
-                    SubjectLocation::Default => EndpointScope::Default,
-                    SubjectLocation::Datacenter(name) => EndpointScope::Datacenter(name),
-                    SubjectLocation::Search(scope) => EndpointScope::Search(scope),
-                };
+            Some((DnsSubject::Service { name, tag, connect, port }, scope)) => {
                 service(&name, tag, connect, port, scope)
             }
-            Some((DnsSubject::Query(name), SubjectLocation::Default)) => Self::Query(name, None),
-            Some((DnsSubject::Query(name), SubjectLocation::Datacenter(named))) => Self::Query(name, Some(named)),
-            _ => service(&String::from_utf8_lossy(&labels.join(&b'.')), None, false, None, EndpointScope::Default),
+            Some((DnsSubject::Query(name), LookupScope::Default)) => Self::Query(name, None),
+            Some((DnsSubject::Query(name), LookupScope::Datacenter(named))) => Self::Query(name, Some(named)),
+            _ => service(&String::from_utf8_lossy(&labels.join(&b'.')), None, false, None, LookupScope::Default),
         }
     }
 }
 
 impl EndpointRequest {
-    /// Returns the instances in `found` that meet `criteria`, for a client in the datacenter `own`. Instances without a
-    /// port, a weight or an IP address are omitted, because clients would reject the whole list.
-    pub fn select(&self, found: &FoundRecords, criteria: &ServiceQuery, own: &DatacenterName) -> DatacenterEndpoints {
+    /// Returns the lookup to follow.
+    pub fn to_lookup(&self) -> Lookup {
+        let (subject, scope) = match &self.subject {
+            EndpointSubject::ServiceNames => (LookupSubject::ServiceNames, LookupScope::Default),
+            EndpointSubject::Service { criteria, scope, .. } => {
+                (LookupSubject::Service(FoldedName::new(&criteria.service)), scope.clone())
+            }
+            EndpointSubject::Query(name, datacenter) => (
+                LookupSubject::Query(FoldedName::new(name), QueryOrigin::default()),
+                datacenter.clone().map_or(LookupScope::Default, LookupScope::Datacenter),
+            ),
+        };
+        Lookup { with_fallbacks: true, max_stale: self.max_stale, ..Lookup::new(subject, scope) }
+    }
+
+    /// Returns the endpoints in a result of [`EndpointRequest::to_lookup`], or `None` if they are unknown because a
+    /// datacenter is unreachable.
+    ///
+    /// A client that `has_reconnected` may have instances of that datacenter, and must keep them. Later, it has only
+    /// what this lookup gave it, and must learn when the last of those is gone.
+    pub fn endpoints(&self, update: &LookupUpdate, has_reconnected: bool) -> Option<EndpointSet> {
+        let criteria = match &self.subject {
+            EndpointSubject::Service { criteria, .. } => Some(&**criteria),
+            EndpointSubject::Query(..) | EndpointSubject::ServiceNames => update.query().map(|query| &query.service),
+        };
+        // As in DNS, the cached records of an unreachable datacenter are the last resort.
+        let mut parts: Vec<_> = update.records.parts.iter().collect();
+        parts.sort_by_key(|found| found.age.is_some());
+        let datacenters: Vec<_> = parts.iter().filter_map(|found| Some(self.select(found, criteria?))).collect();
+
+        let is_missing = |name: &DatacenterName| parts.iter().all(|found| found.datacenter != *name);
+        let is_empty = parts.is_empty() || (has_reconnected && datacenters.iter().all(|it| it.endpoints.is_empty()));
+        if is_empty && update.records.unreachable.iter().any(is_missing) {
+            return None;
+        }
+
+        let has_local_endpoints = datacenters.iter().any(|it| it.is_local && !it.endpoints.is_empty());
+        let mut services = update.service_names.clone();
+        services.extend(criteria.filter(|_| has_local_endpoints).map(|criteria| SmolStr::new(&criteria.service)));
+        let set = EndpointSet { version: 0, services, datacenters, denial: update.denial.clone() };
+        let mut hasher = DefaultHasher::new();
+        set.hash(&mut hasher);
+        Some(EndpointSet { version: hasher.finish(), ..set })
+    }
+
+    /// Returns the instances in `found` that meet `criteria`. Instances without a port, a weight or an IP address are
+    /// omitted, because clients would reject the whole list.
+    fn select(&self, found: &FoundRecords, criteria: &ServiceQuery) -> DatacenterEndpoints {
         let datacenter = found.datacenter.clone();
-        let is_local = found.datacenter == *own;
+        let is_local = found.datacenter == self.datacenter;
         let mut selected = DatacenterEndpoints { datacenter, is_local, endpoints: Vec::new(), omitted_host: None };
         for instance in matching_instances(found.state.view(&found.authority), criteria) {
             let node = &instance.node.value;
@@ -273,9 +286,10 @@ mod tests {
         let found = FoundRecords::new(zone().datacenter, Arc::new(state), Authority::Unrestricted);
         let select = |name| {
             let subject = EndpointSubject::parse(name, &zone());
-            let request = EndpointRequest { subject, translates_wan: false, max_stale: None };
+            let request =
+                EndpointRequest { subject, datacenter: zone().datacenter, translates_wan: false, max_stale: None };
             let criteria = ServiceQuery { service: "web".to_owned(), ..ServiceQuery::default() };
-            let selected = request.select(&found, &criteria, &found.datacenter);
+            let selected = request.select(&found, &criteria);
             let lines = selected.endpoints.iter().map(|it| format!("{} {} {}", it.address, it.zone, it.weight));
             lines.chain(selected.omitted_host.map(Into::into)).collect::<Vec<_>>()
         };

@@ -1,6 +1,6 @@
 //! The registry's domain logic: names, the data model, commands, the replicated state machine, and all side-effect-free
 //! decisions. It uses no I/O, clock, randomness, runtime or locks, so all servers that apply the same log have the same
-//! state. Only [`Catalog`] and the [`Watch`] over it are asynchronous.
+//! state. Only [`Catalog`], the [`Watch`] over it and [`lookup`] are asynchronous.
 //!
 //! The modules are listed in reading order.
 
@@ -63,6 +63,8 @@ pub mod federation;
 
 pub mod takeover;
 
+pub mod lookup;
+
 pub mod dns;
 pub mod endpoints;
 pub mod locality;
@@ -75,8 +77,7 @@ pub use authority::{AccessObserver, Authority, TokenAuthority, TokenSource};
 pub use backoff::Backoff;
 pub use call_error::CallError;
 pub use catalog::{
-    AuthorizeError, Authorizer, Catalog, ForeignCatalogs, FoundRecords, NoAccessControl, ReadConsistency, RemoteLookup,
-    SyncTarget,
+    AuthorizeError, Authorizer, Catalog, ForeignCatalogs, FoundRecords, NoAccessControl, ReadConsistency, SyncTarget,
 };
 pub use change::{
     CHANGE_VALUE_BYTES_MAX, Change, ChangeAuthor, ChangeKind, ChangedValue, KeyChange, RecordChange, SessionEnd,

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use foldhash::fast::RandomState;
 use tribune_core::dns::{DraftDependencies, NAME_WIRE_BYTES_MAX, RecordType};
 use tribune_core::federation::FederatedRecords;
-use tribune_core::{DatacenterName, FoldedName, FoundRecords, State};
+use tribune_core::{Authority, DatacenterName, FoldedName, FoundRecords, State};
 
 use crate::config::Config;
 use crate::prepared_answer::PreparedAnswer;
@@ -76,16 +76,26 @@ enum DraftValidity {
 struct RemotePartVersion {
     datacenter: DatacenterName,
     version: u64,
+    /// The permissions in that datacenter, which can change without those of the DNS token here.
+    authority: Authority,
     is_stale: bool,
 }
 
 impl RemotePartVersion {
     fn of(part: &FoundRecords) -> Option<Self> {
-        Some(Self { datacenter: part.datacenter.clone(), version: part.version?, is_stale: part.age.is_some() })
+        Some(Self {
+            datacenter: part.datacenter.clone(),
+            version: part.version?,
+            authority: part.authority.clone(),
+            is_stale: part.age.is_some(),
+        })
     }
 
     fn identifies(&self, part: &FoundRecords) -> bool {
-        part.version == Some(self.version) && part.age.is_some() == self.is_stale && part.datacenter == self.datacenter
+        part.version == Some(self.version)
+            && part.age.is_some() == self.is_stale
+            && part.datacenter == self.datacenter
+            && part.authority == self.authority
     }
 }
 

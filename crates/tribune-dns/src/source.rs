@@ -4,10 +4,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use tribune_core::dns::DnsSubject;
-use tribune_core::federation::{FederatedRecords, ServiceSearch};
-use tribune_core::prepared_query::QueryOrigin;
-use tribune_core::{Authority, CallError, Catalog, DatacenterName, FoldedName, FoundRecords, RemoteLookup, Timestamp};
+use tribune_core::acl::TokenSecret;
+use tribune_core::federation::FederatedRecords;
+use tribune_core::lookup::{Lookup, LookupUpdates, Resolver};
+use tribune_core::{Authority, CallError, Catalog, FoldedName, Timestamp};
 
 /// The data sources for DNS answers.
 #[derive(Clone)]
@@ -17,7 +17,7 @@ pub struct DnsSources {
     /// Whether this node has the whole catalog, as servers do. Client agents fetch it by topic.
     pub has_whole_catalog: bool,
     /// Lookups in other datacenters, searches across datacenters, and prepared query execution.
-    pub remote: Arc<dyn RemoteLookup>,
+    pub remote: Arc<dyn Resolver>,
     /// Called for queries about a service of the local datacenter.
     pub on_service_query: Option<ServiceQueryObserver>,
 }
@@ -30,30 +30,16 @@ pub type ServiceQueryObserver = Arc<dyn Fn(&FoldedName, IpAddr, u32, Timestamp) 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoOtherDatacenters;
 
-impl RemoteLookup for NoOtherDatacenters {
-    fn cached(&self, _: &DatacenterName, _: &DnsSubject, _: &QueryOrigin, _: &Authority) -> Option<FoundRecords> {
+impl Resolver for NoOtherDatacenters {
+    fn cached(&self, _: &Lookup, _: &Authority) -> Option<FederatedRecords> {
         None
     }
 
-    fn fetch<'a>(
-        &'a self,
-        _: &'a DatacenterName,
-        _: &'a DnsSubject,
-        _: &'a QueryOrigin,
-        _: &'a Authority,
-    ) -> BoxFuture<'a, Result<FoundRecords, CallError>> {
+    fn resolve<'a>(&'a self, _: &'a Lookup, _: &'a Authority) -> BoxFuture<'a, Result<FederatedRecords, CallError>> {
         Box::pin(async move { Err(CallError::Refused("there are no other datacenters".to_owned())) })
     }
 
-    fn cached_search(&self, _: &ServiceSearch, _: &Authority) -> Option<FederatedRecords> {
-        None
-    }
-
-    fn search<'a>(
-        &'a self,
-        _: &'a ServiceSearch,
-        _: &'a Authority,
-    ) -> BoxFuture<'a, Result<FederatedRecords, CallError>> {
-        Box::pin(async move { Err(CallError::Refused("there are no other datacenters".to_owned())) })
+    fn watch(&self, _: Lookup, _: TokenSecret) -> LookupUpdates {
+        Box::pin(futures::stream::repeat(Err(CallError::Refused("there are no other datacenters".to_owned()).into())))
     }
 }

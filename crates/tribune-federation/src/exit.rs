@@ -145,7 +145,7 @@ impl WanExit {
     /// Reduces a request to what a datacenter that is not trusted may see.
     fn make_anonymous(&self, to: &DatacenterName, request: &mut ForwardedRequest) -> Result<(), ForwardError> {
         let is_allowed = match request.target.node_call() {
-            Some(call) => matches!(call, NodeCall::Ping | NodeCall::Slice | NodeCall::Query | NodeCall::Feed),
+            Some(call) => matches!(call, NodeCall::Ping | NodeCall::Slice | NodeCall::Lookup | NodeCall::Feed),
             None => request.body.is_empty() && is_plain_read(&request.method, request.target.path()),
         };
         let has_token = request.token() != TokenSecret::ANONYMOUS;
@@ -219,7 +219,8 @@ impl WanExit {
         let uri = request.balanced.request.uri();
         let trust = self.topology.trust(&request.destination);
         let response = sanitize_response(response, uri, trust);
-        if trust != DatacenterTrust::Trusted && uri.path() == NodeCall::Query.path() && response.status().is_success() {
+        if trust != DatacenterTrust::Trusted && uri.path() == NodeCall::Lookup.path() && response.status().is_success()
+        {
             return Box::pin(query_result::attribute_to(&request.destination, response)).await;
         }
         Ok(response)

@@ -17,12 +17,13 @@ use tribune_core::acl::TokenSecret;
 use tribune_core::{CallError, Catalog, DatacenterName};
 use tribune_net::{
     BODY_STALL_MAX, DiscoveredEndpoint, EndpointStatus, FAILURE_HEADER, NOT_FEDERATED, NodeEndpoint, NodeTransport,
-    RemoteBody, WAN_SILENCE_MAX,
+    RemoteBody, WAN_SILENCE_MAX, collect_body,
 };
+use tribune_rpc::calls::{RESPONSE_BYTES_MAX, decode_message, encode_message};
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::fetcher::{DatacenterTransport, ForwardingConfig, ResponseFetcher};
 use tribune_rpc::forward::request::{self, ForwardedRequest, RequestKind};
-use tribune_rpc::{CatalogCache, CatalogCacheConfig, NodeCall};
+use tribune_rpc::{CallRequest, CatalogCache, CatalogCacheConfig, NodeCall};
 
 use crate::exit::{ClearedRequest, WanExit, is_plain_read, tokens};
 use crate::topology::{WanRoute, WanTopology};
@@ -143,6 +144,22 @@ impl Forwarder {
                 tracing::debug!(?call, ?result, "failed to notify a server of this datacenter");
             }
         }
+    }
+
+    /// Calls the WAN port of one server of this datacenter, and gives up when it is silent.
+    pub(crate) async fn call_own_server<Q: CallRequest>(
+        &self,
+        server: &NodeEndpoint,
+        request: &Q,
+    ) -> Result<Q::Reply, ForwardError> {
+        let FederationTransport { own, exit, .. } = &*self.transport;
+        let forwarded = ForwardedRequest::node_call(Q::CALL, encode_message(request)?, RequestKind::Read);
+        let request = exit.clear(own, &WanRoute::default(), forwarded).await?;
+        let sent = timeout(WAN_SILENCE_MAX, exit.send_to(server, &request)).await;
+        let response = sent.ok().and_then(Result::ok).filter(|response| response.status().is_success());
+        let body = response.ok_or(ForwardError::Unreachable)?.into_body();
+        let body = collect_body(body, RESPONSE_BYTES_MAX, WAN_SILENCE_MAX).await;
+        decode_message(&body.map_err(|_| ForwardError::Unreachable)?)
     }
 
     /// Returns the members of the federation and the routes to them.

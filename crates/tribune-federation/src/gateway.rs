@@ -125,7 +125,7 @@ impl Gateway {
         let response = match call {
             // These report the missing state themselves.
             Some(NodeCall::Ping | NodeCall::Feed | NodeCall::AclCopy) => return Ok(None),
-            Some(NodeCall::Slice | NodeCall::Query) => result_response(Err::<(), _>(leaderless_error()))?,
+            Some(NodeCall::Slice | NodeCall::Lookup) => result_response(Err::<(), _>(leaderless_error()))?,
             _ => mark_leaderless(ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, NO_CLUSTER_LEADER).to_peer()),
         };
         Ok(Some(response.into_response()))
@@ -146,6 +146,9 @@ impl Gateway {
         }
         if call == NodeCall::Prefetch {
             return Ok(self.rpc.handle_prefetch(&forwarded.body)?.into_response());
+        }
+        if call == NodeCall::SliceCopy {
+            return Ok(self.rpc.handle_slice_copy(&forwarded.body).await?.into_response());
         }
         Ok(Response::new(Body::from(self.forwarder.topology().handle_link(from, &forwarded.body).await?)))
     }

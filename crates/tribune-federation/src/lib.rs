@@ -23,7 +23,7 @@ mod forwarder;
 mod gateway;
 mod links;
 mod mirror;
-mod query_failover;
+mod resolver;
 mod service;
 mod topology;
 
@@ -35,6 +35,6 @@ pub use forwarder::Forwarder;
 pub use gateway::Gateway;
 pub use links::{FederationLog, InboundTunnels, LinkTransports, Links, LinksConfig, WanAddressFilter, WanJoinError};
 pub use mirror::{CatalogMirror, MirrorConfig, MirrorStore};
-pub use query_failover::PreparedQueryExecutor;
+pub use resolver::ServerResolver;
 pub use service::{RpcService, ServiceClientObserver};
 pub use topology::{FeedHeartbeat, WanRoute, WanTopology};

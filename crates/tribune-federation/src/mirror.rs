@@ -22,6 +22,7 @@ mod eviction;
 mod follower;
 mod read;
 mod search;
+mod siblings;
 mod slice;
 mod store;
 
@@ -34,19 +35,16 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
-use tribune_core::acl::DefaultPolicy;
 use tribune_core::config_entry::ConfigKind;
 use tribune_core::federation::{CacheProblem, DatacenterTrust, RemoteCatalogs};
 use tribune_core::prepared_query::failover_datacenters;
-use tribune_core::{Authority, Catalog, DatacenterName, State, Topic};
+use tribune_core::{Authority, Authorizer, Catalog, DatacenterName, NoAccessControl, NodeName, State, Topic};
 use tribune_rpc::NodeCall;
 
 use crate::acl_replication::acl_stamp::AclStampCache;
 use crate::forwarder::Forwarder;
 use crate::service::WANTED_SLICES_MAX;
 use datacenter::DatacenterMirror;
-use read::RemoteAuthorities;
-pub(crate) use search::local_records;
 pub use store::MirrorStore;
 use tribune_rpc::calls::encode_message;
 use tribune_rpc::catalog_cache::{CatalogCache, CatalogCacheConfig};
@@ -69,8 +67,10 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(15);
 pub struct MirrorConfig {
     /// The local datacenter.
     pub datacenter: DatacenterName,
-    /// The local default policy, or `None` if ACLs are disabled.
-    pub default_policy: Option<DefaultPolicy>,
+    /// The name of this server. With `None`, it copies nothing from the other servers of its datacenter.
+    pub server: Option<NodeName>,
+    /// Resolves the tokens of readers. By default, ACLs are disabled.
+    pub authorizer: Arc<dyn Authorizer>,
     /// The datacenters that are cached even if they are never read.
     pub replicate_from: Vec<DatacenterName>,
     /// Maximum age of data that cannot be confirmed (default 24 hours). With zero, only current data is served.
@@ -91,7 +91,6 @@ struct MirrorShared {
     forwarder: Forwarder,
     per_token: CatalogCache,
     datacenters: Mutex<BTreeMap<DatacenterName, DatacenterMirror>>,
-    authorities: Mutex<RemoteAuthorities>,
     acl_stamps: AclStampCache,
     generation: watch::Sender<u64>,
     /// Notified when a datacenter is added.
@@ -107,7 +106,8 @@ impl MirrorConfig {
     pub fn new(datacenter: DatacenterName) -> Self {
         Self {
             datacenter,
-            default_policy: None,
+            server: None,
+            authorizer: Arc::new(NoAccessControl),
             replicate_from: Vec::new(),
             max_stale: Duration::from_secs(24 * 3600),
             bytes_max: 256 << 20,
@@ -131,7 +131,6 @@ impl CatalogMirror {
             catalog,
             forwarder,
             datacenters: Mutex::new(datacenters),
-            authorities: Mutex::default(),
             acl_stamps: AclStampCache::default(),
             generation: watch::Sender::new(0),
             added: Notify::new(),

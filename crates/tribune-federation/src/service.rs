@@ -2,7 +2,6 @@
 
 mod call_kind;
 mod client_report;
-mod endpoints;
 mod feed;
 mod lookup;
 mod provisional;
@@ -10,23 +9,19 @@ mod slice;
 mod slice_pages;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Request, Response, StatusCode};
 use http_body::Body;
 use serde::Serialize;
-use tokio::time::Instant;
 use tribune_core::ephemeral::CopiesQuery;
 use tribune_core::{
     AgentCommand, Authority, AuthorizeError, Authorizer, CallError, Catalog, DatacenterName, SyncTarget, Topic,
-    UNKNOWN_INDEX_WAIT_MAX,
 };
-use tribune_net::{ClientAddress, add_no_leader_hint, add_provisional_hint, mark_behind};
+use tribune_net::{ClientAddress, add_no_leader_hint, add_provisional_hint};
 use tribune_rpc::calls::{
-    AuthorizeResponse, CallErrorMessage, PreparedQueryRequest, RESPONSE_BYTES_MAX, SliceRequest, WAIT_MAX,
-    decode_message, encode_message,
+    AuthorizeResponse, CallErrorMessage, RESPONSE_BYTES_MAX, SliceRequest, decode_message, encode_message,
 };
 use tribune_rpc::forward::error::{ForwardError, mark_leaderless, text_response};
 use tribune_rpc::forward::request::{self, ForwardedRequest};
@@ -40,11 +35,12 @@ pub(crate) use self::feed::{
     FEED_WAIT_MAX, FeedChanges, FeedCursor, FeedRequest, FeedResponse, PAGE_BYTES_MAX, SLICE_BYTES_MAX,
     WANTED_SLICES_MAX, last_feed_change,
 };
+use self::lookup::LookupSender;
 use crate::acl_replication::AdmissionWriter;
 use crate::acl_replication::acl_stamp::AclStampCache;
 use crate::forwarder::Forwarder;
 use crate::gateway::restriction::RemoteCaller;
-use crate::query_failover::{PreparedQueryExecutor, QueryFailure};
+use crate::resolver::ServerResolver;
 
 /// Serves calls from other nodes on a server. Clones are cheap.
 #[derive(Clone)]
@@ -61,7 +57,7 @@ pub struct RpcService {
     pub(crate) discovery: Arc<dyn Catalog>,
     pub(crate) provisional: Option<Arc<dyn SyncTarget>>,
     pub(crate) forwarder: Option<Forwarder>,
-    pub(crate) query_executor: PreparedQueryExecutor,
+    pub(crate) resolver: ServerResolver,
     pub(crate) acl_stamps: Arc<AclStampCache>,
     pub(crate) client_observer: ServiceClientObserver,
 }
@@ -75,7 +71,7 @@ impl RpcService {
         catalog: Arc<dyn Catalog>,
         forwarder: Option<Forwarder>,
     ) -> Self {
-        let executor = PreparedQueryExecutor::new(own.clone(), catalog.clone());
+        let resolver = ServerResolver::new(own.clone(), catalog.clone(), authorizer.clone());
         let configured_primary = own.clone();
         Self {
             own,
@@ -86,7 +82,7 @@ impl RpcService {
             provisional: None,
             catalog,
             forwarder,
-            query_executor: executor,
+            resolver,
             acl_stamps: Arc::default(),
             client_observer: Arc::new(|_, _, _, _| {}),
         }
@@ -100,17 +96,17 @@ impl RpcService {
     }
 
     /// Serves discovery from a catalog that can be provisional, and lets agents write to it while it is. Replaces the
-    /// prepared query executor.
+    /// resolver.
     #[must_use]
     pub fn with_discovery(self, discovery: Arc<impl Catalog + SyncTarget>) -> Self {
-        let query_executor = PreparedQueryExecutor::new(self.own.clone(), discovery.clone());
-        Self { provisional: Some(discovery.clone()), discovery, query_executor, ..self }
+        let resolver = ServerResolver::new(self.own.clone(), discovery.clone(), self.authorizer.clone());
+        Self { provisional: Some(discovery.clone()), discovery, resolver, ..self }
     }
 
-    /// Sets the prepared query executor. The default one does not fail over to other datacenters.
+    /// Sets the resolver. The default one does not reach other datacenters.
     #[must_use]
-    pub fn with_query_executor(self, executor: PreparedQueryExecutor) -> Self {
-        Self { query_executor: executor, ..self }
+    pub fn with_resolver(self, resolver: ServerResolver) -> Self {
+        Self { resolver, ..self }
     }
 
     /// Returns whether ACLs are enabled.
@@ -186,6 +182,13 @@ impl RpcService {
                 self.handle_locally(call, &ForwardedRequest { body: encode_message(&request)?, ..forwarded.clone() })
                     .await
             }
+            NodeCall::Lookup => match self.authorizer.authorize(&forwarded.token()).await {
+                Ok(authority) => {
+                    let request = decode_message(&forwarded.body)?;
+                    Box::pin(self.handle_lookup(request, authority, LookupSender::OtherDatacenter)).await
+                }
+                Err(error) => refuse_caller(error),
+            },
             call => self.handle_locally(call, forwarded).await,
         }
     }
@@ -193,8 +196,14 @@ impl RpcService {
     /// Caches the remote services that another server of this datacenter names.
     pub(crate) fn handle_prefetch(&self, body: &[u8]) -> Result<Response<RemoteBody>, ForwardError> {
         let wanted: Vec<(DatacenterName, Topic)> = decode_message(body)?;
-        self.query_executor.mirror().into_iter().for_each(|mirror| mirror.prefetch(&wanted));
+        self.resolver.mirror().into_iter().for_each(|mirror| mirror.prefetch(&wanted));
         encoded_response(())
+    }
+
+    /// Returns cached remote services to another server of this datacenter.
+    pub(crate) async fn handle_slice_copy(&self, body: &[u8]) -> Result<Response<RemoteBody>, ForwardError> {
+        let mirror = self.resolver.mirror().ok_or(ForwardError::Unreachable)?;
+        bounded_response(mirror.serve_copies(decode_message(body)?).await?)
     }
 
     /// Serves a call from local state. The caller is authorized by its token; the node's certificate alone grants
@@ -223,14 +232,12 @@ impl RpcService {
             match call {
                 NodeCall::Ping | NodeCall::Authorize => Err(ForwardError::Unreachable),
                 NodeCall::Slice => self.handle_slice(decode_message(body)?, caller).await,
-                NodeCall::Query => self.handle_query(decode_message(body)?, caller).await,
                 NodeCall::Propose => {
                     let command: AgentCommand = decode_message(body)?;
                     result_response(self.catalog.propose(command, &caller).await)
                 }
                 NodeCall::Provisional => self.handle_provisional(decode_message(body)?, caller).await,
-                NodeCall::Lookup => self.handle_lookup(decode_message(body)?, caller).await,
-                NodeCall::Endpoints => self.handle_endpoints(decode_message(body)?, caller).await,
+                NodeCall::Lookup => self.handle_lookup(decode_message(body)?, caller, LookupSender::OwnAgent).await,
                 NodeCall::InstanceCopies => {
                     let query: CopiesQuery = decode_message(body)?;
                     result_response(query.run(&*self.discovery, &caller).await)
@@ -249,35 +256,11 @@ impl RpcService {
                 | NodeCall::Link
                 | NodeCall::Feed
                 | NodeCall::Prefetch
+                | NodeCall::SliceCopy
                 | NodeCall::AclCopy
                 | NodeCall::AclVersion => Err(agent_refusal(call)),
             }
         })
-    }
-
-    async fn handle_query(
-        &self,
-        request: PreparedQueryRequest,
-        caller: Authority,
-    ) -> Result<Response<RemoteBody>, ForwardError> {
-        let known = request.known.as_ref().map(|known| known.index).unwrap_or_default();
-        let state = self.discovery.cached(&Topic::Queries, &caller);
-        let is_unknown = state.is_some_and(|state| !state.has_reached(known));
-        let wait =
-            Duration::from_millis(request.wait_ms).min(if is_unknown { UNKNOWN_INDEX_WAIT_MAX } else { WAIT_MAX });
-        match self.query_executor.execute_when_changed(&request, Instant::now() + wait, &*self.authorizer, caller).await
-        {
-            Ok(result) => {
-                let is_behind = is_unknown && result.mark.index < known;
-                let mut response = result_response(Ok(result))?;
-                if is_behind {
-                    mark_behind(&mut response);
-                }
-                Ok(response)
-            }
-            Err(QueryFailure::Caller(error)) => refuse_caller(error),
-            Err(QueryFailure::QueryToken) => Err(ForwardError::unknown_query_token()),
-        }
     }
 }
 

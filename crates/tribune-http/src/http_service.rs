@@ -28,6 +28,7 @@ use crate::middleware::authorize::{authorize_forwarded_restore, request_token};
 use crate::middleware::body_limit::{BodyLimit, drain_refused_body};
 use crate::middleware::path::{NormalizedPath, encode_path, normalize_path};
 use crate::middleware::request_scope::check_request_scope;
+use crate::read::body_history::DELTA;
 use crate::read::plan_cache::{PlanCache, allows_plan};
 use crate::read::rendering_pool::RenderingClient;
 use crate::response::{ARCHIVE, GZIP, compress_gzip, takes_gzip};
@@ -279,12 +280,13 @@ fn log_error(response: &Response, method: &Method, uri: &Uri) {
     }
 }
 
-/// Returns whether a response is long enough for gzip, and is neither a stream nor already compressed.
+/// Returns whether a response is long enough for gzip, and is not a stream, a delta or already compressed.
 fn is_worth_compressing(response: &Response) -> bool {
     let headers = response.headers();
     let is_compressed =
         headers.contains_key(CONTENT_ENCODING) || headers.get(CONTENT_TYPE).is_some_and(|it| *it == ARCHIVE);
-    !is_compressed && response.body().size_hint().exact().unwrap_or_default() >= GZIP_BYTES_MIN as u64
+    let is_long = response.body().size_hint().exact().unwrap_or_default() >= GZIP_BYTES_MIN as u64;
+    is_long && !is_compressed && !headers.contains_key(DELTA)
 }
 
 async fn compress_response(response: Response, client: &RenderingClient) -> Response {
@@ -338,6 +340,14 @@ mod tests {
     fn request_future_is_small() {
         let mut request = Request::new(Body::empty());
         assert!(size_of_val(&service().handle(&mut request)) <= 1024);
+    }
+
+    #[test]
+    fn a_delta_is_not_compressed() {
+        let mut response = vec![0_u8; GZIP_BYTES_MIN].into_response();
+        assert!(is_worth_compressing(&response));
+        response.headers_mut().insert(DELTA, GZIP);
+        assert!(!is_worth_compressing(&response));
     }
 
     #[tokio::test]

@@ -1,4 +1,4 @@
-//! Node-to-node calls outside the HTTP API: state slices, prepared query results, write proposals, change feeds,
+//! Node-to-node calls outside the HTTP API: state slices, lookups, write proposals, change feeds,
 //! token resolution, ACL replication and pings. Bodies are MessagePack.
 //!
 //! `table` lists the calls, `messages` defines the requests and responses, and `client` sends them.
@@ -8,7 +8,6 @@ mod messages;
 mod table;
 
 mod client_report;
-mod endpoints;
 mod lookup;
 mod provisional;
 
@@ -17,12 +16,9 @@ use std::time::Duration;
 pub(crate) use client::body_with_wait;
 pub use client::{call_server, responded_at, send_call, wait_ms};
 pub use client_report::{ClientReport, REPORTED_CLIENTS_MAX, ReportedClient};
-pub use endpoints::EndpointsCall;
-pub(crate) use endpoints::RemoteEndpoints;
-pub use lookup::{LookupRequest, LookupResponse, LookupSubject};
+pub use lookup::{LookupChanges, LookupRequest, LookupResponse, LookupVersion};
 pub use messages::{
-    AuthorizeResponse, CallErrorMessage, PreparedQueryRequest, PreparedQueryResponse, QueryResultVersion, SliceRequest,
-    SliceResponse, decode_message, encode_message, leaderless_error,
+    AuthorizeResponse, CallErrorMessage, SliceRequest, SliceResponse, decode_message, encode_message, leaderless_error,
 };
 pub use provisional::{ProvisionalReply, ProvisionalRequest, RemoteProvisionalCatalog};
 pub use table::{CallRequest, CallSpec, NodeCall, NodeCaller, RetryClass};

@@ -14,6 +14,9 @@ const VERIFY_INTERVAL: Duration = Duration::from_secs(20);
 /// Changes count as growth until they amount to this fraction of the slice. Then it is measured again.
 const MEASURE_DIVISOR: usize = 4;
 
+/// Size beyond which changes no longer extend a slice: that of a response, plus the error of the estimate.
+pub(crate) const FOLLOWED_BYTES_MAX: usize = crate::calls::RESPONSE_BYTES_MAX / 4 * 5;
+
 /// One version of a followed slice. Cloning is O(1). The default has no records and is incomplete.
 #[derive(Debug, Clone, Default)]
 pub struct FollowedSlice {
@@ -74,6 +77,6 @@ impl FollowedSlice {
     }
 }
 
-fn encoded_bytes(value: &impl Serialize) -> usize {
+pub(crate) fn encoded_bytes(value: &impl Serialize) -> usize {
     rmp_serde::to_vec_named(value).map_or(0, |bytes| bytes.len())
 }

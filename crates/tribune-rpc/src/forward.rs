@@ -2,6 +2,7 @@
 
 pub(crate) mod cache;
 pub mod cache_refresher;
+mod delta_receiver;
 pub mod error;
 pub mod fetcher;
 pub mod foreign_response;

@@ -6,10 +6,12 @@
 
 pub mod calls;
 pub mod catalog_cache;
+mod followed_lookup;
 mod followed_slice;
 pub mod forward;
 
 mod remote_catalog;
+mod remote_resolver;
 mod uplink;
 
 pub use calls::{CallRequest, CallSpec, NodeCall, NodeCaller, RemoteProvisionalCatalog, RetryClass};

@@ -2,7 +2,6 @@
 
 pub(crate) mod authorizer;
 mod client_tally;
-mod lookup_cache;
 mod server_transport;
 mod token_aware_transport;
 
@@ -14,13 +13,12 @@ use http::{Request, Response, Uri};
 use http_body::Body;
 use tokio::time::Instant;
 use tribune_api::headers;
-use tribune_core::endpoints::EndpointSource;
 use tribune_core::ephemeral::{CopiesQuery, InstanceCopy};
 use tribune_core::federation::ALL_DATACENTERS;
-use tribune_core::{Authority, Authorizer, CallError, DatacenterName, NoAccessControl, NodeName, RemoteLookup};
+use tribune_core::{Authority, Authorizer, CallError, DatacenterName, NoAccessControl, NodeName};
 use tribune_net::{DiscoveredEndpoint, EndpointDiscovery, NodeTransport};
 
-use crate::calls::{RemoteEndpoints, call_server};
+use crate::calls::call_server;
 use crate::catalog_cache::{CatalogCache, CatalogCacheConfig};
 use crate::forward::error::ForwardError;
 use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig, ResponseFetcher};
@@ -30,7 +28,6 @@ use crate::forward::target::remote_datacenter;
 use crate::remote_catalog::RemoteCatalog;
 use crate::uplink::authorizer::{UplinkAuthorizer, UplinkAuthorizerConfig};
 use crate::uplink::client_tally::{ClientTally, client_of_cached_read};
-use crate::uplink::lookup_cache::LookupCache;
 use crate::uplink::server_transport::ServerTransport;
 use crate::uplink::token_aware_transport::TokenAwareTransport;
 
@@ -133,19 +130,9 @@ impl Uplink {
         }
     }
 
-    /// Returns this datacenter's catalog, read through its servers.
+    /// Returns this datacenter's catalog, read through its servers. It also resolves lookups there.
     pub fn catalog(&self) -> RemoteCatalog {
         self.catalogs.catalog(self.transport.own.clone())
-    }
-
-    /// Creates the lookup for DNS questions about other datacenters and prepared queries.
-    pub fn remote_lookup(&self) -> Arc<dyn RemoteLookup> {
-        Arc::new(LookupCache::new(self.transport.own.clone(), self.catalogs.clone()))
-    }
-
-    /// Creates the source of endpoints for xDS.
-    pub fn endpoint_source(&self) -> Arc<dyn EndpointSource> {
-        Arc::new(RemoteEndpoints { own: self.transport.own.clone(), slices: self.catalogs.clone() })
     }
 
     /// Runs a query for the copies of Nacos instances on a server.

@@ -1,7 +1,7 @@
 //! A read-only xDS server, from which gRPC clients and Envoy get the healthy instances of services.
 //!
 //! ```text
-//!   EndpointSource ─▶ watches ─────────────▶ resources ───────────▶ stream ─▶ client
+//!   Resolver ───────▶ watches ─────────────▶ resources ───────────▶ stream ─▶ client
 //!                     one per name and token  one per name and zone  ADS, state of the world
 //! ```
 //!

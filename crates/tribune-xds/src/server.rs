@@ -17,7 +17,8 @@ use tonic_prost::ProstCodec;
 use tower::service_fn;
 use tribune_core::Authorizer;
 use tribune_core::acl::TokenSecret;
-use tribune_core::endpoints::{EndpointRequest, EndpointSource};
+use tribune_core::endpoints::EndpointRequest;
+use tribune_core::lookup::Resolver;
 use tribune_net::{ClientAddress, ClientConnection, FairShare, MemoryReservation, RequestBody, ShareFull};
 
 use crate::request::AdsRequest;
@@ -80,14 +81,9 @@ pub(crate) struct RequestBufferCharge {
 
 impl XdsServer {
     /// Creates a server whose watches count toward `share`, and whose streams end at `stop`.
-    pub fn new(
-        host: Arc<dyn XdsHost>,
-        source: Arc<dyn EndpointSource>,
-        share: FairShare,
-        stop: CancellationToken,
-    ) -> Self {
+    pub fn new(host: Arc<dyn XdsHost>, resolver: Arc<dyn Resolver>, share: FairShare, stop: CancellationToken) -> Self {
         Self {
-            watches: Arc::new(EndpointWatches::new(host.clone(), source, share)),
+            watches: Arc::new(EndpointWatches::new(host.clone(), resolver, share)),
             host,
             streams: AtomicUsize::new(0),
             stop,

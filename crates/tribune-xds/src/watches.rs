@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use envoy_types::pb::google::protobuf::Any;
+use futures::StreamExt as _;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
@@ -13,8 +14,9 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 use tracing::{info, warn};
 use tribune_core::acl::TokenSecret;
-use tribune_core::endpoints::{EndpointSet, EndpointSource};
+use tribune_core::endpoints::EndpointSet;
 use tribune_core::fair_share::ShareHolder;
+use tribune_core::lookup::Resolver;
 use tribune_core::{AuthorizeError, Backoff, LogThrottle};
 use tribune_net::{ClientConnection, FairShare, MemoryReservation};
 
@@ -43,7 +45,7 @@ pub(crate) struct EndpointWatchKey {
 
 pub(crate) struct EndpointWatches {
     host: Arc<dyn XdsHost>,
-    source: Arc<dyn EndpointSource>,
+    resolver: Arc<dyn Resolver>,
     pub(crate) share: FairShare,
     table: Mutex<HashMap<EndpointWatchKey, Weak<EndpointWatch>>>,
     failure_log: Mutex<LogThrottle<Instant>>,
@@ -67,10 +69,10 @@ pub(crate) struct EndpointUpdate {
 }
 
 impl EndpointWatches {
-    pub(crate) fn new(host: Arc<dyn XdsHost>, source: Arc<dyn EndpointSource>, share: FairShare) -> Self {
+    pub(crate) fn new(host: Arc<dyn XdsHost>, resolver: Arc<dyn Resolver>, share: FairShare) -> Self {
         Self {
             host,
-            source,
+            resolver,
             share,
             table: Mutex::default(),
             failure_log: Mutex::new(LogThrottle::per_minute(LOGGED_FAILURES_MAX)),
@@ -124,63 +126,84 @@ impl EndpointWatches {
     ) {
         let name = name.as_deref();
         let mut agent_tokens = self.host.token_changes();
-        let mut published = None;
-        let mut has_reported_host = false;
-
-        // The delay that followed the previous lookup, if it failed.
-        let mut retry_pause: Option<Duration> = None;
+        let mut publisher = EndpointPublisher { name, updates, version: None, has_reported_host: false };
         loop {
             agent_tokens.mark_unchanged();
             let Some(secret) = token.clone().or_else(|| self.host.default_token()) else {
                 sleep(RETRY_PAUSE).await;
                 continue;
             };
+            tokio::select! {
+                () = self.follow_with(secret, &reads, &mut publisher) => {}
+                Ok(()) = agent_tokens.changed(), if token.is_none() => {}
+            }
+        }
+    }
 
-            // After a failure, the lookup starts again with a read, which does not block.
-            let request = self.host.endpoint_request(name);
-            let known = published.filter(|_| retry_pause.is_none());
-            let lookup = async {
-                sleep(retry_pause.map_or(Duration::ZERO, |it| it.mul_f32(rand::random_range(0.5..1.5)))).await;
-                let _permit = if known.is_none() { reads.acquire().await.ok() } else { None };
-                self.source.wait_for_endpoints(&request, known, &secret).await
-            };
+    /// Publishes the results for one token, until the agent's settings for the name change.
+    async fn follow_with(&self, secret: TokenSecret, reads: &Semaphore, publisher: &mut EndpointPublisher<'_>) {
+        let name = publisher.name;
+        let request = self.host.endpoint_request(name);
+        let mut results = self.resolver.watch(request.to_lookup(), secret);
+        // The delay after the last result, if that was an error. The next result is then read without waiting.
+        let mut retry_pause = Some(Duration::ZERO);
+        let mut has_failed = false;
+        while request == self.host.endpoint_request(name) {
+            sleep(retry_pause.map_or(UPDATE_PAUSE, |it| it.mul_f32(rand::random_range(0.5..1.5)))).await;
+            let permit = if retry_pause.is_some() { reads.acquire().await.ok() } else { None };
+            let Some(result) = results.next().await else { return };
+            drop(permit);
 
-            let result = tokio::select! {
-                result = lookup => result,
-                Ok(()) = agent_tokens.changed(), if token.is_none() => {
-                    retry_pause = None;
+            let last_pause = retry_pause.take().unwrap_or_default();
+            let has_reconnected = has_failed || publisher.version.is_none();
+            let failure = match result.map(|update| request.endpoints(&update, has_reconnected)) {
+                Ok(Some(set)) => {
+                    publisher.publish(set);
+                    has_failed = false;
                     continue;
                 }
-            };
-            if let (Err(error), None) = (&result, retry_pause)
-                && self.failure_log.lock().admit((), Instant::now()).is_some()
-            {
-                info!(name, %error, "failed to look up endpoints for xDS clients");
-            }
-
-            let changed;
-            (changed, retry_pause) = match result {
-                Ok(changed) => (changed, None),
-                Err(error @ AuthorizeError::UnknownToken) => {
-                    let backoff = Backoff::new(RETRY_PAUSE, UNKNOWN_TOKEN_PAUSE_MAX);
-                    let pause = backoff.delay_after(retry_pause.unwrap_or_default());
-                    (Some(EndpointSet { denial: Some(error.to_string()), ..EndpointSet::default() }), Some(pause))
-                }
                 // Clients keep what they have.
-                Err(_) => (None, Some(RETRY_PAUSE)),
-            };
-
-            if let Some(set) = changed.filter(|set| Some(set.version) != published) {
-                let omitted = set.datacenters.iter().find_map(|it| it.omitted_host.as_deref());
-                if let Some(address) = omitted.filter(|_| !has_reported_host) {
-                    warn!(name, address, "omitting instances from xDS that have a hostname instead of an IP address");
-                    has_reported_host = true;
+                Ok(None) => "a datacenter that may have instances is unreachable".to_owned(),
+                Err(AuthorizeError::Call(error)) => {
+                    retry_pause = Some(RETRY_PAUSE);
+                    error.to_string()
                 }
-                published = Some(set.version);
-                updates.send_replace(Some(Arc::new(EndpointUpdate { set, encoded: Mutex::default() })));
+                Err(error @ AuthorizeError::UnknownToken) => {
+                    retry_pause = Some(Backoff::new(RETRY_PAUSE, UNKNOWN_TOKEN_PAUSE_MAX).delay_after(last_pause));
+                    publisher.publish(EndpointSet { denial: Some(error.to_string()), ..EndpointSet::default() });
+                    error.to_string()
+                }
+            };
+            if !std::mem::replace(&mut has_failed, true) && self.failure_log.lock().admit((), Instant::now()).is_some()
+            {
+                info!(name, error = failure, "failed to look up endpoints for xDS clients");
             }
-            sleep(UPDATE_PAUSE).await;
         }
+    }
+}
+
+/// Passes the results of a lookup on to its streams, unless they have them.
+struct EndpointPublisher<'a> {
+    name: Option<&'a str>,
+    updates: &'a watch::Sender<Option<Arc<EndpointUpdate>>>,
+    version: Option<u64>,
+    has_reported_host: bool,
+}
+
+impl EndpointPublisher<'_> {
+    fn publish(&mut self, set: EndpointSet) {
+        if self.version.replace(set.version) == Some(set.version) {
+            return;
+        }
+        let omitted = set.datacenters.iter().find_map(|it| it.omitted_host.as_deref());
+        if let Some(address) = omitted.filter(|_| !self.has_reported_host) {
+            warn!(
+                name = self.name,
+                address, "omitting instances from xDS that have a hostname instead of an IP address"
+            );
+            self.has_reported_host = true;
+        }
+        self.updates.send_replace(Some(Arc::new(EndpointUpdate { set, encoded: Mutex::default() })));
     }
 }
 

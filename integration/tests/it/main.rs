@@ -21,6 +21,7 @@ mod container;
 mod crash;
 mod damage;
 mod dead_instances;
+mod deltas;
 mod deployment;
 mod disk;
 mod entry_points;

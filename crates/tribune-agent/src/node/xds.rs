@@ -15,7 +15,7 @@ use tribune_dns::ServiceQueryObserver;
 use tribune_net::Acceptor;
 use tribune_xds::{XdsHost, XdsServer, XdsStats};
 
-use super::{RunningNode, RunningRole};
+use super::RunningNode;
 use crate::config::settings::AgentTokenPurpose;
 
 /// The program under which `/v1/tribune/clients` lists xDS clients.
@@ -28,14 +28,9 @@ struct XdsAgent {
 
 /// Serves xDS on all acceptors until `stop`.
 pub(crate) async fn serve_xds(node: Arc<RunningNode>, acceptors: Vec<Acceptor>, stop: CancellationToken) {
-    let source = match &node.parts.role {
-        RunningRole::Server(_, federation) => {
-            node.query_executor(federation.as_deref()).endpoint_source(node.parts.authorizer.clone())
-        }
-        RunningRole::Client(uplink) => uplink.endpoint_source(),
-    };
     let host = XdsAgent { node: node.clone(), observer: node.parts.role.lookup_observer(XDS_PROGRAM) };
-    let server = Arc::new(XdsServer::new(Arc::new(host), source, node.parts.frontend.share.clone(), stop.clone()));
+    let server =
+        Arc::new(XdsServer::new(Arc::new(host), node.resolver(), node.parts.frontend.share.clone(), stop.clone()));
     *node.xds.lock() = Arc::downgrade(&server);
     let service = tower::service_fn(move |request| {
         let server = server.clone();
@@ -62,7 +57,12 @@ impl XdsHost for XdsAgent {
     fn endpoint_request(&self, name: Option<&str>) -> EndpointRequest {
         let dns = &self.node.settings.load().dns;
         let subject = name.map_or(EndpointSubject::ServiceNames, |name| EndpointSubject::parse(name, &dns.zone));
-        EndpointRequest { subject, translates_wan: dns.translate_wan_addrs, max_stale: dns.max_stale }
+        EndpointRequest {
+            subject,
+            datacenter: dns.zone.datacenter.clone(),
+            translates_wan: dns.translate_wan_addrs,
+            max_stale: dns.max_stale,
+        }
     }
 
     fn authorizer(&self) -> &dyn Authorizer {

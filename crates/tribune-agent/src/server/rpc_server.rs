@@ -146,7 +146,6 @@ impl RpcServer {
             NodeCall::Keyring => self.handle_sealed_keyring_request(request).await,
             NodeCall::Takeover | NodeCall::TakeoverCommand => Box::pin(self.handle_takeover(call, request)).await,
             NodeCall::Lookup
-            | NodeCall::Endpoints
             | NodeCall::InstanceCopies
             | NodeCall::ReportClients
             | NodeCall::Propose
@@ -154,11 +153,11 @@ impl RpcServer {
             | NodeCall::Authorize
             | NodeCall::Ping
             | NodeCall::Slice
-            | NodeCall::Query
             | NodeCall::Link
             | NodeCall::Feed
             | NodeCall::AclCopy
             | NodeCall::AclVersion
+            | NodeCall::SliceCopy
             | NodeCall::Prefetch => return Ok(self.rpc_service.handle_call(request).await.into_response()),
         };
         Ok(reply?.into_response())
@@ -285,9 +284,9 @@ mod tests {
     #[test]
     fn each_caller_is_admitted_only_to_its_own_calls() {
         let uncertified = "/rpc/certificate /rpc/https-certificate /rpc/agent-access";
-        let agent = "/rpc/identity /rpc/keyring /rpc/takeover /rpc/takeover-command /rpc/lookup /rpc/endpoints \
+        let agent = "/rpc/identity /rpc/keyring /rpc/takeover /rpc/takeover-command /rpc/lookup \
                      /rpc/instance-copies /rpc/clients /rpc/propose /rpc/provisional /rpc/authorize /rpc/ping \
-                     /rpc/slice /rpc/query /v1/kv/a";
+                     /rpc/slice /v1/kv/a";
         let server = "/rpc/bootstrap-vote /rpc/agent-ca /rpc/nacos /raft/vote";
 
         let mut allowed: Vec<&str> = Vec::new();

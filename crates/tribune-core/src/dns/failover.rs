@@ -1,5 +1,5 @@
 //! Decides which service questions search other datacenters. The search itself is up to
-//! [`RemoteLookup`](crate::RemoteLookup).
+//! a [`Resolver`](crate::lookup::Resolver).
 
 use super::answer_draft::{AnswerDraft, DraftDependencies};
 use super::lookup::DnsLookup;

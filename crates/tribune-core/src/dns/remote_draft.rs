@@ -7,11 +7,12 @@ use std::net::IpAddr;
 use super::answer_draft::{AnswerDraft, DraftDependencies};
 use super::extended_error::ExtendedDnsError;
 use super::record::{RecordData, ResponseCode};
-use super::subject::{SubjectLocation, parse_subject};
+use super::subject::parse_subject;
 use super::zone::Zone;
 use super::{DnsQuestion, draft_from_slice};
 use crate::catalog::FoundRecords;
 use crate::federation::{FederatedRecords, SearchScope};
+use crate::lookup::LookupScope;
 
 /// The SRV priority of other datacenters' instances in an answer for all datacenters. Local instances have 1.
 const REMOTE_SRV_PRIORITY: u16 = 2;
@@ -44,13 +45,11 @@ pub fn draft_from_records(
     let mut drafts: Vec<AnswerDraft> = records.parts.iter().map(draft_part).collect::<Option<_>>()?;
     let unusable = drafts.iter_mut().flat_map(|draft| std::mem::take(&mut draft.unusable)).collect();
     let found = match location {
-        SubjectLocation::Search(SearchScope::All) => {
+        LookupScope::Search(SearchScope::All) => {
             let is_local = records.parts.iter().map(|part| part.datacenter == zone.datacenter);
             unite(drafts.into_iter().zip(is_local).collect())
         }
-        SubjectLocation::Search(SearchScope::Group(_)) | SubjectLocation::Datacenter(_) | SubjectLocation::Default => {
-            drafts.pop()
-        }
+        LookupScope::Search(SearchScope::Group(_)) | LookupScope::Datacenter(_) | LookupScope::Default => drafts.pop(),
     };
 
     let absent = if zone.has_names_below(&question.name) { ResponseCode::NoError } else { ResponseCode::NxDomain };

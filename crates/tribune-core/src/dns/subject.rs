@@ -6,7 +6,8 @@ use smol_str::SmolStr;
 
 use super::record::RecordType;
 use crate::federation::{ALL_DATACENTERS, SearchScope};
-use crate::ids::{DatacenterName, FoldedName};
+use crate::ids::FoldedName;
+use crate::lookup::LookupScope;
 use crate::state::Topic;
 
 /// The subject of a question.
@@ -52,35 +53,13 @@ pub(crate) struct LocatedSubject {
     /// The subject.
     pub subject: DnsSubject,
     /// The location that the question names.
-    pub location: SubjectLocation,
+    pub location: LookupScope,
 }
 
-/// The datacenters that a name refers to.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum SubjectLocation {
-    /// The name has no location: the local datacenter, from which a service may fail over.
-    Default,
-    /// One datacenter, in lower case.
-    Datacenter(SmolStr),
-    /// `<group>.sg` or `_all`.
-    Search(SearchScope),
-}
-
-impl SubjectLocation {
-    /// Returns whether the lookup starts with the state of the datacenter `own`.
-    pub(super) fn is_local(&self, own: &DatacenterName) -> bool {
-        match self {
-            Self::Default => true,
-            Self::Datacenter(name) => name.eq_ignore_ascii_case(own.as_str()),
-            Self::Search(_) => false,
-        }
-    }
-
-    fn from_datacenter_label(label: &str) -> Self {
-        match label.eq_ignore_ascii_case(ALL_DATACENTERS) {
-            true => Self::Search(SearchScope::All),
-            false => Self::Datacenter(label.to_ascii_lowercase().into()),
-        }
+fn parse_datacenter_label(label: &str) -> LookupScope {
+    match label.eq_ignore_ascii_case(ALL_DATACENTERS) {
+        true => LookupScope::Search(SearchScope::All),
+        false => LookupScope::Datacenter(label.to_ascii_lowercase().into()),
     }
 }
 
@@ -91,7 +70,7 @@ impl SubjectLocation {
 pub(crate) fn parse_subject(labels: &[&[u8]], kind: RecordType) -> Option<LocatedSubject> {
     let labels: Vec<&str> = labels.iter().map(|label| std::str::from_utf8(label)).collect::<Result<_, _>>().ok()?;
     if labels.is_empty() {
-        return Some(LocatedSubject { subject: DnsSubject::Apex, location: SubjectLocation::Default });
+        return Some(LocatedSubject { subject: DnsSubject::Apex, location: LookupScope::Default });
     }
 
     let prefixed = labels.iter().take_while(|label| label.starts_with('_')).count();
@@ -225,21 +204,21 @@ fn u128_from_hex(hex: &str) -> Option<u128> {
 
 /// Parses an empty suffix, `<dc>`, or pairs such as `<dc>.dc` and `<group>.sg`. The only partition and namespace is
 /// `default`, and a peer is a datacenter.
-fn parse_location(after: &[&str]) -> Option<SubjectLocation> {
+fn parse_location(after: &[&str]) -> Option<LookupScope> {
     match after {
-        [dc] => return Some(SubjectLocation::from_datacenter_label(dc)),
+        [dc] => return Some(parse_datacenter_label(dc)),
         _ if after.len() % 2 == 1 => return None,
         _ => {}
     }
 
-    let mut location = SubjectLocation::Default;
+    let mut location = LookupScope::Default;
     for pair in after.chunks(2) {
         let value = pair[0];
         let key = pair[1].to_ascii_lowercase();
-        let is_first = location == SubjectLocation::Default;
+        let is_first = location == LookupScope::Default;
         match key.as_str() {
-            "dc" | "peer" if is_first => location = SubjectLocation::from_datacenter_label(value),
-            "sg" if is_first => location = SubjectLocation::Search(SearchScope::Group(FoldedName::new(value))),
+            "dc" | "peer" if is_first => location = parse_datacenter_label(value),
+            "sg" if is_first => location = LookupScope::Search(SearchScope::Group(FoldedName::new(value))),
             "ap" | "ns" if value.eq_ignore_ascii_case("default") => {}
             _ => return None,
         }
@@ -292,14 +271,14 @@ mod tests {
         DnsSubject::Service { name: name.into(), tag: tag.map(Into::into), connect: false, port: None }
     }
 
-    fn dc2() -> SubjectLocation {
-        SubjectLocation::Datacenter("dc2".into())
+    fn dc2() -> LookupScope {
+        LookupScope::Datacenter("dc2".into())
     }
 
     #[test]
     fn a_name_may_select_a_sameness_group_or_all_datacenters() {
-        let europe = || SubjectLocation::Search(SearchScope::Group(FoldedName::new("europe")));
-        let all = || SubjectLocation::Search(SearchScope::All);
+        let europe = || LookupScope::Search(SearchScope::Group(FoldedName::new("europe")));
+        let all = || LookupScope::Search(SearchScope::All);
         for (text, tag, location) in [
             ("v1.web.service.Europe.SG", Some("v1"), europe()),
             ("_web._tcp.service.europe.sg.default.ns", None, europe()),
@@ -309,7 +288,7 @@ mod tests {
             ("_web._tcp._all", None, all()),
             ("_web._all.service._all", Some("all"), all()),
             ("_web._all.dc2", Some("all"), dc2()),
-            ("web.service.sg", None, SubjectLocation::Datacenter("sg".into())),
+            ("web.service.sg", None, LookupScope::Datacenter("sg".into())),
         ] {
             let expected = LocatedSubject { subject: service("web", tag), location };
             assert_eq!(read_text(text, RecordType::SRV), Some(expected), "{text}");
@@ -320,7 +299,7 @@ mod tests {
     #[test]
     fn all_name_forms_are_parsed() {
         let here = |text: &str, subject: DnsSubject| {
-            let expected = LocatedSubject { subject, location: SubjectLocation::Default };
+            let expected = LocatedSubject { subject, location: LookupScope::Default };
             assert_eq!(read_text(text, RecordType::A), Some(expected), "{text}");
         };
         here("", DnsSubject::Apex);

@@ -10,7 +10,6 @@ use crate::authority::Authority;
 use crate::call_error::CallError;
 use crate::catalog::FoundRecords;
 use crate::ids::{DatacenterName, FoldedName, Index, ServiceName};
-use crate::prepared_query::ServiceQuery;
 use crate::state::OutlineCounts;
 
 /// A server's access to the services of other datacenters, through its cache.
@@ -24,6 +23,14 @@ pub trait RemoteCatalogs: Send + Sync + 'static {
 
     /// Returns the trusted ones of [`RemoteCatalogs::members`]. Only these are searched without being named.
     fn nearest(&self) -> Vec<DatacenterName>;
+
+    /// Returns the result of [`RemoteCatalogs::read_service`], unless that needs a remote call.
+    fn cached_service(
+        &self,
+        datacenter: &DatacenterName,
+        service: &FoldedName,
+        caller: &Authority,
+    ) -> Option<Result<FoundRecords, CallError>>;
 
     /// Returns the instances of a service in another datacenter.
     ///
@@ -52,21 +59,6 @@ pub trait RemoteCatalogs: Send + Sync + 'static {
         datacenter: &'a DatacenterName,
         caller: &'a Authority,
     ) -> BoxFuture<'a, Result<RemoteServiceList<OutlineCounts>, CallError>>;
-
-    /// Returns the records of the first datacenter in `order` for which `matches` holds. A reachable datacenter takes
-    /// precedence over the cached records of an unreachable one. An unknown datacenter is unreachable.
-    ///
-    /// `local` holds the records of this datacenter, which `order` may contain, and the caller's authority.
-    fn first_match<'a>(
-        &'a self,
-        local: &'a FoundRecords,
-        order: &'a [DatacenterName],
-        service: &'a FoldedName,
-        matches: &'a (dyn for<'r> Fn(&'r FoundRecords) -> bool + Sync),
-    ) -> BoxFuture<'a, FederatedRecords>;
-
-    /// Returns the records of all trusted datacenters: `local` first, then the others by distance.
-    fn union<'a>(&'a self, local: &'a FoundRecords, service: &'a FoldedName) -> BoxFuture<'a, FederatedRecords>;
 
     /// Returns a number that increases whenever the result of another method may have changed.
     fn generation(&self) -> u64;
@@ -104,7 +96,7 @@ pub struct RemoteServiceList<T = Vec<SmolStr>> {
 }
 
 /// A DNS lookup of a service across datacenters.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceSearch {
     /// The datacenters to search.
     pub scope: SearchScope,
@@ -113,7 +105,6 @@ pub struct ServiceSearch {
     /// The tag that an instance must have to end a failover.
     pub tag: Option<SmolStr>,
     /// The named port that an instance must have to end a failover.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<SmolStr>,
     /// Whether only Connect-native instances end a failover.
     pub connect: bool,
@@ -131,31 +122,26 @@ pub enum SearchScope {
 }
 
 impl FederatedRecords {
-    /// Returns the result of a failover on a server that cannot reach other datacenters.
-    pub fn without_federation(local: &FoundRecords, order: &[DatacenterName], is_match: bool) -> Self {
-        let is_found = is_match && order.contains(&local.datacenter);
-        let tried = order.iter().take_while(|name| !is_found || **name != local.datacenter);
-        Self {
-            parts: is_found.then(|| local.clone()).into_iter().collect(),
-            unreachable: tried.filter(|name| **name != local.datacenter).cloned().collect(),
+    /// Returns the result that consists of one datacenter's records.
+    pub fn of(part: FoundRecords) -> Self {
+        let unreachable = part.age.map(|_| part.datacenter.clone()).into_iter().collect();
+        Self { parts: vec![part], unreachable }
+    }
+
+    /// Discards the parts that are older than `max_stale`, and lists their datacenters as unreachable.
+    #[must_use]
+    pub fn without_expired(mut self, max_stale: Option<Duration>) -> Self {
+        let Some(max_stale) = max_stale else { return self };
+        for part in self.parts.extract_if(.., |part| part.age.is_some_and(|age| age > max_stale)) {
+            if !self.unreachable.contains(&part.datacenter) {
+                self.unreachable.push(part.datacenter);
+            }
         }
+        self
     }
 
     /// Returns the age of the oldest part that could not be confirmed.
     pub fn age(&self) -> Option<Duration> {
         self.parts.iter().filter_map(|part| part.age).max()
-    }
-}
-
-impl ServiceSearch {
-    /// Returns the criteria for an instance that ends a failover.
-    pub fn to_query(&self) -> ServiceQuery {
-        ServiceQuery {
-            service: self.service.as_str().to_owned(),
-            tags: self.tag.iter().map(SmolStr::to_string).collect(),
-            connect: self.connect,
-            only_passing: self.only_passing,
-            ..ServiceQuery::default()
-        }
     }
 }

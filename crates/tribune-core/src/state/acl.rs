@@ -389,6 +389,18 @@ impl State {
         }
         Some(self.acl.resolve(token, secret.clone(), scope))
     }
+
+    /// Resolves a token for another datacenter, which has the same global tokens and treats a local one as anonymous.
+    pub fn authorize_remote(
+        &self,
+        secret: &TokenSecret,
+        scope: &AccessScope,
+        now: Timestamp,
+    ) -> Option<TokenAuthority> {
+        let is_local = self.acl.token_by_secret(secret).is_some_and(|token| token.is_local);
+        let anonymous = TokenSecret::ANONYMOUS;
+        self.authorize(if is_local { &anonymous } else { secret }, scope, now)
+    }
 }
 
 mod login;

@@ -147,7 +147,8 @@ impl View<'_> {
 
         let mut changes = SliceChanges { is_reset, ..SliceChanges::whole(vec![self.state().header_record()]) };
         if let Some(pass) = position.pass.take() {
-            let last = scope.fill_page(&mut changes, &pass, query.bytes_max);
+            let next_pass = (position.topic_index != now.topic_index).then_some(position.index);
+            let last = scope.fill_page(&mut changes, &pass, next_pass, query.bytes_max);
             position.pass = last.map(|last| SlicePass { after: Some(last), ..pass });
         }
         changes.records.push(SnapshotRecord::Topic(query.topic.clone(), now.topic_index));
@@ -217,13 +218,26 @@ impl<'a> SliceScope<'a> {
     }
 
     /// Adds the next records of a pass to `page`. Returns the key of the last one if others may follow.
-    fn fill_page(&self, page: &mut SliceChanges, pass: &SlicePass, bytes_max: usize) -> Option<RecordKey> {
+    ///
+    /// If another pass will send the changes after the index `next_pass`, the records created since are left to it.
+    fn fill_page(
+        &self,
+        page: &mut SliceChanges,
+        pass: &SlicePass,
+        next_pass: Option<Index>,
+        bytes_max: usize,
+    ) -> Option<RecordKey> {
+        let changed_since = next_pass.into_iter().flat_map(|index| self.view.state().journal.after(index));
+        let changed_since: BTreeSet<RecordKey> = changed_since.map(RecordName::key).collect();
+        let is_for_next_pass = |key: &RecordKey, (node, instance): &FoundRecord<'_>| {
+            changed_since.contains(key) && Some(instance.map_or(node.node.created, |it| it.service.created)) > next_pass
+        };
         let mut candidates = self.candidates(pass).peekable();
         let mut last_node = None;
         let mut bytes = 0;
         while let Some((key, mut names)) = candidates.next() {
             let start = page.records.len();
-            if let Some(found @ (node, instance)) = self.find(&key) {
+            if let Some(found @ (node, instance)) = self.find(&key).filter(|it| !is_for_next_pass(&key, it)) {
                 let node = &node.node.value.name;
                 names.remove(
                     &instance.map_or_else(|| RecordName::of_node(node), |it| RecordName::of_instance(node, it)),

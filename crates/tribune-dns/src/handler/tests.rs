@@ -11,12 +11,13 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use hickory_proto::op::{Edns, Query};
 use hickory_proto::rr::{Name, RecordType};
-use tribune_core::dns::{DnsSubject, DomainName, Zone};
-use tribune_core::federation::{FederatedRecords, ServiceSearch};
-use tribune_core::prepared_query::QueryOrigin;
+use tribune_core::acl::TokenSecret;
+use tribune_core::dns::{DomainName, Zone};
+use tribune_core::federation::FederatedRecords;
+use tribune_core::lookup::{Lookup, LookupScope, LookupSubject, LookupUpdates, Resolver};
 use tribune_core::{
     AgentCommand, Authority, CallError, Catalog, CommandOutcome, DatacenterName, FoundRecords, Index, ReadConsistency,
-    RemoteLookup, State, Topic,
+    State, Topic,
 };
 
 use super::*;
@@ -27,7 +28,7 @@ use crate::resolver::RECURSIONS_MAX;
 use crate::source::{DnsSources, NoOtherDatacenters, ServiceQueryObserver};
 
 /// A server that has this state.
-fn server(state: Option<Arc<State>>, remote: Arc<dyn RemoteLookup>, config: LiveDnsConfig) -> DnsHandler {
+fn server(state: Option<Arc<State>>, remote: Arc<dyn Resolver>, config: LiveDnsConfig) -> DnsHandler {
     let cached = state.is_some();
     let catalog = Servers { state: state.unwrap_or_default(), is_whole: true, cached, are_reachable: false };
     let sources = DnsSources { catalog: Arc::new(catalog), has_whole_catalog: true, remote, on_service_query: None };
@@ -125,31 +126,17 @@ fn unauthorized_catalog_lookup_returns_servfail() {
 /// A source whose lookups never complete.
 struct Silent;
 
-impl RemoteLookup for Silent {
-    fn cached(&self, _: &DatacenterName, _: &DnsSubject, _: &QueryOrigin, _: &Authority) -> Option<FoundRecords> {
+impl Resolver for Silent {
+    fn cached(&self, _: &Lookup, _: &Authority) -> Option<FederatedRecords> {
         None
     }
 
-    fn fetch<'a>(
-        &'a self,
-        _: &'a DatacenterName,
-        _: &'a DnsSubject,
-        _: &'a QueryOrigin,
-        _: &'a Authority,
-    ) -> BoxFuture<'a, Result<FoundRecords, CallError>> {
+    fn resolve<'a>(&'a self, _: &'a Lookup, _: &'a Authority) -> BoxFuture<'a, Result<FederatedRecords, CallError>> {
         Box::pin(async move { std::future::pending().await })
     }
 
-    fn cached_search(&self, _: &ServiceSearch, _: &Authority) -> Option<FederatedRecords> {
-        None
-    }
-
-    fn search<'a>(
-        &'a self,
-        _: &'a ServiceSearch,
-        _: &'a Authority,
-    ) -> BoxFuture<'a, Result<FederatedRecords, CallError>> {
-        Box::pin(async move { std::future::pending().await })
+    fn watch(&self, _: Lookup, _: TokenSecret) -> LookupUpdates {
+        unreachable!("DNS follows no lookup")
     }
 }
 
@@ -269,49 +256,35 @@ fn unreachable_error() -> CallError {
 
 /// Every datacenter has the same queries: `here` finds `web` in the queried datacenter, `there` finds it in dc3, and
 /// `lost` cannot be executed.
-impl RemoteLookup for Servers {
-    fn cached(
-        &self,
-        datacenter: &DatacenterName,
-        subject: &DnsSubject,
-        _: &QueryOrigin,
-        _: &Authority,
-    ) -> Option<FoundRecords> {
-        self.cached.then(|| self.find(datacenter, subject).ok()).flatten()
+impl Resolver for Servers {
+    fn cached(&self, lookup: &Lookup, _: &Authority) -> Option<FederatedRecords> {
+        self.cached.then(|| self.find(lookup).ok().map(FederatedRecords::of)).flatten()
     }
 
-    fn fetch<'a>(
+    fn resolve<'a>(
         &'a self,
-        datacenter: &'a DatacenterName,
-        subject: &'a DnsSubject,
-        _: &'a QueryOrigin,
-        _: &'a Authority,
-    ) -> BoxFuture<'a, Result<FoundRecords, CallError>> {
-        Box::pin(async move { self.find(datacenter, subject) })
-    }
-
-    fn cached_search(&self, _: &ServiceSearch, _: &Authority) -> Option<FederatedRecords> {
-        None
-    }
-
-    fn search<'a>(
-        &'a self,
-        _: &'a ServiceSearch,
+        lookup: &'a Lookup,
         _: &'a Authority,
     ) -> BoxFuture<'a, Result<FederatedRecords, CallError>> {
-        Box::pin(async move { Err(unreachable_error()) })
+        Box::pin(async move { self.find(lookup).map(FederatedRecords::of) })
+    }
+
+    fn watch(&self, _: Lookup, _: TokenSecret) -> LookupUpdates {
+        unreachable!("DNS follows no lookup")
     }
 }
 
 impl Servers {
-    fn find(&self, datacenter: &DatacenterName, subject: &DnsSubject) -> Result<FoundRecords, CallError> {
+    fn find(&self, Lookup { subject, scope, .. }: &Lookup) -> Result<FoundRecords, CallError> {
+        let LookupScope::Datacenter(datacenter) = scope else { return Err(unreachable_error()) };
+        let datacenter = &DatacenterName::new(datacenter.clone()).unwrap();
         let records = |datacenter: &DatacenterName, state, query| FoundRecords {
             query,
             version: Some(1),
             ..FoundRecords::new(datacenter.clone(), state, Authority::anonymous())
         };
-        let DnsSubject::Query(name) = subject else {
-            return Ok(records(datacenter, self.slice(&subject.topic().unwrap()), None));
+        let LookupSubject::Query(name, _) = subject else {
+            return Ok(records(datacenter, self.slice(&subject.topic(None).unwrap()), None));
         };
         let web = self.slice(&Topic::Service(tribune_core::FoldedName::new("web")));
         let service = tribune_core::prepared_query::ServiceQuery { service: "web".into(), ..Default::default() };
@@ -424,7 +397,7 @@ async fn prepared_query_results_do_not_leak_between_questions() {
 }
 
 /// A server of dc1 that has the query `q` for the absent service `web`.
-fn with_query(remote: Arc<dyn RemoteLookup>, datacenters: Vec<String>) -> DnsHandler {
+fn with_query(remote: Arc<dyn Resolver>, datacenters: Vec<String>) -> DnsHandler {
     use tribune_core::prepared_query::{PreparedQueryDefinition, ServiceQuery};
     let service = ServiceQuery { service: "web".into(), datacenters, ..ServiceQuery::default() };
     let query =
@@ -450,7 +423,7 @@ async fn server_fails_over_prepared_query_without_local_instances() {
 
 #[tokio::test]
 async fn server_without_catalog_returns_servfail_not_nxdomain() {
-    for remote in [Arc::new(NoOtherDatacenters) as Arc<dyn RemoteLookup>, Servers::new(false, true)] {
+    for remote in [Arc::new(NoOtherDatacenters) as Arc<dyn Resolver>, Servers::new(false, true)] {
         let blank = server(None, remote, LiveDnsConfig::new(config()));
         for name in ["web.service", "web.service.dc1", "n1.node", "there.query", "consul.service"] {
             let (code, addresses, _) = resolve(&blank, &format!("{name}.consul")).await;

@@ -1,4 +1,4 @@
-//! Answers from [`RemoteLookup`](tribune_core::RemoteLookup): other datacenters, searches across datacenters, and
+//! Answers from the [`Resolver`](tribune_core::lookup::Resolver): other datacenters, searches across datacenters, and
 //! executed prepared queries.
 
 use std::net::IpAddr;
@@ -8,8 +8,7 @@ use tribune_core::dns::{
     AnswerDraft, DnsQuestion, DnsSubject, DraftDependencies, RemoteDnsTarget, ResponseCode, Zone, draft_from_records,
 };
 use tribune_core::federation::FederatedRecords;
-use tribune_core::prepared_query::QueryOrigin;
-use tribune_core::{CallError, DatacenterName, FoldedName, FoundRecords};
+use tribune_core::{CallError, FoldedName};
 
 use super::{AnswerOrLookup, DeferredLookup, DeferredQuery, DnsQueryScope, DnsResolver};
 use crate::cache::DnsCacheSlot;
@@ -39,28 +38,20 @@ impl DnsResolver {
         lookup: RemoteDnsQuestion,
     ) -> AnswerOrLookup {
         let config = &*scope.context.config;
-        let remote = &self.sources.remote;
-        let cached = match &lookup.target {
-            // The authority is not that of the DNS token yet, or no longer.
-            _ if !config.may_read_catalog() => return Ok(PreparedAnswer::from_code(ResponseCode::ServFail)),
-            RemoteDnsTarget::Datacenter { datacenter, subject } => {
-                let origin = query_origin(&config.zone, datacenter, scope.source());
-                remote.cached(datacenter, subject, &origin, &config.authority).map(single_part)
-            }
-            // A search also reads the local catalog, which is not loaded yet.
-            RemoteDnsTarget::Search(_) if self.sources.has_whole_catalog && scope.context.state.is_none() => {
-                return Ok(PreparedAnswer::from_code(ResponseCode::ServFail));
-            }
-            RemoteDnsTarget::Search(search) => {
-                if let Some(service) = lookup.unknown.dependencies.service() {
-                    self.note_questions(service, scope, 1);
-                }
-                remote.cached_search(search, &config.authority)
-            }
-        };
+        let is_search = matches!(lookup.target, RemoteDnsTarget::Search(_));
+        // The authority may not be that of the DNS token, and a search also reads the local catalog.
+        let lacks_catalog = is_search && self.sources.has_whole_catalog && scope.context.state.is_none();
+        if !config.may_read_catalog() || lacks_catalog {
+            return Ok(PreparedAnswer::from_code(ResponseCode::ServFail));
+        }
+        if let Some(service) = lookup.unknown.dependencies.service().filter(|_| is_search) {
+            self.note_questions(service, scope, 1);
+        }
 
+        let wanted = lookup.target.to_lookup(&config.zone, scope.source());
+        let cached = wanted.and_then(|wanted| self.sources.remote.cached(&wanted, &config.authority));
         let Some(records) = cached else { return Err(Box::new(DeferredLookup::AskRemote(lookup))) };
-        let records = without_expired(records, config);
+        let records = records.without_expired(config.max_stale);
         self.note_prepared_query(&lookup, &records, &config.zone, scope.query.client());
         // A prepared query's result also depends on its definition and on the client, which no version covers.
         // Nor does one cover the local names below the queried one.
@@ -82,20 +73,17 @@ impl DnsResolver {
     /// Fetches the remote records and drafts the answer, which is a SERVFAIL if they are unavailable.
     pub(super) async fn query_remote(&self, deferred: &DeferredQuery, lookup: &RemoteDnsQuestion) -> AnswerDraft {
         let config = &*deferred.config;
-        let remote = &self.sources.remote;
-        let fetched = match &lookup.target {
-            _ if !config.may_read_catalog() => return AnswerDraft::unreachable(),
-            RemoteDnsTarget::Datacenter { datacenter, subject } => {
-                let origin = query_origin(&config.zone, datacenter, deferred.source);
-                remote.fetch(datacenter, subject, &origin, &config.authority).await.map(single_part)
-            }
-            RemoteDnsTarget::Search(search) => remote.search(search, &config.authority).await,
+        if !config.may_read_catalog() {
+            return AnswerDraft::unreachable();
+        }
+        let Some(wanted) = lookup.target.to_lookup(&config.zone, deferred.source) else {
+            return lookup.unknown.clone();
         };
-
+        let fetched = self.sources.remote.resolve(&wanted, &config.authority).await;
         match fetched {
             Ok(records) => {
                 self.note_prepared_query(lookup, &records, &config.zone, deferred.peer.ip());
-                draft_remote(config, lookup, &without_expired(records, config), deferred.source)
+                draft_remote(config, lookup, &records.without_expired(config.max_stale), deferred.source)
             }
             Err(CallError::Refused(_) | CallError::Denied(_)) => lookup.unknown.clone(),
             Err(CallError::NotSent(_) | CallError::Unknown(_)) => {
@@ -116,26 +104,6 @@ impl DnsResolver {
             observe(&FoldedName::new(&query.service.service), client, 1, SystemTime::now().into());
         }
     }
-}
-
-/// The origin of a question from `client`, for a prepared query that `datacenter` executes.
-fn query_origin(zone: &Zone, datacenter: &DatacenterName, client: IpAddr) -> QueryOrigin {
-    QueryOrigin { node: zone.node.clone().filter(|_| *datacenter == zone.datacenter), client: Some(client) }
-}
-
-fn single_part(found: FoundRecords) -> FederatedRecords {
-    FederatedRecords { parts: vec![found], unreachable: Vec::new() }
-}
-
-/// Discards the parts that are older than [`Config::max_stale`], and lists their datacenters as unreachable.
-fn without_expired(mut records: FederatedRecords, config: &Config) -> FederatedRecords {
-    let Some(max_stale) = config.max_stale else { return records };
-    for part in records.parts.extract_if(.., |part| part.age.is_some_and(|age| age > max_stale)) {
-        if !records.unreachable.contains(&part.datacenter) {
-            records.unreachable.push(part.datacenter);
-        }
-    }
-    records
 }
 
 fn draft_remote(

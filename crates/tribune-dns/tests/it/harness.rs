@@ -10,9 +10,10 @@ use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RecordType};
 use tokio_util::sync::CancellationToken;
 use tribune_core::dns::Zone;
+use tribune_core::lookup::Resolver;
 use tribune_core::{
     AgentCommand, Authority, CallError, Command, CommandOutcome, DatacenterName, Index, InstanceId, Node, NodeName,
-    ReadConsistency, Registration, RemoteLookup, ServiceInstance, ServiceName, State, Topic,
+    ReadConsistency, Registration, ServiceInstance, ServiceName, State, Topic,
 };
 use tribune_dns::{Config, DnsServer, DnsSockets, DnsSources, LiveDnsConfig, NoOtherDatacenters};
 
@@ -106,11 +107,11 @@ impl Server {
         Self::start_with(config, Arc::new(NoOtherDatacenters))
     }
 
-    pub(crate) fn start_with(config: Config, remote: Arc<dyn RemoteLookup>) -> Self {
+    pub(crate) fn start_with(config: Config, remote: Arc<dyn Resolver>) -> Self {
         Self::start_on(Ipv4Addr::LOCALHOST.into(), config, remote)
     }
 
-    pub(crate) fn start_on(ip: IpAddr, config: Config, remote: Arc<dyn RemoteLookup>) -> Self {
+    pub(crate) fn start_on(ip: IpAddr, config: Config, remote: Arc<dyn Resolver>) -> Self {
         let catalog = Arc::new(Catalog::default());
         for number in 1..=10 {
             catalog.register("web", number, &format!("10.1.0.{number}"));

@@ -16,10 +16,10 @@ use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::rdata::opt::EdnsOption;
 use hickory_proto::rr::{RData, RecordType};
 use socket2::{Domain, Socket, Type};
-use tribune_core::dns::DnsSubject;
-use tribune_core::federation::{FederatedRecords, ServiceSearch};
-use tribune_core::prepared_query::QueryOrigin;
-use tribune_core::{Authority, CallError, Catalog as _, DatacenterName, FoundRecords, RemoteLookup};
+use tribune_core::acl::TokenSecret;
+use tribune_core::federation::FederatedRecords;
+use tribune_core::lookup::{Lookup, LookupScope, LookupSubject, LookupUpdates, Resolver};
+use tribune_core::{Authority, CallError, Catalog as _, DatacenterName, FoundRecords};
 use tribune_dns::{DnsRateLimit, NoOtherDatacenters};
 
 fn code(message: &Message) -> ResponseCode {
@@ -471,44 +471,34 @@ async fn rate_limit_drops_or_truncates_udp_answers() {
 /// Resolves the service `far` in dc2, and reports dc3 as unreachable.
 struct Elsewhere;
 
-impl RemoteLookup for Elsewhere {
-    fn cached(&self, _: &DatacenterName, _: &DnsSubject, _: &QueryOrigin, _: &Authority) -> Option<FoundRecords> {
+impl Resolver for Elsewhere {
+    fn cached(&self, _: &Lookup, _: &Authority) -> Option<FederatedRecords> {
         None
     }
 
-    fn fetch<'a>(
+    fn resolve<'a>(
         &'a self,
-        datacenter: &'a DatacenterName,
-        subject: &'a DnsSubject,
-        _: &'a QueryOrigin,
+        lookup: &'a Lookup,
         authority: &'a Authority,
-    ) -> BoxFuture<'a, Result<FoundRecords, CallError>> {
+    ) -> BoxFuture<'a, Result<FederatedRecords, CallError>> {
         Box::pin(async move {
-            match datacenter.as_str() {
-                "dc2" => {
-                    assert!(matches!(subject, DnsSubject::Service { name, .. } if name == "far"));
+            match &lookup.scope {
+                LookupScope::Datacenter(name) if name == "dc2" => {
+                    assert!(matches!(&lookup.subject, LookupSubject::Service(name) if name.as_str() == "far"));
                     let catalog = harness::Catalog::default();
                     catalog.register("far", 1, "10.7.0.1");
-                    let state = catalog.cached(&subject.topic().unwrap(), authority).unwrap();
-                    let authority = tribune_core::Authority::anonymous();
-                    Ok(FoundRecords::new(datacenter.clone(), state, authority))
+                    let state = catalog.cached(&lookup.subject.topic(None).unwrap(), authority).unwrap();
+                    let datacenter = DatacenterName::new(name.clone()).unwrap();
+                    Ok(FederatedRecords::of(FoundRecords::new(datacenter, state, Authority::anonymous())))
                 }
-                "dc3" => Err(CallError::Unknown("no answer".to_owned())),
-                _ => Err(CallError::Refused("no such datacenter".to_owned())),
+                LookupScope::Datacenter(name) if name == "dc3" => Err(CallError::Unknown("no answer".to_owned())),
+                _ => Err(CallError::Refused("no such datacenter or sameness group".to_owned())),
             }
         })
     }
 
-    fn cached_search(&self, _: &ServiceSearch, _: &Authority) -> Option<FederatedRecords> {
-        None
-    }
-
-    fn search<'a>(
-        &'a self,
-        _: &'a ServiceSearch,
-        _: &'a Authority,
-    ) -> BoxFuture<'a, Result<FederatedRecords, CallError>> {
-        Box::pin(async move { Err(CallError::Refused("no such sameness group".to_owned())) })
+    fn watch(&self, _: Lookup, _: TokenSecret) -> LookupUpdates {
+        unreachable!("DNS follows no lookup")
     }
 }
 

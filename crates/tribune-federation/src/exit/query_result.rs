@@ -4,7 +4,7 @@
 use http::Response;
 use tribune_core::{CallError, DatacenterName, Index};
 use tribune_net::{BODY_STALL_MAX, RemoteBody, collect_body};
-use tribune_rpc::calls::{CallRequest, PreparedQueryRequest, RESPONSE_BYTES_MAX, decode_message, encode_message};
+use tribune_rpc::calls::{CallRequest, LookupRequest, RESPONSE_BYTES_MAX, decode_message, encode_message};
 use tribune_rpc::forward::response_body::full_body;
 
 /// Rewrites a successful response to a query call so that its instances belong to `sender`.
@@ -14,10 +14,16 @@ pub(super) async fn attribute_to(
 ) -> Result<Response<RemoteBody>, CallError> {
     let (head, body) = response.into_parts();
     let body = collect_body(body, RESPONSE_BYTES_MAX, BODY_STALL_MAX).await.map_err(unusable)?;
-    let mut reply: <PreparedQueryRequest as CallRequest>::Reply = decode_message(&body).map_err(unusable)?;
+    let mut reply: <LookupRequest as CallRequest>::Reply = decode_message(&body).map_err(unusable)?;
     if let Ok(result) = &mut reply {
-        result.datacenter = sender.clone();
-        result.mark.index = result.mark.index.min(Index::MAX);
+        let [(datacenter, _)] = result.parts.as_mut_slice() else { return Err(unusable("it must have one part")) };
+        *datacenter = sender.clone();
+        result.unreachable.clear();
+        if let Some(changes) = &mut result.changes {
+            changes.service_names = Vec::new();
+            changes.denial = None;
+        }
+        result.version.index = result.version.index.min(Index::MAX);
     }
     Ok(Response::from_parts(head, full_body(encode_message(&reply).map_err(unusable)?)))
 }

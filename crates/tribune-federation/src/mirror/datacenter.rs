@@ -12,6 +12,7 @@ use tribune_core::state::ServiceOutline;
 use tribune_core::{FoldedName, Index, State, Topic};
 use tribune_rpc::FollowedSlice;
 
+use super::siblings::BulkSource;
 use super::slice::{CachedSlice, state_without_services};
 use super::store::SaveProgress;
 use crate::service::{FeedChanges, FeedCursor, WANTED_SLICES_MAX};
@@ -30,7 +31,7 @@ const UNCONFIRMED_MAX: Duration = Duration::from_secs(30);
 /// Minimum interval between calls that list the cached services that were read, which keeps all other calls small.
 const READ_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Time for which the feed of a reachable datacenter may fail before that is reported.
+/// Time for which a reachable feed may fail, or a transfer go in circles, before that is reported.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
 /// Maximum number of requested names that are not known to exist.
@@ -60,6 +61,9 @@ pub(super) struct DatacenterMirror {
     pub(super) slices: HashMap<Topic, CachedSlice>,
     /// The topics that readers wait for.
     requested: BTreeSet<Topic>,
+    pub(super) bulk_source: BulkSource,
+    /// The size of all pages from the source, before compression. It shows siblings that this server makes progress.
+    pub(super) received_bytes: u64,
     pub(super) confirmed_at: Instant,
     /// Whether the last call failed, or its server had no leader.
     pub(super) is_lost: bool,
@@ -91,6 +95,8 @@ pub(super) struct DatacenterMirror {
 pub(super) struct FollowerSignals {
     /// Makes the task call now.
     pub(super) wake: Notify,
+    /// Notified when bulk data are left to the siblings.
+    pub(super) bulk: Notify,
     /// Notified after each call. Counts those that did not leave further pages to fetch.
     pub(super) rounds: watch::Sender<usize>,
 }
@@ -109,6 +115,8 @@ impl DatacenterMirror {
             empty: state_without_services(Index(0)),
             slices: HashMap::new(),
             requested: BTreeSet::new(),
+            bulk_source: BulkSource::Undecided,
+            received_bytes: 0,
             confirmed_at: now,
             is_lost: false,
             is_held: false,
@@ -155,7 +163,8 @@ impl DatacenterMirror {
     }
 
     /// Returns the topics to fetch: those that readers wait for, other changes, those that take several pages, and
-    /// last, while the datacenter takes less than `share` bytes, those that nobody has read.
+    /// last, while the datacenter takes less than `share` bytes, those that nobody has read. Omits the last two kinds
+    /// while they are left to the siblings.
     pub(super) fn wanted(&self, share: usize) -> impl Iterator<Item = Topic> {
         let is_due = |topic: &Topic, slice: &CachedSlice| {
             slice.is_followed
@@ -164,15 +173,38 @@ impl DatacenterMirror {
         };
         let due = self.slices.iter().filter(|(topic, slice)| is_due(topic, slice) && !self.requested.contains(topic));
         let mut due: Vec<_> = due.map(|(topic, _)| topic).chain(&self.requested).collect();
+        due.retain(|topic| !(self.defers_bulk() && self.slices.get(*topic).is_some_and(CachedSlice::is_unfinished)));
         due.sort_by_cached_key(|topic| {
             let slice = self.slices.get(topic);
             let is_long = slice.is_some_and(|slice| slice.pending.is_some());
             (is_long, !self.requested.contains(topic), slice.and_then(|slice| slice.outdated_at), *topic)
         });
 
+        let unread = (!self.defers_bulk()).then(|| self.unread(share));
+        due.into_iter().cloned().chain(unread.into_iter().flatten())
+    }
+
+    /// Returns whether bulk data are left to the siblings.
+    pub(super) fn defers_bulk(&self) -> bool {
+        matches!(self.bulk_source, BulkSource::Siblings(_))
+    }
+
+    /// Returns the topics that are worth copying from a sibling, each with the index that a copy must have reached.
+    pub(super) fn bulk(&self, share: usize) -> impl Iterator<Item = (Topic, Index)> {
+        let unfinished = self.slices.iter().filter(|(_, slice)| slice.is_unfinished());
+        let unfinished = unfinished.map(|(topic, slice)| (topic.clone(), slice.base().state().index_of(topic)));
+        unfinished.chain(self.unread(share).map(|topic| (topic, Index(0))))
+    }
+
+    pub(super) fn has_bulk(&self, share: usize) -> bool {
+        self.bulk(share).next().is_some()
+    }
+
+    /// Returns the topics that are fetched only because the datacenter takes less than `share` bytes.
+    fn unread(&self, share: usize) -> impl Iterator<Item = Topic> {
         let has_room = self.is_followed_whole && self.cursor.is_some() && self.bytes() < share;
         let missing = has_room.then(|| self.missing()).into_iter().flatten();
-        due.into_iter().cloned().chain(missing.filter(|topic| !self.requested.contains(topic)))
+        missing.filter(|topic| !self.requested.contains(topic))
     }
 
     /// Returns the topics that have never been fetched.
@@ -185,7 +217,8 @@ impl DatacenterMirror {
     pub(super) fn problem(&self, share: usize, now: Instant) -> Option<CacheProblem> {
         let is_dropped = |(topic, slice): (&Topic, &CachedSlice)| !slice.is_followed && self.index_of(topic).is_some();
         let is_full = || self.bytes() >= share && self.missing().next().is_some();
-        if self.failing_since.is_some_and(|since| now - since > STALL_MAX) {
+        let mut stalls = self.slices.values().filter_map(CachedSlice::looping_since).chain(self.failing_since);
+        if stalls.any(|since| now - since > STALL_MAX) {
             Some(CacheProblem::Stalled)
         } else if self.saved.has_failed {
             Some(CacheProblem::Unsaved)
@@ -253,6 +286,7 @@ impl DatacenterMirror {
                     slice.clear();
                 } else if self.has_diverged {
                     slice.pending = None;
+                    slice.transfer = None;
                     slice.content = slice.content.take().map(FollowedSlice::unverified);
                 }
                 slice.outdated_at = slice.content.as_ref().map(|_| slice.outdated_at.unwrap_or(was_current_at));
@@ -308,8 +342,35 @@ impl DatacenterMirror {
 
         let slice = self.slices.entry(topic).or_default();
         slice.last_use = was_requested.then_some(now).or(slice.last_use);
+        let was_copy = slice.pending.as_ref().is_some_and(FollowedSlice::is_complete);
+        let starts_over = next.as_ref().is_some_and(|next| !is_complete && !next.cursor().predates(Index::MAX));
+        if was_copy && starts_over {
+            // The source has rejected a sibling's copy, and would reject the next one too.
+            self.bulk_source = BulkSource::Datacenter;
+        }
         slice.store(next);
         is_complete
+    }
+
+    /// Counts a page from the source, after it has been stored.
+    pub(super) fn count_page(&mut self, topic: &Topic, bytes: usize, now: Instant) {
+        self.received_bytes += bytes as u64;
+        if let Some(slice) = self.slices.get_mut(topic).filter(|slice| slice.is_unfinished()) {
+            slice.transfer.get_or_insert((now, 0)).1 += bytes;
+        }
+    }
+
+    /// Stores a sibling's copy of a slice for the source to confirm. Returns `false` if it is of no use.
+    pub(super) fn store_copy(&mut self, topic: Topic, copy: FollowedSlice, now: Instant) -> bool {
+        let is_bulk = self.index_of(&topic).is_some() && self.slices.get(&topic).is_none_or(CachedSlice::is_unfinished);
+        if !(is_bulk && self.defers_bulk() && copy.is_complete()) {
+            return false;
+        }
+        let slice = self.slices.entry(topic).or_default();
+        slice.is_followed = true;
+        slice.pending = Some(copy.unverified());
+        self.request_refresh(now);
+        true
     }
 
     /// Discards everything, because the source must be read with each caller's token.
@@ -350,7 +411,50 @@ fn summary_bytes(summary: &ServiceOutline) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use tribune_core::state::{SliceChanges, SnapshotRecord};
+
     use super::*;
+    use crate::mirror::siblings::PageTransfer;
+
+    fn complete_slice() -> FollowedSlice {
+        let header = SnapshotRecord::Header { index: Index(1), node_floor: Index(0), service_floor: Index(0) };
+        FollowedSlice::default().apply(&Topic::Nodes, SliceChanges::whole(vec![header])).unwrap()
+    }
+
+    #[test]
+    fn a_copy_is_not_served_and_its_rejection_ends_the_copying() {
+        let now = Instant::now();
+        let mut mirror = DatacenterMirror::new(now);
+        mirror.bulk_source = BulkSource::Siblings(PageTransfer { bytes: 1, took: CONFIRM_AFTER });
+        mirror.store(Topic::Nodes, Some(FollowedSlice::default()), now);
+        assert_eq!(mirror.wanted(0).count(), 0);
+
+        assert!(mirror.store_copy(Topic::Nodes, complete_slice(), now));
+        let slice = &mirror.slices[&Topic::Nodes];
+        assert!(slice.content.is_none() && slice.base().cursor().wants_checksum);
+        assert_eq!(mirror.wanted(0).count(), 1);
+
+        mirror.store(Topic::Nodes, Some(FollowedSlice::default()), now);
+        assert_eq!(mirror.bulk_source, BulkSource::Datacenter);
+        assert_eq!(mirror.wanted(0).count(), 1);
+    }
+
+    #[test]
+    fn endless_pages_are_a_stall_but_a_slow_transfer_is_not() {
+        let start = Instant::now();
+        let late = start + 2 * STALL_MAX;
+        let mut mirror = DatacenterMirror::new(start);
+        mirror.store(Topic::Nodes, Some(FollowedSlice::default()), start);
+        mirror.count_page(&Topic::Nodes, 1000, start);
+        assert_eq!(mirror.problem(usize::MAX, late), None);
+
+        (0..100).for_each(|_| mirror.count_page(&Topic::Nodes, 1000, start));
+        assert_eq!(mirror.problem(usize::MAX, start), None);
+        assert_eq!(mirror.problem(usize::MAX, late), Some(CacheProblem::Stalled));
+
+        mirror.store(Topic::Nodes, Some(complete_slice()), late);
+        assert_eq!(mirror.problem(usize::MAX, late), None);
+    }
 
     #[test]
     fn a_cached_service_is_reported_once_per_interval_in_which_it_was_read() {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, warn};
 use tribune_core::federation::ClusterId;
@@ -12,6 +13,7 @@ use tribune_rpc::{FollowedSlice, calls};
 
 use super::CatalogMirror;
 use super::datacenter::{DatacenterMirror, FollowerSignals};
+use super::siblings::PageTransfer;
 use super::slice::{CachedSlice, apply_page};
 use crate::service::{FEED_WAIT_MAX, FeedChanges, FeedRequest, FeedResponse, PAGE_BYTES_MAX};
 
@@ -33,7 +35,7 @@ const SUMMARY_SHARE_DIVISOR: usize = 4;
 
 /// The size of the first page, and the smallest one, which takes a second at 256 kbit/s without compression.
 const PAGE_BYTES_FIRST: usize = 128 << 10;
-const PAGE_BYTES_MIN: usize = 32 << 10;
+pub(super) const PAGE_BYTES_MIN: usize = 32 << 10;
 
 /// Pages grow while they take less than the first time, and shrink while they take more than the second. Other
 /// changes and confirmations wait for one page.
@@ -45,6 +47,13 @@ const SLICE_BYTES_MIN: usize = 1024;
 
 /// The requested slices, each with the version that its page applies to.
 type SliceBases = Vec<(Topic, FollowedSlice)>;
+
+/// A slice after a page, or `None` if it is too large or invalid.
+struct AppliedPage {
+    topic: Topic,
+    next: Option<FollowedSlice>,
+    bytes: usize,
+}
 
 /// What the follower does after a call.
 enum NextCall {
@@ -59,39 +68,59 @@ enum NextCall {
 impl CatalogMirror {
     /// Follows a datacenter until the task is dropped.
     pub(super) async fn follow(self, datacenter: DatacenterName, signals: Arc<FollowerSignals>) {
+        tokio::select! {
+            biased;
+            () = self.follow_feed(&datacenter, &signals) => {}
+            () = self.copy_bulk(&datacenter, &signals) => {}
+        }
+    }
+
+    async fn follow_feed(&self, datacenter: &DatacenterName, signals: &FollowerSignals) {
         let mut may_block = false;
         let mut page_bytes = PAGE_BYTES_FIRST;
         loop {
-            let Some((request, bases)) = self.next_request(&datacenter, may_block, page_bytes) else { return };
+            let Some((request, bases)) = self.next_request(datacenter, may_block, page_bytes) else { return };
             let started = Instant::now();
             let blocks = request.wait_ms > 0;
             let response = tokio::select! {
                 biased;
-                response = self.call_feed(&datacenter, &request) => response,
-                () = self.while_waiting(&datacenter, &request, &signals), if blocks => {
+                response = self.call_feed(datacenter, &request) => response,
+                () = self.while_waiting(datacenter, &request, signals), if blocks => {
                     may_block = false;
                     continue;
                 }
             };
 
             let took = started.elapsed();
-            let next = self.apply_response(&datacenter, &request, response, bases, started).await;
-            self.edit(&datacenter, |mirror| (mirror.refresh_requested_at, mirror.has_been_called) = (None, true));
+            let received_before = self.received_bytes(datacenter);
+            let next = self.apply_response(datacenter, &request, response, bases, started).await;
+            self.edit(datacenter, |mirror| (mirror.refresh_requested_at, mirror.has_been_called) = (None, true));
             let is_unfinished = matches!(next, NextCall::Continue);
-            signals.rounds.send_modify(|rounds| *rounds += usize::from(!is_unfinished));
+            let bytes = self.received_bytes(datacenter).saturating_sub(received_before);
+            let is_slow = is_unfinished && bytes > 0 && took >= PAGE_TIME_MIN;
+            self.choose_bulk_source(datacenter, is_slow.then_some(PageTransfer { bytes, took }));
+
+            let defers_bulk = self.edit(datacenter, |mirror| mirror.defers_bulk()) == Some(true);
+            signals.rounds.send_modify(|rounds| *rounds += usize::from(!is_unfinished && !defers_bulk));
             if !request.wanted.is_empty() {
                 page_bytes = next_page_bytes(page_bytes, took, is_unfinished);
             }
             may_block = !matches!(next, NextCall::After(_));
+            let pause = BATCH_INTERVAL.saturating_sub(started.elapsed());
             match next {
                 NextCall::After(pause) => sleep(pause).await,
-                NextCall::Poll if blocks && self.is_behind(&datacenter) => {}
+                NextCall::Poll if blocks && self.is_behind(datacenter) => {}
+                // The readers of a slice that a sibling is fetching would otherwise cause calls without a pause.
+                NextCall::Poll if defers_bulk => sleep(pause).await,
                 NextCall::Poll | NextCall::Continue => {
-                    let pause = BATCH_INTERVAL.saturating_sub(started.elapsed());
                     let _ = timeout(pause, signals.wake.notified()).await;
                 }
             }
         }
+    }
+
+    fn received_bytes(&self, datacenter: &DatacenterName) -> u64 {
+        self.edit(datacenter, |mirror| mirror.received_bytes).unwrap_or_default()
     }
 
     fn is_behind(&self, datacenter: &DatacenterName) -> bool {
@@ -100,7 +129,7 @@ impl CatalogMirror {
     }
 
     fn acl_origin(&self) -> Option<ClusterId> {
-        let state = self.0.config.default_policy.and_then(|_| self.local_state())?;
+        let state = self.0.config.authorizer.default_policy().and_then(|_| self.local_state())?;
         state.federation().acl_origin().cloned()
     }
 
@@ -139,7 +168,7 @@ impl CatalogMirror {
     }
 
     async fn call_feed(&self, to: &DatacenterName, request: &FeedRequest) -> Result<FeedResponse, ForwardError> {
-        if self.0.config.default_policy.is_some() && self.local_state().is_none() {
+        if self.0.config.authorizer.default_policy().is_some() && self.local_state().is_none() {
             // The call would be denied for lack of an ACL origin, and that would discard the cache.
             return Err(ForwardError::Unreachable);
         }
@@ -240,9 +269,10 @@ impl CatalogMirror {
         let is_compressed = request.is_compressed;
         let apply_pages = move || {
             let pages = pages.unpack(is_compressed, bases.len())?;
-            let apply = |((topic, base), page): ((Topic, FollowedSlice), _)| {
+            let apply = |((topic, base), page): ((Topic, FollowedSlice), Option<Bytes>)| {
+                let bytes = page.as_ref().map_or(0, Bytes::len);
                 let next = apply_page(&topic, &base, page);
-                (topic, next)
+                AppliedPage { topic, next, bytes }
             };
             Some(bases.into_iter().zip(pages).map(apply).collect::<Vec<_>>())
         };
@@ -259,7 +289,7 @@ impl CatalogMirror {
         let is_unfinished = changes.is_full
             || slices.len() < request.wanted.len()
             || slices.len() == request.page_bytes / SLICE_BYTES_MIN
-            || slices.iter().any(|(_, next)| next.as_ref().is_some_and(|next| !next.is_complete()));
+            || slices.iter().any(|page| page.next.as_ref().is_some_and(|next| !next.is_complete()));
         match self.store_changes(datacenter, changes, slices, responded_at) {
             NextCall::Poll if is_unfinished => NextCall::Continue,
             next => next,
@@ -271,15 +301,16 @@ impl CatalogMirror {
         &self,
         datacenter: &DatacenterName,
         changes: FeedChanges,
-        slices: Vec<(Topic, Option<FollowedSlice>)>,
+        slices: Vec<AppliedPage>,
         as_of: Instant,
     ) -> NextCall {
         let has_slices = !slices.is_empty();
         let summary_bytes_max = self.0.config.bytes_max / SUMMARY_SHARE_DIVISOR;
         let applied = self.edit(datacenter, |mirror| {
             let mut has_changed = mirror.apply_summaries(changes, as_of);
-            for (topic, next) in slices {
-                has_changed |= mirror.store(topic, next, Instant::now());
+            for AppliedPage { topic, next, bytes } in slices {
+                has_changed |= mirror.store(topic.clone(), next, Instant::now());
+                mirror.count_page(&topic, bytes, Instant::now());
             }
             if mirror.has_diverged {
                 warn!(%datacenter, "the cached services of a remote datacenter differ from their source; starting over");

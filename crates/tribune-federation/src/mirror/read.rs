@@ -4,26 +4,20 @@
 //! not respond in time, the read returns the cached data with its age. Stale data never proves that a name is absent.
 
 use std::cell::Cell;
-use std::collections::HashMap;
-use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use foldhash::fast::FixedState;
 use tokio::time::{Instant, timeout, timeout_at};
 use tribune_core::acl::{Access, DefaultPolicy, Resource, Rule, TokenSecret};
 use tribune_core::federation::RemoteServiceList;
-use tribune_core::state::OutlineCounts;
-use tribune_core::{
-    Authority, AuthorizeError, CallError, DatacenterName, FoundRecords, Index, State, Timestamp, Topic,
-};
+use tribune_core::state::{AccessScope, OutlineCounts};
+use tribune_core::{Authority, AuthorizeError, CallError, DatacenterName, FoundRecords, State, Timestamp, Topic};
 use tribune_rpc::calls::leaderless_error;
 use tribune_rpc::catalog_cache::SliceKey;
 use tribune_rpc::forward::error::ForwardError;
 
 use super::CatalogMirror;
 use super::datacenter::{CONFIRM_AFTER, CURRENT_MAX, DatacenterMirror};
-use crate::exit::tokens::authorize_in;
 use crate::service::WANTED_SLICES_MAX;
 
 /// Maximum wait for a confirmation of cached data, shared by all its readers.
@@ -36,18 +30,8 @@ const FETCH_WAIT: Duration = Duration::from_millis(3500);
 /// are followed by another page do not count.
 const ROUNDS_MAX: usize = 3;
 
-/// Maximum number of resolved tokens that are remembered.
-const AUTHORITIES_MAX: usize = 4096;
-
 /// Interval at which the other servers are told again that a slice is in use. One of them may have been down.
 const SHARE_INTERVAL: Duration = Duration::from_secs(60);
-
-/// The permissions of tokens in other datacenters, as of one index of the local ACLs.
-#[derive(Default)]
-pub(super) struct RemoteAuthorities {
-    acl_index: Index,
-    resolved: HashMap<(DatacenterName, TokenSecret), Authority>,
-}
 
 /// What the cache can tell without waiting.
 enum MirrorLookup<T> {
@@ -247,12 +231,12 @@ impl CatalogMirror {
             mirror.read_at = Some(now);
             if let Some(slice) = mirror.slices.get_mut(topic) {
                 slice.last_use = Some(now);
+                // An unfinished slice may be left to a sibling, which must learn that it has a reader.
+                let is_due = slice.shared_at.is_none_or(|shared| now - shared > SHARE_INTERVAL);
+                if is_due && (slice.content.is_some() || slice.is_unfinished()) && self.share(datacenter, topic) {
+                    slice.shared_at = Some(now);
+                }
                 if let Some(content) = &slice.content {
-                    if slice.shared_at.is_none_or(|shared| now - shared > SHARE_INTERVAL)
-                        && self.share(datacenter, topic)
-                    {
-                        slice.shared_at = Some(now);
-                    }
                     return Some((authorized(content.state(), slice.version), slice.outdated_at));
                 }
             }
@@ -339,7 +323,8 @@ impl CatalogMirror {
         mirror: &DatacenterMirror,
         caller: &Authority,
     ) -> Result<Authority, CallError> {
-        let default = if mirror.cursor.is_some() { mirror.default_policy } else { self.0.config.default_policy };
+        let local = self.0.config.authorizer.default_policy();
+        let default = if mirror.cursor.is_some() { mirror.default_policy } else { local };
         self.authority_in(datacenter, default, caller)
     }
 
@@ -353,25 +338,11 @@ impl CatalogMirror {
     ) -> Result<Authority, CallError> {
         let Some(default) = default else { return Ok(Authority::Anonymous) };
         let state = self.local_state().ok_or_else(leaderless_error)?;
-        let key = (datacenter.clone(), caller.secret().cloned().unwrap_or(TokenSecret::ANONYMOUS));
-        let is_valid = |authority: &&Authority| {
-            let is_over = |expires| Timestamp::from(SystemTime::now()) >= expires;
-            matches!(authority, Authority::Token(it) if it.rights.default_policy() == default && !it.expires.is_some_and(is_over))
-        };
-
-        let acl_index = state.index_of(&Topic::Acl);
-        let mut known = self.0.authorities.lock();
-        if known.acl_index != acl_index || known.resolved.len() >= AUTHORITIES_MAX {
-            *known = RemoteAuthorities { acl_index, resolved: HashMap::new() };
-        }
-        if let Some(authority) = known.resolved.get(&key).filter(is_valid) {
-            return Ok(authority.clone());
-        }
-
-        let is_local = state.acl().token_by_secret(&key.1).is_some_and(|token| token.is_local);
-        let secret = if is_local { &TokenSecret::ANONYMOUS } else { &key.1 };
-        let token = authorize_in(&state, secret, datacenter, default).ok_or(AuthorizeError::UnknownToken)?;
-        Ok(known.resolved.entry(key).insert_entry(Authority::Token(Arc::new(token))).get().clone())
+        let anonymous = TokenSecret::ANONYMOUS;
+        let secret = caller.secret().unwrap_or(&anonymous);
+        let scope = AccessScope { datacenter: datacenter.clone(), default };
+        let now = Timestamp::from(SystemTime::now());
+        Ok(self.0.config.authorizer.resolve_remote(&state, secret, &scope, now).ok_or(AuthorizeError::UnknownToken)?)
     }
 }
 
@@ -382,8 +353,7 @@ impl MirrorHit<AuthorizedSlice> {
         if age.is_some() && matches!(topic, Topic::Node(name) if state.view(&authority).node(name.as_str()).is_none()) {
             return Err(ForwardError::Unreachable.into());
         }
-        let version = Some(with_rights(version, &authority));
-        Ok(FoundRecords { age, version, ..FoundRecords::new(datacenter.clone(), state, authority) })
+        Ok(FoundRecords { age, version: Some(version), ..FoundRecords::new(datacenter.clone(), state, authority) })
     }
 }
 
@@ -401,12 +371,4 @@ fn may_read_every_node(authority: &Authority) -> bool {
     let covers_all = |rule: &Rule| rule.is_prefix && rule.name.is_empty();
     rules.iter().all(|rule| rule.level.includes(Access::Read))
         && (token.rights.default_policy() == DefaultPolicy::Allow || rules.iter().any(covers_all))
-}
-
-/// Combines the version of records with the permissions that decide which of them are visible.
-pub(super) fn with_rights(version: u64, authority: &Authority) -> u64 {
-    match authority {
-        Authority::Token(token) => FixedState::default().hash_one((version, token.rights.digest())),
-        Authority::Unrestricted | Authority::Anonymous | Authority::Bearer(_) => version,
-    }
 }

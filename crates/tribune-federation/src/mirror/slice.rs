@@ -17,6 +17,10 @@ const MEMORY_FACTOR: usize = 4;
 /// The memory for a slice without records, in bytes.
 const EMPTY_BYTES: usize = 2048;
 
+/// The pages of one version make no progress once they exceed this multiple of the slice. An honest source sends a
+/// record again only if it changes during the transfer.
+const TRANSFER_FACTOR_MAX: usize = 4;
+
 /// A slice that is cached, or that was.
 #[derive(Debug, Clone, Default)]
 pub(super) struct CachedSlice {
@@ -24,8 +28,10 @@ pub(super) struct CachedSlice {
     pub(super) content: Option<FollowedSlice>,
     /// A random number that identifies the content.
     pub(super) version: u64,
-    /// The next version, while it takes several pages.
+    /// The next version, while it takes several pages. It is complete only if it is an unconfirmed copy from a sibling.
     pub(super) pending: Option<FollowedSlice>,
+    /// When the first page of the next version arrived, and the bytes of its pages so far.
+    pub(super) transfer: Option<(Instant, usize)>,
     /// Whether changes are fetched. An evicted slice is fetched again only when it is read.
     pub(super) is_followed: bool,
     /// Its memory in bytes when it was evicted, if it was.
@@ -46,6 +52,18 @@ impl CachedSlice {
         self.pending.as_ref().or(self.content.as_ref()).cloned().unwrap_or_default()
     }
 
+    /// Returns whether the next version lacks further pages.
+    pub(super) fn is_unfinished(&self) -> bool {
+        self.pending.as_ref().is_some_and(|pending| !pending.is_complete())
+    }
+
+    /// Returns when the transfer of the next version began, if its pages should have completed it long ago.
+    pub(super) fn looping_since(&self) -> Option<Instant> {
+        let (since, received) = self.transfer?;
+        let size = self.content.iter().chain(&self.pending).map(FollowedSlice::bytes).max()?;
+        (received > TRANSFER_FACTOR_MAX * (EMPTY_BYTES + size)).then_some(since)
+    }
+
     /// Returns the approximate memory in bytes.
     pub(super) fn bytes(&self) -> usize {
         let versions = self.content.iter().chain(&self.pending);
@@ -61,6 +79,7 @@ impl CachedSlice {
                 self.content = Some(next);
                 self.version = rand::random();
                 self.pending = None;
+                self.transfer = None;
                 self.outdated_at = None;
             }
             Some(next) => self.pending = Some(next),
@@ -75,6 +94,7 @@ impl CachedSlice {
     pub(super) fn clear(&mut self) {
         self.content = None;
         self.pending = None;
+        self.transfer = None;
         self.outdated_at = None;
     }
 }

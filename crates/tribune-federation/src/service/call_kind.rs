@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tribune_rpc::calls::{PreparedQueryRequest, SliceRequest, decode_message};
+use tribune_rpc::calls::{LookupRequest, SliceRequest, decode_message};
 use tribune_rpc::forward::request::RequestKind;
 use tribune_rpc::{CallRequest, NodeCall};
 
@@ -12,7 +12,7 @@ use super::FeedRequest;
 pub(crate) fn call_kind(call: NodeCall, body: &[u8]) -> RequestKind {
     call.kind(match call {
         NodeCall::Slice => decode_wait::<SliceRequest>(body),
-        NodeCall::Query => decode_wait::<PreparedQueryRequest>(body),
+        NodeCall::Lookup => decode_wait::<LookupRequest>(body),
         NodeCall::Feed => decode_wait::<FeedRequest>(body),
         _ => None,
     })

@@ -1,58 +1,164 @@
-//! Serves `/rpc/lookup`: a client agent's DNS lookup in other datacenters, from the server's cache.
+//! Serves `/rpc/lookup`: what the caller lacks of the result of a lookup, now or after a change.
 
-use std::hash::BuildHasher;
+use std::time::Duration;
 
-use foldhash::quality::FixedState;
-use http::Response;
-use tribune_core::federation::FederatedRecords;
-use tribune_core::state::{SliceCursor, SliceQuery};
-use tribune_core::{Authority, AuthorizeError, CallError, FoundRecords, RemoteLookup};
-use tribune_rpc::calls::{LookupRequest, LookupResponse, LookupSubject, encode_message};
+use http::{Response, StatusCode};
+use tribune_core::acl::{Access, Resource};
+use tribune_core::lookup::{Lookup, LookupScope, LookupSubject, LookupUpdate};
+use tribune_core::prepared_query::{PreparedQueryDefinition, QueryOrigin, ServiceQuery};
+use tribune_core::state::{SliceChanges, SliceCursor, SliceQuery};
+use tribune_core::{Authority, DatacenterName, FoundRecords, State, Topic, UNKNOWN_INDEX_WAIT_MAX};
+use tribune_net::mark_behind;
+use tribune_rpc::calls::{
+    CallErrorMessage, LookupChanges, LookupRequest, LookupResponse, LookupVersion, WAIT_MAX, encode_message,
+};
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::response_body::RemoteBody;
 
+use super::slice::LARGE_SLICE_BYTES_MIN;
 use super::{RpcService, bounded_response, refuse_caller};
+use crate::resolver::{LookupFailure, LookupOutcome};
+
+/// Where a lookup comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LookupSender {
+    OwnAgent,
+    OtherDatacenter,
+}
+
+/// A result, and what its caller has and may see of it.
+struct LookupDelivery {
+    request: LookupRequest,
+    update: LookupUpdate,
+    version: LookupVersion,
+    /// Whether the caller gets the criteria of the prepared query, if there is one, and selects the instances itself.
+    shares_criteria: bool,
+    /// For another datacenter, this one. It gets only the selected instances of any third.
+    only_whole_service_of: Option<DatacenterName>,
+}
 
 impl RpcService {
     pub(super) async fn handle_lookup(
         &self,
         request: LookupRequest,
         caller: Authority,
+        sender: LookupSender,
     ) -> Result<Response<RemoteBody>, ForwardError> {
-        let found = match &request.subject {
-            LookupSubject::Remote(datacenter, topic) => {
-                let found = self.query_executor.read_remote(datacenter, topic, &caller).await;
-                found.map(|part| FederatedRecords { parts: vec![part], unreachable: Vec::new() })
-            }
-            LookupSubject::Search(search) => self.query_executor.search(search, &caller).await,
-        };
+        if sender == LookupSender::OtherDatacenter && !is_plain_query(&request.lookup) {
+            return Err(ForwardError::refused(StatusCode::FORBIDDEN, "another datacenter may only execute a query"));
+        }
+        let known = request.known.unwrap_or_default().index;
+        let is_unknown = self.discovery.cached(&Topic::Queries, &caller).is_some_and(|it| !it.has_reached(known));
+        let wait_max = if is_unknown { UNKNOWN_INDEX_WAIT_MAX } else { WAIT_MAX };
+        let wait = Duration::from_millis(request.wait_ms).min(wait_max);
+        let (outcome, caller) =
+            match self.resolver.resolve_when_changed(&request.lookup, request.known, wait, caller).await {
+                Ok(resolved) => resolved,
+                Err(LookupFailure::QueryToken) => return Err(ForwardError::unknown_query_token()),
+                Err(failure) => return refuse_caller(failure.into()),
+            };
 
-        let response = match (self.authorizer.renew(&caller).await, found) {
-            (Err(error @ AuthorizeError::UnknownToken), _) => return refuse_caller(error),
-            (Ok(renewed), Ok(found)) if renewed == caller => build_response(&request, found),
-            (_, Err(CallError::Refused(reason) | CallError::Denied(reason))) => LookupResponse::Unknown(reason),
-            (_, Err(error)) => LookupResponse::Unavailable(error.reason().to_owned()),
-            (_, Ok(_)) => LookupResponse::Unavailable("the caller's permissions have changed: retry".to_owned()),
-        };
-        bounded_response(encode_message(&response)?)
+        let LookupOutcome { update, version, .. } = outcome;
+        // The result of another datacenter's query has only what that datacenter has shared.
+        let shares_criteria = !request.lookup.scope.is_local(&self.own)
+            || update.query().is_none_or(|query| may_share_criteria(query, &request.lookup, &caller));
+        let only_whole_service_of = (sender == LookupSender::OtherDatacenter).then(|| self.own.clone());
+        let delivery = LookupDelivery { request, update, version, shares_criteria, only_whole_service_of };
+        let mut response = delivery.encode().await?;
+        if is_unknown && version.index < known {
+            mark_behind(&mut response);
+        }
+        Ok(response)
     }
 }
 
-fn build_response(request: &LookupRequest, found: FederatedRecords) -> LookupResponse {
-    let FederatedRecords { parts, unreachable } = found;
-    let versions: Vec<_> = parts.iter().map(|it| (&it.datacenter, it.version.unwrap_or_else(rand::random))).collect();
-    let version = FixedState::default().hash_one(versions);
+impl LookupDelivery {
+    async fn encode(self) -> Result<Response<RemoteBody>, ForwardError> {
+        let is_large = self.has_changes() && self.update.records.parts.iter().any(|part| self.is_large(part));
+        let encode = move || encode_message(&Ok::<_, CallErrorMessage>(self.into_response()));
+        bounded_response(match is_large {
+            true => tokio::task::spawn_blocking(encode).await.unwrap_or(Err(ForwardError::Unreachable))?,
+            false => encode()?,
+        })
+    }
 
-    let topic = request.subject.topic();
-    let nothing = SliceCursor::default();
-    let changes_of = |part: &FoundRecords| {
+    fn has_changes(&self) -> bool {
+        self.request.known != Some(self.version) || self.request.cursors.iter().any(|(_, it)| it.wants_checksum)
+    }
+
+    fn topic(&self) -> Option<Topic> {
+        self.request.lookup.subject.topic(self.update.query().map(|query| &**query))
+    }
+
+    /// Returns the position from which a part continues, or `None` if it is sent as the instances that a query selects.
+    fn cursor(&self, part: &FoundRecords) -> Option<SliceCursor> {
+        let is_shown = self.only_whole_service_of.as_ref().is_none_or(|own| *own == part.datacenter);
         // Records without a version, such as Consul's, have no history to continue.
-        let known = request.cursors.iter().find(|(name, _)| *name == part.datacenter && part.version.is_some());
-        let cursor = known.map_or(&nothing, |(_, cursor)| cursor);
-        part.state.view(&part.authority).slice_changes(SliceQuery::new(&topic, cursor))
-    };
-    let is_wanted = request.known != Some(version) || request.cursors.iter().any(|(_, it)| it.wants_checksum);
-    let changes = is_wanted.then(|| parts.iter().map(changes_of).collect());
-    let parts = parts.into_iter().map(|part| (part.datacenter, part.age)).collect();
-    LookupResponse::Found { version, parts, changes, unreachable }
+        let known = self.request.cursors.iter().find(|(name, _)| *name == part.datacenter && part.version.is_some());
+        (self.shares_criteria && is_shown).then(|| known.map(|(_, cursor)| cursor.clone()).unwrap_or_default())
+    }
+
+    fn is_large(&self, part: &FoundRecords) -> bool {
+        let Some(topic) = self.topic() else { return false };
+        let view = part.state.view(&part.authority);
+        !self.cursor(part).is_some_and(|cursor| view.reads_only_changes(SliceQuery::new(&topic, &cursor)))
+            && part.state.estimated_bytes(&topic, LARGE_SLICE_BYTES_MIN) >= LARGE_SLICE_BYTES_MIN
+    }
+
+    fn changes_of(&self, part: &FoundRecords) -> SliceChanges {
+        let view = part.state.view(&part.authority);
+        match (self.topic(), self.cursor(part), &part.query) {
+            (Some(topic), Some(cursor), _) => view.slice_changes(SliceQuery::new(&topic, &cursor)),
+            (_, _, Some(query)) => SliceChanges::whole(view.prepared_query_slice(&query.service, &self.origin())),
+            _ => SliceChanges::whole(State::default().view(&part.authority).slice(&Topic::Queries)),
+        }
+    }
+
+    fn origin(&self) -> QueryOrigin {
+        match &self.request.lookup.subject {
+            LookupSubject::Query(_, origin) => origin.clone(),
+            _ => QueryOrigin::default(),
+        }
+    }
+
+    fn into_response(self) -> LookupResponse {
+        let changes = self.has_changes().then(|| LookupChanges {
+            slices: self.update.records.parts.iter().map(|part| self.changes_of(part)).collect(),
+            query: self.update.query().map(|query| shown_definition(query, self.shares_criteria)),
+            service_names: self.update.service_names.iter().map(ToString::to_string).collect(),
+            denial: self.update.denial.clone(),
+        });
+        let records = self.update.records;
+        let parts = records.parts.into_iter().map(|part| (part.datacenter, part.age)).collect();
+        LookupResponse { version: self.version, parts, unreachable: records.unreachable, changes }
+    }
+}
+
+fn is_plain_query(lookup: &Lookup) -> bool {
+    matches!(lookup.subject, LookupSubject::Query(..)) && lookup.scope == LookupScope::Default && !lookup.with_fallbacks
+}
+
+/// Returns whether a caller may follow the whole service of a query. With its own token, a query shows only what it
+/// selects. Its criteria require `query:read`, which executing it does not, and its order needs coordinates.
+fn may_share_criteria(query: &PreparedQueryDefinition, lookup: &Lookup, caller: &Authority) -> bool {
+    let is_unsorted = query.service.near.is_empty() || lookup.with_fallbacks;
+    let Authority::Token(token) = caller else { return is_unsorted };
+    let is_readable = query.is_unnamed() || token.rights.allows(Resource::Query, &query.name, Access::Read);
+    is_unsorted && is_readable && query.token.is_empty()
+}
+
+/// Returns the fields of a query that a caller needs to order the instances and, if it does so itself, to select them.
+fn shown_definition(query: &PreparedQueryDefinition, with_criteria: bool) -> PreparedQueryDefinition {
+    let ServiceQuery { service, near, ignore_check_ids, only_passing, tags, node_meta, service_meta, connect, .. } =
+        query.service.clone();
+    let mut service = ServiceQuery { service, near, ignore_check_ids, ..ServiceQuery::default() };
+    if with_criteria {
+        service = ServiceQuery { only_passing, tags, node_meta, service_meta, connect, ..service };
+    }
+    PreparedQueryDefinition {
+        service,
+        dns_ttl: query.dns_ttl.clone(),
+        dns_ttl_span: query.dns_ttl_span,
+        ..PreparedQueryDefinition::default()
+    }
 }

@@ -13,7 +13,7 @@ use tribune_rpc::forward::response_body::RemoteBody;
 use super::{RpcService, bounded_response, refuse_caller, result_response};
 
 /// Estimated size from which a whole slice is encoded where it does not delay other requests.
-const LARGE_SLICE_BYTES_MIN: usize = 64 << 10;
+pub(super) const LARGE_SLICE_BYTES_MIN: usize = 64 << 10;
 
 impl RpcService {
     pub(super) async fn handle_slice(

@@ -10,13 +10,13 @@ use http::Request;
 use http_body_util::Full;
 use tokio::time::{Instant, sleep};
 use tribune_core::config_entry::{ConfigChange, ConfigContent, ConfigEntry, SamenessGroup};
-use tribune_core::dns::DnsSubject;
 use tribune_core::federation::{CacheProblem, DatacenterTrust, RemoteCatalogs};
+use tribune_core::lookup::{Lookup, LookupScope, LookupSubject, Resolver};
 use tribune_core::{
     AgentCommand, Authority, Catalog, Command, Deregistration, DeregistrationTarget, FoldedName, NoAccessControl,
     NodeName, ReadConsistency, State, Topic,
 };
-use tribune_federation::{MirrorConfig, PreparedQueryExecutor, RpcService};
+use tribune_federation::{MirrorConfig, RpcService, ServerResolver};
 use tribune_rpc::{CatalogCacheConfig, Uplink};
 
 use crate::mirror::{MemoryMirrorStore, RunningMirror, config, is_unknown, partition, start, world};
@@ -25,10 +25,10 @@ use crate::world::{FakeStore, Link, World, dc, no_leader, registration};
 const SECOND: Duration = Duration::from_secs(1);
 
 /// The most that one change may cost a subscriber.
-const CHANGE_BYTES_MAX: u64 = 4000;
+pub(crate) const CHANGE_BYTES_MAX: u64 = 4000;
 
 /// Registers instances of `large`, each with about `bytes` of metadata, on `nodes` nodes.
-fn register_large(store: &FakeStore, instances: usize, nodes: usize, bytes: usize) {
+pub(crate) fn register_large(store: &FakeStore, instances: usize, nodes: usize, bytes: usize) {
     for number in 0..instances {
         let AgentCommand::Register(mut registration) = registration("large", &format!("n{}", number % nodes)) else {
             unreachable!()
@@ -69,11 +69,11 @@ async fn a_change_crosses_the_wan_and_reaches_an_agent_without_the_rest_of_its_s
         // Pages from a datacenter that is not trusted are not compressed.
         world.topology("shop-1").set_trust("hub", DatacenterTrust::Unadmitted);
         let shop = start(&world, config());
-        let lookup = uplink(&world, &shop).remote_lookup();
-        let subject = DnsSubject::Service { name: "large".into(), tag: None, connect: false, port: None };
+        let agent = uplink(&world, &shop, &Arc::default()).catalog();
+        let lookup = Lookup::new(LookupSubject::Service(FoldedName::new("large")), LookupScope::of(&dc("hub")));
         let count = async || {
-            let found = lookup.fetch(&dc("hub"), &subject, &Default::default(), &Authority::Anonymous).await;
-            count_large(&found.unwrap().state)
+            let found = agent.resolve(&lookup, &Authority::Anonymous).await;
+            count_large(&found.unwrap().parts[0].state)
         };
         assert_eq!(count().await, 500);
         sleep(5 * SECOND).await;
@@ -87,10 +87,10 @@ async fn a_change_crosses_the_wan_and_reaches_an_agent_without_the_rest_of_its_s
 }
 
 /// Returns the uplink of a client agent whose server has this mirror.
-fn uplink(world: &World, shop: &RunningMirror) -> Uplink {
-    let home = Arc::new(FakeStore::default());
-    let executor = PreparedQueryExecutor::with_failover(dc("agents"), home.clone(), shop.mirror.clone());
-    let rpc = RpcService::new(Arc::new(NoAccessControl), dc("agents"), home, None).with_query_executor(executor);
+pub(crate) fn uplink(world: &World, shop: &RunningMirror, home: &Arc<FakeStore>) -> Uplink {
+    let resolver =
+        ServerResolver::new(dc("agents"), home.clone(), Arc::new(NoAccessControl)).with_mirror(shop.mirror.clone());
+    let rpc = RpcService::new(Arc::new(NoAccessControl), dc("agents"), home.clone(), None).with_resolver(resolver);
     world.put("agents", "server", move |request: Request<Bytes>| {
         let rpc = rpc.clone();
         async move { rpc.handle_call(request.map(Full::new)).await }
@@ -202,6 +202,24 @@ async fn an_idle_watcher_of_all_datacenters_causes_no_calls() {
         began.elapsed().as_secs()
     };
     assert_eq!(tokio::join!(wait, change).0, 100);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_of_distances_does_not_wake_a_watcher_of_all_datacenters() {
+    let (world, hub) = world();
+    world.put_server("other", "other", hub, axum::Router::new());
+    let shop = start(&world, config());
+    for name in ["hub", "other"] {
+        assert_eq!(shop.count_as(name, "web", &Authority::Anonymous).await, Ok((1, None)));
+    }
+    sleep(SECOND).await;
+
+    let reorder = async {
+        sleep(10 * SECOND).await;
+        world.topology("shop-1").is_reversed.store(true, Ordering::Relaxed);
+    };
+    let wait = tokio::time::timeout(60 * SECOND, shop.mirror.wait_without_polling(shop.mirror.generation()));
+    assert!(tokio::join!(wait, reorder).0.is_err());
 }
 
 #[tokio::test(start_paused = true)]

@@ -15,9 +15,8 @@ use http_body_util::{BodyExt, StreamBody};
 use tokio::time::{sleep, timeout};
 use tribune_api::{EntrySettings, OriginAgent, WriterAddress};
 use tribune_core::acl::TokenSecret;
-use tribune_core::dns::DnsSubject;
-use tribune_core::{Authority, NodeName, RemoteLookup};
-use tribune_federation::{PreparedQueryExecutor, forward_to_consul};
+use tribune_core::{Authority, NodeName};
+use tribune_federation::{ServerResolver, forward_to_consul};
 use tribune_net::remote_body;
 
 use crate::tokens::{put_reader, start_mirror, with_token};
@@ -65,10 +64,11 @@ async fn no_secret_leaves_for_an_untrusted_datacenter() {
     let home = Arc::new(FakeStore::default());
     put_reader(&home, 1, "canary", &[], false);
     let running = start_mirror(&world, &home);
-    let executor = PreparedQueryExecutor::with_failover(dc("dc1"), home, running.mirror.clone());
+    let resolver = ServerResolver::new(dc("dc1"), home, Arc::new(tribune_core::NoAccessControl))
+        .with_mirror(running.mirror.clone());
     let caller = Authority::Bearer(TokenSecret::new("canary"));
-    let found = executor.fetch(&dc("edge"), &DnsSubject::Query("any".into()), &Default::default(), &caller).await;
-    assert!(found.is_err() && world.sent().iter().any(|sent| sent.uri.starts_with("/rpc/query")));
+    let found = crate::mirror::execute(&resolver, "edge", "any", &caller).await;
+    assert!(found.is_err() && world.sent().iter().any(|sent| sent.uri.starts_with("/rpc/lookup")));
     for sent in world.sent() {
         assert!(!sent.uri.contains("canary") && sent.headers.values().all(|value| value != "canary"), "{sent:?}");
     }

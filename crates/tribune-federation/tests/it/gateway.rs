@@ -358,19 +358,19 @@ fn endless_body() -> Body {
 #[tokio::test(start_paused = true)]
 async fn every_call_refuses_other_callers_before_reading_its_body() {
     use DatacenterTrust::{Restricted, Trusted, Unadmitted};
-    use NodeCall::{AclCopy, AclVersion, Feed, Ping, Prefetch, Query, Slice};
+    use NodeCall::{AclCopy, AclVersion, Feed, Lookup, Ping, Prefetch, Slice, SliceCopy};
 
     let world = World::default();
     let gateway = slow_gateway(&world);
     for (via, trust, allowed) in [
         ("dc9", Trusted, vec![]),
-        ("dc2", Trusted, vec![Prefetch]),
+        ("dc2", Trusted, vec![Prefetch, SliceCopy]),
         ("dc1", Restricted, vec![Ping, Slice, Feed, AclCopy]),
         ("dc1,dc3", Restricted, vec![Ping, Slice, Feed, AclCopy]),
         ("dc3,dc1", Restricted, vec![]),
-        ("dc1", Unadmitted, vec![Ping, Slice, Feed, AclCopy, Query]),
-        ("dc3,dc1", Unadmitted, vec![Ping, Slice, Feed, AclCopy, Query]),
-        ("dc1", Trusted, vec![Ping, Slice, Feed, AclCopy, Query, AclVersion]),
+        ("dc1", Unadmitted, vec![Ping, Slice, Feed, AclCopy, Lookup]),
+        ("dc3,dc1", Unadmitted, vec![Ping, Slice, Feed, AclCopy, Lookup]),
+        ("dc1", Trusted, vec![Ping, Slice, Feed, AclCopy, Lookup, AclVersion]),
     ] {
         world.topology("dc2").set_trust("dc1", trust);
         for call in NodeCall::ALL {

@@ -10,13 +10,11 @@ use axum::Router;
 use axum::body::Body;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
-use tribune_core::dns::DnsSubject;
-use tribune_core::federation::{DatacenterTrust, RemoteCatalogs};
-use tribune_core::{
-    Authority, CallError, DatacenterName, FoldedName, FoundRecords, Index, NoAccessControl, State, Topic,
-};
+use tribune_core::federation::{DatacenterTrust, FederatedRecords, RemoteCatalogs, SearchScope};
+use tribune_core::lookup::{Lookup, LookupPlan, LookupScope, LookupSubject, Resolver};
+use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, NoAccessControl, State, Topic};
 use tribune_federation::{CatalogMirror, DcLayer, Forwarder, MirrorConfig, MirrorStore};
-use tribune_rpc::calls::{CallErrorMessage, PreparedQueryResponse, QueryResultVersion, encode_message};
+use tribune_rpc::calls::{CallErrorMessage, LookupChanges, LookupResponse, encode_message};
 use tribune_rpc::forward::response_body::full_body;
 
 use crate::restriction::export;
@@ -118,6 +116,28 @@ pub(crate) fn is_unknown<T>(result: Result<T, CallError>) -> bool {
     matches!(result, Err(CallError::NotSent(_) | CallError::Unknown(_)))
 }
 
+/// Reads a service in all trusted datacenters.
+pub(crate) async fn read_union(mirror: &CatalogMirror, local: FoundRecords, service: &str) -> FederatedRecords {
+    let scope = LookupScope::Search(SearchScope::All);
+    let plan = LookupPlan::for_service(local, &FoldedName::new(service), &scope, Some(mirror)).unwrap();
+    plan.run(Some(mirror), &|_| true).await
+}
+
+/// Returns the lookup of a prepared query of a datacenter.
+pub(crate) fn query_lookup(datacenter: &str, name: &str) -> Lookup {
+    Lookup::new(LookupSubject::Query(FoldedName::new(name), Default::default()), LookupScope::of(&dc(datacenter)))
+}
+
+/// Executes a prepared query of a datacenter.
+pub(crate) async fn execute(
+    resolver: &dyn Resolver,
+    datacenter: &str,
+    name: &str,
+    caller: &Authority,
+) -> Result<FoundRecords, CallError> {
+    resolver.resolve(&query_lookup(datacenter, name), caller).await.map(|mut records| records.parts.remove(0))
+}
+
 #[tokio::test(start_paused = true)]
 async fn changes_arrive_over_one_call_without_a_token() {
     let (world, hub) = world();
@@ -199,10 +219,10 @@ async fn a_failover_does_not_wait_for_a_leaderless_member_without_the_service() 
     sleep(5 * SECOND).await;
 
     let local = FoundRecords::new(dc("shop-1"), Arc::default(), Authority::anonymous());
-    let order = [dc("hub"), dc("office")];
     let service = FoldedName::new("api");
-    let has_instances = |found: &FoundRecords| found.state.view(&found.authority).instances("api").next().is_some();
-    let records = timeout(SECOND, shop.mirror.first_match(&local, &order, &service, &has_instances)).await.unwrap();
+    let mut plan = LookupPlan::for_service(local, &service, &LookupScope::Default, None).unwrap();
+    plan.order = vec![dc("hub"), dc("office")];
+    let records = timeout(SECOND, plan.run(Some(&shop.mirror), &|found| plan.matches(found))).await.unwrap();
     assert_eq!(records.parts[0].datacenter, dc("office"));
     assert_eq!(records.unreachable, [dc("hub")]);
 }
@@ -323,7 +343,7 @@ async fn wildcards_cover_only_trusted_datacenters() {
         [(DatacenterTrust::Trusted, 1), (DatacenterTrust::Unadmitted, 0), (DatacenterTrust::Restricted, 0)]
     {
         world.topology("shop-1").set_trust("hub", trust);
-        assert_eq!(shop.mirror.union(&local, &FoldedName::new("web")).await.parts.len(), 1 + covered);
+        assert_eq!(read_union(&shop.mirror, local.clone(), "web").await.parts.len(), 1 + covered);
         assert_eq!(shop.mirror.nearest().len(), covered);
         assert_eq!(shop.mirror.members(), [dc("hub")]);
         assert_eq!(shop.count("web").await, Ok((1, None)));
@@ -355,15 +375,15 @@ async fn only_a_trusted_datacenter_answers_a_query_in_the_name_of_another() {
     for (trust, expected) in [(DatacenterTrust::Trusted, "hub"), (DatacenterTrust::Restricted, "edge")] {
         let (world, _) = world();
         world.put("edge", "edge", |_| async {
-            let mark = QueryResultVersion { index: Index(1), elsewhere: None, context: Index(0), is_stale: false };
             let records = State::default().view(&Authority::Unrestricted).slice(&Topic::Queries);
-            let result = PreparedQueryResponse { mark, query: None, datacenter: dc("hub"), records, age: None };
+            let slices = vec![tribune_core::state::SliceChanges::whole(records)];
+            let changes = Some(LookupChanges { slices, ..LookupChanges::default() });
+            let result = LookupResponse { parts: vec![(dc("hub"), None)], changes, ..LookupResponse::default() };
             http::Response::new(full_body(encode_message(&Ok::<_, CallErrorMessage>(result)).unwrap()))
         });
         world.topology("shop-1").set_trust("edge", trust);
         let cache = world.forwarder("shop-1").catalog_cache(Default::default());
-        let subject = DnsSubject::Query("any".into());
-        let found = cache.fetch(&dc("edge"), &subject, &Default::default(), &Authority::anonymous()).await.unwrap();
+        let found = execute(&cache.catalog(dc("shop-1")), "edge", "any", &Authority::anonymous()).await.unwrap();
         assert_eq!(found.datacenter, dc(expected));
     }
 }

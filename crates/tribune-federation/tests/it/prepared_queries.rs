@@ -9,13 +9,13 @@ use bytes::Bytes;
 use http::Request;
 use http_body_util::Full;
 use tokio::time::Instant;
-use tribune_core::dns::DnsSubject;
+use tribune_core::lookup::Resolver;
 use tribune_core::prepared_query::{PreparedQueryDefinition, QueryTemplateSpec, ServiceQuery};
-use tribune_core::{Authority, CallError, Command, DatacenterName, FoundRecords, NodeName, RemoteLookup};
-use tribune_federation::{MirrorConfig, PreparedQueryExecutor, RpcService};
+use tribune_core::{Authority, CallError, Command, DatacenterName, FoundRecords, NoAccessControl, NodeName};
+use tribune_federation::{MirrorConfig, RpcService, ServerResolver};
 use tribune_rpc::Uplink;
 
-use crate::mirror::RunningMirror;
+use crate::mirror::{RunningMirror, query_lookup};
 use crate::topology::direct_route;
 use crate::world::{FakeStore, Link, World, dc, ok_response};
 
@@ -45,7 +45,7 @@ fn put(query: PreparedQueryDefinition, is_new: bool) -> Command {
 struct Federation {
     world: World,
     stores: [Arc<FakeStore>; 3],
-    executor: PreparedQueryExecutor,
+    resolver: ServerResolver,
     _mirror: RunningMirror,
 }
 
@@ -67,20 +67,21 @@ impl Federation {
         local_store.apply(&put(query("q", &["dc2", "dc3"]), true));
 
         let running = RunningMirror::start(MirrorConfig::new(dc("dc1")), local_store.clone(), forwarder);
-        let executor = PreparedQueryExecutor::with_failover(dc("dc1"), local_store, running.mirror.clone());
-        Self { world, stores, executor, _mirror: running }
+        let resolver =
+            ServerResolver::new(dc("dc1"), local_store, Arc::new(NoAccessControl)).with_mirror(running.mirror.clone());
+        Self { world, stores, resolver, _mirror: running }
     }
 
     /// The kept slices of a client agent of dc1.
-    fn agent(&self) -> Arc<dyn RemoteLookup> {
+    fn agent(&self) -> Arc<dyn Resolver> {
         let rpc = RpcService::new(
-            Arc::new(tribune_core::NoAccessControl),
+            Arc::new(NoAccessControl),
             dc("dc1"),
             self.stores[0].clone(),
             Some(self.world.forwarder("dc1")),
         );
 
-        let rpc = rpc.with_query_executor(self.executor.clone());
+        let rpc = rpc.with_resolver(self.resolver.clone());
         self.world.put("dc1-agents", "server", move |request: Request<Bytes>| {
             let rpc = rpc.clone();
             async move { rpc.handle_call(request.map(Full::new)).await }
@@ -89,7 +90,7 @@ impl Federation {
         let agent = NodeName::new("agent-1").unwrap();
         let transport = self.world.transport("dc1");
         let discovery = self.world.discovery("dc1-agents");
-        Uplink::new(dc("dc1-agents"), agent, transport, discovery, Default::default()).remote_lookup()
+        Arc::new(Uplink::new(dc("dc1-agents"), agent, transport, discovery, Default::default()).catalog())
     }
 
     fn remove(&self, at: usize, node: &str) {
@@ -105,19 +106,19 @@ fn summarize(records: &FoundRecords) -> (DatacenterName, usize) {
     (records.datacenter.clone(), records.state.view(&authority).instances("web").count())
 }
 
-fn peek(lookup: &dyn RemoteLookup, datacenter: &str, name: &str) -> Option<FoundRecords> {
-    lookup.cached(&dc(datacenter), &DnsSubject::Query(name.into()), &Default::default(), &Authority::anonymous())
+fn peek(lookup: &dyn Resolver, datacenter: &str, name: &str) -> Option<FoundRecords> {
+    lookup.cached(&query_lookup(datacenter, name), &Authority::anonymous())?.parts.pop()
 }
 
-async fn execute(lookup: &dyn RemoteLookup, datacenter: &str, name: &str) -> Result<FoundRecords, CallError> {
-    lookup.fetch(&dc(datacenter), &DnsSubject::Query(name.into()), &Default::default(), &Authority::anonymous()).await
+async fn execute(lookup: &dyn Resolver, datacenter: &str, name: &str) -> Result<FoundRecords, CallError> {
+    crate::mirror::execute(lookup, datacenter, name, &Authority::anonymous()).await
 }
 
-async fn find(executor: &PreparedQueryExecutor, name: &str) -> Result<(DatacenterName, usize), CallError> {
-    execute(executor, "dc1", name).await.map(|records| summarize(&records))
+async fn find(resolver: &ServerResolver, name: &str) -> Result<(DatacenterName, usize), CallError> {
+    execute(resolver, "dc1", name).await.map(|records| summarize(&records))
 }
 
-async fn lookup_query(slices: &Arc<dyn RemoteLookup>, name: &str) -> Result<(DatacenterName, usize), CallError> {
+async fn lookup_query(slices: &Arc<dyn Resolver>, name: &str) -> Result<(DatacenterName, usize), CallError> {
     execute(&**slices, "dc1-agents", name).await.map(|records| summarize(&records))
 }
 
@@ -131,23 +132,23 @@ fn is_unsure<T>(found: Result<T, CallError>) -> bool {
 async fn query_fails_on_server_without_data() {
     let it = Federation::new();
     it.stores[0].is_blank.store(true, Ordering::Relaxed);
-    assert!(peek(&it.executor, "dc1", "q").is_none());
-    assert!(is_unsure(find(&it.executor, "q").await));
+    assert!(peek(&it.resolver, "dc1", "q").is_none());
+    assert!(is_unsure(find(&it.resolver, "q").await));
     assert!(is_unsure(lookup_query(&it.agent(), "q").await));
 }
 
 #[tokio::test(start_paused = true)]
 async fn failover_picks_first_datacenter_with_instances() {
     let it = Federation::new();
-    assert!(peek(&it.executor, "dc1", "q").is_none(), "the cache starts empty");
-    assert_eq!(find(&it.executor, "q").await, Ok((dc("dc1"), 0)), "no datacenter has instances");
-    assert!(execute(&it.executor, "dc1", "other").await.unwrap().query.is_none());
+    assert!(peek(&it.resolver, "dc1", "q").is_none(), "the cache starts empty");
+    assert_eq!(find(&it.resolver, "q").await, Ok((dc("dc1"), 0)), "no datacenter has instances");
+    assert!(execute(&it.resolver, "dc1", "other").await.unwrap().query.is_none());
 
     it.stores[2].register("web", "c1");
     tokio::time::sleep(SOON).await;
-    assert_eq!(find(&it.executor, "q").await, Ok((dc("dc3"), 1)));
+    assert_eq!(find(&it.resolver, "q").await, Ok((dc("dc3"), 1)));
     assert_eq!(
-        summarize(&peek(&it.executor, "dc1", "q").unwrap()),
+        summarize(&peek(&it.resolver, "dc1", "q").unwrap()),
         (dc("dc3"), 1),
         "confirmed data needs no remote call"
     );
@@ -155,10 +156,10 @@ async fn failover_picks_first_datacenter_with_instances() {
     it.stores[1].register("web", "b1");
     it.stores[1].register("web", "b2");
     tokio::time::sleep(SOON).await;
-    assert_eq!(find(&it.executor, "q").await, Ok((dc("dc2"), 2)));
+    assert_eq!(find(&it.resolver, "q").await, Ok((dc("dc2"), 2)));
 
     it.stores[0].register("web", "a1");
-    assert_eq!(summarize(&peek(&it.executor, "dc1", "Q").unwrap()), (dc("dc1"), 1));
+    assert_eq!(summarize(&peek(&it.resolver, "dc1", "Q").unwrap()), (dc("dc1"), 1));
     let sent = it.world.sent();
     assert!(sent.iter().all(|sent| sent.to == "home" || sent.uri.starts_with("/rpc/feed")), "{sent:?}");
 }
@@ -169,14 +170,14 @@ async fn silent_datacenter_delays_only_first_query() {
     it.stores[2].register("web", "c1");
     it.world.link("dc2", Link::Cut);
     let started = Instant::now();
-    assert_eq!(find(&it.executor, "q").await, Ok((dc("dc3"), 1)));
+    assert_eq!(find(&it.resolver, "q").await, Ok((dc("dc3"), 1)));
     assert!(started.elapsed() <= Duration::from_secs(4), "{:?}", started.elapsed());
 
     it.world.topology("dc1").set_relays("dc2", &[]);
-    assert_eq!(find(&it.executor, "q").await, Ok((dc("dc3"), 1)));
+    assert_eq!(find(&it.resolver, "q").await, Ok((dc("dc3"), 1)));
     for _ in 0..10 {
         let started = Instant::now();
-        assert_eq!(summarize(&peek(&it.executor, "dc1", "q").unwrap()), (dc("dc3"), 1));
+        assert_eq!(summarize(&peek(&it.resolver, "dc1", "q").unwrap()), (dc("dc3"), 1));
         assert_eq!(started.elapsed(), Duration::ZERO);
     }
 
@@ -187,34 +188,34 @@ async fn silent_datacenter_delays_only_first_query() {
     tokio::time::sleep(Duration::from_secs(1)).await;
 
     let started = Instant::now();
-    assert_eq!(execute(&it.executor, "dc1", "other").await.unwrap().datacenter, dc("dc3"));
+    assert_eq!(execute(&it.resolver, "dc1", "other").await.unwrap().datacenter, dc("dc3"));
     assert!(started.elapsed() < Duration::from_millis(100), "{:?}", started.elapsed());
     // The unreachable datacenter may have instances, so the result is unknown rather than empty.
     it.remove(2, "c1");
     tokio::time::sleep(SOON).await;
 
     let started = Instant::now();
-    assert!(is_unsure(find(&it.executor, "q").await));
+    assert!(is_unsure(find(&it.resolver, "q").await));
     assert!(started.elapsed() <= Duration::from_secs(3), "{:?}", started.elapsed());
     it.stores[1].register("web", "b1");
     it.world.link("dc2", Link::Up(Duration::from_millis(1)));
     it.world.topology("dc1").set_route("dc2", direct_route("dc2"));
     tokio::time::sleep(Duration::from_secs(10)).await;
-    assert_eq!(find(&it.executor, "q").await, Ok((dc("dc2"), 1)));
+    assert_eq!(find(&it.resolver, "q").await, Ok((dc("dc2"), 1)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn cache_of_unreachable_datacenter_is_last_resort() {
     let it = Federation::new();
     it.stores[1].register("web", "b1");
-    assert_eq!(find(&it.executor, "q").await, Ok((dc("dc2"), 1)));
+    assert_eq!(find(&it.resolver, "q").await, Ok((dc("dc2"), 1)));
     it.world.link("dc2", Link::Closed);
     it.stores[2].register("web", "c1");
     tokio::time::sleep(Duration::from_secs(45)).await;
-    assert_eq!(find(&it.executor, "q").await, Ok((dc("dc3"), 1)));
+    assert_eq!(find(&it.resolver, "q").await, Ok((dc("dc3"), 1)));
     it.remove(2, "c1");
     tokio::time::sleep(SOON).await;
-    assert_eq!(find(&it.executor, "q").await, Ok((dc("dc2"), 1)));
+    assert_eq!(find(&it.resolver, "q").await, Ok((dc("dc2"), 1)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -247,7 +248,7 @@ async fn client_agent_executes_on_servers_and_watches_result() {
     tokio::time::sleep(Duration::from_millis(100)).await;
     known(("dc1", 0));
     tokio::time::sleep(Duration::from_secs(20)).await;
-    assert!(it.world.sent().iter().skip(before).filter(|sent| sent.uri.starts_with("/rpc/query")).count() <= 2);
+    assert!(it.world.sent().iter().skip(before).filter(|sent| sent.uri.starts_with("/rpc/lookup")).count() <= 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -280,21 +281,21 @@ async fn remote_query_executes_in_its_datacenter() {
     let it = Federation::new();
     it.stores[1].apply(&put(query("theirs", &[]), true));
     it.stores[1].register("web", "b1");
-    let records = execute(&it.executor, "dc2", "theirs").await.unwrap();
+    let records = execute(&it.resolver, "dc2", "theirs").await.unwrap();
     assert_eq!(summarize(&records), (dc("dc2"), 1));
-    assert!(matches!(execute(&it.executor, "dc9", "theirs").await, Err(CallError::Refused(_))));
+    assert!(matches!(execute(&it.resolver, "dc9", "theirs").await, Err(CallError::Refused(_))));
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_unknown_datacenter_in_a_failover_is_unreachable() {
     let it = Federation::new();
     it.stores[0].apply(&put(query("early", &["dc9", "dc3"]), true));
-    let alone = PreparedQueryExecutor::new(dc("dc1"), it.stores[0].clone());
+    let alone = ServerResolver::new(dc("dc1"), it.stores[0].clone(), Arc::new(NoAccessControl));
     assert!(is_unsure(find(&alone, "early").await));
-    assert!(is_unsure(find(&it.executor, "early").await));
+    assert!(is_unsure(find(&it.resolver, "early").await));
     assert!(is_unsure(lookup_query(&it.agent(), "early").await));
 
     it.stores[2].register("web", "c1");
     tokio::time::sleep(SOON).await;
-    assert_eq!(find(&it.executor, "early").await, Ok((dc("dc3"), 1)));
+    assert_eq!(find(&it.resolver, "early").await, Ok((dc("dc3"), 1)));
 }

@@ -13,15 +13,13 @@ use tribune_core::acl::{
     AccessLevel, AclChange, AclId, AclKey, AclObject, AclPolicy, AclToken, DatacenterAdmission, DefaultPolicy, Grants,
     Resource, Rule, TokenSecret,
 };
-use tribune_core::dns::DnsSubject;
 use tribune_core::federation::{DatacenterTrust, FederationChange};
 use tribune_core::prepared_query::{PreparedQueryDefinition, ServiceQuery};
 use tribune_core::state::AccessScope;
 use tribune_core::{
-    Authority, AuthorizeError, Authorizer, CallError, Catalog, Command, FoldedName, ReadConsistency, RemoteLookup,
-    Timestamp, Topic,
+    Authority, AuthorizeError, Authorizer, CallError, Catalog, Command, FoldedName, ReadConsistency, Timestamp, Topic,
 };
-use tribune_federation::{DcLayer, Forwarder, MirrorConfig, PreparedQueryExecutor, RpcService};
+use tribune_federation::{DcLayer, Forwarder, MirrorConfig, RpcService, ServerResolver};
 
 use crate::mirror::RunningMirror;
 use crate::topology::cluster_of;
@@ -105,7 +103,7 @@ pub(crate) fn share_acl_origin(stores: &[&FakeStore]) {
 }
 
 pub(crate) fn start_mirror(world: &World, home: &Arc<FakeStore>) -> RunningMirror {
-    let config = MirrorConfig { default_policy: Some(DefaultPolicy::Deny), ..MirrorConfig::new(dc("dc1")) };
+    let config = MirrorConfig { authorizer: Arc::new(Guard("dc1", home.clone())), ..MirrorConfig::new(dc("dc1")) };
     RunningMirror::start(config, home.clone(), forwarder(world, home))
 }
 
@@ -315,11 +313,11 @@ async fn prepared_queries_fail_over_to_datacenters_that_deny_by_default() {
     home.apply(&query("with-token", "everywhere"));
 
     let running = start_mirror(&world, &home);
-    let executor = PreparedQueryExecutor::with_failover(dc("dc1"), home.clone(), running.mirror.clone());
-    let guard = Guard("dc1", home);
+    let guard = Arc::new(Guard("dc1", home.clone()));
+    let resolver = ServerResolver::new(dc("dc1"), home, guard.clone()).with_mirror(running.mirror.clone());
     let find = async |name: &str, secret: &str| {
         let caller = guard.cached(&TokenSecret::new(secret)).unwrap();
-        let found = executor.fetch(&dc("dc1"), &DnsSubject::Query(name.into()), &Default::default(), &caller).await?;
+        let found = crate::mirror::execute(&resolver, "dc1", name, &caller).await?;
         let instances = found.state.view(&found.authority).instances("web").count();
         Ok::<_, CallError>((found.datacenter.to_string(), instances))
     };

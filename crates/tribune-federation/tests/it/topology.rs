@@ -1,6 +1,7 @@
 //! A topology in which every discovered datacenter is a member with a direct link, unless a test says otherwise.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ pub(crate) struct StaticTopology {
     trust: Mutex<HashMap<DatacenterName, DatacenterTrust>>,
     pub(crate) acl_primary: Mutex<Option<DatacenterName>>,
     pub(crate) suspected: Mutex<HashSet<DatacenterName>>,
+    /// Whether the last name is the nearest datacenter, instead of the first.
+    pub(crate) is_reversed: AtomicBool,
 }
 
 /// Returns the ID of the cluster that owns a name.
@@ -36,8 +39,8 @@ pub(crate) fn direct_route(datacenter: &str) -> WanRoute {
 
 impl StaticTopology {
     pub(crate) fn new(own: &str, discovery: Arc<dyn EndpointDiscovery>) -> Arc<Self> {
-        let (routes, trust, suspected) = Default::default();
-        Arc::new(Self { own: dc(own), discovery, routes, trust, acl_primary: Mutex::default(), suspected })
+        let (routes, trust, suspected, is_reversed) = Default::default();
+        Arc::new(Self { own: dc(own), discovery, routes, trust, acl_primary: Mutex::default(), suspected, is_reversed })
     }
 
     pub(crate) fn set_route(&self, datacenter: &str, route: WanRoute) {
@@ -97,7 +100,11 @@ impl WanTopology for StaticTopology {
     }
 
     fn nearest(&self) -> Vec<DatacenterName> {
-        self.datacenters().into_iter().filter(|name| *name != self.own).collect()
+        let mut others: Vec<_> = self.datacenters().into_iter().filter(|name| *name != self.own).collect();
+        if self.is_reversed.load(Ordering::Relaxed) {
+            others.reverse();
+        }
+        others
     }
 
     fn accepts(&self, datacenter: &DatacenterName, cluster: Option<&str>) -> bool {

@@ -77,6 +77,8 @@ struct Inside {
     open: usize,
     /// The total size of the response bodies.
     response_bytes: u64,
+    /// The same for each node, never reset.
+    bytes_by_host: HashMap<String, u64>,
 }
 
 /// A guard that counts a request as in flight until it completes or is canceled.
@@ -137,6 +139,11 @@ impl World {
     /// Returns the size of the response bodies since the last call.
     pub(crate) fn take_response_bytes(&self) -> u64 {
         std::mem::take(&mut self.0.lock().unwrap().response_bytes)
+    }
+
+    /// Returns the size of all response bodies of a node.
+    pub(crate) fn bytes_from(&self, name: &str) -> u64 {
+        self.0.lock().unwrap().bytes_by_host.get(name).copied().unwrap_or_default()
     }
 
     /// Returns the number of in-flight requests.
@@ -246,6 +253,7 @@ impl NodeTransport for WorldTransport {
             let response = (host.serve)(request).await;
             let bytes = response.body().size_hint().lower();
             self.world.0.lock().unwrap().response_bytes += bytes;
+            *self.world.0.lock().unwrap().bytes_by_host.entry(host.name.clone()).or_default() += bytes;
             if let Link::Thin(rate) = link {
                 tokio::time::sleep(Duration::from_millis(1000 * bytes / rate)).await;
             }

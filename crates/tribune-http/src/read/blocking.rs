@@ -18,6 +18,7 @@ use tribune_raft::{DiscoveryCatalog, LeaderStatus, Replica};
 
 use crate::error::Error;
 use crate::limits::RENDERED_BYTES_MAX;
+use crate::read::body_history::DIGEST;
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::content_index::IndexClock;
 use crate::read::lookup_counters::LookupLabels;
@@ -27,7 +28,6 @@ use crate::read::response_cache::{
     FilteredJson, RenderedJson, RenderedResponse, ResponseCache, ResponseCacheEntry, ResponseKey, ResponseLookup,
 };
 use crate::read::shared_rendering::RenderingSource;
-use crate::read::summary_cache::SummaryCache;
 use crate::service_clients::ServiceClients;
 
 pub(crate) const INDEX: HeaderName = HeaderName::from_static(headers::INDEX);
@@ -106,7 +106,6 @@ pub(crate) struct DatacenterContext {
     /// Prepared queries without a name are written one at a time.
     pub(crate) session_query_permit: Semaphore,
     response_cache: ResponseCache,
-    pub(crate) summary_cache: SummaryCache,
     pub(crate) jitter: WaitJitter,
     pub(crate) index_clock: IndexClock,
     pub(crate) lookup_labels: LookupLabels,
@@ -134,7 +133,6 @@ impl DatacenterContext {
             restore_permit: Semaphore::new(1),
             session_query_permit: Semaphore::new(1),
             response_cache: cache,
-            summary_cache: SummaryCache::default(),
             jitter,
             index_clock: IndexClock::default(),
             lookup_labels: LookupLabels::default(),
@@ -391,11 +389,12 @@ impl DatacenterContext {
 
     /// Returns the response for a version of data that the local indexes do not describe. The caller must set its
     /// index. On a cache miss, `prepare` returns whether the response is large, and the function that renders it and
-    /// notes omissions.
+    /// notes omissions. `is_shared` tells that nothing in this version is hidden from the caller.
     pub(crate) async fn render_version<R>(
         &self,
         key: ResponseKey,
         version: u64,
+        is_shared: bool,
         client: &RenderingClient,
         prepare: impl FnOnce() -> (bool, R),
     ) -> Result<CachedRendering, ApiError>
@@ -403,9 +402,13 @@ impl DatacenterContext {
         R: FnOnce(&AtomicBool) -> Result<Vec<u8>, ApiError> + Send + 'static,
     {
         let entry = Box::pin(self.response_cache.entry(key)).await;
-        let rendering = entry.rendering_for_version(version);
+        let RenderingSource { entry: source, is_first_use } = match is_shared {
+            true => RenderingSource::shared(&self.response_cache, &entry, version).await,
+            false => RenderingSource::own(&entry),
+        };
+        let rendering = source.rendering_for_version(version);
         let (rendered, is_cache_hit) = match rendering.completed() {
-            Some(rendered) => (rendered, true),
+            Some(rendered) => (rendered, !is_first_use),
             None => {
                 let (is_large, render) = prepare();
                 let render = move || {
@@ -413,11 +416,11 @@ impl DatacenterContext {
                     let plain = render(&omission)?;
                     Ok(FilteredJson { plain, is_filtered: omission.into_inner() })
                 };
-                (Box::pin(self.response_cache.render_once(&entry, rendering, client, is_large, render)).await?, false)
+                (Box::pin(self.response_cache.render_once(&source, rendering, client, is_large, render)).await?, false)
             }
         };
         Ok(CachedRendering {
-            source: Arc::clone(&entry),
+            source,
             entry,
             rendered,
             index: Index(0),
@@ -437,8 +440,17 @@ impl DatacenterContext {
         takes_gzip: bool,
     ) -> Response {
         let json = &shared.rendered.json;
-        let body = self.response_cache.to_body(&shared.source, json, &read_options.client, takes_gzip).await;
-        let mut response = body.into_response();
+        let history = json.history.as_ref().zip(read_options.delta_base);
+        let mut response = if let Some(delta) =
+            history.and_then(|(history, base)| history.delta_response(&json.plain, base, takes_gzip))
+        {
+            delta
+        } else {
+            self.response_cache.to_body(&shared.source, json, &read_options.client, takes_gzip).await.into_response()
+        };
+        if let Some((history, _)) = history {
+            response.headers_mut().insert(DIGEST, HeaderValue::from(history.digest));
+        }
         if shared.is_behind && self.required_consistency(read_options) == ReadConsistency::Stale {
             response.extensions_mut().insert(BehindResponse);
         }
@@ -512,7 +524,7 @@ pub(crate) struct CachedRendering {
     /// The entry of the caller's permissions.
     pub(crate) entry: Arc<ResponseCacheEntry>,
     /// The entry that holds the response.
-    source: Arc<ResponseCacheEntry>,
+    pub(crate) source: Arc<ResponseCacheEntry>,
     pub(crate) rendered: Arc<RenderedResponse>,
     /// The index for this client, which also covers the last change to its permissions.
     pub(crate) index: Index,

@@ -12,6 +12,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use tribune_api::error::{NO_PATH_TO_DATACENTER, REMOTE_DC_UNREACHABLE};
 use tribune_api::{AddressTranslation, ApiError, Layout, OriginAgent, headers};
 use tribune_core::federation::{ALL_DATACENTERS, FederatedRecords, RemoteCatalogs};
+use tribune_core::lookup::UnknownGroup;
 use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, Index};
 
 use crate::error::Error;
@@ -20,6 +21,7 @@ use crate::read::blocking::{AGE, CACHE, CACHE_HIT, CachedRendering};
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::response_cache::ResponseKey;
+use crate::read::shared_rendering::reads_whole_catalog;
 use crate::server_context::ServerContext;
 
 const UNREACHABLE: HeaderName = HeaderName::from_static(headers::UNREACHABLE);
@@ -100,10 +102,12 @@ impl FederatedResponse {
     ) -> Result<Self, Error> {
         let age = records.age();
         let FederatedRecords { parts, unreachable } = records;
+        let is_shared =
+            query.reads_only_catalog && !parts.is_empty() && parts.iter().all(|it| reads_whole_catalog(&it.authority));
         let version = parts.iter().fold(0, |before: u64, part| {
             // A random version is never found again.
             let version = part.version.unwrap_or_else(|| read.dc.jitter.next_random());
-            stable_hash((before, &part.datacenter, &part.authority, version))
+            stable_hash((before, &part.datacenter, (!is_shared).then_some(&part.authority), version))
         });
 
         let authority = parts.first().map_or(&read.context.authority, |part| &part.authority).clone();
@@ -116,7 +120,7 @@ impl FederatedResponse {
             let is_large = query.is_slow || parts.iter().map(bytes).sum::<usize>() >= RENDERED_INLINE_BYTES_MAX;
             (is_large, move |omission: &AtomicBool| render(&parts, omission))
         };
-        let shared = read.dc.render_version(key, version, &read.options.client, prepare).await?;
+        let shared = read.dc.render_version(key, version, is_shared, &read.options.client, prepare).await?;
         Ok(Self { shared, unreachable, age, signal: 0 })
     }
 
@@ -186,28 +190,9 @@ impl ServerContext {
         self.server.remote_catalogs().map(|remote| remote.members()).unwrap_or_default()
     }
 
-    /// Returns the other datacenters that a wildcard covers, nearest first.
-    pub(crate) fn trusted_datacenters(&self) -> Vec<DatacenterName> {
-        self.server.remote_catalogs().map(|remote| remote.nearest()).unwrap_or_default()
-    }
-
     /// Returns the access to other datacenters, or the error for an unknown datacenter if there is none.
     pub(crate) fn require_remote_catalogs(&self) -> Result<Arc<dyn RemoteCatalogs>, ApiError> {
         self.server.remote_catalogs().ok_or_else(|| ApiError::server_error(NO_PATH_TO_DATACENTER))
-    }
-
-    /// Like [`RemoteCatalogs::first_match`], but also works on a server that cannot federate.
-    pub(crate) async fn first_match(
-        &self,
-        local: &FoundRecords,
-        order: &[DatacenterName],
-        service: &FoldedName,
-        matches: &(dyn for<'r> Fn(&'r FoundRecords) -> bool + Sync),
-    ) -> FederatedRecords {
-        match self.server.remote_catalogs() {
-            Some(remote) => remote.first_match(local, order, service, matches).await,
-            None => FederatedRecords::without_federation(local, order, matches(local)),
-        }
     }
 
     /// Returns whether the permissions behind `authority` have changed, such as during a wait for another datacenter.
@@ -215,12 +200,6 @@ impl ServerContext {
         let state = self.dc.replica.state();
         Ok(self.dc.current_authority(&state, authority).await? != *authority)
     }
-}
-
-/// Returns the result that consists of one datacenter's records.
-pub(crate) fn records_of(part: FoundRecords) -> FederatedRecords {
-    let unreachable = part.age.map(|_| part.datacenter.clone()).into_iter().collect();
-    FederatedRecords { parts: vec![part], unreachable }
 }
 
 /// Returns a hash that depends on nothing but the value, for one release and architecture.
@@ -239,7 +218,7 @@ pub(crate) fn remote_read_error(error: CallError) -> ApiError {
     }
 }
 
-/// Returns the error for a sameness group that does not exist.
-pub(crate) fn unknown_group_error(group: &str, datacenter: &DatacenterName) -> ApiError {
-    ApiError::bad_request(format!("Sameness group {group:?} does not exist in datacenter {datacenter}"))
+/// Converts the error for a sameness group that does not exist.
+pub(crate) fn unknown_group_error(error: UnknownGroup) -> ApiError {
+    ApiError::bad_request(error.to_string())
 }

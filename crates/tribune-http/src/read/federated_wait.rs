@@ -127,6 +127,8 @@ where
     let until = Instant::now() + read.dc.jitter.add_to(read.options.wait);
     let mut first_hash = None;
     let mut is_over = false;
+    // The entry has no state, but the body on which the next delta is based.
+    let mut _last_entry;
     let mut waiting = None;
     loop {
         let generation = read.server.remote_catalogs().map_or(0, |remote| remote.generation());
@@ -146,7 +148,8 @@ where
         }
 
         // A waiting query must not keep old states alive.
-        drop((output, entry));
+        drop(output);
+        _last_entry = entry;
         waiting.get_or_insert_with(|| read.dc.count_waiting());
         let wait = Box::pin(local.wait(read, generation, until));
         let (has_changed, renewed) = reauthorize_after(&*read.dc.authorizer, &caller, wait).await?;
@@ -169,6 +172,8 @@ where
     let known = read.options.index;
     let mut caller = read.context.authority.clone();
     let mut waiting = None;
+    // The entry has no state, but the body on which the next delta is based.
+    let mut _last_entry;
     loop {
         let generation = remote.generation();
         let (federated, index) = evaluate(caller.clone()).await?;
@@ -190,6 +195,7 @@ where
         if wait.is_new(&federated, index) || Instant::now() >= until {
             return Ok(cached_response(read, federated, index).await);
         }
+        _last_entry = Arc::clone(&federated.shared.source);
         drop(federated);
         let change = timeout_at(until, remote.wait_for_change(generation));
         caller = Box::pin(reauthorize_after(&*read.dc.authorizer, &caller, change)).await?.1;

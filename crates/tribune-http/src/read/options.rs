@@ -8,6 +8,7 @@ use tribune_api::query_parameters::ReadOptions;
 use tribune_core::{Authority, Index, ReadConsistency, SplitMix64};
 
 use crate::extract::Authorized;
+use crate::read::body_history::requested_base;
 use crate::read::rendering_pool::RenderingClient;
 
 /// The maximum jitter is the wait time divided by this. Jitter keeps clients that started waiting together from all
@@ -34,6 +35,8 @@ pub(crate) struct EffectiveReadOptions {
     pub(crate) cached: bool,
     /// Whether a stale read is served from the provisional catalog, if there is one.
     pub(crate) is_discovery: bool,
+    /// The digest of the body that a client agent has, if it accepts a delta.
+    pub(crate) delta_base: Option<u64>,
     /// The client that sent the request.
     pub(crate) client: RenderingClient,
     /// The client's permissions.
@@ -62,6 +65,7 @@ impl EffectiveReadOptions {
             is_discovery: is_below(&DISCOVERY_PATHS)
                 || is_below(&PROVISIONAL_PATHS)
                 || (is_below(&["/v1/query/"]) && path.ends_with("/execute")),
+            delta_base: requested_base(&request.extensions, &request.headers),
             client: context.client.clone(),
             authority: context.authority.clone(),
         }

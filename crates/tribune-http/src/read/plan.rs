@@ -9,6 +9,7 @@ use tribune_core::{Authority, Index, ReadConsistency};
 
 use crate::error::Error;
 use crate::read::blocking::{CachedRendering, DatacenterContext, Renderer};
+use crate::read::body_history::requested_base;
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::options::EffectiveReadOptions;
 use crate::read::reading_client::ReadingClient;
@@ -80,6 +81,7 @@ impl ReadPlan {
             wait: Duration::ZERO,
             cached: plan.cached,
             is_discovery: plan.is_discovery,
+            delta_base: requested_base(request.extensions(), request.headers()),
             client: service.rendering_client(request.extensions()),
             authority,
         };

@@ -37,7 +37,7 @@ const URL_BYTES_MAX: usize = 512;
 
 /// Headers that cannot change the plan of a URL: planned reads ignore them, or read them again for every request. A
 /// request with any other header takes the normal route, and its plan is not cached.
-const PLAN_NEUTRAL_HEADERS: [&str; 11] = [
+const PLAN_NEUTRAL_HEADERS: [&str; 12] = [
     "host",
     "user-agent",
     "accept",
@@ -48,6 +48,7 @@ const PLAN_NEUTRAL_HEADERS: [&str; 11] = [
     "authorization",
     headers::TOKEN,
     headers::FORWARDED_FOR,
+    headers::DELTA_BASE,
     VIA,
 ];
 
@@ -138,6 +139,7 @@ mod tests {
     fn an_unknown_header_bypasses_the_cache() {
         let with = |name| Request::get("/").header("host", "h").header(name, "1").body(()).unwrap();
         assert!(allows_plan(with("X-Consul-Token").headers()));
+        assert!(allows_plan(with(headers::DELTA_BASE).headers()));
         assert!(!allows_plan(with("X-Consul-Partition").headers()));
     }
 }

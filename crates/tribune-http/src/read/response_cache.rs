@@ -21,7 +21,9 @@ use tribune_api::ApiError;
 use tribune_core::{Authority, Index};
 
 use crate::limits::GZIP_INLINE_BYTES_MAX;
+use crate::read::body_history::BodyHistory;
 use crate::read::content_index::LastContentIndex;
+use crate::read::live_entries::LiveEntries;
 use crate::read::rendering_pool::{PooledCell, RenderingClient};
 use crate::read::shared_rendering::LastSharingDecision;
 use crate::response::{JsonBody, compress_gzip};
@@ -39,6 +41,7 @@ const EARLIER_INDEXES_MAX: usize = 8;
 /// Recent queries and their responses.
 pub(crate) struct ResponseCache {
     entries: Cache<ResponseKey, Arc<ResponseCacheEntry>, RandomState>,
+    live: LiveEntries,
 }
 
 /// A query and the authority that it is rendered under. Only [`shared_rendering`](crate::read::shared_rendering) gives
@@ -55,7 +58,11 @@ pub(crate) struct ResponseKey {
 /// One query and its latest response.
 pub(crate) struct ResponseCacheEntry {
     key: ResponseKey,
+    live: LiveEntries,
     newest: ArcSwap<Rendering>,
+    /// The body that was rendered last, whose history the next one continues. Renderings can overlap, so this is not
+    /// always that of the previous index.
+    last_json: ArcSwapOption<RenderedJson>,
     /// Used only by queries that involve other datacenters.
     pub(crate) content_index: LastContentIndex,
     /// Whether the callers of this entry use a shared rendering instead.
@@ -94,6 +101,8 @@ pub(crate) struct RenderedJson {
     pub(crate) plain: Bytes,
     /// A hash of them, which is the same on every server.
     pub(crate) digest: u64,
+    /// `None` if they are always sent whole.
+    pub(crate) history: Option<BodyHistory>,
     /// Contains `None` if compression is not worthwhile.
     gzip: PooledCell<Option<Bytes>>,
 }
@@ -111,7 +120,7 @@ pub(crate) enum ResponseLookup {
 impl ResponseCache {
     pub(crate) fn new(bytes_max: u64) -> Self {
         let weight = |key: &ResponseKey, entry: &Arc<ResponseCacheEntry>| {
-            u32::try_from(ENTRY_OVERHEAD_BYTES + 2 * key.query.len() + entry.size_bytes()).unwrap_or(u32::MAX)
+            u32::try_from(ENTRY_OVERHEAD_BYTES + 3 * key.query.len() + entry.size_bytes()).unwrap_or(u32::MAX)
         };
         Self {
             entries: Cache::builder()
@@ -119,6 +128,7 @@ impl ResponseCache {
                 .weigher(weight)
                 .time_to_idle(ENTRY_IDLE_MAX)
                 .build_with_hasher(RandomState::default()),
+            live: LiveEntries::default(),
         }
     }
 
@@ -127,7 +137,7 @@ impl ResponseCache {
         if let Some(entry) = self.entries.get(&key).await {
             return entry;
         }
-        Box::pin(self.entries.get_with(key.clone(), async { Arc::new(ResponseCacheEntry::new(key)) })).await
+        Box::pin(self.entries.get_with(key.clone(), async { self.live.get_or_create(key) })).await
     }
 
     /// Renders an entry's missing response, or waits for the request that is already rendering it.
@@ -140,9 +150,12 @@ impl ResponseCache {
         render: impl FnOnce() -> Result<FilteredJson, ApiError> + Send + 'static,
     ) -> Result<Arc<RenderedResponse>, ApiError> {
         let pending = Arc::clone(&rendering);
+        let owner = Arc::clone(entry);
         let make = move || {
             metrics::counter!("tribune.http.renderings").increment(1);
-            Ok(Arc::new(RenderedResponse::new(pending.index, render()?, pending.previous.swap(None))))
+            let rendered = RenderedResponse::new(pending.index, render()?, pending.previous.swap(None), &owner);
+            owner.last_json.store(Some(Arc::clone(&rendered.json)));
+            Ok(Arc::new(rendered))
         };
         let rendered = Arc::clone(rendering.rendered.get_or_try_init(client, is_large, make).await?);
         self.refresh_weight(entry).await;
@@ -191,11 +204,19 @@ impl ResponseCache {
     }
 }
 
+impl Drop for ResponseCacheEntry {
+    fn drop(&mut self) {
+        self.live.release(&self.key);
+    }
+}
+
 impl ResponseCacheEntry {
-    fn new(key: ResponseKey) -> Self {
+    pub(crate) fn new(key: ResponseKey, live: LiveEntries) -> Self {
         Self {
             key,
+            live,
             newest: ArcSwap::from_pointee(Rendering::new(Index(0), None)),
+            last_json: ArcSwapOption::empty(),
             content_index: LastContentIndex::default(),
             sharing: LastSharingDecision::default(),
         }
@@ -287,7 +308,7 @@ impl Rendering {
 }
 
 impl RenderedResponse {
-    fn new(index: Index, rendered: FilteredJson, previous: Option<Arc<Rendering>>) -> Self {
+    fn new(index: Index, rendered: FilteredJson, previous: Option<Arc<Rendering>>, entry: &ResponseCacheEntry) -> Self {
         let FilteredJson { plain, is_filtered } = rendered;
         let digest = hash_bytes(&plain);
         let (before, mut late) = previous.map(Rendering::last_response).unwrap_or_default();
@@ -296,7 +317,7 @@ impl RenderedResponse {
         let Some(before) = before.filter(|before| before.json.equals_bytes(digest, &plain)) else {
             return Self {
                 index,
-                json: RenderedJson::new(plain, digest),
+                json: RenderedJson::new(plain, digest, entry.last_json.load_full().as_deref()),
                 is_filtered,
                 earlier_indexes: [Index(0); EARLIER_INDEXES_MAX],
                 late_renderings: late,
@@ -337,10 +358,12 @@ fn hash_bytes(bytes: &[u8]) -> u64 {
 }
 
 impl RenderedJson {
-    fn new(mut plain: Vec<u8>, digest: u64) -> Arc<Self> {
+    fn new(mut plain: Vec<u8>, digest: u64, last: Option<&Self>) -> Arc<Self> {
         // Otherwise the cache would retain the spare capacity left from rendering.
         plain.shrink_to_fit();
-        Arc::new(Self { plain: plain.into(), digest, gzip: PooledCell::new() })
+        let previous = last.and_then(|last| Some((&last.plain[..], last.history.as_ref()?)));
+        let history = BodyHistory::new(&plain, digest, previous);
+        Arc::new(Self { plain: plain.into(), digest, history, gzip: PooledCell::new() })
     }
 
     /// Returns whether both are equal byte for byte. Compares the digests first.
@@ -353,7 +376,19 @@ impl RenderedJson {
     }
 
     fn size_bytes(&self) -> usize {
-        self.plain.len() + self.gzip.get().and_then(Option::as_ref).map_or(0, Bytes::len)
+        let history = self.history.as_ref().map_or(0, BodyHistory::size_bytes);
+        self.plain.len() + history + self.gzip.get().and_then(Option::as_ref).map_or(0, Bytes::len)
+    }
+}
+
+#[cfg(test)]
+impl ResponseCache {
+    /// Evicts every entry, as [`ENTRY_IDLE_MAX`] does.
+    pub(crate) async fn evict_all(&self) {
+        for (key, _) in &self.entries {
+            self.entries.invalidate(&*key).await;
+        }
+        self.entries.run_pending_tasks().await;
     }
 }
 

@@ -5,7 +5,7 @@
 //!                                                           └─ no ──▶ the entry of CATALOG_READER
 //! ```
 //!
-//! An entry is always rendered under the authority in its key. The decision is made once per entry and index. The
+//! An entry of local data is always rendered under the authority in its key. The decision is made once per entry and index. The
 //! required permission, the rights index and the cache headers remain the caller's own.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -60,18 +60,36 @@ impl RenderingSource {
         view: View<'_>,
         index: Index,
     ) -> Self {
-        let known = match view.authority() {
-            Authority::Token(_) if query.reads_only_catalog => own.sharing.source_at(own, index),
-            _ => Some(Arc::clone(own)),
-        };
-        if let Some(entry) = known {
+        if !(query.reads_only_catalog && matches!(view.authority(), Authority::Token(_))) {
+            return Self::own(own);
+        }
+        Self::decide(cache, own, index, || sees_everything(query, view)).await
+    }
+
+    /// Returns the source for records of several datacenters, if the caller [may read](reads_whole_catalog) them all.
+    /// Whichever of those callers comes first renders them.
+    pub(crate) async fn shared(cache: &ResponseCache, own: &Arc<ResponseCacheEntry>, version: u64) -> Self {
+        Self::decide(cache, own, Index(version), || true).await
+    }
+
+    pub(crate) fn own(entry: &Arc<ResponseCacheEntry>) -> Self {
+        Self { entry: Arc::clone(entry), is_first_use: false }
+    }
+
+    async fn decide(
+        cache: &ResponseCache,
+        own: &Arc<ResponseCacheEntry>,
+        index: Index,
+        sees_everything: impl FnOnce() -> bool,
+    ) -> Self {
+        if let Some(entry) = own.sharing.source_at(own, index) {
             return Self { entry, is_first_use: false };
         }
-
-        if !sees_everything(query, view) {
+        if !sees_everything() {
             own.sharing.record(index, None);
-            return Self { entry: Arc::clone(own), is_first_use: false };
+            return Self::own(own);
         }
+
         let key = ResponseKey { authority: CATALOG_READER.clone(), ..own.key().clone() };
         // Box the lookup so that waiting blocking queries hold no memory for it.
         let entry = Box::pin(cache.entry(key)).await;
@@ -95,10 +113,15 @@ impl LastSharingDecision {
     }
 }
 
+/// Returns whether a token's rules allow reading every node and service.
+pub(crate) fn reads_whole_catalog(authority: &Authority) -> bool {
+    let Authority::Token(token) = authority else { return false };
+    CATALOG_RESOURCES.into_iter().all(|resource| token.rights.grants_reading_all(resource))
+}
+
 /// Returns whether the caller is known to see all that the query reads.
 fn sees_everything(query: &CacheableQuery, view: View<'_>) -> bool {
-    let Authority::Token(token) = view.authority() else { return false };
-    if CATALOG_RESOURCES.into_iter().all(|resource| token.rights.grants_reading_all(resource)) {
+    if reads_whole_catalog(view.authority()) {
         return true;
     }
     // Two provisional catalogs can have different instances at one index, so a check holds only for the log.

@@ -9,9 +9,9 @@ use futures::future::BoxFuture;
 use serde::Serialize;
 use tribune_api::render::{CatalogServiceJson, HealthEntryJson};
 use tribune_api::{AddressTranslation, ApiError, Layout, json};
-use tribune_core::config_entry::SERVER_SERVICE;
-use tribune_core::federation::{FederatedRecords, RemoteCatalogs};
+use tribune_core::federation::{FederatedRecords, RemoteCatalogs, SearchScope};
 use tribune_core::filter::Filterable;
+use tribune_core::lookup::{LookupPlan, LookupScope};
 use tribune_core::state::InstanceView;
 use tribune_core::{Authority, DatacenterName, FoldedName, FoundRecords, HealthStatus, Index, State, Topic};
 
@@ -19,7 +19,7 @@ use crate::error::Error;
 use crate::read::cacheable_query::{CacheableQuery, WakeCondition};
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::{
-    AddressPolicy, FederatedResponse, FederatedScope, records_of, remote_read_error, unknown_group_error,
+    AddressPolicy, FederatedResponse, FederatedScope, remote_read_error, unknown_group_error,
 };
 use crate::read::federated_wait::{FederatedEvaluation, LocalDependency, respond_from_remote_cache, wait_for_content};
 use crate::read::selection::{CompiledFilter, ListSelection};
@@ -94,7 +94,7 @@ impl InstanceListing {
         // The index of an absent service changes with other services, and a hidden one must look absent.
         let is_visible = found.state.view(&found.authority).service(self.service.as_str()).is_some();
         let signal = if is_visible && self.query.wakes_on == WakeCondition::SubjectChange { index.0 } else { 0 };
-        let response = self.render_records(read, records_of(found)).await?;
+        let response = self.render_records(read, FederatedRecords::of(found)).await?;
         Ok((FederatedResponse { signal, ..response }, index))
     }
 
@@ -129,35 +129,19 @@ impl InstanceListing {
     ) -> Result<FederatedEvaluation<FederatedResponse>, Error> {
         self.query.note_cached_access(&caller);
         let (own, local) = LocalDependency::on_records(read, self.query.topics.clone(), state, caller);
-        let records = match (failover, read.server.remote_catalogs()) {
-            (Some(failover), _) => self.fail_over(read, failover, own).await?,
-            (None, Some(remote)) => remote.union(&own, &self.service).await,
-            (None, None) => records_of(own),
-        };
-        let output = self.render_records(read, records).await?;
-        Ok(FederatedEvaluation { hash: output.content_hash(), entry: Arc::clone(&output.shared.entry), output, local })
-    }
+        let scope = failover.map_or(SearchScope::All, |failover| SearchScope::Group(failover.group.clone()));
+        let remote = read.server.remote_catalogs();
+        let plan = LookupPlan::for_service(own, &self.service, &LookupScope::Search(scope), remote.as_deref());
+        let plan = plan.map_err(unknown_group_error)?;
+        let matches = |part: &FoundRecords| failover.is_some_and(|it| self.has_healthy_instance(part, &it.filter));
+        let mut records = plan.run(remote.as_deref(), &matches).await;
+        // Without a healthy instance anywhere, a member of the group lists its own.
+        if records.parts.is_empty() && plan.order.contains(&plan.local.datacenter) {
+            records.parts.push(plan.local);
+        }
 
-    /// Returns the records of the first member with a healthy selected instance, or else the local ones if this
-    /// datacenter is a member.
-    async fn fail_over(
-        &self,
-        read: &DatacenterRead,
-        failover: &GroupFailover,
-        own: FoundRecords,
-    ) -> Result<FederatedRecords, ApiError> {
-        let name = failover.group.as_str();
-        let group = own.state.sameness_group(name).ok_or_else(|| unknown_group_error(name, &own.datacenter))?;
-        if self.service.as_str() == SERVER_SERVICE {
-            return Ok(records_of(own));
-        }
-        let order = group.failover_order(&own.state, &own.datacenter, &read.trusted_datacenters());
-        let matches = |part: &FoundRecords| self.has_healthy_instance(part, &failover.filter);
-        let mut records = read.first_match(&own, &order, &self.service, &matches).await;
-        if records.parts.is_empty() && order.contains(&own.datacenter) {
-            records.parts.push(own);
-        }
-        Ok(records)
+        let output = self.render_records(read, records).await?;
+        Ok(FederatedEvaluation { hash: output.content_hash(), entry: Arc::clone(&output.shared.source), output, local })
     }
 
     fn has_healthy_instance(&self, part: &FoundRecords, filter: &CompiledFilter) -> bool {

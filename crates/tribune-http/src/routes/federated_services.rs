@@ -111,7 +111,7 @@ impl ServiceLists {
         let key = ResponseKey { authority, query: query.key.clone(), is_provisional };
         let layout = read.query.layout;
         let prepare = move || (self.is_large(), move |omission: &AtomicBool| self.render(omission, layout));
-        let shared = read.dc.render_version(key, version, &read.options.client, prepare).await?;
+        let shared = read.dc.render_version(key, version, false, &read.options.client, prepare).await?;
         Ok(FederatedResponse { shared, unreachable, age, signal })
     }
 

@@ -21,7 +21,7 @@ use crate::read::blocking::{AGE, CACHE, CACHE_HIT, mark_provisional};
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::{FederatedScope, remote_read_error};
-use crate::read::summary_cache::{failing_since, is_maintenance, summarize_service};
+use crate::read::service_summary::{failing_since, is_maintenance, summarize_service};
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 
@@ -47,10 +47,10 @@ async fn list_services(read: DatacenterRead) -> Result<Response, Error> {
     let query = CacheableQuery::new("/v1/tribune/services", if is_brief { "brief" } else { "" }, Topic::Catalog);
 
     let render = move |view: View<'_>, layout| {
-        let summaries = dc.summary_cache.summarize(view, dc.replica.history());
+        let summaries = view.services().map(|service| summarize_service(view, &service, dc.replica.history()));
         match is_brief {
-            true => json::list_to_vec(summaries.iter().map(|(_, summary)| BriefService::from(&**summary)), layout),
-            false => json::list_to_vec(summaries.iter().map(|(_, summary)| &**summary), layout),
+            true => json::list_to_vec(summaries.collect::<Vec<_>>().iter().map(BriefService::from), layout),
+            false => json::list_to_vec(summaries, layout),
         }
     };
     let mut response = read.respond(query, render).await?;

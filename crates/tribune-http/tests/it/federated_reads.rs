@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tribune_api::EntrySettings;
 use tribune_core::config_entry::{ConfigChange, ConfigContent, ConfigEntry, SamenessGroup};
-use tribune_core::federation::{FederatedRecords, RemoteCatalogs, RemoteServiceList};
+use tribune_core::federation::{RemoteCatalogs, RemoteServiceList};
 use tribune_core::state::OutlineCounts;
 use tribune_core::{
     Authority, CallError, Command, DatacenterName, FoldedName, FoundRecords, ReadConsistency, SmallMap, Topic,
@@ -43,18 +43,6 @@ impl FakeCatalogs {
         let found = self.records.lock().unwrap().iter().find(|it| it.datacenter == *datacenter).cloned();
         found.ok_or_else(|| CallError::NotSent("down".to_owned()))
     }
-
-    fn collect(&self, local: &FoundRecords, order: &[DatacenterName]) -> FederatedRecords {
-        let mut all = FederatedRecords::default();
-        for name in order {
-            let found = if *name == local.datacenter { Some(local.clone()) } else { self.find(name).ok() };
-            if found.as_ref().is_none_or(|found| found.age.is_some()) {
-                all.unreachable.push(name.clone());
-            }
-            all.parts.extend(found);
-        }
-        all
-    }
 }
 
 impl RemoteCatalogs for FakeCatalogs {
@@ -64,6 +52,15 @@ impl RemoteCatalogs for FakeCatalogs {
 
     fn nearest(&self) -> Vec<DatacenterName> {
         ["dc2", "dc3"].map(|name| DatacenterName::new(name).unwrap()).to_vec()
+    }
+
+    fn cached_service(
+        &self,
+        name: &DatacenterName,
+        _: &FoldedName,
+        _: &Authority,
+    ) -> Option<Result<FoundRecords, CallError>> {
+        Some(self.find(name))
     }
 
     fn read_service<'a>(
@@ -98,25 +95,6 @@ impl RemoteCatalogs for FakeCatalogs {
             let services = outlines.into_iter().map(|it| (it.name, it.counts)).collect();
             Ok(RemoteServiceList { services, index: state.index(), age })
         })
-    }
-
-    fn first_match<'a>(
-        &'a self,
-        local: &'a FoundRecords,
-        order: &'a [DatacenterName],
-        _: &'a FoldedName,
-        matches: &'a (dyn for<'r> Fn(&'r FoundRecords) -> bool + Sync),
-    ) -> BoxFuture<'a, FederatedRecords> {
-        Box::pin(async move {
-            let mut all = self.collect(local, order);
-            all.parts.retain(|part| matches(part));
-            all.parts.truncate(1);
-            all
-        })
-    }
-
-    fn union<'a>(&'a self, local: &'a FoundRecords, _: &'a FoldedName) -> BoxFuture<'a, FederatedRecords> {
-        Box::pin(async move { self.collect(local, &[vec![local.datacenter.clone()], self.nearest()].concat()) })
     }
 
     fn generation(&self) -> u64 {

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use tribune_core::{Authority, DatacenterName};
 use tribune_net::{BODY_STALL_MAX, CollectError, collect_body};
 
-use super::messages::{PreparedQueryRequest, SliceRequest, decode_message, encode_message};
-use super::{CallRequest, EndpointsCall, NodeCall, RESPONSE_BYTES_MAX};
+use super::messages::{SliceRequest, decode_message, encode_message};
+use super::{CallRequest, LookupRequest, NodeCall, RESPONSE_BYTES_MAX};
 use crate::forward::error::ForwardError;
 use crate::forward::fetcher::DatacenterTransport;
 use crate::forward::request::{ForwardedRequest, RequestKind};
@@ -71,8 +71,7 @@ pub(crate) fn body_with_wait(call: NodeCall, body: &[u8], wait: Duration) -> Opt
     let wait_ms = wait_ms(wait);
     match call {
         NodeCall::Slice => encode_message(&SliceRequest { wait_ms, ..decode_message(body).ok()? }).ok(),
-        NodeCall::Query => encode_message(&PreparedQueryRequest { wait_ms, ..decode_message(body).ok()? }).ok(),
-        NodeCall::Endpoints => encode_message(&EndpointsCall { wait_ms, ..decode_message(body).ok()? }).ok(),
+        NodeCall::Lookup => encode_message(&LookupRequest { wait_ms, ..decode_message(body).ok()? }).ok(),
         _ => None,
     }
 }

@@ -1,65 +1,70 @@
-//! The messages of `/rpc/lookup`: a client agent's DNS lookup in other datacenters.
+//! The messages of `/rpc/lookup`: a subscription to a lookup that a server resolves.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tribune_core::federation::ServiceSearch;
+use tribune_core::lookup::Lookup;
+use tribune_core::prepared_query::PreparedQueryDefinition;
 use tribune_core::state::{SliceChanges, SliceCursor};
-use tribune_core::{DatacenterName, Topic};
+use tribune_core::{DatacenterName, Index};
 
-use super::{CallRequest, NodeCall};
+use super::{CallErrorMessage, CallRequest, NodeCall};
 
-/// A request for records, unless they have a known version.
+/// A request for what the caller lacks of the result of a lookup.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LookupRequest {
-    /// What to look up.
-    pub subject: LookupSubject,
+    /// What to look up. Another datacenter may only execute a prepared query.
+    pub lookup: Lookup,
     /// The version that the caller has.
-    pub known: Option<u64>,
+    pub known: Option<LookupVersion>,
     /// What the caller has of each datacenter.
     pub cursors: Vec<(DatacenterName, SliceCursor)>,
+    /// The maximum wait for another version, in milliseconds.
+    pub wait_ms: u64,
 }
 
 impl CallRequest for LookupRequest {
     const CALL: NodeCall = NodeCall::Lookup;
-    type Reply = LookupResponse;
-}
+    type Reply = Result<LookupResponse, CallErrorMessage>;
 
-/// What a client agent looks up.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum LookupSubject {
-    /// A service or node of one other datacenter.
-    Remote(DatacenterName, Topic),
-    /// A service in several datacenters.
-    Search(ServiceSearch),
-}
-
-impl LookupSubject {
-    /// Returns the topic of the records.
-    pub fn topic(&self) -> Topic {
-        match self {
-            Self::Remote(_, topic) => topic.clone(),
-            Self::Search(search) => Topic::Service(search.service.clone()),
-        }
+    fn wait(&self) -> Option<Duration> {
+        (self.known.is_some() && self.wait_ms > 0).then(|| Duration::from_millis(self.wait_ms))
     }
 }
 
-/// The result of a lookup. A failure is not the server's own, so another server would not do better.
-#[derive(Debug, Serialize, Deserialize)]
-pub enum LookupResponse {
-    /// The lookup succeeded.
-    Found {
-        /// The version of the records.
-        version: u64,
-        /// The datacenters in order of preference, each with the age of its records if they are stale.
-        parts: Vec<(DatacenterName, Option<Duration>)>,
-        /// The changes to each part, or `None` if they have the known version.
-        changes: Option<Vec<SliceChanges>>,
-        /// The datacenters that could not be read.
-        unreachable: Vec<DatacenterName>,
-    },
-    /// The datacenter or sameness group does not exist.
-    Unknown(String),
-    /// The records cannot be read at present.
-    Unavailable(String),
+/// Identifies one result of a lookup. It is equal on all servers that have the same data.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LookupVersion {
+    /// The index of the last relevant change in the server's datacenter.
+    pub index: Index,
+    /// The index of the last change to the nodes or coordinates that determine the order.
+    pub context: Index,
+    /// A hash of everything else, such as the indexes and the reachability of other datacenters.
+    pub hash: u64,
+}
+
+/// The response to a [`LookupRequest`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct LookupResponse {
+    /// The version for the next call.
+    pub version: LookupVersion,
+    /// The datacenters of the result in order of preference, each with the age of its records if they are stale.
+    pub parts: Vec<(DatacenterName, Option<Duration>)>,
+    /// The datacenters that could have changed the result but are unreachable.
+    pub unreachable: Vec<DatacenterName>,
+    /// `None` if the caller has this version.
+    pub changes: Option<LookupChanges>,
+}
+
+/// The content of a new version.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct LookupChanges {
+    /// The changes to each part.
+    pub slices: Vec<SliceChanges>,
+    /// What the caller needs of the prepared query, with its template rendered.
+    pub query: Option<PreparedQueryDefinition>,
+    /// The names of the services, if those were looked up.
+    pub service_names: Vec<String>,
+    /// Why the caller may not see the result.
+    pub denial: Option<String>,
 }

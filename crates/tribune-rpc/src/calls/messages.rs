@@ -11,11 +11,10 @@ use serde::{Deserialize, Serialize};
 use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_core::acl::{AclId, DefaultPolicy, Rights, Rule, TokenSecret};
 use tribune_core::ephemeral::{CopiesQuery, InstanceCopy};
-use tribune_core::prepared_query::{PreparedQueryDefinition, QueryOrigin};
-use tribune_core::state::{ProvisionalOrigin, SliceChanges, SliceCursor, SnapshotRecord};
+use tribune_core::state::{ProvisionalOrigin, SliceChanges, SliceCursor};
 use tribune_core::{
-    AgentCommand, Authority, AuthorizeError, CallError, CommandOutcome, DatacenterName, Index, Timestamp,
-    TokenAuthority, TokenSource, Topic,
+    AgentCommand, Authority, AuthorizeError, CallError, CommandOutcome, Index, Timestamp, TokenAuthority, TokenSource,
+    Topic,
 };
 
 use super::{CallRequest, NodeCall};
@@ -122,67 +121,6 @@ pub struct SliceResponse {
     pub provisional: Option<ProvisionalOrigin>,
     /// The staleness of the server, in whole seconds rounded up.
     pub staleness_secs: u64,
-}
-
-/// A request to execute a prepared query.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PreparedQueryRequest {
-    /// The query's ID or name.
-    pub name: String,
-    /// The node and client that results may be sorted by.
-    pub origin: QueryOrigin,
-    /// Blocks until the result differs from this version. `None` returns immediately.
-    pub known: Option<QueryResultVersion>,
-    /// The maximum wait, in milliseconds.
-    pub wait_ms: u64,
-}
-
-impl CallRequest for PreparedQueryRequest {
-    const CALL: NodeCall = NodeCall::Query;
-    type Reply = Result<PreparedQueryResponse, CallErrorMessage>;
-
-    fn wait(&self) -> Option<Duration> {
-        self.known.is_some().then(|| Duration::from_millis(self.wait_ms))
-    }
-}
-
-/// Identifies one version of a query's result.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct QueryResultVersion {
-    /// The index of the last relevant change in the query's datacenter.
-    pub index: Index,
-    /// The failover datacenter, and the index of the service's last change there.
-    pub elsewhere: Option<(DatacenterName, Index)>,
-    /// The index of the last change to the nodes or coordinates that determine the order.
-    pub context: Index,
-    /// Whether the failover datacenter is unreachable.
-    pub is_stale: bool,
-}
-
-impl QueryResultVersion {
-    /// Returns whether this version supersedes `known`. Servers may see other datacenters differently, so such a
-    /// difference counts only after a wait. A lagging server's version is never newer.
-    pub fn is_newer_than(&self, known: &Self, has_waited: bool) -> bool {
-        let has_new_context = self.context > known.context;
-        let differs =
-            (self.elsewhere != known.elsewhere || self.is_stale != known.is_stale || has_new_context) && has_waited;
-        self.index > known.index || (self.index == known.index && differs)
-    }
-}
-
-/// The response to a [`PreparedQueryRequest`].
-#[derive(Debug, Serialize, Deserialize)]
-pub struct PreparedQueryResponse {
-    /// The version for the next blocking call.
-    pub mark: QueryResultVersion,
-    /// The query with its template rendered, or `None` if it does not exist.
-    pub query: Option<PreparedQueryDefinition>,
-    /// The datacenter of the instances.
-    pub datacenter: DatacenterName,
-    /// The selected instances.
-    pub records: Vec<SnapshotRecord>,
-    /// The age of the records, if their datacenter is unreachable.
-    pub age: Option<Duration>,
 }
 
 /// A token's resolved permissions.

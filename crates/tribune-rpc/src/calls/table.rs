@@ -138,10 +138,6 @@ node_calls! {
     Takeover: "/rpc/takeover", NODES, Wait, 16 * MIB;
     /// Starts or cancels a step of that migration.
     TakeoverCommand: "/rpc/takeover-command", NODES, Write, 64 * KIB;
-    /// Looks up services of other datacenters in a server's cache, for a client agent.
-    Lookup: "/rpc/lookup", NODES, Read, MIB;
-    /// Reads or watches the endpoints of a name, for the xDS clients of a client agent.
-    Endpoints: "/rpc/endpoints", NODES, Wait, MIB;
     /// Returns the copies of Nacos instances that a client agent is about to register. A batch of the longest IDs fits.
     InstanceCopies: "/rpc/instance-copies", NODES, Read, MIB;
     /// Reports the service lookups that a client agent has answered from its caches.
@@ -157,8 +153,8 @@ node_calls! {
     Ping: "/rpc/ping", NODES_AND_DATACENTERS, Read, KIB, relayed, internal;
     /// Reads or watches the records of a topic.
     Slice: "/rpc/slice", NODES_AND_DATACENTERS, Wait, 64 * KIB, relayed;
-    /// Reads or watches the result of a prepared query.
-    Query: "/rpc/query", NODES_AND_UNRESTRICTED, Wait, 64 * KIB, relayed;
+    /// Reads or watches the result of a lookup. The cursors of the largest federation fit.
+    Lookup: "/rpc/lookup", NODES_AND_UNRESTRICTED, Wait, MIB, relayed;
 
     /// Waits for changes to the directory of datacenters, and for a heartbeat. It is how a datacenter joins.
     Link: "/rpc/link", WAN_PEERS, Watch, 8 * MIB, internal;
@@ -170,6 +166,8 @@ node_calls! {
     AclVersion: "/rpc/acl-version", &[Datacenter(Trusted)], Read, KIB, relayed, internal;
     /// Tells the other servers of a datacenter which remote services to cache.
     Prefetch: "/rpc/prefetch", &[OwnGateway], Read, 8 * MIB, internal;
+    /// Returns remote services from the cache of another server of the same datacenter.
+    SliceCopy: "/rpc/slice-copy", &[OwnGateway], Read, 8 * MIB, internal;
 }
 
 impl NodeCall {

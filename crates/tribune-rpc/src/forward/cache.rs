@@ -33,6 +33,8 @@ pub(crate) struct ForwardedResponse {
     pub(crate) index: Option<u64>,
     /// Age of the response on arrival. The sender may have served it from a cache because no server was reachable.
     pub(crate) age: Duration,
+    /// The server's name for the body, if it can be the base of a delta.
+    pub(crate) digest: Option<HeaderValue>,
 }
 
 impl ForwardedResponse {
@@ -131,6 +133,13 @@ impl ForwardCache {
             None => age_max,
         };
         self.get(key, accepted, now, last_contact)
+    }
+
+    /// Returns the most recent response under these keys that can be the base of a delta, whatever its age.
+    pub(crate) fn delta_base(&self, keys: &[&str]) -> Option<Arc<ForwardedResponse>> {
+        let entries = keys.iter().filter_map(|key| self.entries.get(*key));
+        let newest = entries.filter(|entry| entry.response.digest.is_some()).max_by_key(|entry| entry.confirmed_at);
+        newest.map(|entry| entry.response.clone())
     }
 
     fn get(&mut self, key: &str, accepted: Duration, now: Instant, contact: Option<Instant>) -> Option<AgedResponse> {
@@ -275,6 +284,7 @@ mod tests {
             body,
             index: Some(7),
             age: Duration::ZERO,
+            digest: None,
         })
     }
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderValue, StatusCode};
+use http::{HeaderMap, HeaderValue, StatusCode};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -17,6 +17,7 @@ use tribune_net::{BodyError, CollectError};
 
 use crate::calls::NodeCall;
 use crate::forward::cache::{ForwardCache, ForwardedResponse};
+use crate::forward::delta_receiver::DeltaReceiver;
 use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig, collect_response};
 use crate::forward::request::{ForwardedRequest, HoldPolicy, RequestKind};
 
@@ -35,6 +36,7 @@ pub(crate) const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(50);
 pub(crate) struct CacheRefresher {
     transport: Arc<dyn DatacenterTransport>,
     cache: Arc<Mutex<ForwardCache>>,
+    deltas: Option<DeltaReceiver>,
     tasks: Mutex<RefreshTasks>,
     entries_max: usize,
     idle_max: Duration,
@@ -51,11 +53,12 @@ impl CacheRefresher {
     pub(crate) fn new(
         transport: Arc<dyn DatacenterTransport>,
         cache: Arc<Mutex<ForwardCache>>,
+        deltas: Option<DeltaReceiver>,
         config: &ForwardingConfig,
     ) -> Self {
         let entries_max = config.refreshed_max;
         let idle_max = config.idle_max;
-        Self { transport, cache, tasks: Mutex::default(), entries_max, idle_max }
+        Self { transport, cache, deltas, tasks: Mutex::default(), entries_max, idle_max }
     }
 
     /// Starts refreshing an entry, unless it is already being refreshed or the limit is reached.
@@ -75,6 +78,7 @@ impl CacheRefresher {
         let refresher = EntryRefresher {
             transport: self.transport.clone(),
             cache: self.cache.clone(),
+            deltas: self.deltas.clone(),
             datacenter: datacenter.clone(),
             forwarded: forwarded.clone(),
             key: key.clone(),
@@ -98,6 +102,7 @@ async fn send_heartbeats(transport: Arc<dyn DatacenterTransport>, datacenter: Da
 struct EntryRefresher {
     transport: Arc<dyn DatacenterTransport>,
     cache: Arc<Mutex<ForwardCache>>,
+    deltas: Option<DeltaReceiver>,
     datacenter: DatacenterName,
     forwarded: ForwardedRequest,
     key: Arc<str>,
@@ -150,13 +155,19 @@ impl EntryRefresher {
         // While the query is open, heartbeats confirm the entry. A silent retry on another node would leave a gap.
         forwarded.kind = RequestKind::Watch(QUERY_WAIT);
         forwarded.hold = HoldPolicy::Never;
-        let sent = self.transport.send(&self.datacenter, forwarded).await;
+        let on_head = |head: &HeaderMap| {
+            if head.get(headers::INDEX) != Some(&HeaderValue::from(index)) {
+                // Heartbeats must not confirm the entry while its replacement is in transit.
+                let last_contact = self.transport.last_contact(&self.datacenter);
+                self.cache.lock().set_live(&self.key, false, last_contact);
+            }
+        };
+        let base = self.cache.lock().delta_base(&[&*self.key]);
+        let sent = match &self.deltas {
+            Some(deltas) => deltas.send(&*self.transport, &self.datacenter, forwarded, base, &on_head).await,
+            None => self.transport.send(&self.datacenter, forwarded).await.inspect(|it| on_head(it.headers())),
+        };
         let response = sent.map_err(|failure| CollectError::Broken(BodyError::new(failure)))?;
-        if response.headers().get(headers::INDEX) != Some(&HeaderValue::from(index)) {
-            // Heartbeats must not confirm the entry while its replacement is in transit.
-            let last_contact = self.transport.last_contact(&self.datacenter);
-            self.cache.lock().set_live(&self.key, false, last_contact);
-        }
         collect_response(response).await
     }
 }

@@ -21,6 +21,7 @@ use tribune_net::{BODY_STALL_MAX, BodyError, CollectError, RemoteBody, collect_b
 
 use crate::forward::cache::{AgedResponse, DEFAULT_AGE_MAX, ForwardCache, ForwardedResponse};
 use crate::forward::cache_refresher::CacheRefresher;
+use crate::forward::delta_receiver::{DIGEST, DeltaReceiver, RebuiltResponse};
 use crate::forward::error::ForwardError;
 use crate::forward::request::{self, ForwardedRequest, HoldPolicy, RequestKind};
 use crate::forward::response_body;
@@ -29,11 +30,11 @@ use crate::forward::single_flight::{JoinPolicy, SingleFlight};
 /// See [`ForwardingConfig::hold_timeout`].
 const HOLD_TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
 /// Maximum size of a shared or cached response, in bytes. Larger ones are streamed to each client.
-const RESPONSE_BYTES_MAX: usize = 8 << 20;
+pub(super) const RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// Maximum total size of responses being buffered. Beyond it they are streamed, because clients could otherwise have
 /// any number of distinct requests in flight.
 const COLLECTING_BYTES_MAX: usize = 128 << 20;
-const MEMORY_UNIT_BYTES: usize = 16 << 10;
+pub(super) const MEMORY_UNIT_BYTES: usize = 16 << 10;
 /// An unshared response up to this size is buffered, so that it frees its stream whether or not the client reads it.
 const SHORT_BYTES_MAX: usize = 16 << 10;
 /// Endpoints that may be served from the cache. `?cached` has no effect on others.
@@ -125,6 +126,8 @@ pub struct ResponseFetcher {
     single_flight: SingleFlight<Arc<str>, SharedFetch>,
     /// Memory budget for responses being buffered, in units of [`MEMORY_UNIT_BYTES`].
     memory_permits: Arc<Semaphore>,
+    /// `None` on a server, because other datacenters send no deltas.
+    deltas: Option<DeltaReceiver>,
     refresher: CacheRefresher,
     config: ForwardingConfig,
 }
@@ -138,6 +141,8 @@ struct ShareableRequest {
     allows_stale: bool,
     /// The client's limits for that response.
     stale_limits: CacheControl,
+    /// Whether the path is one of [`CACHEABLE_PATHS`].
+    may_be_cached: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -152,10 +157,11 @@ impl ResponseFetcher {
     /// Creates a fetcher with an empty cache.
     pub fn new(transport: Arc<dyn DatacenterTransport>, config: ForwardingConfig) -> Self {
         let cache = Arc::new(Mutex::new(ForwardCache::new(config.cache_bytes_max)));
-        let refresher = CacheRefresher::new(transport.clone(), cache.clone(), &config);
         let room = Arc::new(Semaphore::new(COLLECTING_BYTES_MAX / MEMORY_UNIT_BYTES));
+        let deltas = config.caches_catalog_responses.then(|| DeltaReceiver::new(config.cache_bytes_max, room.clone()));
+        let refresher = CacheRefresher::new(transport.clone(), cache.clone(), deltas.clone(), &config);
         let single_flight = SingleFlight::new();
-        Self { transport, cache, single_flight, memory_permits: room, refresher, config }
+        Self { transport, cache, single_flight, memory_permits: room, deltas, refresher, config }
     }
 
     /// Serves a client's request from the cache or from `datacenter`. Failures become error responses.
@@ -318,7 +324,8 @@ impl ResponseFetcher {
             FetchMode::New(_) => None,
         };
         let is_kept = classified.allows_stale || accepts.is_some();
-        let cache = is_kept.then(|| self.cache.clone());
+        let deltas = self.deltas.clone().filter(|_| classified.may_be_cached);
+        let cache = (is_kept || deltas.is_some()).then(|| self.cache.clone());
         let has_fallback = is_kept && self.fallback(datacenter, &key, &classified.stale_limits).is_some();
         let hold = if has_fallback { HoldPolicy::Never } else { forwarded.hold };
         let forwarded = ForwardedRequest { hold, ..forwarded.clone() };
@@ -336,22 +343,32 @@ impl ResponseFetcher {
         };
 
         let call = move || async move {
+            let Some(cache) = cache else {
+                return fetch_response(&room, &datacenter, || transport.send(&datacenter, forwarded.clone())).await;
+            };
             // Another call may have filled the cache since the caller looked.
-            if let (Some(cache), Some(control)) = (&cache, fresh) {
+            if let Some(control) = fresh {
                 let last_contact = transport.last_contact(&datacenter);
                 let cached = cache.lock().get_fresh(&key, &control, Instant::now(), last_contact);
                 if let Some((response, _)) = cached {
                     return Ok(response);
                 }
             }
-            let response = fetch_response(&*transport, &datacenter, &forwarded, &room).await?;
-            match cache {
-                Some(cache) if response.status == StatusCode::OK => {
-                    cache.lock().insert(&key, response.clone(), Instant::now())
-                }
+
+            // A response that is only the base of the next delta has a key under which nothing is served. Its first
+            // line makes all bases count as one datacenter, so that they evict each other before anything else.
+            let stored_key: Arc<str> = if is_kept { key.clone() } else { format!("_base\n{key}").into() };
+            let send = || async {
+                let Some(deltas) = &deltas else { return transport.send(&datacenter, forwarded.clone()).await };
+                let base = cache.lock().delta_base(&[&*key, &*stored_key]);
+                deltas.send(&*transport, &datacenter, forwarded.clone(), base, &ignore_head).await
+            };
+            let response = fetch_response(&room, &datacenter, send).await?;
+            if response.status == StatusCode::OK && (is_kept || response.digest.is_some()) {
+                cache.lock().insert(&stored_key, response.clone(), Instant::now());
+            } else if !response.is_unavailable() {
                 // A rejection or a 404 supersedes the cached response.
-                Some(cache) if !response.is_unavailable() => drop(cache.lock().remove(&key)),
-                Some(_) | None => {}
+                cache.lock().remove(&stored_key);
             }
             Ok(response)
         };
@@ -401,7 +418,8 @@ impl ResponseFetcher {
         if is_delegated {
             key = format!("{key}\n{:?} {wants_cached} {stale_limits:?}", query.datacenter()).into();
         }
-        Ok(Some(ShareableRequest { key, mode, allows_stale: is_discovery && version.is_some(), stale_limits }))
+        let allows_stale = is_discovery && version.is_some();
+        Ok(Some(ShareableRequest { key, mode, allows_stale, stale_limits, may_be_cached }))
     }
 
     /// Returns whether the responding server builds the response from its cache of other datacenters. Only that server
@@ -460,15 +478,13 @@ fn cache_key(
 }
 
 /// Fetches and buffers a response if the memory budget allows. An interrupted read is retried once.
-async fn fetch_response(
-    transport: &dyn DatacenterTransport,
-    datacenter: &DatacenterName,
-    forwarded: &ForwardedRequest,
-    room: &Semaphore,
-) -> SharedFetch {
+async fn fetch_response<F>(room: &Semaphore, datacenter: &DatacenterName, send: impl Fn() -> F) -> SharedFetch
+where
+    F: Future<Output = Result<Response<RemoteBody>, ForwardError>>,
+{
     let mut again = true;
     loop {
-        let response = transport.send(datacenter, forwarded.clone()).await.map_err(SharedFetchError::Failure)?;
+        let response = send().await.map_err(SharedFetchError::Failure)?;
         let bytes = response.body().size_hint().upper().map_or(RESPONSE_BYTES_MAX, |bytes| bytes as usize);
         let units = u32::try_from(bytes.div_ceil(MEMORY_UNIT_BYTES)).unwrap_or(u32::MAX);
         let Ok(_permit) = room.try_acquire_many(units) else { return Err(SharedFetchError::TooLong) };
@@ -484,6 +500,8 @@ async fn fetch_response(
     }
 }
 
+fn ignore_head(_: &HeaderMap) {}
+
 fn interrupted_read(reason: &CollectError<BodyError>) -> ForwardError {
     let text = format!("rpc error making call: the response was interrupted ({reason}); retry the request");
     ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, text)
@@ -495,12 +513,13 @@ pub(crate) async fn collect_response(
 ) -> Result<ForwardedResponse, CollectError<BodyError>> {
     let (head, body) = response.into_parts();
     let body = collect_body(body, RESPONSE_BYTES_MAX, BODY_STALL_MAX).await?;
-    let body = Bytes::copy_from_slice(&body);
+    let body = if head.extensions.get::<RebuiltResponse>().is_some() { body } else { Bytes::copy_from_slice(&body) };
+    let digest = head.headers.get(DIGEST).map(copy_value);
     let mut headers = request::strip_hop_headers(head.headers);
     headers.values_mut().for_each(|value| *value = copy_value(value));
     let index = headers.get(headers::INDEX).and_then(|value| value.to_str().ok()?.parse().ok());
     let age = read_age(&headers);
-    Ok(ForwardedResponse { status: head.status, headers, body, index, age })
+    Ok(ForwardedResponse { status: head.status, headers, body, index, age, digest })
 }
 
 fn copy_value(value: &HeaderValue) -> HeaderValue {

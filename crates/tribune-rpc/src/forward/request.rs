@@ -303,7 +303,7 @@ impl ForwardedRequest {
             return false;
         }
         if let RequestTarget::Call(call) = &self.target {
-            return matches!(call, NodeCall::Slice | NodeCall::Query | NodeCall::Endpoints);
+            return matches!(call, NodeCall::Slice | NodeCall::Lookup);
         }
         let has_any = |names: &[&str]| names.iter().any(|name| self.query.has_flag(name));
         let is_stale_by_default = self.origin.as_ref().is_some_and(|it| it.settings.discovery_max_stale.is_some());

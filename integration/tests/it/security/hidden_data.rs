@@ -42,16 +42,18 @@ fn prepared_query_returns_only_selected_data() {
         assert_eq!(created.status, 200);
     }
 
-    let execute =
-        |name| call(server, "/rpc/query", &json!({"name": name, "origin": {}, "known": null, "wait_ms": 0})).text();
+    let execute_for = |name: &str, origin: &serde_json::Value| {
+        let lookup = json!({"subject": {"Query": [name, origin]}, "scope": "Default"});
+        call(server, "/rpc/lookup", &json!({"lookup": lookup, "known": null, "cursors": [], "wait_ms": 0})).text()
+    };
+    let execute = |name| execute_for(name, &json!({}));
     let result = execute("with-token");
     assert!(result.contains("selected-node"), "{result}");
     assert!(!result.contains("filtered-node") && !result.contains("internal-tag"), "{result}");
 
     cluster.node(0).put("/v1/catalog/register", &json!({"Node": "client-node", "Address": "10.0.0.2"})).unwrap();
     let origin = json!({"client": {"V4": [10, 0, 0, 2]}});
-    let near =
-        call(server, "/rpc/query", &json!({"name": "near", "origin": origin, "known": null, "wait_ms": 0})).text();
+    let near = execute_for("near", &origin);
     assert!(near.contains("selected-node") && !near.contains("client-node"), "{near}");
     assert!(!execute("without-token").contains("-node"));
 }

@@ -31,7 +31,7 @@ const CALLS: [&str; 23] = [
     "/rpc/keyring",
     "/rpc/ping",
     "/rpc/slice",
-    "/rpc/query",
+    "/rpc/lookup",
     "/rpc/summary",
     "/rpc/propose",
     "/rpc/link",

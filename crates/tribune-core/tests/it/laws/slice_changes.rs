@@ -181,12 +181,39 @@ fn hidden_names_are_not_sent_as_removals() {
 }
 
 #[test]
+fn instances_that_are_registered_during_a_transfer_are_sent_once() {
+    let (mut state, _) = followed(3);
+    let mut subscriber = Subscriber::new(&web(), &Authority::Unrestricted);
+    let mut pages = vec![subscriber.poll(&state, 1)];
+    (3..9).for_each(|node| apply(&mut state, &register(&format!("n{node}"), "web", 80)));
+    while !subscriber.replica.is_complete() {
+        pages.push(subscriber.poll(&state, 1));
+    }
+    let records = pages.iter().flat_map(|page| &page.records);
+    assert_eq!(records.filter(|it| matches!(it, tribune_core::state::SnapshotRecord::Instance(_))).count(), 9);
+}
+
+#[test]
 fn other_permissions_restart_the_replica() {
     let (state, mut subscriber) = followed(3);
     for nodes in [&["n0", "n1"][..], &["n1"], &["n1", "n2"]] {
         subscriber.authority = reader(nodes);
         assert!(subscriber.poll(&state, usize::MAX).is_reset());
     }
+}
+
+#[test]
+fn a_restore_restarts_the_replica() {
+    let (mut state, mut subscriber) = followed(3);
+    let backup = state.clone();
+    apply(&mut state, &register("later", "web", 80));
+    subscriber.poll(&state, usize::MAX);
+
+    let at = Index(state.index().0 + 1);
+    let mut restored = State::from_records(backup.records().map(|record| record.rebased_to(at))).unwrap();
+    restored.take_over_from(&state, tribune_core::state::RestoreMark { at, ..Default::default() });
+    assert!(subscriber.poll(&restored, usize::MAX).is_reset());
+    assert!(subscriber.replica.is_complete());
 }
 
 #[test]

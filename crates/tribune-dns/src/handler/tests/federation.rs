@@ -24,40 +24,31 @@ struct ScriptedRemote {
     is_cached: bool,
 }
 
-impl RemoteLookup for ScriptedRemote {
-    fn cached(&self, _: &DatacenterName, _: &DnsSubject, _: &QueryOrigin, _: &Authority) -> Option<FoundRecords> {
-        self.records.lock().clone().filter(|_| self.is_cached)?.parts.pop()
+impl Resolver for ScriptedRemote {
+    fn cached(&self, lookup: &Lookup, caller: &Authority) -> Option<FederatedRecords> {
+        self.resolve(lookup, caller).now_or_never()?.ok().filter(|_| self.is_cached)
     }
 
-    fn fetch<'a>(
+    fn resolve<'a>(
         &'a self,
-        _: &'a DatacenterName,
-        _: &'a DnsSubject,
-        _: &'a QueryOrigin,
-        _: &'a Authority,
-    ) -> BoxFuture<'a, Result<FoundRecords, CallError>> {
-        Box::pin(async move {
-            self.records.lock().clone().and_then(|mut records| records.parts.pop()).ok_or_else(unreachable_error)
-        })
-    }
-
-    fn cached_search(&self, search: &ServiceSearch, authority: &Authority) -> Option<FederatedRecords> {
-        self.search(search, authority).now_or_never()?.ok().filter(|_| self.is_cached)
-    }
-
-    fn search<'a>(
-        &'a self,
-        search: &'a ServiceSearch,
+        lookup: &'a Lookup,
         _: &'a Authority,
     ) -> BoxFuture<'a, Result<FederatedRecords, CallError>> {
         Box::pin(async move {
-            match &search.scope {
-                SearchScope::Group(name) if name.as_str() != "europe" => {
-                    Err(CallError::Refused("no such group".into()))
+            let mut records = self.records.lock().clone();
+            match &lookup.scope {
+                LookupScope::Search(SearchScope::Group(name)) if name.as_str() != "europe" => {
+                    return Err(CallError::Refused("no such group".into()));
                 }
-                _ => self.records.lock().clone().ok_or_else(unreachable_error),
+                LookupScope::Search(_) => {}
+                _ => records = records.and_then(|mut records| records.parts.pop()).map(FederatedRecords::of),
             }
+            records.ok_or_else(unreachable_error)
         })
+    }
+
+    fn watch(&self, _: Lookup, _: TokenSecret) -> LookupUpdates {
+        unreachable!("DNS follows no lookup")
     }
 }
 

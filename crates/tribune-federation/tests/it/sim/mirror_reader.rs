@@ -53,9 +53,10 @@ impl MirrorReader<'_> {
     pub(crate) async fn read_all(&self, datacenters: usize) {
         let home = &self.gateway.site;
         let sent = Instant::now();
-        let service = FoldedName::new(SERVICE);
         let local = FoundRecords::new(home.name.clone(), home.newest(), Authority::anonymous());
-        let Some(union) = self.in_time(self.gateway.mirror.union(&local, &service)).await else { return };
+        let Some(union) = self.in_time(crate::mirror::read_union(&self.gateway.mirror, local, SERVICE)).await else {
+            return;
+        };
         for site in &self.world.sites[..datacenters] {
             let part = union.parts.iter().find(|part| part.datacenter == site.name);
             let is_current = part.is_some_and(|part| self.check(part, site, sent) == MirrorRead::Current);

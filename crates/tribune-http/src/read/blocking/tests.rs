@@ -1,5 +1,6 @@
 //! Tests that blocking queries miss no change, have no spurious wakeups, and share one rendering per change.
 
+mod deltas;
 mod shared_rendering;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -75,6 +76,7 @@ fn read_options(index: u64, wait: Duration) -> EffectiveReadOptions {
         index: Index(index),
         wait,
         cached: false,
+        delta_base: None,
         client,
         authority: Authority::anonymous(),
     }

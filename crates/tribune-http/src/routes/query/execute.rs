@@ -15,7 +15,7 @@ use tribune_core::{
     Authority, FoldedName, FoundRecords, Index, NodeName, State, Topic, WatchedTopics, reauthorize_after,
 };
 
-use super::failover::{execute_with_failover, failover_order};
+use super::failover::{execute_with_failover, plan_query};
 use super::{find_query, query_meta};
 use crate::error::Error;
 use crate::extract::Query;
@@ -133,8 +133,9 @@ pub(super) async fn execute_query(read: &DatacenterRead, call: ForwardedCall, na
 }
 
 /// Returns whether this is the only datacenter that a query tries.
-fn stays_local(read: &DatacenterRead, state: &State, query: &PreparedQueryDefinition) -> Result<bool, Error> {
-    Ok(failover_order(read, state, query)? == std::slice::from_ref(&read.dc.config.name))
+fn stays_local(read: &DatacenterRead, state: &Arc<State>, query: &PreparedQueryDefinition) -> Result<bool, Error> {
+    let local = FoundRecords::new(read.dc.config.name.clone(), Arc::clone(state), read.context.authority.clone());
+    Ok(!query.service.fails_over() || plan_query(read, query, local)?.stays_local())
 }
 
 /// Returns the authority of the token that is stored in the query, or the caller's if there is none.

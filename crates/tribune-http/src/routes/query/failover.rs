@@ -6,8 +6,9 @@ use std::sync::atomic::AtomicBool;
 use axum::response::{IntoResponse, Response};
 use tribune_api::json;
 use tribune_api::prepared_query::QueryExecuteResponse;
-use tribune_core::prepared_query::{PreparedQueryDefinition, failover_datacenters, has_match};
-use tribune_core::{Authority, DatacenterName, FoldedName, FoundRecords, State, Topic};
+use tribune_core::lookup::LookupPlan;
+use tribune_core::prepared_query::PreparedQueryDefinition;
+use tribune_core::{Authority, FoldedName, FoundRecords, State, Topic};
 
 use super::execute::{QueryRendering, executing_authority, find_query_for, query_topics, serialization_error};
 use crate::error::Error;
@@ -27,16 +28,14 @@ struct FailoverOutcome {
     federated: FederatedResponse,
 }
 
-/// Returns the datacenters that a query tries, in order.
-pub(super) fn failover_order(
+/// Plans the execution of a query, starting from the local records.
+pub(super) fn plan_query(
     read: &DatacenterRead,
-    state: &State,
     query: &PreparedQueryDefinition,
-) -> Result<Vec<DatacenterName>, Error> {
-    let own = &read.dc.config.name;
-    let others = if query.service.fails_over() { read.trusted_datacenters() } else { Vec::new() };
-    let order = failover_datacenters(&query.service, state, own, &others);
-    Ok(order.ok_or_else(|| unknown_group_error(&query.service.sameness_group, own))?)
+    local: FoundRecords,
+) -> Result<LookupPlan, Error> {
+    let local = FoundRecords { query: Some(Arc::new(query.clone())), ..local };
+    Ok(LookupPlan::for_query(local, read.server.remote_catalogs().as_deref()).map_err(unknown_group_error)?)
 }
 
 /// Responds with the instances of the first datacenter that has any. With an index it blocks until the result changes.
@@ -64,25 +63,23 @@ async fn fail_over(
     caller: Authority,
 ) -> Result<FederatedEvaluation<FailoverOutcome>, Error> {
     let query = find_query_for(&state, name, &read.query)?;
-    let order = failover_order(read, &state, &query)?;
-    let service = FoldedName::new(&query.service.service);
     let authority = executing_authority(read, &query, &caller).await?;
     let mut topics = query_topics(&query);
     if read.query.get_non_empty("near").is_some() {
         topics.add_topic(Topic::Coordinates);
     }
     let (own, local) = LocalDependency::on_records(read, topics, state, authority);
-    let matches = |part: &FoundRecords| has_match(part.state.view(&part.authority), &query.service);
-    let records = read.first_match(&own, &order, &service, &matches).await;
+    let plan = plan_query(read, &query, own)?;
+    let records = plan.run(read.server.remote_catalogs().as_deref(), &|part| plan.matches(part)).await;
 
+    let order = &plan.order;
     let found = records.parts.first();
     let position = found.and_then(|found| order.iter().position(|name| *name == found.datacenter));
     let tried = &order[..position.map_or(order.len(), |position| position + 1)];
     // As in Consul, an unknown datacenter does not count.
     let others = read.other_datacenters();
     let failovers = tried.iter().filter(|name| others.contains(name)).count();
-    // A sameness group may exclude the local instances, so they cannot stand in for an empty result.
-    let shown = found.cloned().unwrap_or(FoundRecords { state: Arc::default(), ..own });
+    let shown = found.cloned().unwrap_or_else(|| plan.without_instances());
     let policy = AddressPolicy::of(read);
     let addresses = policy.translation_for(&shown.datacenter);
     let node = call.origin.node_in(&shown.datacenter).map(|node| node.folded());
@@ -90,7 +87,7 @@ async fn fail_over(
 
     // The hash must not depend on the shuffle, so it covers a rendering with a fixed seed, which all requests share.
     let criteria = serde_json::to_string(&query.service).map_err(serialization_error)?;
-    let mut cached = CacheableQuery::new("/v1/query/failover", &criteria, Topic::Service(service));
+    let mut cached = CacheableQuery::new("/v1/query/failover", &criteria, Topic::Service(plan.service.clone()));
     cached.add_parameter("near", rendering.near_node().map_or("", FoldedName::as_str));
     policy.complete_query(&mut cached);
     let unshuffled = rendering.clone();

@@ -10,7 +10,7 @@ use tribune_core::{Deregistration, DeregistrationTarget, Timestamp};
 
 use super::*;
 
-async fn datacenter_with_acls(default: DefaultPolicy) -> Arc<DatacenterContext> {
+pub(super) async fn datacenter_with_acls(default: DefaultPolicy) -> Arc<DatacenterContext> {
     let open = datacenter().await;
     let scope = AccessScope { datacenter: open.config.name.clone(), default };
     let authorizer = Arc::new(CatalogAuthorizer::new(Arc::new(open.replica.clone()), scope));
@@ -18,12 +18,12 @@ async fn datacenter_with_acls(default: DefaultPolicy) -> Arc<DatacenterContext> 
     Arc::new(DatacenterContext::new(open.replica.clone(), authorizer, clients, open.config.clone()))
 }
 
-async fn apply(dc: &DatacenterContext, command: Command) {
+pub(super) async fn apply(dc: &DatacenterContext, command: Command) {
     assert_eq!(dc.replica.propose(&Authority::Unrestricted, command).await.unwrap(), CommandOutcome::Applied);
 }
 
 /// Creates or replaces one token for each set of rules, and returns their authorities.
-async fn put_tokens(dc: &DatacenterContext, rule_sets: Vec<Vec<Rule>>) -> Vec<Authority> {
+pub(super) async fn put_tokens(dc: &DatacenterContext, rule_sets: Vec<Vec<Rule>>) -> Vec<Authority> {
     let secrets: Vec<_> = (0..rule_sets.len()).map(|number| TokenSecret::new(format!("secret {number}"))).collect();
     let mut put = Vec::new();
     for (number, rules) in rule_sets.into_iter().enumerate() {
@@ -48,7 +48,7 @@ async fn put_tokens(dc: &DatacenterContext, rule_sets: Vec<Vec<Rule>>) -> Vec<Au
 }
 
 /// Parses rules such as `node:*` and `-service:web`, where `*` marks a prefix and `-` denies.
-fn rules(text: &str) -> Vec<Rule> {
+pub(super) fn rules(text: &str) -> Vec<Rule> {
     let parse = |word: &str| {
         let level = if word.starts_with('-') { AccessLevel::Deny } else { AccessLevel::Read };
         let (resource, name) = word.trim_start_matches('-').split_once(':').unwrap();
@@ -58,17 +58,17 @@ fn rules(text: &str) -> Vec<Rule> {
     text.split_whitespace().map(parse).collect()
 }
 
-fn register(node: &str, service: &str) -> Command {
+pub(super) fn register(node: &str, service: &str) -> Command {
     let instance = ServiceInstance::new(InstanceId::new(service).unwrap(), ServiceName::new(service).unwrap());
     let node = Node::new(NodeName::new(node).unwrap(), "10.0.0.1");
     Command::from(Registration { service: Some(instance), ..Registration::new(node) })
 }
 
-fn deregister(node: &str) -> Command {
+pub(super) fn deregister(node: &str) -> Command {
     Command::Deregister(Deregistration { node: NodeName::new(node).unwrap(), target: DeregistrationTarget::Node })
 }
 
-fn shared_query() -> CacheableQuery {
+pub(super) fn shared_query() -> CacheableQuery {
     CacheableQuery { reads_only_catalog: true, ..query() }
 }
 
@@ -82,11 +82,11 @@ fn catalog_names(view: View<'_>) -> Result<Vec<u8>, ApiError> {
     Ok(nodes.chain(view.services().map(|service| format!("{} ", service.name()))).collect::<String>().into_bytes())
 }
 
-fn options_of(caller: &Authority, index: Index) -> EffectiveReadOptions {
+pub(super) fn options_of(caller: &Authority, index: Index) -> EffectiveReadOptions {
     EffectiveReadOptions { authority: caller.clone(), ..read_options(index.0, TIMEOUT) }
 }
 
-async fn execute(
+pub(super) async fn execute(
     dc: &DatacenterContext,
     mut query: CacheableQuery,
     options: &EffectiveReadOptions,
@@ -205,4 +205,20 @@ async fn a_check_of_one_provisional_catalog_does_not_hold_for_another() {
         texts.push(rendering.unwrap().text());
     }
     assert_eq!(texts, ["hidden/web ", "n1/web "]);
+}
+
+#[tokio::test]
+async fn callers_that_read_everything_share_a_rendering_of_remote_records() {
+    let dc = datacenter_with_acls(DefaultPolicy::Deny).await;
+    let rule_sets = ["node:* service:* key:a", "node:* service:* key:b", "node:* service:* -service:db"];
+    let mut bodies = Vec::new();
+    for (number, authority) in put_tokens(&dc, rule_sets.map(rules).to_vec()).await.into_iter().enumerate() {
+        let is_shared = crate::read::shared_rendering::reads_whole_catalog(&authority);
+        let key = ResponseKey { authority, query: "remote".to_owned(), is_provisional: false };
+        let prepare = || (false, move |_: &AtomicBool| Ok(number.to_string().into_bytes()));
+        let rendering = dc.render_version(key, 7, is_shared, &RenderingClient::any(), prepare).await.unwrap();
+        assert!(!rendering.is_cache_hit, "a hit would reveal the request of another caller");
+        bodies.push(rendering.rendered.json.plain.clone());
+    }
+    assert_eq!(bodies, ["0", "0", "2"]);
 }

@@ -1,44 +1,13 @@
-//! A cache of service summaries that recomputes only those of changed services.
+//! Summarizes the health of a service's instances for overviews.
 
-use std::sync::Arc;
 use std::time::SystemTime;
 
-use arc_swap::ArcSwap;
 use tribune_api::summary::ServiceSummary;
 use tribune_api::timestamp::format_rfc3339;
 use tribune_core::check::is_maintenance_check;
 use tribune_core::state::{ServiceView, View};
-use tribune_core::{Authority, Check, FoldedName, HealthStatus, NodeName, Timestamp, Topic, Versioned};
+use tribune_core::{Check, HealthStatus, NodeName, Timestamp, Versioned};
 use tribune_history::History;
-
-/// The summaries of all services, each with the version at which it was computed.
-#[derive(Default)]
-pub(crate) struct SummaryCache(ArcSwap<Vec<(u64, Arc<ServiceSummary>)>>);
-
-impl SummaryCache {
-    /// Returns the summaries that are visible in `view`, in service order.
-    pub(crate) fn summarize(&self, view: View<'_>, history: &History) -> Arc<Vec<(u64, Arc<ServiceSummary>)>> {
-        // A caller with a token may see less than others, so its summaries are not shared.
-        let is_shared = matches!(view.authority(), Authority::Unrestricted | Authority::Anonymous);
-        let last = if is_shared { self.0.load_full() } else { Arc::default() };
-        let mut known = last.iter().peekable();
-        let summaries = view.services().map(|service| {
-            let name = service.name();
-            let version = view.state().cache_version(view.state().index_of(&Topic::Service(name.folded())));
-            // Both lists have the same order.
-            while known.next_if(|(_, old)| FoldedName::new(&old.name) < name.folded()).is_some() {}
-            match known.peek() {
-                Some((at, old)) if *at == version && old.name == name.as_str() => (version, old.clone()),
-                _ => (version, Arc::new(summarize_service(view, &service, history))),
-            }
-        });
-        let summaries = Arc::new(summaries.collect::<Vec<_>>());
-        if is_shared {
-            self.0.store(summaries.clone());
-        }
-        summaries
-    }
-}
 
 /// Counts the instances of a service by status.
 pub(crate) fn summarize_service(view: View<'_>, service: &ServiceView<'_>, history: &History) -> ServiceSummary {

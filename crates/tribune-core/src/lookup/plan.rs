@@ -1,0 +1,251 @@
+//! The one failover planner: which datacenters a lookup reads, in which order, and how their records combine.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures::StreamExt;
+use futures::stream::FuturesOrdered;
+use smol_str::SmolStr;
+
+use super::{FailoverCriteria, LookupScope};
+use crate::authority::Authority;
+use crate::call_error::CallError;
+use crate::catalog::FoundRecords;
+use crate::config_entry::{SERVER_SERVICE, SamenessGroup};
+use crate::federation::{FederatedRecords, RemoteCatalogs, SearchScope};
+use crate::ids::{DatacenterName, FoldedName};
+use crate::prepared_query::{ServiceQuery, failover_datacenters, has_match, has_match_with_port};
+
+/// Decides whether the records of a datacenter end a failover.
+type RecordMatcher<'a> = &'a (dyn for<'r> Fn(&'r FoundRecords) -> bool + Sync);
+
+/// The datacenters in which a service is looked up.
+#[derive(Debug, Clone)]
+pub struct LookupPlan {
+    /// The records of this datacenter, with the authority that reads all of them, and the prepared query, if any.
+    pub local: FoundRecords,
+    /// The datacenters in order of preference. It need not contain this one.
+    pub order: Vec<DatacenterName>,
+    /// The service.
+    pub service: FoldedName,
+    /// Whether all datacenters are read, instead of the first that has a matching instance.
+    is_union: bool,
+    /// What an instance must meet, unless the prepared query defines that.
+    criteria: ServiceQuery,
+    port: Option<SmolStr>,
+}
+
+/// The error for a sameness group that does not exist.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("Sameness group {group:?} does not exist in datacenter {datacenter}")]
+pub struct UnknownGroup {
+    group: String,
+    datacenter: DatacenterName,
+}
+
+impl LookupPlan {
+    /// Plans the lookup of a service. `remote` is `None` on a server that cannot federate.
+    pub fn for_service(
+        local: FoundRecords,
+        service: &FoldedName,
+        scope: &LookupScope,
+        remote: Option<&dyn RemoteCatalogs>,
+    ) -> Result<Self, UnknownGroup> {
+        let FoundRecords { state, datacenter: own, .. } = &local;
+        let order_of = |group: Option<&SamenessGroup>| match group.filter(|_| service.as_str() != SERVER_SERVICE) {
+            Some(group) => group.failover_order(state, own, &trusted_datacenters(remote)),
+            None => vec![own.clone()],
+        };
+        let order = match scope {
+            LookupScope::Default => {
+                order_of(state.default_failover_group().and_then(|it| it.value.as_sameness_group()))
+            }
+            LookupScope::Datacenter(name) => DatacenterName::new(name.clone()).into_iter().collect(),
+            LookupScope::Search(SearchScope::All) => [vec![own.clone()], trusted_datacenters(remote)].concat(),
+            LookupScope::Search(SearchScope::Group(name)) => {
+                let group = state.sameness_group(name.as_str());
+                order_of(Some(group.ok_or_else(|| UnknownGroup::new(name.as_str(), own))?))
+            }
+        };
+        Ok(Self {
+            local,
+            order,
+            service: service.clone(),
+            is_union: matches!(scope, LookupScope::Datacenter(_) | LookupScope::Search(SearchScope::All)),
+            criteria: ServiceQuery { service: service.as_str().to_owned(), ..ServiceQuery::default() },
+            port: None,
+        })
+    }
+
+    /// Plans the execution of the prepared query in `local`. Without one, the result has no instances.
+    pub fn for_query(local: FoundRecords, remote: Option<&dyn RemoteCatalogs>) -> Result<Self, UnknownGroup> {
+        let own = &local.datacenter;
+        let order = match local.query.as_ref().map(|query| &query.service).filter(|query| query.fails_over()) {
+            Some(query) => failover_datacenters(query, &local.state, own, &trusted_datacenters(remote))
+                .ok_or_else(|| UnknownGroup::new(&query.sameness_group, own))?,
+            None => vec![own.clone()],
+        };
+        let service = FoldedName::new(local.query.as_ref().map_or("", |query| &query.service.service));
+        Ok(Self { local, order, service, is_union: false, criteria: ServiceQuery::default(), port: None })
+    }
+
+    /// Narrows the instances that end the failover of a service.
+    #[must_use]
+    pub fn with_criteria(mut self, criteria: &FailoverCriteria) -> Self {
+        self.criteria.tags = criteria.tag.iter().map(SmolStr::to_string).collect();
+        self.criteria.connect = criteria.connect;
+        self.criteria.only_passing = criteria.only_passing;
+        self.port = criteria.port.clone();
+        self
+    }
+
+    /// Makes the plan read every datacenter in its order, for a client that fails over itself.
+    #[must_use]
+    pub fn with_fallbacks(self) -> Self {
+        Self { is_union: true, ..self }
+    }
+
+    /// Returns whether this is the only datacenter in the order.
+    pub fn stays_local(&self) -> bool {
+        self.order == std::slice::from_ref(&self.local.datacenter)
+    }
+
+    /// Returns whether a change in another datacenter can affect the result.
+    pub fn reads_others(&self) -> bool {
+        let starts_here = self.order.first() == Some(&self.local.datacenter);
+        !(self.stays_local() || (starts_here && !self.is_union && self.matches(&self.local)))
+    }
+
+    /// Returns whether the records have an instance that ends a failover.
+    pub fn matches(&self, found: &FoundRecords) -> bool {
+        let view = found.state.view(&found.authority);
+        let criteria = self.local.query.as_ref().map_or(&self.criteria, |query| &query.service);
+        match &self.port {
+            Some(port) => has_match_with_port(view, criteria, port),
+            None => has_match(view, criteria),
+        }
+    }
+
+    /// Returns the result of [`LookupPlan::run`], unless that needs a remote call.
+    pub fn peek(&self, remote: Option<&dyn RemoteCatalogs>, matches: RecordMatcher<'_>) -> Option<FederatedRecords> {
+        let mut records = FederatedRecords::default();
+        for name in &self.order {
+            let found = match remote {
+                _ if *name == self.local.datacenter => Some(self.local.clone()),
+                Some(remote) => remote.cached_service(name, &self.service, &self.local.authority)?.ok(),
+                None => None,
+            };
+            if self.add(&mut records, name, found, matches) {
+                break;
+            }
+        }
+        Some(records)
+    }
+
+    /// Returns the records of all datacenters in the order, or of the first for which `matches` holds. A reachable
+    /// datacenter takes precedence over the cached records of an unreachable one. An unknown one is unreachable.
+    pub async fn run(&self, remote: Option<&dyn RemoteCatalogs>, matches: RecordMatcher<'_>) -> FederatedRecords {
+        if let Some(records) = self.peek(remote, matches) {
+            return records;
+        }
+
+        // Read all at once, so that the request waits for the WAN only once.
+        let mut reads = FuturesOrdered::new();
+        for name in &self.order {
+            reads.push_back(async move {
+                let found = match remote.filter(|_| *name != self.local.datacenter) {
+                    Some(remote) => remote.read_service(name, &self.service, &self.local.authority).await.ok(),
+                    None => Some(self.local.clone()),
+                };
+                (name, found)
+            });
+        }
+        let mut records = FederatedRecords::default();
+        while let Some((name, found)) = reads.next().await {
+            if self.add(&mut records, name, found, matches) {
+                break;
+            }
+        }
+        records
+    }
+
+    /// Adds the next datacenter to a result, and returns whether that is complete.
+    fn add(
+        &self,
+        records: &mut FederatedRecords,
+        datacenter: &DatacenterName,
+        found: Option<FoundRecords>,
+        matches: RecordMatcher<'_>,
+    ) -> bool {
+        let is_current = found.as_ref().is_some_and(|found| found.age.is_none());
+        records.unreachable.extend((!is_current).then(|| datacenter.clone()));
+        let Some(found) = found.map(|found| FoundRecords { query: self.local.query.clone(), ..found }) else {
+            return false;
+        };
+        if self.is_union {
+            records.parts.push(found);
+            return false;
+        }
+        if !matches(&found) {
+            return false;
+        }
+        if is_current || records.parts.is_empty() {
+            records.parts = vec![found];
+        }
+        is_current
+    }
+
+    /// Completes the result of a prepared query, which always has one part.
+    ///
+    /// # Errors
+    ///
+    /// If nothing was found while a datacenter that may have instances is unreachable.
+    pub fn to_query_result(&self, mut records: FederatedRecords) -> Result<FederatedRecords, CallError> {
+        if records.parts.is_empty() && !records.unreachable.is_empty() {
+            return Err(CallError::Unknown("a datacenter that may have instances did not respond".to_owned()));
+        }
+        if records.parts.is_empty() {
+            records.parts.push(self.without_instances());
+        }
+        Ok(records)
+    }
+
+    /// Returns the records that stand for a failover that found nothing. A sameness group may exclude the local ones.
+    pub fn without_instances(&self) -> FoundRecords {
+        FoundRecords { state: Default::default(), version: None, ..self.local.clone() }
+    }
+}
+
+impl FederatedRecords {
+    /// Returns an error text if ACLs hide `service` in every part. If one shows it, even without instances, the client
+    /// must learn that those that it had there are gone. `local` is the reader's authority in this datacenter.
+    pub fn denial(&self, service: &FoldedName, local: &Authority) -> Option<String> {
+        let mut denial = None;
+        for found in &self.parts {
+            denial.get_or_insert(denial_in(found, service, local)?);
+        }
+        denial
+    }
+}
+
+impl UnknownGroup {
+    fn new(group: &str, datacenter: &DatacenterName) -> Self {
+        Self { group: group.to_owned(), datacenter: datacenter.clone() }
+    }
+}
+
+fn trusted_datacenters(remote: Option<&dyn RemoteCatalogs>) -> Vec<DatacenterName> {
+    remote.map(|remote| remote.nearest()).unwrap_or_default()
+}
+
+fn denial_in(found: &FoundRecords, service: &FoldedName, local: &Authority) -> Option<String> {
+    let omission = AtomicBool::new(false);
+    let view = found.state.view(&found.authority).tracking_omissions(&omission);
+    if view.instances(service.as_str()).next().is_some() {
+        return None;
+    }
+    // For records that were filtered at their source, only the local permissions are known.
+    let authority = if matches!(found.authority, Authority::Bearer(_)) { local } else { &found.authority };
+    // As over HTTP, an anonymous caller does not learn that hidden instances exist.
+    let is_filtered = omission.load(Ordering::Relaxed) && authority.secret().is_some();
+    authority.empty_list_denial(service, is_filtered)
+}

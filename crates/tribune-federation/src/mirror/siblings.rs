@@ -1,0 +1,231 @@
+//! Copies bulk data from the other servers of this datacenter, so that it crosses a thin line once.
+//!
+//! ```text
+//!            a slow page leaves bulk data              no sibling delivers it in time
+//!  Undecided ────────────────────────────▶ Siblings ─────────────────────────────────▶ Datacenter
+//!      ▲                                      │                                            │
+//!      ╰──────────────────────────────────────┴──────────── no bulk data is left ──────────╯
+//! ```
+//!
+//! Bulk data are the slices that take further pages, and those that have been neither fetched nor read. A server takes
+//! them from any sibling that has them, but waits only for those whose names sort before its own. The first server that
+//! makes progress therefore fetches for all.
+//!
+//! A copy is never served. It is only the base to which the follower applies the source's next page and checksum.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+use tribune_core::state::{SliceCursor, SliceQuery};
+use tribune_core::{Authority, DatacenterName, Index, Topic};
+use tribune_net::DiscoveredEndpoint;
+use tribune_rpc::calls::encode_message;
+use tribune_rpc::forward::error::ForwardError;
+use tribune_rpc::{CallRequest, FollowedSlice, NodeCall};
+
+use super::CatalogMirror;
+use super::datacenter::{DatacenterMirror, FollowerSignals};
+use super::follower::PAGE_BYTES_MIN;
+use super::slice::apply_page;
+use crate::service::{PAGE_BYTES_MAX, SLICE_BYTES_MAX, WANTED_SLICES_MAX};
+
+/// Interval at which a sibling that is still fetching is asked again.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A sibling has this time, plus twice the time of this server's last page, to receive as much as that page.
+const PROGRESS_GRACE: Duration = Duration::from_secs(5);
+
+/// Where the bulk data of a datacenter come from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum BulkSource {
+    /// From the datacenter, until a page is slow.
+    Undecided,
+    /// From the other servers. Holds the last page that this server has fetched itself.
+    Siblings(PageTransfer),
+    /// From the datacenter, because the other servers have failed to deliver them.
+    Datacenter,
+}
+
+/// The size and the duration of a call that has fetched pages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct PageTransfer {
+    pub(super) bytes: u64,
+    pub(super) took: Duration,
+}
+
+/// A request for whole slices from the cache of another server of this datacenter.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SliceCopyRequest {
+    datacenter: DatacenterName,
+    /// Each slice with the lowest index that is of use.
+    wanted: Vec<(Topic, Index)>,
+}
+
+/// Those of the wanted slices that a server has, up to the size of a page.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SliceCopyResponse {
+    slices: Vec<(Topic, Bytes)>,
+    /// The bytes that the server has received from the datacenter, or `None` if it will fetch none of the slices.
+    received_bytes: Option<u64>,
+}
+
+impl CallRequest for SliceCopyRequest {
+    const CALL: NodeCall = NodeCall::SliceCopy;
+    type Reply = SliceCopyResponse;
+}
+
+impl CatalogMirror {
+    /// Returns the encoded response for another server of this datacenter.
+    pub(crate) async fn serve_copies(&self, request: SliceCopyRequest) -> Result<Bytes, ForwardError> {
+        let wanted = &request.wanted[..request.wanted.len().min(WANTED_SLICES_MAX)];
+        let share = self.share_of(&request.datacenter);
+        let offer = self.edit(&request.datacenter, |mirror| {
+            let has_room = mirror.bytes() < share;
+            let will_fetch = |topic: &Topic| mirror.slices.get(topic).map_or(has_room, |slice| slice.is_followed);
+            let is_fetching = !mirror.is_lost && !mirror.is_per_token && wanted.iter().any(|it| will_fetch(&it.0));
+            (complete_slices(mirror, wanted), is_fetching.then_some(mirror.received_bytes))
+        });
+        // The caller has announced the datacenter, so this server is about to follow it.
+        let (slices, received_bytes) = offer.unwrap_or((Vec::new(), Some(0)));
+        let encode = move || encode_message(&SliceCopyResponse { slices: encode_slices(slices)?, received_bytes });
+        tokio::task::spawn_blocking(encode).await.unwrap_or(Err(ForwardError::Unreachable))
+    }
+
+    /// Chooses the source of bulk data after a call. `slow_page` is set if that call suggests a thin line.
+    pub(super) fn choose_bulk_source(&self, datacenter: &DatacenterName, slow_page: Option<PageTransfer>) {
+        let share = self.share_of(datacenter);
+        let slow_page = slow_page.filter(|_| !self.siblings().is_empty());
+        self.edit(datacenter, |mirror| match (mirror.bulk_source, slow_page) {
+            (BulkSource::Undecided, Some(page)) if mirror.has_bulk(share) => {
+                mirror.bulk_source = BulkSource::Siblings(page);
+                mirror.signals.bulk.notify_one();
+            }
+            (BulkSource::Datacenter, _) if !mirror.has_bulk(share) => mirror.bulk_source = BulkSource::Undecided,
+            _ => {}
+        });
+    }
+
+    /// Asks the siblings whenever the follower leaves bulk data to them. Never returns.
+    pub(super) async fn copy_bulk(&self, datacenter: &DatacenterName, signals: &FollowerSignals) {
+        loop {
+            signals.bulk.notified().await;
+            self.announce_bulk(datacenter);
+            for sibling in self.siblings() {
+                self.copy_from(datacenter, &sibling).await;
+            }
+
+            let share = self.share_of(datacenter);
+            self.edit(datacenter, |mirror| {
+                if mirror.defers_bulk() {
+                    let is_left = mirror.has_bulk(share);
+                    mirror.bulk_source = if is_left { BulkSource::Datacenter } else { BulkSource::Undecided };
+                }
+                mirror.request_refresh(Instant::now());
+            });
+        }
+    }
+
+    /// Returns the other servers of this datacenter, ordered by name.
+    fn siblings(&self) -> Vec<DiscoveredEndpoint> {
+        let Some(own) = &self.0.config.server else { return Vec::new() };
+        let mut servers = self.0.forwarder.topology().gateways(&self.0.config.datacenter);
+        servers.retain(|server| server.name != own.as_str());
+        servers.sort_by(|left, right| left.name.cmp(&right.name));
+        servers
+    }
+
+    /// Makes the siblings follow a datacenter, starting with the unfinished slices that have readers here.
+    fn announce_bulk(&self, datacenter: &DatacenterName) {
+        self.share(datacenter, &Topic::Nodes);
+        self.edit(datacenter, |mirror| {
+            for (topic, _) in mirror.slices.iter().filter(|(_, it)| it.is_unfinished() && it.last_use.is_some()) {
+                self.share(datacenter, topic);
+            }
+        });
+    }
+
+    /// Returns when no bulk data are left, or when this sibling will not deliver them in time.
+    async fn copy_from(&self, datacenter: &DatacenterName, sibling: &DiscoveredEndpoint) {
+        let may_wait = self.0.config.server.as_ref().is_some_and(|own| sibling.name.as_str() < own.as_str());
+        let mut progress: Option<(u64, Instant)> = None;
+        while let Some((request, page)) = self.copy_request(datacenter) {
+            let Ok(response) = self.0.forwarder.call_own_server(&sibling.endpoint, &request).await else { return };
+            if self.store_copies(datacenter, response.slices).await {
+                progress = None;
+                continue;
+            }
+
+            let Some(received) = response.received_bytes.filter(|_| may_wait) else { return };
+            progress =
+                progress.filter(|(before, _)| received.saturating_sub(*before) < page.bytes.max(PAGE_BYTES_MIN as u64));
+            let (_, since) = *progress.get_or_insert_with(|| (received, Instant::now()));
+            if since.elapsed() > PROGRESS_GRACE + 2 * page.took {
+                return;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns `None` if nothing is left to the siblings.
+    fn copy_request(&self, datacenter: &DatacenterName) -> Option<(SliceCopyRequest, PageTransfer)> {
+        let share = self.share_of(datacenter);
+        self.edit(datacenter, |mirror| {
+            let BulkSource::Siblings(page) = mirror.bulk_source else { return None };
+            let wanted: Vec<_> = mirror.bulk(share).take(WANTED_SLICES_MAX).collect();
+            (!wanted.is_empty()).then(|| (SliceCopyRequest { datacenter: datacenter.clone(), wanted }, page))
+        })?
+    }
+
+    /// Returns whether any of the copies was of use.
+    async fn store_copies(&self, datacenter: &DatacenterName, slices: Vec<(Topic, Bytes)>) -> bool {
+        if slices.is_empty() {
+            return false;
+        }
+        let decode = |(topic, page): (Topic, Bytes)| {
+            let copy = apply_page(&topic, &FollowedSlice::default(), Some(page))?;
+            Some((topic, copy))
+        };
+        let decoding = tokio::task::spawn_blocking(move || slices.into_iter().filter_map(decode).collect::<Vec<_>>());
+        let copies = decoding.await.unwrap_or_default();
+        let stored = self.edit(datacenter, |mirror| {
+            let mut has_stored = false;
+            for (topic, copy) in copies {
+                has_stored |= mirror.store_copy(topic, copy, Instant::now());
+            }
+            has_stored
+        });
+        self.make_room();
+        stored == Some(true)
+    }
+}
+
+/// Returns the wanted slices that are recent enough, until they fill a page.
+fn complete_slices(mirror: &DatacenterMirror, wanted: &[(Topic, Index)]) -> Vec<(Topic, FollowedSlice)> {
+    let mut slices = Vec::new();
+    let mut bytes = 0;
+    for (topic, index) in wanted {
+        let content = mirror.slices.get(topic).and_then(|slice| slice.content.as_ref());
+        let Some(content) = content.filter(|content| content.state().index_of(topic) >= *index) else { continue };
+        slices.push((topic.clone(), content.clone()));
+        bytes += content.bytes();
+        if bytes >= PAGE_BYTES_MAX {
+            break;
+        }
+    }
+    slices
+}
+
+fn encode_slices(slices: Vec<(Topic, FollowedSlice)>) -> Result<Vec<(Topic, Bytes)>, ForwardError> {
+    let nothing = SliceCursor::default();
+    let mut encoded = Vec::new();
+    for (topic, slice) in slices {
+        let changes = slice.state().view(&Authority::Unrestricted).slice_changes(SliceQuery::new(&topic, &nothing));
+        let page = encode_message(&changes)?;
+        if page.len() <= SLICE_BYTES_MAX {
+            encoded.push((topic, page));
+        }
+    }
+    Ok(encoded)
+}

@@ -1,0 +1,240 @@
+//! Resolves lookups on a server, for its own DNS and xDS clients and for its client agents. The records of other
+//! datacenters come from the [`CatalogMirror`].
+
+mod watch;
+
+use std::sync::Arc;
+
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use tribune_core::acl::TokenSecret;
+use tribune_core::federation::{FederatedRecords, RemoteCatalogs};
+use tribune_core::lookup::{Lookup, LookupPlan, LookupScope, LookupSubject, LookupUpdates, Resolver, UnknownGroup};
+use tribune_core::prepared_query::PreparedQueryDefinition;
+use tribune_core::{
+    Authority, AuthorizeError, Authorizer, CallError, Catalog, DatacenterName, FoldedName, ForeignCatalogs,
+    FoundRecords, State, Topic,
+};
+use tribune_rpc::calls;
+use tribune_rpc::forward::error::ForwardError;
+
+pub(crate) use self::watch::LookupOutcome;
+use self::watch::LookupWatch;
+use crate::exit::tokens::{authorize_in, may_leave};
+use crate::mirror::CatalogMirror;
+
+/// The [`Resolver`] of a server. Clones are cheap and share state.
+#[derive(Clone)]
+pub struct ServerResolver {
+    own: DatacenterName,
+    catalog: Arc<dyn Catalog>,
+    authorizer: Arc<dyn Authorizer>,
+    mirror: Option<CatalogMirror>,
+    foreign: Option<Arc<dyn ForeignCatalogs>>,
+}
+
+/// The reason that a lookup failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LookupFailure {
+    /// The caller's token is unknown, the name does not exist, or a server or datacenter is unavailable.
+    #[error(transparent)]
+    Caller(#[from] AuthorizeError),
+    /// The token that is stored in the prepared query no longer exists.
+    #[error("the prepared query's token was not found")]
+    QueryToken,
+    /// The sameness group of the prepared query does not exist.
+    #[error(transparent)]
+    QueryGroup(UnknownGroup),
+}
+
+impl From<CallError> for LookupFailure {
+    fn from(error: CallError) -> Self {
+        Self::Caller(error.into())
+    }
+}
+
+impl From<LookupFailure> for AuthorizeError {
+    fn from(failure: LookupFailure) -> Self {
+        match failure {
+            LookupFailure::Caller(error) => error,
+            LookupFailure::QueryToken | LookupFailure::QueryGroup(_) => CallError::Unknown(failure.to_string()).into(),
+        }
+    }
+}
+
+impl ServerResolver {
+    /// Creates the resolver of a server in datacenter `own` that cannot reach others.
+    pub fn new(own: DatacenterName, catalog: Arc<dyn Catalog>, authorizer: Arc<dyn Authorizer>) -> Self {
+        Self { own, catalog, authorizer, mirror: None, foreign: None }
+    }
+
+    /// Reads the other members of the federation through `mirror`.
+    #[must_use]
+    pub fn with_mirror(self, mirror: CatalogMirror) -> Self {
+        Self { mirror: Some(mirror), ..self }
+    }
+
+    /// Looks up the services and nodes of `foreign` datacenters there, if a lookup names one.
+    #[must_use]
+    pub fn with_foreign(self, foreign: Arc<dyn ForeignCatalogs>) -> Self {
+        Self { foreign: Some(foreign), ..self }
+    }
+
+    pub(crate) fn mirror(&self) -> Option<&CatalogMirror> {
+        self.mirror.as_ref()
+    }
+
+    fn remote(&self) -> Option<&dyn RemoteCatalogs> {
+        self.mirror.as_ref().map(|mirror| mirror as _)
+    }
+
+    fn foreign_catalog(&self, datacenter: &DatacenterName) -> Option<&dyn ForeignCatalogs> {
+        self.foreign.as_deref().filter(|foreign| foreign.contains(datacenter))
+    }
+
+    fn newest_state(&self, caller: &Authority) -> Result<Arc<State>, CallError> {
+        self.catalog.cached(&Topic::Queries, caller).ok_or_else(calls::leaderless_error)
+    }
+
+    /// Returns the other datacenter that a lookup names. Such a lookup needs no local state.
+    fn named_datacenter<'a>(&self, lookup: &'a Lookup) -> Option<&'a str> {
+        let LookupScope::Datacenter(name) = &lookup.scope else { return None };
+        (!lookup.scope.is_local(&self.own)).then_some(name.as_str())
+    }
+
+    /// Plans a lookup that starts in this datacenter.
+    fn plan(&self, lookup: &Lookup, state: Arc<State>, caller: &Authority) -> Result<LookupPlan, LookupFailure> {
+        let plan = match &lookup.subject {
+            LookupSubject::Service(service) => {
+                let local = self.local_records(state, service, caller);
+                let plan = LookupPlan::for_service(local, service, &lookup.scope, self.remote());
+                plan.map_err(|error| CallError::Refused(error.to_string()))?.with_criteria(&lookup.criteria)
+            }
+            LookupSubject::Query(name, _) if lookup.scope.is_local(&self.own) => {
+                let local = self.find_query(name, state, caller)?;
+                LookupPlan::for_query(local, self.remote()).map_err(LookupFailure::QueryGroup)?
+            }
+            _ => return Err(CallError::Refused("this kind of name cannot be looked up there".to_owned()).into()),
+        };
+        Ok(if lookup.with_fallbacks { plan.with_fallbacks() } else { plan })
+    }
+
+    /// Returns the local records of a service, versioned like those of other datacenters.
+    fn local_records(&self, state: Arc<State>, service: &FoldedName, authority: &Authority) -> FoundRecords {
+        let version = Some(state.cache_version(state.index_of(&Topic::Service(service.clone()))));
+        FoundRecords { version, ..FoundRecords::new(self.own.clone(), state, authority.clone()) }
+    }
+
+    /// Returns the local records of a prepared query, with the authority that it runs with.
+    fn find_query(
+        &self,
+        name: &FoldedName,
+        state: Arc<State>,
+        caller: &Authority,
+    ) -> Result<FoundRecords, LookupFailure> {
+        let Some(query) = state.find_prepared_query(name.as_str()).ok().flatten().map(|found| found.value) else {
+            return Ok(FoundRecords::new(self.own.clone(), state, caller.clone()));
+        };
+        let authority = self.executing_authority(&state, &query, caller)?;
+        let local = self.local_records(state, &FoldedName::new(&query.service.service), &authority);
+        Ok(FoundRecords { query: Some(Arc::new(query)), ..local })
+    }
+
+    /// Returns the authority of the token stored in the query, or the caller's if there is none.
+    fn executing_authority(
+        &self,
+        state: &State,
+        query: &PreparedQueryDefinition,
+        caller: &Authority,
+    ) -> Result<Authority, LookupFailure> {
+        match caller {
+            Authority::Token(token) if !query.token.is_empty() => {
+                let secret = TokenSecret::new(query.token.clone());
+                let found = authorize_in(state, &secret, &self.own, token.rights.default_policy());
+                Ok(Authority::Token(Arc::new(found.ok_or(LookupFailure::QueryToken)?)))
+            }
+            caller => Ok(caller.clone()),
+        }
+    }
+
+    async fn run(&self, lookup: &Lookup, plan: &LookupPlan) -> Result<FederatedRecords, CallError> {
+        complete(lookup, plan, plan.run(self.remote(), &|found| plan.matches(found)).await)
+    }
+
+    /// Resolves a lookup in the other datacenter that it names. Only an unknown datacenter is a rejection.
+    async fn read_named(&self, name: &str, lookup: &Lookup, caller: &Authority) -> Result<FederatedRecords, CallError> {
+        let datacenter = DatacenterName::new(name).map_err(|_| ForwardError::UnknownDatacenter)?;
+        let mirror = self.mirror().ok_or(ForwardError::UnknownDatacenter);
+        let found = match (lookup.subject.topic(None), self.foreign_catalog(&datacenter)) {
+            (Some(topic), Some(foreign)) => {
+                foreign.read(&datacenter, &topic, &self.shown_authority(caller).await?).await
+            }
+            (Some(topic), None) => mirror?.read(&datacenter, &topic, caller).await,
+            (None, _) => {
+                let query = Lookup::new(lookup.subject.clone(), LookupScope::Default);
+                return mirror?.per_token().catalog(datacenter).resolve(&query, caller).await;
+            }
+        };
+        let unavailable = |error: CallError| match error.is_denied() {
+            true => CallError::NotSent(error.reason().to_owned()),
+            false => error,
+        };
+        found.map(FederatedRecords::of).map_err(unavailable)
+    }
+
+    /// Returns the result of [`ServerResolver::read_named`], unless that needs a remote call.
+    fn peek_named(&self, name: &str, lookup: &Lookup, caller: &Authority) -> Option<FederatedRecords> {
+        let datacenter = DatacenterName::new(name).ok().filter(|name| self.foreign_catalog(name).is_none())?;
+        match lookup.subject.topic(None) {
+            Some(topic) => self.mirror()?.peek(&datacenter, &topic, caller)?.ok().map(FederatedRecords::of),
+            None => {
+                let query = Lookup::new(lookup.subject.clone(), LookupScope::Default);
+                Resolver::cached(&self.mirror()?.per_token().catalog(datacenter), &query, caller)
+            }
+        }
+    }
+
+    /// Returns the caller as a datacenter outside the federation may know it.
+    async fn shown_authority(&self, caller: &Authority) -> Result<Authority, CallError> {
+        let Some(secret) = caller.secret() else { return Ok(Authority::Anonymous) };
+        let leaves = may_leave(&*self.catalog, secret).await.map_err(|error| CallError::NotSent(error.to_string()))?;
+        Ok(if leaves { caller.clone() } else { Authority::Anonymous })
+    }
+}
+
+impl Resolver for ServerResolver {
+    fn cached(&self, lookup: &Lookup, caller: &Authority) -> Option<FederatedRecords> {
+        if let Some(name) = self.named_datacenter(lookup) {
+            return self.peek_named(name, lookup, caller);
+        }
+        let plan = self.plan(lookup, self.newest_state(caller).ok()?, caller).ok()?;
+        complete(lookup, &plan, plan.peek(self.remote(), &|found| plan.matches(found))?).ok()
+    }
+
+    fn resolve<'a>(
+        &'a self,
+        lookup: &'a Lookup,
+        caller: &'a Authority,
+    ) -> BoxFuture<'a, Result<FederatedRecords, CallError>> {
+        Box::pin(async move {
+            if let Some(name) = self.named_datacenter(lookup) {
+                return self.read_named(name, lookup, caller).await;
+            }
+            let plan = self.plan(lookup, self.newest_state(caller)?, caller).map_err(AuthorizeError::from)?;
+            self.run(lookup, &plan).await
+        })
+    }
+
+    fn watch(&self, lookup: Lookup, token: TokenSecret) -> LookupUpdates {
+        let watch = LookupWatch { resolver: self.clone(), lookup, token, known: None };
+        futures::stream::unfold(watch, |mut it| async move { Some((it.next_update().await, it)) }).boxed()
+    }
+}
+
+/// Turns the records that a plan has found into the result of its lookup.
+fn complete(lookup: &Lookup, plan: &LookupPlan, records: FederatedRecords) -> Result<FederatedRecords, CallError> {
+    match lookup.subject {
+        LookupSubject::Query(..) if !lookup.with_fallbacks => plan.to_query_result(records),
+        _ => Ok(records),
+    }
+}

@@ -1,0 +1,164 @@
+//! Tests that a client agent rebuilds responses from deltas, and serves a base under no other circumstances.
+
+use std::io::{Read, Write};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::read::GzDecoder;
+use flate2::write::GzEncoder;
+use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
+use http::{Request, Response};
+use http_body_util::{BodyExt as _, Full};
+use tokio::sync::watch;
+use tribune_api::delta::{MatchList, body_checksum};
+use tribune_api::headers;
+use tribune_core::NodeName;
+use tribune_rpc::forward::response_body::{RemoteBody, full_body};
+use tribune_rpc::{ForwardingConfig, Uplink};
+
+use crate::world::{Link, World, dc, ok_response};
+
+const HEALTH: &str = "/v1/health/service/web";
+/// The version for which the server sends a delta with a wrong checksum.
+const CORRUPT_VERSION: u64 = 100;
+/// The size of a body: enough to be rebuilt off the runtime threads.
+const BODY_BYTES: usize = 100_000;
+
+/// An agent and a server whose response has its version as both its index and its digest.
+struct DeltaFixture {
+    world: World,
+    uplink: Uplink,
+    version: watch::Sender<u64>,
+}
+
+impl DeltaFixture {
+    fn new(config: ForwardingConfig) -> Self {
+        let world = World::default();
+        let (version, versions) = watch::channel(1);
+        world.put("dc1", "a", move |request: Request<Bytes>| respond(request, versions.clone()));
+        let node = NodeName::new("agent").unwrap();
+        let uplink = Uplink::new(dc("dc1"), node, world.transport("dc1"), world.discovery("dc1"), config);
+        Self { world, uplink, version }
+    }
+
+    /// Checks that a client receives `version`, and returns whether a whole body has been transferred for it.
+    async fn check(&self, uri: &str, encoding: &str, version: u64) -> bool {
+        self.version.send_replace(version);
+        let request = Request::get(uri).header(ACCEPT_ENCODING, encoding).header(headers::DELTA_BASE, "1");
+        let (head, body) = self.uplink.handle(request.body(Full::<Bytes>::default()).unwrap()).await.into_parts();
+        let mut body = body.collect().await.unwrap().to_bytes().to_vec();
+        assert_eq!(head.headers.contains_key(CONTENT_ENCODING), encoding == "gzip");
+        if encoding == "gzip" {
+            let gzip = std::mem::take(&mut body);
+            GzDecoder::new(gzip.as_slice()).read_to_end(&mut body).unwrap();
+        }
+        assert!(body == body_of(version), "{uri} at {version}");
+        assert_eq!(head.headers[headers::INDEX], version.to_string());
+        assert!(!head.headers.contains_key(headers::DELTA) && !head.headers.contains_key(headers::DIGEST));
+        self.world.take_response_bytes() > 200
+    }
+}
+
+fn body_of(version: u64) -> Vec<u8> {
+    let mut body: Vec<u8> = (0_u32..).flat_map(|number| number.to_string().into_bytes()).take(BODY_BYTES).collect();
+    body.splice(500..500, version.to_string().into_bytes());
+    body
+}
+
+async fn respond(request: Request<Bytes>, mut versions: watch::Receiver<u64>) -> Response<RemoteBody> {
+    if request.uri().path().starts_with("/rpc/") {
+        return ok_response("");
+    }
+    let mut parameters = request.uri().query().unwrap_or_default().split('&');
+    let index = parameters.find_map(|pair| pair.strip_prefix("index=")).map_or(0, |index| index.parse().unwrap());
+    let version = *versions.wait_for(|version| *version > index).await.unwrap();
+    let base = request.headers().get(headers::DELTA_BASE).map(|base| base.to_str().unwrap().parse::<u64>().unwrap());
+    let encoding = request.headers().get(ACCEPT_ENCODING).map_or("identity", |value| value.to_str().unwrap());
+
+    let body = body_of(version);
+    let mut response = Response::builder().header(headers::INDEX, version);
+    if base.is_some() {
+        response = response.header(headers::DIGEST, version);
+    }
+    let (response, body) = match base {
+        Some(base) if base == version => (response.header(headers::DELTA, encoding), Vec::new()),
+        Some(base @ 1..) => {
+            let checksum = body_checksum(&body) ^ u32::from(version == CORRUPT_VERSION);
+            (response.header(headers::DELTA, encoding), MatchList::find(&body_of(base), &body).encode(&body, checksum))
+        }
+        _ if encoding == "gzip" => {
+            let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+            encoder.write_all(&body).unwrap();
+            (response.header(CONTENT_ENCODING, "gzip"), encoder.finish().unwrap())
+        }
+        _ => (response, body),
+    };
+    response.body(full_body(body.into())).unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn plain_and_blocking_reads_are_rebuilt_from_deltas() {
+    let fixture = DeltaFixture::new(ForwardingConfig::default());
+    for encoding in ["identity", "gzip"] {
+        assert!(fixture.check(HEALTH, encoding, 1).await, "a client cannot name a base");
+        assert!(!fixture.check(HEALTH, encoding, 1).await);
+        assert!(!fixture.check(HEALTH, encoding, 2).await);
+        for index in 2..5 {
+            assert!(!fixture.check(&format!("{HEALTH}?index={index}"), encoding, index + 1).await);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cached_response_is_refreshed_with_deltas() {
+    let fixture = DeltaFixture::new(ForwardingConfig::default());
+    let uri = format!("{HEALTH}?cached");
+    assert!(fixture.check(&uri, "identity", 1).await);
+    fixture.version.send_replace(2);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(!fixture.check(&uri, "identity", 2).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_mismatch_fetches_the_whole_response() {
+    let fixture = DeltaFixture::new(ForwardingConfig::default());
+    let uri = format!("{HEALTH}?index=1");
+    assert!(fixture.check(&uri, "identity", 2).await);
+    assert!(fixture.check(&uri, "identity", CORRUPT_VERSION).await);
+    assert!(!fixture.check(&uri, "identity", CORRUPT_VERSION + 1).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_have_no_base() {
+    let fixture = DeltaFixture::new(ForwardingConfig::default());
+    for version in 1..=2 {
+        assert!(fixture.check("/v1/kv/a", "identity", version).await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_bases_of_waiting_queries_are_bounded() {
+    let config = ForwardingConfig { cache_bytes_max: BODY_BYTES * 3 / 2, ..ForwardingConfig::default() };
+    let fixture = Arc::new(DeltaFixture::new(config));
+    assert!(fixture.check(HEALTH, "identity", 1).await);
+    let other = Arc::clone(&fixture);
+    let request = Request::get(format!("{HEALTH}?index=9")).header(ACCEPT_ENCODING, "identity");
+    let request = request.body(Full::<Bytes>::default()).unwrap();
+    let waiting = tokio::spawn(async move { other.uplink.handle(request).await.status() });
+    tokio::time::sleep(Duration::from_secs(1)).await;
+
+    assert!(fixture.check(HEALTH, "identity", 2).await, "the waiting query holds the budget");
+    fixture.version.send_replace(10);
+    assert_eq!(waiting.await.unwrap(), 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_base_of_a_blocking_query_is_not_a_fallback() {
+    let fixture = DeltaFixture::new(ForwardingConfig::default());
+    assert!(fixture.check(&format!("{HEALTH}?index=1"), "identity", 2).await);
+    fixture.world.link("dc1", Link::Cut);
+    let request = Request::get(HEALTH).header(ACCEPT_ENCODING, "identity").body(Full::<Bytes>::default()).unwrap();
+    assert!(fixture.uplink.handle(request).await.status().is_server_error());
+}

@@ -1,0 +1,217 @@
+//! What the catalog cache follows, and the calls that fetch its next version.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tribune_core::federation::FederatedRecords;
+use tribune_core::lookup::{Lookup, LookupScope, LookupSubject};
+use tribune_core::prepared_query::QueryOrigin;
+use tribune_core::state::{SliceError, SnapshotRecord};
+use tribune_core::{Authority, CallError, DatacenterName, FoundRecords, Index, State, Topic};
+
+use crate::calls::{self, SliceRequest, SliceResponse};
+use crate::followed_lookup::{Fetched, FollowedLookup};
+use crate::followed_slice::{FOLLOWED_BYTES_MAX, FollowedSlice};
+use crate::forward::cache_refresher::QUERY_WAIT;
+use crate::forward::fetcher::DatacenterTransport;
+
+/// Time after its last use for which a name of other datacenters is followed, and the wait of each call. It is short,
+/// because a server keeps confirming such a name over the WAN.
+pub(super) const REMOTE_FOLLOW_MAX: Duration = Duration::from_secs(5);
+
+/// A subject, the datacenter that serves it and the caller's authority. Callers with different tokens never share an
+/// entry, because a token's remote permissions are unknown here.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct SliceKey {
+    pub(super) datacenter: DatacenterName,
+    pub(super) subject: SliceSubject,
+    authority: Authority,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) enum SliceSubject {
+    Topic(Topic),
+    Lookup(Lookup),
+}
+
+/// One version of an entry.
+#[derive(Debug, Clone)]
+pub(super) enum CachedContent {
+    Slice(CatalogSlice),
+    Lookup(FollowedLookup),
+}
+
+/// The records of one topic.
+#[derive(Debug, Clone)]
+pub(crate) struct CatalogSlice {
+    /// The index for the next blocking query.
+    pub(crate) index: Index,
+    pub(crate) records: FoundRecords,
+    /// The replica that the next changes apply to.
+    followed: FollowedSlice,
+    /// The staleness of the server when it responded.
+    staleness: Duration,
+}
+
+impl SliceKey {
+    /// Returns the key of the slice for `topic`.
+    pub fn of_topic(datacenter: &DatacenterName, topic: &Topic, authority: &Authority) -> Self {
+        let subject = SliceSubject::Topic(topic.clone());
+        Self { datacenter: datacenter.clone(), subject, authority: authority.to_bearer() }
+    }
+
+    pub(crate) fn of_lookup(datacenter: DatacenterName, lookup: Lookup, authority: &Authority) -> Self {
+        Self { datacenter, subject: SliceSubject::Lookup(lookup), authority: authority.to_bearer() }
+    }
+
+    fn lookup(&self) -> Option<&Lookup> {
+        if let SliceSubject::Lookup(lookup) = &self.subject { Some(lookup) } else { None }
+    }
+
+    /// Returns whether the entry is for all clients, instead of being sorted for one.
+    pub(super) fn is_shared(&self) -> bool {
+        let subject = self.lookup().map(|lookup| &lookup.subject);
+        !matches!(subject, Some(LookupSubject::Query(_, QueryOrigin { client: Some(_), .. })))
+    }
+
+    /// Returns whether the entry is followed for only [`REMOTE_FOLLOW_MAX`].
+    pub(super) fn is_remote_name(&self) -> bool {
+        self.lookup().is_some_and(|lookup| !matches!(lookup.subject, LookupSubject::Query(..)))
+    }
+
+    /// Returns the datacenter that the entry is charged to, or an empty name if it spans several.
+    pub(super) fn owner(&self) -> &str {
+        match self.lookup().map(|lookup| &lookup.scope) {
+            Some(LookupScope::Datacenter(name)) => name,
+            Some(LookupScope::Search(_)) => "",
+            Some(LookupScope::Default) | None => self.datacenter.as_str(),
+        }
+    }
+
+    /// Fetches the current version, or if it `blocks`, waits for one that is newer than `known`.
+    pub(super) async fn fetch(
+        &self,
+        transport: &dyn DatacenterTransport,
+        known: Option<CachedContent>,
+        blocks: bool,
+    ) -> Fetched<CachedContent> {
+        let (topic, known) = match (&self.subject, known) {
+            (SliceSubject::Lookup(lookup), known) => {
+                let base = if let Some(CachedContent::Lookup(base)) = known { base } else { FollowedLookup::default() };
+                let wait = if self.is_remote_name() { REMOTE_FOLLOW_MAX } else { QUERY_WAIT };
+                let wait = if blocks { wait } else { Duration::ZERO };
+                let next = base.next(transport, &self.datacenter, lookup, &self.authority, wait).await?;
+                return Ok(next.map(CachedContent::Lookup));
+            }
+            (SliceSubject::Topic(topic), Some(CachedContent::Slice(known))) => (topic, Some(known)),
+            (SliceSubject::Topic(topic), _) => (topic, None),
+        };
+        let request = SliceRequest::new(topic);
+        let (request, base) = match known {
+            // A topic that never changed has no index. The lowest valid index is 1.
+            Some(known) if blocks => (request.blocking(known.index.max(Index(1)), QUERY_WAIT), known.followed),
+            known => (request, known.map(|known| known.followed.unverified()).unwrap_or_default()),
+        };
+        Ok(request_slice(transport, self, request, base).await?.map(CachedContent::Slice))
+    }
+}
+
+impl CachedContent {
+    pub(super) fn records(&self) -> FederatedRecords {
+        match self {
+            Self::Slice(slice) => FederatedRecords { parts: vec![slice.records.clone()], unreachable: Vec::new() },
+            Self::Lookup(lookup) => lookup.update.records.clone(),
+        }
+    }
+
+    /// Returns the approximate encoded size in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Slice(slice) => slice.followed.bytes(),
+            Self::Lookup(lookup) => lookup.bytes(),
+        }
+    }
+
+    /// Returns how far the server was behind its leader.
+    pub(super) fn staleness(&self) -> Duration {
+        if let Self::Slice(slice) = self { slice.staleness } else { Duration::ZERO }
+    }
+
+    pub(super) fn has_nodes(&self) -> bool {
+        let parts = match self {
+            Self::Slice(slice) => std::slice::from_ref(&slice.records),
+            Self::Lookup(lookup) => &lookup.update.records.parts,
+        };
+        parts.iter().any(|part| part.state.view(&Authority::Unrestricted).nodes().next().is_some())
+    }
+}
+
+/// Requests the changes to `base`, and applies them. The key supplies the datacenter and authority.
+pub(crate) async fn request_slice(
+    transport: &dyn DatacenterTransport,
+    SliceKey { datacenter, authority, .. }: &SliceKey,
+    mut request: SliceRequest,
+    mut base: FollowedSlice,
+) -> Fetched<CatalogSlice> {
+    if !request.topic.is_of_catalog() {
+        let text = format!("a slice contains only nodes, services and checks, not {:?}", request.topic);
+        return Ok(Err(CallError::Refused(text)));
+    }
+    loop {
+        request.cursor = base.cursor();
+        let response = match calls::call_server(transport, datacenter, &request, authority).await?.0 {
+            Ok(response) => response,
+            Err(error) => return Ok(Err(error.into())),
+        };
+        let SliceResponse { index, changes, provisional, staleness_secs } = response;
+        let followed = match base.apply(&request.topic, changes) {
+            Ok(followed) if followed.is_complete() && followed.bytes() <= FOLLOWED_BYTES_MAX => followed,
+            // Without a cursor, the server sends the whole slice or rejects it as too large.
+            Ok(_) | Err(SliceError::Diverged) if request.cursor.position.is_some() => {
+                base = FollowedSlice::default();
+                request.index = Index(0);
+                continue;
+            }
+            Ok(_) => return Ok(Err(CallError::Unknown("another node sent an incomplete slice".to_owned()))),
+            Err(error) => return Ok(Err(CallError::Unknown(format!("another node sent an invalid slice: {error}")))),
+        };
+
+        let mut state = State::clone(followed.state());
+        state.set_provisional_origin(provisional);
+        let found = FoundRecords::new(datacenter.clone(), Arc::new(state), authority.clone());
+        let records = FoundRecords { version: Some(rand::random()), ..found };
+        let staleness = Duration::from_secs(staleness_secs);
+        return Ok(Ok(CatalogSlice { index, records, followed, staleness }));
+    }
+}
+
+pub(crate) fn state_from_records(records: Vec<SnapshotRecord>) -> Result<Arc<State>, CallError> {
+    if records.iter().any(SnapshotRecord::has_excessive_index) {
+        return Err(CallError::Unknown("another node sent a slice with an invalid index".to_owned()));
+    }
+    let state = State::from_records(records).map(Arc::new);
+    state.map_err(|error| CallError::Refused(format!("another node sent an invalid slice: {error}")))
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// Returns a slice without records whose size is that of a header.
+    pub(crate) fn empty_slice(datacenter: &DatacenterName) -> CachedContent {
+        let changes = tribune_core::state::SliceChanges::whole(vec![header(Index(1))]);
+        let followed = FollowedSlice::default().apply(&Topic::Nodes, changes).unwrap();
+        let records = FoundRecords::new(datacenter.clone(), Arc::default(), Authority::Anonymous);
+        CachedContent::Slice(CatalogSlice { index: Index(1), records, followed, staleness: Duration::ZERO })
+    }
+
+    fn header(index: Index) -> SnapshotRecord {
+        SnapshotRecord::Header { index, node_floor: Index(0), service_floor: Index(0) }
+    }
+
+    #[test]
+    fn a_slice_with_an_excessive_index_is_rejected() {
+        assert!(state_from_records(vec![header(Index::MAX)]).is_ok());
+        assert!(state_from_records(vec![header(Index(u64::MAX))]).is_err());
+    }
+}

@@ -1,0 +1,213 @@
+//! The entries of the catalog cache: their age, their use and their eviction. Time is an argument.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::time::Duration;
+
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
+use tribune_core::federation::FederatedRecords;
+
+use super::CatalogCacheConfig;
+use super::entry::{CachedContent, REMOTE_FOLLOW_MAX, SliceKey};
+
+/// Time without confirmation after which an entry is stale and the remote side is presumed unreachable.
+const UNCONFIRMED_MAX: Duration = Duration::from_secs(40);
+
+#[derive(Debug)]
+pub(super) struct SliceTable {
+    config: CatalogCacheConfig,
+    entries: HashMap<SliceKey, SliceTableEntry>,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct SliceTableEntry {
+    content: CachedContent,
+    confirmed_at: Instant,
+    /// Whether the last refresh failed.
+    is_lost: bool,
+    /// Whether it is no longer refreshed, and so is not served before a server has been asked.
+    is_paused: bool,
+    last_use: Instant,
+    /// The refresh task. It is aborted, along with its blocking query, when the entry is removed.
+    follower: AbortHandle,
+}
+
+/// What the refresh task of an entry does next.
+pub(super) enum NextRefresh {
+    /// Fetches the changes to this version.
+    Fetch(Box<CachedContent>),
+    /// Waits for this time. The entry is kept as the base for its next use, and for an outage.
+    Pause(Duration),
+    Stop,
+}
+
+impl SliceTable {
+    pub(super) fn new(config: CatalogCacheConfig) -> Self {
+        Self { config, entries: HashMap::new(), bytes: 0 }
+    }
+
+    /// Returns the number of entries and their size in bytes.
+    pub(super) fn size(&self) -> (usize, usize) {
+        (self.entries.len(), self.bytes)
+    }
+
+    pub(super) fn remove(&mut self, key: &SliceKey) {
+        if let Some(gone) = self.entries.remove(key) {
+            gone.follower.abort();
+            self.bytes -= gone.content.bytes();
+        }
+    }
+
+    /// Evicts least recently used entries until the limits hold. Per-client entries go first, because a client chooses
+    /// its address and must not be able to evict those that others need during an outage. Names that do not exist go
+    /// next, for the same reason. Among the rest, the datacenter that uses most of the exceeded limit loses one.
+    fn make_room(&mut self) {
+        while self.bytes > self.config.bytes_max || self.entries.len() > self.config.entries_max {
+            let counts_bytes = self.bytes > self.config.bytes_max;
+            let mut usage: HashMap<&str, usize> = HashMap::new();
+            for (key, entry) in &self.entries {
+                *usage.entry(key.owner()).or_default() += if counts_bytes { entry.content.bytes() } else { 1 };
+            }
+            let oldest = self.entries.iter().min_by_key(|(key, entry)| {
+                (key.is_shared(), entry.content.has_nodes(), Reverse(usage.get(key.owner()).copied()), entry.last_use)
+            });
+            let Some(oldest) = oldest.map(|(key, _)| key.clone()) else { break };
+            self.remove(&oldest);
+        }
+    }
+
+    pub(super) fn insert(&mut self, key: SliceKey, content: CachedContent, follower: AbortHandle, now: Instant) {
+        self.remove(&key);
+        self.bytes += content.bytes();
+        let entry =
+            SliceTableEntry { content, confirmed_at: now, is_lost: false, is_paused: false, last_use: now, follower };
+        self.entries.insert(key, entry);
+        self.make_room();
+    }
+
+    pub(super) fn update(&mut self, key: &SliceKey, content: CachedContent, now: Instant) {
+        let Some(entry) = self.entries.get_mut(key) else { return };
+        entry.confirmed_at = now;
+        entry.is_lost = false;
+        self.bytes = self.bytes - entry.content.bytes() + content.bytes();
+        entry.content = content;
+        self.make_room();
+    }
+
+    pub(super) fn mark_lost(&mut self, key: &SliceKey) {
+        if let Some(entry) = self.entries.get_mut(key) {
+            entry.is_lost = true;
+        }
+    }
+
+    /// Returns the content of a paused entry.
+    pub(super) fn paused(&self, key: &SliceKey) -> Option<CachedContent> {
+        self.entries.get(key).filter(|entry| entry.is_paused).map(|entry| entry.content.clone())
+    }
+
+    /// Serves a paused entry as stale until the task that `follow` starts has refreshed it.
+    pub(super) fn resume_as_lost(&mut self, key: &SliceKey, follow: impl FnOnce() -> AbortHandle) {
+        if let Some(entry) = self.entries.get_mut(key).filter(|entry| entry.is_paused) {
+            std::mem::replace(&mut entry.follower, follow()).abort();
+            entry.is_paused = false;
+            entry.is_lost = true;
+        }
+    }
+
+    /// Decides whether an entry is still refreshed, and removes it if it is idle.
+    pub(super) fn next_refresh(&mut self, key: &SliceKey, now: Instant) -> NextRefresh {
+        let Some(entry) = self.entries.get_mut(key) else { return NextRefresh::Stop };
+        let idle = now.saturating_duration_since(entry.last_use);
+        if idle >= self.config.idle_max {
+            self.remove(key);
+            return NextRefresh::Stop;
+        }
+        // An entry that is lost causes no traffic on the WAN, and each use of a paused one would wait for a server.
+        entry.is_paused |= key.is_remote_name() && idle >= REMOTE_FOLLOW_MAX && !entry.is_lost;
+        match entry.is_paused {
+            true => NextRefresh::Pause(self.config.idle_max - idle),
+            false => NextRefresh::Fetch(Box::new(entry.content.clone())),
+        }
+    }
+
+    /// Returns the records of an entry, unless they are too old to be served.
+    pub(super) fn peek(&mut self, key: &SliceKey, now: Instant) -> Option<FederatedRecords> {
+        let entry = self.entries.get_mut(key)?;
+        entry.last_use = now;
+        if entry.is_paused {
+            return None;
+        }
+        let age = now.saturating_duration_since(entry.confirmed_at);
+        let is_unconfirmed = entry.is_lost || age > UNCONFIRMED_MAX;
+        let mut records = entry.content.records();
+        // A result without parts has no age, so it would be taken for a current denial.
+        if is_unconfirmed && (age >= self.config.stale_max || records.parts.is_empty()) {
+            return None;
+        }
+        // The server may have used stale records itself.
+        for part in records.parts.iter_mut().filter(|part| is_unconfirmed || part.age.is_some()) {
+            part.age = Some(age.saturating_add(part.age.unwrap_or_default()));
+            metrics::counter!("tribune.wan.stale_slices").increment(1);
+        }
+        Some(records)
+    }
+
+    /// Returns how far an entry may be behind the leader's state: zero while a current server refreshes it.
+    pub(super) fn staleness(&self, key: &SliceKey, now: Instant) -> Duration {
+        let Some(entry) = self.entries.get(key) else { return Duration::MAX };
+        let age = now.saturating_duration_since(entry.confirmed_at);
+        let behind = entry.content.staleness();
+        if !entry.is_lost && age <= UNCONFIRMED_MAX && behind.is_zero() { behind } else { behind.saturating_add(age) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tribune_core::lookup::{Lookup, LookupScope, LookupSubject};
+    use tribune_core::prepared_query::QueryOrigin;
+    use tribune_core::{Authority, DatacenterName, FoldedName, Topic};
+
+    use super::*;
+    use crate::catalog_cache::entry::tests::empty_slice;
+
+    fn insert(table: &mut SliceTable, key: SliceKey, now: &mut Instant) {
+        *now += Duration::from_millis(1);
+        let content = empty_slice(&key.datacenter);
+        table.insert(key, content, tokio::spawn(async {}).abort_handle(), *now);
+    }
+
+    #[tokio::test]
+    async fn slices_of_single_clients_do_not_evict_shared_ones() {
+        let mut table = SliceTable::new(CatalogCacheConfig { entries_max: 3, ..CatalogCacheConfig::default() });
+        let datacenter = DatacenterName::new("dc1").unwrap();
+        let shared = SliceKey::of_topic(&datacenter, &Topic::Nodes, &Authority::Anonymous);
+        let of_client = |last: u8| {
+            let origin = QueryOrigin { node: None, client: Some([10, 0, 0, last].into()) };
+            let lookup = Lookup::new(LookupSubject::Query(FoldedName::new("near"), origin), LookupScope::Default);
+            SliceKey::of_lookup(datacenter.clone(), lookup, &Authority::Anonymous)
+        };
+
+        let mut now = Instant::now();
+        for key in [shared.clone()].into_iter().chain((0..10).map(of_client)) {
+            insert(&mut table, key, &mut now);
+        }
+        assert!(table.peek(&shared, now).is_some());
+        assert!(table.peek(&of_client(9), now).is_some() && table.peek(&of_client(0), now).is_none());
+    }
+
+    #[tokio::test]
+    async fn a_large_datacenter_evicts_its_own_slices() {
+        let bytes_max = 3 * empty_slice(&DatacenterName::new("dc2").unwrap()).bytes();
+        let mut table = SliceTable::new(CatalogCacheConfig { bytes_max, ..CatalogCacheConfig::default() });
+        let mut now = Instant::now();
+        for (datacenter, service) in [("dc2", "a"), ("edge", "a"), ("edge", "b"), ("edge", "c")] {
+            let datacenter = DatacenterName::new(datacenter).unwrap();
+            let key = SliceKey::of_topic(&datacenter, &Topic::Service(FoldedName::new(service)), &Authority::Anonymous);
+            insert(&mut table, key, &mut now);
+        }
+        assert_eq!(table.size(), (3, bytes_max));
+        assert!(table.entries.keys().any(|key| key.datacenter.as_str() == "dc2"));
+    }
+}

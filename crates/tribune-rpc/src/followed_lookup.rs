@@ -1,0 +1,136 @@
+//! The subscriber's side of `/rpc/lookup`: the result of a lookup as one replica per datacenter.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tribune_core::federation::FederatedRecords;
+use tribune_core::lookup::{Lookup, LookupUpdate};
+use tribune_core::state::SliceError;
+use tribune_core::{Authority, CallError, DatacenterName, FoundRecords, Topic};
+
+use crate::calls::{self, LookupChanges, LookupRequest, LookupResponse, LookupVersion};
+use crate::followed_slice::{FOLLOWED_BYTES_MAX, FollowedSlice, encoded_bytes};
+use crate::forward::error::ForwardError;
+use crate::forward::fetcher::DatacenterTransport;
+
+/// The assumed size of a part without its records, in bytes.
+const PART_BYTES: usize = 512;
+
+/// The result of a call: the outer error is that of the transport, the inner one that of the server.
+pub(crate) type Fetched<T> = Result<Result<T, CallError>, ForwardError>;
+
+/// One version of a followed lookup. The default has not been fetched.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct FollowedLookup {
+    pub(crate) update: LookupUpdate,
+    version: Option<LookupVersion>,
+    /// The replica of each part.
+    slices: Vec<FollowedSlice>,
+    /// The encoded size of everything but the records.
+    extra_bytes: usize,
+}
+
+impl FollowedLookup {
+    /// Returns the approximate encoded size in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        let slices: usize = self.slices.iter().map(FollowedSlice::bytes).sum();
+        let parts = self.slices.len() + self.update.records.unreachable.len();
+        slices + parts * PART_BYTES + self.extra_bytes
+    }
+
+    /// Returns the next version from a server of `datacenter`, which waits at most `wait` for a change.
+    pub(crate) async fn next(
+        &self,
+        transport: &dyn DatacenterTransport,
+        datacenter: &DatacenterName,
+        lookup: &Lookup,
+        authority: &Authority,
+        wait: Duration,
+    ) -> Fetched<Self> {
+        let nothing = Self::default();
+        let mut base = self;
+        loop {
+            let request = base.request(lookup, wait);
+            let response = match calls::call_server(transport, datacenter, &request, authority).await?.0 {
+                Ok(response) => response,
+                Err(error) => return Ok(Err(error.into())),
+            };
+            match base.apply(lookup, response, authority) {
+                Ok(next) => return Ok(Ok(next)),
+                // Without cursors, the server sends everything or rejects it as too large.
+                Err(SliceError::Diverged) if base.version.is_some() => base = &nothing,
+                Err(error) => {
+                    return Ok(Err(CallError::Unknown(format!("another node sent an invalid result: {error}"))));
+                }
+            }
+        }
+    }
+
+    fn replicas(&self) -> impl Iterator<Item = (&DatacenterName, &FollowedSlice)> {
+        self.update.records.parts.iter().map(|part| &part.datacenter).zip(&self.slices)
+    }
+
+    fn request(&self, lookup: &Lookup, wait: Duration) -> LookupRequest {
+        let cursors = self.replicas().map(|(datacenter, slice)| (datacenter.clone(), slice.cursor()));
+        let cursors = cursors.filter(|(_, cursor)| cursor.position.is_some()).collect();
+        LookupRequest { lookup: lookup.clone(), known: self.version, cursors, wait_ms: calls::wait_ms(wait) }
+    }
+
+    fn apply(&self, lookup: &Lookup, response: LookupResponse, authority: &Authority) -> Result<Self, SliceError> {
+        let LookupResponse { version, parts, unreachable, changes } = response;
+        let mut next = match changes {
+            Some(changes) => self.apply_changes(lookup, &parts, changes, authority)?,
+            None if self.version == Some(version) && self.slices.len() == parts.len() => self.clone(),
+            None => return Err(SliceError::Diverged),
+        };
+        next.version = Some(version);
+        next.update.records.unreachable = unreachable;
+        for (part, (_, age)) in next.update.records.parts.iter_mut().zip(parts) {
+            part.age = age;
+        }
+        if next.bytes() > FOLLOWED_BYTES_MAX { Err(SliceError::Diverged) } else { Ok(next) }
+    }
+
+    fn apply_changes(
+        &self,
+        lookup: &Lookup,
+        names: &[(DatacenterName, Option<Duration>)],
+        changes: LookupChanges,
+        authority: &Authority,
+    ) -> Result<Self, SliceError> {
+        if changes.slices.len() != names.len() {
+            return Err(SliceError::Diverged);
+        }
+        let extra_bytes = encoded_bytes(&(&changes.query, &changes.service_names, &changes.denial));
+        let query = changes.query.map(Arc::new);
+        // A prepared query that does not exist has no records.
+        let topic = lookup.subject.topic(query.as_deref()).unwrap_or(Topic::Queries);
+        // The cursors say nothing about the service that a changed query now refers to.
+        let has_same_topic = lookup.subject.topic(self.update.query().map(|query| &**query)).as_ref() == Some(&topic);
+        if !has_same_topic && changes.slices.iter().any(|changes| !changes.is_reset()) {
+            return Err(SliceError::Diverged);
+        }
+
+        let mut records = FederatedRecords::default();
+        let mut slices = Vec::new();
+        for ((datacenter, _), changes) in names.iter().zip(changes.slices) {
+            let base = self.replicas().find(|(name, _)| *name == datacenter).map(|(_, slice)| slice.clone());
+            let slice = base.unwrap_or_default().apply(&topic, changes)?;
+            if !slice.is_complete() {
+                return Err(SliceError::Diverged);
+            }
+            // Records that were sent whole have no history that another subscriber could continue.
+            let version = (query.is_none() || slice.cursor().position.is_some()).then(rand::random);
+            let found = FoundRecords::new(datacenter.clone(), Arc::clone(slice.state()), authority.clone());
+            records.parts.push(FoundRecords { query: query.clone(), version, ..found });
+            slices.push(slice);
+        }
+        let service_names = changes.service_names.into_iter().map(Into::into).collect();
+        Ok(Self {
+            update: LookupUpdate { records, service_names, denial: changes.denial },
+            version: None,
+            slices,
+            extra_bytes,
+        })
+    }
+}
