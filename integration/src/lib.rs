@@ -25,6 +25,7 @@ mod scenario;
 mod slow_cluster;
 mod slow_disk;
 mod wait;
+mod xds;
 
 pub use backend::Backend;
 pub use battery::TestedAgent;
@@ -45,3 +46,4 @@ pub use scenario::{EntryPointMatrix, Scenario};
 pub use slow_cluster::SlowCluster;
 pub use slow_disk::SlowDisk;
 pub use wait::{SetOnDrop, eventually};
+pub use xds::{XDS_PORT, XdsSubscription};

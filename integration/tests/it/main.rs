@@ -42,6 +42,7 @@ mod reference;
 mod rejoin;
 mod remote_commands;
 mod remote_operations;
+mod replicas;
 mod resilience;
 mod rollout;
 mod scenarios;

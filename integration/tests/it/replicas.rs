@@ -1,0 +1,58 @@
+//! Every copy of a service, at a client agent or in another datacenter, converges to its token's view at the source.
+//!
+//! Each write gives its instance a new port, so a set of ports identifies the healthy instances and their versions.
+
+mod equality;
+mod readers;
+mod reconnects;
+
+use serde_json::{Value, json};
+use tribune_integration::{
+    Federation, FederationSettings, Member, Request, Response, TestCluster, XDS_PORT, eventually, long_election_timeout,
+};
+
+use crate::LIMIT;
+
+const MANAGEMENT: &str = "4e911ca5-bbbb-4000-8000-000000000001";
+
+/// Starts datacenters with TLS and default-deny ACLs. Requests without a token use the management token, and no reader
+/// can converge by waiting for `token_ttl`.
+fn start(members: Vec<Member>) -> Federation {
+    let tokens = json!({"initial_management": MANAGEMENT, "default": MANAGEMENT, "replication": MANAGEMENT});
+    let mut configuration = long_election_timeout();
+    configuration["acl"] = json!({"enabled": true, "default_policy": "deny", "token_ttl": "1h", "tokens": tokens});
+    configuration["primary_datacenter"] = json!("dc1");
+    configuration["ports"] = json!({"xds": XDS_PORT});
+    let settings = FederationSettings { configuration, linked: false, ..FederationSettings::linked(members) };
+    Federation::start_with(settings).unwrap()
+}
+
+/// Creates a token with a policy of its own, and returns its secret once every server has it.
+fn create_token(federation: &Federation, policy: &str, rules: &str) -> String {
+    let token = federation.dc(0).node(0).token(policy, rules).unwrap();
+    let own = get("/v1/acl/token/self", &token);
+    for server in federation.dcs().iter().flat_map(TestCluster::server_addresses) {
+        eventually("the token is replicated", LIMIT, || Ok(own.send(server)?.status == 200)).unwrap();
+    }
+    token
+}
+
+fn get(target: &str, token: &str) -> Request {
+    Request::new("GET", target).header("X-Consul-Token", token)
+}
+
+fn put(target: &str, body: &Value) -> Request {
+    Request::new("PUT", target).body(body.to_string())
+}
+
+/// Returns the registration of a service's only instance on a node.
+fn register(node: &str, service: &str, port: u16) -> Request {
+    let instance = json!({"Node": node, "Address": "10.0.0.1", "Service": {"Service": service, "Port": port}});
+    put("/v1/catalog/register", &instance)
+}
+
+/// Sends an idempotent request to the first running server until it succeeds.
+fn send(cluster: &TestCluster, request: &Request) -> Response {
+    let server = cluster.servers().find(|server| cluster.node(*server).running()).unwrap();
+    cluster.send_until_ok(server, request).unwrap()
+}
