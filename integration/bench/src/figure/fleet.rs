@@ -4,9 +4,11 @@
 
 mod agent;
 mod deployment;
+mod membership;
 mod meter;
 mod reads;
 mod remote;
+mod simulated_members;
 mod thin_line;
 mod watchers;
 
@@ -29,6 +31,12 @@ pub(crate) struct FleetArguments {
     /// Number of datacenters for the figure all-watcher
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u8).range(2..))]
     fleet_datacenters: u8,
+    /// Number of real client agents for the figure agent-start
+    #[arg(long, default_value_t = 250, value_parser = clap::value_parser!(u16).range(1..))]
+    fleet_agents: u16,
+    /// Number of gossip members for the figures forwarded-read and mass-failure
+    #[arg(long, default_value_t = 5000, value_parser = clap::value_parser!(u16).range(40..=14_000))]
+    fleet_members: u16,
 }
 
 /// One figure of the `fleet` benchmark, named as `--figures` accepts it.
@@ -52,6 +60,12 @@ pub(crate) enum FleetFigure {
     Token,
     /// WAN traffic of one idle watcher of `_all`. Tribune only.
     AllWatcher,
+    /// Time until many client agents that start at once are healthy, and the elections meanwhile.
+    AgentStart,
+    /// Agent CPU time per forwarded read, in a large pool and with two members. Tribune only.
+    ForwardedRead,
+    /// Time and server CPU time until a failed third of a large pool is critical, at two sizes. Tribune only.
+    MassFailure,
 }
 
 impl FleetArguments {
@@ -67,14 +81,18 @@ impl FleetFigure {
         match self {
             Self::AgentChange | Self::WanChange => instances.to_vec(),
             Self::AllWatcher => vec![arguments.fleet_datacenters.into()],
+            Self::AgentStart => vec![arguments.fleet_agents.into()],
+            Self::ForwardedRead => vec![arguments.fleet_members.into()],
+            Self::MassFailure => vec![(arguments.fleet_members / 4).into(), arguments.fleet_members.into()],
             _ => instances[..1].to_vec(),
         }
     }
 
     /// Measures the programs that support this figure: in turn if it depends on the CPU, and otherwise at once.
     pub(crate) fn measure(self, programs: &[Program], size: usize) -> Vec<(&Program, Result<Readings>)> {
-        let programs = programs.iter().filter(|program| self != Self::AllWatcher || !program.under_test().is_consul());
-        if matches!(self, Self::Identities | Self::Token) {
+        let supports_consul = !matches!(self, Self::AllWatcher | Self::ForwardedRead | Self::MassFailure);
+        let programs = programs.iter().filter(|program| supports_consul || !program.under_test().is_consul());
+        if matches!(self, Self::Identities | Self::Token | Self::AgentStart | Self::ForwardedRead | Self::MassFailure) {
             return programs.map(|program| (program, self.once(program, size))).collect();
         }
 
@@ -101,6 +119,9 @@ impl FleetFigure {
             Self::Identities => watchers::identities(program, size),
             Self::Token => watchers::unrelated_token(program),
             Self::AllWatcher => remote::all_watcher(program, size),
+            Self::AgentStart => membership::agent_start(program, size),
+            Self::ForwardedRead => membership::forwarded_read(program, size),
+            Self::MassFailure => membership::mass_failure(program, size),
         }
     }
 }

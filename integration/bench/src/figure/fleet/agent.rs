@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use tribune_integration::{DnsProbe, Request};
+use tokio::time::timeout;
+use tribune_integration::{DnsProbe, Request, XDS_PORT, XdsSubscription};
 
-use super::deployment::{ChangingService, Deployment, WAIT_LIMIT, poll, read};
-use super::join;
+use super::deployment::{ChangingService, Deployment, PORT, READER, WAIT_LIMIT, poll, read, settings};
 use super::meter::SocketMeter;
+use super::{block_on, join};
 use crate::figure::{Readings, srv_question};
 use crate::record::Measure;
 use crate::server::Program;
@@ -25,19 +26,29 @@ const IDLE: Duration = Duration::from_secs(35);
 const DNS: Measure = Measure::lower("client agent, one change: DNS", "kB");
 const BLOCKING: Measure = Measure::lower("client agent, one change: blocking query", "kB");
 const BLOCKING_GZIP: Measure = Measure::lower("client agent, one change: blocking query with gzip", "kB");
+const XDS: Measure = Measure::lower("client agent, one change: xDS", "kB");
 const AFTER_LOOKUP: Measure = Measure::lower("client agent, 35 idle seconds after one lookup", "kB");
 const IDLE_RATE: Measure = Measure::lower("client agent, idle RPC traffic", "bytes/s");
 
 /// Measures each kind of lookup at its own client agent, because an agent may keep following the service.
 pub(super) fn change(program: &Program, size: usize) -> Result<Readings> {
-    let deployment = Deployment::start(program, &[3], 3)?;
+    let serves_xds = !program.under_test().is_consul();
+    let mut settings = settings(program, &[3], 4);
+    if serves_xds {
+        settings.configuration["ports"] = json!({"xds": XDS_PORT});
+    }
+    let deployment = Deployment::start_with(settings)?;
     deployment.load(SERVICE, size)?;
     let first = deployment.local().clients().start;
-    Ok(vec![
+    let mut readings = vec![
         (BLOCKING, blocking_bytes(&deployment, first, "identity")? / 1000.0),
         (BLOCKING_GZIP, blocking_bytes(&deployment, first + 1, "gzip")? / 1000.0),
         (DNS, dns_bytes(&deployment, first + 2)? / 1000.0),
-    ])
+    ];
+    if serves_xds {
+        readings.push((XDS, xds_bytes(&deployment, first + 3)? / 1000.0));
+    }
+    Ok(readings)
 }
 
 /// Measures two client agents at once, of which one has looked the service up.
@@ -82,6 +93,18 @@ fn dns_bytes(deployment: &Deployment, client: usize) -> Result<f64> {
         deployment.put("/v1/catalog/register", &instance)?;
         look_up(deployment, client, &format!("r{revision}.{}", SERVICE.name))?;
         look_up(deployment, client, SERVICE.name)
+    })
+}
+
+fn xds_bytes(deployment: &Deployment, client: usize) -> Result<f64> {
+    let open = XdsSubscription::open(deployment.local().http(client), READER, SERVICE.name);
+    let mut subscription = block_on(timeout(WAIT_LIMIT, open))??;
+    bytes_per_change(deployment, client, |revision| {
+        deployment.change(SERVICE, revision)?;
+        while !block_on(timeout(WAIT_LIMIT, subscription.next_ports()))??.contains(&(PORT + revision)) {}
+        // The agent renews its request to the server after it has responded.
+        sleep(SETTLE);
+        Ok(())
     })
 }
 

@@ -28,7 +28,7 @@ pub(super) const WAIT_LIMIT: Duration = Duration::from_secs(60);
 /// The interval between polls, which cost the measured processes CPU time.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The port of every instance that has not changed. That of a changed one is higher by its revision.
-const PORT: u16 = 30_000;
+pub(super) const PORT: u16 = 30_000;
 
 /// Running datacenters. The last one is the local one, in which the clients are.
 pub(super) struct Deployment {
@@ -56,7 +56,8 @@ impl Deployment {
         Self::start_with(FederationSettings { linked: true, ..settings(program, servers, 0) })
     }
 
-    fn start_with(settings: FederationSettings) -> Result<Self> {
+    /// Starts datacenters with adjusted [`settings`].
+    pub(super) fn start_with(settings: FederationSettings) -> Result<Self> {
         let mut deployment = Self { federation: Federation::launch(settings)? };
         // Client agents would cache that their tokens do not exist yet.
         for client in deployment.local().clients() {
@@ -208,7 +209,8 @@ pub(super) fn poll(description: &str, mut condition: impl FnMut() -> Result<bool
     Ok(())
 }
 
-fn settings(program: &Program, servers: &[usize], clients: usize) -> FederationSettings {
+/// Returns the settings of [`Deployment::start`].
+pub(super) fn settings(program: &Program, servers: &[usize], clients: usize) -> FederationSettings {
     let members = servers.iter().enumerate().map(|(number, count)| {
         let clients = if number + 1 == servers.len() { clients } else { 0 };
         Member::new(&format!("dc{}", number + 1), *count, clients).joining(if number == 0 { &[] } else { &[0] })
