@@ -237,7 +237,7 @@ async fn load_mirror(
     // The limit applies to an estimate of the size in memory, so leave room for the encoding.
     let bytes_max = (defaults.bytes_max as u64).saturating_mul(2);
     let config = MirrorConfig {
-        server: Some(settings.identity.name.clone()),
+        siblings: Some(server.siblings()),
         authorizer: server.authorizer.clone(),
         replicate_from: settings.federation.replicate_from.clone(),
         max_stale: settings.federation.max_stale,

@@ -20,10 +20,10 @@ use tracing::{info, warn};
 use tribune_auth::CatalogAuthorizer;
 use tribune_core::state::AccessScope;
 use tribune_core::{Authorizer, DatacenterName, NoAccessControl};
-use tribune_federation::ServiceClientObserver;
+use tribune_federation::{ServiceClientObserver, SiblingServers};
 use tribune_gossip::{CLUSTER_TAG, GossipPool, MemberStatus};
 use tribune_http::ServiceClients;
-use tribune_net::{Acceptor, NodeClient, NodeEndpoint};
+use tribune_net::{Acceptor, DiscoveredEndpoint, NodeClient, NodeEndpoint};
 use tribune_raft::{ClusterAdminError, LogRecoveryStage, Replica, ReplicaStorage, ServerInfo};
 
 use crate::config::settings::{BootstrapMode, NodeRole, Settings};
@@ -327,6 +327,20 @@ impl ServerAgent {
     /// Returns the current endpoint of another server.
     pub(crate) fn current_endpoint(&self, server: &ServerInfo) -> NodeEndpoint {
         NodeEndpoint { address: self.addresses.next_address(server), datacenter: self.datacenter.clone() }
+    }
+
+    /// Returns the members of the Raft cluster by their IDs, which unlike gossip's names cannot be forged.
+    pub(crate) fn siblings(&self) -> SiblingServers {
+        let agent = self.clone();
+        let list = move || {
+            let to_endpoint = |server: &ServerInfo| {
+                let endpoint = agent.current_endpoint(server);
+                DiscoveredEndpoint { name: server.id.clone(), endpoint, round_trip: None }
+            };
+            agent.replica.cluster().servers.iter().map(|it| to_endpoint(&it.server)).collect()
+        };
+        let transport = Arc::new(self.rpc_client.clone());
+        SiblingServers { own_name: self.own_info.id.clone(), list: Arc::new(list), transport }
     }
 
     /// Waits until another server leads and the other voters have a quorum without this one.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::future::{Either, join_all, ready, select};
+use futures::future::{Either, ready, select};
 use http::{Request, Response, StatusCode};
 use http_body::Body;
 use parking_lot::Mutex;
@@ -17,16 +17,15 @@ use tribune_core::acl::TokenSecret;
 use tribune_core::{CallError, Catalog, DatacenterName};
 use tribune_net::{
     BODY_STALL_MAX, DiscoveredEndpoint, EndpointStatus, FAILURE_HEADER, NOT_FEDERATED, NodeEndpoint, NodeTransport,
-    RemoteBody, WAN_SILENCE_MAX, collect_body,
+    RemoteBody,
 };
-use tribune_rpc::calls::{RESPONSE_BYTES_MAX, decode_message, encode_message};
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::fetcher::{DatacenterTransport, ForwardingConfig, ResponseFetcher};
 use tribune_rpc::forward::request::{self, ForwardedRequest, RequestKind};
-use tribune_rpc::{CallRequest, CatalogCache, CatalogCacheConfig, NodeCall};
+use tribune_rpc::{CatalogCache, CatalogCacheConfig, NodeCall};
 
 use crate::exit::{ClearedRequest, WanExit, is_plain_read, tokens};
-use crate::topology::{WanRoute, WanTopology};
+use crate::topology::WanTopology;
 
 /// Time after which an unanswered read has the link checked, so that the route is up to date soon after the read fails.
 const SUSPECT_AFTER: Duration = Duration::from_secs(1);
@@ -128,38 +127,6 @@ impl Forwarder {
         let request = transport.exit.clear(datacenter, &route, forwarded).await?;
         let sent = transport.send_directly(datacenter, &request).await;
         transport.check_response(datacenter, sent.map_err(|error| request.failure(error))?)
-    }
-
-    /// Sends a call to the WAN port of each server of this datacenter, including this one. Failures are only logged.
-    pub(crate) async fn notify_own_servers(&self, call: NodeCall, body: Bytes) {
-        let FederationTransport { own, exit, topology, .. } = &*self.transport;
-        let forwarded = ForwardedRequest::node_call(call, body, RequestKind::Read);
-        let Ok(request) = exit.clear(own, &WanRoute::default(), forwarded).await else { return };
-        let servers = topology.gateways(own);
-        let calls: Vec<_> =
-            servers.iter().map(|to| timeout(WAN_SILENCE_MAX, exit.send_to(&to.endpoint, &request))).collect();
-        for result in join_all(calls).await {
-            let result = result.map(|sent| sent.map(|response| response.status()));
-            if !matches!(result, Ok(Ok(StatusCode::OK))) {
-                tracing::debug!(?call, ?result, "failed to notify a server of this datacenter");
-            }
-        }
-    }
-
-    /// Calls the WAN port of one server of this datacenter, and gives up when it is silent.
-    pub(crate) async fn call_own_server<Q: CallRequest>(
-        &self,
-        server: &NodeEndpoint,
-        request: &Q,
-    ) -> Result<Q::Reply, ForwardError> {
-        let FederationTransport { own, exit, .. } = &*self.transport;
-        let forwarded = ForwardedRequest::node_call(Q::CALL, encode_message(request)?, RequestKind::Read);
-        let request = exit.clear(own, &WanRoute::default(), forwarded).await?;
-        let sent = timeout(WAN_SILENCE_MAX, exit.send_to(server, &request)).await;
-        let response = sent.ok().and_then(Result::ok).filter(|response| response.status().is_success());
-        let body = response.ok_or(ForwardError::Unreachable)?.into_body();
-        let body = collect_body(body, RESPONSE_BYTES_MAX, WAN_SILENCE_MAX).await;
-        decode_message(&body.map_err(|_| ForwardError::Unreachable)?)
     }
 
     /// Returns the members of the federation and the routes to them.

@@ -131,7 +131,7 @@ impl Gateway {
         Ok(Some(response.into_response()))
     }
 
-    /// Serves a call that is never relayed, and that servers of this datacenter may make.
+    /// Serves a link call, which is never relayed, and which strangers and servers of this datacenter may make.
     async fn handle_unrouted(
         &self,
         from: &DatacenterName,
@@ -143,12 +143,6 @@ impl Gateway {
         let forwarded = request::collect_request(RequestTarget::Call(call), request).await?;
         if is_relayed || forwarded.query.datacenter().is_some_and(|name| name != self.own.as_str()) {
             return Err(relay_refusal(call));
-        }
-        if call == NodeCall::Prefetch {
-            return Ok(self.rpc.handle_prefetch(&forwarded.body)?.into_response());
-        }
-        if call == NodeCall::SliceCopy {
-            return Ok(self.rpc.handle_slice_copy(&forwarded.body).await?.into_response());
         }
         Ok(Response::new(Body::from(self.forwarder.topology().handle_link(from, &forwarded.body).await?)))
     }

@@ -34,7 +34,7 @@ pub use exit::forward_to_consul;
 pub use forwarder::Forwarder;
 pub use gateway::Gateway;
 pub use links::{FederationLog, InboundTunnels, LinkTransports, Links, LinksConfig, WanAddressFilter, WanJoinError};
-pub use mirror::{CatalogMirror, MirrorConfig, MirrorStore};
+pub use mirror::{CatalogMirror, MirrorConfig, MirrorStore, SiblingServers};
 pub use resolver::ServerResolver;
 pub use service::{RpcService, ServiceClientObserver};
 pub use topology::{FeedHeartbeat, WanRoute, WanTopology};

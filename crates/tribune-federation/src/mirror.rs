@@ -38,15 +38,15 @@ use tokio_util::task::AbortOnDropHandle;
 use tribune_core::config_entry::ConfigKind;
 use tribune_core::federation::{CacheProblem, DatacenterTrust, RemoteCatalogs};
 use tribune_core::prepared_query::failover_datacenters;
-use tribune_core::{Authority, Authorizer, Catalog, DatacenterName, NoAccessControl, NodeName, State, Topic};
-use tribune_rpc::NodeCall;
+use tribune_core::{Authority, Authorizer, Catalog, DatacenterName, NoAccessControl, State, Topic};
 
 use crate::acl_replication::acl_stamp::AclStampCache;
 use crate::forwarder::Forwarder;
 use crate::service::WANTED_SLICES_MAX;
 use datacenter::DatacenterMirror;
+pub(crate) use siblings::PrefetchRequest;
+pub use siblings::SiblingServers;
 pub use store::MirrorStore;
-use tribune_rpc::calls::encode_message;
 use tribune_rpc::catalog_cache::{CatalogCache, CatalogCacheConfig};
 use tribune_rpc::forward::error::ForwardError;
 
@@ -67,8 +67,8 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(15);
 pub struct MirrorConfig {
     /// The local datacenter.
     pub datacenter: DatacenterName,
-    /// The name of this server. With `None`, it copies nothing from the other servers of its datacenter.
-    pub server: Option<NodeName>,
+    /// The other servers of this datacenter. With `None`, nothing is shared with them.
+    pub siblings: Option<SiblingServers>,
     /// Resolves the tokens of readers. By default, ACLs are disabled.
     pub authorizer: Arc<dyn Authorizer>,
     /// The datacenters that are cached even if they are never read.
@@ -106,7 +106,7 @@ impl MirrorConfig {
     pub fn new(datacenter: DatacenterName) -> Self {
         Self {
             datacenter,
-            server: None,
+            siblings: None,
             authorizer: Arc::new(NoAccessControl),
             replicate_from: Vec::new(),
             max_stale: Duration::from_secs(24 * 3600),
@@ -254,9 +254,7 @@ impl CatalogMirror {
         let mut unshared = self.0.unshared.subscribe();
         while unshared.wait_for(|names| !names.is_empty()).await.is_ok() {
             sleep(SHARE_DELAY).await;
-            if let Ok(body) = encode_message(&self.0.unshared.send_replace(Vec::new())) {
-                self.0.forwarder.notify_own_servers(NodeCall::Prefetch, body).await;
-            }
+            self.notify_siblings(&PrefetchRequest(self.0.unshared.send_replace(Vec::new()))).await;
         }
     }
 

@@ -40,6 +40,7 @@ use crate::acl_replication::AdmissionWriter;
 use crate::acl_replication::acl_stamp::AclStampCache;
 use crate::forwarder::Forwarder;
 use crate::gateway::restriction::RemoteCaller;
+use crate::mirror::PrefetchRequest;
 use crate::resolver::ServerResolver;
 
 /// Serves calls from other nodes on a server. Clones are cheap.
@@ -193,17 +194,20 @@ impl RpcService {
         }
     }
 
-    /// Caches the remote services that another server of this datacenter names.
-    pub(crate) fn handle_prefetch(&self, body: &[u8]) -> Result<Response<RemoteBody>, ForwardError> {
-        let wanted: Vec<(DatacenterName, Topic)> = decode_message(body)?;
-        self.resolver.mirror().into_iter().for_each(|mirror| mirror.prefetch(&wanted));
-        encoded_response(())
-    }
-
-    /// Returns cached remote services to another server of this datacenter.
-    pub(crate) async fn handle_slice_copy(&self, body: &[u8]) -> Result<Response<RemoteBody>, ForwardError> {
-        let mirror = self.resolver.mirror().ok_or(ForwardError::Unreachable)?;
-        bounded_response(mirror.serve_copies(decode_message(body)?).await?)
+    /// Serves [`NodeCall::Prefetch`] or [`NodeCall::SliceCopy`] for another server of this datacenter.
+    pub async fn handle_sibling(&self, call: NodeCall, body: &[u8]) -> Response<RemoteBody> {
+        let result = async {
+            let mirror = self.resolver.mirror().ok_or(ForwardError::Unreachable)?;
+            match call {
+                NodeCall::Prefetch => {
+                    mirror.prefetch(&decode_message::<PrefetchRequest>(body)?.0);
+                    encoded_response(())
+                }
+                NodeCall::SliceCopy => bounded_response(mirror.serve_copies(decode_message(body)?).await?),
+                call => Err(agent_refusal(call)),
+            }
+        };
+        result.await.unwrap_or_else(|failure| failure.to_peer())
     }
 
     /// Serves a call from local state. The caller is authorized by its token; the node's certificate alone grants

@@ -145,6 +145,10 @@ impl RpcServer {
             }
             NodeCall::Keyring => self.handle_sealed_keyring_request(request).await,
             NodeCall::Takeover | NodeCall::TakeoverCommand => Box::pin(self.handle_takeover(call, request)).await,
+            NodeCall::Prefetch | NodeCall::SliceCopy => {
+                let body = read_body(request, call.spec().request_bytes_max).await?;
+                return Ok(self.rpc_service.handle_sibling(call, &body).await.into_response());
+            }
             NodeCall::Lookup
             | NodeCall::InstanceCopies
             | NodeCall::ReportClients
@@ -156,9 +160,7 @@ impl RpcServer {
             | NodeCall::Link
             | NodeCall::Feed
             | NodeCall::AclCopy
-            | NodeCall::AclVersion
-            | NodeCall::SliceCopy
-            | NodeCall::Prefetch => return Ok(self.rpc_service.handle_call(request).await.into_response()),
+            | NodeCall::AclVersion => return Ok(self.rpc_service.handle_call(request).await.into_response()),
         };
         Ok(reply?.into_response())
     }
@@ -287,7 +289,7 @@ mod tests {
         let agent = "/rpc/identity /rpc/keyring /rpc/takeover /rpc/takeover-command /rpc/lookup \
                      /rpc/instance-copies /rpc/clients /rpc/propose /rpc/provisional /rpc/authorize /rpc/ping \
                      /rpc/slice /v1/kv/a";
-        let server = "/rpc/bootstrap-vote /rpc/agent-ca /rpc/nacos /raft/vote";
+        let server = "/rpc/bootstrap-vote /rpc/agent-ca /rpc/nacos /rpc/prefetch /rpc/slice-copy /raft/vote";
 
         let mut allowed: Vec<&str> = Vec::new();
         for (caller, added) in

@@ -13,16 +13,20 @@
 //!
 //! A copy is never served. It is only the base to which the follower applies the source's next page and checksum.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::join_all;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::debug;
 use tribune_core::state::{SliceCursor, SliceQuery};
 use tribune_core::{Authority, DatacenterName, Index, Topic};
-use tribune_net::DiscoveredEndpoint;
-use tribune_rpc::calls::encode_message;
+use tribune_net::{DiscoveredEndpoint, NodeTransport, collect_body};
+use tribune_rpc::calls::{RESPONSE_BYTES_MAX, decode_message, encode_message};
 use tribune_rpc::forward::error::ForwardError;
+use tribune_rpc::forward::request::{ForwardedRequest, RequestKind};
 use tribune_rpc::{CallRequest, FollowedSlice, NodeCall};
 
 use super::CatalogMirror;
@@ -36,6 +40,30 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A sibling has this time, plus twice the time of this server's last page, to receive as much as that page.
 const PROGRESS_GRACE: Duration = Duration::from_secs(5);
+
+/// Time after which a call to a sibling that sends nothing is abandoned, and its maximum duration.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
+const CALL_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// The servers of this datacenter on their RPC ports. The way to their WAN addresses may cross the thin line.
+#[derive(Clone)]
+pub struct SiblingServers {
+    /// The name under which `list` has this server. Any unique name will do.
+    pub own_name: String,
+    /// Returns the current servers.
+    pub list: Arc<dyn Fn() -> Vec<DiscoveredEndpoint> + Send + Sync>,
+    /// Carries the calls to them.
+    pub transport: Arc<dyn NodeTransport>,
+}
+
+/// The remote slices that the readers of a server use, and that its siblings should cache too.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PrefetchRequest(pub(crate) Vec<(DatacenterName, Topic)>);
+
+impl CallRequest for PrefetchRequest {
+    const CALL: NodeCall = NodeCall::Prefetch;
+    type Reply = ();
+}
 
 /// Where the bulk data of a datacenter come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -129,11 +157,31 @@ impl CatalogMirror {
 
     /// Returns the other servers of this datacenter, ordered by name.
     fn siblings(&self) -> Vec<DiscoveredEndpoint> {
-        let Some(own) = &self.0.config.server else { return Vec::new() };
-        let mut servers = self.0.forwarder.topology().gateways(&self.0.config.datacenter);
-        servers.retain(|server| server.name != own.as_str());
+        let Some(siblings) = &self.0.config.siblings else { return Vec::new() };
+        let mut servers = (siblings.list)();
+        servers.retain(|server| server.name != siblings.own_name);
         servers.sort_by(|left, right| left.name.cmp(&right.name));
         servers
+    }
+
+    /// Tells every sibling which slices are in use. The reminders make up for a failure.
+    pub(super) async fn notify_siblings(&self, request: &PrefetchRequest) {
+        let siblings = self.siblings();
+        let calls: Vec<_> = siblings.iter().map(|sibling| self.call_sibling(sibling, request)).collect();
+        join_all(calls).await;
+    }
+
+    /// Returns `None` if the call fails or the sibling is silent.
+    async fn call_sibling<Q: CallRequest>(&self, sibling: &DiscoveredEndpoint, request: &Q) -> Option<Q::Reply> {
+        let transport = &self.0.config.siblings.as_ref()?.transport;
+        let call = ForwardedRequest::node_call(Q::CALL, encode_message(request).ok()?, RequestKind::Read);
+        let sent = transport.send(&sibling.endpoint, call.to_request().ok()?, Instant::now() + CALL_TIME_MAX);
+        let response = timeout(SILENCE_MAX, sent).await.ok().and_then(Result::ok);
+        let Some(response) = response.filter(|response| response.status().is_success()) else {
+            debug!(call = ?Q::CALL, server = sibling.name, "failed to call another server of this datacenter");
+            return None;
+        };
+        decode_message(&collect_body(response.into_body(), RESPONSE_BYTES_MAX, SILENCE_MAX).await.ok()?).ok()
     }
 
     /// Makes the siblings follow a datacenter, starting with the unfinished slices that have readers here.
@@ -148,10 +196,10 @@ impl CatalogMirror {
 
     /// Returns when no bulk data are left, or when this sibling will not deliver them in time.
     async fn copy_from(&self, datacenter: &DatacenterName, sibling: &DiscoveredEndpoint) {
-        let may_wait = self.0.config.server.as_ref().is_some_and(|own| sibling.name.as_str() < own.as_str());
+        let may_wait = self.0.config.siblings.as_ref().is_some_and(|siblings| sibling.name < siblings.own_name);
         let mut progress: Option<(u64, Instant)> = None;
         while let Some((request, page)) = self.copy_request(datacenter) {
-            let Ok(response) = self.0.forwarder.call_own_server(&sibling.endpoint, &request).await else { return };
+            let Some(response) = self.call_sibling(sibling, &request).await else { return };
             if self.store_copies(datacenter, response.slices).await {
                 progress = None;
                 continue;

@@ -358,13 +358,13 @@ fn endless_body() -> Body {
 #[tokio::test(start_paused = true)]
 async fn every_call_refuses_other_callers_before_reading_its_body() {
     use DatacenterTrust::{Restricted, Trusted, Unadmitted};
-    use NodeCall::{AclCopy, AclVersion, Feed, Lookup, Ping, Prefetch, Slice, SliceCopy};
+    use NodeCall::{AclCopy, AclVersion, Feed, Lookup, Ping, Slice};
 
     let world = World::default();
     let gateway = slow_gateway(&world);
     for (via, trust, allowed) in [
         ("dc9", Trusted, vec![]),
-        ("dc2", Trusted, vec![Prefetch, SliceCopy]),
+        ("dc2", Trusted, vec![]),
         ("dc1", Restricted, vec![Ping, Slice, Feed, AclCopy]),
         ("dc1,dc3", Restricted, vec![Ping, Slice, Feed, AclCopy]),
         ("dc3,dc1", Restricted, vec![]),

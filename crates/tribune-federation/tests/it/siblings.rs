@@ -8,13 +8,12 @@ use axum::Router;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Request, Response};
-use http_body_util::Full;
 use tokio::time::{Instant, sleep};
-use tower::ServiceExt;
 use tribune_core::federation::DatacenterTrust;
-use tribune_core::{AgentCommand, CallError, InstanceId, NoAccessControl, NodeName};
-use tribune_federation::{CatalogMirror, Forwarder, Gateway, MirrorConfig, RpcService, ServerResolver};
-use tribune_net::{NodeEndpoint, NodeTransport, RemoteBody, remote_body};
+use tribune_core::{AgentCommand, CallError, InstanceId, NoAccessControl};
+use tribune_federation::{CatalogMirror, Forwarder, MirrorConfig, RpcService, ServerResolver, SiblingServers};
+use tribune_net::{NodeEndpoint, NodeTransport, RemoteBody};
+use tribune_rpc::NodeCall;
 
 use crate::mirror::{RunningMirror, config};
 use crate::topology::StaticTopology;
@@ -70,7 +69,10 @@ impl ThinSite {
     }
 
     fn start_with(&self, name: &str, config: MirrorConfig, forwarder: Forwarder) -> RunningMirror {
-        let config = MirrorConfig { server: Some(NodeName::new(name).unwrap()), ..config };
+        let discovery = self.world.discovery("shop-1");
+        let list = Arc::new(move || discovery.gateways(&dc("shop-1")));
+        let siblings = SiblingServers { own_name: name.to_owned(), list, transport: self.world.transport("shop-1") };
+        let config = MirrorConfig { siblings: Some(siblings), ..config };
         let running = RunningMirror::start(config, Arc::default(), forwarder);
         self.serve(name, running.mirror.clone());
         running
@@ -80,10 +82,9 @@ impl ThinSite {
         let home = Arc::new(FakeStore::default());
         let resolver = ServerResolver::new(dc("shop-1"), home.clone(), Arc::new(NoAccessControl)).with_mirror(mirror);
         let rpc = RpcService::new(Arc::new(NoAccessControl), dc("shop-1"), home, None).with_resolver(resolver);
-        let gateway = Gateway::router(dc("shop-1"), Router::new(), rpc, self.world.forwarder("shop-1"));
         self.world.put("shop-1", name, move |request: Request<Bytes>| {
-            let gateway = gateway.clone();
-            async move { gateway.oneshot(request.map(Full::new)).await.unwrap().map(remote_body) }
+            let rpc = rpc.clone();
+            async move { rpc.handle_sibling(NodeCall::from_path(request.uri().path()).unwrap(), request.body()).await }
         });
     }
 

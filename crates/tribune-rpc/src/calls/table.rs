@@ -165,9 +165,9 @@ node_calls! {
     /// Reads the version of another datacenter's ACL objects, before a promotion.
     AclVersion: "/rpc/acl-version", &[Datacenter(Trusted)], Read, KIB, relayed, internal;
     /// Tells the other servers of a datacenter which remote services to cache.
-    Prefetch: "/rpc/prefetch", &[OwnGateway], Read, 8 * MIB, internal;
+    Prefetch: "/rpc/prefetch", SERVERS, Read, 8 * MIB;
     /// Returns remote services from the cache of another server of the same datacenter.
-    SliceCopy: "/rpc/slice-copy", &[OwnGateway], Read, 8 * MIB, internal;
+    SliceCopy: "/rpc/slice-copy", SERVERS, Read, 8 * MIB;
 }
 
 impl NodeCall {
