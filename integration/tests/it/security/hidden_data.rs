@@ -59,6 +59,32 @@ fn prepared_query_returns_only_selected_data() {
 }
 
 #[test]
+fn only_a_reader_of_a_query_without_a_token_receives_its_criteria() {
+    let (cluster, server) = start();
+    register(&cluster, "selected-node", "db", "public");
+    register(&cluster, "filtered-node", "db", "internal-tag");
+    let rules = r#"service "db" { policy = "read" } node_prefix "" { policy = "read" }"#;
+    let executor = cluster.node(0).token("executor", rules).unwrap();
+    let reader = cluster.node(0).token("reader", &format!(r#"{rules} query_prefix "" {{ policy = "read" }}"#)).unwrap();
+    for (name, token) in [("plain", ""), ("with-token", executor.as_str())] {
+        let query = json!({"Name": name, "Token": token, "Service": {"Service": "db", "Tags": ["!internal-tag"]}});
+        let created = Request::new("POST", "/v1/query").body(query.to_string()).send(cluster.http(0)).unwrap();
+        assert_eq!(created.status, 200);
+    }
+
+    for (name, token, is_shared) in
+        [("plain", &reader, true), ("plain", &executor, false), ("with-token", &reader, false)]
+    {
+        let lookup = json!({"subject": {"Query": [name, {}]}, "scope": "Default"});
+        let body = rmp_serde::to_vec_named(&json!({"lookup": lookup, "known": null, "cursors": [], "wait_ms": 0}));
+        let request = Request::new("POST", "/rpc/lookup").header("Host", &server.to_string());
+        let result = request.header("X-Consul-Token", token).body(body.unwrap()).send(server).unwrap().text();
+        assert!(result.contains("selected-node"), "{result}");
+        assert_eq!([result.contains("!internal-tag"), result.contains("filtered-node")], [is_shared; 2], "{result}");
+    }
+}
+
+#[test]
 fn a_slice_does_not_reveal_when_a_hidden_name_changed() {
     let (cluster, server) = start();
     register(&cluster, "hidden", "hidden", "a");

@@ -17,7 +17,6 @@ fn an_unreachable_datacenter_is_remembered_across_a_restart_and_a_long_partition
     let mut lab = Lab::start(members, &json!({"reconnect_timeout_wan": "5s"}));
     let [hub, edge] = lab.servers();
     let agents = lab.agents(1);
-    step("register a service", || hub.register("web", "10.1.0.1"));
     step("create a query", || edge.create_query("web", &json!({"Datacenters": ["hub", "dc3"]})));
     hold("all datacenters are listed", 3, || edge.lists(ALL));
 
@@ -28,6 +27,8 @@ fn an_unreachable_datacenter_is_remembered_across_a_restart_and_a_long_partition
     timing("rejoin of three servers after a long partition", took, "35 s");
 
     step("isolate the edge again", || lab.isolate(1));
+    // The edge follows the hub for its query, so it would have cached an earlier service.
+    step("register a service", || hub.register("web", "10.1.0.1"));
     lab.restart(1, &defaults());
     step("the edge forms during the partition", || lab.dc_mut(1).wait_formed());
     for agent in &agents {
