@@ -13,13 +13,16 @@ use anyhow::{Context, Result};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tribune_integration::Host;
 
 use super::deployment::SOURCE;
 
 const PORT: u16 = 8301;
+/// Holds all concurrent probes of a server. An overflow would make live members look slow, which real ones, each with
+/// its own queue, are not.
+const BACKLOG: u32 = 4096;
 /// Larger than any gossip packet.
 const PACKET_BYTES_MAX: usize = 2048;
 /// The bytes before the body of a packet: version, mode and pool tag.
@@ -86,7 +89,10 @@ impl SimulatedMembers {
         let roster = Arc::new(Roster::new(address, count)?);
         let mut tasks = JoinSet::new();
         tasks.spawn(serve_packets(UdpSocket::bind(address).await?, roster.clone()));
-        tasks.spawn(serve_connections(TcpListener::bind(address).await?, roster.clone()));
+        let socket = TcpSocket::new_v4()?;
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        tasks.spawn(serve_connections(socket.listen(BACKLOG)?, roster.clone()));
         Ok(Self { address, roster, _tasks: tasks })
     }
 
