@@ -220,7 +220,7 @@ async fn the_next_server_fetches_if_the_first_is_slow() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_next_server_fetches_what_the_first_has_evicted() {
+async fn the_next_server_fetches_a_slice_that_the_first_has_evicted() {
     let site = ThinSite::new();
     let small = MirrorConfig { bytes_max: 256 << 10, ..following() };
     let _first = site.start_with("a", small, site.world.forwarder("shop-1"));
