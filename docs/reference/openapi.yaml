@@ -26,7 +26,7 @@ tags:
   - name: Federation
     description: The state and membership of datacenters.
   - name: ACL
-    description: ACL diagnostics and the admission of secondary datacenters.
+    description: ACL diagnostics, invitations and the admission of secondary datacenters.
 
 paths:
   /v1/tribune/services:
@@ -577,11 +577,13 @@ paths:
       - {name: name, in: path, required: true, description: The datacenter name., schema: {type: string}}
     put:
       tags: [Federation]
-      operationId: acceptDatacenter
-      summary: Accept a removed or rebuilt datacenter
+      operationId: admitDatacenter
+      summary: Admit a new, removed or rebuilt datacenter
       description: >-
-        Lifts a ban, and lets another cluster take the name over for one hour. Requires `operator:write`. If it names
-        the primary and the local ACL data is this datacenter's own, that data is replaced, which requires `acl:write`.
+        Lifts a ban, and lets another cluster take the name over for one hour unless its owner is reachable. Requires
+        `operator:write`. In a primary with ACLs, also admits the datacenter to ACL data, which requires `acl:write`. If
+        it names the primary and the local ACL data is this datacenter's own, that data is replaced, which requires
+        `acl:write` too.
         Returns 409 while the owner of the name is reachable and another cluster claims it.
       parameters:
         - name: replace-acls
@@ -590,7 +592,11 @@ paths:
           allowEmptyValue: true
           schema: {type: string}
       responses:
-        "200": {$ref: "#/components/responses/Done"}
+        "200":
+          description: The effects of the admission.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/AdmitOutcome"}
         "400": {$ref: "#/components/responses/BadRequest"}
         "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
@@ -728,16 +734,6 @@ paths:
   /v1/tribune/acl/datacenters/{name}:
     parameters:
       - {name: name, in: path, required: true, description: The datacenter name., schema: {type: string}}
-    put:
-      tags: [ACL]
-      operationId: admitDatacenter
-      summary: Admit a datacenter
-      description: Forwarded to the primary datacenter. Requires `acl:write`.
-      responses:
-        "200": {$ref: "#/components/responses/Done"}
-        "400": {$ref: "#/components/responses/BadRequest"}
-        "403": {$ref: "#/components/responses/Forbidden"}
-        default: {$ref: "#/components/responses/Error"}
     delete:
       tags: [ACL]
       operationId: withdrawAdmission
@@ -747,6 +743,66 @@ paths:
         "200": {$ref: "#/components/responses/Done"}
         "400": {$ref: "#/components/responses/BadRequest"}
         "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/invitations:
+    get:
+      tags: [ACL]
+      operationId: listInvitations
+      summary: List the invitations, without their secrets
+      description: Requires `acl:read`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+      responses:
+        "200":
+          description: The invitations, oldest first.
+          content:
+            application/json:
+              schema: {type: array, items: {$ref: "#/components/schemas/Invitation"}}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+    post:
+      tags: [ACL]
+      operationId: createInvitation
+      summary: Create an invitation for a client, a server or a datacenter
+      description: |
+        Requires `acl:write`. Only the primary datacenter invites datacenters. A request from another datacenter
+        (`?dc=`) is refused, so that the secret does not pass through it.
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {$ref: "#/components/schemas/InvitationRequest"}
+      responses:
+        "200":
+          description: The invitation. No other response contains its `Code`.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/Invitation"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "409":
+          description: The datacenter has too many open invitations.
+          content: {text/plain: {schema: {type: string}}}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/invitations/{id}:
+    parameters:
+      - {name: id, in: path, required: true, description: The ID of the invitation., schema: {type: string}}
+    delete:
+      tags: [ACL]
+      operationId: revokeInvitation
+      summary: Revoke an invitation
+      description: It stays listed, and the hosts that have redeemed it are not affected. Requires `acl:write`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+      responses:
+        "200": {$ref: "#/components/responses/Done"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404":
+          description: The datacenter has no invitation with this ID.
+          content: {text/plain: {schema: {type: string}}}
         default: {$ref: "#/components/responses/Error"}
 
 components:
@@ -1127,6 +1183,44 @@ components:
         CertificateExpires: {type: string, format: date-time, nullable: true, description: The earliest of its servers.}
         CacheAge: {type: number, nullable: true, description: Seconds since its cached services were confirmed.}
         ClusterID: {type: string, description: The cluster that owns the name.}
+    AdmitOutcome:
+      type: object
+      required: [TakeoverAllowed, ACLAdmitted, Primary]
+      properties:
+        TakeoverAllowed: {type: boolean, description: Whether this request opened the name to another cluster.}
+        ACLAdmitted: {type: boolean, description: Whether this request admitted the datacenter to ACL data.}
+        Primary: {type: string, description: The primary datacenter. Empty if ACLs are disabled.}
+    InvitationRequest:
+      type: object
+      required: [Role]
+      properties:
+        Role: {type: string, enum: [client, server, datacenter]}
+        Datacenter: {type: string, description: The name of the invited datacenter. Only for the role `datacenter`.}
+        Restricted: {type: boolean, default: false, description: Only for the role `datacenter`.}
+        MaxUses: {type: integer, minimum: 1, maximum: 1000000, default: 1, description: Must be 1 for a datacenter.}
+        TTL: {type: string, default: 24h, description: From `1s` to `8760h`.}
+        Addresses:
+          type: array
+          maxItems: 16
+          items: {type: string}
+          description: The servers as `host:port`. Defaults to the addresses that they advertise.
+
+    Invitation:
+      type: object
+      required: [ID, Role, Restricted, Status, Uses, MaxUses, CreateTime, ExpirationTime]
+      properties:
+        ID: {type: string, format: uuid}
+        Role: {type: string, enum: [client, server, datacenter]}
+        Datacenter: {type: string, description: The name of the invited datacenter.}
+        Restricted: {type: boolean}
+        Status: {type: string, enum: [open, used, expired, revoked]}
+        Uses: {type: integer}
+        MaxUses: {type: integer}
+        LastUser: {type: string, description: The node or datacenter that redeemed it last.}
+        CreateTime: {type: string, format: date-time}
+        ExpirationTime: {type: string, format: date-time}
+        Code: {type: string, description: The secret line for `tribune join`.}
+
     Admission:
       type: object
       required: [Datacenter]

@@ -46,8 +46,9 @@ class Agents(unittest.TestCase):
 
     def test_agents_log_in_and_get_a_certificate(self):
         tokens = self.login_tokens()
-        policies = [[policy["Name"] for policy in token["Policies"]] for token in tokens]
-        self.assertEqual(policies, [["kubernetes-agent"]] * 2)
+        templates = [[policy["TemplateName"] for policy in token["TemplatedPolicies"]] for token in tokens]
+        self.assertEqual(templates, [["builtin/dns"]] * 2)
+        self.assertFalse(any(token.get("Policies") for token in tokens))
         self.assertTrue(all(token["ExpirationTime"] for token in tokens))
         for pod in self.release.pods("agent"):
             self.assertEqual((pod.restarts, list(pod.volumes["ca"].files)), (0, ["ca.crt"]))

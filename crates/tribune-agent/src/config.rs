@@ -26,7 +26,7 @@ use std::ops::RangeInclusive;
 
 use tribune_api::hcl::{ConfigNode, ConfigValue};
 
-pub use environment::ConfigEnvironment;
+pub use environment::{ConfigEnvironment, INVITATION_VARIABLE};
 pub use sources::{ConfigSource, ConfigSources};
 pub use tribune_api::hcl::Diagnostic;
 
@@ -54,6 +54,8 @@ pub(crate) struct Config {
     pub(crate) is_dev: bool,
     /// Whether to skip reading the files that the configuration references.
     pub(crate) text_only: bool,
+    /// Whether the sources include the result of this agent's own enrollment.
+    has_enrolled: bool,
     refuses_faults: bool,
     sources: Vec<ParsedSource>,
     /// By path, such as `dns_config.soa.min_ttl`.
@@ -120,6 +122,7 @@ impl Config {
         Self {
             is_dev,
             text_only: false,
+            has_enrolled: false,
             refuses_faults: false,
             sources,
             keys: inert.collect(),

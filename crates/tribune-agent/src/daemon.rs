@@ -43,6 +43,7 @@ use crate::listeners::sockets::{BoundSockets, bind_all};
 use crate::listeners::unix_socket::UnixSocketFile;
 use crate::logging::LogHandle;
 use crate::node::{NacosFrontend, RunningNode, RunningParts, RunningRole, TakeoverParts, serve_xds};
+use crate::server::UncertifiedServices;
 use crate::start_context::StartContext;
 use crate::task_set::TaskSet;
 use crate::tls::security::NodeSecurity;
@@ -111,6 +112,8 @@ impl Daemon {
         request_runtime: Handle,
     ) -> BoxFuture<'static, anyhow::Result<Self>> {
         Box::pin(async move {
+            let is_unenrolled = settings.invitation.is_some() && settings.tls.files.is_none();
+            anyhow::ensure!(!is_unenrolled, "an invitation needs a data_dir, and cannot be used with -dev");
             let (data_dir, node_id) = open_data_dir(&settings)?;
             let tokens = Arc::new(AgentTokenStore::with_settings(&settings)?);
             let security = NodeSecurity::load(&settings)?;
@@ -402,12 +405,14 @@ impl Daemon {
                 .clone()
                 .ok_or_else(|| anyhow::anyhow!("no takeover coordinator"))?,
         };
+        let enrollment = Arc::new(self.node.enrollment_service(&server));
         if let Some(listener) = rpc {
-            let issuer = self.node.certificate_issuer();
-            server.serve_rpc(listener, security, context.clone(), issuer, &mut self.tasks, stop.clone())?;
+            let services =
+                UncertifiedServices { issuer: self.node.certificate_issuer(), enrollment: enrollment.clone() };
+            server.serve_rpc(listener, security, context.clone(), services, &mut self.tasks, stop.clone())?;
         }
-        if let (Some(listener), Some(federation), Some(tls)) = (wan, federation, security.wan_tls()) {
-            federation.serve_datacenters(listener, tls, context, &mut self.tasks, stop)?;
+        if let (Some(listener), Some(federation)) = (wan, federation) {
+            federation.serve_datacenters(listener, enrollment, context, &mut self.tasks, stop)?;
         }
 
         let record = self.node.record.clone();

@@ -7,6 +7,7 @@
 //!   raft/          log, vote, snapshots        (tribune-raft)
 //!   local/         the agent's own services    (tribune-local)
 //!   federation/    cached services of other datacenters
+//!   enrollment/    the configuration that an `invitation` has produced
 //! ```
 //!
 //! In a data directory of Consul, all of this is in the subdirectory `tribune`, and nothing else is written.
@@ -39,6 +40,15 @@ pub(crate) const GOSSIP_DIR: &str = "serf";
 /// The file in the data directory with the route that the agent last followed.
 pub(crate) const TAKEOVER_FILE: &str = "takeover.json";
 
+/// The file with a server's copy of the `auto_encrypt` CA and its key.
+pub(crate) const CA_FILE: &str = "auto-encrypt-ca.json";
+
+/// The subdirectory with the configuration of an agent that has enrolled by itself.
+pub(crate) const ENROLLMENT_DIR: &str = "enrollment";
+
+/// The configuration file that an enrollment writes. It sorts first, so that other files override it.
+pub const ENROLLED_CONFIG_FILE: &str = "00-agent.hcl";
+
 /// The datacenter name used in example commands.
 const EXAMPLE_DATACENTER: &str = "dc1";
 
@@ -53,7 +63,7 @@ const TRIBUNE_FILES: [&str; 3] = ["raft/identity", "raft/log.redb", "local"];
 /// a held lock, it recurs on every start until an operator intervenes.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct RejectedDataDir(String);
+pub struct RejectedDataDir(pub(crate) String);
 
 /// The marker file of a data directory.
 #[derive(Debug, Serialize, Deserialize)]
@@ -157,6 +167,17 @@ pub fn check_format(path: &Path) -> Result<(), RejectedDataDir> {
          changed. {advice}",
         path.display()
     )))
+}
+
+/// Checks that no agent is running in a directory, and that it belongs to no other datacenter. It writes nothing.
+pub(crate) fn check_free_for(path: &Path, datacenter: &DatacenterName) -> anyhow::Result<()> {
+    check_format(path)?;
+    if path.join(LOCK_FILE).exists() {
+        lock_directory(path)?;
+    }
+    let marker = read_marker(path, datacenter.as_str(), "run this as root")?;
+    let other = marker.map(|marker| marker.datacenter).filter(|name| name != datacenter.as_str());
+    other.map_or(Ok(()), |name| bail!("data_dir {}: belongs to datacenter {name}; empty it first", path.display()))
 }
 
 /// Creates the directory with owner-only permissions. An existing directory keeps its permissions.

@@ -1,6 +1,7 @@
 //! A server's role as a gateway of its datacenter: the links to other datacenters, the cache of their services, and the
 //! port for their calls. All traffic uses mTLS.
 
+mod authorities;
 mod cache_files;
 pub(crate) mod description;
 mod joiner;
@@ -33,6 +34,7 @@ use crate::leader::{AclReplicator, ReplicationToken, SharedReplicationStatus, wa
 use crate::listeners::connection_limits::{WAN_SIXTEENTHS, share_open_files};
 use crate::listeners::listener_context::NodeListenerContext;
 use crate::server::ServerAgent;
+use crate::server::enrollment_service::EnrollmentService;
 use crate::start_context::StartContext;
 use crate::task_set::TaskSet;
 use crate::tls::security::NodeSecurity;
@@ -63,11 +65,12 @@ pub(crate) struct Federation {
     /// The runtime that serves requests from clients and other datacenters.
     pub(crate) request_runtime: Handle,
     describer: Arc<ServerDescriber>,
-    /// The last error of `retry_join_wan`.
+    /// The last error of `retry_join_wan` or of an invitation.
     join_failure: Arc<ArcSwapOption<String>>,
     /// Also uses the reverse tunnels that servers of other datacenters opened.
     transport: TwoWayTransport,
     client: NodeClient,
+    tls: TlsCredentials,
 }
 
 impl Federation {
@@ -84,7 +87,7 @@ impl Federation {
         let own = settings.datacenter.clone();
         let catalog: Arc<dyn Catalog> = Arc::new(replica.clone());
         let client = security.wan_client(tls.clone(), true);
-        let unverified = security.wan_client(tls, false);
+        let unverified = security.wan_client(tls.clone(), false);
         let transport = TwoWayTransport::new(client.clone());
         let transports = LinkTransports {
             requests: Arc::new(transport.clone()),
@@ -124,6 +127,7 @@ impl Federation {
             join_failure: Arc::default(),
             transport,
             client,
+            tls,
         })
     }
 
@@ -131,10 +135,12 @@ impl Federation {
     pub(crate) fn spawn_tasks(&self, replica: Replica, tasks: &mut TaskSet, stop: &CancellationToken) {
         let links = self.links.clone();
         let describer = self.describer.clone();
+        let federation = self.clone();
         let stopped = stop.clone();
         tasks.spawn(async move {
             let linking = async {
                 tokio::join!(
+                    federation.follow_authorities(&replica),
                     links.run(),
                     describer.run(),
                     describer.follow_hostname(),
@@ -187,7 +193,7 @@ impl Federation {
     pub(crate) fn serve_datacenters(
         &self,
         listener: TcpListener,
-        tls: TlsCredentials,
+        enrollment: Arc<EnrollmentService>,
         context: NodeListenerContext<'_>,
         tasks: &mut TaskSet,
         stop: CancellationToken,
@@ -196,12 +202,13 @@ impl Federation {
         let limits = share_open_files(&settings.node_limits, WAN_SIXTEENTHS).for_datacenters();
         let networks = settings.network.wan_networks.clone();
         let acceptor = Acceptor::new(listener, limits).with_client_filter(move |client| networks.admits(client));
-        // Peers must present a server certificate of their datacenter.
-        let acceptor = acceptor.with_reverse(self.transport.clone()).with_tls(tls, ClientAuth::Server(None))?;
-        let wan_service = wan_service::wan_router(frontend, rpc_service, self);
+        // Peers must present a server certificate of their datacenter, except to redeem an invitation.
+        let acceptor =
+            acceptor.with_reverse(self.transport.clone()).with_tls(self.tls.clone(), ClientAuth::Server(None))?;
+        let wan_service = wan_service::wan_router(frontend, rpc_service, enrollment, self);
         let links = self.links.clone();
         let client = self.client.clone();
-        let tunnels = ReverseTunnels { links, client, wan_service: wan_service.clone() };
+        let tunnels = ReverseTunnels { links, client, tls: self.tls.clone(), wan_service: wan_service.clone() };
         let stopped = stop.clone();
         tasks.spawn(async move {
             stopped.run_until_cancelled(tunnels.run()).await;

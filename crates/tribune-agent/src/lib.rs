@@ -25,6 +25,7 @@ mod start_context;
 
 // The components of a node.
 mod acl;
+pub mod enrollment;
 mod gossip;
 mod leader;
 mod listeners;

@@ -5,6 +5,7 @@ mod agent_authorizer;
 mod agent_self;
 mod auto_reload;
 mod debug_config;
+mod enrollment;
 mod events;
 mod host_info;
 mod local_agent;

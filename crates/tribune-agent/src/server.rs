@@ -5,6 +5,7 @@ mod agent_ca_store;
 mod bootstrap;
 pub(crate) mod certificate_issuer;
 pub(crate) mod disk_usage;
+pub(crate) mod enrollment_service;
 mod raft_transport;
 pub(crate) mod rpc_server;
 mod server_addresses;
@@ -28,6 +29,7 @@ use tribune_raft::{ClusterAdminError, LogRecoveryStage, Replica, ReplicaStorage,
 
 use crate::config::settings::{BootstrapMode, NodeRole, Settings};
 use crate::data_dir::RAFT_DIR;
+use crate::enrollment::setup_file::PendingSetup;
 use crate::leader::session_expiry::SessionLeases;
 use crate::leader::{LeaderLoop, SharedHealthReport, announce_leaders, share_registered_addresses};
 use crate::listeners::connection_limits::{NODE_SIXTEENTHS, share_open_files};
@@ -40,6 +42,7 @@ use crate::tls::security::NodeSecurity;
 use agent_ca_store::AgentCaStore;
 use bootstrap::{BootstrapVoter, Bootstrapper};
 use certificate_issuer::CertificateIssuer;
+use enrollment_service::EnrollmentService;
 use raft_transport::HttpRaftTransport;
 use rpc_server::RpcServer;
 use server_addresses::ServerAddresses;
@@ -58,6 +61,12 @@ const QUORUM_CONTACT_WAIT: Duration = Duration::from_secs(1);
 
 /// Delay between removal attempts.
 const LEAVE_RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// The services for nodes that have no certificate yet.
+pub(crate) struct UncertifiedServices {
+    pub(crate) issuer: Option<CertificateIssuer>,
+    pub(crate) enrollment: Arc<EnrollmentService>,
+}
 
 /// The parts that only a server runs.
 #[derive(Clone)]
@@ -110,15 +119,19 @@ impl ServerAgent {
             name: settings.identity.name.clone(),
             address: advertised.rpc.unwrap_or(settings.network.rpc),
         };
+        let setup = settings.data_dir.as_deref().map(PendingSetup::read).transpose()?.unwrap_or_default();
         let config = tribune_raft::Config {
             datacenter: settings.datacenter.clone(),
-            bootstrap: settings.cluster.bootstraps_alone(),
+            bootstrap: settings.cluster.bootstraps_alone() || setup.first_tokens.is_some(),
             transport: Arc::new(transport),
             provisional_catalog: settings.provisional_catalog,
             ..tribune_raft::Config::with_settings(storage, own_info.clone(), settings.raft)
         };
 
-        let agent_ca = settings.tls.issues_certificates.then(|| AgentCaStore::open(settings.data_dir.as_ref()));
+        let agent_ca = settings.tls.issues_certificates.then(|| match &security.builtin_ca {
+            Some(builtin) => Ok(AgentCaStore::builtin(builtin.ca.clone())),
+            None => AgentCaStore::open(settings.data_dir.as_ref()),
+        });
         let agent_ca = agent_ca.transpose()?.map(Arc::new);
         let replica = Replica::start(config).await?;
         let server = Self {
@@ -191,7 +204,7 @@ impl ServerAgent {
         listener: TcpListener,
         security: &NodeSecurity,
         context: NodeListenerContext<'_>,
-        issuer: Option<CertificateIssuer>,
+        services: UncertifiedServices,
         tasks: &mut TaskSet,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
@@ -209,7 +222,8 @@ impl ServerAgent {
             rpc_service,
             uses_tls: security.uses_tls(),
             requires_certificate: settings.tls.verify_incoming_rpc,
-            issuer,
+            issuer: services.issuer,
+            enrollment: services.enrollment,
             nacos,
             takeover,
             pool: self.pool.clone(),
@@ -217,7 +231,7 @@ impl ServerAgent {
             requests: metrics::counter!("rpc.request"),
         };
 
-        if let Some(store) = self.agent_ca.clone() {
+        if let Some(store) = self.agent_ca.clone().filter(|store| !store.is_builtin) {
             let server = self.clone();
             let stop = stop.clone();
             tasks.spawn(async move {

@@ -23,7 +23,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
-use tribune_core::acl::{AclId, AclKey, AclRefusal};
+use tribune_core::acl::{AclId, AclKey, AclRefusal, INVITATIONS_MAX};
 
 use crate::decode::{DecodeError, ObjectDecoder, parse_body};
 use crate::error::ApiError;
@@ -111,7 +111,13 @@ pub(crate) fn refused_change(refusal: &AclRefusal) -> ApiError {
             AclKey::AuthMethod(name) => format!("cannot find auth method with name {:?}", name.as_str()),
             AclKey::BindingRule(id) => format!("cannot find binding rule {id}"),
             AclKey::Admission(datacenter) => format!("datacenter {datacenter} is not admitted"),
+            AclKey::Invitation(id) => return ApiError::not_found(format!("cannot find invitation {id}")),
         },
+        AclRefusal::TooManyInvitations => {
+            let text = format!("{INVITATIONS_MAX} invitations are open: revoke one with `tribune invite revoke`");
+            return ApiError::new(409, text);
+        }
+        AclRefusal::Enrollment(refusal) => return ApiError::new(403, refusal.to_string()),
         AclRefusal::Bootstrapped(index) => {
             let text = format!("Permission denied: ACL bootstrap no longer allowed (reset index: {index})");
             return ApiError::new(403, text);

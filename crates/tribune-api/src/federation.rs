@@ -29,6 +29,19 @@ pub struct FederationBody {
     pub problems: Vec<FederationProblem>,
 }
 
+/// The effects of `PUT /v1/tribune/datacenters/{name}/admit`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct AdmitOutcomeBody {
+    /// Whether the request lifted any ban and lets another cluster take the name over for one hour.
+    pub takeover_allowed: bool,
+    /// Whether the request admitted the datacenter to ACL data and tokens.
+    #[serde(rename = "ACLAdmitted")]
+    pub acl_admitted: bool,
+    /// The primary datacenter. Empty if ACLs are disabled.
+    pub primary: String,
+}
+
 /// A problem of the federation.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

@@ -46,6 +46,7 @@ pub mod event;
 pub mod federation;
 pub mod health;
 pub mod history;
+pub mod invitation;
 pub mod kv;
 mod locality;
 pub mod maintenance;

@@ -3,7 +3,6 @@
 //! Tokens, policies, roles, auth methods and binding rules implement [`AclEntry`] and share the same read, list, write
 //! and delete operations. Operations specific to one kind are in its module.
 
-mod admission;
 mod auth_method;
 mod binding_rule;
 mod explanation;
@@ -23,7 +22,6 @@ pub use tribune_api::acl::{
     TemplatedPolicyEntry, TemplatedPolicyVariables, TokenEntry,
 };
 
-pub use admission::{AdmissionBody, admissions};
 pub use binding_rule::binding_rules_of;
 pub use login::LoginRequest;
 pub use refusals::{RefusalBody, RefusalsBody, refusals};

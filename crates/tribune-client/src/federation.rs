@@ -1,7 +1,7 @@
 //! The datacenters of the federation: `/v1/tribune/datacenters` and `/v1/tribune/restrictions`.
 
 use http::Method;
-pub use tribune_api::federation::{DatacenterBody, DatacenterDetails, FederationBody};
+pub use tribune_api::federation::{AdmitOutcomeBody, DatacenterBody, DatacenterDetails, FederationBody};
 
 use crate::api_query::ApiQuery;
 use crate::client::Client;
@@ -19,11 +19,17 @@ impl Client {
         self.send_change(&ApiRequest::new(Method::DELETE, &["tribune", "datacenters", name])).await
     }
 
-    /// Lifts the ban on the datacenter `name`, and for one hour lets a rebuilt cluster take the name over. With
-    /// `replaces_acls`, the ACL data of that primary may replace the agent's datacenter's replica of another one.
-    pub async fn admit_to_federation(&self, name: &str, replaces_acls: bool) -> Result<(), Error> {
+    /// Lifts the ban on the datacenter `name` and, in the primary, lets it replicate ACLs and receive tokens. Unless it
+    /// is running, a rebuilt cluster may take the name over for one hour. With `replaces_acls`, the ACL data of that
+    /// primary may replace the agent's datacenter's replica of another one.
+    pub async fn admit_to_federation(&self, name: &str, replaces_acls: bool) -> Result<AdmitOutcomeBody, Error> {
         let request = ApiRequest::put(&["tribune", "datacenters", name, "admit"]);
-        self.send_change(&request.with_optional("replace-acls", replaces_acls.then_some(""))).await
+        self.send_change_and_decode(&request.with_optional("replace-acls", replaces_acls.then_some(""))).await
+    }
+
+    /// Stops sending ACLs and tokens to the datacenter `name`. It is not an error if it is not admitted.
+    pub async fn withdraw_admission(&self, name: &str) -> Result<(), Error> {
+        self.send_change(&ApiRequest::new(Method::DELETE, &["tribune", "acl", "datacenters", name])).await
     }
 
     /// Restricts the datacenters that match `pattern`, in which `*` stands for any text, in the whole federation.

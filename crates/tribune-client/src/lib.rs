@@ -54,6 +54,7 @@ pub mod event;
 pub mod federation;
 pub mod health;
 pub mod history;
+pub mod invitation;
 pub mod kv;
 pub mod lock;
 pub mod maintenance;

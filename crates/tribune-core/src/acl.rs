@@ -11,6 +11,7 @@ mod auth_method;
 mod bind_name;
 mod change;
 mod grants;
+mod invitation;
 mod jwt;
 mod kubernetes;
 mod login;
@@ -27,6 +28,11 @@ pub use bind_name::{BindName, InvalidBindName};
 pub use change::{AclChange, AclRefusal};
 pub use grants::{
     Grants, NodeIdentity, PolicyTemplate, ServiceIdentity, TemplatedPolicy, is_identity_name, is_node_identity_name,
+};
+pub(crate) use invitation::INVITATION_RETENTION;
+pub use invitation::{
+    AUTHORITIES_MAX, Applicant, DatacenterApplicant, Enrollment, EnrollmentRefusal, HostApplicant, INVITATIONS_MAX,
+    Invitation, InvitationStatus, InvitedRole, node_token, node_token_accessor,
 };
 pub use jwt::{JwtAlgorithm, JwtKeySource};
 pub use kubernetes::{KubernetesCluster, POD_TOKEN_FILE, TokenReviewConfig};

@@ -105,7 +105,7 @@ impl WanExit {
         }
         let (reason, command) = match self.topology.trust(to) {
             DatacenterTrust::Restricted => ("restricted", "federation unrestrict"),
-            DatacenterTrust::Unadmitted | DatacenterTrust::Trusted => ("not admitted", "acl datacenter admit"),
+            DatacenterTrust::Unadmitted | DatacenterTrust::Trusted => ("not admitted", "federation admit"),
         };
         ForwardError::Denied(format!(
             "Permission denied: datacenter {to} is {reason}, and receives only anonymous reads outside {ACL_PREFIX}; \

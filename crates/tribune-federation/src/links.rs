@@ -179,6 +179,13 @@ impl Links {
         })
     }
 
+    /// Probes the direct link to a datacenter now, instead of after its backoff.
+    pub fn retry_link(&self, datacenter: &DatacenterName) {
+        if let Some(link) = self.0.table.read().links.get(datacenter) {
+            link.wake.notify_one();
+        }
+    }
+
     /// Returns the directory entry of a datacenter.
     pub fn entry(&self, datacenter: &DatacenterName) -> Option<DatacenterEntry> {
         self.0.table.read().entry(datacenter).map(Cow::into_owned)

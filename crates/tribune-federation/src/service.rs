@@ -250,6 +250,8 @@ impl RpcService {
                 NodeCall::Certificate
                 | NodeCall::HttpsCertificate
                 | NodeCall::AgentAccess
+                | NodeCall::Authorities
+                | NodeCall::Enroll
                 | NodeCall::BootstrapVote
                 | NodeCall::AgentCa
                 | NodeCall::Nacos

@@ -352,6 +352,11 @@ impl GossipPool {
         self.shared.event_changes.subscribe()
     }
 
+    /// Returns the key that encrypts gossip, in base64, for a host that enrolls.
+    pub fn primary_key(&self) -> Option<String> {
+        self.shared.stream_client.crypto.keyring().map(|keyring| keyring.primary().to_owned())
+    }
+
     /// Encrypts a payload sent to other members outside gossip, proving that this node holds a key of the pool. Without
     /// a keyring, the payload stays in plaintext and proves nothing.
     pub fn seal_proof(&self, body: &[u8]) -> Bytes {

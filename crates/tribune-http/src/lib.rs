@@ -49,7 +49,7 @@ pub use read::blocking::{BehindResponse, DatacenterApiConfig};
 pub use routes::agent::AgentApiConfig;
 pub use routes::ca_roots::AGENT_CA_PENDING;
 pub use routes::event::{ReceivedEvents, UserEvents};
-pub use server_operations::{KeyringCommand, ServerOperations};
+pub use server_operations::{InvitationEndpoint, KeyringCommand, ServerOperations};
 pub use service_clients::ServiceClients;
 
 use extract::Guarded;

@@ -29,6 +29,12 @@ impl ServerContext {
     pub(crate) fn is_primary(&self) -> bool {
         self.primary_datacenter() == self.dc.config.name
     }
+
+    /// Returns whether admissions are written here: in the primary, or while the primary still runs Consul, which has
+    /// none. A migrated secondary then keeps its own until replication replaces them.
+    pub(crate) fn keeps_admissions(&self) -> bool {
+        self.is_primary() || self.dc.config.consul_datacenters.contains(&self.primary_datacenter())
+    }
 }
 
 impl Authorized<ServerContext> {

@@ -9,7 +9,7 @@ use http::Response;
 use tribune_api::coordinate::CoordinateEntry;
 use tribune_api::operator::{KeyringPool, RaftConfigurationBody};
 use tribune_api::servers::{DiskUsageBody, ServersBody};
-use tribune_core::acl::AclReplicationStatus;
+use tribune_core::acl::{AclReplicationStatus, InvitedRole};
 use tribune_core::autopilot::AutopilotReport;
 use tribune_core::federation::{FederationStatus, RemoteCatalogs};
 use tribune_core::{Authority, DatacenterName, Index, NodeName};
@@ -95,6 +95,16 @@ pub trait ServerOperations: Send + Sync + 'static {
         operation: &'a KeyringCommand,
     ) -> BoxFuture<'a, Result<Vec<KeyringPool>, OperationError>>;
 
+    /// Returns how a host that is invited in `role` reaches and verifies this datacenter. If the servers cannot enroll
+    /// such a host, the error names the missing setting.
+    fn invitation_endpoint(&self, role: &InvitedRole) -> Result<InvitationEndpoint, OperationError>;
+
+    /// Returns whether this server was initialized with a management token that it has not written to the log yet.
+    /// ACL bootstrap is refused meanwhile.
+    fn awaits_setup(&self) -> bool {
+        false
+    }
+
     /// Returns the index in the ACL bootstrap reset file, if that file exists. Leader only.
     fn bootstrap_reset(&self) -> BoxFuture<'_, Option<Index>>;
 
@@ -104,6 +114,18 @@ pub trait ServerOperations: Send + Sync + 'static {
     /// Returns the servers of all datacenters with their network coordinates, as measured by this server. Names have no
     /// datacenter suffix.
     fn server_coordinates(&self) -> Vec<(DatacenterName, CoordinateEntry)>;
+}
+
+/// The part of an invitation that describes the inviting datacenter.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InvitationEndpoint {
+    /// The domain in the certificates of the servers.
+    pub domain: String,
+    /// The servers that redeem the invitation, each as `host:port`. Only the first
+    /// [`tribune_api::invitation::INVITATION_ADDRESSES_MAX`] are used.
+    pub addresses: Vec<String>,
+    /// The hash of the datacenter's CA certificates.
+    pub ca_hash: [u8; 32],
 }
 
 /// An operation on the gossip keyring. Keys are base64-encoded.

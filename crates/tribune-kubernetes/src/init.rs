@@ -48,9 +48,6 @@ pub(crate) struct InitArguments {
     /// DNS domain of the datacenter.
     #[arg(long, value_name = "NAME", default_value = "consul")]
     domain: String,
-    /// The datacenter is not the primary, so it needs that one's CA and has no initial token.
-    #[arg(long)]
-    secondary: bool,
     /// Address of the ready servers. No Secret is created if one is running.
     #[arg(long, value_name = "HOST:PORT")]
     service_addr: String,
@@ -69,6 +66,9 @@ pub(crate) struct InitArguments {
     /// Secret with the DNS token (token).
     #[arg(long, value_name = "NAME")]
     dns_token_secret: Option<String>,
+    /// Secret with an invitation from the primary datacenter (invitation). Only a new datacenter requires it.
+    #[arg(long, value_name = "NAME")]
+    invitation_secret: Option<String>,
     /// A Secret that the operator provides, and that is never created. Can be repeated.
     #[arg(long, value_name = "NAME")]
     existing: Vec<String>,
@@ -86,9 +86,10 @@ struct DatacenterSecrets<'a> {
 pub(crate) async fn run(arguments: &InitArguments) -> anyhow::Result<()> {
     let client = connect_to_cluster(None, RESPONSE_TIMEOUT).await?;
     let secrets = DatacenterSecrets { api: Api::default_namespaced(client.clone()), arguments };
+    // Comes first, so that an installation without its invitation creates no Secret.
+    let invitation = secrets.invitation().await?;
     if let Some(name) = &arguments.ca_secret {
-        let [certificate, key] =
-            secrets.read_or_create(name, ["ca.crt", "ca.key"], || create_ca(arguments, name)).await?;
+        let [certificate, key] = secrets.read_or_create(name, ["ca.crt", "ca.key"], || create_ca(arguments)).await?;
         write_certificate(arguments, &CertificateAndKey { certificate, key })
             .with_context(|| format!("Secret {name}"))?;
     }
@@ -98,12 +99,15 @@ pub(crate) async fn run(arguments: &InitArguments) -> anyhow::Result<()> {
     let mut config = json!({"encrypt": key.trim()});
     let management = secrets.token(arguments.acl_secret.as_deref()).await?;
     write_file(&arguments.out.join("token"), management.as_deref().unwrap_or_default())?;
-    if let Some(token) = management.filter(|_| !arguments.secondary) {
+    if let Some(token) = management {
         config["acl"]["tokens"]["initial_management"] = token.into();
     }
 
     if let Some(token) = secrets.token(arguments.dns_token_secret.as_deref()).await? {
         config["acl"]["tokens"]["dns"] = token.into();
+    }
+    if let Some(invitation) = invitation {
+        config["invitation"] = invitation.into();
     }
     if let Some(name) = &arguments.wan_service {
         config["advertise_addr_wan"] = wait_for_load_balancer(client, name).await?.into();
@@ -112,6 +116,26 @@ pub(crate) async fn run(arguments: &InitArguments) -> anyhow::Result<()> {
 }
 
 impl DatacenterSecrets<'_> {
+    /// Returns the invitation, if there is one. A datacenter that has already started does not need its Secret.
+    async fn invitation(&self) -> anyhow::Result<Option<String>> {
+        let Some(name) = &self.arguments.invitation_secret else { return Ok(None) };
+        let secret = self.api.get_opt(name).await;
+        let secret = secret.map_err(|error| anyhow!("failed to read Secret {name}: {}", describe_error(&error)))?;
+        if let Some(secret) = secret {
+            let [invitation] = values_of(secret, name, ["invitation"])?;
+            return Ok(Some(invitation.trim().to_owned()));
+        }
+
+        if self.data_created()?.is_none() && !self.is_any_server_running().await {
+            let datacenter = &self.arguments.datacenter;
+            bail!(
+                "Secret {name} is missing: run `tribune invite -datacenter={datacenter}` in the primary datacenter, \
+                 and create the Secret with the output as its key \"invitation\""
+            );
+        }
+        Ok(None)
+    }
+
     async fn token(&self, name: Option<&str>) -> anyhow::Result<Option<String>> {
         let Some(name) = name else { return Ok(None) };
         let [token] = self.read_or_create(name, ["token"], || Ok([uuid::Uuid::new_v4().to_string()])).await?;
@@ -151,14 +175,7 @@ impl DatacenterSecrets<'_> {
                  its annotation {GENERATED_KEY} to use it anyway"
             );
         }
-
-        let data = secret.data.unwrap_or_default();
-        let values = keys.map(|key| data.get(key).map(|value| String::from_utf8_lossy(&value.0).into_owned()));
-        let values = values.map(Option::unwrap_or_default);
-        match keys.iter().zip(&values).find(|(_, value)| value.trim().is_empty()) {
-            Some((key, _)) => bail!("Secret {name} has no key {key:?}"),
-            None => Ok(values),
-        }
+        values_of(secret, name, keys)
     }
 
     /// Returns when this server first started, or `None` if its volume has no data.
@@ -172,16 +189,30 @@ impl DatacenterSecrets<'_> {
 
     /// New keys would lock the existing servers, agents and clients out.
     async fn reason_not_to_create(&self, name: &str) -> anyhow::Result<Option<&'static str>> {
-        let InitArguments { existing, service_addr, .. } = self.arguments;
-        Ok(if existing.iter().any(|existing| existing == name) {
+        Ok(if self.arguments.existing.iter().any(|existing| existing == name) {
             Some(": create it, or remove its existingSecret value from the chart")
         } else if self.data_created()?.is_some() {
             Some(", but this server's volume has data: restore the Secret, or delete all volumes to start anew")
-        } else if matches!(timeout(PROBE_TIMEOUT, TcpStream::connect(service_addr)).await, Ok(Ok(_))) {
+        } else if self.is_any_server_running().await {
             Some(", but other servers are running with it: restore the Secret")
         } else {
             None
         })
+    }
+
+    async fn is_any_server_running(&self) -> bool {
+        matches!(timeout(PROBE_TIMEOUT, TcpStream::connect(&self.arguments.service_addr)).await, Ok(Ok(_)))
+    }
+}
+
+/// Returns the values of `keys` in a Secret. Fails if one is missing or blank.
+fn values_of<const N: usize>(secret: Secret, name: &str, keys: [&str; N]) -> anyhow::Result<[String; N]> {
+    let data = secret.data.unwrap_or_default();
+    let values = keys.map(|key| data.get(key).map(|value| String::from_utf8_lossy(&value.0).into_owned()));
+    let values = values.map(Option::unwrap_or_default);
+    match keys.iter().zip(&values).find(|(_, value)| value.trim().is_empty()) {
+        Some((key, _)) => bail!("Secret {name} has no key {key:?}"),
+        None => Ok(values),
     }
 }
 
@@ -200,10 +231,7 @@ fn new_secret<const N: usize>(name: &str, keys: [&str; N], values: [String; N]) 
     }
 }
 
-fn create_ca(arguments: &InitArguments, secret: &str) -> anyhow::Result<[String; 2]> {
-    if arguments.secondary {
-        bail!("Secret {secret} is missing: copy it from the primary datacenter, because both must have the same CA");
-    }
+fn create_ca(arguments: &InitArguments) -> anyhow::Result<[String; 2]> {
     let created =
         ca::create_ca(&CaRequest { days: CA_DAYS, domain: arguments.domain.clone(), ..CaRequest::default() })?;
     Ok([created.certificate, created.key])

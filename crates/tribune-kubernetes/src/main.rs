@@ -24,7 +24,7 @@ struct KubernetesCommandLine {
 
 #[derive(clap::Subcommand)]
 enum KubernetesCommand {
-    Init(init::InitArguments),
+    Init(Box<init::InitArguments>),
     Sync(Box<sync::SyncArguments>),
     Discover(discover::DiscoverArguments),
 }

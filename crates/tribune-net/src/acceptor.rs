@@ -440,10 +440,14 @@ impl ConnectionServer {
                 () = over => {}
             };
         }
-        if secured.is_reverse {
-            return Box::pin(self.serve_reverse(*secured.stream, caller, permit)).await;
+        let serving: BoxFuture<'_, ()> = match secured.is_reverse {
+            true => Box::pin(self.serve_reverse(*secured.stream, caller, permit)),
+            false => Box::pin(Arc::clone(&self).serve_requests(secured.stream, caller, handler, permit)),
+        };
+        match secured.withdrawal {
+            Some(withdrawal) => drop(Box::pin(withdrawal.run_until_cancelled(serving)).await),
+            None => serving.await,
         }
-        Box::pin(Arc::clone(&self).serve_requests(secured.stream, caller, handler, permit)).await
     }
 
     /// Runs a reverse tunnel, on which requests flow to the side that opened it.

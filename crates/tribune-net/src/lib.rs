@@ -63,6 +63,7 @@ pub use tls::agent_ca::{AgentCa, CertificateNamePolicy};
 pub use tls::ca;
 pub use tls::certificates::{TlsCredentials, TlsError, TlsFiles, TlsVersion};
 pub use tls::datacenter_rules::{DatacenterRules, HostRole, names_host};
+pub use tls::federation_trust::{authorities_hash, authorities_to_pem};
 pub use tls::identity::{PeerIdentity, PeerRole};
 pub use tls::issued_certificate::{AgentKey, ISSUED_DAYS};
 pub use tls::self_check::SelfCheckError;

@@ -5,6 +5,7 @@ pub mod ca;
 pub(crate) mod certificates;
 pub(crate) mod datacenter_rules;
 pub(crate) mod error;
+pub(crate) mod federation_trust;
 pub(crate) mod handshake;
 pub(crate) mod identity;
 pub(crate) mod issued_certificate;

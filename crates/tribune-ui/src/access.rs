@@ -82,7 +82,7 @@ async fn respond(request: &PageRequest, content: Result<Content, ApiFailure>) ->
             h1 { "ACLs are disabled" }
             p { "Anyone who can reach this agent can read and change everything. Enable ACLs in the configuration of every server:" }
             (copyable("acl { enabled = true default_policy = \"deny\" }"))
-            p { "Then create the initial tokens and assign the agent tokens:" }
+            p { "Then create the management token and give each agent its tokens, by running this on every host:" }
             (copyable("tribune acl setup"))
         }
     };

@@ -19,11 +19,15 @@ mod config;
 mod debug;
 mod demo;
 mod event;
+mod expel;
 mod federation;
 mod force_leave;
 mod health;
 mod history;
+mod host_setup;
 mod info;
+mod init;
+mod invite;
 mod join;
 mod keygen;
 mod keyring;
@@ -82,11 +86,14 @@ enum TribuneCommand {
     Debug(debug::DebugArguments),
     Demo(demo::DemoArguments),
     Event(event::EventArguments),
+    Expel(expel::ExpelArguments),
     Federation(federation::FederationArguments),
     ForceLeave(force_leave::ForceLeaveArguments),
     Health(health::HealthArguments),
     History(history::HistoryArguments),
     Info(info::InfoArguments),
+    Init(init::InitDatacenterArguments),
+    Invite(invite::InviteArguments),
     Join(join::JoinArguments),
     /// Generates a random 32-byte gossip key for the `encrypt` setting.
     Keygen,
@@ -139,11 +146,14 @@ impl TribuneCommand {
             Self::Debug(arguments) => debug::run(&arguments),
             Self::Demo(arguments) => demo::run(&arguments),
             Self::Event(arguments) => event::run(&arguments),
+            Self::Expel(arguments) => expel::run(&arguments),
             Self::Federation(arguments) => federation::run(&arguments),
             Self::ForceLeave(arguments) => force_leave::run(&arguments),
             Self::Health(arguments) => health::run(&arguments),
             Self::History(arguments) => history::run(&arguments),
             Self::Info(arguments) => info::run(&arguments),
+            Self::Init(arguments) => init::run(&arguments),
+            Self::Invite(arguments) => invite::run(&arguments),
             Self::Join(arguments) => join::run(&arguments),
             Self::Keygen => keygen::run(),
             Self::Keyring(arguments) => keyring::run(&arguments),

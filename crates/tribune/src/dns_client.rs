@@ -25,28 +25,14 @@ pub(crate) struct SrvAnswer {
 /// Queries the SRV records of `name`.
 pub(crate) async fn query_srv(server: SocketAddr, name: &str, timeout_after: Duration) -> anyhow::Result<SrvAnswer> {
     let started = Instant::now();
-    let (code, ports) = query(server, name, RecordType::SRV, timeout_after).await?;
+    let (code, ports) = query(server, name, timeout_after).await?;
     Ok(SrvAnswer { code, ports, took: started.elapsed() })
 }
 
-/// Returns the response code of an A query, which shows whether `name` exists.
-pub(crate) async fn query_code(
-    server: SocketAddr,
-    name: &str,
-    timeout_after: Duration,
-) -> anyhow::Result<ResponseCode> {
-    query(server, name, RecordType::A, timeout_after).await.map(|(code, _)| code)
-}
-
 /// Returns the response code and the ports in the answer.
-async fn query(
-    server: SocketAddr,
-    name: &str,
-    record_type: RecordType,
-    timeout_after: Duration,
-) -> anyhow::Result<(ResponseCode, Vec<u16>)> {
+async fn query(server: SocketAddr, name: &str, timeout_after: Duration) -> anyhow::Result<(ResponseCode, Vec<u16>)> {
     let mut query = Message::query();
-    query.add_query(Query::query(Name::from_ascii(name)?, record_type));
+    query.add_query(Query::query(Name::from_ascii(name)?, RecordType::SRV));
     let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;

@@ -24,8 +24,9 @@ fn setup_assigns_working_agent_and_dns_tokens() {
     assert!(!is_known("scenario.node.consul"), "without a token nothing is seen");
 
     let output = run(&node, "", &["acl", "setup"]);
-    assert!(output.ends_with("The catalog and DNS are complete.\n"), "{output}");
-    assert!(is_known("scenario.node.consul") && is_known("consul.service.consul"));
+    assert!(output.contains("scenario: agent "), "{output}");
+    eventually("DNS answers", LIMIT, || Ok(is_known("scenario.node.consul") && is_known("consul.service.consul")))
+        .unwrap();
 
     let root = output.lines().find_map(|line| line.strip_prefix("SecretID:")).unwrap().trim();
     let tokens = run(&node, root, &["acl", "token", "list"]);
@@ -56,11 +57,8 @@ fn denied_registrations_are_reported_without_blocking_setup() {
     assert!(words.contains("! Warning: service web ") && !words.contains("! service web "), "{text}");
     assert!(words.contains("cannot be registered") && words.contains("tribune acl set"), "{text}");
 
-    let started = Instant::now();
-    let setup = command(&node, ROOT, &["acl", "setup"]).output().unwrap();
-    let text = String::from_utf8_lossy(&setup.stdout);
-    assert!(text.contains("service web on ") && text.contains("'service:write' on \"web\""), "{text}");
-    assert!(!setup.status.success() && started.elapsed() < Duration::from_secs(30), "{:?}", started.elapsed());
+    let setup = run(&node, ROOT, &["acl", "setup"]);
+    assert!(setup.contains("Service web has no token") && setup.contains("-service-identity=web"), "{setup}");
     let status_output = run(&node, ROOT, &["acl", "status"]);
     assert!(status_output.contains("(none)") && status_output.contains("service:write"), "{status_output}");
 

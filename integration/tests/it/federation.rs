@@ -4,6 +4,7 @@ mod access_control;
 mod addresses;
 mod expiry;
 mod faults;
+mod join_advice;
 mod machines;
 mod queries;
 mod untrusted;

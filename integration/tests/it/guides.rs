@@ -6,6 +6,7 @@
 
 mod lab;
 mod page;
+mod shortest_path;
 
 use lab::Lab;
 
@@ -25,6 +26,8 @@ const PRODUCTION: &[&str] = &[
     "operations/tls.md",
     "operations/backup.md",
 ];
+const ENROLLMENT: &[&str] = &["operations/deployment.md", "operations/enrollment.md"];
+const EXTERNAL_PKI: &[&str] = &["operations/external-pki.md"];
 const UPGRADE: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/upgrades.md"];
 const MIGRATION: &[&str] = &["consul/migration.md"];
 const OFFLINE_MIGRATION: &[&str] = &["consul/offline-migration.md"];
@@ -41,7 +44,9 @@ fn follow_required(name: &str, hosts: &str, pages: &[&str]) {
     for page in pages {
         let mut steps = page::read(page);
         steps.retain(|step| !step.is_optional);
-        lab.follow(page, &steps);
+        if !steps.is_empty() {
+            lab.follow(page, &steps);
+        }
     }
 }
 
@@ -61,7 +66,8 @@ fn an_assertion_cannot_change_the_cluster() {
 
 #[test]
 fn every_shell_block_is_run_or_has_a_skip_reason() {
-    for page in [README, TUTORIAL, PRODUCTION, UPGRADE, MIGRATION, OFFLINE_MIGRATION].concat() {
+    let guides = [README, TUTORIAL, PRODUCTION, ENROLLMENT, EXTERNAL_PKI, UPGRADE, MIGRATION, OFFLINE_MIGRATION];
+    for page in guides.concat() {
         assert!(!page::read(page).is_empty(), "{page} has no steps");
     }
 }
@@ -82,6 +88,18 @@ fn the_tutorial_works_without_root() {
 #[ignore = "needs root and network namespaces; run .ci/docs"]
 fn two_datacenters_are_deployed_secured_and_restored() {
     follow("production", &format!("{DC1} {DC2}"), BINARY, PRODUCTION);
+}
+
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/docs"]
+fn a_host_enrolls_itself_and_is_expelled() {
+    follow("enrollment", &format!("{DC1} {NEW_HOST}"), BINARY, ENROLLMENT);
+}
+
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/docs"]
+fn two_datacenters_are_deployed_with_an_external_pki() {
+    follow("external-pki", "admin=10.0.0.10 server1=10.0.1.11 web1=10.0.1.21 server4=10.0.2.11", BINARY, EXTERNAL_PKI);
 }
 
 #[test]

@@ -24,6 +24,7 @@ mod dead_instances;
 mod deltas;
 mod deployment;
 mod disk;
+mod enrollment;
 mod entry_points;
 mod failover;
 mod federation;

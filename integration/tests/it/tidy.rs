@@ -55,7 +55,7 @@ const EDGES: [(&str, &[&str]); 20] = [
     ("tribune", &["core", "fs", "api", "net", "raft", "gossip", "client", "agent"]),
 ];
 /// The top-level modules of `tribune-agent`. Each may use only those before it.
-const AGENT_MODULES: [&str; 24] = [
+const AGENT_MODULES: [&str; 25] = [
     "fuzzer",
     "data_dir",
     "host_port",
@@ -71,6 +71,7 @@ const AGENT_MODULES: [&str; 24] = [
     "start_context",
     "acl",
     "tls",
+    "enrollment",
     "leader",
     "listeners",
     "gossip",

@@ -4,7 +4,7 @@
 //! asserted, because the tests run with a debug build on a busy machine.
 
 mod acl;
-mod agent;
+pub(crate) mod agent;
 mod cache;
 mod exports;
 mod failover;
@@ -13,7 +13,9 @@ mod lab;
 mod links;
 mod matrix;
 mod membership;
+mod reenrollment;
+mod renewal;
 mod responses;
 mod restarts;
-mod step;
+pub(crate) mod step;
 mod topology;

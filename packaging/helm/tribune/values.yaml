@@ -45,7 +45,8 @@ gossip:
 
 acl:
   enabled: true
-  # A Secret with `token`, the initial management token. By default, the servers generate one.
+  # A Secret with `token`, the initial management token, which is local in a secondary datacenter. By default, the
+  # servers generate one.
   existingSecret: ""
   # The auth method that agents and the sync log in with. Only external servers can have another one.
   authMethod: kubernetes
@@ -75,7 +76,10 @@ wan:
   enabled: false
   # The address or hostname at which other datacenters reach port 8302. Defaults to that of the load balancer.
   address: ""
-  # The WAN addresses of other datacenters.
+  # In a secondary datacenter: a Secret with `invitation`, the output of `tribune invite -datacenter=NAME` in the
+  # primary. The Secret can be deleted once the datacenters are federated.
+  invitationSecret: ""
+  # Instead of an invitation: the WAN addresses of other datacenters. Requires `tls.existingSecret`.
   join: []
   service:
     # LoadBalancer, or ClusterIP together with `address`.

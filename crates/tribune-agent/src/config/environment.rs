@@ -12,6 +12,9 @@ const CONFIG_DIR: &str = "CONSUL_CONFIG_DIR";
 /// Sets `encrypt`. Surrounding whitespace is ignored, because a Kubernetes Secret often ends with a newline.
 const GOSSIP_KEY: &str = "TRIBUNE_GOSSIP_KEY";
 
+/// Sets `invitation`.
+pub const INVITATION_VARIABLE: &str = "TRIBUNE_INVITATION";
+
 /// Variables that name a network interface, with the key that is set to its first IPv4 address.
 const INTERFACE_VARIABLES: [(&str, &str); 2] =
     [("CONSUL_BIND_INTERFACE", "bind_addr"), ("CONSUL_CLIENT_INTERFACE", "client_addr")];
@@ -27,8 +30,8 @@ pub struct ConfigEnvironment {
 
 impl ConfigEnvironment {
     /// The names of all variables that are read.
-    pub const VARIABLES: [&str; 5] =
-        [LOCAL_CONFIG, CONFIG_DIR, GOSSIP_KEY, INTERFACE_VARIABLES[0].0, INTERFACE_VARIABLES[1].0];
+    pub const VARIABLES: [&str; 6] =
+        [LOCAL_CONFIG, CONFIG_DIR, GOSSIP_KEY, INVITATION_VARIABLE, INTERFACE_VARIABLES[0].0, INTERFACE_VARIABLES[1].0];
 
     /// Reads the environment of this process.
     pub fn of_process() -> Self {
@@ -39,11 +42,14 @@ impl ConfigEnvironment {
         let interfaces = INTERFACE_VARIABLES.into_iter().filter_map(|(name, key)| {
             Some(into_text(name, variable(name)?).map(|interface| interface_address(name, key, &interface)))
         });
-        let gossip_key = variable(GOSSIP_KEY).map(|value| {
-            let value = ConfigValue::Text(into_text(GOSSIP_KEY, value)?.trim().to_owned());
-            Ok(nest_at_path("encrypt", ConfigNode { location: location_of(GOSSIP_KEY), value }))
+        let secrets = [(GOSSIP_KEY, "encrypt"), (INVITATION_VARIABLE, "invitation")].into_iter();
+        let secrets = secrets.filter_map(|(name, key)| {
+            Some(into_text(name, variable(name)?).map(|text| {
+                let value = ConfigValue::Text(text.trim().to_owned());
+                nest_at_path(key, ConfigNode { location: location_of(name), value })
+            }))
         });
-        let sources = local.into_iter().chain(gossip_key).chain(interfaces).collect();
+        let sources = local.into_iter().chain(secrets).chain(interfaces).collect();
         Self { directory: variable(CONFIG_DIR).map(PathBuf::from), sources }
     }
 }

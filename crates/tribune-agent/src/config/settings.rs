@@ -13,6 +13,7 @@ mod dns;
 mod federation;
 mod http;
 mod identity;
+mod invitation;
 mod logging;
 pub mod naming;
 mod network;
@@ -30,6 +31,7 @@ mod watches;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use tribune_api::invitation::InvitationCode;
 use tribune_api::{EntrySettings, OriginAgent};
 use tribune_core::config_entry::ConfigEntry;
 use tribune_core::{DatacenterName, autopilot};
@@ -52,8 +54,8 @@ pub use identity::IdentitySettings;
 pub use network::NetworkSettings;
 pub use rates::{RateSettings, RequestRate};
 pub use takeover::{ConsulAgentSettings, ConsulApiSettings, TakeoverSettings};
-pub(crate) use tls::CERTIFICATE_NAMES_MAX;
 pub use tls::TlsSettings;
+pub(crate) use tls::{CERTIFICATE_NAMES_MAX, CERTIFICATE_TTL};
 pub use tokens::{AgentTokenPurpose, AgentTokenSet};
 pub use unix_sockets::UnixSocketSettings;
 
@@ -80,6 +82,8 @@ pub struct Settings {
     pub cluster: ClusterSettings,
     /// A server's relations with other datacenters.
     pub federation: WanSettings,
+    /// The invitation with which this host or its datacenter joins, unless the host has enrolled.
+    pub invitation: Option<InvitationCode>,
     /// Listen and advertise addresses.
     pub network: NetworkSettings,
     /// TLS settings.
@@ -153,6 +157,7 @@ impl Settings {
         let mut config = sources.read();
         let mut settings = Self::resolve(&mut config);
         settings.tls.certificate_problem = own_certificate::check_own_certificate(&mut config, &settings);
+        invitation::check_invitation(&mut config, &settings);
         Ok((settings, config.finish()?))
     }
 
@@ -221,6 +226,7 @@ impl Settings {
             },
             entry: http::resolve_entry(config),
             federation: federation::resolve_federation(config, &datacenter, is_server),
+            invitation: invitation::resolve_invitation(config),
             checks: checks::resolve_checks(config, &network, &http),
             alerts: checks::resolve_alerts(config),
             raft: raft::resolve_raft(config),

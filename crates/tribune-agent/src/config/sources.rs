@@ -1,5 +1,5 @@
 //! Configuration sources, in order: files and directories from the command line (a directory's files sorted by name),
-//! the environment, `-hcl` fragments, and flags.
+//! the environment, `-hcl` fragments, and flags. The result of an enrollment in the data directory precedes them all.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use tribune_api::hcl::{self, ConfigFormat, ConfigNode, ConfigValue, Diagnostic, SourceLocation};
 
 use super::{Config, ConfigEnvironment};
+use crate::data_dir::{ENROLLED_CONFIG_FILE, ENROLLMENT_DIR, locate};
 
 /// Maximum size of a configuration file, enough for 10,000 service definitions. A larger file is probably a mistake,
 /// such as a log file in a configuration directory.
@@ -24,6 +25,8 @@ pub enum ConfigSource {
 /// The sources of a configuration, retained for reloads.
 #[derive(Debug, Clone, Default)]
 pub struct ConfigSources {
+    /// HCL text that takes the place of the result of an enrollment, to validate it before it is written.
+    pub base: Option<String>,
     /// Files, directories and fragments in command-line order. Fragments are read after all files.
     pub files: Vec<ConfigSource>,
     /// Configuration from environment variables.
@@ -46,9 +49,23 @@ pub(super) type ParsedSource = Result<ConfigNode, Diagnostic>;
 impl ConfigSources {
     /// Reads all sources. Errors are recorded in the returned configuration.
     pub(crate) fn read(&self) -> Config {
+        if let Some(text) = &self.base {
+            return self.read_over(Some(hcl::parse(text, ENROLLED_CONFIG_FILE, ConfigFormat::Hcl)));
+        }
+        let config = self.read_over(None);
+        let (data_dir, _) = locate(config.peek::<String>("data_dir").filter(|_| !self.is_dev).map(PathBuf::from), None);
+        let enrolled = data_dir.map(|dir| dir.join(ENROLLMENT_DIR).join(ENROLLED_CONFIG_FILE));
+        match enrolled.filter(|file| file.exists()) {
+            Some(file) => self.read_over(Some(read_file(&file, ConfigFormat::Hcl))),
+            None => config,
+        }
+    }
+
+    fn read_over(&self, enrolled: Option<ParsedSource>) -> Config {
         let is_fragment = |source: &&ConfigSource| matches!(source, ConfigSource::Fragment(_));
         let (last, first): (Vec<_>, Vec<_>) = self.files.iter().partition(is_fragment);
-        let mut parsed = Vec::new();
+        let has_enrolled = enrolled.is_some();
+        let mut parsed = Vec::from_iter(enrolled);
         if let Some(directory) = self.environment.directory.as_ref().filter(|it| !self.names_path(it)) {
             read_config_dir(directory, self.format, &mut parsed);
         }
@@ -58,7 +75,7 @@ impl ConfigSources {
         parsed.extend(self.flags.iter().map(|(path, node)| Ok(nest_at_path(path, node.clone()))));
         let text_only = self.text_only;
         let refuses_faults = self.refuses_faults;
-        Config { text_only, refuses_faults, ..Config::new(parsed, self.is_dev) }
+        Config { text_only, has_enrolled, refuses_faults, ..Config::new(parsed, self.is_dev) }
     }
 
     /// Returns the files that [`ConfigSources::read`] would read now.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use futures::future::join;
+use futures::future::{OptionFuture, join};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -19,6 +19,7 @@ impl Daemon {
     pub(super) fn start_background_tasks(&mut self) {
         self.join_pools();
         self.start_certificate_renewal();
+        self.start_enrollment_tasks();
         self.start_server_verification();
         self.start_metrics();
         self.follow_events();
@@ -70,6 +71,18 @@ impl Daemon {
             stop.run_until_cancelled(renewal.run()).await;
             stop.cancelled().await;
             "the certificate renewal task"
+        });
+    }
+
+    /// Starts renewing a server's own certificate, and completing the setup of its datacenter.
+    fn start_enrollment_tasks(&mut self) {
+        let node = self.node.clone();
+        let stop = self.stop_leading.clone();
+        self.tasks.spawn(async move {
+            let renewing = OptionFuture::from(node.parts.security.builtin_ca.as_ref().map(|builtin| builtin.run()));
+            stop.run_until_cancelled(Box::pin(join(renewing, node.complete_setup()))).await;
+            stop.cancelled().await;
+            "the enrollment task"
         });
     }
 

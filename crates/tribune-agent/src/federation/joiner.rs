@@ -45,8 +45,13 @@ impl Federation {
         }
     }
 
+    /// Records why this datacenter is alone, for its status. Returns whether the reason is new.
+    pub(crate) fn note_join_failure(&self, reason: &str) -> bool {
+        self.join_failure.swap(Some(Arc::new(reason.to_owned()))).is_none_or(|last| *last != reason)
+    }
+
     /// Returns whether each other member of the federation is reachable.
-    pub(super) fn reachability(&self) -> BTreeMap<DatacenterName, bool> {
+    pub(crate) fn reachability(&self) -> BTreeMap<DatacenterName, bool> {
         let all = self.links.status().datacenters.into_iter();
         let others = all.filter(|status| status.state != LinkState::Local && status.entry.is_member());
         others.map(|status| (status.entry.name, status.state.is_reachable())).collect()

@@ -1,6 +1,7 @@
 //! The service on the port between datacenters, which runs the gateway on the request runtime.
 
 use std::pin::pin;
+use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{Request, State};
@@ -12,27 +13,37 @@ use tokio::runtime::Handle;
 use tower::ServiceExt;
 use tribune_core::check::PROBE_HEADER;
 use tribune_federation::{Gateway, RpcService};
+use tribune_net::PeerIdentity;
+use tribune_rpc::NodeCall;
 
 use super::Federation;
 use crate::listeners::http_frontend::HttpFrontend;
 use crate::listeners::request_drain::RequestDrain;
 use crate::runtimes::run_on;
+use crate::server::enrollment_service::{EnrollmentPort, EnrollmentService};
 use crate::server::rpc_server::RpcRefusal;
 
 #[derive(Clone)]
 struct WanService {
     drain: RequestDrain,
     gateway: Router,
+    enrollment: Arc<EnrollmentService>,
     request_runtime: Handle,
 }
 
 /// Builds the WAN port's router.
-pub(crate) fn wan_router(frontend: HttpFrontend, rpc_service: RpcService, federation: &Federation) -> Router {
+pub(crate) fn wan_router(
+    frontend: HttpFrontend,
+    rpc_service: RpcService,
+    enrollment: Arc<EnrollmentService>,
+    federation: &Federation,
+) -> Router {
     let own = federation.own_datacenter.clone();
     let forwarder = federation.forwarder.clone();
     let service = WanService {
         drain: frontend.drain.clone(),
         gateway: Gateway::router(own, frontend.for_datacenters().into_router(), rpc_service, forwarder),
+        enrollment,
         request_runtime: federation.request_runtime.clone(),
     };
     Router::new().fallback(handle_on_request_runtime).layer(from_fn(refuse_health_checks)).with_state(service)
@@ -47,6 +58,14 @@ async fn refuse_health_checks(request: Request, next: Next) -> Result<Response, 
 }
 
 async fn handle_on_request_runtime(State(service): State<WanService>, request: Request) -> Response {
+    let call =
+        NodeCall::from_path(request.uri().path()).filter(|_| request.extensions().get::<PeerIdentity>().is_none());
+    if let Some(call @ (NodeCall::Authorities | NodeCall::Enroll)) = call {
+        let enrollment = service.enrollment;
+        let enrolling = async move { enrollment.respond(call, EnrollmentPort::Wan, request).await };
+        return run_on(&service.request_runtime, Box::pin(enrolling)).await.into_response();
+    }
+
     let write = service.drain.track(&request);
     let response = run_on(&service.request_runtime, service.gateway.oneshot(request));
     service.drain.serve_node(write, pin!(response.map(IntoResponse::into_response))).await

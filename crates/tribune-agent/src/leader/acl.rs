@@ -137,10 +137,7 @@ impl AclDuties {
 
     fn own_admission(&self) -> AclChange {
         let own = &self.config.own;
-        AclChange::Admit {
-            primary: own.clone(),
-            admission: DatacenterAdmission { datacenter: own.clone(), token: None },
-        }
+        AclChange::Admit { primary: own.clone(), admission: DatacenterAdmission::new(own.clone(), None) }
     }
 
     /// Removes the plaintext secrets that a secondary datacenter has from a time as promoted primary. This does not
@@ -179,12 +176,14 @@ impl AclDuties {
         }
 
         if let Some(settings) = &self.config.kubernetes {
-            changes.extend(kubernetes_access::due_changes(settings, acl, is_primary, now));
+            let management = self.config.initial_management.as_ref();
+            changes.extend(kubernetes_access::due_changes(settings, management, acl, is_primary, now));
         }
         // Replicated tokens are deleted when their originals are.
         let is_own = |accessor: &&AclId| is_primary || acl.token(accessor).is_some_and(|token| token.is_local);
         let expired = acl.expired_tokens(now).filter(is_own).take(EXPIRED_TOKENS_MAX);
-        let expired: Vec<_> = expired.cloned().map(AclKey::Token).collect();
+        let invitations = acl.obsolete_invitations(now).cloned().map(AclKey::Invitation);
+        let expired: Vec<_> = expired.cloned().map(AclKey::Token).chain(invitations).collect();
         if !expired.is_empty() {
             changes.push(AclChange::Remove(expired));
         }
@@ -412,7 +411,7 @@ mod tests {
     async fn a_promoted_datacenter_admits_itself_and_creates_no_initial_token() {
         let config = AclDutiesConfig { initial_management: Some(TokenSecret::new("revoked")), ..secondary() };
         let (replica, stop) = lead(config.clone()).await;
-        let admission = DatacenterAdmission { datacenter: config.configured_primary.clone(), token: None };
+        let admission = DatacenterAdmission::new(config.configured_primary.clone(), None);
         let copy = AclChange::Copy { put: vec![AclObject::Admission(admission)], removed: Vec::new() };
         replica.propose(&Authority::unrestricted(), Command::Acl(Box::new(copy))).await.unwrap();
         let promotion = Promotion { generation: 1, datacenter: config.own.clone(), origin: ClusterId("first".into()) };

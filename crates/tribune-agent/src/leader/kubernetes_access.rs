@@ -1,11 +1,11 @@
 //! The ACL objects that the leader maintains with `acl.kubernetes`, so that installing the Helm chart needs no job.
 //!
-//! The auth method and the policies are only created, so operators may edit them. The binding rules follow the
-//! configuration.
+//! The auth method and the policy are only created, so operators may edit them. The binding rules follow the
+//! configuration. A secondary datacenter also gets a local management token, once.
 
 use std::time::Duration;
 
-use tribune_api::acl::{KUBERNETES_METHOD, parse_rules};
+use tribune_api::acl::{KUBERNETES_METHOD, NewTokenIds, management_token, parse_rules};
 use tribune_core::Timestamp;
 use tribune_core::acl::{
     ANONYMOUS_TOKEN, AclChange, AclId, AclKey, AclObject, AclPolicy, AclToken, AuthMethod, BindType, BindingRule,
@@ -22,12 +22,6 @@ const TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 const FIRST_RULE_ID: u128 = 0x6b75_6265_726e_4574_a573_0000_0000_0000;
 const DESCRIPTION: &str = "Created for acl.kubernetes";
 
-const AGENT_POLICY: &str = "kubernetes-agent";
-/// What DNS needs. An agent writes its own node with a node identity.
-const AGENT_RULES: &str = r#"node_prefix "" { policy = "read" }
-service_prefix "" { policy = "read" }
-query_prefix "" { policy = "read" }
-"#;
 const SYNC_POLICY: &str = "kubernetes-sync";
 const SYNC_RULES: &str = r#"service_prefix "" { policy = "write" }
 node_prefix "" { policy = "read" }
@@ -38,6 +32,7 @@ key_prefix "tribune/kubernetes/" { policy = "write" }
 /// Returns the changes that are due, in the order in which they must be applied.
 pub(super) fn due_changes(
     settings: &KubernetesAclSettings,
+    initial_management: Option<&TokenSecret>,
     acl: &AclTable,
     is_primary: bool,
     now: Timestamp,
@@ -47,16 +42,22 @@ pub(super) fn due_changes(
         return Vec::new();
     }
 
-    let mut missing = Vec::new();
-    for (name, text) in [(AGENT_POLICY, AGENT_RULES), (SYNC_POLICY, SYNC_RULES)] {
-        missing.extend(policy(name, text).filter(|_| is_primary && acl.policy_named(name).is_none()));
+    // The other objects record that the management token has been created, so they wait until it exists.
+    let dns_token = settings.dns_token.as_ref().filter(|secret| acl.token_by_secret(secret).is_none());
+    let lacks_method = acl.auth_method(KUBERNETES_METHOD).is_none();
+    let is_new = lacks_method && (dns_token.is_some() || settings.dns_token.is_none());
+    let management = initial_management.filter(|secret| !is_primary && is_new && acl.token_by_secret(secret).is_none());
+    if let Some(secret) = management {
+        return vec![AclChange::Put { object: local_management_token(secret, now), is_new: true }];
     }
 
-    let dns_token = settings.dns_token.as_ref().filter(|secret| acl.token_by_secret(secret).is_none());
+    let mut missing = Vec::new();
+    missing.extend(policy(SYNC_POLICY, SYNC_RULES).filter(|_| is_primary && acl.policy_named(SYNC_POLICY).is_none()));
     missing.extend(dns_token.map(|secret| token_for_dns(secret, is_primary, now)));
-    missing.extend(acl.auth_method(KUBERNETES_METHOD).is_none().then(auth_method));
+    missing.extend(lacks_method.then(auth_method));
     let rules = [
-        (&settings.agent_account, BindType::Policy, AGENT_POLICY),
+        // Unlike a policy with the same rules, this lets a local token resolve the names of other datacenters.
+        (&settings.agent_account, BindType::TemplatedPolicy, PolicyTemplate::Dns.as_str()),
         (&settings.sync_account, BindType::Policy, SYNC_POLICY),
         (&settings.sync_account, BindType::Node, settings.sync_node.as_str()),
         (&settings.agent_account, BindType::Node, "${serviceaccount.node_name}"),
@@ -88,6 +89,12 @@ fn policy(name: &str, text: &str) -> Option<AclObject> {
         rules: parse_rules(text).ok()?,
         datacenters: Vec::new(),
     }))
+}
+
+fn local_management_token(secret: &TokenSecret, now: Timestamp) -> AclObject {
+    let ids = NewTokenIds { accessor: random_id(), secret: secret.clone() };
+    let token = management_token(ids, &format!("Local management token. {DESCRIPTION}"), now);
+    AclObject::Token(AclToken { is_local: true, ..token })
 }
 
 fn token_for_dns(secret: &TokenSecret, is_primary: bool, now: Timestamp) -> AclObject {
@@ -132,7 +139,7 @@ fn binding_rule(id: AclId, (namespace, name): &(String, String), bind_type: Bind
 #[cfg(test)]
 mod tests {
     use tribune_api::acl::anonymous_token;
-    use tribune_core::acl::{AccessLevel, LoginClaims, Resource, Rule, ServiceAccountClaims};
+    use tribune_core::acl::{GLOBAL_MANAGEMENT, LoginClaims, ServiceAccountClaims};
     use tribune_core::{Command, DatacenterName, Index, State};
 
     use super::*;
@@ -142,8 +149,9 @@ mod tests {
     }
 
     fn settle(state: &mut State, settings: &KubernetesAclSettings) {
-        due_changes(settings, state.acl(), true, Timestamp(0)).into_iter().for_each(|change| apply(state, change));
-        assert_eq!(due_changes(settings, state.acl(), true, Timestamp(0)), []);
+        let changes = due_changes(settings, None, state.acl(), true, Timestamp(0));
+        changes.into_iter().for_each(|change| apply(state, change));
+        assert_eq!(due_changes(settings, None, state.acl(), true, Timestamp(0)), []);
     }
 
     /// Returns the numbers of policies and node identities that the account `sync` of a namespace is granted.
@@ -197,8 +205,48 @@ mod tests {
         let grants = log_in("ip-10-0-0-1.ec2.internal").unwrap().grants;
         let nodes: Vec<_> = grants.node_identities.iter().map(|it| it.node.as_str()).collect();
         assert_eq!(nodes, ["ip-10-0-0-1.ec2.internal"]);
-        let reads = [Resource::Node, Resource::Service, Resource::Query].map(|it| Rule::for_all(it, AccessLevel::Read));
-        assert!(state.acl().policy(&grants.policies[0]).unwrap().rules.iter().all(|rule| reads.contains(rule)));
+        let templates: Vec<_> = grants.templated_policies.iter().map(|it| it.template).collect();
+        assert_eq!(templates, [PolicyTemplate::Dns]);
+        assert!(grants.policies.is_empty());
         assert!(log_in("").is_err(), "a token that is not bound to a pod");
+    }
+
+    #[test]
+    fn a_secondary_creates_its_local_management_token_only_once() {
+        let management = TokenSecret::new("management");
+        let dns = TokenSecret::new("dns");
+        let settings = KubernetesAclSettings { dns_token: Some(dns.clone()), ..KubernetesAclSettings::default() };
+        let due = |state: &State| due_changes(&settings, Some(&management), state.acl(), false, Timestamp(0));
+        let run_round = |state: &mut State| due(state).into_iter().for_each(|change| apply(state, change));
+        let mut state = State::default();
+        apply(&mut state, AclChange::Put { object: AclObject::Token(anonymous_token(Timestamp(0))), is_new: true });
+        assert_eq!(due(&state).len(), 1, "a failure to create the token must not let the other objects pass");
+        run_round(&mut state);
+        run_round(&mut state);
+        let token = state.acl().token_by_secret(&management).unwrap().clone();
+        assert!(token.is_local);
+        assert_eq!(token.grants.policies, [GLOBAL_MANAGEMENT]);
+
+        apply(&mut state, AclChange::Remove(vec![AclKey::Token(token.accessor)]));
+        assert_eq!(due(&state), []);
+        let dns_key = AclKey::Token(state.acl().token_by_secret(&dns).unwrap().accessor.clone());
+        for key in [dns_key, auth_method().key()] {
+            apply(&mut state, AclChange::Remove(vec![key]));
+            run_round(&mut state);
+            assert_eq!(due(&state), []);
+            assert!(state.acl().token_by_secret(&management).is_none());
+        }
+    }
+
+    #[test]
+    fn a_primary_creates_no_local_management_token() {
+        let management = TokenSecret::new("management");
+        let mut state = State::default();
+        apply(&mut state, AclChange::Put { object: AclObject::Token(anonymous_token(Timestamp(0))), is_new: true });
+        let settings = KubernetesAclSettings::default();
+        let changes = due_changes(&settings, Some(&management), state.acl(), true, Timestamp(0));
+        changes.into_iter().for_each(|change| apply(&mut state, change));
+        assert!(state.acl().auth_method(KUBERNETES_METHOD).is_some());
+        assert!(state.acl().token_by_secret(&management).is_none());
     }
 }

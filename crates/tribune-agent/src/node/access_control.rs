@@ -13,6 +13,7 @@ use tribune_rpc::DownPolicy;
 
 use super::{RunningNode, RunningRole};
 use crate::config::settings::AgentTokenPurpose;
+use crate::enrollment::is_setup_pending;
 use crate::membership::ACCESS_CONTROL_TAG;
 
 /// Delay before retrying a token that is unknown or could not be resolved by any server.
@@ -63,7 +64,8 @@ impl RunningNode {
                 sees_something = !is_blind;
             }
 
-            if is_known && resolved == Err(AuthorizeError::UnknownToken) {
+            let is_about_to_be_created = || self.settings.load().data_dir.as_deref().is_some_and(is_setup_pending);
+            if is_known && resolved == Err(AuthorizeError::UnknownToken) && !is_about_to_be_created() {
                 warn!("the DNS token was not found, so catalog lookups fail: set acl.tokens.dns");
             }
             is_known = resolved != Err(AuthorizeError::UnknownToken);

@@ -14,17 +14,18 @@ use tribune_api::coordinate::CoordinateEntry;
 use tribune_api::error::{NO_CLUSTER_LEADER, NO_PATH_TO_DATACENTER};
 use tribune_api::operator::{KeyringPool, RaftConfigurationBody, RaftServerBody};
 use tribune_api::servers::{DiskUsageBody, ServersBody};
-use tribune_core::acl::{Access, AclReplicationStatus, Resource};
+use tribune_core::acl::{Access, AclReplicationStatus, InvitedRole, Resource};
 use tribune_core::autopilot::AutopilotReport;
 use tribune_core::coordinate::Coordinate;
 use tribune_core::federation::{FederationStatus, RemoteCatalogs};
 use tribune_core::{Authority, DatacenterName, Index, NodeName, Timestamp};
 use tribune_gossip::{GossipPool, KeyringError, KeyringReport, MemberStatus};
-use tribune_http::{ForwardedCall, KeyringCommand, OperationError, ServerOperations};
+use tribune_http::{ForwardedCall, InvitationEndpoint, KeyringCommand, OperationError, ServerOperations};
 use tribune_net::{BODY_STALL_MAX, NodeTransport as _, REQUEST_TIME_MAX, RemoteBody, collect_body};
 use tribune_rpc::write_origin;
 
 use super::{NO_FEDERATION, RunningNode, RunningRole};
+use crate::enrollment::is_setup_pending;
 use crate::federation::{Federation, local_status};
 use crate::leader::{read_bootstrap_reset, remove_bootstrap_reset};
 use crate::membership;
@@ -70,6 +71,14 @@ impl ServerOperations for RunningNode {
 
     fn agent_ca(&self) -> Option<tribune_http::AgentCaWatch> {
         tribune_http::AgentOperations::agent_ca(self)
+    }
+
+    fn invitation_endpoint(&self, role: &InvitedRole) -> Result<InvitationEndpoint, OperationError> {
+        self.describe_invitation(role)
+    }
+
+    fn awaits_setup(&self) -> bool {
+        self.settings.load().data_dir.as_deref().is_some_and(is_setup_pending)
     }
 
     fn forward_to_leader(&self, call: ForwardedCall) -> BoxFuture<'_, Result<Response<Bytes>, OperationError>> {

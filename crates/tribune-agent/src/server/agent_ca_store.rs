@@ -8,7 +8,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::anyhow;
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -19,10 +19,9 @@ use tribune_net::{AgentCa, NodeTransport as _};
 use tribune_raft::ServerInfo;
 use tribune_rpc::NodeCall;
 
-use crate::data_dir::write_atomically;
+use crate::data_dir::{CA_FILE, write_atomically};
 use crate::server::ServerAgent;
-
-const FILE_NAME: &str = "auto-encrypt-ca.json";
+use crate::tls::builtin_ca::read_ca_file;
 
 /// Accessible only to the agent's user.
 const FILE_MODE: u32 = 0o600;
@@ -40,24 +39,22 @@ pub(crate) struct AgentCaStore {
     file: Option<PathBuf>,
     stored: Mutex<Option<AgentCa>>,
     active: watch::Sender<Option<AgentCa>>,
+    pub(super) is_builtin: bool,
 }
 
 impl AgentCaStore {
     /// Reads the CA from a data directory. Fails if the file is damaged.
     pub(crate) fn open(data_dir: Option<&PathBuf>) -> anyhow::Result<Self> {
-        let file = data_dir.map(|data_dir| data_dir.join(FILE_NAME));
-        let read = |file: &PathBuf| {
-            let parse = || {
-                let ca: AgentCa = serde_json::from_slice(&std::fs::read(file)?)?;
-                ca.validity()?;
-                anyhow::Ok(ca)
-            };
-            parse().with_context(|| {
-                format!("{} cannot be read; remove it, and the CA is copied from another server", file.display())
-            })
-        };
-        let stored = file.as_ref().filter(|file| file.exists()).map(read).transpose()?;
-        Ok(Self { file, stored: Mutex::new(stored), active: watch::Sender::new(None) })
+        let stored = data_dir.map(|data_dir| read_ca_file(data_dir)).transpose();
+        let stored =
+            stored.map_err(|error| anyhow!("{error:#}; remove it, and the CA is copied from another server"))?;
+        let file = data_dir.map(|data_dir| data_dir.join(CA_FILE));
+        Ok(Self { file, stored: Mutex::new(stored.flatten()), active: watch::Sender::new(None), is_builtin: false })
+    }
+
+    /// Creates the store of the built-in CA, which every server receives when it enrolls and which never changes.
+    pub(crate) fn builtin(ca: AgentCa) -> Self {
+        Self { file: None, stored: Mutex::new(None), active: watch::Sender::new(Some(ca)), is_builtin: true }
     }
 
     /// The CA that this server has on disk, for other servers.

@@ -15,14 +15,16 @@ use tribune_api::headers::TOKEN;
 use tribune_core::acl::{Access, Resource, TokenSecret};
 use tribune_core::{Authority, AuthorizeError, Authorizer, LogThrottle};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
+use tribune_net::ca::{AuthorityError, CertificateHolder, CertificateRequest};
 use tribune_net::{CertificateNamePolicy, ClientAddress, TlsCredentials};
 use tribune_rpc::NodeCall;
 
 use super::ServerAgent;
 use super::agent_ca_store::AgentCaStore;
 use super::rpc_server::{RpcRefusal, encode_message, read_body};
-use crate::config::settings::{CERTIFICATE_NAMES_MAX, Settings};
+use crate::config::settings::{CERTIFICATE_NAMES_MAX, CERTIFICATE_TTL, Settings};
 use crate::membership;
+use crate::tls::builtin_ca::BuiltinCa;
 use crate::tls::certificate_calls::{HttpsCertificateRequest, HttpsCertificateResponse, NODE_HEADER};
 use crate::tls::security::NodeSecurity;
 
@@ -33,6 +35,7 @@ pub(crate) type WanMemberSource = Box<dyn Fn() -> Vec<GossipMember> + Send + Syn
 pub(crate) struct CertificateIssuer {
     pub(crate) ca_store: Arc<AgentCaStore>,
     credentials: TlsCredentials,
+    builtin_ca: Option<Arc<BuiltinCa>>,
     authorizer: Arc<dyn Authorizer>,
     lan_pool: GossipPool,
     wan_members: WanMemberSource,
@@ -60,6 +63,7 @@ impl CertificateIssuer {
         Some(Self {
             ca_store: server.agent_ca.clone()?,
             credentials: security.issuer(&settings)?,
+            builtin_ca: security.builtin_ca.clone(),
             authorizer: server.authorizer.clone(),
             lan_pool,
             wan_members,
@@ -82,8 +86,7 @@ impl CertificateIssuer {
         let response = if call == NodeCall::HttpsCertificate {
             encode_message(&self.issue_for_https(request)?)
         } else {
-            let chain = self.credentials.issue_certificate(&self.settings.datacenter, &request.body);
-            encode_message(&chain.map_err(forbidden)?)
+            encode_message(&self.issue_for_nodes(&request.body).map_err(forbidden)?)
         };
         metrics::counter!("tribune.auto_encrypt.issued").increment(1);
         response
@@ -116,6 +119,14 @@ impl CertificateIssuer {
         forbidden(reason)
     }
 
+    /// Returns the certificate that a client agent presents to servers, followed by its chain.
+    fn issue_for_nodes(&self, public_key: &[u8]) -> Result<Vec<Vec<u8>>, AuthorityError> {
+        let datacenter = &self.settings.datacenter;
+        let Some(builtin) = &self.builtin_ca else { return self.credentials.issue_certificate(datacenter, public_key) };
+        let request = CertificateRequest::new(CertificateHolder::Client, datacenter.clone(), self.credentials.domain());
+        Ok(vec![builtin.ca.issue_for_node(public_key, &request, builtin.ttl)?])
+    }
+
     fn issue_for_https(&self, request: IssuerRequest) -> Result<HttpsCertificateResponse, RpcRefusal> {
         let HttpsCertificateRequest { public_key, names } = rmp_serde::from_slice(&request.body).map_err(forbidden)?;
         if names.len() > CERTIFICATE_NAMES_MAX {
@@ -133,7 +144,8 @@ impl CertificateIssuer {
             node: request.node,
             source: request.source,
         };
-        let (certificate, omitted) = ca.issue(&public_key, &names, &policy).map_err(forbidden)?;
+        let ttl = self.builtin_ca.as_ref().map_or(CERTIFICATE_TTL, |builtin| builtin.ttl);
+        let (certificate, omitted) = ca.issue(&public_key, &names, &policy, ttl).map_err(forbidden)?;
         Ok(HttpsCertificateResponse { certificate, omitted })
     }
 

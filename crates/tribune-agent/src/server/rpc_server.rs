@@ -32,6 +32,7 @@ use tribune_takeover::{TakeoverCoordinator, TakeoverRequest};
 
 use super::bootstrap::{BootstrapVoteRequest, BootstrapVoter};
 use super::certificate_issuer::CertificateIssuer;
+use super::enrollment_service::{EnrollmentPort, EnrollmentService};
 use crate::listeners::request_drain::RequestDrain;
 use crate::runtimes::run_on;
 
@@ -55,6 +56,8 @@ pub(crate) struct RpcServer {
     pub(crate) requires_certificate: bool,
     /// Issues certificates to client agents. `None` if they must bring their own.
     pub(crate) issuer: Option<CertificateIssuer>,
+    /// Redeems the invitations of hosts.
+    pub(crate) enrollment: Arc<EnrollmentService>,
     /// The Nacos server, if its ports are enabled.
     pub(crate) nacos: Option<Arc<NacosServer>>,
     /// Coordinates a migration from Consul.
@@ -143,6 +146,7 @@ impl RpcServer {
             NodeCall::Certificate | NodeCall::HttpsCertificate | NodeCall::AgentAccess => {
                 self.issuer()?.respond(call, request).await
             }
+            NodeCall::Authorities | NodeCall::Enroll => Box::pin(self.enroll(call, request)).await,
             NodeCall::Keyring => self.handle_sealed_keyring_request(request).await,
             NodeCall::Takeover | NodeCall::TakeoverCommand => Box::pin(self.handle_takeover(call, request)).await,
             NodeCall::Prefetch | NodeCall::SliceCopy => {
@@ -178,6 +182,14 @@ impl RpcServer {
             return Err((StatusCode::FORBIDDEN, "this call requires a server certificate".to_owned()));
         }
         encode_message(&self.issuer()?.ca_store.stored())
+    }
+
+    /// The response has the gossip key, so it is never sent in clear text.
+    async fn enroll(&self, call: NodeCall, request: Request) -> Result<Vec<u8>, RpcRefusal> {
+        if !self.is_encrypted(&request) {
+            return Err((StatusCode::FORBIDDEN, "this call requires TLS".to_owned()));
+        }
+        self.enrollment.respond(call, EnrollmentPort::Rpc, request).await
     }
 
     async fn apply_nacos_change(&self, request: Request) -> Result<Vec<u8>, RpcRefusal> {
@@ -270,7 +282,7 @@ pub(crate) async fn read_body(request: Request, bytes_max: usize) -> Result<Byte
     collected.map_err(|error| (error.status(), error.to_string()))
 }
 
-async fn read_message<T: DeserializeOwned>(call: NodeCall, request: Request) -> Result<T, RpcRefusal> {
+pub(super) async fn read_message<T: DeserializeOwned>(call: NodeCall, request: Request) -> Result<T, RpcRefusal> {
     let message = rmp_serde::from_slice(&read_body(request, call.spec().request_bytes_max).await?);
     message.map_err(|error| (StatusCode::BAD_REQUEST, format!("failed to decode the request body: {error}")))
 }
@@ -285,7 +297,7 @@ mod tests {
 
     #[test]
     fn each_caller_is_admitted_only_to_its_own_calls() {
-        let uncertified = "/rpc/certificate /rpc/https-certificate /rpc/agent-access";
+        let uncertified = "/rpc/certificate /rpc/https-certificate /rpc/agent-access /rpc/authorities /rpc/enroll";
         let agent = "/rpc/identity /rpc/keyring /rpc/takeover /rpc/takeover-command /rpc/lookup \
                      /rpc/instance-copies /rpc/clients /rpc/propose /rpc/provisional /rpc/authorize /rpc/ping \
                      /rpc/slice /v1/kv/a";

@@ -24,6 +24,9 @@ use crate::membership;
 /// Certificates are renewed halfway through their lifetime.
 const RENEW_AFTER: Duration = Duration::from_secs(ISSUED_DAYS as u64 * 24 * 3600 / 2);
 
+/// Minimum time between renewals, also while the issuing server's own certificate is about to expire.
+const RENEW_AFTER_MIN: Duration = Duration::from_secs(4);
+
 /// Initial backoff after a failure. Doubles up to [`RETRY_PAUSE_MAX`].
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(15);
@@ -32,9 +35,9 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(15);
 const REPORTED_FROM: Duration = Duration::from_secs(2);
 
 /// Interval between checks for whether a certificate must be renewed.
-const DUE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const DUE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Certificates are backdated by this much. If the clock is set back further, they are not valid yet.
+/// Certificates are backdated by at least this much. If the clock is set back further, they are not valid yet.
 const CLOCK_STEP_TOLERATED: Duration = Duration::from_secs(60);
 
 /// After a server's certificate is replaced, the agents spread their requests over this time per member, up to
@@ -112,7 +115,7 @@ impl CertificateRenewal {
             }
             let _elapsed = timeout(backoff.next_delay(), token_changes.changed()).await;
         }
-        info!(purpose, days = ISSUED_DAYS, "obtained an auto_encrypt certificate");
+        info!(purpose, "obtained an auto_encrypt certificate");
     }
 
     async fn renew(&self) -> anyhow::Result<()> {
@@ -197,20 +200,20 @@ impl CertificateRenewal {
 
 /// The time to renew a certificate. Validity is judged by the wall clock, which can be stepped and which, unlike the
 /// monotonic clock, advances while the host is suspended, so both are consulted.
-struct RenewalSchedule {
+pub(super) struct RenewalSchedule {
     since: Instant,
     obtained: SystemTime,
     renew_after: Duration,
 }
 
 impl RenewalSchedule {
-    fn new(expiry: Option<SystemTime>, now: SystemTime) -> Self {
+    pub(super) fn new(expiry: Option<SystemTime>, now: SystemTime) -> Self {
         // A certificate expires no later than that of the issuing server.
         let left = expiry.and_then(|expiry| expiry.duration_since(now).ok()).unwrap_or_default();
-        Self { since: Instant::now(), obtained: now, renew_after: RENEW_AFTER.min(left / 2).max(RENEWAL_DELAY_MAX) }
+        Self { since: Instant::now(), obtained: now, renew_after: RENEW_AFTER.min(left / 2).max(RENEW_AFTER_MIN) }
     }
 
-    fn is_due(&self, now: SystemTime) -> bool {
+    pub(super) fn is_due(&self, now: SystemTime) -> bool {
         self.since.elapsed() >= self.renew_after
             || match now.duration_since(self.obtained) {
                 Ok(age) => age >= self.renew_after,

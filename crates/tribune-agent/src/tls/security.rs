@@ -16,6 +16,7 @@ use tribune_net::{
 };
 
 use super::agent_certificate::CertificateRenewal;
+use super::builtin_ca::BuiltinCa;
 use super::verified_servers::VerifiedServers;
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::{self, Settings};
@@ -27,6 +28,8 @@ pub(crate) struct NodeSecurity {
     /// Credentials for traffic between nodes. `None` means plaintext.
     rpc: Option<TlsCredentials>,
     https: Option<TlsCredentials>,
+    /// The CA that signs this server's certificates, with `auto_encrypt.builtin_ca`.
+    pub(crate) builtin_ca: Option<Arc<BuiltinCa>>,
     /// The certificates that connecting nodes must present.
     rpc_client_auth: ClientAuth,
     /// Whether to fall back to plaintext for nodes without TLS.
@@ -49,13 +52,15 @@ pub(crate) struct NodeSecurity {
 
 impl NodeSecurity {
     /// Loads all certificate and key files.
-    pub(crate) fn load(settings: &Settings) -> Result<Self, TlsError> {
+    pub(crate) fn load(settings: &Settings) -> anyhow::Result<Self> {
         let domain = settings.dns.zone.domain.to_string();
         let load =
             |files: &Option<TlsFiles>| files.as_ref().map(|files| TlsCredentials::load(files, &domain)).transpose();
         let rpc = load(&settings.tls.files)?;
+        let https = load(&settings.tls.https_files)?;
         let security = Self {
-            https: load(&settings.tls.https_files)?,
+            builtin_ca: BuiltinCa::load(settings, rpc.as_ref(), https.as_ref())?.map(Arc::new),
+            https,
             rpc_client_auth: settings.tls.rpc_auth(&settings.datacenter),
             https_client_auth: settings.tls.https_auth(),
             is_rpc_tls_optional: settings.tls.is_optional_for_rpc,
@@ -97,6 +102,7 @@ impl NodeSecurity {
                 datacenter,
                 issues_certificates: false,
                 awaits_certificate: true,
+                has_own_ca: false,
                 host_role: None,
             });
         }
@@ -259,9 +265,12 @@ impl NodeSecurity {
         self.certificate_problem.lock().clone()
     }
 
-    /// Returns the expiry of the certificate presented to other nodes.
+    /// Returns the expiry of the certificate presented to other nodes, or of the built-in CA, which renews it.
     pub(crate) fn certificate_expiry(&self) -> Option<SystemTime> {
-        self.rpc.as_ref().and_then(TlsCredentials::expiry)
+        match &self.builtin_ca {
+            Some(builtin) => builtin.ca.validity().ok().map(|[_, end]| end),
+            None => self.rpc.as_ref().and_then(TlsCredentials::expiry),
+        }
     }
 
     /// Returns the certificate's expiry as a gossip tag.

@@ -49,7 +49,7 @@ pub fn primary_disagreement(status: &FederationStatus) -> Option<String> {
     Some(format!(
         "Datacenters disagree about the primary: it is {primaries}. Set the same primary_datacenter everywhere, or run \
          `tribune federation primary NAME` in the right one; a datacenter that does not follow that promotion needs \
-         `tribune acl datacenter admit NAME`."
+         `tribune federation admit NAME`."
     ))
 }
 
@@ -139,7 +139,7 @@ fn describe_join_failure(error: &str, disclosure: FederationDisclosure) -> Strin
 fn describe_unadmitted(status: &FederationStatus, disclosure: FederationDisclosure) -> Option<String> {
     let first = status.unadmitted.first()?;
     let names = list_distinct(status.unadmitted.iter().map(DatacenterName::as_str));
-    let next = format!("If it is yours, run `tribune acl datacenter admit {first}`.");
+    let next = format!("If it is yours, run `tribune federation admit {first}`.");
     Some(explain("A secondary datacenter is not admitted, so it cannot replicate tokens", &names, &next, disclosure))
 }
 

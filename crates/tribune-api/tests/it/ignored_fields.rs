@@ -14,10 +14,11 @@ use tribune_api::agent::{AgentCheckDefinition, ServiceDefinition};
 use tribune_api::catalog::{DeregistrationBody, RegistrationBody};
 use tribune_api::config_entry::ConfigEntryDocument;
 use tribune_api::convert::{ServiceSpec, decode_transaction};
+use tribune_api::invitation::InvitationRequest;
 use tribune_api::operator::decode_autopilot_configuration;
 use tribune_api::prepared_query::decode_prepared_query;
 use tribune_api::session::SessionCreateRequest;
-use tribune_core::{CheckSpec, Command};
+use tribune_core::{CheckSpec, Command, DatacenterName};
 
 #[test]
 fn only_the_documented_fields_are_ignored() {
@@ -81,6 +82,7 @@ fn convert(object: &Value, body: &Value) -> Option<String> {
         "role" => describe(RoleBody::decode(body)),
         "auth-method" => describe(AuthMethodBody::decode(body)),
         "binding-rule" => describe(BindingRuleBody::decode(body)),
+        "invitation" => describe(InvitationRequest::decode(body, &DatacenterName::new("dc1").unwrap())),
         other => panic!("unknown decoder {other}"),
     }
 }

@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use super::object::{AclKey, AclObject, AclToken, DatacenterAdmission};
+use super::invitation::{Enrollment, EnrollmentRefusal};
+use super::object::{AclId, AclKey, AclObject, AclToken, DatacenterAdmission};
 use crate::ids::{DatacenterName, Index};
 
 /// A change to the ACL objects.
@@ -44,6 +45,10 @@ pub enum AclChange {
     /// Replaces the secrets of all global tokens by their hashes. Each server then erases the log entries and snapshots
     /// that precede this change.
     HashGlobalSecrets,
+    /// Uses an invitation.
+    Enroll(Box<Enrollment>),
+    /// Revokes an invitation. Those who have used it stay enrolled.
+    RevokeInvitation(AclId),
 }
 
 /// The reason an ACL change was rejected.
@@ -61,4 +66,8 @@ pub enum AclRefusal {
     Missing(AclKey),
     /// ACLs were already bootstrapped at this index.
     Bootstrapped(Index),
+    /// The datacenter has [`INVITATIONS_MAX`](super::INVITATIONS_MAX) open invitations.
+    TooManyInvitations,
+    /// An invitation cannot be used.
+    Enrollment(EnrollmentRefusal),
 }

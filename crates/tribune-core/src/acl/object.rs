@@ -8,6 +8,7 @@ use smol_str::SmolStr;
 
 use super::auth_method::{AuthMethod, BindingRule};
 use super::grants::{Grants, counts_in};
+use super::invitation::Invitation;
 use super::rule::Rule;
 use super::stored_secret::StoredSecret;
 use crate::ids::{DatacenterName, FoldedName};
@@ -196,6 +197,23 @@ pub struct DatacenterAdmission {
     /// The accessor of the replication token that it presented; the admission is removed with that token. `None` if the
     /// datacenter was admitted by name and needs no token.
     pub token: Option<AclId>,
+    /// The CA certificates (DER) that are trusted for this name alone. Empty unless an invitation has recorded them.
+    pub authorities: Vec<Vec<u8>>,
+    /// The version of the restriction that it was admitted under, or 0. Admissions and restrictions spread separately,
+    /// so it counts as restricted in a datacenter that does not have that version yet.
+    pub restriction_version: u64,
+}
+
+impl DatacenterAdmission {
+    /// Creates the admission of a datacenter that shares a CA with the others.
+    pub fn new(datacenter: DatacenterName, token: Option<AclId>) -> Self {
+        Self { datacenter, token, authorities: Vec::new(), restriction_version: 0 }
+    }
+
+    /// Creates the admission of a datacenter that has its own CA.
+    pub fn with_authorities(datacenter: DatacenterName, authorities: Vec<Vec<u8>>) -> Self {
+        Self { authorities, ..Self::new(datacenter, None) }
+    }
 }
 
 /// Any ACL object.
@@ -211,6 +229,8 @@ pub enum AclObject {
     AuthMethod(AuthMethod),
     /// A binding rule.
     BindingRule(BindingRule),
+    /// An invitation.
+    Invitation(Invitation),
     /// The admission of a datacenter.
     Admission(DatacenterAdmission),
 }
@@ -228,6 +248,8 @@ pub enum AclKey {
     AuthMethod(FoldedName),
     /// A binding rule by its id.
     BindingRule(AclId),
+    /// An invitation by its id.
+    Invitation(AclId),
     /// An admission by the name of its datacenter. Stays last, so that admissions are found at the end of the table.
     Admission(DatacenterName),
 }
@@ -241,6 +263,7 @@ impl AclObject {
             Self::Token(token) => AclKey::Token(token.accessor.clone()),
             Self::AuthMethod(method) => AclKey::AuthMethod(FoldedName::new(&method.name)),
             Self::BindingRule(rule) => AclKey::BindingRule(rule.id.clone()),
+            Self::Invitation(invitation) => AclKey::Invitation(invitation.id.clone()),
             Self::Admission(admission) => AclKey::Admission(admission.datacenter.clone()),
         }
     }
@@ -250,7 +273,7 @@ impl AclObject {
         match self {
             Self::Policy(_) | Self::Role(_) | Self::Admission(_) => true,
             Self::Token(token) => !token.is_local,
-            Self::AuthMethod(_) | Self::BindingRule(_) => false,
+            Self::AuthMethod(_) | Self::BindingRule(_) | Self::Invitation(_) => false,
         }
     }
 

@@ -48,6 +48,11 @@ impl Restrictions {
         self.0.get(pattern).is_some_and(|(_, is_restricted)| *is_restricted)
     }
 
+    /// Returns the version of the pattern that is exactly this name, or 0 if there is none.
+    pub(crate) fn version(&self, name: &DatacenterName) -> u64 {
+        self.0.get(name.as_str()).map_or(0, |(version, _)| *version)
+    }
+
     /// Returns whether a pattern that is in force matches a name.
     pub fn covers(&self, name: &DatacenterName) -> bool {
         let name = name.as_str().to_ascii_lowercase_smolstr();

@@ -1,6 +1,7 @@
 //! The ACL tables of the state and the rules that they grant to a token.
 
 mod audit;
+mod enrollment;
 mod explanation;
 mod federation;
 mod origin;
@@ -17,8 +18,8 @@ use super::catalog::StateChange;
 use super::tables::{PersistentMap, PersistentSet};
 use super::topic::Topic;
 use crate::acl::{
-    ANONYMOUS_TOKEN, AclChange, AclId, AclKey, AclObject, AclPolicy, AclRefusal, AclRole, AclToken, AuthMethod,
-    BindingRule, DefaultPolicy, Grants, PolicyTemplate, Rule, SecretHash, TokenSecret,
+    ANONYMOUS_TOKEN, AccessLevel, AclChange, AclId, AclKey, AclObject, AclPolicy, AclRefusal, AclRole, AclToken,
+    AuthMethod, BindingRule, DefaultPolicy, Grants, PolicyTemplate, Rights, Rule, SecretHash, TokenSecret,
 };
 use crate::authority::TokenAuthority;
 use crate::ids::{DatacenterName, FoldedName, Index};
@@ -219,7 +220,10 @@ impl AclTable {
                     self.expiring.insert((expires, token.accessor.clone()));
                 }
             }
-            AclObject::AuthMethod(_) | AclObject::BindingRule(_) | AclObject::Admission(_) => {}
+            AclObject::AuthMethod(_)
+            | AclObject::BindingRule(_)
+            | AclObject::Invitation(_)
+            | AclObject::Admission(_) => {}
         }
         self.objects.insert(key, Arc::new(object));
     }
@@ -235,7 +239,10 @@ impl AclTable {
                     self.expiring.remove(&(expires, token.accessor.clone()));
                 }
             }
-            AclObject::AuthMethod(_) | AclObject::BindingRule(_) | AclObject::Admission(_) => {}
+            AclObject::AuthMethod(_)
+            | AclObject::BindingRule(_)
+            | AclObject::Invitation(_)
+            | AclObject::Admission(_) => {}
         }
         true
     }
@@ -246,7 +253,11 @@ impl AclTable {
         let depends = |object: &&Versioned<AclObject>| match &object.value {
             AclObject::BindingRule(rule) => is_method(&rule.auth_method),
             AclObject::Token(token) => token.auth_method.as_ref().is_some_and(is_method),
-            AclObject::Policy(_) | AclObject::Role(_) | AclObject::AuthMethod(_) | AclObject::Admission(_) => false,
+            AclObject::Policy(_)
+            | AclObject::Role(_)
+            | AclObject::AuthMethod(_)
+            | AclObject::Invitation(_)
+            | AclObject::Admission(_) => false,
         };
         self.objects().filter(depends).map(|object| object.value.key()).collect()
     }
@@ -269,7 +280,7 @@ impl AclTable {
                 is_taken.then_some(AclRefusal::SecretTaken).or_else(|| self.lacks_method(token.auth_method.as_ref()?))
             }
             AclObject::BindingRule(rule) => self.lacks_method(&rule.auth_method),
-            AclObject::AuthMethod(_) | AclObject::Admission(_) => None,
+            AclObject::AuthMethod(_) | AclObject::Invitation(_) | AclObject::Admission(_) => None,
         }
     }
 
@@ -299,6 +310,9 @@ impl StateChange<'_> {
                 if let Some(refusal) = self.state.acl.conflict(object) {
                     return Err(refusal);
                 }
+                if let (AclObject::Invitation(invitation), true) = (object, is_new) {
+                    self.make_room_for_invitation(invitation.created)?;
+                }
                 self.put_acl_object(object);
             }
             AclChange::Remove(keys) => keys.iter().for_each(|key| self.remove_acl_object(key)),
@@ -324,6 +338,8 @@ impl StateChange<'_> {
             }
             AclChange::Admit { primary, admission } => return self.admit_datacenter(primary, admission),
             AclChange::HashGlobalSecrets => self.hash_global_secrets(),
+            AclChange::Enroll(enrollment) => return self.enroll(enrollment),
+            AclChange::RevokeInvitation(id) => return self.revoke_invitation(id),
         }
         Ok(())
     }
@@ -349,7 +365,10 @@ impl StateChange<'_> {
             }
             AclObject::Role(role) => self.state.acl.role_named(&role.name).map(|held| AclKey::Role(held.id.clone())),
             AclObject::Token(token) => self.state.acl.secrets.get(&token.secret.hash()).cloned().map(AclKey::Token),
-            AclObject::AuthMethod(_) | AclObject::BindingRule(_) | AclObject::Admission(_) => None,
+            AclObject::AuthMethod(_)
+            | AclObject::BindingRule(_)
+            | AclObject::Invitation(_)
+            | AclObject::Admission(_) => None,
         };
         if let Some(key) = in_the_way.filter(|key| *key != object.key()) {
             self.remove_acl_object(&key);
@@ -390,16 +409,29 @@ impl State {
         Some(self.acl.resolve(token, secret.clone(), scope))
     }
 
-    /// Resolves a token for another datacenter, which has the same global tokens and treats a local one as anonymous.
+    /// Resolves a token for the cached records of another datacenter, which has the same global tokens and treats a
+    /// local one as anonymous. A local token keeps only its own `builtin/dns` policy, less what it is denied, so that
+    /// DNS needs no global secret.
     pub fn authorize_remote(
         &self,
         secret: &TokenSecret,
         scope: &AccessScope,
         now: Timestamp,
     ) -> Option<TokenAuthority> {
-        let is_local = self.acl.token_by_secret(secret).is_some_and(|token| token.is_local);
-        let anonymous = TokenSecret::ANONYMOUS;
-        self.authorize(if is_local { &anonymous } else { secret }, scope, now)
+        let Some(local) = self.acl.token_by_secret(secret).filter(|token| token.is_local) else {
+            return self.authorize(secret, scope, now);
+        };
+        let mut anonymous = self.authorize(&TokenSecret::ANONYMOUS, scope, now)?;
+        let mut templates = local.grants.identities_in(scope.datacenter.as_str());
+        if templates.any(|(template, _)| template == PolicyTemplate::Dns) && local.expires.is_none_or(|end| now < end) {
+            let granted = self.acl.rules_of(local, scope.datacenter.as_str());
+            let denials = granted.iter().flat_map(|it| it.rules.iter()).filter(|rule| rule.level == AccessLevel::Deny);
+            let rules = anonymous.rights.rules().chain(PolicyTemplate::Dns.rules("")).chain(denials.cloned());
+            let rules: Vec<_> = rules.collect();
+            anonymous.rights = Arc::new(Rights::new(scope.default, &rules));
+            anonymous.expires = local.expires;
+        }
+        Some(anonymous)
     }
 }
 

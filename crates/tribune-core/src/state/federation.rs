@@ -183,6 +183,7 @@ impl StateChange<'_> {
         if *table != old {
             self.touched.insert(Topic::Federation);
         }
+        self.revoke_invitations_of_removed(&old);
     }
 }
 

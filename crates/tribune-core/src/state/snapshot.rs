@@ -194,6 +194,11 @@ impl State {
         }
 
         self.federation.take_over_from(&old.federation, index);
+        self.acl.keep_enrollments_of(&old.acl);
+        if old.acl.is_of_invited_datacenter() && old.federation.identity.is_some() {
+            // It has joined before the restore, and the federation would reject the identity of the lost cluster.
+            self.federation.identity.clone_from(&old.federation.identity);
+        }
         if self.config.index.max(old.config.index) > Index(0) {
             self.config.index = index;
         }

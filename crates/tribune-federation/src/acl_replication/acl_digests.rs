@@ -142,7 +142,7 @@ fn bucket_of(key: &AclKey) -> u16 {
         AclKey::Policy(id) => (0, id.as_str()),
         AclKey::Admission(datacenter) => (0, datacenter.as_str()),
         AclKey::Role(id) => (1, id.as_str()),
-        AclKey::Token(id) | AclKey::BindingRule(id) => (2, id.as_str()),
+        AclKey::Token(id) | AclKey::BindingRule(id) | AclKey::Invitation(id) => (2, id.as_str()),
         AclKey::AuthMethod(name) => (2, name.as_str()),
     };
     kind * BUCKETS_PER_KIND + u16::from(Sha256::digest(id)[0])

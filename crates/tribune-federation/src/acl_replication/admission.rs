@@ -44,7 +44,7 @@ impl RpcService {
             // The anonymous token has no accessor here, so it cannot admit a datacenter.
             Ok(Authority::Token(token)) if token.accessor.is_some() => {
                 if token.rights.allows(Resource::Acl, "", Access::Read) {
-                    return Ok(Ok(DatacenterAdmission { datacenter: from.clone(), token: token.accessor.clone() }));
+                    return Ok(Ok(DatacenterAdmission::new(from.clone(), token.accessor.clone())));
                 }
                 "its replication token lacks permission 'acl:read'"
             }
@@ -55,7 +55,7 @@ impl RpcService {
 
         let own = &self.own;
         let text = format!(
-            "datacenter {from} is not admitted and {reason}: run `tribune acl datacenter admit {from}` in {own}, or set \
+            "datacenter {from} is not admitted and {reason}: run `tribune federation admit {from}` in {own}, or set \
              acl.tokens.replication on the servers of {from} to a token with 'acl:read'"
         );
         Err(forbidden(text))
@@ -66,7 +66,8 @@ impl RpcService {
     pub(crate) async fn record_admission(&self, admission: DatacenterAdmission, acl: &AclTable) {
         // After a promotion this datacenter is not admitted by name yet.
         let is_own_recorded = acl.admission(&self.own).is_some_and(|own| own.token.is_none());
-        let is_recorded = is_own_recorded && acl.admission(&admission.datacenter) == Some(&admission);
+        let recorded = acl.admission(&admission.datacenter);
+        let is_recorded = is_own_recorded && recorded.is_some_and(|recorded| recorded.token == admission.token);
         if let Some(writer) = self.admission_writer.as_ref().filter(|_| !is_recorded)
             && let Err(error) = writer.write_admission(AclChange::Admit { primary: self.own.clone(), admission }).await
         {

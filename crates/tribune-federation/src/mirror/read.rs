@@ -114,7 +114,13 @@ impl CatalogMirror {
         cached: &Result<FoundRecords, CallError>,
     ) -> bool {
         let is_held = |mirror: &mut DatacenterMirror| {
-            mirror.is_held && self.authority_for(datacenter, mirror, caller).is_ok_and(|it| may_read(&it, topic))
+            // The source does not receive a local token, whatever that may read in the cache.
+            let as_sent = |own: Authority| match own.secret() {
+                Some(_) => Ok(own),
+                None => self.authority_for(datacenter, mirror, &Authority::Anonymous),
+            };
+            mirror.is_held
+                && self.authority_for(datacenter, mirror, caller).and_then(as_sent).is_ok_and(|it| may_read(&it, topic))
         };
         !cached.as_ref().is_ok_and(|found| found.age.is_none())
             && self.edit(datacenter, is_held) == Some(true)

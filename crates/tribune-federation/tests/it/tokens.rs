@@ -88,7 +88,7 @@ pub(crate) fn change(store: &FakeStore, put: Vec<AclObject>, removed: Vec<AclKey
 
 /// Admits a datacenter by name, with `dc1` as the primary.
 pub(crate) fn admit(store: &FakeStore, name: &str) {
-    let admission = DatacenterAdmission { datacenter: dc(name), token: None };
+    let admission = DatacenterAdmission::new(dc(name), None);
     assert!(store.apply(&Command::Acl(Box::new(AclChange::Admit { primary: dc("dc1"), admission }))).is_change());
 }
 

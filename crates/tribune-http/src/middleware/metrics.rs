@@ -10,7 +10,7 @@ use metrics::{Counter, Histogram, counter, histogram};
 use tribune_api::query_parameters::routed_path;
 
 /// The wildcard routes among those that servers handle for a client agent.
-const ROUTES_WITH_REST: [&str; 24] = [
+const ROUTES_WITH_REST: [&str; 25] = [
     "/v1/acl/",
     "/v1/catalog/connect/",
     "/v1/catalog/gateway-services/",
@@ -35,6 +35,7 @@ const ROUTES_WITH_REST: [&str; 24] = [
     "/v1/session/info/",
     "/v1/session/node/",
     "/v1/session/renew/",
+    "/v1/tribune/invitations/",
 ];
 
 /// Catalog routes for which Consul also has counters, with the counter names.

@@ -137,7 +137,7 @@ const ROUTES: &[(&str, &str, RouteAccess)] = &[
     ("*", "/v1/operator/keyring", Needs(Keyring, Write)),
     ("*", "/v1/operator/{*rest}", OPERATOR_WRITE),
     ("*", "/v1/tribune/restrictions", OPERATOR_READ),
-    // Replacing ACL data, promoting and lifting a restriction also need `acl:write`, which the handlers check.
+    // Sharing or replacing ACL data, promoting and lifting a restriction also need `acl:write`, which handlers check.
     ("*", "/v1/tribune/datacenters/{name}", OPERATOR_WRITE),
     ("*", "/v1/tribune/datacenters/{name}/admit", OPERATOR_WRITE),
     ("*", "/v1/tribune/datacenters/{name}/primary", OPERATOR_WRITE),
@@ -201,6 +201,9 @@ const ROUTES: &[(&str, &str, RouteAccess)] = &[
     ("*", "/v1/acl/binding-rule/{*id}", ACL_WRITE),
     ("*", "/v1/tribune/acl/explain", ByName),
     ("*", "/v1/tribune/acl/refusals", ACL_READ),
+    ("GET", "/v1/tribune/invitations", ACL_READ),
+    ("*", "/v1/tribune/invitations", ACL_WRITE),
+    ("*", "/v1/tribune/invitations/{*id}", ACL_WRITE),
     ("*", "/v1/tribune/acl/datacenters", ACL_READ),
     ("*", "/v1/tribune/acl/datacenters/{*name}", ACL_WRITE),
 ];

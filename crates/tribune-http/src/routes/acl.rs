@@ -8,6 +8,7 @@ mod authorize;
 mod binding_rule;
 mod bootstrap;
 mod explain;
+mod invitation;
 mod login;
 mod policy;
 mod primary_secrets;
@@ -49,7 +50,7 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
         .merge(refusals::routes())
         .merge(admission::routes())
         .merge(login::routes());
-    routes.route_layer(from_fn(require_access_control))
+    routes.route_layer(from_fn(require_access_control)).merge(invitation::routes())
 }
 
 /// Rejects every request if ACLs are disabled.

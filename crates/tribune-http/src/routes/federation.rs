@@ -9,8 +9,9 @@ use std::time::{Duration, SystemTime};
 
 use axum::Router;
 use axum::routing::{delete, put};
+use tribune_api::federation::AdmitOutcomeBody;
 use tribune_api::{ApiError, json};
-use tribune_core::acl::{Access, AclChange, AclKey, Resource};
+use tribune_core::acl::{Access, AclChange, AclKey, DatacenterAdmission, Resource};
 use tribune_core::federation::{ALL_DATACENTERS, ClusterId, FederationChange, FederationStatus, Promotion};
 use tribune_core::{Command, DatacenterName, State, Timestamp};
 
@@ -59,14 +60,23 @@ async fn admit_datacenter(
     mut call: ForwardedCall,
 ) -> Result<JsonBody, Error> {
     let datacenter = context.parse_other_datacenter(&name)?;
-    context.check_displaces_no_owner(&datacenter).await?;
+    let is_running = context.check_owner(&datacenter).await?;
     let is_forced = query.is_confirmed(REPLACE_ACLS);
     let state = context.dc.replica.confirmed_state().await?;
     let replaces_acls = context.admission_replaces_acls(&state, &datacenter, is_forced);
+    let grants_acls = context.admission_grants_acls(&state, &datacenter);
+    let opens_name = match state.federation().datacenter(&datacenter) {
+        Some(entry) if entry.is_removed => true,
+        Some(entry) if entry.is_member() => !is_running,
+        // The first cluster gets a free name anyway, and a second one must not take it from that.
+        Some(_) | None => !grants_acls,
+    };
     drop(state);
 
-    if replaces_acls {
+    if grants_acls || replaces_acls {
         context.authority.require(Resource::Acl, "", Access::Write)?;
+    }
+    if replaces_acls {
         // Only the leader replicates, and so learns the origin of the primary.
         call.show_token(&context.authority);
         context.forward_unless_leader(&query, call).await?;
@@ -74,12 +84,22 @@ async fn admit_datacenter(
         return Err(bad_request(format!("{REPLACE_ACLS} applies only to the primary datacenter, with ACLs enabled")));
     }
 
-    let until = Timestamp::from(SystemTime::now()).saturating_add(TAKEOVER_PERIOD);
-    context.change_federation(FederationChange::Admit { datacenter: datacenter.clone(), until }).await?;
+    if opens_name {
+        let until = Timestamp::from(SystemTime::now()).saturating_add(TAKEOVER_PERIOD);
+        context.change_federation(FederationChange::Admit { datacenter: datacenter.clone(), until }).await?;
+    }
     if replaces_acls {
         context.adopt_acl_origin(&datacenter, is_forced).await?;
+    } else if grants_acls {
+        let admission = DatacenterAdmission::new(datacenter, None);
+        let change = AclChange::Admit { primary: context.dc.config.name.clone(), admission };
+        context.apply(Command::Acl(Box::new(change))).await?;
     }
-    Ok(json::to_vec(&true, query.layout)?.into())
+
+    let primary = context.dc.authorizer.default_policy().map(|_| context.primary_datacenter().to_string());
+    let primary = primary.unwrap_or_default();
+    let outcome = AdmitOutcomeBody { takeover_allowed: opens_name, acl_admitted: grants_acls, primary };
+    Ok(json::to_vec(&outcome, query.layout)?.into())
 }
 
 async fn remove_datacenter(
@@ -154,23 +174,31 @@ impl Authorized<ServerContext> {
         self.apply(Command::Federation(Box::new(change))).await
     }
 
-    /// Refuses to hand the name of a running datacenter to another cluster that is waiting for it.
-    async fn check_displaces_no_owner(&self, name: &DatacenterName) -> Result<(), ApiError> {
-        let displaces_owner = |status: FederationStatus| {
-            status.conflicts.iter().any(|conflict| conflict.datacenter == *name)
-                && status.datacenters.iter().any(|it| it.entry.name == *name && it.state.is_reachable())
+    /// Returns whether the cluster that owns a name is running. Refuses to hand that name to another cluster that is
+    /// waiting for it.
+    async fn check_owner(&self, name: &DatacenterName) -> Result<bool, ApiError> {
+        let is_running = |status: &FederationStatus| {
+            status.datacenters.iter().any(|it| it.entry.name == *name && it.state.is_reachable())
         };
-        // The second call probes the link, because the owner may have just stopped.
-        if displaces_owner(self.server.federation_status(false).await)
-            && displaces_owner(self.server.federation_status(true).await)
-        {
+        if !is_running(&self.server.federation_status(false).await) {
+            return Ok(false);
+        }
+
+        // This call probes the link, because the owner may have just stopped.
+        let status = self.server.federation_status(true).await;
+        if is_running(&status) && status.conflicts.iter().any(|conflict| conflict.datacenter == *name) {
             let text = format!(
                 "{name} is still running, and another cluster would take its name: stop its servers first, or rename \
                  the other cluster"
             );
             return Err(ApiError::new(409, text));
         }
-        Ok(())
+        Ok(is_running(&status))
+    }
+
+    /// Returns whether admitting `other` here lets it replicate ACLs and receive tokens. The primary always may.
+    fn admission_grants_acls(&self, state: &State, other: &DatacenterName) -> bool {
+        self.dc.authorizer.default_policy().is_some() && self.keeps_admissions() && !self.replicates_from(state, other)
     }
 
     fn replicates_from(&self, state: &State, other: &DatacenterName) -> bool {

@@ -30,12 +30,6 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
 }
 
 async fn save_snapshot(read: DatacenterRead) -> Result<Response, Error> {
-    if !read.context.may_see_shared_secrets() {
-        let text =
-            "Permission denied: a snapshot contains the secrets of global tokens, so a local token is not sufficient";
-        return Err(ApiError::new(403, text).into());
-    }
-
     let replica = &read.dc.replica;
     let saved = match read.options.consistency {
         ReadConsistency::Stale => {
@@ -45,6 +39,11 @@ async fn save_snapshot(read: DatacenterRead) -> Result<Response, Error> {
         }
         ReadConsistency::Default | ReadConsistency::Consistent => replica.admin().save_state().await?,
     };
+    if !read.context.may_see_shared_secrets() && !is_open_to_local_tokens(&saved.state) {
+        let text =
+            "Permission denied: a snapshot contains the secrets of global tokens, so a local token is not sufficient";
+        return Err(ApiError::new(403, text).into());
+    }
 
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let millis = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
@@ -62,6 +61,12 @@ async fn save_snapshot(read: DatacenterRead) -> Result<Response, Error> {
     let mut response = ([(CONTENT_TYPE, ARCHIVE)], archive).into_response();
     read.dc.insert_read_headers(response.headers_mut(), index, &read.options);
     Ok(response)
+}
+
+/// An invited datacenter must be able to back itself up without a global token, as long as it has only their hashes.
+fn is_open_to_local_tokens(state: &State) -> bool {
+    state.acl().admissions().any(|admission| !admission.authorities.is_empty())
+        && !state.acl().objects().any(|object| object.value.has_global_secret())
 }
 
 async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body: Body) -> Result<(), Error> {
@@ -121,6 +126,9 @@ async fn receive_archive(context: &Authorized<ServerContext>, mut body: Body) ->
 
 /// Checks that this datacenter may take its first tokens from an archive.
 fn check_first_restore(context: &ServerContext) -> Result<(), ApiError> {
+    if context.server.awaits_setup() {
+        return Err(not_bootstrapped("this server is about to create the management token of `tribune init`"));
+    }
     if context.is_primary() || context.dc.config.consul_datacenters.contains(&context.primary_datacenter()) {
         return Ok(());
     }

@@ -14,6 +14,7 @@ mod datacenter;
 mod event;
 mod federated_reads;
 mod history;
+mod invitation;
 mod kv;
 mod login;
 mod maintenance;

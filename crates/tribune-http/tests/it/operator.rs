@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tribune_api::coordinate::CoordinateEntry;
 use tribune_api::operator::{KeyringPool, RaftConfigurationBody, RaftServerBody};
 use tribune_api::servers::{DiskUsageBody, ServerBody, ServersBody};
-use tribune_core::acl::AclReplicationStatus;
+use tribune_core::acl::{AclReplicationStatus, InvitedRole};
 use tribune_core::autopilot::{AutopilotReport, ServerHealth};
 use tribune_core::coordinate::Coordinate;
 use tribune_core::federation::{
@@ -20,7 +20,7 @@ use tribune_core::federation::{
 };
 use tribune_core::membership::Liveness;
 use tribune_core::{Authority, DatacenterName, Index, NodeName, Timestamp};
-use tribune_http::{ForwardedCall, KeyringCommand, OperationError, ServerOperations};
+use tribune_http::{ForwardedCall, InvitationEndpoint, KeyringCommand, OperationError, ServerOperations};
 
 use crate::node::TestNode;
 
@@ -36,7 +36,11 @@ pub(crate) struct Others {
     pub(crate) catalogs: Mutex<Option<Arc<dyn RemoteCatalogs>>>,
     /// The bootstrap reset index on disk.
     pub(crate) bootstrap_reset: Mutex<Option<Index>>,
+    /// The datacenters with a direct link.
+    pub(crate) reachable: Mutex<Vec<DatacenterEntry>>,
     pub(crate) newer_acls: Mutex<Vec<String>>,
+    pub(crate) awaits_setup: AtomicBool,
+    pub(crate) lacks_ca: AtomicBool,
     pub(crate) sync_requested: tokio::sync::Notify,
 }
 
@@ -148,7 +152,10 @@ impl ServerOperations for Others {
                 round_trip: None,
                 cache_age: None,
             };
-            FederationStatus { datacenters: vec![local], ..FederationStatus::default() }
+            let direct = |entry| DatacenterStatus { entry, state: LinkState::Direct, ..local.clone() };
+            let mut datacenters = vec![local.clone()];
+            datacenters.extend(self.reachable.lock().unwrap().iter().cloned().map(direct));
+            FederationStatus { datacenters, ..FederationStatus::default() }
         })
     }
 
@@ -199,6 +206,18 @@ impl ServerOperations for Others {
         }
         let servers = vec![server("s1", true), second];
         Some(AutopilotReport { healthy: !is_unhealthy, failure_tolerance: 0, leader: "s1".into(), servers })
+    }
+
+    fn invitation_endpoint(&self, _: &InvitedRole) -> Result<InvitationEndpoint, OperationError> {
+        if self.lacks_ca.load(Ordering::Relaxed) {
+            return Err(OperationError::BadRequest("no CA".to_owned()));
+        }
+        let addresses = vec!["10.0.0.1:8300".to_owned()];
+        Ok(InvitationEndpoint { domain: "consul".to_owned(), addresses, ca_hash: [7; 32] })
+    }
+
+    fn awaits_setup(&self) -> bool {
+        self.awaits_setup.load(Ordering::Relaxed)
     }
 
     fn bootstrap_reset(&self) -> BoxFuture<'_, Option<Index>> {

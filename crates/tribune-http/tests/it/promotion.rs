@@ -1,11 +1,13 @@
-//! Tests of admitting, removing, restricting and promoting a datacenter, on a secondary whose primary is `dc1`.
+//! Tests of admitting, removing, restricting and promoting a datacenter, where the primary is `dc1`.
+
+use std::collections::BTreeMap;
 
 use serde_json::json;
 use tribune_core::acl::DefaultPolicy;
-use tribune_core::federation::FederationChange;
+use tribune_core::federation::{DatacenterEntry, FederationChange, WanServer, WanServerStatus};
 use tribune_core::{Authority, Command, DatacenterName, Index};
 
-use crate::acl::prepare;
+use crate::acl::{prepare, start};
 use crate::acl_regressions::put_manager;
 use crate::node::TestNode;
 
@@ -61,6 +63,69 @@ async fn only_a_known_datacenter_that_is_neither_local_nor_primary_is_removed() 
     assert_eq!(state.federation().acl_origin(), None, "a plain admission lets the primary replace a replica");
 }
 
+/// Records a datacenter with one server.
+async fn add_member(node: &TestNode, name: &DatacenterName) -> DatacenterEntry {
+    let server = WanServer {
+        version: 1,
+        status: WanServerStatus::Alive,
+        address: "10.0.0.9:8302".parse().unwrap(),
+        tags: BTreeMap::new(),
+        via: Vec::new(),
+        primary: None,
+        is_primary_by_default: false,
+        log_id: None,
+    };
+    let mut entry = DatacenterEntry::new(name.clone());
+    entry.servers.insert("s1".into(), server);
+    let change = Command::Federation(Box::new(FederationChange::Merge(vec![entry.clone()])));
+    node.replica.propose(&Authority::unrestricted(), change).await.unwrap();
+    entry
+}
+
+#[tokio::test]
+async fn the_primary_admits_to_acls_and_opens_only_a_name_that_is_stopped_or_banned() {
+    const ADMIT: &str = "tribune/datacenters/dc3/admit";
+    let node = start().await;
+    let manager = put_manager(&node, false).await;
+    let name = DatacenterName::new("dc3").unwrap();
+    let check = async |case: &str, is_opened: bool| {
+        let expected = json!({"TakeoverAllowed": is_opened, "ACLAdmitted": true, "Primary": "dc1"});
+        assert_eq!(manager.request("PUT", ADMIT, "").await.json(), expected, "{case}");
+        let state = node.replica.state();
+        let entry = state.federation().datacenter(&name);
+        assert_eq!(entry.is_some_and(|it| it.open_until.is_some()), is_opened, "{case}");
+        assert!(state.acl().admission(&name).is_some() && !entry.is_some_and(|it| it.is_removed), "{case}");
+        assert_eq!(manager.request("DELETE", "tribune/acl/datacenters/dc3", "").await.status, 200);
+    };
+
+    check("not joined", false).await;
+    let entry = add_member(&node, &name).await;
+    node.others.reachable.lock().unwrap().push(entry);
+    check("running", false).await;
+    node.others.reachable.lock().unwrap().clear();
+    check("stopped", true).await;
+    assert_eq!(manager.request("DELETE", "tribune/datacenters/dc3", "").await.status, 200);
+
+    let operator = manager.with_rules("operator", r#"operator = "write""#).await;
+    assert_eq!(operator.request("PUT", ADMIT, "").await.status, 403);
+    assert!(node.replica.state().federation().datacenter(&name).unwrap().is_removed, "the refusal lifted the ban");
+    check("banned", true).await;
+}
+
+#[tokio::test]
+async fn an_admission_grants_no_acls_in_a_secondary_or_with_acls_disabled() {
+    let secondary = start_secondary().await;
+    let manager = put_manager(&secondary, false).await;
+    let outcome = manager.request("PUT", "tribune/datacenters/dc3/admit", "").await.json();
+    assert_eq!(outcome, json!({"TakeoverAllowed": true, "ACLAdmitted": false, "Primary": "dc1"}));
+    assert_eq!(secondary.replica.state().acl().admissions().count(), 0);
+
+    let open = TestNode::start().await;
+    let outcome = open.put("/v1/tribune/datacenters/dc3/admit", "").await.json();
+    assert_eq!(outcome, json!({"TakeoverAllowed": true, "ACLAdmitted": false, "Primary": ""}));
+    assert_eq!(open.replica.state().acl().admissions().count(), 0);
+}
+
 #[tokio::test]
 async fn secondary_of_consul_primary_keeps_its_own_admissions() {
     let node = TestNode::with_rules("dc2", DefaultPolicy::Deny, |config| {
@@ -69,8 +134,10 @@ async fn secondary_of_consul_primary_keeps_its_own_admissions() {
     let node = prepare(node.await).await;
     let manager = put_manager(&node, false).await;
 
-    for (method, is_admitted) in [("PUT", true), ("DELETE", false)] {
-        assert_eq!(manager.request(method, "tribune/acl/datacenters/dc3", "").await.status, 200);
+    for (method, path, is_admitted) in
+        [("PUT", "tribune/datacenters/dc3/admit", true), ("DELETE", "tribune/acl/datacenters/dc3", false)]
+    {
+        assert_eq!(manager.request(method, path, "").await.status, 200);
         assert_eq!(node.replica.state().acl().admissions().any(|it| it.datacenter.as_str() == "dc3"), is_admitted);
     }
 }

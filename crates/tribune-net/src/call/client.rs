@@ -109,7 +109,18 @@ impl NodeClient {
     /// Creates a TLS client. With `verify_server_name`, the peer's certificate must contain `server.<dc>.<domain>` for
     /// the endpoint's datacenter. Otherwise any certificate from a trusted CA is accepted.
     pub fn tls(credentials: TlsCredentials, verify_server_name: bool) -> Self {
-        Self::with_tls(Some(NodeTls { credentials, verify_server_name, is_anonymous: false, is_optional: false }))
+        let tls =
+            NodeTls { credentials, verify_server_name, is_unverified: false, is_anonymous: false, is_optional: false };
+        Self::with_tls(Some(tls))
+    }
+
+    /// Returns a client with a new pool that neither verifies its peers nor presents a certificate. It must send no
+    /// secret, and only fetch data that its caller verifies.
+    #[must_use]
+    pub fn unverified(self) -> Self {
+        let mut connector = self.0.connector.clone();
+        connector.tls = connector.tls.map(|tls| NodeTls { is_unverified: true, is_anonymous: true, ..tls });
+        Self::new(connector, self.0.runtime.clone())
     }
 
     fn with_tls(tls: Option<NodeTls>) -> Self {
@@ -223,11 +234,13 @@ impl NodeClient {
     pub async fn open_reverse(&self, to: &NodeEndpoint) -> Result<ReverseTunnel, CallError> {
         let connector = &self.0.connector;
         let clock = ReadClock::default();
+        let trust = connector.tls.as_ref().map(|tls| (tls.credentials.federation_trust(), &tls.credentials));
         let opened = timeout(connector.config.connect_timeout, connector.open_stream(to, ALPN_REVERSE, &clock)).await;
         let (stream, identity, _) = opened
             .unwrap_or_else(|_| Err(connect_timed_out().into()))
             .map_err(|error| CallError::from(error).with_peer(to))?;
-        Ok(ReverseTunnel { stream, identity, address: to.address.ip(), keep_alive: connector.keep_alive() })
+        let withdrawal = trust.and_then(|(trust, tls)| trust.withdrawal_of(&to.datacenter, tls)).unwrap_or_default();
+        Ok(ReverseTunnel { stream, identity, withdrawal, address: to.address.ip(), keep_alive: connector.keep_alive() })
     }
 
     /// Fails the requests that wait for a connection to a datacenter, as not sent.

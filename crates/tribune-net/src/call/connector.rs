@@ -40,6 +40,8 @@ pub(crate) struct NodeTls {
     pub(crate) credentials: TlsCredentials,
     /// Whether the peer must be a server of the target datacenter.
     pub(crate) verify_server_name: bool,
+    /// Whether the peer's certificate is not verified at all.
+    pub(crate) is_unverified: bool,
     /// Whether to omit the client certificate.
     pub(crate) is_anonymous: bool,
     /// Whether to fall back to plaintext for nodes without TLS.

@@ -13,6 +13,7 @@ use http::uri::{Authority, Scheme};
 use http::{Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tribune_core::CallError;
 
 use super::connection_pool::{ConnectionState, PooledConnection};
@@ -28,6 +29,7 @@ use crate::http_server::http2_builder;
 use crate::limits::AcceptorLimits;
 use crate::memory::MemoryShare;
 use crate::monitored_stream::{MonitoredStream, NO_PING_TIMEOUT};
+use crate::tls::handshake::wait_until_expired;
 use crate::tls::identity::{self, PeerIdentity};
 
 /// A reverse tunnel has no idle timeout here: the side that opened it decides.
@@ -105,6 +107,8 @@ pub(crate) async fn run_reverse_connection(
 pub struct ReverseTunnel {
     pub(crate) stream: Box<dyn IoStream>,
     pub(crate) identity: Option<PeerIdentity>,
+    /// Signals that the CA of the peer's datacenter is no longer trusted.
+    pub(crate) withdrawal: CancellationToken,
     pub(crate) address: IpAddr,
     pub(crate) keep_alive: KeepAlive,
 }
@@ -115,8 +119,10 @@ impl ReverseTunnel {
         self.identity.as_ref()
     }
 
-    /// Serves the peer's requests until the connection closes or `stop` resolves. In-flight requests then get a few
-    /// seconds to finish. As with an acceptor, requests carry the peer's identity and address as extensions.
+    /// Serves the peer's requests until the connection closes, its certificate expires or `stop` resolves. In-flight
+    /// requests then get a few seconds to finish.
+    ///
+    /// As with an acceptor, requests carry the peer's identity and address as extensions.
     pub async fn serve(self, service: impl RequestHandler, stop: impl Future<Output = ()>) -> Result<(), CallError> {
         let tasks = ConnectionTasks::default();
         let limits = AcceptorLimits::for_nodes().for_datacenters();
@@ -128,7 +134,7 @@ impl ReverseTunnel {
         let service = ConnectionService {
             handler: SharedHandler::new(service),
             client: ClientAddress(self.address),
-            identity: self.identity,
+            identity: self.identity.clone(),
             clear_text: None,
             activity: ConnectionActivity::new(),
             memory: MemoryShare::new(limits.memory_bytes_max).part(0),
@@ -141,6 +147,8 @@ impl ReverseTunnel {
                 return ended.map_err(|error| CallError::Unknown(describe_error(&error)).with_peer(self.address));
             }
             () = stop => connection.as_mut().graceful_shutdown(),
+            () = wait_until_expired(self.identity.as_ref()) => connection.as_mut().graceful_shutdown(),
+            () = self.withdrawal.cancelled() => return Ok(()),
         }
 
         // Ignore errors from a connection that is no longer needed.

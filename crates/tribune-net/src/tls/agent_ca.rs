@@ -3,11 +3,14 @@
 //! Ordinary TLS clients reject the certificate that an agent shows to servers, because its issuer is not a CA. An agent
 //! therefore gets a second one for HTTPS. No node trusts this CA, and its certificates are not valid for client
 //! authentication, so the names that a requester chooses give it no role in any datacenter.
+//!
+//! With `auto_encrypt.builtin_ca`, the nodes do trust this CA, and it also signs the certificates between them. Those
+//! for HTTPS still give no role: they never contain the name of a server.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::{Duration, SystemTime};
 
-use rcgen::{ExtendedKeyUsagePurpose, SubjectPublicKeyInfo};
+use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, SubjectPublicKeyInfo};
 use rustls_pki_types::DnsName;
 use serde::{Deserialize, Serialize};
 use tribune_core::DatacenterName;
@@ -15,12 +18,15 @@ use x509_parser::pem::parse_x509_pem;
 
 use crate::tls::ca::{self, AuthorityError, CaRequest, CertificateAndKey, CertificateHolder, CertificateRequest};
 use crate::tls::identity;
-use crate::tls::issued_certificate::ISSUED_DAYS;
 
 const CA_DAYS: u32 = 3650;
 
 /// The CA is replaced before it expires, so that none of its certificates outlives it.
 const CA_REMAINDER_MIN: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// How far certificates are backdated. They are used at once, so a peer whose clock is further behind
+/// would reject connections after every renewal.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);
 
 /// The CA of a datacenter, with its private key.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +41,16 @@ pub struct AgentCa {
 impl AgentCa {
     /// Generates a CA with a new key.
     pub fn generate(id: String) -> Result<Self, AuthorityError> {
-        let request = CaRequest { days: CA_DAYS, cluster_id: Some(id.clone()), ..CaRequest::default() };
+        Self::generate_for(id, CA_DAYS)
+    }
+
+    /// Generates the CA of a new datacenter. It cannot be replaced in place, so it has the longest possible validity.
+    pub fn generate_builtin(id: String) -> Result<Self, AuthorityError> {
+        Self::generate_for(id, ca::DAYS_MAX)
+    }
+
+    fn generate_for(id: String, days: u32) -> Result<Self, AuthorityError> {
+        let request = CaRequest { days, cluster_id: Some(id.clone()), ..CaRequest::default() };
         let CertificateAndKey { certificate, key } = ca::create_ca(&request)?;
         Ok(Self { id, certificate, key })
     }
@@ -57,16 +72,16 @@ impl AgentCa {
     }
 
     /// Issues a certificate, in DER, for `client.<dc>.<domain>`, the loopback addresses, and those of `names` that the
-    /// policy allows. Also returns the names that were omitted.
+    /// policy allows. It is valid for `ttl`. Also returns the names that were omitted.
     pub fn issue(
         &self,
         public_key: &[u8],
         names: &[String],
         policy: &CertificateNamePolicy,
+        ttl: Duration,
     ) -> Result<(Vec<u8>, Vec<String>), AuthorityError> {
         let (allowed, omitted): (Vec<_>, Vec<_>) = names.iter().cloned().partition(|name| policy.allows(name));
         let mut request = CertificateRequest::new(CertificateHolder::Client, policy.datacenter.clone(), &policy.domain);
-        request.days = ISSUED_DAYS;
         request.addresses.push(Ipv6Addr::LOCALHOST.into());
         for name in allowed {
             match name.parse::<IpAddr>() {
@@ -77,12 +92,34 @@ impl AgentCa {
 
         let mut params = ca::node_params(&request)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        Ok((self.sign(params, public_key, ttl)?, omitted))
+    }
+
+    /// Issues the certificate, in DER, that a node presents to other nodes. It is valid for `ttl`.
+    pub fn issue_for_node(
+        &self,
+        public_key: &[u8],
+        request: &CertificateRequest,
+        ttl: Duration,
+    ) -> Result<Vec<u8>, AuthorityError> {
+        self.sign(ca::node_params(request)?, public_key, ttl)
+    }
+
+    /// Returns the root certificate in DER.
+    pub fn certificate_der(&self) -> Result<Vec<u8>, AuthorityError> {
+        let parsed = parse_x509_pem(self.certificate.as_bytes());
+        parsed.map(|(_, pem)| pem.contents).map_err(|error| AuthorityError::Ca(error.to_string()))
+    }
+
+    fn sign(&self, mut params: CertificateParams, public_key: &[u8], ttl: Duration) -> Result<Vec<u8>, AuthorityError> {
+        params.not_before = (SystemTime::now() - CLOCK_SKEW_MAX).into();
+        params.not_after = (SystemTime::now() + ttl).into();
         // The default is derived from the key, which the requester could reuse.
         params.serial_number = Some(rand::random::<[u8; 16]>().to_vec().into());
 
         let public_key = SubjectPublicKeyInfo::from_der(public_key).map_err(ca::generation_error)?;
         let issued = params.signed_by(&public_key, &ca::issuer(&self.pem())?);
-        Ok((issued.map_err(ca::generation_error)?.der().to_vec(), omitted))
+        Ok(issued.map_err(ca::generation_error)?.der().to_vec())
     }
 
     fn pem(&self) -> CertificateAndKey {

@@ -25,6 +25,7 @@ use x509_parser::parse_x509_certificate;
 use x509_parser::x509::X509Version;
 
 use crate::tls::datacenter_rules::DatacenterRules;
+use crate::tls::federation_trust::FederationTrust;
 use crate::tls::identity::{self, PeerIdentity};
 use pem_source::PemSource;
 
@@ -123,9 +124,11 @@ struct SharedCredentials {
     /// Serializes read-modify-write updates of `current`, so that concurrent ones are not lost.
     changing: Mutex<()>,
     rules: OnceLock<DatacenterRules>,
+    federation: ArcSwap<FederationTrust>,
 }
 
 /// One immutable set of loaded certificates.
+#[derive(Clone, Default)]
 pub(crate) struct CertificateMaterial {
     /// The trusted CAs.
     pub(crate) authorities: Vec<TrustedCa>,
@@ -152,14 +155,28 @@ impl TlsCredentials {
     pub fn load(files: &TlsFiles, domain: &str) -> Result<Self, TlsError> {
         let provider = Arc::new(files.crypto_provider());
         let material = CertificateMaterial::load(files, &provider)?;
-        Ok(Self(Arc::new(SharedCredentials {
+        Ok(Self::new(material, provider, domain))
+    }
+
+    /// Creates credentials that trust these CA certificates (DER) and have no certificate of their own.
+    pub fn trusting(authorities: &[Vec<u8>], domain: &str) -> Result<Self, TlsError> {
+        let source = PemSource::received("the datacenter's CA");
+        let certificates = authorities.iter().cloned().map(CertificateDer::from).collect();
+        let authorities = TrustedCa::select(&source, certificates)?;
+        let material = CertificateMaterial { authorities, ..CertificateMaterial::default() };
+        Ok(Self::new(material, Arc::new(TlsFiles::default().crypto_provider()), domain))
+    }
+
+    fn new(material: CertificateMaterial, provider: Arc<CryptoProvider>, domain: &str) -> Self {
+        Self(Arc::new(SharedCredentials {
             domain: identity::normalize_domain(domain),
             provider,
             current: ArcSwap::from_pointee(material),
             changes: watch::Sender::new(0),
             changing: Mutex::new(()),
             rules: OnceLock::new(),
-        })))
+            federation: ArcSwap::default(),
+        }))
     }
 
     /// Loads the files, whose paths may have changed, and activates them. Open connections close gracefully and are
@@ -192,19 +209,26 @@ impl TlsCredentials {
         self.0.changes.send_modify(|generation| *generation += 1);
     }
 
-    /// Activates a certificate that a server issued to this node.
+    /// Closes all connections gracefully, so that their peers are verified again.
+    pub(crate) fn reconnect(&self) {
+        let _changing = self.0.changing.lock();
+        self.replace(CertificateMaterial::clone(&self.0.current.load()));
+    }
+
+    /// Activates a certificate that was issued to this node. Outgoing requests move to new connections. Incoming
+    /// connections stay, because their peers close them when the previous certificate expires.
     pub(crate) fn replace_issued(&self, own: CertifiedKey) -> Result<(), TlsError> {
         let source = PemSource::received("the server-issued certificate");
         let (from, until, _) = parse_certificate(&source, &own.cert[0])?;
         let _changing = self.0.changing.lock();
         let current = self.0.current.load();
-        self.replace(CertificateMaterial {
+        self.0.current.store(Arc::new(CertificateMaterial {
             authorities: current.authorities.clone(),
             own_certificate: Some(Arc::new(own)),
             is_issued: true,
             validity: Some((from, until)),
             min_version: current.min_version,
-        });
+        }));
         Ok(())
     }
 
@@ -252,6 +276,19 @@ impl TlsCredentials {
     /// Returns the trusted CA certificates.
     pub fn authorities(&self) -> Vec<CertificateDer<'static>> {
         self.0.current.load().authorities.iter().map(|it| it.certificate.clone()).collect()
+    }
+
+    /// Returns the trusted CA certificates, in DER.
+    pub fn authority_certificates(&self) -> Vec<Vec<u8>> {
+        self.0.current.load().authorities.iter().map(|it| it.certificate.to_vec()).collect()
+    }
+
+    pub(crate) fn federation_trust(&self) -> Arc<FederationTrust> {
+        self.0.federation.load_full()
+    }
+
+    pub(crate) fn store_federation_trust(&self, trust: Arc<FederationTrust>) {
+        self.0.federation.store(trust);
     }
 
     /// Returns this node's certificate and key.
@@ -396,8 +433,12 @@ impl CertificateMaterial {
 impl TrustedCa {
     /// Reads the CAs in a file. Other certificates, such as a server certificate preceding its CA, are ignored.
     fn read_bundle(bundle: &PemSource) -> Result<Vec<Self>, TlsError> {
+        Self::select(bundle, bundle.certificates()?)
+    }
+
+    fn select(bundle: &PemSource, certificates: Vec<CertificateDer<'static>>) -> Result<Vec<Self>, TlsError> {
         let mut authorities = Vec::new();
-        for certificate in bundle.certificates()? {
+        for certificate in certificates {
             let (valid_from, valid_until, is_authority) = parse_certificate(bundle, &certificate)?;
             if !is_authority {
                 continue;

@@ -24,8 +24,17 @@ pub struct DatacenterRules {
     pub issues_certificates: bool,
     /// Whether this client agent sends no requests until a server has issued its certificate.
     pub awaits_certificate: bool,
+    /// Whether the configured CA is this datacenter's own, and so is not trusted for the name of another one.
+    pub has_own_ca: bool,
     /// Resolves certificates that name only hosts. `None` requires a role name.
     pub host_role: Option<HostRole>,
+}
+
+impl DatacenterRules {
+    /// Returns whether a certificate claims a role in another datacenter.
+    pub(crate) fn is_foreign(&self, claims: &[PeerIdentity]) -> bool {
+        claims.iter().any(|claim| !identity::is_same_datacenter(&claim.datacenter, self.datacenter.as_str()))
+    }
 }
 
 /// First labels of names in the cluster's domain that denote a role, such as a CLI user, rather than a host.
@@ -43,6 +52,10 @@ impl TlsCredentials {
     /// Derives an identity from the host names of a certificate that names no role.
     pub(crate) fn host_identity(&self, certificate: &[u8]) -> Option<PeerIdentity> {
         let rules = self.rules()?;
+        // The CA of another datacenter may have signed it, with any other names.
+        if rules.is_foreign(&identity::certificate_claims(certificate, self.domain())) {
+            return None;
+        }
         let (names, expires) = identity::host_names(certificate)?;
         let is_of_ca = || rules.host_role.is_some() && self.is_authority(certificate);
         if names.contains(&self.any_node_name(&rules.datacenter)) || is_of_ca() {

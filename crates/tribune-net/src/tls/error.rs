@@ -70,10 +70,12 @@ pub(crate) fn describe_certificate_error(error: &rustls::CertificateError) -> St
     match error {
         // `BadSignature` means that the issuer is a different CA with the same name as a trusted one.
         UnknownIssuer | BadSignature => {
-            "it was not issued by a trusted CA; ca_file must contain the CA of both sides".to_owned()
+            "it was not issued by a trusted CA; ca_file must contain the CA of both sides, and a datacenter with its \
+             own CA needs an invitation (`tribune invite -datacenter=NAME`)"
+                .to_owned()
         }
         Expired | ExpiredContext { .. } => {
-            format!("{error}; renew it with `tribune tls cert create` and reload")
+            format!("{error}; compare the clocks of both hosts, or renew it with `tribune tls cert create` and reload")
         }
         NotValidYet | NotValidYetContext { .. } => {
             format!("{error}; the clock of one of the two hosts is wrong: compare their times")

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 use tokio_util::either::Either;
+use tokio_util::sync::CancellationToken;
 use tribune_core::{CallError, DatacenterName};
 
 use crate::call::{ConnectError, IoStream, NodeTls};
@@ -58,6 +59,8 @@ pub(crate) struct SecuredConnection {
     pub(crate) is_reverse: bool,
     /// Signals that the certificates used for this connection have been replaced.
     pub(crate) certificate_changes: watch::Receiver<u64>,
+    /// Signals that the CA of the peer's datacenter is no longer trusted.
+    pub(crate) withdrawal: Option<CancellationToken>,
 }
 
 /// An error in the TLS handshake.
@@ -107,6 +110,7 @@ impl AcceptorTls {
     /// and is evicted first.
     pub(crate) async fn accept_tls(&self, stream: AcceptedStream) -> Result<SecuredConnection, HandshakeError> {
         let changes = self.tls.changes();
+        let trust = self.tls.federation_trust();
         let acceptor = TlsAcceptor::from(self.config().map_err(HandshakeError::NotConfigured)?);
         let accepting = timeout(self.timeout, acceptor.accept(stream).into_fallible());
         let stream = match accepting.await.map_err(|_| HandshakeError::TimedOut)? {
@@ -123,7 +127,14 @@ impl AcceptorTls {
         let (_, session) = stream.get_ref();
         let identity = session.peer_certificates().and_then(|it| self.client_auth.verified_identity(it, &self.tls));
         let is_reverse = session.alpn_protocol() == Some(ALPN_REVERSE);
-        Ok(SecuredConnection { stream: Box::new(stream), identity, is_reverse, certificate_changes: changes })
+        let withdrawal = identity.as_ref().and_then(|peer| trust.withdrawal_of(&peer.datacenter, &self.tls));
+        Ok(SecuredConnection {
+            stream: Box::new(stream),
+            identity,
+            is_reverse,
+            certificate_changes: changes,
+            withdrawal,
+        })
     }
 
     /// Returns the rustls configuration for the active certificates, cached until they change.
@@ -251,7 +262,7 @@ pub(crate) async fn connect_tls<S: IoStream>(
 fn client_config(node_tls: &NodeTls, expected: Option<DatacenterName>, alpn: &[u8]) -> Result<ClientConfig, CallError> {
     let tls = &node_tls.credentials;
     let material = tls.material();
-    if material.authorities.is_empty() {
+    if material.authorities.is_empty() && !node_tls.is_unverified {
         let reason = "no CA is configured to verify the peer's certificate: set ca_file";
         return Err(CallError::Refused(reason.to_owned()));
     }
@@ -262,7 +273,8 @@ fn client_config(node_tls: &NodeTls, expected: Option<DatacenterName>, alpn: &[u
         return Err(CallError::NotSent(reason.to_owned()));
     }
 
-    let judge = CertificateVerifier::new(expected, tls, material);
+    let mut judge = CertificateVerifier::new(expected, tls, material);
+    judge.accepts_any_server = node_tls.is_unverified;
     let builder = ClientConfig::builder_with_provider(Arc::clone(tls.provider()))
         .with_protocol_versions(tls.min_version().rustls_versions())
         .map_err(|error| CallError::Refused(error.to_string()))?

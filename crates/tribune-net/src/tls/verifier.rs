@@ -100,21 +100,32 @@ pub(crate) struct CertificateVerifier<W> {
     tls: TlsCredentials,
     /// The subjects of the trusted CAs, sent as hints to clients that have several certificates.
     ca_subjects: Vec<DistinguishedName>,
+    /// Whether any server certificate is accepted. See [`NodeClient::unverified`](crate::NodeClient::unverified).
+    pub(crate) accepts_any_server: bool,
 }
 
 impl<W> CertificateVerifier<W> {
     pub(crate) fn new(wanted: W, tls: &TlsCredentials, material: Arc<CertificateMaterial>) -> Self {
         let hints = material.roots(SystemTime::now()).subjects();
-        Self { policy: wanted, material, tls: tls.clone(), ca_subjects: hints }
+        Self { policy: wanted, material, tls: tls.clone(), ca_subjects: hints, accepts_any_server: false }
     }
 
-    fn roots(&self, now: UnixTime) -> Result<Arc<RootCertStore>, Error> {
+    /// Returns the CAs that may have issued a certificate, which depends on the datacenters that it names.
+    fn roots(&self, certificate: &[u8], now: UnixTime) -> Result<Arc<RootCertStore>, Error> {
         let now = system_time(now);
-        let roots = self.material.roots(now);
+        let mut roots = self.material.roots(now);
         if roots.is_empty() {
             return Err(rejection_error(self.material.explain_no_roots(now).to_owned()));
         }
-        Ok(Arc::new(roots))
+
+        let claims = identity::certificate_claims(certificate, self.tls.domain());
+        if self.tls.rules().is_some_and(|rules| rules.has_own_ca && rules.is_foreign(&claims)) {
+            roots = RootCertStore::empty();
+        }
+        if let Some(identity) = identity::single_identity(claims, None) {
+            self.tls.federation_trust().add_roots_of(&identity.datacenter, &mut roots);
+        }
+        if roots.is_empty() { Err(CertificateError::UnknownIssuer.into()) } else { Ok(Arc::new(roots)) }
     }
 
     /// Verifies a certificate's chain, validity period and key usage for server authentication.
@@ -126,7 +137,7 @@ impl<W> CertificateVerifier<W> {
     ) -> Result<(), Error> {
         let certificate = ParsedCertificate::try_from(end_entity)?;
         let algorithms = self.provider().signature_verification_algorithms.all;
-        let roots = self.roots(now)?;
+        let roots = self.roots(end_entity, now)?;
         let verified = rustls::client::verify_server_cert_signed_by_trust_anchor(
             &certificate,
             &roots,
@@ -169,6 +180,9 @@ impl ServerCertVerifier for CertificateVerifier<Option<DatacenterName>> {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        if self.accepts_any_server {
+            return Ok(ServerCertVerified::assertion());
+        }
         self.verify_server_chain(end_entity, intermediates, now)?;
         if let Some(datacenter) = &self.policy {
             let is_it = |claim: &PeerIdentity| {
@@ -216,6 +230,7 @@ impl ClientCertVerifier for CertificateVerifier<ClientAuth> {
             ClientAuth::Optional => false,
             // Admit agents without a certificate, so that they can request one.
             ClientAuth::Node(_) => !self.tls.rules().is_some_and(|rules| rules.issues_certificates),
+            ClientAuth::Server(_) => !self.tls.federation_trust().expects_enrollment(),
             _ => true,
         }
     }
@@ -275,7 +290,8 @@ impl CertificateVerifier<ClientAuth> {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        let chain = WebPkiClientVerifier::builder_with_provider(self.roots(now)?, Arc::clone(self.provider()));
+        let chain =
+            WebPkiClientVerifier::builder_with_provider(self.roots(end_entity, now)?, Arc::clone(self.provider()));
         let chain = chain.build().map_err(|error| rejection_error(error.to_string()))?;
         let verified = chain.verify_client_cert(end_entity, intermediates, now).map(drop);
         let verified =

@@ -10,7 +10,13 @@ use crate::node::{Node, eventually, fetch};
 use crate::pki::{self, CustomCertificate, ca_params, dc, root};
 
 fn rules() -> DatacenterRules {
-    DatacenterRules { datacenter: dc("dc1"), issues_certificates: false, awaits_certificate: false, host_role: None }
+    DatacenterRules {
+        datacenter: dc("dc1"),
+        issues_certificates: false,
+        awaits_certificate: false,
+        has_own_ca: false,
+        host_role: None,
+    }
 }
 
 fn issuing_server(ca: &tribune_net::ca::CertificateAndKey) -> TlsCredentials {

@@ -12,6 +12,7 @@ mod cancellation;
 mod certificates;
 mod datacenter_rules;
 mod dialer;
+mod federation_trust;
 mod invalid_peers;
 mod long_poll;
 mod quiet_connections;

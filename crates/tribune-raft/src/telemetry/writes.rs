@@ -90,7 +90,7 @@ fn acl_write_time(change: &AclChange) -> Option<Histogram> {
         (AclKey::AuthMethod(_), true) => histogram!("acl.authmethod.delete"),
         (AclKey::BindingRule(_), false) => histogram!("acl.bindingrule.upsert"),
         (AclKey::BindingRule(_), true) => histogram!("acl.bindingrule.delete"),
-        (AclKey::Admission(_), _) => return None,
+        (AclKey::Admission(_) | AclKey::Invitation(_), _) => return None,
     })
 }
 

@@ -123,6 +123,10 @@ node_calls! {
     /// Checks whether a token has `agent:write` on a node, so that an agent without a certificate can be given one.
     AgentAccess: "/rpc/agent-access", NODES_AND_UNCERTIFIED, Read, KIB;
 
+    /// Returns the datacenter's CA certificates. The WAN port serves it too, to callers without a certificate.
+    Authorities: "/rpc/authorities", NODES_AND_UNCERTIFIED, Read, KIB;
+    /// Redeems an invitation. The WAN port serves it too, to callers without a certificate.
+    Enroll: "/rpc/enroll", NODES_AND_UNCERTIFIED, Read, 32 * KIB;
     /// Requests a server's vote to bootstrap the datacenter.
     BootstrapVote: "/rpc/bootstrap-vote", SERVERS, Write, MIB;
     /// Returns the CA for the HTTPS certificates of client agents.

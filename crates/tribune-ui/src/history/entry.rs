@@ -7,6 +7,7 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
 use tribune_api::history::{AuthorBody, PastChangeBody};
+use tribune_api::invitation::describe_invitation_change;
 
 use crate::components::{Condition, shortened};
 use crate::difference::difference;
@@ -156,6 +157,7 @@ impl ChangeEntry {
                 " " (self.what) " on " (node())
                 @if !self.reason.is_empty() { ": " (self.reason) }
             },
+            "acl" if self.object == "invitation" => self.invitation_sentence(),
             "acl" | "config" => self.object_sentence(request),
             "leader" if self.node.is_empty() => html! { "A leader was elected" },
             "leader" => html! { (node()) " became leader" },
@@ -177,6 +179,13 @@ impl ChangeEntry {
             "freed" => "unlocked",
             other => other,
         }
+    }
+
+    fn invitation_sentence(&self) -> Markup {
+        let described = self.value.as_deref().and_then(describe_invitation_change);
+        let action = described.as_deref().unwrap_or(self.action());
+        let short_id = self.object_id.get(..8).unwrap_or(&self.object_id);
+        html! { "Invitation " strong title=(self.object_id) { (short_id) } " was " (action) }
     }
 
     fn object_sentence(&self, request: &PageRequest) -> Markup {

@@ -4,7 +4,6 @@ mod agent_token;
 mod auth_method;
 mod binding_rule;
 mod bootstrap;
-mod datacenter;
 mod grants;
 mod lint;
 mod object;
@@ -31,8 +30,6 @@ pub(super) enum AclCommand {
     #[command(subcommand)]
     BindingRule(binding_rule::AclBindingRuleCommand),
     Bootstrap(bootstrap::AclBootstrapArguments),
-    #[command(subcommand)]
-    Datacenter(datacenter::AclDatacenterCommand),
     Lint(lint::AclLintArguments),
     #[command(subcommand)]
     Policy(policy::AclPolicyCommand),
@@ -53,7 +50,6 @@ pub(super) fn run(command: &AclCommand) -> CommandResult {
         AclCommand::AuthMethod(command) => auth_method::run(command),
         AclCommand::BindingRule(command) => binding_rule::run(command),
         AclCommand::Bootstrap(arguments) => bootstrap::run(arguments),
-        AclCommand::Datacenter(command) => datacenter::run(command),
         AclCommand::Lint(arguments) => lint::run(arguments),
         AclCommand::Policy(command) => policy::run(command),
         AclCommand::Role(command) => role::run(command),

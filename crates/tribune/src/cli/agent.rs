@@ -15,11 +15,13 @@ use tracing::{error, info, warn};
 use tribune_agent::config::ConfigSources;
 use tribune_agent::config::settings::Settings;
 use tribune_agent::data_dir::{RejectedDataDir, check_format, create_directory};
+use tribune_agent::enrollment::{MANAGEMENT_TOKEN_FILE, RedemptionError, awaited_enrollment};
 use tribune_agent::logging::{LogHandle, LoggingThread};
 use tribune_agent::runtimes::Runtimes;
 use tribune_agent::telemetry;
 use tribune_agent::{Daemon, DaemonExit, LEAVE_TIME_MAX};
 
+use super::connection::block_on;
 use super::output::CommandResult;
 use crate::signals::HandledSignals;
 
@@ -41,6 +43,11 @@ pub(super) fn run(arguments: AgentArguments) -> CommandResult {
         return init::supervise_agent();
     }
     let sources = arguments.0;
+    if let Err(error) = enroll(&sources) {
+        eprintln!("==> {error:#}");
+        let may_pass = error.downcast_ref().is_some_and(RedemptionError::may_pass);
+        return Ok(if may_pass { ExitCode::FAILURE } else { ExitCode::from(EXIT_CONFIG) });
+    }
     let PreparedAgent { settings, log, thread, pid_file } = match prepare(&sources) {
         Ok(prepared) => prepared,
         Err(refused) => {
@@ -54,6 +61,16 @@ pub(super) fn run(arguments: AgentArguments) -> CommandResult {
     runtimes.shut_down();
     drop(pid_file);
     code
+}
+
+/// Redeems the configured invitation, unless this host has joined before.
+fn enroll(sources: &ConfigSources) -> anyhow::Result<()> {
+    let Some((setup, code)) = awaited_enrollment(sources) else { return Ok(()) };
+    println!("==> Joining datacenter {} as a {}...", code.datacenter, code.role);
+    if block_on(Box::pin(setup.join(&code, false)))?.has_management_token {
+        println!("==> The management token is in {}", setup.config_dir.join(MANAGEMENT_TOKEN_FILE).display());
+    }
+    Ok(())
 }
 
 /// The resources set up before the daemon starts.

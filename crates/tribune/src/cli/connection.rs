@@ -6,14 +6,19 @@ use std::pin::Pin;
 
 use anyhow::Context;
 use serde::de::DeserializeOwned;
+use tribune_agent::enrollment::{CA_CERTIFICATE_FILE, MANAGEMENT_TOKEN_FILE};
 use tribune_client::circuit_breaker::BreakerThresholds;
 use tribune_client::{AgentAddress, ApiQuery, ApiQueryResponse, Client, ClientTls, Config, Error, SecretString, retry};
 use tribune_core::parse_bool;
 
+use super::host_setup::CONFIG_DIR;
 use super::output::{OutputFormat, request_failed};
 
+/// The HTTPS address that `tribune init` configures.
+const LOCAL_HTTPS_ADDRESS: &str = "https://127.0.0.1:8501";
+
 /// Flags of every command that sends requests to an agent.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "HTTP API Options")]
 pub(super) struct ConnectionArguments {
     /// Address and port of the agent: host:port, http://…, https://… or unix:///path/to/socket.
@@ -103,6 +108,27 @@ impl ScopeArguments {
 }
 
 impl ConnectionArguments {
+    /// Falls back to this host's management token, if it is readable. It is never sent to an address that was chosen,
+    /// and only over HTTPS, because any local user could listen on the port of an agent that is not running.
+    pub(super) fn or_management_token(&self) -> Self {
+        self.or_token_in(Path::new(CONFIG_DIR))
+    }
+
+    fn or_token_in(&self, config_dir: &Path) -> Self {
+        let file = config_dir.join(MANAGEMENT_TOKEN_FILE);
+        let is_unset = |value: &Option<String>| value.as_deref().is_none_or(str::is_empty);
+        let has_no_token = is_unset(&self.token) && non_empty_path(self.token_file.as_ref()).is_none();
+        if !has_no_token || !is_unset(&self.http_addr) || std::fs::File::open(&file).is_err() {
+            return self.clone();
+        }
+        Self {
+            http_addr: Some(LOCAL_HTTPS_ADDRESS.to_owned()),
+            token_file: Some(file),
+            ca_file: Some(config_dir.join(CA_CERTIFICATE_FILE)),
+            ..self.clone()
+        }
+    }
+
     /// Runs a query against the agent. `failure` prefixes any error.
     pub(super) fn query<T: DeserializeOwned>(&self, failure: &str, query: ApiQuery<T>) -> anyhow::Result<T> {
         self.send(failure, async |client| Ok(client.query(&query).await?.value))
@@ -284,6 +310,20 @@ mod tests {
         assert_eq!(connection.read_token().unwrap(), Some(SecretString::new("direct")));
         std::fs::remove_file(&file).unwrap();
         assert!(connection.read_token().unwrap_err().to_string().contains("Error loading token file"));
+    }
+
+    #[test]
+    fn the_management_token_is_used_only_without_a_token_and_an_address() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("management.token");
+        let token_of = |connection: ConnectionArguments| connection.or_token_in(directory.path()).read_token().unwrap();
+        assert_eq!(token_of(connection()), None);
+        std::fs::write(&file, "root\n").unwrap();
+        assert_eq!(token_of(connection()), Some(SecretString::new("root")));
+        assert_eq!(connection().or_token_in(directory.path()).http_addr.as_deref(), Some(LOCAL_HTTPS_ADDRESS));
+        assert_eq!(token_of(ConnectionArguments { http_addr: Some("h:1".into()), ..connection() }), None);
+        let own = ConnectionArguments { token: Some("own".into()), ..connection() };
+        assert_eq!(token_of(own), Some(SecretString::new("own")));
     }
 
     #[test]

@@ -1,9 +1,9 @@
-//! `tribune federation`: shows the datacenters, and removes, admits, restricts or promotes one.
+//! `tribune federation`: shows the datacenters, and removes, admits, withdraws, restricts or promotes one.
 
 pub(super) mod table;
 
 use jiff::Timestamp;
-use tribune_client::federation::{self, FederationBody};
+use tribune_client::federation::{self, AdmitOutcomeBody, FederationBody};
 use tribune_client::{Client, Error};
 
 use super::connection::{ConnectionArguments, block_on, in_datacenter};
@@ -29,8 +29,10 @@ pub(super) struct FederationArguments {
 
 #[derive(Debug, clap::Subcommand)]
 enum FederationCommand {
-    /// Lifts the ban on a removed datacenter, and for one hour lets a rebuilt cluster take over its name. In a
-    /// datacenter with tokens of its own, admitting the primary replaces them with the primary's.
+    /// Lets a datacenter take part: lifts its ban and, in the primary, lets it replicate ACLs and receive tokens.
+    ///
+    /// It need not have joined yet. If it has joined and is not running, a rebuilt cluster may take over its name for
+    /// one hour. In a datacenter with tokens of its own, admitting the primary replaces them with the primary's.
     Admit(FederationAdmitArguments),
     /// Promotes a datacenter to primary, using its replica of the ACL data. Run it against an agent of that datacenter.
     /// The promotion overrides primary_datacenter, and needs no restart.
@@ -43,6 +45,11 @@ enum FederationCommand {
     Restrict(FederationPatternArguments),
     /// Lifts a restriction in the whole federation.
     Unrestrict(FederationPatternArguments),
+    /// Stops sending ACLs and tokens to a datacenter, without banning its name.
+    ///
+    /// It keeps the data already replicated. A datacenter that joined by invitation also loses the trust in its CA, and
+    /// then needs a new invitation. For a datacenter with a replication token, delete that token instead.
+    Withdraw(FederationMemberArguments),
 }
 
 #[derive(Debug, clap::Args)]
@@ -89,6 +96,7 @@ pub(super) fn run(arguments: &FederationArguments) -> CommandResult {
         Some(FederationCommand::Remove(arguments)) => remove(arguments),
         Some(FederationCommand::Restrict(arguments)) => restrict(arguments),
         Some(FederationCommand::Unrestrict(arguments)) => unrestrict(arguments),
+        Some(FederationCommand::Withdraw(arguments)) => withdraw(arguments),
     }
 }
 
@@ -131,15 +139,39 @@ fn describe(body: &FederationBody, now: Timestamp) -> String {
 fn admit(arguments: &FederationAdmitArguments) -> CommandResult {
     let FederationMemberArguments { name, connection } = &arguments.member;
     let failure = format!("Failed to admit datacenter {name}");
-    connection.send(&failure, async |client| client.admit_to_federation(name, arguments.replace_acls).await)?;
-    let acls = match arguments.replace_acls {
-        true => "If it is the primary, its policies and global tokens replace those in this datacenter.",
-        false => "If it is the primary and this datacenter has tokens of its own, the primary's replace them.",
-    };
-    succeed_with(format!(
-        "Datacenter {name} is admitted: any ban is lifted, and for one hour a rebuilt cluster may take over the \
-         name.\n{acls}\n"
-    ))
+    let outcome =
+        connection.send(&failure, async |client| client.admit_to_federation(name, arguments.replace_acls).await)?;
+    succeed_with(describe_name(name, &outcome) + &describe_acls(name, &outcome, arguments.replace_acls))
+}
+
+/// Describes the effect of an admission on the datacenter's name.
+fn describe_name(name: &str, outcome: &AdmitOutcomeBody) -> String {
+    match outcome.takeover_allowed {
+        true => format!("Any ban on {name} is lifted, and for one hour a rebuilt cluster may take over the name.\n"),
+        false => format!("{name} is not banned. To replace a running cluster, stop it and run this command again.\n"),
+    }
+}
+
+/// Describes the effect of an admission on ACLs, or where to admit the datacenter to them.
+fn describe_acls(name: &str, outcome: &AdmitOutcomeBody, replaces_acls: bool) -> String {
+    let primary = &outcome.primary;
+    if outcome.acl_admitted {
+        format!("{name} is admitted: it may replicate ACLs and receive tokens, unless it is restricted.\n")
+    } else if primary.is_empty() {
+        String::new()
+    } else if !primary.eq_ignore_ascii_case(name) {
+        format!("ACL admission happens in the primary: for that, run tribune federation admit {name} in {primary}.\n")
+    } else if replaces_acls {
+        "Its policies and global tokens replace those in this datacenter.\n".to_owned()
+    } else {
+        "If this datacenter has tokens of its own, the primary's replace them.\n".to_owned()
+    }
+}
+
+fn withdraw(FederationMemberArguments { name, connection }: &FederationMemberArguments) -> CommandResult {
+    let failure = format!("Failed to withdraw the admission of datacenter {name}");
+    connection.send(&failure, async |client| client.withdraw_admission(name).await)?;
+    succeed_with(format!("Datacenter {name} is no longer admitted.\n"))
 }
 
 fn promote(arguments: &FederationPrimaryArguments) -> CommandResult {
@@ -180,6 +212,20 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn an_admission_in_a_secondary_points_to_the_primary() {
+        let outcome = |acl_admitted, primary: &str| AdmitOutcomeBody {
+            takeover_allowed: true,
+            acl_admitted,
+            primary: primary.into(),
+        };
+        let text = describe_acls("dc3", &outcome(false, "dc1"), false);
+        assert!(text.ends_with("run tribune federation admit dc3 in dc1.\n"), "{text}");
+        assert!(describe_acls("DC1", &outcome(false, "dc1"), false).starts_with("If this datacenter has tokens"));
+        assert!(describe_acls("dc3", &outcome(true, "dc1"), false).starts_with("dc3 is admitted"));
+        assert_eq!(describe_acls("dc3", &outcome(false, ""), false), "");
+    }
 
     #[test]
     fn the_table_is_followed_by_the_problems() {

@@ -1,16 +1,40 @@
-//! `tribune join`: joins the agent to a gossip pool.
+//! `tribune join`: sets this host up from an invitation, or joins a running agent to other members.
 
-use anyhow::bail;
+mod address;
+
+use std::io::{IsTerminal as _, Read as _};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail, ensure};
+use tribune_agent::config::INVITATION_VARIABLE;
+use tribune_api::invitation::InvitationCode;
+use tribune_core::acl::InvitedRole;
 
 use super::connection::{ConnectionArguments, block_on};
-use super::output::{CommandResult, request_failed, succeed_with};
+use super::host_setup::HostArguments;
+use super::init::NEXT_STEPS;
+use super::output::{CommandResult, print};
 
-/// Joins the agent to another agent's datacenter, or with -wan joins a server to other datacenters.
+/// Maximum size of an invitation file, far more than any invitation has.
+const FILE_BYTES_MAX: u64 = 64 << 10;
+
+/// Sets up this host from an invitation, or joins a running agent to other members by their addresses.
+///
+/// With an invitation from `tribune invite`, writes the configuration and starts the packaged service. It is safe to
+/// repeat. With -wan, the host becomes the first server of the invited datacenter.
 #[derive(Debug, clap::Args)]
 pub(super) struct JoinArguments {
-    /// Joins the federation through servers in other datacenters.
+    /// Joins the federation of datacenters.
     #[arg(long)]
     wan: bool,
+    /// File with the invitation, or - for standard input. Defaults to the invitation in TRIBUNE_INVITATION.
+    #[arg(long, value_name = "FILE", conflicts_with = "addresses")]
+    invite_file: Option<PathBuf>,
+    /// Moves a client agent that has joined before to a datacenter with another CA, such as a rebuilt one.
+    #[arg(long, conflicts_with = "addresses")]
+    force: bool,
+    #[command(flatten)]
+    host: HostArguments,
     /// Addresses of members: host or host:port.
     #[arg(value_name = "ADDRESS")]
     addresses: Vec<String>,
@@ -19,24 +43,50 @@ pub(super) struct JoinArguments {
 }
 
 pub(super) fn run(arguments: &JoinArguments) -> CommandResult {
-    if arguments.addresses.is_empty() {
-        bail!("At least one address to join must be specified.");
+    if !arguments.addresses.is_empty() {
+        ensure!(arguments.host == HostArguments::default(), "The flags that set up a host need -invite-file.");
+        return address::run(&arguments.addresses, arguments.wan, &arguments.connection);
     }
-    let client = arguments.connection.build_client()?;
-    let joined = block_on(async {
-        let mut joined = 0;
-        for address in &arguments.addresses {
-            match client.join_pool(address, arguments.wan).await {
-                Ok(()) => joined += 1,
-                Err(error) => {
-                    eprintln!("{}", request_failed(&format!("Error joining address '{address}'"), &error))
-                }
-            }
+    let text = match (&arguments.invite_file, std::env::var(INVITATION_VARIABLE)) {
+        (Some(file), _) => read_invitation(file).with_context(|| format!("cannot read {}", file.display()))?,
+        (None, Ok(text)) if !text.is_empty() => text,
+        (None, _) => bail!("At least one address to join must be specified, or an invitation with -invite-file."),
+    };
+    join_by_invitation(arguments, &InvitationCode::parse(&text)?)
+}
+
+fn join_by_invitation(arguments: &JoinArguments, code: &InvitationCode) -> CommandResult {
+    let role = &code.role;
+    match (matches!(role, InvitedRole::Datacenter { .. }), arguments.wan) {
+        (true, false) => bail!("this invitation is for a {role}: add -wan to make this host its first server"),
+        (false, true) => bail!("this invitation is for a {role} of datacenter {}: omit -wan", code.datacenter),
+        _ => {}
+    }
+
+    let setup = arguments.host.to_setup()?;
+    eprintln!("Contacting datacenter {}...", code.datacenter);
+    let outcome = block_on(Box::pin(setup.join(code, arguments.force)))?;
+    let node = &outcome.settings.identity.name;
+    let verb = if outcome.is_new { "has joined" } else { "has already joined" };
+    print(match role {
+        InvitedRole::Datacenter { name, .. } => format!("Datacenter {name} {verb} {}.\n", code.datacenter),
+        InvitedRole::Client | InvitedRole::Server => {
+            format!("{node} {verb} datacenter {} as a {role}.\n", code.datacenter)
         }
-        Ok(joined)
     })?;
-    if joined == 0 {
-        bail!("Failed to join any nodes.");
+    arguments.host.finish(&setup, &outcome, if outcome.has_management_token { NEXT_STEPS } else { "" })
+}
+
+fn read_invitation(file: &Path) -> std::io::Result<String> {
+    let stdin = std::io::stdin();
+    let mut text = String::new();
+    if file != Path::new("-") {
+        std::fs::File::open(file)?.take(FILE_BYTES_MAX).read_to_string(&mut text)?;
+    } else if stdin.is_terminal() {
+        eprint!("Paste the invitation: ");
+        stdin.read_line(&mut text)?;
+    } else {
+        stdin.take(FILE_BYTES_MAX).read_to_string(&mut text)?;
     }
-    succeed_with(format!("Successfully joined cluster by contacting {joined} nodes.\n"))
+    Ok(text)
 }

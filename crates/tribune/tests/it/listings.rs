@@ -52,7 +52,6 @@ fn listings_print_json() {
         ("config list -kind=sameness-group", "", json!([])),
         ("maint", "", json!([{"Node": "alpha", "ServiceID": "", "Reason": "disk"}])),
         ("acl status", "/DefaultPolicy", json!("deny")),
-        ("acl datacenter list", "/0/Datacenter", json!("dc1")),
     ] {
         let output = node.run(&format!("{line} -format=json"));
         assert_eq!(output.code, 0, "{line}: {output:?}");

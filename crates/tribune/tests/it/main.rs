@@ -8,6 +8,7 @@ mod configurations;
 mod daemon;
 mod definitions;
 mod demo;
+mod invitations;
 mod listings;
 mod p521;
 mod secured_dns;

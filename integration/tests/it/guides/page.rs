@@ -16,9 +16,11 @@
 //! | `interrupt NAME` | First stops that block. The text since the previous block must ask for Ctrl-C. |
 //! | `assert NAME` | Then calls a function of `pages/PAGE.sh`, which can use only what `read-only.sh` allows. |
 //! | `await NAME` | The same, repeated until it passes or the deadline expires. |
+//! | `example` | The block registers the example, and does not count toward the shortest path. |
 //! | `skip REASON` | Does not run the block. |
 //!
 //! `<!-- test: optional section -->` marks the blocks up to the next heading as ones that a reader may leave out.
+//! `<!-- test: end of the shortest path -->` follows the blocks of a page that `shortest_path.rs` counts.
 //! Variables and the working directory last until the end of the page.
 //!
 //! Only blocks that a reader sees can change anything. A comment has one line and no commands, and the function
@@ -41,6 +43,8 @@ pub(crate) struct Step {
     /// The name of each assertion, and whether it is repeated.
     pub(crate) assertions: Vec<(String, bool)>,
     pub(crate) is_optional: bool,
+    pub(crate) is_example: bool,
+    pub(crate) is_past_shortest_path: bool,
 }
 
 /// Returns the steps of a page of `docs/`. Panics on a shell block without a comment and on a malformed comment.
@@ -53,18 +57,21 @@ fn parse(text: &str) -> Result<Vec<Step>, (usize, &'static str)> {
     let mut lines = (1..).zip(text.lines());
     let mut steps = Vec::new();
     let mut is_optional = false;
+    let mut is_past_shortest_path = false;
     let mut asks_for_interrupt = false;
     while let Some((number, line)) = lines.next() {
         let require = |condition: bool, reason: &'static str| condition.then_some(()).ok_or((number, reason));
         if line == "<!-- test: optional section -->" {
             is_optional = true;
+        } else if line == "<!-- test: end of the shortest path -->" {
+            is_past_shortest_path = true;
         } else if let Some(options) = line.strip_prefix("<!-- test: ").and_then(|rest| rest.strip_suffix(" -->")) {
             require(lines.next() == Some((number + 1, "```sh")), "expected a shell block")?;
             let script = take_block(&mut lines);
             if !options.starts_with("skip ") {
                 let step = parse_options(options).ok_or((number, "invalid options"))?;
                 require(step.interrupt.is_none() || asks_for_interrupt, "the text does not ask for Ctrl-C")?;
-                steps.push(Step { line: number, script, is_optional, ..step });
+                steps.push(Step { line: number, script, is_optional, is_past_shortest_path, ..step });
             }
             asks_for_interrupt = false;
         } else if let Some(language) = line.trim_start().strip_prefix("```") {
@@ -94,6 +101,7 @@ fn parse_options(options: &str) -> Option<Step> {
             ("on", hosts) => step.hosts.extend(hosts.split_whitespace().map(str::to_owned)),
             ("expect", text) if !text.is_empty() => step.expected.push(text.to_owned()),
             ("fails", "") => step.fails = true,
+            ("example", "") => step.is_example = true,
             ("retry", "") => step.retry = true,
             ("terminal", name) if is_name(name) => step.terminal = Some(name.to_owned()),
             ("interrupt", name) if is_name(name) => step.interrupt = Some(name.to_owned()),

@@ -4,11 +4,14 @@ set -Eeo pipefail
 # For assertions. `! command` would not stop a script, and would accept a command that was not run.
 fails() { if "$@"; then return 1; else [ $? -lt 126 ]; fi; }
 
-# For fixtures: starts an application that keeps writing new keys through the client agent.
+# For assertions: runs a command with the connection settings of dc2.
+in_dc2() { (. ~/tribune/dc2.env && "$@"); }
+
+# For fixtures: starts an application that keeps writing new keys with the given `kv put` command.
 start_writer() {
     : >~/acknowledged
     for ((n = 0; ; n++)); do
-        if tribune kv put -http-addr=https://10.0.1.21:8501 "load/$n" x; then echo "load/$n" >>~/acknowledged; fi
+        if "$@" "load/$n" x; then echo "load/$n" >>~/acknowledged; fi
         sleep 0.2
     done >/dev/null 2>"$LAB/logs.d/writer" &
 }
@@ -51,7 +54,7 @@ interrupt)
     while kill -0 -- "-$group" 2>/dev/null; do sleep 0.1; done
     ;;
 block)
-    unset -f fails start_writer no_write_is_lost
+    unset -f fails in_dc2 start_writer no_write_is_lost
     # Export all variables, so that they are saved for the next block.
     set -a
     eval "$3"

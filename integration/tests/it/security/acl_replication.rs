@@ -85,7 +85,7 @@ fn tribune(cluster: &TestCluster, agent: usize, words: &[&str]) -> String {
 
 #[test]
 #[ignore = "slow; run .ci/run"]
-fn a_certificate_alone_replicates_nothing_until_setup_admits_the_datacenter() {
+fn a_certificate_alone_replicates_nothing_until_the_datacenter_is_admitted() {
     if Program::under_test().is_consul() {
         return skip("Consul has no admission by name");
     }
@@ -103,19 +103,27 @@ fn a_certificate_alone_replicates_nothing_until_setup_admits_the_datacenter() {
     .unwrap();
     assert_eq!(stored_in(edge, &[MANAGEMENT, READER_POLICY, "global-management"]), [] as [PathBuf; 0]);
 
-    let advice = "tribune acl datacenter admit edge";
+    let advice = "tribune federation admit edge";
     let status = tribune(edge, 1, &["status"]);
     assert!(status.contains(advice), "{status}");
     eventually("the primary reports it too", LIMIT, || Ok(tribune(primary, 0, &["status"]).contains(advice))).unwrap();
     eventually("the refusal is logged", LIMIT, || Ok(edge.node(0).log().contains(advice))).unwrap();
 
-    let setup = tribune(edge, 1, &["acl", "setup", &format!("-agent={}", edge.http(0))]);
-    assert!(setup.contains("The catalog and DNS are complete."), "{setup}");
+    let refused = tribune(edge, 1, &["acl", "setup"]);
+    assert!(refused.contains(advice) && refused.ends_with("run this command again."), "{refused}");
+
+    let admitted = tribune(primary, 0, &["federation", "admit", "edge"]);
+    assert!(admitted.contains("edge is admitted") && !admitted.contains("take over"), "{admitted}");
+    let setup = tribune(edge, 1, &["acl", "setup"]);
+    assert_eq!(setup.matches("agent and DNS tokens set.").count(), 1, "{setup}");
+    let tokens = read(primary, 0, "/v1/acl/tokens", MANAGEMENT).text();
+    assert_eq!(tokens.matches("Agent of ").count(), 1, "only the addressed agent gets a token: {tokens}");
     wait_for_token(edge, READER, true);
     assert_eq!(stored_in(edge, &[MANAGEMENT, READER]), [] as [PathBuf; 0]);
-    assert_eq!(tribune(edge, 1, &["acl", "datacenter", "list"]), "dc1: by name edge: by name");
+    let admissions = read(edge, 1, "/v1/tribune/acl/datacenters", MANAGEMENT).json().unwrap();
+    assert_eq!(admissions, json!([{"Datacenter": "dc1"}, {"Datacenter": "edge"}]));
 
-    tribune(primary, 0, &["acl", "datacenter", "withdraw", "edge"]);
+    tribune(primary, 0, &["federation", "withdraw", "edge"]);
     wait_for_replication_error(edge, "not admitted");
     wait_for_token(edge, READER, true);
 }

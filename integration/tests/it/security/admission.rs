@@ -65,7 +65,7 @@ fn restoring_snapshot_without_acls_sends_no_token_to_unadmitted_datacenter() {
     wait_for_management_token(primary);
     assert!(!edge_receives_token_from(primary), "sent after the leader has recreated the token");
 
-    primary.send_until_ok(0, &with_management_token("PUT", "/v1/tribune/acl/datacenters/edge")).unwrap();
+    primary.send_until_ok(0, &with_management_token("PUT", "/v1/tribune/datacenters/edge/admit")).unwrap();
     assert!(edge_receives_token_from(primary), "withheld from an admitted datacenter");
 }
 

@@ -71,7 +71,6 @@ fn neither_a_first_join_nor_an_empty_primary_erases_tokens() {
     step("admit the primary", || dc2.run("federation admit dc1"));
     wait("dc2 replicates", || dc2.accepts(&global));
 
-    // The admission above would let the new cluster take the name at once, which is the harder case for the replica.
     step("rebuild the primary with an empty disk", || lab.dc_mut(0).rebuild());
     hold("the replica stays in effect", 8, || dc2.accepts(&global));
     step("admit the new cluster", || dc2.run("federation admit dc1"));

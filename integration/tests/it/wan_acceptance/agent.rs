@@ -47,6 +47,11 @@ impl Agent {
         Self { http: cluster.http(number), name: cluster.name(number), dns, token: None }
     }
 
+    /// Returns a client of an agent that is not part of a test cluster.
+    pub(crate) fn at(name: &str, http: SocketAddr, dns: SocketAddr, token: Option<String>) -> Self {
+        Self { http, name: name.to_owned(), dns: DnsProbe::new(dns), token }
+    }
+
     /// Returns a client that sends this token over HTTP instead of relying on the agent's default token.
     pub(crate) fn using(&self, token: &Token) -> Self {
         Self { token: Some(token.secret.clone()), ..self.clone() }

@@ -106,11 +106,10 @@ readinessProbe:
 {{ .Values.gossip.existingSecret | default (print .Release.Name "-gossip") }}
 {{- end }}
 
-{{/* Empty without ACLs, and in a secondary datacenter that was not given a token. */}}
+{{/* Empty without ACLs. */}}
 {{- define "tribune.aclSecret" -}}
 {{- if .Values.acl.enabled }}
-{{- $primary := eq (include "tribune.primary" .) .Values.datacenter }}
-{{- .Values.acl.existingSecret | default (ternary (print .Release.Name "-acl") "" $primary) }}
+{{- .Values.acl.existingSecret | default (print .Release.Name "-acl") }}
 {{- end }}
 {{- end }}
 

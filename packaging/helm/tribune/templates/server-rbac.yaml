@@ -1,6 +1,6 @@
 {{- if .Values.server.enabled }}
 {{- $server := list . "server" }}
-{{- $secrets := list (include "tribune.gossipSecret" .) }}
+{{- $secrets := list (include "tribune.gossipSecret" .) .Values.wan.invitationSecret }}
 {{- if not .Values.tls.existingSecret }}
 {{- $secrets = append $secrets (include "tribune.caSecret" .) }}
 {{- end }}

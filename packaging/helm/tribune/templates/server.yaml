@@ -55,8 +55,8 @@ spec:
             - -datacenter={{ .Values.datacenter }}
             - -domain={{ .Values.domain }}
             - -service-addr={{ .Release.Name }}.{{ .Release.Namespace }}.svc:8500
-            {{- if ne (include "tribune.primary" .) .Values.datacenter }}
-            - -secondary
+            {{- with .Values.wan.invitationSecret }}
+            - -invitation-secret={{ . }}
             {{- end }}
             {{- if not .Values.tls.existingSecret }}
             - -ca-secret={{ include "tribune.caSecret" . }}
@@ -69,9 +69,7 @@ spec:
             - -existing={{ . }}
             {{- end }}
             {{- if .Values.acl.enabled }}
-            {{- with include "tribune.aclSecret" . }}
-            - -acl-secret={{ . }}
-            {{- end }}
+            - -acl-secret={{ include "tribune.aclSecret" . }}
             {{- with .Values.acl.existingSecret }}
             - -existing={{ . }}
             {{- end }}

@@ -21,8 +21,25 @@
     {{- fail "wan.enabled requires server.enabled" }}
   {{- end }}
 {{- end }}
-{{- if and (not .wan.enabled) (or .wan.join .wan.address) }}
-  {{- fail "wan.join and wan.address require wan.enabled" }}
+{{- if and (not .wan.enabled) (or .wan.invitationSecret .wan.join .wan.address) }}
+  {{- fail "wan.invitationSecret, wan.join and wan.address require wan.enabled" }}
+{{- end }}
+{{- $secondary := ne (include "tribune.primary" $) .datacenter }}
+{{- $invite := printf "store the output of `tribune invite -datacenter=%s` in a Secret" .datacenter }}
+{{- if .wan.invitationSecret }}
+  {{- if not $secondary }}
+    {{- fail "wan.invitationSecret requires primaryDatacenter, the other datacenter that created the invitation" }}
+  {{- end }}
+  {{- if not .acl.enabled }}
+    {{- fail "wan.invitationSecret requires acl.enabled; without ACLs, use wan.join and tls.existingSecret" }}
+  {{- end }}
+  {{- if .wan.join }}
+    {{- fail "remove wan.join: the invitation in wan.invitationSecret has the addresses of the primary" }}
+  {{- end }}
+{{- else if and .server.enabled (or $secondary .wan.join) (not .tls.existingSecret) }}
+  {{- $problem := "no other datacenter trusts the CA that this release generates" }}
+  {{- $invitation := print $invite " and set wan.invitationSecret" }}
+  {{- fail (printf "%s: %s, or use wan.join with tls.existingSecret from a shared CA" $problem $invitation) }}
 {{- end }}
 {{- if and .wan.enabled (ne .wan.service.type "LoadBalancer") (not .wan.address) }}
   {{- fail "wan.address is required unless wan.service.type is LoadBalancer" }}

@@ -153,7 +153,8 @@ fn resolve_login(config: &mut Config) -> Option<LoginSettings> {
 }
 
 fn resolve_kubernetes(config: &mut Config, tokens: &AgentTokenSet) -> Option<KubernetesAclSettings> {
-    let description = "have the leader maintain the auth method `kubernetes`, its policies and the DNS token";
+    let description = "have the leader maintain the auth method `kubernetes`, its policy and the DNS token; a new \
+                       secondary also creates `acl.tokens.initial_management`, as a local token";
     let is_enabled = config.get("acl.kubernetes.enabled", false, description);
     let description = "`NAMESPACE/NAME` of the service account with which client agents log in";
     let agent_account = read_account(config, "acl.kubernetes.agent_account", description);

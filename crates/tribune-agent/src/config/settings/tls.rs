@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use tribune_core::DatacenterName;
-use tribune_net::{ClientAuth, DatacenterRules, HostRole, TlsCredentials, TlsFiles, TlsVersion};
+use tribune_net::{ClientAuth, DatacenterRules, HostRole, ISSUED_DAYS, TlsCredentials, TlsFiles, TlsVersion};
 
 use crate::config::{Config, ConfigType};
 
@@ -23,6 +23,13 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// Maximum combined number of entries in `auto_encrypt.dns_san` and `auto_encrypt.ip_san`.
 pub(crate) const CERTIFICATE_NAMES_MAX: usize = 64;
+
+/// The default and the bounds of `auto_encrypt.certificate_ttl`.
+pub(crate) const CERTIFICATE_TTL: Duration = Duration::from_secs(ISSUED_DAYS as u64 * 24 * 3600);
+const CERTIFICATE_TTL_MIN: Duration = Duration::from_secs(10);
+const CERTIFICATE_TTL_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+
+const BUILTIN_CA: &str = "auto_encrypt.builtin_ca";
 
 /// The TLS settings of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -44,6 +51,8 @@ pub struct TlsSettings {
     pub accepts_host_names: bool,
     /// Whether this server issues certificates to client agents that have none.
     pub issues_certificates: bool,
+    /// With `auto_encrypt.builtin_ca`, the lifetime of the certificates that this server signs for itself and others.
+    pub builtin_ca_ttl: Option<Duration>,
     /// Whether this client agent obtains its certificate from the servers.
     pub awaits_certificate: bool,
     /// Additional DNS names and addresses for the HTTPS certificate that servers issue.
@@ -65,7 +74,7 @@ impl TlsSettings {
             let shapes = purposes.map(|files| files.as_ref().map(shape));
             let awaits = (tls.awaits_certificate, tls.https_awaits_certificate, tls.requested_names.clone());
             let inside = (tls.accepts_host_names, tls.issues_certificates, tls.is_optional_for_rpc, awaits);
-            (shapes, tls.verify_incoming_rpc, tls.verify_incoming_https, inside)
+            (shapes, tls.builtin_ca_ttl, tls.verify_incoming_rpc, tls.verify_incoming_https, inside)
         };
         kind(self) == kind(other)
     }
@@ -84,6 +93,7 @@ impl TlsSettings {
             datacenter: datacenter.clone(),
             issues_certificates: self.issues_certificates,
             awaits_certificate: self.awaits_certificate,
+            has_own_ca: self.builtin_ca_ttl.is_some(),
             host_role: self.accepts_host_names.then_some(host_role),
         }
     }
@@ -102,6 +112,8 @@ struct ConfiguredTlsFiles {
     files: TlsFiles,
     /// The full path of the key that set each file, such as `tls.https.ca_file`.
     key_paths: BTreeMap<&'static str, String>,
+    /// Whether the built-in CA provides the certificate.
+    is_builtin: bool,
 }
 
 impl ConfiguredTlsFiles {
@@ -112,7 +124,7 @@ impl ConfiguredTlsFiles {
     /// Returns whether either half of a key pair is set. An incomplete pair has its own error and needs no further
     /// ones.
     fn has_certificate(&self) -> bool {
-        self.files.cert_file.is_some() || self.files.key_file.is_some()
+        self.is_builtin || self.files.cert_file.is_some() || self.files.key_file.is_some()
     }
 }
 
@@ -126,10 +138,12 @@ pub(super) struct TlsResolver<'a> {
 
 impl TlsResolver<'_> {
     pub(super) fn resolve(&mut self, serves_https: bool) -> TlsSettings {
-        let rpc_files = self.read_files("internal_rpc");
-        let https_files = self.read_files("https");
+        let mut rpc_files = self.read_files("internal_rpc");
+        let mut https_files = self.read_files("https");
+        let builtin_ca_ttl = self.resolve_builtin_ca(&mut rpc_files, &mut https_files);
         let [verify_outgoing, verify_names] = self.read_verify_outgoing(&rpc_files);
-        let accepts_host_names = !matches!(verify_names, Some((_, true))) && rpc_files.has_authority();
+        let accepts_host_names =
+            !matches!(verify_names, Some((_, true))) && rpc_files.has_authority() && !rpc_files.is_builtin;
         let files = self.load_files(&rpc_files);
         let is_same = rpc_files.files == https_files.files;
         let for_https = if is_same { files.clone() } else { self.load_files(&https_files) };
@@ -176,6 +190,7 @@ impl TlsResolver<'_> {
             verify_incoming_https,
             accepts_host_names,
             issues_certificates,
+            builtin_ca_ttl,
             awaits_certificate,
             requested_names: self.read_requested_names(),
             shows_certificate_to_checks,
@@ -222,12 +237,11 @@ impl TlsResolver<'_> {
         if !files.allows_tls12() {
             self.config.warn(&path, "lists no supported cipher suite, so only TLS 1.3 is enabled");
         }
-        ConfiguredTlsFiles { files, key_paths }
+        ConfiguredTlsFiles { files, key_paths, is_builtin: false }
     }
 
     fn read_requested_names(&mut self) -> Vec<String> {
-        let description =
-            "additional names or addresses in the HTTPS certificate that servers issue to this client agent";
+        let description = "additional names or addresses in the HTTPS certificate that servers issue to this agent";
         let [mut names, mut addresses] =
             ["auto_encrypt.dns_san", "auto_encrypt.ip_san"].map(|key| self.config.get(key, Vec::new(), description));
         addresses.retain(|address| !address.is_empty());
@@ -308,11 +322,48 @@ impl TlsResolver<'_> {
         })
     }
 
+    /// Returns the lifetime of the certificates of the built-in CA, if that is enabled, and marks the files that use it.
+    fn resolve_builtin_ca(&mut self, rpc: &mut ConfiguredTlsFiles, https: &mut ConfiguredTlsFiles) -> Option<Duration> {
+        const TTL: &str = "auto_encrypt.certificate_ttl";
+        let description = "sign and renew the certificates of this server and of client agents with the CA that \
+                           `tribune init` or `tribune join` has stored in the data directory";
+        let is_enabled = self.config.get(BUILTIN_CA, false, description);
+        let description = "lifetime of the certificates of `auto_encrypt.builtin_ca`, from 10s to 8760h";
+        let ttl = self.config.get(TTL, CERTIFICATE_TTL, description);
+        if !is_enabled {
+            if self.config.is_written(TTL) {
+                self.config.warn(TTL, &format!("has no effect without {BUILTIN_CA}: set it on the servers"));
+            }
+            return None;
+        }
+
+        if !(CERTIFICATE_TTL_MIN..=CERTIFICATE_TTL_MAX).contains(&ttl) {
+            self.config.refuse(TTL, "must be between 10s and 8760h");
+        }
+        if !self.is_server || self.config.is_dev || !rpc.has_authority() || rpc.has_certificate() {
+            self.config.refuse(BUILTIN_CA, "needs a server with data_dir and ca_file, and cert_file only in tls.https");
+        }
+        if self.config.peek("bootstrap") == Some(true) || self.config.peek::<usize>("bootstrap_expect") > Some(0) {
+            let reason = "excludes bootstrap and bootstrap_expect: `tribune init` has bootstrapped the datacenter";
+            self.config.refuse(BUILTIN_CA, reason);
+        }
+
+        rpc.is_builtin = true;
+        https.is_builtin = !https.has_certificate();
+        if https.is_builtin && !https.has_authority() {
+            https.files.ca_file.clone_from(&rpc.files.ca_file);
+            https.files.ca_path.clone_from(&rpc.files.ca_path);
+            https.key_paths.clone_from(&rpc.key_paths);
+        }
+        Some(ttl)
+    }
+
     /// Returns whether this server issues certificates, and whether this client agent obtains one from the servers.
     fn resolve_auto_encrypt(&mut self, named: &ConfiguredTlsFiles) -> (bool, bool) {
         let description = "issue certificates to client agents that have none; they need the gossip key and, with \
                            ACLs, node:write";
-        let issues = self.config.get("auto_encrypt.allow_tls", false, description) && self.is_server;
+        let issues =
+            self.config.get("auto_encrypt.allow_tls", false, description) && self.is_server || named.is_builtin;
         let description = "obtain and renew this client agent's certificate from the servers; only `ca_file` is needed";
         let awaits =
             self.config.get("auto_encrypt.tls", false, description) && !self.is_server && !named.has_certificate();
@@ -342,7 +393,9 @@ impl TlsResolver<'_> {
         let description = "name accepted in a service's certificate besides its host, with \
                            `enable_agent_tls_for_checks`; defaults to the node name";
         let server_name = self.config.get("server_name", String::new(), description);
-        if shows && !named.has_certificate() {
+        if shows && named.is_builtin {
+            self.config.refuse("enable_agent_tls_for_checks", &format!("is not supported with {BUILTIN_CA}"));
+        } else if shows && !named.has_certificate() {
             let reason = "needs a certificate: set cert_file and key_file";
             self.config.warn("enable_agent_tls_for_checks", reason);
         }

@@ -247,7 +247,7 @@ impl Federation {
     }
 
     async fn admit_by_name(&self) {
-        let admission = DatacenterAdmission { datacenter: dc("dc2"), token: None };
+        let admission = DatacenterAdmission::new(dc("dc2"), None);
         let writer = ReplicaAdmissionWriter(self.primary.replica.clone());
         writer.write_admission(AclChange::Admit { primary: dc("dc1"), admission }).await.unwrap();
     }

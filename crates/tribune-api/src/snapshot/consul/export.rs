@@ -240,7 +240,7 @@ impl StateWriter {
             AclObject::Token(token) => match foreign.secret_of(token) {
                 Some(secret) => (record_type::TOKEN, acl::write_token(token, secret, table)),
                 None => {
-                    let reason = "only the primary datacenter has their secrets";
+                    let reason = "Consul needs their secrets, and this datacenter stores only hashes of them";
                     return self.report.note(kind, Skipped, reason, token.accessor.as_str());
                 }
             },
@@ -249,6 +249,9 @@ impl StateWriter {
             AclObject::AuthMethod(method) => (record_type::AUTH_METHOD, acl::write_auth_method(method)),
             AclObject::BindingRule(rule) => (record_type::BINDING_RULE, acl::write_binding_rule(rule)),
             AclObject::Admission(_) => return,
+            AclObject::Invitation(invitation) => {
+                return self.report.note(kind, Skipped, "Consul has none", invitation.id.as_str());
+            }
         };
         self.put_counted(kind, record_type, value, object);
     }

@@ -412,6 +412,7 @@ pub(super) fn acl_kind(object: &AclObject) -> &'static str {
         AclObject::AuthMethod(_) => "Auth methods",
         AclObject::BindingRule(_) => "Binding rules",
         AclObject::Admission(_) => "Admissions of datacenters",
+        AclObject::Invitation(_) => "Invitations",
     }
 }
 

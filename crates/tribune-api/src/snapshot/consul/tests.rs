@@ -4,7 +4,10 @@
 //! UTF-8. Its tokens and its CA were never used elsewhere.
 
 use serde_json::{Value, json};
-use tribune_core::acl::{Access, DefaultPolicy, Resource, TokenSecret};
+use tribune_core::acl::{
+    Access, AclChange, AclId, AclObject, DefaultPolicy, Invitation, InvitedRole, Resource, SecretHash, TokenSecret,
+    node_token,
+};
 use tribune_core::state::{AccessScope, SnapshotRecord};
 use tribune_core::{
     Authority, Command, DatacenterName, Index, KvChange, KvEntry, KvKey, Session, SessionChange, SessionId, State,
@@ -293,6 +296,32 @@ fn skipped_records_are_losses_unless_servers_write_them_for_themselves() {
     let (_, report) = import(&from_json(&[30, 35, 12, 99].map(|record_type| (record_type, json!({}))))).unwrap();
     let kinds: Vec<_> = report.losses().map(|row| row.kind.as_str()).collect();
     assert_eq!(kinds, ["Peering records", "Intentions", "Other records"]);
+}
+
+#[test]
+fn an_export_reports_invitations_and_hashed_tokens() {
+    let secret = SecretHash::of(&TokenSecret::new("s3cret"));
+    let node = tribune_core::NodeName::new("web-1").unwrap();
+    let token = node_token(&node, &DatacenterName::new("dc1").unwrap(), secret, Timestamp(0));
+    let invitation = Invitation {
+        id: AclId::from_bytes([1; 16]),
+        secret,
+        role: InvitedRole::Client,
+        uses_max: 1,
+        uses: 0,
+        last_user: "".into(),
+        created: Timestamp(0),
+        expires: Timestamp(1),
+        is_revoked: false,
+    };
+    let mut state = State::default();
+    for (index, object) in [(1, AclObject::Token(token)), (2, AclObject::Invitation(invitation))] {
+        state.apply(Index(index), &Command::Acl(Box::new(AclChange::Put { object, is_new: true })));
+    }
+
+    let report = export_archive(&state, "dc1", &ForeignRecords::default(), Timestamp(0)).unwrap().report;
+    let losses: Vec<_> = report.losses().map(|row| (row.kind.as_str(), row.count)).collect();
+    assert_eq!(losses, [("ACL tokens", 1), ("Invitations", 1)]);
 }
 
 #[test]

@@ -5,6 +5,7 @@
 use std::fmt::Write;
 use std::time::Duration;
 
+use sha2::{Digest, Sha256};
 use smol_str::SmolStr;
 
 use super::AclTable;
@@ -20,6 +21,7 @@ impl AclObject {
             Self::Token(token) => ("token", token.accessor.as_str(), &token.description),
             Self::AuthMethod(method) => ("auth-method", &method.name, &method.name),
             Self::BindingRule(rule) => ("binding-rule", rule.id.as_str(), &rule.description),
+            Self::Invitation(invitation) => ("invitation", invitation.id.as_str(), invitation.id.as_str()),
             Self::Admission(admission) => ("admission", admission.datacenter.as_str(), admission.datacenter.as_str()),
         }
     }
@@ -64,7 +66,17 @@ impl AclTable {
                 text.add("auth method", &rule.auth_method).add("selector", &rule.selector);
                 text.add("bind type", rule.bind_type.as_str()).add("bind name", &rule.bind_name);
             }
+            AclObject::Invitation(invitation) => {
+                text.add("role", &invitation.role.to_string());
+                text.add_duration("lifetime", Some(invitation.expires.duration_since(invitation.created)));
+                text.add("uses", &format!("{} of {}", invitation.uses, invitation.uses_max));
+                text.add("last used by", &invitation.last_user);
+                text.add("revoked", if invitation.is_revoked { "yes" } else { "" });
+            }
             AclObject::Admission(admission) => {
+                for certificate in &admission.authorities {
+                    text.add("CA (SHA-256)", &format!("{:x}", Sha256::digest(certificate)));
+                }
                 text.add("token", admission.token.as_ref().map_or("", AclId::as_str));
             }
         }

@@ -25,7 +25,9 @@ impl State {
         name: &DatacenterName,
         acl_primary: Option<&DatacenterName>,
     ) -> DatacenterTrust {
-        if restrictions.covers(name) && acl_primary.is_none_or(|it| self.federation().primary(it) != name) {
+        let is_pending = |admission: &DatacenterAdmission| admission.restriction_version > restrictions.version(name);
+        let is_restricted = restrictions.covers(name) || self.acl.admission(name).is_some_and(is_pending);
+        if is_restricted && acl_primary.is_none_or(|it| self.federation().primary(it) != name) {
             DatacenterTrust::Restricted
         } else if self.is_admitted(name, acl_primary) {
             DatacenterTrust::Trusted
@@ -76,10 +78,11 @@ impl StateChange<'_> {
         if let Some(accessor) = admission.token.as_ref().filter(|accessor| acl.token(accessor).is_none()) {
             return Err(AclRefusal::Missing(AclKey::Token(accessor.clone())));
         }
-        if acl.admission(&admission.datacenter).is_none_or(|held| held.token.is_some()) {
-            self.put_acl_object(&AclObject::Admission(admission.clone()));
+        for admission in [admission.clone(), DatacenterAdmission::new(primary.clone(), None)] {
+            if self.state.acl.admission(&admission.datacenter).is_none_or(|held| held.token.is_some()) {
+                self.put_acl_object(&AclObject::Admission(admission));
+            }
         }
-        self.put_acl_object(&AclObject::Admission(DatacenterAdmission { datacenter: primary.clone(), token: None }));
         Ok(())
     }
 

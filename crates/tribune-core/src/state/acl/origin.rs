@@ -81,7 +81,10 @@ impl AclTable {
             AclObject::Policy(policy) => ![GLOBAL_MANAGEMENT, GLOBAL_READ_ONLY].contains(&policy.id),
             AclObject::Role(_) => true,
             AclObject::Token(_) => is_global_token(&object.value),
-            AclObject::AuthMethod(_) | AclObject::BindingRule(_) | AclObject::Admission(_) => false,
+            AclObject::AuthMethod(_)
+            | AclObject::BindingRule(_)
+            | AclObject::Invitation(_)
+            | AclObject::Admission(_) => false,
         })
     }
 }

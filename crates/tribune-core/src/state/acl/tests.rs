@@ -242,7 +242,7 @@ fn an_admission_by_token_ends_with_the_token() {
     let dc = |name| DatacenterName::new(name).unwrap();
     let admit = |name, token| AclChange::Admit {
         primary: dc("dc1"),
-        admission: crate::acl::DatacenterAdmission { datacenter: dc(name), token },
+        admission: crate::acl::DatacenterAdmission::new(dc(name), token),
     };
 
     let mut log = Log::default();

@@ -1,11 +1,11 @@
-//! `/v1/tribune/acl/datacenters`: the datacenters that may replicate ACLs from the primary.
+//! `/v1/tribune/acl/datacenters`: the datacenters that may replicate ACLs from the primary. They are admitted in
+//! `routes::federation`.
 
 use axum::Router;
-use axum::routing::{get, put};
+use axum::routing::{delete, get};
 use tribune_api::acl::AdmissionBody;
 use tribune_api::{ApiError, json};
-use tribune_core::Command;
-use tribune_core::acl::{AclChange, AclKey, DatacenterAdmission};
+use tribune_core::acl::AclKey;
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
@@ -17,7 +17,7 @@ use crate::server_context::ServerContext;
 pub(super) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new()
         .route("/v1/tribune/acl/datacenters", get(list_admissions))
-        .route("/v1/tribune/acl/datacenters/{*name}", put(admit_datacenter).delete(withdraw_admission))
+        .route("/v1/tribune/acl/datacenters/{*name}", delete(withdraw_admission))
 }
 
 async fn list_admissions(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
@@ -27,18 +27,6 @@ async fn list_admissions(context: Authorized<ServerContext>, query: Query) -> Re
     Ok(json::list_to_vec(admissions, query.layout)?.into())
 }
 
-async fn admit_datacenter(
-    context: Authorized<ServerContext>,
-    name: PathTail,
-    query: Query,
-    call: ForwardedCall,
-) -> Result<JsonBody, Error> {
-    let admission = DatacenterAdmission { datacenter: parse_datacenter(&name)?, token: None };
-    forward_to_admitting_datacenter(&context, call).await?;
-    let change = AclChange::Admit { primary: context.dc.config.name.clone(), admission };
-    context.apply_and_confirm(Command::Acl(Box::new(change)), query.layout).await
-}
-
 async fn withdraw_admission(
     context: Authorized<ServerContext>,
     name: PathTail,
@@ -46,7 +34,9 @@ async fn withdraw_admission(
     call: ForwardedCall,
 ) -> Result<JsonBody, Error> {
     let datacenter = parse_datacenter(&name)?;
-    forward_to_admitting_datacenter(&context, call).await?;
+    if !context.keeps_admissions() {
+        context.forward_unless_primary(call).await?;
+    }
     if datacenter == context.dc.config.name {
         return Err(ApiError::bad_request(format!(
             "{datacenter} is the primary datacenter: its admission cannot be withdrawn"
@@ -54,16 +44,4 @@ async fn withdraw_admission(
         .into());
     }
     context.remove_acl_object(AclKey::Admission(datacenter), query.layout).await
-}
-
-/// Forwards the call to the primary, unless that still runs Consul, which has no admissions. A migrated secondary then
-/// keeps its own until replication replaces them.
-async fn forward_to_admitting_datacenter(
-    context: &Authorized<ServerContext>,
-    call: ForwardedCall,
-) -> Result<(), Error> {
-    if !context.dc.config.consul_datacenters.contains(&context.primary_datacenter()) {
-        context.forward_unless_primary(call).await?;
-    }
-    Ok(())
 }

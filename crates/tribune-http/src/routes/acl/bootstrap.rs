@@ -40,6 +40,12 @@ async fn bootstrap(context: Authorized<ServerContext>, query: Query, call: Forwa
 
     // An operator who has lost all tokens authorizes another bootstrap with a file on the leader's disk.
     context.forward_unless_leader(&query, call).await?;
+    // This precedes the read, so that a setup that completes in between is in the state.
+    if context.server.awaits_setup() {
+        let text = "Permission denied: ACL bootstrap is not allowed in a datacenter that `tribune init` has set up: \
+                    use management.token in the configuration directory of its first server";
+        return Err(ApiError::new(403, text).into());
+    }
     let state = context.dc.replica.confirmed_state().await?;
     let done = state.acl().bootstrap_reset_index(now());
     let reset = context.server.bootstrap_reset().await;

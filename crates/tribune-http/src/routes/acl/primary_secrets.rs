@@ -46,12 +46,12 @@ pub(super) async fn respond_with_primary_secrets(
     };
     let mut response = read.respond_with(query, render, respond).await?;
     let Ok(mut body) = serde_json::from_slice::<Value>(&rendered) else { return Ok(response) };
-    if !tokens_in(&mut body).iter().any(|token| token[SECRET_FIELD] == HIDDEN) {
+    if !tokens_in(&mut body).iter().any(lacks_global_secret) {
         return Ok(response);
     }
 
     let Some(mut secrets) = fetch_secrets(read, call).await else { return Ok(response) };
-    for token in tokens_in(&mut body).iter_mut().filter(|token| token[SECRET_FIELD] == HIDDEN) {
+    for token in tokens_in(&mut body).iter_mut().filter(|token| lacks_global_secret(token)) {
         if let Some(secret) = token[ACCESSOR_FIELD].as_str().and_then(|accessor| secrets.remove(accessor)) {
             token[SECRET_FIELD] = secret;
         }
@@ -68,6 +68,11 @@ async fn fetch_secrets(read: &DatacenterRead, call: ForwardedCall) -> Option<Has
     let secret_of =
         |token: &Value| Some((token[ACCESSOR_FIELD].as_str()?.to_owned(), token.get(SECRET_FIELD)?.clone()));
     Some(tokens_in(&mut body).iter().filter_map(secret_of).collect())
+}
+
+/// A local token that is stored as a hash is hidden too, but the primary does not have it.
+fn lacks_global_secret(token: &Value) -> bool {
+    token[SECRET_FIELD] == HIDDEN && token["Local"].as_bool() != Some(true)
 }
 
 fn tokens_in(body: &mut Value) -> &mut [Value] {

@@ -1,36 +1,28 @@
-//! `tribune acl setup`: one-step ACL setup for a datacenter whose agents have no tokens yet.
+//! `tribune acl setup`: gives one agent the tokens that it needs once ACLs are enabled.
 
-mod admission;
-mod agent_access;
 mod agent_tokens;
-mod tokenless_registrations;
-mod verify;
-
-use std::process::ExitCode;
+mod replication;
 
 use anyhow::bail;
+use serde_json::Value;
 use tribune_client::acl::TokenEntry;
+use tribune_client::agent::{self, AgentSelf};
 use tribune_client::{Client, Config, Error, SecretString};
 
 use super::object_text::PrintableObject;
 use crate::cli::connection::{ConnectionArguments, block_on};
-use crate::cli::output::{CommandResult, print, request_failed};
-use agent_access::AgentAccess;
+use crate::cli::output::{CommandResult, print, request_failed, succeed_with};
 use agent_tokens::AgentTokens;
 
-/// Creates and assigns the tokens that a datacenter's agents need once ACLs are enabled.
+/// Creates and assigns the tokens that one agent needs once ACLs are enabled.
 ///
-/// Bootstraps ACLs (unless -token is a management token), creates a DNS policy and one node token per agent, assigns
-/// the tokens, and verifies that the catalog and DNS are complete. It reuses existing objects, so it is safe to run
-/// again, for example after more agents have joined.
+/// Bootstraps ACLs if no token is given, creates a token for the agent's node and a shared one for DNS, and sets both
+/// on the agent. Run it for each agent, with the management token after the first. It reuses existing objects, so it is
+/// safe to repeat. Hosts that were set up with tribune init or an invitation do not need it.
 ///
-/// In a secondary datacenter, pass a management token of the primary. The command first admits this datacenter in the
-/// primary.
+/// In a secondary datacenter, pass a management token of the primary, after running tribune federation admit there.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct AclSetupArguments {
-    /// HTTP address of another agent, if it differs from its node address with the port of -http-addr. Can be repeated.
-    #[arg(long, value_name = "ADDRESS")]
-    agent: Vec<String>,
     #[command(flatten)]
     connection: ConnectionArguments,
 }
@@ -41,37 +33,34 @@ pub(super) fn run(arguments: &AclSetupArguments) -> CommandResult {
         if config.token.is_none() {
             config.token = Some(bootstrap(&config).await?);
         }
-        let manager = Client::new(config.clone())?;
-        admission::admit_own_datacenter(&manager).await?;
+        let manager = Client::new(config)?;
+        replication::wait_until_in_sync(&manager).await?;
 
-        let agents = AgentAccess::find_all(&config, &arguments.agent).await?;
+        let info = manager.query(&agent::info()).await;
+        let info = info.map_err(|error| request_failed("Error querying agent", &error))?.value;
         let tokens = AgentTokens::prepare(&manager).await?;
-        let mut exit_code = ExitCode::SUCCESS;
-        for agent in &agents.reached {
-            if let Err(error) = tokens.give_to(agent).await {
-                eprintln!("{error:#}");
-                exit_code = ExitCode::FAILURE;
-            }
-        }
-
-        for (node, reason) in &agents.unreached {
-            print(tokens.instructions_for(node, &agents.datacenter, reason).await?)?;
-        }
-        print(tokenless_registrations::describe(&manager, &agents).await)?;
-        print(admission::describe_unadmitted(&manager, &agents.datacenter).await)?;
-
-        let missing = verify::wait_until_complete(&manager, &agents).await?;
-        let unverified = verify::describe_unverified_dns(&agents);
-        let verdict =
-            if unverified.is_some() { "The catalog is complete.\n" } else { "The catalog and DNS are complete.\n" };
-        print(unverified.unwrap_or_default())?;
-        if missing.is_empty() {
-            print(verdict)?;
-            return Ok(exit_code);
-        }
-        print(format!("Missing from the catalog or DNS:\n   {}\n", missing.join("\n   ")))?;
-        Ok(ExitCode::FAILURE)
+        tokens.assign(&info.config.node_name, &info.config.datacenter).await?;
+        succeed_with(describe_remaining_steps(&info))
     })
+}
+
+/// Lists the steps that the agent needs besides its tokens.
+fn describe_remaining_steps(info: &AgentSelf) -> String {
+    let mut text = String::new();
+    if info.debug_config.get("ACLEnableTokenPersistence") == Some(&Value::Bool(false)) {
+        text.push_str(
+            "   The tokens are lost on restart: set acl.enable_token_persistence = true on this agent, restart it and \
+             run this command again.\n",
+        );
+    }
+    let describe = |(id, name): (&String, &String)| {
+        format!(
+            "   Service {id} has no token, which default_policy = \"deny\" does not allow. Register it with one from: \
+             tribune acl token create -service-identity={name}\n"
+        )
+    };
+    text.extend(info.stats.get("without_token").into_iter().flatten().map(describe));
+    text
 }
 
 /// Creates the management token and prints it immediately, so that a later failure cannot lose it.

@@ -78,8 +78,8 @@ fn next_steps(status: &RefusalsBody) -> String {
         status.refusals.iter().partition(|refusal| refusal.accessor_id == ANONYMOUS_ID);
     if !without.is_empty() {
         steps.push(
-            "To assign agent and DNS tokens: tribune acl setup\n   To create tokens for applications: tribune acl \
-             token create -h"
+            "To assign agent and DNS tokens, on each host: tribune acl setup\n   To create tokens for applications: \
+             tribune acl token create -h"
                 .to_owned(),
         );
     }
@@ -144,7 +144,7 @@ Token        Lacks      On          Count  Last
 5f6a4fa9 CI  key:write  a, b, c, …  12     2 min ago
 
 Next steps:
-   To assign agent and DNS tokens: tribune acl setup
+   To assign agent and DNS tokens, on each host: tribune acl setup
    To create tokens for applications: tribune acl token create -h
    To see which rule a token lacks: tribune acl why -accessor=5f6a4fa9-d1e2-4d1a-8f0a-ecdcbd94a800 key:write a
    A fixed entry disappears immediately, or an hour after it was last seen.

@@ -10,8 +10,8 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Diagnostic commands", &["status", "health", "history", "members", "monitor", "info", "rtt", "debug"]),
     ("Service commands", &["catalog", "services", "maint", "query", "config", "xds"]),
     ("Key/value and coordination commands", &["kv", "lock", "session", "watch", "event"]),
-    ("Agent commands", &["agent", "demo", "validate", "reload", "join", "leave", "force-leave"]),
-    ("Cluster commands", &["operator", "federation", "snapshot", "takeover"]),
+    ("Agent commands", &["agent", "demo", "validate", "reload", "leave", "force-leave"]),
+    ("Cluster commands", &["init", "invite", "join", "expel", "operator", "federation", "snapshot", "takeover"]),
     ("Security commands", &["acl", "login", "logout", "tls", "keygen", "keyring"]),
     ("Other commands", &["version", "completion", "man"]),
 ];

@@ -5,6 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
+use tribune_api::invitation::describe_invitation_change;
 use tribune_client::history::{AuthorBody, PastChangeBody};
 
 use super::value_diff::diff_lines;
@@ -117,6 +118,10 @@ impl ChangePrinter {
             "session" => join_details(&change.what, &[text(&change.session_name), text(&change.reason)]),
             "leader" => format!("elected leader of term {}", change.term.unwrap_or_default()),
             "gap" => "earlier changes are unavailable on this server".to_owned(),
+            "acl" if change.object.as_deref() == Some("invitation") => {
+                let described = change.value.as_deref().and_then(describe_invitation_change);
+                printable(described.as_deref().unwrap_or(&change.what))
+            }
             _ => change.what.clone(),
         }
     }
@@ -173,6 +178,7 @@ fn object_subject(change: &PastChangeBody) -> String {
         [&change.object, &change.object_id, &change.object_name].map(|it| it.as_deref().unwrap_or_default());
     match object {
         _ if name.is_empty() => format!("{object} {}", short_id(id)),
+        "invitation" => format!("{object} {}", short_id(id)),
         "token" | "binding-rule" => format!("{object} {} \"{name}\"", short_id(id)),
         _ => format!("{object} {name}"),
     }

@@ -113,7 +113,7 @@ fn convert_for_consul(file: &Path, datacenter: &str) -> anyhow::Result<()> {
         fs::write(file, export.archive)?;
         eprintln!("{}", format_conversion(&export.report, "exported"));
         if state.acl().has_tokens() {
-            eprintln!("The file contains the secrets of all tokens. Protect it like a management token.");
+            eprintln!("The file contains the secrets of the exported tokens. Protect it like a management token.");
         }
     }
     Ok(())

@@ -21,7 +21,7 @@ use tribune_client::federation::DatacenterBody;
 use tribune_client::health::{self, HealthCheck};
 use tribune_client::operator::{self, AclReplicationBody, AutopilotServer, AutopilotState};
 use tribune_client::takeover::{self, TakeoverRoute};
-use tribune_client::{ApiQuery, Client, Error, status};
+use tribune_client::{ApiQuery, Client, Error, invitation, status};
 use tribune_core::membership::{AGENT_META_KEY, KEPT_OUTPUT};
 use tribune_core::state::LIVENESS_CHECK;
 use tribune_core::takeover::{ActiveRegistry, TRIBUNE_IS_IDLE};
@@ -30,6 +30,9 @@ use tribune_gossip::MemberStatus;
 use crate::cli::connection::in_datacenter;
 use crate::cli::federation::query_federation;
 use crate::cli::output::{error_text, request_failed};
+
+/// The smallest number of servers that survives the loss of one.
+const FAULT_TOLERANT_SERVERS: usize = 3;
 
 /// Timeout for one request. Anything slower is effectively down for its clients.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -83,6 +86,9 @@ pub(super) struct ClusterStatus {
     pub(super) xds: Option<XdsStatus>,
     /// The leases of nodes without an agent.
     pub(super) leases: Vec<NodeLeaseBody>,
+    /// Number of invitations that can still be redeemed, or `None` if it is not known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) open_invitations: Option<usize>,
     /// Where the agent sends requests during a migration from Consul. While that is Consul, nothing else is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) takeover: Option<TakeoverRoute>,
@@ -255,6 +261,7 @@ impl ClusterStatus {
             fetch(client, operator::acl_replication(), remote),
         );
         let leases = if has_leader { fetch(client, catalog::leases(), remote).await } else { Ok(Vec::new()) };
+        let open_invitations = if has_leader && remote.is_none() { count_open_invitations(client).await } else { None };
         let unmonitored = if has_leader { query_unmonitored(client, remote).await } else { Ok(Vec::new()) };
         let mut unanswered = Vec::new();
         let mut members = or_note(members, "the members", &mut unanswered);
@@ -295,10 +302,20 @@ impl ClusterStatus {
             acl_copy: acl_copy.and_then(read_acl_copy),
             // Consul has no leases.
             leases: leases.unwrap_or_default(),
+            open_invitations,
             unanswered,
             ..Self::default()
         }
     }
+}
+
+/// Checks the permission first, because a denied request would show up in `tribune acl status`.
+async fn count_open_invitations(client: &Client) -> Option<usize> {
+    if with_timeout(client.is_allowed("acl", "", "read")).await != Ok(true) {
+        return None;
+    }
+    let invitations = fetch(client, invitation::list(), None).await.ok()?;
+    Some(invitations.iter().filter(|invitation| invitation.is_open()).count())
 }
 
 /// Returns the nodes of agents that stay without a liveness check.
@@ -398,9 +415,11 @@ fn servers(members: &[MemberBody]) -> impl Iterator<Item = &MemberBody> {
     members.iter().filter(|member| tag(member, "role") == Some("consul")).filter(is_present)
 }
 
+/// Servers that joined by invitation announce no number. They are not expected to shrink below a fault-tolerant one.
 fn expected_servers(members: &[MemberBody]) -> usize {
     let alive = servers(members).filter(|server| is_alive(server));
-    alive.filter_map(|server| tag(server, "expect")?.parse().ok()).max().unwrap_or(0)
+    let announced = alive.filter_map(|server| tag(server, "expect")?.parse().ok()).max();
+    announced.unwrap_or_else(|| servers(members).count().min(FAULT_TOLERANT_SERVERS))
 }
 
 /// Returns the stopped servers that Autopilot has removed from Raft, as it does after scaling down. They still count as

@@ -255,7 +255,10 @@ fn overdue_lease(lease: &NodeLeaseBody) -> Option<Problem> {
 
 fn blocked_node(status: &ClusterStatus) -> Option<Problem> {
     let what = describe_blocked(status, is_node)?;
-    Some(problem(what, "Give the agent a token for its node: tribune acl setup".to_owned()))
+    Some(problem(
+        what,
+        "Give the agent a token for its node: tribune acl setup, or tribune join with a new invitation".to_owned(),
+    ))
 }
 
 /// Reports the services and checks that ACLs keep out of the catalog.

@@ -104,6 +104,9 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
     }
 
     text.extend(status.acl_copy.as_ref().map(|copy| acl_copy_line(copy, now, style)));
+    if let Some(count @ 1..) = status.open_invitations {
+        text.push_str(&format!("\n  Open invitations: {count}. To see them: tribune invite list\n"));
+    }
     if status.takeover.is_some() {
         text.push_str("\n  Takeover: Tribune is in charge. Next: tribune takeover finish (or undo)\n");
     }
@@ -331,6 +334,7 @@ mod tests {
             nacos: None,
             xds: None,
             leases: Vec::new(),
+            open_invitations: None,
             takeover: None,
             unanswered: Vec::new(),
         }
@@ -499,6 +503,13 @@ mod tests {
         assert!(report.starts_with("dc1: 1 problem"), "{report}");
         assert!(report.contains("! node alpha on alpha cannot be registered: ACL not found."), "{report}");
         assert!(report.contains("! Warning: check c on alpha cannot be registered"), "{report}");
+    }
+
+    #[test]
+    fn open_invitations_are_shown_only_if_there_are_some() {
+        let with = |open_invitations| report(&ClusterStatus { open_invitations, ..healthy_status() });
+        assert!(with(Some(2)).contains("\n  Open invitations: 2. To see them: tribune invite list\n"));
+        assert!(!with(Some(0)).contains("invit") && !with(None).contains("invit"));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 # The fixture and the assertions for docs/operations/acls.md. See ../page.rs.
 
 fixture() {
-    cp ~/tribune/management.token ~/lost.token
+    cp ~/tribune/dc1.token ~/lost.token
 }
 
 role_only_observes() {
@@ -11,16 +11,17 @@ role_only_observes() {
 }
 
 token_is_local() {
-    tribune kv get -http-addr=https://10.0.2.11:8501 -token-file=billing-dc2.token billing/currency | grep CHF
+    in_dc2 tribune kv get -token-file=billing-dc2.token billing/currency | grep CHF
     fails tribune kv get -token-file=billing-dc2.token billing/currency
 }
 
 token_is_revoked() {
     fails tribune kv get -token-file=billing.token billing/currency
-    fails tribune kv get -http-addr=https://10.0.2.11:8501 -token-file=billing.token billing/currency
+    fails in_dc2 tribune kv get -token-file=billing.token billing/currency
 }
 
 only_new_token_works() {
-    tribune acl token list -http-addr=https://10.0.2.11:8501 >/dev/null
+    tribune acl token list >/dev/null
+    in_dc2 tribune acl token list | grep -F "$own"
     fails tribune acl token list -token="$(cat ~/lost.token)"
 }

@@ -26,7 +26,9 @@ datacenter_is_back() {
     tribune status
     ssh web1 dig +short @127.0.0.1 -p 8600 web.service.consul | grep 10.0.1.21
     ssh server1 dig +short @127.0.0.1 -p 8600 web.service.consul | grep 10.0.1.21
-    tribune kv get -http-addr=https://10.0.1.21:8501 drill/canary
-    tribune status -http-addr=https://10.0.2.11:8501
-    tribune kv get -datacenter=dc2 site/name
+    ssh web1 tribune kv get -token="$CONSUL_HTTP_TOKEN" drill/canary
+    in_dc2 tribune status
+    tribune kv get -token-file=site.token -datacenter=dc2 site/name
+    in_dc2 tribune kv get -token-file=site.token -datacenter=dc1 -keys site/
+    [ "$(tribune operator raft list-peers | grep -c true)" = 3 ]
 }

@@ -1,15 +1,41 @@
 # The assertions for docs/operations/federation.md. See ../page.rs.
 
+plain_names_are_local() {
+    ssh server6 dig @127.0.0.1 -p 8600 db.service.consul | grep NXDOMAIN
+}
+
+# files_with TEXT HOST: lists the agent's files that contain the text, and fails if it cannot read them.
+files_with() {
+    ssh "$2" sudo grep -rlF -e "$1" /etc/tribune.d /var/lib/tribune || [ $? = 1 ]
+}
+
+secrets_stay_in_the_primary() {
+    token=$(ssh server1 sudo cat /etc/tribune.d/management.token)
+    # One line of the key's PEM text.
+    key=$(ssh server1 sudo cat /var/lib/tribune/auto-encrypt-ca.json | jq -er '.key | split("\n")[2]')
+    files_with "$token" server1 | grep management.token
+    files_with "$key" server2 | grep auto-encrypt-ca.json
+    for host in server4 server5 server6; do
+        for secret in "$token" "$key"; do
+            files=$(files_with "$secret" "$host")
+            [ -z "$files" ]
+        done
+    done
+    # The management token of dc2 is no substitute.
+    secondary_token=$(ssh server4 sudo cat /etc/tribune.d/management.token)
+    ssh server4 tribune acl token list -token="$secondary_token" >/dev/null
+    fails ssh server1 tribune acl token list -token="$secondary_token"
+}
+
 datacenters_are_separate() {
-    [ "$(tribune kv get -http-addr=https://10.0.2.11:8501 site/name)" = frankfurt ]
+    [ "$(in_dc2 tribune kv get site/name)" = frankfurt ]
     fails tribune kv get site/name
-    ssh server4 dig @127.0.0.1 -p 8600 web.service.consul | grep NXDOMAIN
 }
 
 primary_is_unreachable() {
-    fails tribune kv get -http-addr=https://10.0.2.11:8501 -datacenter=dc1 -keys
+    fails primary_is_reachable
 }
 
 primary_is_reachable() {
-    tribune kv get -http-addr=https://10.0.2.11:8501 -datacenter=dc1 -keys
+    in_dc2 tribune kv get -token-file=site.token -datacenter=dc1 -keys site/
 }

@@ -2,7 +2,8 @@
 
 fixture() {
     bash "$LAB/consul.sh"
-    CONSUL_CACERT=~/migration/consul-agent-ca.pem CONSUL_HTTP_TOKEN=$(<~/migration/app.token) start_writer
+    CONSUL_CACERT=~/migration/consul-agent-ca.pem CONSUL_HTTP_TOKEN=$(<~/migration/app.token) \
+        start_writer tribune kv put -http-addr=https://10.0.1.21:8501
 }
 
 intact() {

@@ -3,7 +3,7 @@
 fixture() {
     ln -s "$LAB/tribune-new" ~/tribune/
     . ~/tribune/dc1.env
-    start_writer
+    start_writer ssh web1 tribune kv put -token="$CONSUL_HTTP_TOKEN"
     while sleep 0.2; do
         ssh web1 dig +short +tries=1 +time=10 @127.0.0.1 -p 8600 web.service.consul | grep -q 10.0.1.21 || date
     done >~/dns-failures 2>/dev/null &

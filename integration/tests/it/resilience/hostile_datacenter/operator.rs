@@ -15,7 +15,7 @@ use super::proxy::MARKUP;
 use super::{LOCAL, MANAGEMENT};
 
 /// Commands that start, stop or reconfigure the local agent, or stream its log.
-const SKIPPED_COMMANDS: [&str; 7] = ["agent", "demo", "leave", "monitor", "debug", "takeover", "acl setup"];
+const SKIPPED_COMMANDS: [&str; 8] = ["agent", "init", "demo", "leave", "monitor", "debug", "takeover", "acl setup"];
 
 pub(super) struct HubOperator<'a> {
     agent: &'a TestNode,
@@ -173,7 +173,7 @@ fn arguments_of(command: &str) -> &'static str {
         ["login"] => "-method=billing -bearer-token-file=secret.json -token-sink-file=sink",
         ["rtt"] => "-wan billing.edge",
         ["watch"] => "-type=service -service=billing",
-        ["acl", "datacenter", _] | ["federation" | "kv" | "snapshot", _] | ["force-leave" | "health"] => "billing",
+        ["federation" | "kv" | "snapshot", _] | ["force-leave" | "health"] => "billing",
         _ => "",
     }
 }

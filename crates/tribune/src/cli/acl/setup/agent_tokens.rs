@@ -6,8 +6,7 @@ use tribune_client::acl::{self, AclLink, GrantsEntry, NodeIdentityBody, PolicyEn
 use tribune_client::agent::AgentTokenKind;
 use tribune_client::{Client, Error};
 
-use super::AgentAccess;
-use super::admission::wait_for_token;
+use super::replication::wait_for_token;
 use crate::cli::acl::object::ANONYMOUS_ID;
 use crate::cli::output::{print, request_failed};
 
@@ -47,16 +46,15 @@ impl<'a> AgentTokens<'a> {
         Ok(tokens)
     }
 
-    /// Assigns an agent its tokens.
-    pub(super) async fn give_to(&self, agent: &AgentAccess) -> anyhow::Result<()> {
-        let node = &agent.node;
+    /// Sets the tokens on the agent, which runs `node`.
+    pub(super) async fn assign(&self, node: &str, datacenter: &str) -> anyhow::Result<()> {
         let failure = format!("Failed to set the tokens of {node}");
-        let secret = self.node_secret(node, &agent.datacenter).await?;
-        let set = agent.client.set_agent_token(AgentTokenKind::Agent, &secret).await;
+        let secret = self.node_secret(node, datacenter).await?;
+        let set = self.manager.set_agent_token(AgentTokenKind::Agent, &secret).await;
         set.map_err(|error| request_failed(&failure, &error))?;
 
         let mut text = format!("{node}: agent token set.\n");
-        match agent.client.set_agent_token(AgentTokenKind::Dns, &self.dns_secret).await {
+        match self.manager.set_agent_token(AgentTokenKind::Dns, &self.dns_secret).await {
             Ok(()) => text = format!("{node}: agent and DNS tokens set.\n"),
             // Older Consul agents answer DNS queries with the permissions of requests that have no token.
             Err(Error::Refused { status: 404, .. }) => {
@@ -66,13 +64,6 @@ impl<'a> AgentTokens<'a> {
                 );
             }
             Err(error) => return Err(request_failed(&failure, &error)),
-        }
-
-        if !agent.keeps_tokens {
-            text.push_str(
-                "   The tokens are lost on restart: set acl.enable_token_persistence = true on this agent, restart \
-                 it and run this command again.\n",
-            );
         }
         print(text)
     }
@@ -86,16 +77,6 @@ impl<'a> AgentTokens<'a> {
             self.manager.update_acl_object(&anonymous, None).await.map_err(failed)?;
         }
         Ok(())
-    }
-
-    /// Returns the commands to run on a node whose agent is unreachable from here.
-    pub(super) async fn instructions_for(&self, node: &str, datacenter: &str, reason: &str) -> anyhow::Result<String> {
-        let secret = self.node_secret(node, datacenter).await?;
-        let dns = &self.dns_secret;
-        Ok(format!(
-            "{node} is unreachable ({reason}). Run this on that node with a management token:\n   tribune acl \
-             set-agent-token agent {secret}\n   tribune acl set-agent-token dns {dns}\n"
-        ))
     }
 
     /// Returns the secret of a node's agent token.

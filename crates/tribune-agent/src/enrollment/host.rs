@@ -1,0 +1,346 @@
+//! `init` and `join` on one host: decides from its files what remains to be done, and checks the resulting
+//! configuration before an invitation is used.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use tribune_api::invitation::InvitationCode;
+use tribune_core::DatacenterName;
+use tribune_core::acl::{InvitedRole, SecretHash, TokenSecret};
+use tribune_net::{TlsCredentials, authorities_hash};
+
+use super::host_config::HostConfig;
+use super::host_files::{
+    CA_CERTIFICATE_FILE, FileOwner, HostContent, HostFiles, HostSecrets, MANAGEMENT_TOKEN_FILE, new_secret,
+};
+use super::messages::ApplicantClaims;
+use super::redemption::{Redemption, RedemptionError, redeem};
+use super::setup_file::{FirstTokens, InvitingPrimary, PendingSetup};
+use crate::config::settings::{AgentTokenPurpose, Settings};
+use crate::config::{ConfigSource, ConfigSources};
+use crate::data_dir::{CA_FILE, ENROLLED_CONFIG_FILE, RAFT_DIR, check_free_for};
+
+/// A host to set up.
+#[derive(Debug, Clone)]
+pub struct HostSetup {
+    /// The configuration besides the generated file, which it overrides.
+    pub sources: ConfigSources,
+    /// The directory for the generated file, as an absolute path.
+    pub config_dir: PathBuf,
+    /// The data directory, if the user has chosen one.
+    pub data_dir: Option<PathBuf>,
+    /// The data directory of a host for which neither the user nor the sources name one.
+    pub default_data_dir: Option<PathBuf>,
+    /// The node name, unless it is the host name.
+    pub node: Option<String>,
+    /// The address to advertise, unless it is the only private one.
+    pub advertise: Option<String>,
+    /// The user that runs the agent, unless it is the current one.
+    pub owner: Option<FileOwner>,
+    /// How long to try while no server responds.
+    pub patience: Duration,
+}
+
+/// The result of setting up a host.
+#[derive(Debug)]
+pub struct HostOutcome {
+    /// Whether anything was done. `false` if the host had been set up in this way before.
+    pub is_new: bool,
+    /// Whether a management token was written.
+    pub has_management_token: bool,
+    /// The host's settings.
+    pub settings: Box<Settings>,
+}
+
+/// A configuration that has been validated but not written.
+struct HostPlan {
+    config: HostConfig,
+    settings: Box<Settings>,
+    files: HostFiles,
+}
+
+impl HostSetup {
+    /// Makes this host the first server of a new primary datacenter.
+    pub fn init(&self, datacenter: &DatacenterName, domain: &str) -> anyhow::Result<HostOutcome> {
+        if let Some(current) = self.current_settings()? {
+            let is_same = current.cluster.is_server()
+                && [&current.datacenter, &current.primary_datacenter] == [datacenter; 2]
+                && has_domain(&current, domain);
+            ensure!(is_same, self.already_set_up(&current));
+            return self.unchanged(current);
+        }
+        let plan = self.plan_first_server(self.new_config(datacenter, datacenter, domain, true))?;
+        plan.install_first_server(HostSecrets::generate()?, None)
+    }
+
+    /// Redeems an invitation. `force` lets a client agent move to a datacenter with another CA.
+    ///
+    /// # Errors
+    ///
+    /// The error is a [`RedemptionError`] if the invitation was presented and not accepted.
+    pub async fn join(&self, code: &InvitationCode, force: bool) -> anyhow::Result<HostOutcome> {
+        let generated = std::fs::read_to_string(self.config_dir.join(ENROLLED_CONFIG_FILE)).unwrap_or_default();
+        match (self.current_settings()?, &code.role) {
+            (Some(current), _) if generated.contains(code.id.as_str()) => self.unchanged(current),
+            (Some(current), InvitedRole::Datacenter { name, is_restricted }) => {
+                self.federate_again(code, current, name, *is_restricted).await
+            }
+            (None, InvitedRole::Datacenter { name, is_restricted }) => {
+                self.join_as_datacenter(code, name, *is_restricted).await
+            }
+            (Some(current), role) => {
+                ensure!(*role == InvitedRole::Client && !current.cluster.is_server(), self.already_set_up(&current));
+                ensure!(
+                    force || authorities_hash(&read_authorities(&current)?) == code.ca_hash,
+                    "the invitation belongs to another datacenter than the one that this host has joined, because its \
+                     CA differs. If {} was rebuilt, add -force",
+                    code.datacenter
+                );
+                let previous_token = current.acl.tokens.get(AgentTokenPurpose::Agent).cloned();
+                self.continuing(&current, &generated).join_as_host(code, previous_token).await
+            }
+            (None, _) => self.join_as_host(code, None).await,
+        }
+    }
+
+    /// Returns this setup with the values of an earlier one, where it has none itself.
+    fn continuing(&self, current: &Settings, generated: &str) -> Self {
+        let advertise = generated.contains("\nadvertise_addr ").then(|| current.network.advertise.to_string());
+        Self {
+            node: self.node.clone().or_else(|| Some(current.identity.name.to_string())),
+            advertise: self.advertise.clone().or(advertise),
+            default_data_dir: current.data_dir.clone(),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the outcome of a repeated command, unless it asks for other values.
+    fn unchanged(&self, settings: Box<Settings>) -> anyhow::Result<HostOutcome> {
+        let file = self.config_dir.join(ENROLLED_CONFIG_FILE);
+        let generated = std::fs::read_to_string(&file).unwrap_or_default();
+        let data_dir = self.data_dir.as_ref().map(|dir| dir.to_string_lossy().into_owned());
+        for (flag, value) in [("-node", &self.node), ("-advertise", &self.advertise), ("-data-dir", &data_dir)] {
+            let is_kept = value.as_ref().is_none_or(|value| generated.contains(&format!(" = {value:?}\n")));
+            ensure!(is_kept, "this host is already set up with another {flag}: edit {}, or start over", file.display());
+        }
+        Ok(HostOutcome { is_new: false, has_management_token: false, settings })
+    }
+
+    async fn join_as_host(
+        &self,
+        code: &InvitationCode,
+        previous_token: Option<TokenSecret>,
+    ) -> anyhow::Result<HostOutcome> {
+        let is_server = code.role == InvitedRole::Server;
+        let config = self.new_config(&code.datacenter, &code.datacenter, &code.domain, is_server);
+        let plan = self.plan(HostConfig { invitation: Some(code.id.clone()), ..config })?;
+        let node = plan.settings.identity.name.clone();
+        let claims = |secrets: &HostSecrets| {
+            Ok(ApplicantClaims::Host { node, is_server, token: secrets.token.clone(), previous_token })
+        };
+        let (secrets, redemption) = self.redeem_with_secrets(code, &plan.files, claims).await?;
+
+        let grant = redemption.grant.filter(|grant| grant.ca.is_some() == is_server);
+        let grant = grant.context("the server's response is incomplete; run the same version on all hosts")?;
+        let config = HostConfig {
+            primary_datacenter: grant.primary_datacenter,
+            servers: grant.servers,
+            gossip_key: grant.gossip_key,
+            token: secrets.token,
+            ..plan.config
+        };
+        let authorities = redemption.authorities;
+        let setup = PendingSetup::default();
+        plan.files.install(&HostContent { config, authorities, ca: grant.ca, management_token: None, setup })?;
+        Ok(HostOutcome { is_new: true, has_management_token: false, settings: plan.settings })
+    }
+
+    async fn join_as_datacenter(
+        &self,
+        code: &InvitationCode,
+        name: &DatacenterName,
+        is_restricted: bool,
+    ) -> anyhow::Result<HostOutcome> {
+        let config = self.new_config(name, &code.datacenter, &code.domain, true);
+        let plan = self.plan_first_server(HostConfig { invitation: Some(code.id.clone()), ..config })?;
+        ensure!(plan.settings.network.wan.is_some(), "a datacenter needs its WAN port: remove ports.serf_wan");
+        let claims = |secrets: &HostSecrets| {
+            let authorities = vec![secrets.ca.certificate_der()?];
+            Ok(ApplicantClaims::Datacenter { name: name.clone(), is_restricted, authorities })
+        };
+        let (secrets, redemption) = self.redeem_with_secrets(code, &plan.files, claims).await?;
+        plan.install_first_server(secrets, Some(InvitingPrimary::new(code, redemption.authorities)))
+    }
+
+    /// Exchanges the CAs of an existing datacenter and its primary. The server applies the result, even while it runs.
+    async fn federate_again(
+        &self,
+        code: &InvitationCode,
+        current: Box<Settings>,
+        name: &DatacenterName,
+        is_restricted: bool,
+    ) -> anyhow::Result<HostOutcome> {
+        let is_invited = current.cluster.is_server() && current.datacenter == *name;
+        ensure!(is_invited && has_domain(&current, &code.domain), self.already_set_up(&current));
+        ensure!(
+            current.acl.enabled && current.primary_datacenter != *name,
+            "{name} is its own primary datacenter. If it is new, skip `tribune init`: remove its files and run only this \
+             command. Otherwise enable ACLs, set primary_datacenter = \"{}\" on its servers, and restart them",
+            code.datacenter
+        );
+
+        let files = self.files(&current)?;
+        let pending = PendingSetup::read(&files.data_dir)?;
+        let authorities = read_authorities(&current)?;
+        let claims =
+            |_: &HostSecrets| Ok(ApplicantClaims::Datacenter { name: name.clone(), is_restricted, authorities });
+        let (_, redemption) = self.redeem_with_secrets(code, &files, claims).await?;
+        let primary = Some(InvitingPrimary::new(code, redemption.authorities));
+        files.write_setup(&PendingSetup { primary, ..pending })?;
+        files.forget_secrets()?;
+        Ok(HostOutcome { is_new: true, has_management_token: false, settings: current })
+    }
+
+    /// Stores the host's secrets before the request, and removes them again if that has had no effect.
+    async fn redeem_with_secrets(
+        &self,
+        code: &InvitationCode,
+        files: &HostFiles,
+        claims: impl FnOnce(&HostSecrets) -> anyhow::Result<ApplicantClaims>,
+    ) -> anyhow::Result<(HostSecrets, Redemption)> {
+        let stored = files.store_secrets()?;
+        match Box::pin(redeem(code, claims(&stored.secrets)?, self.patience)).await {
+            Ok(redemption) => Ok((stored.secrets, redemption)),
+            Err(error @ RedemptionError::Unreachable { may_have_arrived: true, .. }) => Err(error.into()),
+            Err(error) => {
+                stored.discard();
+                Err(error.into())
+            }
+        }
+    }
+
+    /// Returns the settings of a host that already has a CA. A server that has lost its data directory has none.
+    fn current_settings(&self) -> anyhow::Result<Option<Box<Settings>>> {
+        let mut sources = ConfigSources { text_only: true, ..self.sources.clone() };
+        let generated = self.config_dir.join(ENROLLED_CONFIG_FILE);
+        if generated.try_exists().with_context(|| format!("cannot read {}; run this as root", generated.display()))? {
+            sources.files.insert(0, ConfigSource::Path(generated));
+        }
+        let (settings, _) = Settings::read_keys_only(&sources)?;
+        let has_ca_key = settings.data_dir.as_ref().is_some_and(|dir| dir.join(CA_FILE).try_exists().unwrap_or(true));
+        let is_set_up = settings.tls.files.is_some() && (settings.tls.builtin_ca_ttl.is_none() || has_ca_key);
+        Ok(is_set_up.then(|| Box::new(settings)))
+    }
+
+    fn new_config(&self, own: &DatacenterName, primary: &DatacenterName, domain: &str, is_server: bool) -> HostConfig {
+        HostConfig {
+            invitation: None,
+            datacenter: own.clone(),
+            primary_datacenter: primary.clone(),
+            domain: domain.to_owned(),
+            is_server,
+            node: self.node.clone(),
+            advertise: self.advertise.clone(),
+            data_dir: self.data_dir.clone().or_else(|| self.default_data_dir.clone()),
+            ca_file: self.config_dir.join(CA_CERTIFICATE_FILE),
+            servers: Vec::new(),
+            gossip_key: tribune_gossip::generate_key(),
+            token: new_secret(),
+        }
+    }
+
+    /// A server whose disk is missing must not start a second datacenter, or overwrite the management token.
+    fn plan_first_server(&self, config: HostConfig) -> anyhow::Result<HostPlan> {
+        let file = self.config_dir.join(ENROLLED_CONFIG_FILE);
+        ensure!(
+            !file.exists(),
+            "this host was a server, but its data directory is empty. If its datacenter has other servers, run `tribune \
+             join` with an invitation for a server. To start a new datacenter, save {MANAGEMENT_TOKEN_FILE} and remove {}",
+            file.display()
+        );
+        self.plan(config)
+    }
+
+    /// Validates a configuration together with the other sources, and checks that the data directory suits it.
+    fn plan(&self, mut config: HostConfig) -> anyhow::Result<HostPlan> {
+        let sources = ConfigSources { base: Some(config.to_hcl()), text_only: true, ..self.sources.clone() };
+        let (settings, _) = Settings::read(&sources)?;
+        if let Some(key) = overridden_key(&config, &settings) {
+            bail!("the existing configuration sets {key}, which must have the generated value: remove that key");
+        }
+
+        let files = self.files(&settings)?;
+        ensure!(
+            !files.data_dir.join(RAFT_DIR).exists(),
+            "data_dir {} has the data of a server. To replace that server, stop it and empty the directory",
+            files.data_dir.display()
+        );
+        check_free_for(&files.data_dir, &config.datacenter)?;
+        // The token is for this name, even if the host is renamed.
+        config.node = Some(settings.identity.name.to_string());
+        Ok(HostPlan { config, settings: Box::new(settings), files })
+    }
+
+    fn files(&self, settings: &Settings) -> anyhow::Result<HostFiles> {
+        let data_dir = settings.data_dir.clone().context("an agent with -dev cannot enroll")?;
+        Ok(HostFiles { config_dir: self.config_dir.clone(), data_dir, owner: self.owner })
+    }
+
+    fn already_set_up(&self, current: &Settings) -> anyhow::Error {
+        anyhow!(
+            "this host is already a {} of datacenter {}. To start over, stop its agent, and remove its configuration \
+             from {} and its data directory",
+            if current.cluster.is_server() { "server" } else { "client agent" },
+            current.datacenter,
+            self.config_dir.display()
+        )
+    }
+}
+
+impl HostPlan {
+    fn install_first_server(
+        self,
+        secrets: HostSecrets,
+        primary: Option<InvitingPrimary>,
+    ) -> anyhow::Result<HostOutcome> {
+        let management = new_secret();
+        let first_tokens =
+            FirstTokens { management: SecretHash::of(&management), node: SecretHash::of(&self.config.token) };
+        self.files.install(&HostContent {
+            config: self.config,
+            authorities: vec![secrets.ca.certificate_der()?],
+            ca: Some(secrets.ca),
+            management_token: Some(management),
+            setup: PendingSetup { first_tokens: Some(first_tokens), primary },
+        })?;
+        Ok(HostOutcome { is_new: true, has_management_token: true, settings: self.settings })
+    }
+}
+
+/// Returns a key that the enrollment depends on and that another source overrides.
+fn overridden_key(config: &HostConfig, settings: &Settings) -> Option<&'static str> {
+    let ca_file = settings.tls.files.as_ref().and_then(|files| files.ca_file.as_ref());
+    let gossip_key = settings.cluster.gossip_key.as_ref().map(|keyring| keyring.primary());
+    let keys = [
+        ("datacenter", settings.datacenter == config.datacenter),
+        ("domain", has_domain(settings, &config.domain)),
+        ("server", settings.cluster.is_server() == config.is_server),
+        ("node_name", config.node.as_ref().is_none_or(|node| node == settings.identity.name.as_str())),
+        ("ca_file", ca_file == Some(&config.ca_file)),
+        ("encrypt", gossip_key == Some(&config.gossip_key)),
+        ("acl.enabled", settings.acl.enabled),
+        ("acl.tokens.agent", settings.acl.tokens.get(AgentTokenPurpose::Agent) == Some(&config.token)),
+        ("acl.tokens.initial_management", settings.acl.initial_management.is_none()),
+    ];
+    keys.into_iter().find(|(_, is_kept)| !is_kept).map(|(key, _)| key)
+}
+
+fn has_domain(settings: &Settings, domain: &str) -> bool {
+    settings.dns.zone.domain.to_string().trim_matches('.').eq_ignore_ascii_case(domain.trim_matches('.'))
+}
+
+fn read_authorities(settings: &Settings) -> anyhow::Result<Vec<Vec<u8>>> {
+    let files = settings.tls.files.as_ref().context("ca_file is not set")?;
+    Ok(TlsCredentials::load(files, &settings.dns.zone.domain.to_string())?.authority_certificates())
+}

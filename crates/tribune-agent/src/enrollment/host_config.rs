@@ -1,0 +1,112 @@
+//! The configuration file that `tribune init` and `tribune join` write.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use tribune_core::DatacenterName;
+use tribune_core::acl::{AclId, TokenSecret};
+
+const SERVER_KEYS: &str = r#"
+# This server signs and renews its own certificate, and those of client agents, with the CA in its data directory.
+auto_encrypt {
+  builtin_ca = true
+}
+
+# HTTP and DNS are served to this host only. HTTPS and the web UI are served to the network.
+addresses {
+  https = "0.0.0.0"
+}
+ports {
+  https = 8501
+}
+ui_config {
+  enabled = true
+}
+"#;
+
+const CLIENT_KEYS: &str = r#"
+# The servers issue and renew this agent's certificate.
+auto_encrypt {
+  tls = true
+}
+
+leave_on_terminate = false # a restart keeps this host's services and locks
+"#;
+
+/// The values of the file.
+pub(super) struct HostConfig {
+    pub(super) invitation: Option<AclId>,
+    pub(super) datacenter: DatacenterName,
+    pub(super) primary_datacenter: DatacenterName,
+    pub(super) domain: String,
+    pub(super) is_server: bool,
+    pub(super) node: Option<String>,
+    pub(super) advertise: Option<String>,
+    pub(super) data_dir: Option<PathBuf>,
+    pub(super) ca_file: PathBuf,
+    pub(super) servers: Vec<SocketAddr>,
+    pub(super) gossip_key: String,
+    pub(super) token: TokenSecret,
+}
+
+impl HostConfig {
+    pub(super) fn to_hcl(&self) -> String {
+        let origin = self.invitation.as_ref().map_or("`tribune init`".to_owned(), |id| format!("invitation {id}"));
+        let header =
+            format!("# Written for {origin}. To change a key, set it in another file, which overrides this one.");
+        let role = if self.is_server { SERVER_KEYS } else { CLIENT_KEYS };
+        format!("{header}\n\n{}{role}\n{}", self.identity_keys(), self.security_keys())
+    }
+
+    fn identity_keys(&self) -> String {
+        let quote = |text: &str| format!("{text:?}");
+        let servers: Vec<_> = self.servers.iter().map(ToString::to_string).collect();
+        let keys = [
+            ("datacenter", Some(quote(self.datacenter.as_str()))),
+            ("primary_datacenter", Some(quote(self.primary_datacenter.as_str()))),
+            ("domain", Some(quote(&self.domain))),
+            ("node_name", self.node.as_deref().map(quote)),
+            ("advertise_addr", self.advertise.as_deref().map(quote)),
+            ("data_dir", self.data_dir.as_ref().map(|dir| quote(&dir.to_string_lossy()))),
+            ("server", Some(self.is_server.to_string())),
+            ("retry_join", (!servers.is_empty()).then(|| format!("{servers:?}"))),
+        ];
+        keys.into_iter().filter_map(|(key, value)| Some(format!("{key:<18} = {}\n", value?))).collect()
+    }
+
+    fn security_keys(&self) -> String {
+        let gossip_key = &self.gossip_key;
+        let ca_file = self.ca_file.to_string_lossy();
+        let token = self.token.expose_secret();
+        format!(
+            r#"dns_config {{
+  enable_truncate = true # without it, many resolvers see only three instances of a service
+}}
+
+encrypt = {gossip_key:?}
+
+tls {{
+  defaults {{
+    ca_file         = {ca_file:?}
+    verify_outgoing = true
+  }}
+  internal_rpc {{
+    verify_incoming        = true
+    verify_server_hostname = true
+  }}
+}}
+
+acl {{
+  enabled        = true
+  default_policy = "deny"
+
+  # This token may write this host's node, and read the catalog for DNS.
+  tokens {{
+    agent = {token:?}
+    dns   = {token:?}
+  }}
+}}
+"#
+        )
+    }
+}

@@ -1,0 +1,48 @@
+//! The messages with which a host or a datacenter redeems an invitation.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+use tribune_core::acl::{AclId, EnrollmentRefusal, TokenSecret};
+use tribune_core::{DatacenterName, NodeName};
+use tribune_net::AgentCa;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct EnrollmentRequest {
+    pub(crate) invitation: AclId,
+    pub(crate) secret: TokenSecret,
+    pub(crate) applicant: ApplicantClaims,
+}
+
+/// What an applicant says about itself.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum ApplicantClaims {
+    /// The secrets are sent instead of their hashes, which the holder of a snapshot knows.
+    Host {
+        node: NodeName,
+        is_server: bool,
+        token: TokenSecret,
+        previous_token: Option<TokenSecret>,
+    },
+    Datacenter {
+        name: DatacenterName,
+        is_restricted: bool,
+        authorities: Vec<Vec<u8>>,
+    },
+}
+
+/// What a host needs to start its agent. A datacenter receives nothing.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct HostGrant {
+    pub(crate) primary_datacenter: DatacenterName,
+    pub(crate) gossip_key: String,
+    /// The gossip addresses of the servers.
+    pub(crate) servers: Vec<SocketAddr>,
+    /// The CA with its key, only for a server.
+    pub(crate) ca: Option<AgentCa>,
+}
+
+pub(crate) type EnrollmentDecision = Result<Option<HostGrant>, EnrollmentRefusal>;
+
+/// The error is why the outcome is unknown, such as the loss of the leader.
+pub(crate) type EnrollmentResponse = Result<EnrollmentDecision, String>;

@@ -1,0 +1,179 @@
+//! Presents an invitation to the servers that it names. The secret is sent only to a server whose CA has the hash in
+//! the invitation. A request is idempotent, so it is repeated after any failure.
+
+use std::net::SocketAddr;
+use std::time::{Duration, SystemTime};
+
+use tokio::time::{Instant, sleep};
+use tribune_api::invitation::InvitationCode;
+use tribune_core::acl::{EnrollmentRefusal, InvitedRole};
+use tribune_core::{Backoff, CallError, DatacenterName, Timestamp};
+use tribune_net::{NodeClient, NodeEndpoint, TlsCredentials, authorities_hash};
+use tribune_rpc::NodeCall;
+
+use super::messages::{ApplicantClaims, EnrollmentRequest, EnrollmentResponse, HostGrant};
+use crate::host_port::resolve_host;
+
+/// Timeout of one call. An enrollment may wait for an election.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The delays between rounds over all addresses.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(4));
+
+/// How long an unknown invitation is presented again, because a follower may not have applied it yet.
+const UNKNOWN_PATIENCE: Duration = Duration::from_secs(2);
+
+/// Maximum length of a peer's error message, which is not authenticated in the first call.
+const REASON_CHARS_MAX: usize = 512;
+
+/// The reason an invitation was not redeemed.
+#[derive(Debug, thiserror::Error)]
+pub enum RedemptionError {
+    /// The datacenter rejected it.
+    #[error(transparent)]
+    Refused(EnrollmentRefusal),
+    /// The server has another CA than the invitation, and was not sent the secret.
+    #[error(
+        "the invitation belongs to another datacenter than the server at {address}, whose CA differs; its secret was \
+         not sent. If {datacenter} was rebuilt or has moved, create a new invitation there"
+    )]
+    Foreign {
+        /// The server.
+        address: SocketAddr,
+        /// The datacenter that created the invitation.
+        datacenter: DatacenterName,
+    },
+    /// No server decided the request.
+    #[error("no server of the invitation responded: {reason}. {advice}")]
+    Unreachable {
+        /// The last failure.
+        reason: String,
+        /// What to check.
+        advice: &'static str,
+        /// Whether the invitation may have been used nevertheless.
+        may_have_arrived: bool,
+    },
+}
+
+/// A redeemed invitation.
+pub(crate) struct Redemption {
+    /// The CA certificates of the inviting datacenter, in DER.
+    pub(crate) authorities: Vec<Vec<u8>>,
+    pub(crate) grant: Option<HostGrant>,
+}
+
+/// The state of the attempts to redeem one invitation.
+struct Redeemer<'a> {
+    code: &'a InvitationCode,
+    request: EnrollmentRequest,
+    may_have_arrived: bool,
+}
+
+/// Redeems an invitation, and tries for `patience` while no server responds.
+pub(crate) async fn redeem(
+    code: &InvitationCode,
+    applicant: ApplicantClaims,
+    patience: Duration,
+) -> Result<Redemption, RedemptionError> {
+    let request = EnrollmentRequest { invitation: code.id.clone(), secret: code.secret.clone(), applicant };
+    let mut redeemer = Redeemer { code, request, may_have_arrived: false };
+    let started = Instant::now();
+    let mut backoff = BACKOFF;
+    loop {
+        let error = match redeemer.try_each_server().await {
+            Ok(redemption) => return Ok(redemption),
+            Err(error) => error,
+        };
+        let has_expired = Timestamp::from(SystemTime::now()) >= code.expires;
+        let limit = match &error {
+            RedemptionError::Unreachable { .. } | RedemptionError::Refused(EnrollmentRefusal::Unknown(_))
+                if has_expired && !redeemer.may_have_arrived =>
+            {
+                return Err(RedemptionError::Refused(EnrollmentRefusal::Expired));
+            }
+            RedemptionError::Unreachable { .. } => patience,
+            RedemptionError::Refused(EnrollmentRefusal::Unknown(_)) => UNKNOWN_PATIENCE,
+            RedemptionError::Refused(_) | RedemptionError::Foreign { .. } => Duration::ZERO,
+        };
+        if started.elapsed() >= limit {
+            return Err(error);
+        }
+        sleep(backoff.next_delay()).await;
+    }
+}
+
+impl Redeemer<'_> {
+    /// Returns the first decision. Without one, returns the failure that says most.
+    async fn try_each_server(&mut self) -> Result<Redemption, RedemptionError> {
+        let mut failures = Vec::new();
+        for name in &self.code.addresses {
+            let addresses = resolve_host(name, 0).await;
+            let addresses = addresses.inspect_err(|error| failures.push(self.unreachable(error.to_string())));
+            for address in addresses.unwrap_or_default() {
+                match self.try_server(address).await {
+                    Err(error) if !error.is_decision() => failures.push(error),
+                    decided => return decided,
+                }
+            }
+        }
+
+        let failure = failures.into_iter().max_by_key(|error| match error {
+            RedemptionError::Unreachable { may_have_arrived: true, .. } => 3,
+            RedemptionError::Refused(_) => 2,
+            RedemptionError::Foreign { .. } => 1,
+            RedemptionError::Unreachable { .. } => 0,
+        });
+        Err(failure.unwrap_or_else(|| self.unreachable("it has no address".to_owned())))
+    }
+
+    async fn try_server(&mut self, address: SocketAddr) -> Result<Redemption, RedemptionError> {
+        let to = NodeEndpoint { address, datacenter: self.code.datacenter.clone() };
+        let deadline = || Instant::now() + RESPONSE_TIMEOUT;
+        let unverified = self.client(&[])?.unverified();
+        let fetched = unverified.call(&to, NodeCall::Authorities.path(), &(), deadline()).await;
+        let authorities: Vec<Vec<u8>> = fetched.map_err(|error| self.unreachable(error.reason().to_owned()))?;
+        if authorities_hash(&authorities) != self.code.ca_hash {
+            return Err(RedemptionError::Foreign { address, datacenter: self.code.datacenter.clone() });
+        }
+
+        let client = self.client(&authorities)?;
+        let response: Result<EnrollmentResponse, _> =
+            client.call(&to, NodeCall::Enroll.path(), &self.request, deadline()).await;
+        match response.and_then(|response| response.map_err(CallError::Unknown)) {
+            Ok(decision) => Ok(Redemption { authorities, grant: decision.map_err(RedemptionError::Refused)? }),
+            Err(error) => {
+                self.may_have_arrived |= !error.is_unprocessed();
+                Err(self.unreachable(error.reason().to_owned()))
+            }
+        }
+    }
+
+    fn client(&self, authorities: &[Vec<u8>]) -> Result<NodeClient, RedemptionError> {
+        let credentials = TlsCredentials::trusting(authorities, &self.code.domain);
+        Ok(NodeClient::tls(credentials.map_err(|error| self.unreachable(error.reason))?, true).without_certificate())
+    }
+
+    fn unreachable(&self, reason: String) -> RedemptionError {
+        let advice = match self.code.role {
+            InvitedRole::Datacenter { .. } => {
+                "Check that this host reaches their WAN port, which is open to it only while their datacenter has an \
+                 invitation that has not expired, and run this again"
+            }
+            InvitedRole::Client | InvitedRole::Server => "Check that this host reaches their port, and run this again",
+        };
+        let reason = reason.chars().filter(|c| !c.is_control()).take(REASON_CHARS_MAX).collect();
+        RedemptionError::Unreachable { reason, advice, may_have_arrived: self.may_have_arrived }
+    }
+}
+
+impl RedemptionError {
+    /// Returns whether a later attempt may succeed. A name is released when its node has failed.
+    pub fn may_pass(&self) -> bool {
+        matches!(self, Self::Unreachable { .. } | Self::Refused(EnrollmentRefusal::NameInUse { .. }))
+    }
+
+    /// Returns whether every other server of the datacenter would respond the same.
+    fn is_decision(&self) -> bool {
+        matches!(self, Self::Refused(refusal) if !matches!(refusal, EnrollmentRefusal::Unknown(_)))
+    }
+}

@@ -1,0 +1,58 @@
+//! Gives the TLS layer the CAs that the primary has recorded for other datacenters, and opens the WAN port to callers
+//! without a certificate while a datacenter is invited.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, UNIX_EPOCH};
+
+use tokio::time::{Instant, sleep};
+use tribune_core::acl::InvitedRole;
+use tribune_core::state::AclTable;
+use tribune_core::{Authority, Catalog, DatacenterName, Topic};
+use tribune_raft::Replica;
+
+use super::Federation;
+
+/// Maximum wait for a change. The state of a server that restarts without a leader arrives without one.
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Minimum time between rounds.
+const ROUND_PAUSE: Duration = Duration::from_millis(20);
+
+/// The CA certificates of other datacenters, in DER.
+type AuthoritiesByName = BTreeMap<DatacenterName, Vec<Vec<u8>>>;
+
+impl Federation {
+    /// Follows the admissions and invitations in the state. Never returns.
+    pub(super) async fn follow_authorities(&self, replica: &Replica) {
+        let mut known = AuthoritiesByName::new();
+        let mut applied = None;
+        loop {
+            let state =
+                Catalog::cached(replica, &Topic::Acl, &Authority::Unrestricted).unwrap_or_else(|| replica.state());
+            let index = state.index_of(&Topic::Acl);
+            if applied.replace(index) != Some(index) {
+                known = self.apply_authorities(state.acl(), &known);
+            }
+            drop(state);
+            sleep(ROUND_PAUSE).await;
+            replica.changed(&Topic::Acl, index, Instant::now() + ROUND_INTERVAL).await;
+        }
+    }
+
+    fn apply_authorities(&self, acl: &AclTable, known: &AuthoritiesByName) -> AuthoritiesByName {
+        let recorded = acl.admissions().filter(|it| it.datacenter != self.own_datacenter && !it.authorities.is_empty());
+        let current: AuthoritiesByName = recorded.map(|it| (it.datacenter.clone(), it.authorities.clone())).collect();
+
+        // Used and revoked invitations count, so that their holders can repeat a request or learn why it fails.
+        let invitations = acl.invitations().filter(|it| matches!(it.role, InvitedRole::Datacenter { .. }));
+        let end = invitations.map(|it| it.expires).max();
+        let end = end.and_then(|end| UNIX_EPOCH.checked_add(Duration::from_millis(end.0)));
+        self.tls.set_federation_trust(current.clone(), end);
+
+        // The directory often names a datacenter before its CA is replicated, and its link has then been rejected.
+        for (name, _) in current.iter().filter(|(name, authorities)| known.get(name) != Some(authorities)) {
+            self.links.retry_link(name);
+        }
+        current
+    }
+}

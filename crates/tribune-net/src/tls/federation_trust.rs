@@ -1,0 +1,93 @@
+//! The CAs of other datacenters. Each is trusted only for the name that it is recorded under.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use base64::Engine as _;
+use rustls::RootCertStore;
+use rustls_pki_types::CertificateDer;
+use sha2::{Digest, Sha256};
+use tokio_util::sync::CancellationToken;
+use tribune_core::DatacenterName;
+
+use crate::tls::certificates::TlsCredentials;
+
+/// Length of a line of PEM text (RFC 7468).
+const PEM_LINE_LENGTH: usize = 64;
+
+/// What a server trusts on its WAN port besides the configured CAs.
+#[derive(Default)]
+pub(crate) struct FederationTrust {
+    datacenters: BTreeMap<DatacenterName, RecordedAuthorities>,
+    enrollment_end: Option<SystemTime>,
+}
+
+#[derive(Clone)]
+struct RecordedAuthorities {
+    certificates: Vec<Vec<u8>>,
+    /// Cancelled when they are withdrawn or replaced.
+    withdrawn: CancellationToken,
+}
+
+impl FederationTrust {
+    pub(crate) fn add_roots_of(&self, datacenter: &DatacenterName, roots: &mut RootCertStore) {
+        let certificates = self.datacenters.get(datacenter).into_iter().flat_map(|recorded| &recorded.certificates);
+        roots.add_parsable_certificates(certificates.map(|der| CertificateDer::from(der.as_slice())));
+    }
+
+    /// Returns the signal to abort a connection with `peer`, which a hostile one would not close when asked. `self` is
+    /// the trust from before the handshake, which may also have relied on the current one in `tls`.
+    pub(crate) fn withdrawal_of(&self, peer: &DatacenterName, tls: &TlsCredentials) -> Option<CancellationToken> {
+        let find = |trust: &Self| trust.datacenters.get(peer).map(|recorded| recorded.withdrawn.clone());
+        find(self).or_else(|| find(&tls.federation_trust()))
+    }
+
+    /// Returns whether a datacenter may connect without a certificate, to present its invitation.
+    pub(crate) fn expects_enrollment(&self) -> bool {
+        self.enrollment_end.is_some_and(|end| SystemTime::now() < end)
+    }
+}
+
+impl TlsCredentials {
+    /// Sets the CA certificates (DER) of other datacenters, and the time until which a port for servers accepts
+    /// connections without a certificate. Connections that rely on a CA which is no longer listed are closed. Calls must
+    /// not overlap.
+    pub fn set_federation_trust(
+        &self,
+        authorities: BTreeMap<DatacenterName, Vec<Vec<u8>>>,
+        enrollment_end: Option<SystemTime>,
+    ) {
+        let mut withdrawn = self.federation_trust().datacenters.clone();
+        let mut datacenters = BTreeMap::new();
+        for (name, certificates) in authorities {
+            let is_unchanged = withdrawn.get(&name).is_some_and(|old| old.certificates == certificates);
+            let unchanged = if is_unchanged { withdrawn.remove(&name) } else { None };
+            let recorded =
+                unchanged.unwrap_or(RecordedAuthorities { certificates, withdrawn: CancellationToken::new() });
+            datacenters.insert(name, recorded);
+        }
+
+        self.store_federation_trust(Arc::new(FederationTrust { datacenters, enrollment_end }));
+        if !withdrawn.is_empty() {
+            withdrawn.values().for_each(|old| old.withdrawn.cancel());
+            self.reconnect();
+        }
+    }
+}
+
+/// Returns the SHA-256 hash that identifies a set of CA certificates (DER), whatever their order.
+pub fn authorities_hash(authorities: &[Vec<u8>]) -> [u8; 32] {
+    let mut digests: Vec<[u8; 32]> = authorities.iter().map(|der| Sha256::digest(der).into()).collect();
+    digests.sort_unstable();
+    Sha256::digest(digests.concat()).into()
+}
+
+/// Returns CA certificates (DER) as the text of a `ca_file`.
+pub fn authorities_to_pem(authorities: &[Vec<u8>]) -> String {
+    let encode = |der: &Vec<u8>| {
+        let lines = der.chunks(PEM_LINE_LENGTH / 4 * 3).map(|it| base64::engine::general_purpose::STANDARD.encode(it));
+        format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.collect::<Vec<_>>().join("\n"))
+    };
+    authorities.iter().map(encode).collect()
+}

@@ -1,0 +1,117 @@
+//! What `tribune init` and `tribune join -invite-file` share: their flags, and starting the agent afterward.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use nix::unistd::{Uid, User};
+use tribune_agent::config::{ConfigSource, ConfigSources};
+use tribune_agent::data_dir::ENROLLED_CONFIG_FILE;
+use tribune_agent::enrollment::{FileOwner, HostOutcome, HostSetup, MANAGEMENT_TOKEN_FILE, is_setup_pending};
+
+use super::output::{CommandResult, print};
+
+/// The directories, the user and the service of the package.
+pub(super) const CONFIG_DIR: &str = "/etc/tribune.d";
+const DATA_DIR: &str = "/var/lib/tribune";
+const PACKAGE_NAME: &str = "tribune";
+
+/// How long to try while no server of an invitation responds.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// How long to wait for a server to create its first tokens and to reach the primary.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
+const SETUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Default, PartialEq, clap::Args)]
+pub(super) struct HostArguments {
+    /// Directory to write the configuration to [default: /etc/tribune.d]. Other files in it override that.
+    #[arg(long, value_name = "DIRECTORY")]
+    config_dir: Option<PathBuf>,
+    /// Directory for the agent's state [default: /var/lib/tribune].
+    #[arg(long, value_name = "DIRECTORY")]
+    data_dir: Option<PathBuf>,
+    /// Name of this node [default: the host name].
+    #[arg(long, value_name = "NAME")]
+    node: Option<String>,
+    /// Address at which other nodes reach this one. Needed unless the host has exactly one private IPv4 address.
+    #[arg(long, value_name = "ADDRESS")]
+    advertise: Option<String>,
+    /// Does not start the packaged service.
+    #[arg(long)]
+    no_start: bool,
+}
+
+impl HostArguments {
+    pub(super) fn to_setup(&self) -> anyhow::Result<HostSetup> {
+        let config_dir = std::path::absolute(self.config_dir.as_deref().unwrap_or(Path::new(CONFIG_DIR)))?;
+        let is_for_package = config_dir == Path::new(CONFIG_DIR) && Uid::effective().is_root();
+        let user = User::from_name(PACKAGE_NAME).ok().flatten().filter(|_| is_for_package);
+        Ok(HostSetup {
+            sources: ConfigSources { files: other_files(&config_dir)?, ..ConfigSources::default() },
+            config_dir,
+            data_dir: self.data_dir.as_deref().map(std::path::absolute).transpose()?,
+            default_data_dir: Some(DATA_DIR.into()),
+            node: self.node.clone(),
+            advertise: self.advertise.clone(),
+            owner: user.map(|user| FileOwner { user: user.uid.as_raw(), group: user.gid.as_raw() }),
+            patience: PATIENCE,
+        })
+    }
+
+    /// Lists the files, starts the packaged service or says how to start the agent, and prints `next`.
+    pub(super) fn finish(&self, setup: &HostSetup, outcome: &HostOutcome, next: &str) -> CommandResult {
+        let dir = setup.config_dir.display();
+        if outcome.has_management_token {
+            print(format!("Management token: {dir}/{MANAGEMENT_TOKEN_FILE} (the only copy; store another safely)\n"))?;
+        }
+        print(format!("Configuration:    {dir}\n"))?;
+
+        let is_packaged = setup.config_dir == Path::new(CONFIG_DIR) && systemctl(&["cat"]).is_ok();
+        if !is_packaged {
+            print(format!("\nStart the agent, unless it is running:\n    tribune agent -config-dir={dir}\n"))?;
+        } else if self.no_start {
+            print(format!("\nStart the agent, unless it is running:\n    systemctl enable --now {PACKAGE_NAME}\n"))?;
+        } else {
+            systemctl(&["enable", "--now"]).context("failed to start the agent; see `journalctl -u tribune`")?;
+            outcome.settings.data_dir.as_deref().map_or(Ok(()), wait_for_setup)?;
+            print("The agent is running.\n")?;
+        }
+        print(next)?;
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// Lists the configuration files of a directory that an enrollment does not write.
+fn other_files(dir: &Path) -> anyhow::Result<Vec<ConfigSource>> {
+    let entries = match std::fs::read_dir(dir) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.with_context(|| format!("cannot read {}; run this as root", dir.display()))?,
+    };
+    let mut paths = entries.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>()?;
+    paths.retain(|path| path.extension().is_some_and(|it| it == "hcl" || it == "json"));
+    paths.retain(|path| !path.is_dir() && !path.ends_with(ENROLLED_CONFIG_FILE));
+    paths.sort();
+    Ok(paths.into_iter().map(ConfigSource::Path).collect())
+}
+
+fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
+    let output = Command::new("systemctl").args(arguments).arg(PACKAGE_NAME).stdin(Stdio::null()).output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
+}
+
+fn wait_for_setup(data_dir: &Path) -> anyhow::Result<()> {
+    let deadline = Instant::now() + SETUP_TIMEOUT;
+    if is_setup_pending(data_dir) {
+        eprintln!("Waiting for the server to complete the setup...");
+    }
+    while is_setup_pending(data_dir) {
+        if Instant::now() > deadline {
+            bail!("the server has not completed the setup yet, and keeps trying; `journalctl -u tribune` shows why");
+        }
+        std::thread::sleep(SETUP_POLL_INTERVAL);
+    }
+    Ok(())
+}

@@ -1,0 +1,38 @@
+//! `tribune init`: makes this host the first server of a new, secure datacenter.
+
+use anyhow::anyhow;
+use tribune_agent::config::settings::naming::parse_datacenter;
+
+use super::host_setup::HostArguments;
+use super::output::{CommandResult, print};
+
+/// What to do on the first server of a datacenter.
+pub(super) const NEXT_STEPS: &str = "\nTo add two more servers, run this here, and `tribune join` on each of them:\n    \
+                                     tribune invite -server -uses=2\n";
+
+/// Sets up a new datacenter on this host, with mutual TLS, gossip encryption, default-deny ACLs, DNS and the web UI.
+///
+/// Writes the configuration and the management token, and starts the packaged service. It is safe to repeat. Do not
+/// run it for a second datacenter: invite that one with `tribune invite -datacenter=NAME`.
+#[derive(Debug, clap::Args)]
+pub(super) struct InitDatacenterArguments {
+    /// Name of the datacenter.
+    #[arg(long, value_name = "NAME", default_value = "dc1")]
+    datacenter: String,
+    /// DNS domain of the federation.
+    #[arg(long, value_name = "NAME", default_value = "consul")]
+    domain: String,
+    #[command(flatten)]
+    host: HostArguments,
+}
+
+pub(super) fn run(arguments: &InitDatacenterArguments) -> CommandResult {
+    let datacenter = parse_datacenter(&arguments.datacenter).map_err(|reason| anyhow!("-datacenter {reason}"))?;
+    let setup = arguments.host.to_setup()?;
+    let outcome = setup.init(&datacenter, &arguments.domain)?;
+    print(match outcome.is_new {
+        true => format!("Initialized datacenter {datacenter}.\n"),
+        false => format!("Datacenter {datacenter} is already initialized on this host.\n"),
+    })?;
+    arguments.host.finish(&setup, &outcome, if outcome.is_new { NEXT_STEPS } else { "" })
+}

@@ -1,0 +1,82 @@
+//! `tribune join ADDRESS`: joins a running agent to a gossip pool or to other datacenters, and names any missing step.
+
+use anyhow::bail;
+use tribune_client::{Client, Error, operator};
+
+use crate::cli::connection::{ConnectionArguments, block_on};
+use crate::cli::federation::query_federation;
+use crate::cli::output::{CommandResult, replace_controls, request_failed, succeed_with};
+
+const DIFFERENT_CA: &str = "The datacenters have different CAs. Issue the server certificates of both from one CA, or \
+                            let each keep its own by joining with an invitation: tribune invite -datacenter=NAME";
+const NO_WAN_LISTENER: &str = "Check that the address is the WAN port (8302) of a running server, and that the server \
+                               has a certificate: tribune tls cert create -server -dc=NAME";
+
+/// Parts of the agent's reason for a failed WAN join, with the step that is missing.
+const WAN_ADVICE: [(&str, &str); 3] = [
+    ("not issued by a trusted ca", DIFFERENT_CA),
+    ("does not trust the ca", DIFFERENT_CA),
+    ("connection refused", NO_WAN_LISTENER),
+];
+
+pub(super) fn run(addresses: &[String], is_wan: bool, connection: &ConnectionArguments) -> CommandResult {
+    if addresses.is_empty() {
+        bail!("At least one address to join must be specified.");
+    }
+    let client = connection.build_client()?;
+    block_on(async {
+        let mut joined = 0;
+        for address in addresses {
+            let Err(error) = client.join_pool(address, is_wan).await else {
+                joined += 1;
+                continue;
+            };
+            eprintln!("{}", request_failed(&format!("Error joining address '{address}'"), &error));
+            if is_wan && let Some(advice) = advise_on_failure(&client, &error).await {
+                eprintln!("{advice}");
+            }
+        }
+        if joined == 0 {
+            bail!("Failed to join any nodes.");
+        }
+        if is_wan && let Some(advice) = advise_on_admission(&client).await {
+            eprintln!("{advice}");
+        }
+        succeed_with(format!("Successfully joined cluster by contacting {joined} nodes.\n"))
+    })
+}
+
+/// Returns the step that a failed WAN join lacks, if it is known.
+async fn advise_on_failure(client: &Client, error: &Error) -> Option<String> {
+    let (status, message) = error.error_response()?;
+    if status == 403 {
+        let primary = awaited_primary(client).await?;
+        return Some(format!(
+            "This datacenter knows no tokens of {primary} until it has joined and is admitted. Set retry_join_wan on \
+             its servers, or use the token in acl.tokens.agent_recovery, or run tribune join -wan in {primary} with \
+             the address of this server. Then run tribune federation admit NAME in {primary}."
+        ));
+    }
+    let message = message.to_lowercase();
+    WAN_ADVICE.iter().find(|(part, _)| message.contains(part)).map(|(_, advice)| (*advice).to_owned())
+}
+
+/// Returns advice if a secondary may lack its admission after a WAN join. The join has succeeded in any case, so a
+/// failed query is not an error.
+async fn advise_on_admission(client: &Client) -> Option<String> {
+    if let Some(primary) = awaited_primary(client).await {
+        return Some(format!(
+            "This datacenter has not replicated ACLs yet. Unless it is admitted or has a replication token, run \
+             tribune federation admit NAME in {primary}."
+        ));
+    }
+    let federation = query_federation(client, None).await.ok()??;
+    let problem = federation.problems.iter().find(|problem| problem.text.contains("not admitted"))?;
+    Some(replace_controls(&problem.text))
+}
+
+/// Returns the primary datacenter, if the agent is in a secondary that has replicated nothing from it.
+async fn awaited_primary(client: &Client) -> Option<String> {
+    let status = client.query(&operator::acl_replication()).await.ok()?.value;
+    (status.enabled && status.replicated_index == 0).then_some(status.source_datacenter)
+}

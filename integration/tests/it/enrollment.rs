@@ -1,0 +1,13 @@
+//! `tribune init`, `invite`, `join` and `expel` with real processes.
+//!
+//! The tests that wait for certificates to expire or that rebuild datacenters are in `wan_acceptance`.
+
+mod datacenters;
+mod endpoint;
+mod hosts;
+mod interceptor;
+mod interruptions;
+pub(crate) mod machine;
+mod refusals;
+mod signing_keys;
+pub(crate) mod tls_client;

@@ -1,0 +1,340 @@
+//! A host with its own address, configuration directory and data directory, on which the real commands run.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Output, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use regex::Regex;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tribune_api::invitation::InvitationCode;
+use tribune_integration::{Host, Ports, Program, end_program, free_port, long_election_timeout, merge_json};
+use tribune_net::ca::CertificateAndKey;
+
+use crate::wan_acceptance::agent::{Agent, contains};
+use crate::wan_acceptance::step::{step, wait};
+
+/// The configuration that `init` and `join` write.
+pub(crate) const AGENT_FILE: &str = "config/00-agent.hcl";
+/// The CA certificate that they write.
+pub(crate) const CA_FILE: &str = "config/ca.pem";
+/// The management token of a datacenter's first server.
+pub(crate) const MANAGEMENT_FILE: &str = "config/management.token";
+/// A server's copy of the CA, with its key.
+pub(crate) const CA_KEY_FILE: &str = "data/auto-encrypt-ca.json";
+/// The secrets of a join whose outcome is unknown.
+pub(crate) const PENDING_FILE: &str = "data/enrollment.json";
+/// The test's own configuration, which overrides the generated one.
+const OVERRIDES_FILE: &str = "config/50-test.json";
+
+/// A host. It kills its agent when it is dropped, and prints the log if the test has failed.
+pub(crate) struct Machine {
+    pub(crate) name: String,
+    pub(crate) address: Ipv4Addr,
+    ports: Ports,
+    https_port: u16,
+    overrides: Value,
+    dir: TempDir,
+    process: Option<Child>,
+}
+
+impl Machine {
+    /// Returns a host whose configuration has only its address, its ports and timing for a busy machine.
+    pub(crate) fn new(name: &str) -> Self {
+        let host = Host::loopback();
+        let address = host.address;
+        let ports = Ports::choose(&host).unwrap();
+        let https_port = free_port().unwrap();
+        let dir = TempDir::with_prefix("tribune-enrollment-").unwrap();
+        fs::create_dir(dir.path().join("config")).unwrap();
+
+        let mut overrides = json!({
+            "bind_addr": address, "client_addr": address, "addresses": {"https": address},
+            "ports": ports.configuration(true), "retry_interval": "1s", "retry_interval_wan": "1s",
+        });
+        overrides["ports"]["https"] = json!(https_port);
+        let machine = Self { name: name.to_owned(), address, ports, https_port, overrides, dir, process: None };
+        machine.configured(&long_election_timeout())
+    }
+
+    /// Returns a host on which neither `init` nor `join` will run.
+    pub(crate) fn unattended(name: &str) -> Self {
+        let machine = Self::new(name);
+        let configuration = json!({"node_name": name, "data_dir": machine.path("data")});
+        machine.configured(&configuration)
+    }
+
+    /// Merges `changes` into the test's configuration file.
+    pub(crate) fn configured(mut self, changes: &Value) -> Self {
+        merge_json(&mut self.overrides, changes);
+        fs::write(self.path(OVERRIDES_FILE), self.overrides.to_string()).unwrap();
+        self
+    }
+
+    /// Runs `init`, starts the agent and waits until the management token works.
+    pub(crate) fn initialized(mut self) -> Self {
+        step("init", || succeeded(self.host_command("init").output()?));
+        self.start();
+        self.wait_for_management();
+        self
+    }
+
+    /// Joins the datacenter of an invitation, starts the agent and waits until it resolves its own name.
+    pub(crate) fn joined(mut self, invitation: &str) -> Self {
+        step("join", || self.join("", invitation));
+        self.start();
+        self.wait_for_dns();
+        self
+    }
+
+    /// Becomes the first server of an invited datacenter, and waits until its management token works.
+    pub(crate) fn federated(mut self, invitation: &str) -> Self {
+        step("join the WAN", || self.join("-wan", invitation));
+        self.start();
+        self.wait_for_management();
+        self
+    }
+
+    /// Returns `init` or `join` with these space-separated arguments and the flags that describe this host.
+    pub(crate) fn host_command(&self, arguments: &str) -> Command {
+        let mut command = tribune(arguments);
+        command.arg(format!("-config-dir={}", self.path("config").display()));
+        command.arg(format!("-data-dir={}", self.path("data").display()));
+        command.args([format!("-node={}", self.name), format!("-advertise={}", self.address)]).arg("-no-start");
+        command
+    }
+
+    /// Runs `join`, which must succeed, and returns its output.
+    pub(crate) fn join(&self, flags: &str, invitation: &str) -> Result<String> {
+        succeeded(self.try_join(flags, invitation)?)
+    }
+
+    /// Checks that `join` fails with this text.
+    pub(crate) fn fails_to_join(&self, flags: &str, invitation: &str, reason: &str) -> Result<()> {
+        let output = self.try_join(flags, invitation)?;
+        ensure!(output.status.code() == Some(1), "{}: {output:?}", self.name);
+        contains(&one_line(&output.stderr), &[reason])
+    }
+
+    /// Checks that `join` fails with this text and changes no file.
+    pub(crate) fn is_refused(&self, flags: &str, invitation: &str, reason: &str) -> Result<()> {
+        let before = self.files();
+        self.fails_to_join(flags, invitation, reason)?;
+        let after = self.files();
+        ensure!(after == before, "{}: {:?} changed to {:?}", self.name, before.keys(), after.keys());
+        Ok(())
+    }
+
+    /// Runs `join`, whatever its result.
+    pub(crate) fn try_join(&self, flags: &str, invitation: &str) -> Result<Output> {
+        let file = self.path("invitation");
+        fs::write(&file, format!("{invitation}\n"))?;
+        Ok(self.host_command(&format!("join {flags}")).arg(format!("-invite-file={}", file.display())).output()?)
+    }
+
+    /// Runs a command against this agent with the management token. It must succeed.
+    pub(crate) fn run(&self, arguments: &str) -> Result<String> {
+        succeeded(self.operator_command(arguments).output()?)
+    }
+
+    /// Runs `invite` with these flags and returns the invitation.
+    pub(crate) fn invite(&self, flags: &str) -> String {
+        let output = self.operator_command(&format!("invite {flags}")).output().unwrap();
+        assert!(output.status.success(), "invite {flags}: {output:?}");
+        let text = String::from_utf8(output.stdout).unwrap();
+        assert_eq!(text.lines().count(), 1, "{text}");
+        text.trim().to_owned()
+    }
+
+    /// Checks the status and the number of uses with which `invite list` shows an invitation.
+    pub(crate) fn lists(&self, invitation: &str, status: &str, uses: u32) -> Result<()> {
+        let id = InvitationCode::parse(invitation)?.id;
+        let list: Value = serde_json::from_slice(&self.operator_command("invite list -format=json").output()?.stdout)?;
+        let row = list.as_array().into_iter().flatten().find(|row| row["ID"] == id.as_str());
+        let row = row.with_context(|| format!("{id} is missing from {list}"))?;
+        ensure!(row["Status"] == status && row["Uses"] == uses, "not {status} with {uses} uses: {row}");
+        Ok(())
+    }
+
+    /// Checks the number of voters in this server's datacenter.
+    pub(crate) fn has_voters(&self, expected: usize) -> Result<()> {
+        let configuration = self.operator().get("/v1/operator/raft/configuration")?.json()?;
+        let servers = configuration["Servers"].as_array().into_iter().flatten();
+        ensure!(servers.filter(|server| server["Voter"] == true).count() == expected, "{configuration}");
+        Ok(())
+    }
+
+    /// Starts the agent without waiting for it.
+    pub(crate) fn start(&mut self) {
+        self.start_with_environment(&[]);
+    }
+
+    /// Like `start`, with these environment variables.
+    pub(crate) fn start_with_environment(&mut self, variables: &[(&str, &str)]) {
+        assert!(self.process.is_none(), "{} is already running", self.name);
+        let log = File::options().create(true).append(true).open(self.path("log")).unwrap();
+        let mut command = tribune("agent");
+        command.arg(format!("-config-dir={}", self.path("config").display())).envs(variables.iter().copied());
+        self.process = Some(command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
+    }
+
+    /// Kills the agent.
+    pub(crate) fn kill(&mut self) {
+        if let Some(mut process) = self.process.take() {
+            end_program(&mut process);
+        }
+    }
+
+    /// Returns the exit code of the agent, or an error while it is running.
+    pub(crate) fn exit_code(&mut self) -> Result<Option<i32>> {
+        let process = self.process.as_mut().context("the agent was not started")?;
+        Ok(process.try_wait()?.context("the agent is running")?.code())
+    }
+
+    /// Waits until the management token can write.
+    pub(crate) fn wait_for_management(&self) {
+        wait("the management token works", || self.operator().ok("PUT", "/v1/kv/ready", &json!(1)).map(drop));
+    }
+
+    /// Waits until the agent resolves its own node, which takes gossip, a certificate and a token.
+    pub(crate) fn wait_for_dns(&self) {
+        let name = format!("{}.node", self.name);
+        wait("the agent resolves its node", || self.agent().resolves(&name, &[&self.address.to_string()]));
+    }
+
+    /// Returns a client that sends no token.
+    pub(crate) fn agent(&self) -> Agent {
+        Agent::at(&self.name, self.http(), self.socket(self.ports.dns), None)
+    }
+
+    /// Returns a client that sends this token.
+    pub(crate) fn with_token(&self, secret: &str) -> Agent {
+        Agent::at(&self.name, self.http(), self.socket(self.ports.dns), Some(secret.to_owned()))
+    }
+
+    /// Returns a client that sends this host's management token.
+    pub(crate) fn operator(&self) -> Agent {
+        self.with_token(&self.management_token())
+    }
+
+    pub(crate) fn management_token(&self) -> String {
+        self.read(MANAGEMENT_FILE).trim().to_owned()
+    }
+
+    /// Returns the secret of the agent's own token.
+    pub(crate) fn node_token(&self) -> String {
+        let assignment = Regex::new(r#"\bagent\s*=\s*"([^"]+)""#).unwrap();
+        assignment.captures(&self.read(AGENT_FILE)).unwrap()[1].to_owned()
+    }
+
+    /// Returns the datacenter's CA, as a thief of this server's disk has it.
+    pub(crate) fn signing_key(&self) -> CertificateAndKey {
+        let stored: Value = serde_json::from_str(&self.read(CA_KEY_FILE)).unwrap();
+        let field = |name: &str| stored[name].as_str().unwrap().to_owned();
+        CertificateAndKey { certificate: field("certificate"), key: field("key") }
+    }
+
+    /// Returns a line of the CA's key that encodes private bytes, for searches.
+    pub(crate) fn signing_key_line(&self) -> String {
+        self.signing_key().key.lines().nth(2).unwrap().to_owned()
+    }
+
+    /// Returns whether any file of the configuration or data directory contains this text.
+    pub(crate) fn stores(&self, text: &str) -> bool {
+        self.files().values().any(|content| has_text(content, text))
+    }
+
+    /// Returns the contents of all files in the configuration and data directories.
+    pub(crate) fn files(&self) -> BTreeMap<PathBuf, Vec<u8>> {
+        ["config", "data"].iter().flat_map(|name| files_below(&self.path(name))).collect()
+    }
+
+    pub(crate) fn read(&self, file: &str) -> String {
+        step(file, || Ok(fs::read_to_string(self.path(file))?))
+    }
+
+    pub(crate) fn path(&self, file: &str) -> PathBuf {
+        self.dir.path().join(file)
+    }
+
+    pub(crate) fn http(&self) -> SocketAddr {
+        self.socket(self.ports.http)
+    }
+
+    pub(crate) fn https(&self) -> SocketAddr {
+        self.socket(self.https_port)
+    }
+
+    pub(crate) fn rpc(&self) -> SocketAddr {
+        self.socket(self.ports.server)
+    }
+
+    pub(crate) fn wan(&self) -> SocketAddr {
+        self.socket(self.ports.serf_wan)
+    }
+
+    fn socket(&self, port: u16) -> SocketAddr {
+        (self.address, port).into()
+    }
+
+    fn operator_command(&self, arguments: &str) -> Command {
+        let mut command = tribune(arguments);
+        command.env("CONSUL_HTTP_ADDR", self.http().to_string());
+        command.env("CONSUL_HTTP_TOKEN_FILE", self.path(MANAGEMENT_FILE));
+        command
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        self.kill();
+        if std::thread::panicking() {
+            let log = fs::read_to_string(self.path("log")).unwrap_or_default();
+            eprintln!("log of {} at {}:\n{log}", self.name, self.address);
+        }
+    }
+}
+
+/// Returns the output of a command that must have succeeded, without line breaks.
+pub(crate) fn succeeded(output: Output) -> Result<String> {
+    let text = one_line(&[output.stdout, output.stderr].concat());
+    ensure!(output.status.success(), "{}: {text}", output.status);
+    Ok(text)
+}
+
+/// Returns an invitation with changed fields and a correct checksum.
+pub(crate) fn altered(invitation: &str, change: impl FnOnce(&mut InvitationCode)) -> String {
+    let mut code = InvitationCode::parse(invitation).unwrap();
+    change(&mut code);
+    code.encode()
+}
+
+/// Returns the secret of an invitation.
+pub(crate) fn secret_of(invitation: &str) -> String {
+    InvitationCode::parse(invitation).unwrap().secret.expose_secret().to_owned()
+}
+
+pub(crate) fn has_text(bytes: &[u8], text: &str) -> bool {
+    regex::bytes::Regex::new(&regex::escape(text)).unwrap().is_match(bytes)
+}
+
+fn tribune(arguments: &str) -> Command {
+    let mut command = Command::new(Program::Tribune.path().unwrap());
+    command.args(arguments.split_whitespace()).stdin(Stdio::null());
+    command
+}
+
+fn one_line(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+/// Omits the files that a running agent deletes meanwhile.
+fn files_below(path: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().flat_map(|entry| files_below(&entry.path())).collect(),
+        Err(_) => fs::read(path).into_iter().map(|content| (path.to_owned(), content)).collect(),
+    }
+}
