@@ -266,7 +266,7 @@ impl ReplicationRun<'_> {
         }
         format!(
             "promote this datacenter with `tribune federation primary {own}`, restore the primary's snapshot, or \
-             discard this replica with `tribune federation admit {primary} -replace-acls`"
+             discard this replica with `tribune federation admit -replace-acls {primary}`"
         )
     }
 

@@ -291,7 +291,8 @@ impl DatacenterDirectory {
 
 pub(super) fn removal_reason(name: &DatacenterName) -> String {
     format!(
-        "datacenter {name} was removed from the federation; run `tribune federation admit {name}` in another one to let it rejoin"
+        "datacenter {name} was removed from the federation; run `tribune federation admit {name}` in another one \
+         to let it rejoin, or invite it again if it has its own CA"
     )
 }
 

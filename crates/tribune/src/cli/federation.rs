@@ -188,7 +188,8 @@ fn remove(FederationMemberArguments { name, connection }: &FederationMemberArgum
     let failure = format!("Failed to remove datacenter {name}");
     connection.send(&failure, async |client| client.remove_from_federation(name).await)?;
     succeed_with(format!(
-        "Datacenter {name} is removed. Its certificates are rejected until you run: tribune federation admit {name}\n"
+        "Datacenter {name} is removed. To let it return, invite it again: tribune invite -datacenter={name}\nIf it shares \
+         your CA instead, run: tribune federation admit {name}\n"
     ))
 }
 

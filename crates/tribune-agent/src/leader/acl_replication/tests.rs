@@ -361,7 +361,7 @@ async fn a_replica_accepts_nothing_from_another_origin_until_it_is_discarded() {
 
     primary.set_origin("rebuilt").await;
     primary.change(Vec::new(), vec![AclKey::Token(id(2))]).await;
-    federation.wait_for_error("`tribune federation admit dc1 -replace-acls`").await;
+    federation.wait_for_error("`tribune federation admit -replace-acls dc1`").await;
     assert!(status.sync().await, "a write does not wait for a replication that is refused");
     assert_eq!(status.load().source_origin, Some(ClusterId("rebuilt".into())));
     assert!(copy.accessors().contains(&id(2)));
