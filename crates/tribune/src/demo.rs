@@ -53,6 +53,8 @@ use crate::signals::HandledSignals;
 use running_demo::RunningDemo;
 use screen::{Screen, format_duration};
 
+const COMMANDS_HEADING: &str = "Try these in another terminal";
+
 /// Timeout for the whole scripted tour.
 const SCRIPT_WAIT: Duration = Duration::from_secs(240);
 
@@ -96,9 +98,9 @@ async fn run_tour(demo: &mut RunningDemo, script: bool, keep_alive: bool) -> any
     tour::wait_until_ready(demo).await?;
     let took = format_duration(demo.started_at.elapsed());
     let pages = guide::web_address(&demo.plan);
-    demo.screen.text(&format!("\nReady in {took}. Watch it live in the web UI: {pages}\n"));
-    demo.screen.text(guide::server_table(&demo.plan).trim_end());
+    demo.screen.text(&format!("\nReady in {took}. Watch it live in the web UI: {pages}"));
     if script {
+        show_servers(demo);
         let tour = tokio::time::timeout(SCRIPT_WAIT, tour::run_script(demo));
         tour.await.with_context(|| format!("the tour timed out after {}", format_duration(SCRIPT_WAIT)))??;
         if !demo.problems.is_empty() {
@@ -108,6 +110,7 @@ async fn run_tour(demo: &mut RunningDemo, script: bool, keep_alive: bool) -> any
         if !keep_alive {
             return Ok(());
         }
+        demo.screen.heading(&format!("Web UI: {pages}"));
     }
     run_interactive(demo).await
 }
@@ -115,7 +118,10 @@ async fn run_tour(demo: &mut RunningDemo, script: bool, keep_alive: bool) -> any
 /// Runs the step for each key press until the user quits.
 async fn run_interactive(demo: &mut RunningDemo) -> anyhow::Result<()> {
     let mut keys = KeyPresses::open();
-    show_guide(demo, &keys);
+    // Together with the lines of the start, this fits a terminal of 80 by 24.
+    demo.screen.heading(COMMANDS_HEADING);
+    demo.screen.text(guide::first_commands(&demo.plan).trim_end());
+    show_keys(demo, &keys);
     loop {
         let key = tokio::select! {
             key = keys.next_key() => key,
@@ -136,18 +142,22 @@ async fn run_interactive(demo: &mut RunningDemo) -> anyhow::Result<()> {
 
 fn show_guide(demo: &mut RunningDemo, keys: &KeyPresses) {
     demo.screen.heading(&format!("Web UI: {}", guide::web_address(&demo.plan)));
-    demo.screen.heading("Try these in another terminal");
-    let commands = guide::commands(&demo.plan, &program_path());
-    demo.screen.text(commands.trim_end());
-    if keys.is_terminal() {
-        demo.screen.heading("Keys");
-        let keys = guide::KEYS.map(|(key, about)| format!("  {key}  {about}\n"));
-        demo.screen.text(keys.concat().trim_end());
-    } else {
-        demo.screen.text(
-            "Keys are disabled without a terminal. Stop the demo with SIGTERM or Ctrl-C,\nor use -script for an \
-                 automatic tour.",
-        );
+    show_servers(demo);
+    demo.screen.heading(COMMANDS_HEADING);
+    demo.screen.text(guide::commands(&demo.plan, &program_path()).trim_end());
+    show_keys(demo, keys);
+}
+
+fn show_servers(demo: &mut RunningDemo) {
+    demo.screen.text(&format!("\n{}", guide::server_table(&demo.plan).trim_end()));
+}
+
+fn show_keys(demo: &mut RunningDemo, keys: &KeyPresses) {
+    demo.screen.heading("Keys");
+    let lines = guide::KEYS.map(|(key, about)| format!("  {key}  {about}\n"));
+    demo.screen.text(lines.concat().trim_end());
+    if !keys.is_terminal() {
+        demo.screen.text("Without a terminal, stop the demo with SIGTERM, or use -script for a tour.");
     }
 }
 

@@ -42,7 +42,19 @@ pub(super) fn web_address(plan: &DemoPlan) -> String {
     plan.nodes.first().map(|local_node| format!("http://{}/ui/", local_node.http)).unwrap_or_default()
 }
 
-/// Renders commands for another terminal. `program` is the path of this binary.
+/// Renders the few commands of the first screen.
+pub(super) fn first_commands(plan: &DemoPlan) -> String {
+    let (Some(local_node), Some(remote_node)) = (plan.nodes.first(), plan.nodes.last()) else { return String::new() };
+    let remote = remote_node.datacenter;
+    let commands = [
+        dig_command(local_node, &dns_name(WEB, None)),
+        dig_command(local_node, &dns_name(BILLING, Some(remote))),
+        curl_command("", local_node.http, &health_path(BILLING, &format!("&dc={remote}"))),
+    ];
+    commands.map(|command| format!("  {command}\n")).concat()
+}
+
+/// Renders all commands for another terminal, with explanations. `program` is the path of this binary.
 pub(super) fn commands(plan: &DemoPlan, program: &str) -> String {
     let (Some(local_node), Some(remote_node)) = (plan.nodes.first(), plan.nodes.last()) else { return String::new() };
     let local = dns_name(WEB, None);
@@ -90,7 +102,7 @@ pub(super) const KEYS: [(char, &str); 7] = [
     ('f', "stop or restart all of web in dc1: web.service.consul fails over to dc2"),
     ('l', "kill the leader of dc1, watch the election, and restart it"),
     ('k', "kill the quorum of dc1, see discovery continue, and restart the servers"),
-    ('h', "show this help"),
+    ('h', "show more commands and the addresses of the servers"),
     ('q', "quit"),
 ];
 

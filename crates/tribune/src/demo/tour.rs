@@ -52,15 +52,15 @@ const MILESTONES: [Milestone; 4] = [
         let seen = |datacenter| {
             let ports = plan.service_ports(WEB, datacenter);
             (view.dns_ports(datacenter, &dns_name(WEB, None)) == ports)
-                .then(|| format!("web in {datacenter} on {}", format_list(&ports)))
+                .then(|| format!("{} in {datacenter}", format_count(ports.len(), "instance")))
         };
-        Some(format!("{}; {}", seen(FIRST)?, seen(SECOND)?))
+        Some(format!("web has {} and {}", seen(FIRST)?, seen(SECOND)?))
     }),
     ("federation", |plan, view| {
         let ports = plan.service_ports(BILLING, SECOND);
         let is_found = view.dns_ports(FIRST, &dns_name(BILLING, Some(SECOND))) == ports;
         (view.is_joined() && is_found)
-            .then(|| format!("{FIRST} and {SECOND} are federated; billing in {SECOND} resolves from {FIRST}"))
+            .then(|| format!("billing in {SECOND} resolves from {FIRST}"))
     }),
 ];
 

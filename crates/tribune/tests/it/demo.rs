@@ -147,6 +147,20 @@ fn a_key_kills_the_quorum_and_discovery_continues() {
     assert!(demo.wait_for_exit().success(), "{output}");
 }
 
+#[test]
+#[ignore = "slow; run .ci/run"]
+fn the_first_screen_fits_80_by_24() {
+    let mut demo = Demo::start(&[]);
+    demo.child.stdin.take().unwrap().write_all(b"hq").unwrap();
+    let output = demo.read_all_output();
+    let (screen, help) = output.split_once("  q  quit\n").unwrap();
+    // The last key and the cursor take one more line each.
+    assert!(screen.lines().count() + 2 <= 24, "{screen}");
+    assert!(screen.lines().all(|line| line.chars().count() <= 80), "{screen}");
+    assert!(screen.contains("/ui/") && screen.contains("web.service.consul SRV"), "{screen}");
+    assert!(help.contains("federation -http-addr") && help.contains("billing-2"), "{help}");
+}
+
 /// The demo's files are left behind, but no agent keeps running.
 #[test]
 fn agents_do_not_outlive_the_demo() {
