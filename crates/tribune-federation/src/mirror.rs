@@ -83,7 +83,14 @@ pub struct MirrorConfig {
 
 /// A server's cache of the services of other datacenters. Clones are cheap and share state.
 #[derive(Clone)]
-pub struct CatalogMirror(Arc<MirrorShared>);
+pub struct CatalogMirror(Arc<MirrorShared>, MirrorReadPurpose);
+
+/// Why a handle reads. Only lookups are reported to the source as uses of its services.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MirrorReadPurpose {
+    Lookup,
+    Inspection,
+}
 
 struct MirrorShared {
     config: MirrorConfig,
@@ -125,7 +132,7 @@ impl CatalogMirror {
     pub fn new(config: MirrorConfig, catalog: Arc<dyn Catalog>, forwarder: Forwarder) -> Self {
         let (datacenters, stored) = store::load(&config);
         let per_token = CatalogCacheConfig { stale_max: config.max_stale, ..CatalogCacheConfig::default() };
-        Self(Arc::new(MirrorShared {
+        let shared = MirrorShared {
             per_token: forwarder.catalog_cache(per_token),
             config,
             catalog,
@@ -136,7 +143,14 @@ impl CatalogMirror {
             added: Notify::new(),
             unshared: watch::Sender::default(),
             stored: Arc::new(tokio::sync::Mutex::new(stored)),
-        }))
+        };
+        Self(Arc::new(shared), MirrorReadPurpose::Lookup)
+    }
+
+    /// Returns a handle to the same cache whose reads do not make this datacenter a client of the services.
+    #[must_use]
+    pub fn for_inspection(&self) -> Self {
+        Self(Arc::clone(&self.0), MirrorReadPurpose::Inspection)
     }
 
     /// Follows the datacenters in use and saves the cache. Never returns; dropping the future stops its tasks.

@@ -137,10 +137,11 @@ impl DatacenterHealth<'_> {
         self.services().iter().filter(|(_, counts)| counts.condition() == condition).count()
     }
 
-    /// Returns the worst of the link, the servers and the services, or `None` if the services are unknown.
+    /// Returns the worst of the servers and the services, or `None` if they are unknown. A datacenter that is cut off
+    /// may well be healthy.
     pub(crate) fn condition(&self) -> Option<Condition> {
         if self.link.is_cut_off() {
-            return Some(Condition::Critical);
+            return None;
         }
         let services = self.services().iter().map(|(_, counts)| counts.condition()).max().filter(|_| self.is_current());
         // Maintenance of a single instance says nothing about a datacenter.

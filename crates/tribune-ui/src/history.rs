@@ -11,9 +11,9 @@ use serde::Deserialize;
 use tribune_api::history::HistoryBody;
 
 pub(crate) use self::entry::{ChangeEntry, author};
-use self::rollout::HistoryLine;
+use self::rollout::{HistoryLine, clock};
 use crate::api::{ApiFailure, ApiSession, ApiTarget, FOLLOW_WAIT};
-use crate::components::{choice, panel, unavailable};
+use crate::components::{choice, grouped, panel, unavailable};
 use crate::layout::{Content, Tab};
 use crate::page_request::{PageRequest, with_parameters};
 
@@ -204,6 +204,26 @@ pub(crate) fn change_list(request: &PageRequest, changes: &[ChangeEntry], lines_
                     li.day { @if day == today { "Today" } @else { (day) } ", UTC" }
                 }
                 @for line in lines { (line.render(request)) }
+            }
+        }
+    }
+}
+
+/// Renders the newest change of each subject with the number of changes that it stands for.
+pub(crate) fn repeated_list(request: &PageRequest, changes: &[(ChangeEntry, usize)]) -> Markup {
+    html! {
+        ol.changes {
+            li.day { "Repeated changes, with the last of each" }
+            @for (change, count) in changes {
+                li data-key={ "repeated " (change.cursor) } {
+                    (clock(change))
+                    span.sign.event aria-hidden="true" {}
+                    div.what {
+                        (change.sentence(request)) " " span.times { (grouped(*count)) " changes" } " "
+                        @if change.has_difference() { details.diff { summary { "Diff" } (change.difference()) } }
+                    }
+                    @if let Some(by) = &change.author { div.by { (author(request, by)) } }
+                }
             }
         }
     }

@@ -86,7 +86,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
             p.notice.bad { (Condition::Critical.sign()) strong { "This node's agent is not responding." } }
         }
         div.columns {
-            div { (instance_table(request, &instances, &since, &writable)) (timeline.section(request, &instances)) }
+            div { (instance_table(request, &instances, &since, &writable)) (timeline.section(request, &instances, &[])) }
             aside {
                 (panel("Node checks", html! {}, html! {
                     @if own.is_empty() { p.note { "None. This node has no agent." } } @else { div.padded { (check_list(&own, &since, request)) } }

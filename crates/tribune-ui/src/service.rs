@@ -2,34 +2,31 @@
 
 mod discovery;
 mod elsewhere;
+mod suspects;
 
 use std::collections::HashMap;
 
 use axum::response::Response;
 use bytes::Bytes;
 use http::StatusCode;
-use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
 use tribune_api::health::{HealthCheck, HealthEntry};
 
 use self::elsewhere::OtherDatacenters;
+use self::suspects::FailureSuspects;
 use crate::api::{ApiFailure, ApiTarget};
-use crate::components::{Condition, Pages, counted, pairs, panel, tag_list, unavailable};
+use crate::components::{Condition, Pages, counted, pairs, tag_list};
 use crate::federation::{self, FederationState, REFRESH_WAIT};
 use crate::health::{FailingSince, HealthCheckExt, HealthEntryExt, cause_line, count_instances, group_causes};
-use crate::history::{self, ChangeEntry};
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
 use crate::timeline::StateTimeline;
-use crate::{clients, maintenance};
+use crate::{clients, history, maintenance};
 
 /// Number of rows per page.
 const PAGE_LINES: usize = 50;
 /// Maximum number of distinct causes shown above the instances.
 const CAUSES_MAX: usize = 3;
-/// How far before a failure the page looks for changes, and how many of them it lists.
-const LOOKBACK: SignedDuration = SignedDuration::from_mins(15);
-const SUSPECTS_MAX: usize = 6;
 
 pub(crate) async fn show(request: PageRequest) -> Response {
     let content = content(&request).await;
@@ -62,9 +59,10 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     }
 
     let suspects = match first_failure {
-        Some((time, check)) => before_failure(request, changes, time, check).await,
-        None => html! {},
+        Some((time, check)) => FailureSuspects::load(&request.api, changes, time, check).await,
+        None => None,
     };
+    let marked = suspects.as_ref().map_or(&[][..], FailureSuspects::occasional);
     let is_incomplete = timeline.lags_behind(response.index) || others.is_loading() || is_discovery_late;
     let pages = Pages::of(request, instances.len(), PAGE_LINES);
 
@@ -74,8 +72,8 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         div.columns {
             div {
                 @if !instances.is_empty() { (instance_table(request, &instances[pages.range()], &since, may_write)) (pages.links(request)) }
-                (timeline.section(request, &instances))
-                (suspects)
+                (timeline.section(request, &instances, marked))
+                @if let Some(suspects) = &suspects { (suspects.section(request)) }
                 (history::section(request, &timeline.into_service_history(), &[("service", name)]))
             }
             aside { (others.section(request)) (discovery) (clients) }
@@ -173,31 +171,6 @@ pub(crate) fn check_list(checks: &[HealthCheck], since: &FailingSince, request: 
             }
         }
     }
-}
-
-/// Renders what changed anywhere in the datacenter shortly before `check` began to fail at `time`.
-async fn before_failure(
-    request: &PageRequest,
-    changes: &[ChangeEntry],
-    time: Timestamp,
-    check: &HealthCheck,
-) -> Markup {
-    let is_failure =
-        |it: &&ChangeEntry| it.node == check.node && it.check_id == check.check_id && it.to == check.status;
-    let Some(failure) = changes.iter().find(is_failure) else { return html! {} };
-    let since = (time - LOOKBACK).to_string();
-    let filters =
-        [("kind", "key,instance,node,acl,config,leader,datacenter"), ("before", &failure.cursor), ("since", &since)];
-    let body = match history::recent(&request.api, &filters).await {
-        Err(failure) => unavailable(&failure),
-        Ok(page) if page.changes.is_empty() => {
-            html! { p.note { "No keys, registrations or ACLs changed in the 15 minutes before." } }
-        }
-        Ok(page) => history::change_list(request, &page.changes, SUSPECTS_MAX),
-    };
-
-    let title = format!("Changes before the failure at {}", time.strftime("%H:%M:%S"));
-    panel(&title, history::view_all(request, &filters[1..2]), body)
 }
 
 /// Returns whether the instance belongs to the agent that serves this page.

@@ -1,4 +1,4 @@
-//! The state timeline of a service or node: one row per instance, colored by status.
+//! The state timeline of a service or node: one row per instance, colored by status, with marks for changes.
 
 mod replay;
 
@@ -21,6 +21,8 @@ const RANGES: [(&str, &str, i64); 5] =
 const ROWS_MAX: usize = 40;
 /// Maximum number of changes that a timeline is built from. Earlier times are shown as unknown.
 const CHANGES_MAX: usize = 1000;
+/// Maximum number of marks per row. The newest changes are marked.
+const MARKS_MAX: usize = 12;
 /// Number of labels on the time axis.
 const TICKS: i32 = 5;
 
@@ -91,13 +93,14 @@ impl StateTimeline {
         self.page.as_ref().is_ok_and(|page| !page.has_reached(index))
     }
 
-    pub(crate) fn section(&self, request: &PageRequest, instances: &[HealthEntry]) -> Markup {
+    /// Renders the timeline. `suspects` are the changes before a failure, newest first, which get a row of their own.
+    pub(crate) fn section(&self, request: &PageRequest, instances: &[HealthEntry], suspects: &[ChangeEntry]) -> Markup {
         let ranges = choice(request, "Time range", "range", self.range, &RANGES.map(|(name, label, _)| (name, label)));
-        let body = self.page.as_ref().map_or_else(unavailable, |page| self.chart(request, page, instances));
+        let body = self.page.as_ref().map_or_else(unavailable, |page| self.chart(request, page, instances, suspects));
         panel("Timeline", ranges, body)
     }
 
-    fn chart(&self, request: &PageRequest, page: &PastChanges, instances: &[HealthEntry]) -> Markup {
+    fn chart(&self, request: &PageRequest, page: &PastChanges, instances: &[HealthEntry], suspects: &[ChangeEntry]) -> Markup {
         let known_since = complete_since(page).unwrap_or(self.start).max(self.start);
         let changes: Vec<_> = page.changes.iter().rev().collect();
         let row = |node, id, current| StateRow::replay(node, id, current, &changes).clipped(self.start, known_since);
@@ -106,29 +109,60 @@ impl StateTimeline {
         let in_range = page.changes.iter().filter(|change| change.time >= Some(known_since));
         let former = in_range.filter(|it| !it.service_id.is_empty() && !is_current(&it.node, &it.service_id));
         let former: BTreeSet<_> = former.map(|change| (change.service_id.as_str(), change.node.as_str())).collect();
-        let rows: Vec<_> = former.iter().take(ROWS_MAX).map(|(id, node)| (*id, row(node, id, None))).collect();
+        let rows: Vec<_> = former.iter().take(ROWS_MAX).map(|(id, node)| row(node, id, None)).collect();
 
         html! {
             div.timeline {
                 @for instance in shown {
                     @let id = &instance.service.id;
-                    div.row title={ (id) " on " (instance.node.node) } {
-                        span { (id) } (self.bar(request, &row(&instance.node.node, id, Some(instance))))
-                    }
+                    @let node = &instance.node.node;
+                    (self.instance_row(request, page, node, id, &row(node, id, Some(instance))))
                 }
                 @if !rows.is_empty() {
                     details {
                         summary.row {
                             span { (counted(former.len(), "former instance", "former instances")) }
-                            (self.bar(request, &StateRow::merge(rows.iter().map(|(_, row)| row))))
+                            (self.bar(request, &StateRow::merge(rows.iter()), html! {}))
                         }
-                        @for (id, row) in &rows { div.row { span.muted { (id) } (self.bar(request, row)) } }
+                        @for ((id, node), row) in former.iter().zip(&rows) { (self.instance_row(request, page, node, id, row)) }
+                    }
+                }
+                @if suspects.iter().any(|change| change.time >= Some(self.start)) {
+                    div.row {
+                        span { "Changes" small.muted { "before the failure" } }
+                        svg.states role="img" aria-label="Times of the changes before the failure" { (self.marks(request, suspects.iter())) }
                     }
                 }
                 div.row.axis { span { "UTC" } div { @for tick in 0..TICKS { span { (self.tick_label(request, tick)) } } } }
             }
             @if instances.len() > ROWS_MAX { p.note { (instances.len() - ROWS_MAX) " more instances are not shown." } }
         }
+    }
+
+    /// Renders the states of an instance, with a mark for each change of its registration.
+    fn instance_row(&self, request: &PageRequest, page: &PastChanges, node: &str, id: &str, row: &StateRow) -> Markup {
+        let own = page.changes.iter().filter(|it| it.kind == "instance" && it.node == node && it.service_id == id);
+        let marks = self.marks(request, own);
+        html! {
+            div.row title={ (id) " on " (node) } { span { (id) " " small.muted { "on " (node) } } (self.bar(request, row, marks)) }
+        }
+    }
+
+    /// Draws a mark for each of the changes, which are ordered newest first.
+    fn marks<'a>(&self, request: &PageRequest, changes: impl Iterator<Item = &'a ChangeEntry>) -> Markup {
+        let in_range = changes.filter_map(|change| Some((change.time.filter(|time| *time >= self.start)?, change)));
+        html! {
+            @for (time, change) in in_range.take(MARKS_MAX) {
+                @let x = format!("{:.2}%", self.percent(request, time));
+                line.change x1=(x) x2=(x) y1="0" y2="100%" { title { (change.label()) " at " (time.strftime("%H:%M:%S")) } }
+            }
+        }
+    }
+
+    /// Returns the position of a time on the axis.
+    fn percent(&self, request: &PageRequest, time: Timestamp) -> f64 {
+        let length = request.now.duration_since(self.start);
+        (time.duration_since(self.start).div_duration_f64(length) * 100.0).min(100.0)
     }
 
     fn tick_label(&self, request: &PageRequest, tick: i32) -> String {
@@ -138,10 +172,9 @@ impl StateTimeline {
     }
 
     /// Draws the worst states last and with a minimum width, so that a short failure stays visible.
-    fn bar(&self, request: &PageRequest, row: &StateRow) -> Markup {
+    fn bar(&self, request: &PageRequest, row: &StateRow, marks: Markup) -> Markup {
         const PERCENT_MIN: f64 = 0.4;
-        let length = request.now.duration_since(self.start);
-        let percent = |time: Timestamp| (time.duration_since(self.start).div_duration_f64(length) * 100.0).min(100.0);
+        let percent = |time: Timestamp| self.percent(request, time);
         let mut spans: Vec<_> = row.spans(request.now).filter(|(.., state)| *state != InstanceState::Absent).collect();
         let summary = spans
             .iter()
@@ -159,6 +192,7 @@ impl StateTimeline {
                         title { (state.status_text()) " from " (from.strftime("%H:%M:%S")) " to " (to.strftime("%H:%M:%S")) }
                     }
                 }
+                (marks)
             }
         }
     }

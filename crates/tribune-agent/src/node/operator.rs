@@ -165,6 +165,10 @@ impl ServerOperations for RunningNode {
         Some(Arc::new(self.federation()?.mirror.clone()))
     }
 
+    fn remote_catalogs_for_inspection(&self) -> Option<Arc<dyn RemoteCatalogs>> {
+        Some(Arc::new(self.federation()?.mirror.for_inspection()))
+    }
+
     fn federation_status(&self, waits: bool) -> BoxFuture<'_, FederationStatus> {
         Box::pin(async move {
             let Some(federation) = self.federation() else {

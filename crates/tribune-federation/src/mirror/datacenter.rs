@@ -61,6 +61,8 @@ pub(super) struct DatacenterMirror {
     pub(super) slices: HashMap<Topic, CachedSlice>,
     /// The topics that readers wait for.
     requested: BTreeSet<Topic>,
+    /// Those of `requested` that a lookup on this server waits for.
+    looked_up: BTreeSet<Topic>,
     pub(super) bulk_source: BulkSource,
     /// The size of all pages from the source, before compression. It shows siblings that this server makes progress.
     pub(super) received_bytes: u64,
@@ -115,6 +117,7 @@ impl DatacenterMirror {
             empty: state_without_services(Index(0)),
             slices: HashMap::new(),
             requested: BTreeSet::new(),
+            looked_up: BTreeSet::new(),
             bulk_source: BulkSource::Undecided,
             received_bytes: 0,
             confirmed_at: now,
@@ -152,6 +155,11 @@ impl DatacenterMirror {
         if self.requested.len() < UNKNOWN_NAMES_MAX || self.index_of(topic).is_some() {
             self.requested.insert(topic.clone());
         }
+    }
+
+    /// Reports a requested topic to the source as being in use.
+    pub(super) fn note_waiting_lookup(&mut self, topic: &Topic) {
+        self.looked_up.extend(self.requested.get(topic).cloned());
     }
 
     /// Asks the follower for a call that does not block, and returns since when readers have been waiting for one.
@@ -231,12 +239,12 @@ impl DatacenterMirror {
         }
     }
 
-    /// Returns the services that readers wait for and, if a report is due, those that were read since the last one.
+    /// Returns the services that lookups wait for and, if a report is due, those looked up since the last one.
     pub(super) fn take_read_services(&mut self, now: Instant) -> Vec<FoldedName> {
-        let mut topics: BTreeSet<&Topic> = self.requested.iter().collect();
+        let mut topics: BTreeSet<&Topic> = self.looked_up.iter().collect();
         if now >= self.reads_reported_at + READ_REPORT_INTERVAL {
             let since = Some(std::mem::replace(&mut self.reads_reported_at, now));
-            topics.extend(self.slices.iter().filter(|(_, slice)| slice.last_use > since).map(|(topic, _)| topic));
+            topics.extend(self.slices.iter().filter(|(_, slice)| slice.last_lookup > since).map(|(topic, _)| topic));
         }
         let service = |topic: &Topic| if let Topic::Service(name) = topic { Some(name.clone()) } else { None };
         topics.into_iter().filter_map(service).take(WANTED_SLICES_MAX).collect()
@@ -332,6 +340,7 @@ impl DatacenterMirror {
     /// invalid. Returns whether readers may see a difference.
     pub(super) fn store(&mut self, topic: Topic, next: Option<FollowedSlice>, now: Instant) -> bool {
         let was_requested = self.requested.remove(&topic);
+        self.looked_up.remove(&topic);
         if self.index_of(&topic).is_none() {
             return false;
         }
@@ -462,9 +471,10 @@ mod tests {
         let web = FoldedName::new("web");
         let mut mirror = DatacenterMirror::new(start);
         let last_use = Some(start + CONFIRM_AFTER);
-        let slice = CachedSlice { is_followed: true, last_use, ..CachedSlice::default() };
+        let inspected = CachedSlice { is_followed: true, last_use, ..CachedSlice::default() };
 
-        mirror.slices.insert(Topic::Service(web.clone()), slice);
+        mirror.slices.insert(Topic::Service(web.clone()), CachedSlice { last_lookup: last_use, ..inspected.clone() });
+        mirror.slices.insert(Topic::Service(FoldedName::new("inspected")), inspected);
         let reports = [1, 2, 4].map(|halves| mirror.take_read_services(start + READ_REPORT_INTERVAL / 2 * halves));
         assert_eq!(reports, [vec![], vec![web], vec![]]);
     }

@@ -16,8 +16,8 @@ use tribune_rpc::calls::leaderless_error;
 use tribune_rpc::catalog_cache::SliceKey;
 use tribune_rpc::forward::error::ForwardError;
 
-use super::CatalogMirror;
 use super::datacenter::{CONFIRM_AFTER, CURRENT_MAX, DatacenterMirror};
+use super::{CatalogMirror, MirrorReadPurpose};
 use crate::service::WANTED_SLICES_MAX;
 
 /// Maximum wait for a confirmation of cached data, shared by all its readers.
@@ -219,6 +219,7 @@ impl CatalogMirror {
     ) -> MirrorLookup<AuthorizedSlice> {
         // Nodes can be named by a prefix of their ID, so they are cached together.
         let topic = if matches!(topic, Topic::Node(_)) { &Topic::Nodes } else { topic };
+        let is_lookup = self.1 == MirrorReadPurpose::Lookup;
         let is_unanswerable = Cell::new(false);
         let lookup = self.look_up(datacenter, |mirror| {
             let now = Instant::now();
@@ -237,6 +238,7 @@ impl CatalogMirror {
             mirror.read_at = Some(now);
             if let Some(slice) = mirror.slices.get_mut(topic) {
                 slice.last_use = Some(now);
+                slice.last_lookup = is_lookup.then_some(now).or(slice.last_lookup);
                 // An unfinished slice may be left to a sibling, which must learn that it has a reader.
                 let is_due = slice.shared_at.is_none_or(|shared| now - shared > SHARE_INTERVAL);
                 if is_due && (slice.content.is_some() || slice.is_unfinished()) && self.share(datacenter, topic) {
@@ -251,6 +253,9 @@ impl CatalogMirror {
                 return Some((authorized(&mirror.empty, mirror.services_index.0), None));
             }
             mirror.request(topic);
+            if is_lookup {
+                mirror.note_waiting_lookup(topic);
+            }
             is_unanswerable.set(is_absent && mirror.is_lost && mirror.has_been_called);
             None
         });

@@ -40,6 +40,8 @@ pub(super) struct CachedSlice {
     pub(super) outdated_at: Option<Instant>,
     /// `None` if nobody has read it.
     pub(super) last_use: Option<Instant>,
+    /// When a client of this server last looked it up, as opposed to inspecting it.
+    pub(super) last_lookup: Option<Instant>,
     /// When the other servers were last told that it is in use.
     pub(super) shared_at: Option<Instant>,
     /// The position of the content in the saved copy.

@@ -12,6 +12,7 @@ use http::header::CACHE_CONTROL;
 use http::request::Parts;
 use tribune_api::headers::CacheControl;
 use tribune_api::{AddressTranslation, ApiError, Layout, ReadOptions};
+use tribune_core::federation::RemoteCatalogs;
 use tribune_core::prepared_query::NEAR_AGENT;
 use tribune_core::state::View;
 use tribune_core::{Authority, FoldedName, Index, State};
@@ -94,6 +95,12 @@ impl DatacenterRead {
     pub(crate) fn note_service_client(&self, service: &FoldedName) -> Option<WaitingServiceClient> {
         let client = self.client.note_request(&self.dc.service_clients, service);
         client.filter(|_| self.options.index > Index(0)).map(ServiceClient::wait)
+    }
+
+    /// Returns the source of remote instances. Their datacenter counts the read as a use, unless it is the web UI's.
+    pub(crate) fn remote_instances(&self) -> Option<Arc<dyn RemoteCatalogs>> {
+        let server = &self.server;
+        if self.client.is_web_ui() { server.remote_catalogs_for_inspection() } else { server.remote_catalogs() }
     }
 
     /// Responds to a query.

@@ -24,6 +24,12 @@ impl ReadingClient {
         Self(address.map(|address| (address, user_agent)))
     }
 
+    /// Returns whether the client is the web UI, which inspects services without using them.
+    pub(crate) fn is_web_ui(&self) -> bool {
+        let user_agent = self.0.as_ref().and_then(|(_, user_agent)| user_agent.as_ref()?.to_str().ok());
+        program_of_user_agent(user_agent).is_none()
+    }
+
     /// Counts a request of this client for a service.
     pub(crate) fn note_request(&self, clients: &ServiceClients, service: &FoldedName) -> Option<Arc<ServiceClient>> {
         let (address, user_agent) = self.0.as_ref()?;

@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicBool;
 use axum::response::Response;
 use futures::future::BoxFuture;
 use serde::Serialize;
+use tribune_api::error::NO_PATH_TO_DATACENTER;
 use tribune_api::render::{CatalogServiceJson, HealthEntryJson};
 use tribune_api::{AddressTranslation, ApiError, Layout, json};
 use tribune_core::federation::{FederatedRecords, RemoteCatalogs, SearchScope};
@@ -78,7 +79,7 @@ impl InstanceListing {
         read: &DatacenterRead,
         datacenter: DatacenterName,
     ) -> Result<Response, Error> {
-        let remote = read.require_remote_catalogs()?;
+        let remote = read.remote_instances().ok_or_else(|| ApiError::server_error(NO_PATH_TO_DATACENTER))?;
         respond_from_remote_cache(read, &*remote, |caller| self.read_cached(read, &*remote, &datacenter, caller)).await
     }
 
@@ -130,7 +131,7 @@ impl InstanceListing {
         self.query.note_cached_access(&caller);
         let (own, local) = LocalDependency::on_records(read, self.query.topics.clone(), state, caller);
         let scope = failover.map_or(SearchScope::All, |failover| SearchScope::Group(failover.group.clone()));
-        let remote = read.server.remote_catalogs();
+        let remote = read.remote_instances();
         let plan = LookupPlan::for_service(own, &self.service, &LookupScope::Search(scope), remote.as_deref());
         let plan = plan.map_err(unknown_group_error)?;
         let matches = |part: &FoundRecords| failover.is_some_and(|it| self.has_healthy_instance(part, &it.filter));

@@ -181,6 +181,20 @@ impl ChangeEntry {
         }
     }
 
+    /// Describes a change other than that of a check in a few words, without markup.
+    pub(crate) fn label(&self) -> String {
+        match self.kind.as_str() {
+            "instance" => format!("{} {}", self.service_id, verb(&self.what)),
+            "node" => format!("Node {} {}", self.node, verb(&self.what)),
+            "key" => format!("Key {} was {}", self.key, self.action()),
+            "acl" | "config" => format!("The {} {} was {}", self.object, self.object_name, self.action()),
+            "datacenter" => format!("Datacenter {} became {}", self.datacenter, self.what),
+            "leader" => "A leader was elected".to_owned(),
+            "gap" => "Gap in the history".to_owned(),
+            other => format!("A change of kind {other}"),
+        }
+    }
+
     fn invitation_sentence(&self) -> Markup {
         let described = self.value.as_deref().and_then(describe_invitation_change);
         let action = described.as_deref().unwrap_or(self.action());

@@ -116,7 +116,7 @@ impl HistoryLine<'_> {
     }
 }
 
-fn clock(change: &ChangeEntry) -> Markup {
+pub(super) fn clock(change: &ChangeEntry) -> Markup {
     html! {
         span.clock title=[change.time.map(|time| time.strftime("%Y-%m-%d %H:%M:%S%.3f UTC"))] {
             @if let Some(time) = change.time { (time.strftime("%H:%M:%S")) }

@@ -1,0 +1,110 @@
+//! Pages about a failure: the changes before it, its timeline, and its place on the map.
+
+use jiff::{SignedDuration, Timestamp};
+
+use super::*;
+
+const HEALTH: (&str, fn() -> Value) = ("/v1/health/service/", || {
+    json!([{"Node": {"Node": "n1"}, "Service": {"ID": "web-1", "Service": "web"},
+        "Checks": [{"Node": "n1", "CheckID": "http", "ServiceID": "web-1", "Status": "critical"}]}])
+});
+
+const SINCE: (&str, fn() -> Value) =
+    ("/v1/tribune/since", || json!([{"Node": "n1", "CheckID": "http", "Since": minutes_ago(1)}]));
+
+const OWN_CHANGES: (&str, fn() -> Value) = ("/v1/tribune/history?reverse&limit=1000&service=web", || {
+    json!({"Changes": [
+        {"Cursor": "first", "Kind": "check", "What": "changed", "Node": "n1", "Service": "web", "ServiceID": "web-1",
+         "CheckID": "http", "From": "passing", "To": "critical", "Time": minutes_ago(1)},
+        {"Kind": "instance", "What": "changed", "Node": "n1", "Service": "web", "ServiceID": "web-1", "Time": minutes_ago(5)},
+        {"Kind": "instance", "What": "removed", "Node": "n2", "Service": "web", "ServiceID": "web-0", "Time": minutes_ago(9)},
+    ]})
+});
+
+const NODE_CHANGES: (&str, fn() -> Value) = ("/v1/tribune/history?reverse&limit=1000&kind=check", || json!({}));
+
+/// Expands to the start of the request for the changes before a cursor.
+macro_rules! changes_before {
+    ($cursor:literal) => {
+        concat!(
+            "/v1/tribune/history?reverse&limit=1000&kind=key%2Cinstance%2Cnode%2Cacl%2Cconfig%2Cleader%2Cdatacenter&before=",
+            $cursor
+        )
+    };
+}
+
+/// A key changes once, and a heartbeat key then changes 2,000 times.
+const HIDDEN_CAUSE: StubResponses = &[
+    HEALTH,
+    SINCE,
+    OWN_CHANGES,
+    NODE_CHANGES,
+    (changes_before!("first"), || json!({"Older": "second", "Changes": vec![key_change("beat", 2); 1000]})),
+    (changes_before!("second"), || json!({"Older": "third", "Changes": vec![key_change("beat", 3); 1000]})),
+    (changes_before!("third"), || json!({"Changes": [key_change("pool", 4)]})),
+];
+
+fn minutes_ago(minutes: i64) -> String {
+    (Timestamp::now() - SignedDuration::from_mins(minutes)).to_string()
+}
+
+fn key_change(key: &str, minutes: i64) -> Value {
+    json!({"Kind": "key", "What": "written", "Key": key, "Time": minutes_ago(minutes), "PreviousBytes": 1})
+}
+
+/// Returns the text between two markers.
+fn between<'a>(text: &'a str, start: &str, end: &str) -> &'a str {
+    let found = text.split_once(start).and_then(|(_, rest)| rest.split_once(end));
+    found.unwrap_or_else(|| panic!("no {start} … {end} in {text}")).0
+}
+
+#[tokio::test]
+async fn a_heartbeat_key_does_not_hide_the_change_before_a_failure() {
+    let text = read_text(&Site::over(HIDDEN_CAUSE).get("/ui/dc1/services/web").await);
+    let section = between(&text, "Changes before the failure at", "History");
+    let (occasional, repeated) = section.split_once("Repeated changes").unwrap();
+    assert!(occasional.contains("Key pool was changed") && !occasional.contains("beat"), "{section}");
+    assert!(repeated.contains("Key beat was changed 2,000 changes"), "{section}");
+    assert!(repeated.matches("beat").count() == 1 && !section.contains("too many"), "{section}");
+}
+
+#[tokio::test]
+async fn an_incomplete_search_for_changes_is_reported() {
+    const ENDLESS: StubResponses = &[
+        HEALTH,
+        SINCE,
+        OWN_CHANGES,
+        NODE_CHANGES,
+        (changes_before!("first"), || json!({"Older": "first", "Changes": []})),
+    ];
+    let text = read_text(&Site::over(ENDLESS).get("/ui/dc1/services/web").await);
+    assert!(text.contains("too many changes to search") && !text.contains("No keys, registrations"), "{text}");
+}
+
+#[tokio::test]
+async fn timeline_rows_name_the_node_and_mark_changes() {
+    let page = Site::over(HIDDEN_CAUSE).get("/ui/dc1/services/web").await;
+    let text = read_text(&page);
+    let timeline = between(&text, "Timeline", "UTC");
+    for expected in
+        ["web-1 on n1", "web-1 was updated at", "web-0 on n2", "web-0 was deregistered at", "Key pool was changed at"]
+    {
+        assert!(timeline.contains(expected), "{expected}: {timeline}");
+    }
+    assert_eq!(page.text.matches("<line class=\"change\"").count(), 3, "{}", page.text);
+}
+
+#[tokio::test]
+async fn the_map_distinguishes_an_unreachable_datacenter_from_a_failed_service() {
+    let site = Site::over(&[
+        ("/v1/tribune/datacenters", || {
+            json!({"Datacenters": [{"Name": "dc1", "State": "local"}, {"Name": "dc2", "State": "unreachable"}]})
+        }),
+        ("/v1/tribune/services", || json!([{"Name": "web", "Critical": 1}])),
+    ]);
+    let page = site.get("/ui/dc1/datacenters").await.text;
+    let failed = between(&page, "<title>dc1: local", "</a>");
+    let unreachable = between(&page, "<title>dc2: unreachable", "</a>");
+    assert!(failed.contains("sign bad") && !failed.contains("unreached"), "{failed}");
+    assert!(unreachable.contains("unreached") && !unreachable.contains("bad"), "{unreachable}");
+}
