@@ -18,7 +18,7 @@ NODES = {name: kubelet.NODES[name] for name in ("node-a", "node-d")}
 class Agents(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        cls.agents = {"enabled": True, "nodeSelector": {kubelet.ZONE: "zone-1"}}
+        cls.agents = {"enabled": True, "pod": {"nodeSelector": {kubelet.ZONE: "zone-1"}}}
         cls.release = Release("agents", "privileged", server={"replicas": 1}, agents=cls.agents, xds={"enabled": True})
         cls.addClassCleanup(cls.release.discard)
         # The output ends with a newline.

@@ -102,7 +102,7 @@ class WithoutAcls(unittest.TestCase):
             "privileged",
             acl={"enabled": False},
             server={"replicas": 1},
-            agents={"enabled": True, "nodeSelector": {kubelet.HOSTNAME: "node-e"}},
+            agents={"enabled": True, "pod": {"nodeSelector": {kubelet.HOSTNAME: "node-e"}}},
             sync={"enabled": True, "cluster": "open", "allowNamespaces": ["open"]},
         )
         self.addCleanup(release.discard)

@@ -115,7 +115,7 @@ class Federation(unittest.TestCase):
 
     def test_an_agent_of_a_secondary_resolves_services_of_the_primary(self):
         self.first.register("cache1", "cache", "192.0.2.13")
-        self.dc2.apply(agents={"enabled": True, "nodeSelector": {kubelet.HOSTNAME: "node-e"}})
+        self.dc2.apply(agents={"enabled": True, "pod": {"nodeSelector": {kubelet.HOSTNAME: "node-e"}}})
         becomes(lambda: dig(kubelet.NODES["node-e"], "cache.service.dc1.consul", "-p8600"), ["192.0.2.13"], timeout=60)
 
     def test_a_server_is_added_without_the_invitation(self):

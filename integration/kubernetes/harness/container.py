@@ -18,8 +18,10 @@ ENVIRONMENT = {
     "KUBERNETES_SERVICE_HOST": "10.96.0.1",
     "KUBERNETES_SERVICE_PORT": "443",
 }
-# The tests run dynamically linked binaries.
-LIBRARIES = [path for path in ("/lib", "/lib64") if os.path.exists(path)]
+# The image's real files, if there are any. Otherwise the binaries are dynamically linked and need the host's libraries.
+IMAGE_ROOT = os.environ.get("TRIBUNE_TEST_IMAGE")
+PROGRAMS = Path(IMAGE_ROOT, "bin") if IMAGE_ROOT else host.IMAGE
+LIBRARIES = [] if IMAGE_ROOT else [path for path in ("/lib", "/lib64") if os.path.exists(path)]
 
 
 def expand(text, variables):
@@ -34,7 +36,7 @@ class Container:
         root = pod.directory / "roots" / spec["name"]
         self._write_root(root, pod)
         script = [["hostname", pod.name], ["mount", "-t", "proc", "proc", root / "proc"]]
-        mounts = [(host.IMAGE, "/bin", True), ("/dev", "/dev", True), *((path, path, True) for path in LIBRARIES)]
+        mounts = [(PROGRAMS, "/bin", True), ("/dev", "/dev", True), *((path, path, True) for path in LIBRARIES)]
         for mount in spec.get("volumeMounts", []):
             mounts.append((pod.volumes[mount["name"]].directory, mount["mountPath"], mount.get("readOnly")))
         for source, target, read_only in mounts:
@@ -68,6 +70,9 @@ class Container:
     @staticmethod
     def _write_root(root, pod):
         """Creates the directories and files. They belong to root, so the container cannot write to them."""
+        if IMAGE_ROOT and not root.exists():
+            # /bin is mounted instead of copied.
+            shutil.copytree(IMAGE_ROOT, root, symlinks=True, ignore=lambda at, _: ["bin"] if at == IMAGE_ROOT else [])
         for directory in ("etc", "proc", "consul/config"):
             (root / directory).mkdir(parents=True, exist_ok=True)
         search = f"{pod.namespace}.svc.cluster.local svc.cluster.local cluster.local"

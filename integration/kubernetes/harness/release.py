@@ -74,7 +74,7 @@ class Release:
     def restart_servers(self):
         """Replaces the servers one at a time, with an upgrade."""
         before, server = {pod.uid for pod in self.pods()}, self.values.get("server", {})
-        self.apply(server=server | {"podAnnotations": {"restarted": min(before)}})
+        self.apply(server=server | {"pod": {"annotations": {"restarted": min(before)}}})
         assert before.isdisjoint(pod.uid for pod in self.pods()), "the upgrade did not replace every server"
 
 

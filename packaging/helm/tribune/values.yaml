@@ -1,5 +1,12 @@
 # docs/operations/kubernetes.md and docs/operations/kubernetes-sync.md explain these values.
 
+# For `condition: tribune.enabled` in a parent chart.
+enabled: true
+# Replaces the chart's name in labels and in the names of objects.
+nameOverride: ""
+# The start of every object's name. Defaults to RELEASE-tribune, or to RELEASE if that contains "tribune".
+fullnameOverride: ""
+
 datacenter: dc1
 # Defaults to `datacenter`. Any other name makes this a secondary datacenter.
 primaryDatacenter: ""
@@ -12,6 +19,8 @@ image:
   repository: tribune
   # Defaults to the chart version.
   tag: ""
+  # sha256:…, which takes precedence over the tag.
+  digest: ""
   pullPolicy: IfNotPresent
   # Names of Secrets.
   pullSecrets: []
@@ -25,11 +34,13 @@ server:
   storageClass: ""
   # Any agent configuration keys. They replace the chart's single values and add to its lists.
   config: {}
-  resources: {}
-  nodeSelector: {}
-  tolerations: []
-  podAnnotations: {}
-  priorityClassName: ""
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+  serviceAccount:
+    annotations: {}
+  # Overrides for the pod: labels, annotations, affinity, nodeSelector, tolerations, topologySpreadConstraints,
+  # priorityClassName, securityContext, containerSecurityContext, env, volumes and volumeMounts.
+  pod: {}
 
 # Hostnames or addresses of the servers to use if `server.enabled` is false. Agents join all of them. Logins and the
 # sync use port 8501 of the first one.
@@ -54,6 +65,19 @@ acl:
 ui:
   enabled: true
 
+# The Service for the API and the web UI.
+service:
+  # ClusterIP, NodePort or LoadBalancer.
+  type: ClusterIP
+  annotations: {}
+
+# Restricts connections to the servers.
+networkPolicy:
+  enabled: false
+  # The peers that may use the API, DNS, xDS and Nacos. Defaults to all pods of the cluster.
+  clients:
+    - namespaceSelector: {}
+
 dns:
   # A fixed address for the DNS Service.
   clusterIP: ""
@@ -62,15 +86,20 @@ xds:
   # Serves xDS on port 8504 of servers and agents.
   enabled: false
 
+nacos:
+  # Serves the Nacos protocols on ports 8848 and 9848 of the servers.
+  enabled: false
+
 # A client agent on every node. It uses host ports, so the namespace must allow the `privileged` Pod Security level.
 agents:
   enabled: false
   config: {}
-  resources: {}
-  nodeSelector: {}
-  tolerations: []
-  podAnnotations: {}
-  priorityClassName: ""
+  resources:
+    requests: {cpu: 50m, memory: 64Mi}
+  serviceAccount:
+    annotations: {}
+  # As `server.pod`.
+  pod: {}
 
 wan:
   enabled: false
@@ -113,8 +142,9 @@ sync:
   toType: ClusterIP
   toGrace: 10m
   logLevel: info
-  resources: {}
-  nodeSelector: {}
-  tolerations: []
-  podAnnotations: {}
-  priorityClassName: ""
+  resources:
+    requests: {cpu: 50m, memory: 128Mi}
+  serviceAccount:
+    annotations: {}
+  # As `server.pod`.
+  pod: {}

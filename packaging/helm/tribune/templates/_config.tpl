@@ -9,7 +9,7 @@ auto_reload_config: true
 dns_config:
   enable_truncate: true
 {{- if .Values.server.enabled }}
-retry_join: [{{ .Release.Name }}-server.{{ .Release.Namespace }}.svc]
+retry_join: [{{ include "tribune.fullname" . }}-server.{{ .Release.Namespace }}.svc]
 {{- else }}
 retry_join: {{ toJson .Values.externalServers }}
 {{- end }}
@@ -26,6 +26,9 @@ ports:
   https: 8501
   {{- if .Values.xds.enabled }}
   xds: 8504
+  {{- end }}
+  {{- if .Values.nacos.enabled }}
+  nacos: 8848
   {{- end }}
 tls:
   defaults:
@@ -51,10 +54,10 @@ acl:
   kubernetes:
     enabled: true
     {{- if .Values.agents.enabled }}
-    agent_account: {{ .Release.Namespace }}/{{ .Release.Name }}-agent
+    agent_account: {{ .Release.Namespace }}/{{ include "tribune.fullname" . }}-agent
     {{- end }}
     {{- if .Values.sync.enabled }}
-    sync_account: {{ .Release.Namespace }}/{{ .Release.Name }}-sync
+    sync_account: {{ .Release.Namespace }}/{{ include "tribune.fullname" . }}-sync
     sync_node: {{ include "tribune.syncNode" . | quote }}
     {{- end }}
 {{- end }}

@@ -1,8 +1,24 @@
 {{/* Templates that take a list expect the root context and a component: server, agent or sync. */}}
 
+{{- define "tribune.name" -}}
+{{ .Values.nameOverride | default .Chart.Name }}
+{{- end }}
+
+{{/* The start of every object's name. It includes the chart's name, to differ from the names of a parent chart. */}}
+{{- define "tribune.fullname" -}}
+{{- $name := include "tribune.name" . }}
+{{- $default := contains $name .Release.Name | ternary .Release.Name (print .Release.Name "-" $name) }}
+{{- .Values.fullnameOverride | default $default }}
+{{- end }}
+
+{{/* Selects the pods of all components. Takes the root context. */}}
+{{- define "tribune.releaseSelector" -}}
+app.kubernetes.io/name: {{ include "tribune.name" . | quote }}
+app.kubernetes.io/instance: {{ quote .Release.Name }}
+{{- end }}
+
 {{- define "tribune.selector" -}}
-app.kubernetes.io/name: tribune
-app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
+{{ include "tribune.releaseSelector" (first .) }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}
 
@@ -14,64 +30,31 @@ app.kubernetes.io/managed-by: {{ (first .).Release.Service }}
 
 {{/* The metadata of a namespaced object that is named after its component. */}}
 {{- define "tribune.metadata" -}}
-name: {{ (first .).Release.Name }}-{{ last . }}
+name: {{ include "tribune.fullname" (first .) }}-{{ last . }}
 namespace: {{ (first .).Release.Namespace | quote }}
 labels: {{- include "tribune.labels" . | nindent 2 }}
 {{- end }}
 
 {{/* A name for objects outside the release's namespace. Releases in different namespaces may have the same name. */}}
 {{- define "tribune.globalName" -}}
-tribune:{{ (first .).Release.Namespace }}:{{ (first .).Release.Name }}-{{ last . }}
+tribune:{{ (first .).Release.Namespace }}:{{ include "tribune.fullname" (first .) }}-{{ last . }}
 {{- end }}
 
 {{- define "tribune.subjects" -}}
 subjects:
   - kind: ServiceAccount
-    name: {{ (first .).Release.Name }}-{{ last . }}
+    name: {{ include "tribune.fullname" (first .) }}-{{ last . }}
     namespace: {{ (first .).Release.Namespace | quote }}
 {{- end }}
 
-{{/* The settings that all pods share. Takes the root context, the component's values and the component. */}}
-{{- define "tribune.pod" -}}
-{{- $root := first . }}
-{{- $values := index . 1 -}}
-serviceAccountName: {{ $root.Release.Name }}-{{ last . }}
-{{- /* In a release named `consul`, service links would set variables that the agent reads. */}}
-enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 65532
-  runAsGroup: 65532
-  fsGroup: 65532
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile:
-    type: RuntimeDefault
-{{- with $root.Values.image.pullSecrets }}
-imagePullSecrets:
-  {{- range . }}
-  - name: {{ quote . }}
+{{/* Takes the root context, the component's values and the component. */}}
+{{- define "tribune.serviceAccount" -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata: {{- include "tribune.metadata" (list (first .) (last .)) | nindent 2 }}
+  {{- with (index . 1).serviceAccount.annotations }}
+  annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
-{{- end }}
-{{- range $key := list "nodeSelector" "tolerations" "priorityClassName" }}
-{{- with get $values $key }}
-{{ toYaml (dict $key .) }}
-{{- end }}
-{{- end }}
-{{- end }}
-
-{{/* The settings that all containers share. Takes the root context and the component's values. */}}
-{{- define "tribune.container" -}}
-{{- $image := (first .).Values.image -}}
-image: {{ printf "%s:%s" $image.repository ($image.tag | default (first .).Chart.Version) | quote }}
-imagePullPolicy: {{ $image.pullPolicy }}
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities:
-    drop: [ALL]
-{{- with (last .).resources }}
-resources: {{- toYaml . | nindent 2 }}
-{{- end }}
 {{- end }}
 
 {{/* Takes the path that `/live` and `/ready` are below. Startup may take 10 minutes, to load a large snapshot. */}}
@@ -99,17 +82,17 @@ readinessProbe:
 
 {{/* The Secret that has `ca.crt`. */}}
 {{- define "tribune.caSecret" -}}
-{{ .Values.tls.existingSecret | default (print .Release.Name "-ca") }}
+{{ .Values.tls.existingSecret | default (print (include "tribune.fullname" .) "-ca") }}
 {{- end }}
 
 {{- define "tribune.gossipSecret" -}}
-{{ .Values.gossip.existingSecret | default (print .Release.Name "-gossip") }}
+{{ .Values.gossip.existingSecret | default (print (include "tribune.fullname" .) "-gossip") }}
 {{- end }}
 
 {{/* Empty without ACLs. */}}
 {{- define "tribune.aclSecret" -}}
 {{- if .Values.acl.enabled }}
-{{- .Values.acl.existingSecret | default (print .Release.Name "-acl") }}
+{{- .Values.acl.existingSecret | default (print (include "tribune.fullname" .) "-acl") }}
 {{- end }}
 {{- end }}
 
@@ -124,12 +107,12 @@ readinessProbe:
 
 {{/* The DNS names of the Service for the HTTP API, separated by spaces. */}}
 {{- define "tribune.serviceNames" -}}
-{{- $name := print .Release.Name "." .Release.Namespace -}}
-{{ .Release.Name }} {{ $name }} {{ $name }}.svc {{ $name }}.svc.{{ .Values.clusterDomain }}
+{{- $name := print (include "tribune.fullname" .) "." .Release.Namespace -}}
+{{ include "tribune.fullname" . }} {{ $name }} {{ $name }}.svc {{ $name }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
 {{- define "tribune.serverURL" -}}
-{{- $host := print .Release.Name "." .Release.Namespace ".svc" }}
+{{- $host := print (include "tribune.fullname" .) "." .Release.Namespace ".svc" }}
 {{- if not .Values.server.enabled }}
 {{- $host = first .Values.externalServers | default "" }}
 {{- end -}}

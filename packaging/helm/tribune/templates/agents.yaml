@@ -2,9 +2,7 @@
 {{- $agent := list . "agent" }}
 {{- $config := list (include "tribune.agentConfig" .) .Values.agents.config }}
 {{- $checksum := dict "checksum/config" (include "tribune.configChecksum" $config) }}
-apiVersion: v1
-kind: ServiceAccount
-metadata: {{- include "tribune.metadata" $agent | nindent 2 }}
+{{ include "tribune.serviceAccount" (list . .Values.agents "agent") }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -18,9 +16,7 @@ spec:
   selector:
     matchLabels: {{- include "tribune.selector" $agent | nindent 6 }}
   template:
-    metadata:
-      labels: {{- include "tribune.selector" $agent | nindent 8 }}
-      annotations: {{- merge $checksum .Values.agents.podAnnotations | toYaml | nindent 8 }}
+    metadata: {{- include "tribune.podMetadata" (list . .Values.agents $checksum "agent") | nindent 6 }}
     spec:
       {{- include "tribune.pod" (list . .Values.agents "agent") | nindent 6 }}
       containers:
@@ -38,6 +34,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: status.hostIP}}
             - name: TRIBUNE_GOSSIP_KEY
               valueFrom: {secretKeyRef: {name: {{ include "tribune.gossipSecret" . | quote }}, key: key}}
+            {{- include "tribune.items" .Values.agents.pod.env | nindent 12 }}
           ports:
             - {name: gossip-tcp, containerPort: 8301, hostPort: 8301}
             - {name: gossip-udp, containerPort: 8301, hostPort: 8301, protocol: UDP}
@@ -52,10 +49,12 @@ spec:
             - {name: data, mountPath: /var/lib/tribune}
             - {name: config, mountPath: /consul/config, readOnly: true}
             - {name: ca, mountPath: /run/tribune-ca, readOnly: true}
+            {{- include "tribune.items" .Values.agents.pod.volumeMounts | nindent 12 }}
       volumes:
         - name: data
           emptyDir: {}
         - name: config
-          configMap: {name: {{ .Release.Name }}-agent}
+          configMap: {name: {{ include "tribune.fullname" . }}-agent}
         {{- include "tribune.caVolume" . | nindent 8 }}
+        {{- include "tribune.items" .Values.agents.pod.volumes | nindent 8 }}
 {{- end }}

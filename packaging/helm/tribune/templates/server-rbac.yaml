@@ -5,11 +5,10 @@
 {{- $secrets = append $secrets (include "tribune.caSecret" .) }}
 {{- end }}
 {{- if .Values.acl.enabled }}
-{{- $secrets = concat $secrets (list (include "tribune.aclSecret" .) (print .Release.Name "-dns-token")) }}
+{{- $dnsToken := print (include "tribune.fullname" .) "-dns-token" }}
+{{- $secrets = concat $secrets (list (include "tribune.aclSecret" .) $dnsToken) }}
 {{- end }}
-apiVersion: v1
-kind: ServiceAccount
-metadata: {{- include "tribune.metadata" $server | nindent 2 }}
+{{ include "tribune.serviceAccount" (list . .Values.server "server") }}
 ---
 # For the init container.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -27,14 +26,14 @@ rules:
   {{- if and .Values.wan.enabled (not .Values.wan.address) }}
   - apiGroups: [""]
     resources: [services]
-    resourceNames: [{{ .Release.Name }}-wan]
+    resourceNames: [{{ include "tribune.fullname" . }}-wan]
     verbs: [get]
   {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata: {{- include "tribune.metadata" $server | nindent 2 }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ .Release.Name }}-server}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ include "tribune.fullname" . }}-server}
 {{ include "tribune.subjects" $server }}
 {{- if .Values.acl.enabled }}
 {{- $name := include "tribune.globalName" $server }}

@@ -19,30 +19,16 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata: {{- include "tribune.metadata" $server | nindent 2 }}
 spec:
-  serviceName: {{ .Release.Name }}-server
+  serviceName: {{ include "tribune.fullname" . }}-server
   replicas: {{ .Values.server.replicas }}
   # No server is ready until enough of them run to elect a leader.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- include "tribune.selector" $server | nindent 6 }}
   template:
-    metadata:
-      labels: {{- include "tribune.selector" $server | nindent 8 }}
-      annotations: {{- merge $checksum .Values.server.podAnnotations | toYaml | nindent 8 }}
+    metadata: {{- include "tribune.podMetadata" (list . .Values.server $checksum "server") | nindent 6 }}
     spec:
       {{- include "tribune.pod" (list . .Values.server "server") | nindent 6 }}
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {{- include "tribune.selector" $server | nindent 18 }}
-      topologySpreadConstraints:
-        - topologyKey: topology.kubernetes.io/zone
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: {{- include "tribune.selector" $server | nindent 14 }}
       initContainers:
         - name: init
           {{- include "tribune.container" (list . .Values.server) | nindent 10 }}
@@ -54,7 +40,7 @@ spec:
             - -data-dir=/var/lib/tribune
             - -datacenter={{ .Values.datacenter }}
             - -domain={{ .Values.domain }}
-            - -service-addr={{ .Release.Name }}.{{ .Release.Namespace }}.svc:8500
+            - -service-addr={{ include "tribune.fullname" . }}.{{ .Release.Namespace }}.svc:8500
             {{- with .Values.wan.invitationSecret }}
             - -invitation-secret={{ . }}
             {{- end }}
@@ -73,10 +59,10 @@ spec:
             {{- with .Values.acl.existingSecret }}
             - -existing={{ . }}
             {{- end }}
-            - -dns-token-secret={{ .Release.Name }}-dns-token
+            - -dns-token-secret={{ include "tribune.fullname" . }}-dns-token
             {{- end }}
             {{- if and .Values.wan.enabled (not .Values.wan.address) }}
-            - -wan-service={{ .Release.Name }}-wan
+            - -wan-service={{ include "tribune.fullname" . }}-wan
             {{- end }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/tribune, readOnly: true}
@@ -98,6 +84,7 @@ spec:
             # For commands that are run with `kubectl exec`.
             - name: CONSUL_HTTP_TOKEN_FILE
               value: /run/tribune/token
+            {{- include "tribune.items" .Values.server.pod.env | nindent 12 }}
           ports:
             - {name: server, containerPort: 8300}
             - {name: gossip-tcp, containerPort: 8301}
@@ -110,6 +97,10 @@ spec:
             {{- end }}
             - {name: dns-tcp, containerPort: 8600}
             - {name: dns-udp, containerPort: 8600, protocol: UDP}
+            {{- if .Values.nacos.enabled }}
+            - {name: nacos, containerPort: 8848}
+            - {name: nacos-grpc, containerPort: 9848}
+            {{- end }}
           {{- include "tribune.probes" "/v1/tribune" | nindent 10 }}
           lifecycle:
             # Keeps serving until the Services have stopped sending requests to this pod.
@@ -122,15 +113,17 @@ spec:
             {{- if .Values.tls.existingSecret }}
             - {name: tls, mountPath: /run/tribune-tls, readOnly: true}
             {{- end }}
+            {{- include "tribune.items" .Values.server.pod.volumeMounts | nindent 12 }}
       volumes:
         - name: config
-          configMap: {name: {{ .Release.Name }}-server}
+          configMap: {name: {{ include "tribune.fullname" . }}-server}
         - name: secrets
           emptyDir: {medium: Memory}
         {{- with .Values.tls.existingSecret }}
         - name: tls
           secret: {secretName: {{ quote . }}}
         {{- end }}
+        {{- include "tribune.items" .Values.server.pod.volumes | nindent 8 }}
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim

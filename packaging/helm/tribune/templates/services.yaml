@@ -15,16 +15,24 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "tribune.fullname" . }}
   namespace: {{ quote .Release.Namespace }}
   labels: {{- include "tribune.labels" $server | nindent 4 }}
+  {{- with .Values.service.annotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
+  type: {{ .Values.service.type }}
   selector: {{- include "tribune.selector" $server | nindent 4 }}
   ports:
     - {name: http, port: 8500}
     - {name: https, port: 8501}
     {{- if .Values.xds.enabled }}
     - {name: xds, port: 8504, appProtocol: kubernetes.io/h2c}
+    {{- end }}
+    {{- if .Values.nacos.enabled }}
+    - {name: nacos, port: 8848}
+    - {name: nacos-grpc, port: 9848, appProtocol: kubernetes.io/h2c}
     {{- end }}
 {{- end }}
 {{- if or .Values.server.enabled .Values.agents.enabled }}
@@ -33,7 +41,7 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-dns
+  name: {{ include "tribune.fullname" . }}-dns
   namespace: {{ quote .Release.Namespace }}
   labels: {{- include "tribune.labels" $backend | nindent 4 }}
 spec:
@@ -50,7 +58,7 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-wan
+  name: {{ include "tribune.fullname" . }}-wan
   namespace: {{ quote .Release.Namespace }}
   labels: {{- include "tribune.labels" $server | nindent 4 }}
   {{- with .Values.wan.service.annotations }}

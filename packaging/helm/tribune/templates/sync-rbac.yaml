@@ -1,9 +1,7 @@
 {{- if .Values.sync.enabled }}
 {{- $sync := list . "sync" }}
 {{- $name := include "tribune.globalName" $sync }}
-apiVersion: v1
-kind: ServiceAccount
-metadata: {{- include "tribune.metadata" $sync | nindent 2 }}
+{{ include "tribune.serviceAccount" (list . .Values.sync "sync") }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

@@ -8,19 +8,9 @@ spec:
   selector:
     matchLabels: {{- include "tribune.selector" $sync | nindent 6 }}
   template:
-    metadata:
-      labels: {{- include "tribune.selector" $sync | nindent 8 }}
-      {{- with .Values.sync.podAnnotations }}
-      annotations: {{- toYaml . | nindent 8 }}
-      {{- end }}
+    metadata: {{- include "tribune.podMetadata" (list . .Values.sync dict "sync") | nindent 6 }}
     spec:
       {{- include "tribune.pod" (list . .Values.sync "sync") | nindent 6 }}
-      topologySpreadConstraints:
-        - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: {{- include "tribune.selector" $sync | nindent 14 }}
       containers:
         - name: sync
           {{- include "tribune.container" (list . .Values.sync) | nindent 10 }}
@@ -58,11 +48,16 @@ spec:
             {{- end }}
             {{- end }}
             {{- end }}
+          {{- with .Values.sync.pod.env }}
+          env: {{- toYaml . | nindent 12 }}
+          {{- end }}
           ports:
             - {name: http, containerPort: 8080}
           {{- include "tribune.probes" "" | nindent 10 }}
           volumeMounts:
             - {name: ca, mountPath: /run/tribune-ca, readOnly: true}
+            {{- include "tribune.items" .Values.sync.pod.volumeMounts | nindent 12 }}
       volumes:
         {{- include "tribune.caVolume" . | nindent 8 }}
+        {{- include "tribune.items" .Values.sync.pod.volumes | nindent 8 }}
 {{- end }}

@@ -1,5 +1,18 @@
 {{- /* Rules that involve several values. This file renders nothing. */}}
 {{- with .Values }}
+{{- if not .enabled }}
+  {{- fail "enabled=false works only in a parent chart whose dependency has `condition: tribune.enabled`" }}
+{{- end }}
+{{- /* A StatefulSet's name may have 52 characters, and this one ends with `-server`. */}}
+{{- if gt (len (include "tribune.fullname" $)) 45 }}
+  {{- fail "the names of objects would be too long: set fullnameOverride to at most 45 characters" }}
+{{- end }}
+{{- if dig "ports" "nacos" false .server.config }}
+  {{- fail "replace server.config.ports.nacos with nacos.enabled=true, which also exposes the ports" }}
+{{- end }}
+{{- if and .nacos.enabled (eq .service.type "NodePort") }}
+  {{- fail "Nacos clients need two ports that are 1000 apart: set service.type to ClusterIP or LoadBalancer" }}
+{{- end }}
 {{- if .server.enabled }}
   {{- if .externalServers }}
     {{- fail "externalServers requires server.enabled=false" }}
@@ -19,6 +32,9 @@
   {{- end }}
   {{- if .wan.enabled }}
     {{- fail "wan.enabled requires server.enabled" }}
+  {{- end }}
+  {{- if or .nacos.enabled .networkPolicy.enabled (ne .service.type "ClusterIP") .service.annotations }}
+    {{- fail "nacos, networkPolicy and service require server.enabled" }}
   {{- end }}
 {{- end }}
 {{- if and (not .wan.enabled) (or .wan.invitationSecret .wan.join .wan.address) }}

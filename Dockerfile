@@ -1,0 +1,34 @@
+# The container image: `docker build -t tribune:0.1.0 .`
+
+FROM docker.io/library/rust:1.95.0-bookworm AS build
+# Debian removes old versions, so a pinned one would stop installing.
+# hadolint ignore=DL3008
+RUN apt-get update && apt-get install -y --no-install-recommends musl-tools && rm -rf /var/lib/apt/lists/*
+WORKDIR /src
+COPY . .
+RUN TRIBUNE_PGO=no packaging/build image-files
+
+# `packaging/build image` replaces this stage with the files that it has built, using `--build-context`.
+FROM scratch AS files
+COPY --from=build /src/target/image-files/ /
+
+FROM scratch AS image
+LABEL org.opencontainers.image.title="Tribune" org.opencontainers.image.licenses="Apache-2.0"
+COPY --from=files /root/ /
+COPY --from=files --chown=65532:65532 /empty/ /consul/data/
+COPY --from=files --chown=65532:65532 /empty/ /var/lib/tribune/
+ENV PATH=/usr/local/bin:/bin CONSUL_CONFIG_DIR=/consul/config
+# A numeric ID, so that Kubernetes can verify that it is not root.
+USER 65532:65532
+WORKDIR /var/lib/tribune
+VOLUME /consul/data
+EXPOSE 8300 8301 8301/udp 8302 8500 8600 8600/udp
+ENTRYPOINT ["/usr/local/bin/docker-entrypoint.sh"]
+CMD ["agent", "-dev", "-client=0.0.0.0"]
+
+# For the setup scripts in examples/compose.yaml.
+FROM image AS with-shell
+COPY --from=docker.io/library/busybox:1.37-musl /bin/busybox /bin/sh
+
+# The last stage is the default, which has no shell.
+FROM image
