@@ -20,7 +20,7 @@ class BootstrapTest(unittest.TestCase):
         }
         self.assertEqual(config["xds_servers"], [server])
         self.assertTrue(config["node"]["id"])
-        self.assertFalse(config["node"].get("locality", {}).get("zone"))
+        self.assertEqual(config["node"]["locality"], {}, "Node.js requires the field")
         self.assertNotIn("token", config["node"].get("metadata", {}))
 
     def test_options_describe_the_node(self):

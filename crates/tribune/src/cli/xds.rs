@@ -37,7 +37,8 @@ pub(super) struct XdsBootstrapArguments {
     /// File that contains the token.
     #[arg(long, env = "CONSUL_HTTP_TOKEN_FILE", value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// CA certificate file. Makes the client use TLS, for `ports.xds_tls`.
+    /// CA certificate file. Makes the client use TLS, for `ports.xds_tls`. Java needs the CA in its trust store too,
+    /// and Node.js cannot use that port.
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
     /// Prints the configuration for Envoy, to which you add your listeners.
@@ -80,6 +81,10 @@ fn describe_node(arguments: &XdsBootstrapArguments) -> Value {
 fn grpc_bootstrap(address: &str, mut node: Value, token: Option<String>, ca_file: Option<Value>) -> Value {
     if let Some(token) = token {
         node["metadata"]["token"] = json!(token);
+    }
+    if node.get("locality").is_none() {
+        // Node.js rejects a node without this field.
+        node["locality"] = json!({});
     }
     let credentials = match ca_file {
         Some(file) => json!({"type": "tls", "config": {"ca_certificate_file": file}}),
