@@ -18,6 +18,7 @@ const NEW_HOST: &str = "web2=10.0.1.22";
 
 const README: &[&str] = &["../README.md"];
 const TUTORIAL: &[&str] = &["getting-started/tutorial.md"];
+const HTTP_API: &[&str] = &["getting-started/http-api.md"];
 const PRODUCTION: &[&str] = &[
     "operations/deployment.md",
     "operations/federation.md",
@@ -66,7 +67,8 @@ fn an_assertion_cannot_change_the_cluster() {
 
 #[test]
 fn every_shell_block_is_run_or_has_a_skip_reason() {
-    let guides = [README, TUTORIAL, PRODUCTION, ENROLLMENT, EXTERNAL_PKI, UPGRADE, MIGRATION, OFFLINE_MIGRATION];
+    let guides =
+        [README, TUTORIAL, HTTP_API, PRODUCTION, ENROLLMENT, EXTERNAL_PKI, UPGRADE, MIGRATION, OFFLINE_MIGRATION];
     for page in guides.concat() {
         assert!(!page::read(page).is_empty(), "{page} has no steps");
     }
@@ -82,6 +84,12 @@ fn the_tour_in_the_readme_works() {
 #[ignore = "needs root and network namespaces; run .ci/docs"]
 fn the_tutorial_works_without_root() {
     follow("tutorial", "laptop=192.168.1.2", BINARY, TUTORIAL);
+}
+
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/docs"]
+fn the_requests_in_the_http_api_guide_work() {
+    follow("http-api", "laptop=192.168.1.2", BINARY, HTTP_API);
 }
 
 #[test]
