@@ -100,7 +100,13 @@ impl StateTimeline {
         panel("Timeline", ranges, body)
     }
 
-    fn chart(&self, request: &PageRequest, page: &PastChanges, instances: &[HealthEntry], suspects: &[ChangeEntry]) -> Markup {
+    fn chart(
+        &self,
+        request: &PageRequest,
+        page: &PastChanges,
+        instances: &[HealthEntry],
+        suspects: &[ChangeEntry],
+    ) -> Markup {
         let known_since = complete_since(page).unwrap_or(self.start).max(self.start);
         let changes: Vec<_> = page.changes.iter().rev().collect();
         let row = |node, id, current| StateRow::replay(node, id, current, &changes).clipped(self.start, known_since);

@@ -81,7 +81,8 @@ fn viewing_a_service_of_another_datacenter_is_not_counted() {
 
         let view = Request::new("GET", target).header("User-Agent", "tribune-ui");
         let agent = federation.dc(viewer).http(0);
-        eventually("the instance is shown", LIMIT, || Ok(view.send_within(agent, LIMIT)?.text().contains(&id))).unwrap();
+        eventually("the instance is shown", LIMIT, || Ok(view.send_within(agent, LIMIT)?.text().contains(&id)))
+            .unwrap();
         let body = source.get(0, "/v1/tribune/clients?service=web").unwrap().json().unwrap();
         assert_eq!(body["Services"][0]["Clients"], Value::Null, "{target}: {body}");
     }

@@ -97,9 +97,10 @@ async fn timeline_rows_name_the_node_and_mark_changes() {
 #[tokio::test]
 async fn the_map_distinguishes_an_unreachable_datacenter_from_a_failed_service() {
     let site = Site::over(&[
-        ("/v1/tribune/datacenters", || {
-            json!({"Datacenters": [{"Name": "dc1", "State": "local"}, {"Name": "dc2", "State": "unreachable"}]})
-        }),
+        (
+            "/v1/tribune/datacenters",
+            || json!({"Datacenters": [{"Name": "dc1", "State": "local"}, {"Name": "dc2", "State": "unreachable"}]}),
+        ),
         ("/v1/tribune/services", || json!([{"Name": "web", "Critical": 1}])),
     ]);
     let page = site.get("/ui/dc1/datacenters").await.text;

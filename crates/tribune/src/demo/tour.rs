@@ -59,8 +59,7 @@ const MILESTONES: [Milestone; 4] = [
     ("federation", |plan, view| {
         let ports = plan.service_ports(BILLING, SECOND);
         let is_found = view.dns_ports(FIRST, &dns_name(BILLING, Some(SECOND))) == ports;
-        (view.is_joined() && is_found)
-            .then(|| format!("billing in {SECOND} resolves from {FIRST}"))
+        (view.is_joined() && is_found).then(|| format!("billing in {SECOND} resolves from {FIRST}"))
     }),
 ];
 
