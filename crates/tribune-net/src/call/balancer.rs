@@ -140,6 +140,12 @@ struct RoutedRequest<'a> {
 }
 
 impl RoutedRequest<'_> {
+    /// Returns whether several nodes share an address, as behind a load balancer, and the request may move among them.
+    fn may_repeat_at(&self, endpoint: &NodeEndpoint) -> bool {
+        let mut sharing = self.candidates.iter().filter(|candidate| candidate.endpoint == *endpoint);
+        !matches!(self.request.kind, RequestKind::Watch(_)) && sharing.nth(1).is_some()
+    }
+
     /// Returns whether a node that was ranked for this request is still worth trying.
     fn is_usable(&self, endpoint: &NodeEndpoint) -> bool {
         self.silence.as_ref().is_none_or(|rule| rule.is_usable(endpoint))
@@ -412,10 +418,23 @@ impl Balancer {
         request: &'a Request<Bytes>,
         routed: &'a RoutedRequest<'a>,
     ) -> SendAttempt<'a> {
-        let attempt = self.transport.attempt(to.clone(), request, routed.request.deadline());
+        let mut attempt = self.transport.attempt(to.clone(), request, routed.request.deadline());
+        if routed.may_repeat_at(&to) {
+            attempt = Box::pin(self.repeat_unless_sent(attempt, routed.request));
+        }
         match &routed.silence {
             Some(rule) => Box::pin(rule.guard(to, routed.request, attempt)),
             None => Box::pin(self.transport.guard(to, routed.request.kind, attempt)),
+        }
+    }
+
+    /// Gives an address a second attempt before it is ejected, because only one of the nodes behind it may be stopping.
+    async fn repeat_unless_sent(&self, first: SendAttempt<'_>, request: &BalancedRequest) -> AttemptOutcome {
+        match first.await {
+            (to, _, Err(CallError::NotSent(_))) => {
+                self.transport.attempt(to, &request.current(), request.deadline()).await
+            }
+            outcome => outcome,
         }
     }
 

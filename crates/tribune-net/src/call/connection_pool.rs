@@ -222,7 +222,8 @@ impl PooledConnection {
             return Err(SendError::NotProcessed(Box::new(request), true));
         };
         let sent = permit.send(request, deadline).await;
-        if matches!(sent, Err(SendError::NotProcessed(_, true))) {
+        // `NotSent` comes from a stopping node. Behind a load balancer, a new connection reaches another one.
+        if matches!(sent, Err(SendError::NotProcessed(_, true) | SendError::Failed(CallError::NotSent(_)))) {
             self.close();
         }
         sent

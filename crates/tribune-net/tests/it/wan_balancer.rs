@@ -39,6 +39,8 @@ struct SimulatedLink {
     stalled_until: Option<Instant>,
     /// Whether other bytes keep arriving.
     is_busy: bool,
+    /// Whether the next request is turned away, as by a server that is stopping.
+    is_stopping: bool,
     last_received: Option<Instant>,
     requests: usize,
     disconnects: usize,
@@ -58,6 +60,9 @@ impl NodeTransport for SimulatedLinks {
         _deadline: Instant,
     ) -> BoxFuture<'a, Result<Response<RemoteBody>, CallError>> {
         Box::pin(async move {
+            if self.with(to, |link| std::mem::take(&mut link.is_stopping)) {
+                return Err(CallError::NotSent("the node is stopping".to_owned()));
+            }
             let path = request.uri().path();
             let work = path.strip_prefix("/wait/").map_or(0, |it| it.parse().unwrap());
             self.with(to, |link| link.requests += usize::from(path != "/ping"));
@@ -227,4 +232,14 @@ async fn a_response_body_fails_when_its_server_falls_silent() {
     assert!(tokio::time::timeout(ms(20_000), body.frame()).await.is_err(), "the server is only quiet");
     servers.stall(1, WAIT);
     assert!(tokio::time::timeout(ms(6200), body.frame()).await.unwrap().unwrap().is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_survives_the_stop_of_one_server_behind_a_shared_address() {
+    for kind in [RequestKind::Read, RequestKind::Write, RequestKind::Wait(WAIT)] {
+        let mut servers = RemoteServers::new(1, true).await;
+        servers.candidates.push(DiscoveredEndpoint { name: "other".to_owned(), ..servers.candidates[0].clone() });
+        servers.links.0.lock()[0].is_stopping = true;
+        assert!(servers.send(kind, "/").await.unwrap().is_ok(), "{kind:?}");
+    }
 }
