@@ -219,7 +219,7 @@ pub(crate) fn repeated_list(request: &PageRequest, changes: &[(ChangeEntry, usiz
                     (clock(change))
                     span.sign.event aria-hidden="true" {}
                     div.what {
-                        (change.sentence(request)) " " span.times { (grouped(*count)) " changes" } " "
+                        (change.sentence(request)) " " span.times { "(" (grouped(*count)) " changes)" } " "
                         @if change.has_difference() { details.diff { summary { "Diff" } (change.difference()) } }
                     }
                     @if let Some(by) = &change.author { div.by { (author(request, by)) } }

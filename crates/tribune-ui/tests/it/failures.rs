@@ -64,7 +64,7 @@ async fn a_heartbeat_key_does_not_hide_the_change_before_a_failure() {
     let section = between(&text, "Changes before the failure at", "History");
     let (occasional, repeated) = section.split_once("Repeated changes").unwrap();
     assert!(occasional.contains("Key pool was changed") && !occasional.contains("beat"), "{section}");
-    assert!(repeated.contains("Key beat was changed 2,000 changes"), "{section}");
+    assert!(repeated.contains("Key beat was changed (2,000 changes)"), "{section}");
     assert!(repeated.matches("beat").count() == 1 && !section.contains("too many"), "{section}");
 }
 
