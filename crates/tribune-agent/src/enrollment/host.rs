@@ -63,7 +63,8 @@ struct HostPlan {
 impl HostSetup {
     /// Makes this host the first server of a new primary datacenter.
     pub fn init(&self, datacenter: &DatacenterName, domain: &str) -> anyhow::Result<HostOutcome> {
-        if let Some(current) = self.current_settings()? {
+        let current = self.current_settings()?;
+        if is_set_up(&current) {
             let is_same = current.cluster.is_server()
                 && [&current.datacenter, &current.primary_datacenter] == [datacenter; 2]
                 && has_domain(&current, domain);
@@ -81,15 +82,18 @@ impl HostSetup {
     /// The error is a [`RedemptionError`] if the invitation was presented and not accepted.
     pub async fn join(&self, code: &InvitationCode, force: bool) -> anyhow::Result<HostOutcome> {
         let generated = std::fs::read_to_string(self.config_dir.join(ENROLLED_CONFIG_FILE)).unwrap_or_default();
-        match (self.current_settings()?, &code.role) {
-            (Some(current), _) if generated.contains(code.id.as_str()) => self.unchanged(current),
-            (Some(current), InvitedRole::Datacenter { name, is_restricted }) => {
-                self.federate_again(code, current, name, *is_restricted).await
+        let current = self.current_settings()?;
+        match (&code.role, is_set_up(&current)) {
+            (_, true) if generated.contains(code.id.as_str()) => return self.unchanged(current),
+            (InvitedRole::Datacenter { name, is_restricted }, true) => {
+                return self.federate_again(code, current, name, *is_restricted).await;
             }
-            (None, InvitedRole::Datacenter { name, is_restricted }) => {
-                self.join_as_datacenter(code, name, *is_restricted).await
+            (InvitedRole::Datacenter { name, is_restricted }, false) => {
+                return self.join_as_datacenter(code, name, *is_restricted).await;
             }
-            (Some(current), role) => {
+            (_, false) if generated.is_empty() => return self.join_as_host(code, None).await,
+            (_, false) => {}
+            (role, true) => {
                 ensure!(*role == InvitedRole::Client && !current.cluster.is_server(), self.already_set_up(&current));
                 ensure!(
                     force || authorities_hash(&read_authorities(&current)?) == code.ca_hash,
@@ -97,11 +101,10 @@ impl HostSetup {
                      CA differs. If {} was rebuilt, add -force",
                     code.datacenter
                 );
-                let previous_token = current.acl.tokens.get(AgentTokenPurpose::Agent).cloned();
-                self.continuing(&current, &generated).join_as_host(code, previous_token).await
             }
-            (None, _) => self.join_as_host(code, None).await,
         }
+        let previous_token = current.acl.tokens.get(AgentTokenPurpose::Agent).cloned();
+        self.continuing(&current, &generated).join_as_host(code, previous_token).await
     }
 
     /// Returns this setup with the values of an earlier one, where it has none itself.
@@ -220,17 +223,15 @@ impl HostSetup {
         }
     }
 
-    /// Returns the settings of a host that already has a CA. A server that has lost its data directory has none.
-    fn current_settings(&self) -> anyhow::Result<Option<Box<Settings>>> {
+    /// Returns the settings as they are before this command, which may be incomplete.
+    fn current_settings(&self) -> anyhow::Result<Box<Settings>> {
         let mut sources = ConfigSources { text_only: true, ..self.sources.clone() };
         let generated = self.config_dir.join(ENROLLED_CONFIG_FILE);
         if generated.try_exists().with_context(|| format!("cannot read {}; run this as root", generated.display()))? {
             sources.files.insert(0, ConfigSource::Path(generated));
         }
         let (settings, _) = Settings::read_keys_only(&sources)?;
-        let has_ca_key = settings.data_dir.as_ref().is_some_and(|dir| dir.join(CA_FILE).try_exists().unwrap_or(true));
-        let is_set_up = settings.tls.files.is_some() && (settings.tls.builtin_ca_ttl.is_none() || has_ca_key);
-        Ok(is_set_up.then(|| Box::new(settings)))
+        Ok(Box::new(settings))
     }
 
     fn new_config(&self, own: &DatacenterName, primary: &DatacenterName, domain: &str, is_server: bool) -> HostConfig {
@@ -271,6 +272,7 @@ impl HostSetup {
         }
 
         let files = self.files(&settings)?;
+        ensure!(files.data_dir != files.config_dir, "the configuration and the data need separate directories");
         ensure!(
             !files.data_dir.join(RAFT_DIR).exists(),
             "data_dir {} has the data of a server. To replace that server, stop it and empty the directory",
@@ -316,6 +318,12 @@ impl HostPlan {
         })?;
         Ok(HostOutcome { is_new: true, has_management_token: true, settings: self.settings })
     }
+}
+
+/// Returns whether a host already has a CA. A server that has lost its data directory has none.
+fn is_set_up(settings: &Settings) -> bool {
+    let has_ca_key = settings.data_dir.as_ref().is_some_and(|dir| dir.join(CA_FILE).try_exists().unwrap_or(true));
+    settings.tls.files.is_some() && (settings.tls.builtin_ca_ttl.is_none() || has_ca_key)
 }
 
 /// Returns a key that the enrollment depends on and that another source overrides.

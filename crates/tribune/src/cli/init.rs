@@ -1,6 +1,6 @@
 //! `tribune init`: makes this host the first server of a new, secure datacenter.
 
-use anyhow::anyhow;
+use anyhow::{anyhow, ensure};
 use tribune_agent::config::settings::naming::parse_datacenter;
 
 use super::host_setup::HostArguments;
@@ -28,6 +28,7 @@ pub(super) struct InitDatacenterArguments {
 
 pub(super) fn run(arguments: &InitDatacenterArguments) -> CommandResult {
     let datacenter = parse_datacenter(&arguments.datacenter).map_err(|reason| anyhow!("-datacenter {reason}"))?;
+    ensure!(!arguments.domain.is_empty(), "-domain cannot be empty");
     let setup = arguments.host.to_setup()?;
     let outcome = setup.init(&datacenter, &arguments.domain)?;
     print(match outcome.is_new {

@@ -64,7 +64,7 @@ fn join_by_invitation(arguments: &JoinArguments, code: &InvitationCode) -> Comma
     }
 
     let setup = arguments.host.to_setup()?;
-    eprintln!("Contacting datacenter {}...", code.datacenter);
+    eprintln!("Joining with the invitation of datacenter {}...", code.datacenter);
     let outcome = block_on(Box::pin(setup.join(code, arguments.force)))?;
     let node = &outcome.settings.identity.name;
     let verb = if outcome.is_new { "has joined" } else { "has already joined" };
@@ -74,6 +74,9 @@ fn join_by_invitation(arguments: &JoinArguments, code: &InvitationCode) -> Comma
             format!("{node} {verb} datacenter {} as a {role}.\n", code.datacenter)
         }
     })?;
+    if !outcome.is_new {
+        print("No server was contacted. If this host was expelled or removed since, it needs a new invitation.\n")?;
+    }
     arguments.host.finish(&setup, &outcome, if outcome.has_management_token { NEXT_STEPS } else { "" })
 }
 

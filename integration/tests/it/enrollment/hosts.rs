@@ -13,7 +13,7 @@ use tribune_integration::{Request, SetOnDrop, eventually};
 
 use crate::LIMIT;
 use crate::enrollment::machine::{
-    AGENT_FILE, CA_FILE, CA_KEY_FILE, MANAGEMENT_FILE, Machine, PENDING_FILE, has_text, secret_of, succeeded,
+    AGENT_FILE, CA_FILE, CA_KEY_FILE, MANAGEMENT_FILE, Machine, PENDING_FILE, has_text, secret_of, succeeded, tribune,
 };
 use crate::enrollment::tls_client::TlsClient;
 use crate::wan_acceptance::agent::contains;
@@ -192,4 +192,24 @@ fn join_reads_an_invitation_from_stdin_or_the_environment() {
 
 fn mode(machine: &Machine, file: &str) -> u32 {
     fs::metadata(machine.path(file)).unwrap().permissions().mode() & 0o777
+}
+
+#[test]
+#[ignore = "slow; run .ci/run"]
+fn a_server_without_its_data_directory_joins_again_but_starts_no_datacenter() {
+    let first = Machine::new("server-1").initialized();
+    let lost = Machine::new("server-2");
+    step("join", || lost.join("", &first.invite("-server")));
+    fs::remove_dir_all(lost.path("data")).unwrap();
+
+    let before = lost.files();
+    let init = lost.host_command("init").output().unwrap();
+    assert!(String::from_utf8_lossy(&init.stderr).contains("this host was a server"), "{init:?}");
+    assert!(lost.files() == before);
+
+    // Without flags, it keeps its name, address and data directory.
+    let mut join = tribune(&format!("join -config-dir={}", lost.path("config").display()));
+    let joined = join.env("TRIBUNE_INVITATION", first.invite("-server")).output().unwrap();
+    assert!(joined.stdout.starts_with(b"server-2 has joined"), "{joined:?}");
+    assert!(lost.read(AGENT_FILE).contains(&lost.address.to_string()) && lost.path(CA_KEY_FILE).exists());
 }

@@ -321,7 +321,7 @@ pub(crate) fn has_text(bytes: &[u8], text: &str) -> bool {
     regex::bytes::Regex::new(&regex::escape(text)).unwrap().is_match(bytes)
 }
 
-fn tribune(arguments: &str) -> Command {
+pub(crate) fn tribune(arguments: &str) -> Command {
     let mut command = Command::new(Program::Tribune.path().unwrap());
     command.args(arguments.split_whitespace()).stdin(Stdio::null());
     command
