@@ -136,6 +136,13 @@ impl Authority {
         }
     }
 
+    /// Returns whether a rule of the caller's token, not the default policy, allows `access`. It reports nothing to
+    /// the observer.
+    pub(crate) fn has_rule_allowing(&self, resource: Resource, name: &str, access: Access) -> bool {
+        let Self::Token(token) = self else { return false };
+        token.rights.allows(resource, name, access) && token.rights.deciding_rule(resource, name).is_some()
+    }
+
     /// Checks a permission, returning the error that clients match on if it is missing.
     pub fn require(&self, resource: Resource, name: &str, access: Access) -> Result<(), PermissionDenied> {
         if self.allows(resource, name, access) { Ok(()) } else { Err(self.denial(resource, name, access)) }

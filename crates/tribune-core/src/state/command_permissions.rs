@@ -233,35 +233,30 @@ impl CommandAuthorizer<'_> {
     }
 
     fn replace_check(&self, on: Option<&NodeRow>, id: &FoldedName) -> PermissionResult {
-        let Some((on, old)) = on.and_then(|on| Some((on, on.checks.get(id)?))) else { return Ok(()) };
-        let owner = old.value.service_id.as_ref().and_then(|id| on.instances.get(&id.folded()));
-        let is_of_node =
-            matches!(ReservedCheck::of(id.as_str()), Some(ReservedCheck::Node | ReservedCheck::Unreachable));
-        match owner.filter(|_| !is_of_node) {
-            Some(owner) => self.write_on(Some(on), owner.service.value.name.as_str()),
+        let Some(on) = on.filter(|on| on.checks.contains_key(id)) else { return Ok(()) };
+        match service_of_check(on, id) {
+            Some(service) => self.write_on(Some(on), service),
             None => self.write(Resource::Node, on.node.value.name.as_str()),
         }
     }
 
     /// Node write access allows removing anything on the node; service write access allows removing only that service.
     fn deregister(&self, node: &FoldedName, target: &DeregistrationTarget, name: &str) -> PermissionResult {
-        let on = self.state.nodes.get(node);
-        let refused = match self.write(Resource::Node, on.map_or(name, |on| on.node.value.name.as_str())) {
-            Ok(()) => return Ok(()),
-            Err(refused) => refused,
-        };
-        let Some(on) = on else { return Err(refused) };
-        match target {
-            DeregistrationTarget::Node => Err(refused),
-            DeregistrationTarget::Instance(id) => match on.instances.get(&id.folded()) {
-                Some(old) => self.write_on(Some(on), old.service.value.name.as_str()),
-                None => Err(refused),
-            },
-            DeregistrationTarget::Check(id) if on.checks.contains_key(&id.folded()) => {
-                self.replace_check(Some(on), &id.folded())
+        let Some(on) = self.state.nodes.get(node) else { return self.write(Resource::Node, name) };
+        let service = match target {
+            DeregistrationTarget::Node => None,
+            DeregistrationTarget::Instance(id) => {
+                on.instances.get(&id.folded()).map(|old| old.service.value.name.as_str())
             }
-            DeregistrationTarget::Check(_) => Err(refused),
-        }
+            DeregistrationTarget::Check(id) => service_of_check(on, &id.folded()),
+        };
+        let node = on.node.value.name.as_str();
+        let Some(service) = service else { return self.write(Resource::Node, node) };
+
+        // Either permission is enough, so the other must not be reported as missing.
+        let is_allowed = self.authority.has_rule_allowing(Resource::Service, service, Access::Write)
+            || self.authority.allows(Resource::Node, node, Access::Write);
+        if is_allowed { Ok(()) } else { self.write_on(Some(on), service) }
     }
 
     fn change_key(&self, change: &KvChange) -> PermissionResult {
@@ -345,6 +340,15 @@ impl CommandAuthorizer<'_> {
             }
         }
     }
+}
+
+/// Returns the name of the service whose permissions cover a stored check, or `None` if those of its node do.
+fn service_of_check<'a>(on: &'a NodeRow, id: &FoldedName) -> Option<&'a str> {
+    if matches!(ReservedCheck::of(id.as_str()), Some(ReservedCheck::Node | ReservedCheck::Unreachable)) {
+        return None;
+    }
+    let instance = on.checks.get(id)?.value.service_id.as_ref()?;
+    Some(on.instances.get(&instance.folded())?.service.value.name.as_str())
 }
 
 /// Returns whether the caller's session may depend on a check of this node. Any caller that may create sessions on a

@@ -137,3 +137,23 @@ async fn dry_run_reports_changes_without_applying_them() {
     assert_eq!(report, json!([expected]));
     assert_eq!(root.get(&path).await.json(), before);
 }
+
+#[tokio::test]
+async fn deregistration_with_either_permission_reports_no_denial() {
+    for default_policy in [DefaultPolicy::Deny, DefaultPolicy::Allow] {
+        let node = start_with(default_policy).await;
+        let root = bootstrap(&node).await;
+        for (resource, name) in [("service", "web"), ("node", "host")] {
+            let caller = root.with_rules(resource, &format!("{resource} \"{name}\" {{ policy = \"write\" }}")).await;
+            let check = json!({"CheckID": "ping", "Name": "ping", "ServiceID": "web"});
+            let instance =
+                json!({"Node": "host", "Address": "10.0.0.1", "Service": {"Service": "web"}, "Check": check});
+            assert_eq!(root.put("catalog/register", instance).await.status, 200);
+
+            for target in [json!({"Node": "host", "CheckID": "ping"}), json!({"Node": "host", "ServiceID": "web"})] {
+                assert_eq!(caller.put("catalog/deregister", target).await.status, 200);
+            }
+            assert_eq!(root.get("tribune/acl/refusals").await.json()["Refusals"], json!([]), "{resource}");
+        }
+    }
+}
