@@ -149,6 +149,8 @@ impl LogHandle {
         let target = metadata.target();
         let worst_wanted = match target {
             _ if target.starts_with("tribune") => Level::TRACE,
+            // It reports each call that arrives during a shutdown. The caller gets the same error.
+            "openraft::raft::raft_inner" => return false,
             _ if target.starts_with("openraft") || target.starts_with("hickory_proto") => Level::ERROR,
             _ => Level::WARN,
         };

@@ -275,7 +275,9 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     /// remains the newest, and the next attempt follows after the snapshot interval.
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let started = Instant::now();
-        if let Err(error) = self.snapshots.store_newest(self.meta.clone(), self.state.clone()).await {
+        if let Err(error) = self.snapshots.store_newest(self.meta.clone(), self.state.clone()).await
+            && !self.snapshots.is_abandoned.load(Ordering::Relaxed)
+        {
             tracing::error!(%error, "failed to write snapshot; the log grows until one succeeds, check the free disk space");
             metrics::counter!("raft.snapshot.failed").increment(1);
         }

@@ -53,7 +53,8 @@ impl RunningNode {
             let secret = self.parts.tokens.load().for_use(AgentTokenPurpose::Dns);
             let resolved = self.parts.authorizer.authorize(&secret).await;
             let usable = resolved.as_ref().ok().filter(|authority| !self.is_denied_by_down_policy(authority));
-            if let Some(authority) = usable {
+            // The down policy says nothing about the token.
+            if let Some(authority) = usable.filter(|it| it.source() != Some(&TokenSource::DownPolicy)) {
                 let is_blind = sees_nothing(authority);
                 if is_blind && sees_something {
                     warn!(
