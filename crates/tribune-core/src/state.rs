@@ -10,6 +10,7 @@ mod autopilot;
 mod catalog;
 mod change_journal;
 mod change_recorder;
+mod checksum;
 mod command_permissions;
 mod comparison;
 mod config_entries;

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use super::slice_changes::hash_of;
+use super::checksum::StableChecksum;
 use super::{SnapshotRecord, State};
 use crate::authority::Authority;
 use crate::check::is_maintenance_check;
@@ -88,8 +88,12 @@ pub struct SummaryChanges {
 impl ServiceOutline {
     /// Returns the share of this service in [`State::summary_checksum`].
     pub fn checksum(&self) -> u64 {
-        hash_of((self.name.folded(), self.index))
+        service_checksum(&self.name.folded(), self.index)
     }
+}
+
+fn service_checksum(name: &FoldedName, index: Index) -> u64 {
+    StableChecksum::default().text(name.as_str()).number(index.0).finish()
 }
 
 impl SnapshotRecord {
@@ -132,7 +136,7 @@ impl State {
     /// Returns the wrapping sum of the checksums of the visible services, whose indexes are raised to `index_min`.
     pub fn summary_checksum(&self, index_min: Index, is_visible: impl Fn(&FoldedName) -> bool) -> u64 {
         let visible = self.services.iter().filter(|(key, _)| is_visible(key));
-        visible.map(|(key, service)| hash_of((key, service.index.max(index_min)))).fold(0, u64::wrapping_add)
+        visible.map(|(key, service)| service_checksum(key, service.index.max(index_min))).fold(0, u64::wrapping_add)
     }
 
     fn outline_counts(&self, service: &ServiceName) -> OutlineCounts {

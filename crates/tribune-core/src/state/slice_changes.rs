@@ -13,6 +13,7 @@ use std::ops::Bound;
 use serde::{Deserialize, Serialize};
 
 use super::change_journal::{RecordKey, RecordName};
+use super::checksum::StableChecksum;
 use super::size_estimate::record_bytes;
 use super::tables::{InstanceRow, NodeRow, ServiceRow};
 use super::{SnapshotRecord, Topic, View};
@@ -340,17 +341,20 @@ impl<'a> SliceScope<'a> {
     /// Hashes the identity and version of each record, and what routing depends on. Two histories that have diverged
     /// can use one index for different values.
     fn checksum(&self) -> u64 {
-        let mut hasher = DefaultHasher::new();
+        let mut sum = StableChecksum::default();
         for (node, instance) in self.candidates(&SlicePass::default()).filter_map(|(key, _)| self.find(&key)) {
-            (&node.node.value.name, &node.node.value.address, node.node.modified).hash(&mut hasher);
+            sum.text(node.node.value.name.as_str()).text(&node.node.value.address).number(node.node.modified.0);
             let Some(InstanceRow { service, checks }) = instance else { continue };
             let value = &service.value;
-            (&value.id, &value.address, value.port, &value.tags, service.modified).hash(&mut hasher);
+            sum.text(value.id.as_str()).text(&value.address).number(value.port.into()).number(service.modified.0);
+            for tag in &value.tags {
+                sum.text(tag);
+            }
             for check in node.own_checks.values().chain(checks) {
-                (&check.value.id, check.value.status, check.modified).hash(&mut hasher);
+                sum.text(check.value.id.as_str()).text(check.value.status.as_str()).number(check.modified.0);
             }
         }
-        hasher.finish()
+        sum.finish()
     }
 }
 
@@ -359,8 +363,9 @@ pub(super) fn is_sent_in_part(topic: &Topic) -> bool {
     matches!(topic, Topic::Service(_) | Topic::Nodes)
 }
 
-/// Returns a hash that is equal on all nodes. Should builds ever disagree, they only resend whole slices.
-pub(super) fn hash_of(value: impl Hash) -> u64 {
+/// Hashes a part of a lineage. Only servers compute it, so builds that disagree cost a subscriber one whole slice when
+/// it moves between them.
+fn hash_of(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
     hasher.finish()

@@ -10,8 +10,8 @@ use tribune_core::state::{
     ProvisionalCatalog, SliceChanges, SliceCursor, SliceError, SliceExports, SliceQuery, SliceReplica,
 };
 use tribune_core::{
-    Authority, Command, Deregistration, DeregistrationTarget, FoldedName, Index, InstanceId, Node, NodeName,
-    Registration, ServiceInstance, ServiceName, State, TokenAuthority, Topic,
+    Authority, Check, CheckId, Command, Deregistration, DeregistrationTarget, FoldedName, HealthStatus, Index,
+    InstanceId, Node, NodeName, Registration, ServiceInstance, ServiceName, State, TokenAuthority, Topic,
 };
 
 use crate::laws::state::log;
@@ -280,4 +280,23 @@ fn removals_from_before_an_export_are_not_sent() {
     let exports = SliceExports { index: state.index(), allows: &|_| true };
     let changes = format!("{:?}", subscriber.request(&state, usize::MAX, Some(exports)));
     assert!(changes.contains("n0") && !changes.contains("n1"), "{changes}");
+}
+
+/// Released versions compare these with their own. The values were computed with another implementation of SHA-256.
+#[test]
+fn checksums_never_change() {
+    #[derive(serde::Deserialize)]
+    struct WithChecksum {
+        checksum: u64,
+    }
+
+    let (mut state, subscriber) = followed(0);
+    let Command::Register(mut registration) = register("n0", "web", 80) else { unreachable!() };
+    registration.service.as_mut().unwrap().tags = ["v1".into()].into();
+    registration.checks.push(Check::new(CheckId::new("ping").unwrap(), "Ping", HealthStatus::Warning));
+    apply(&mut state, &Command::Register(registration));
+
+    let changes = rmp_serde::to_vec_named(&subscriber.request(&state, usize::MAX, None)).unwrap();
+    assert_eq!(rmp_serde::from_slice::<WithChecksum>(&changes).unwrap().checksum, 0xcae6_4c0e_3bc1_6ab6);
+    assert_eq!(state.summary_checksum(Index(0), |_| true), 0x141e_6b57_5313_ae3d);
 }
