@@ -8,7 +8,6 @@ mod access;
 mod attacks;
 mod ceiling;
 mod chart;
-mod churn;
 mod dataset;
 mod figure;
 mod formation;
@@ -109,8 +108,6 @@ const PEER_INSTANCES_MAX: usize = 100_000;
 enum BenchCommand {
     /// Attack the leader of three servers and report the impact on other clients
     Attacks(attacks::AttackArguments),
-    /// Register and deregister unique names, and report whether the server's resource usage plateaus
-    Churn(churn::ChurnArguments),
 }
 
 /// A run in progress.
@@ -160,14 +157,8 @@ async fn measure(mut arguments: Arguments) -> Result<()> {
     }
 
     let progress = Progress::start()?;
-    match &arguments.command {
-        Some(BenchCommand::Attacks(plan)) => {
-            return attacks::run(plan, &programs, &progress, arguments.json.as_deref()).await;
-        }
-        Some(BenchCommand::Churn(plan)) => {
-            return churn::run(plan, &programs, &progress, arguments.json.as_deref()).await;
-        }
-        None => {}
+    if let Some(BenchCommand::Attacks(plan)) = &arguments.command {
+        return attacks::run(plan, &programs, &progress, arguments.json.as_deref()).await;
     }
 
     let rounds = arguments.rounds;

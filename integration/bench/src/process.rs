@@ -35,11 +35,6 @@ pub(crate) fn forget_peak(pid: u32) -> Result<()> {
     fs::write(format!("/proc/{pid}/clear_refs"), PEAK).context("failed to reset peak memory")
 }
 
-/// Returns the number of files and sockets that the process has open.
-pub(crate) fn open_files(pid: u32) -> Result<usize> {
-    Ok(fs::read_dir(format!("/proc/{pid}/fd")).context("the server process has exited")?.count())
-}
-
 /// Lowers the priority of this thread and of those it spawns, because a real attacker would run on a separate machine.
 pub(crate) fn yield_to_others() -> Result<()> {
     let thread = nix::unistd::gettid().to_string();

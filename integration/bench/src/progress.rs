@@ -25,11 +25,6 @@ impl Progress {
         }
     }
 
-    /// Prints a permanent line.
-    pub(crate) fn print(&self, line: &str) {
-        self.0.suspend(|| println!("{line}"));
-    }
-
     /// Clears the progress line.
     pub(crate) fn end(&self) {
         self.0.finish_and_clear();

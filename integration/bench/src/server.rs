@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -109,26 +108,6 @@ impl Server {
 
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()
-    }
-
-    /// Returns the disk usage of the data directory in bytes.
-    pub(crate) fn disk_bytes(&self) -> Result<u64> {
-        /// The kernel's block unit, independent of the file system's block size.
-        const BLOCK_BYTES: u64 = 512;
-        let mut blocks = 0;
-        let mut dirs = vec![self.dir.path().join("data")];
-        while let Some(dir) = dirs.pop() {
-            for entry in fs::read_dir(dir)? {
-                // Skip entries that are deleted during the scan.
-                let Ok(entry) = entry else { continue };
-                let Ok(metadata) = entry.metadata() else { continue };
-                blocks += metadata.blocks();
-                if metadata.is_dir() {
-                    dirs.push(entry.path());
-                }
-            }
-        }
-        Ok(blocks * BLOCK_BYTES)
     }
 
     /// Sends a GET on a new connection.
