@@ -25,7 +25,7 @@ jobs:
       matrix:
         script:
           [cloud, consul, deny, docs, entry-points, faults, federation, fuzz, go-client, kubernetes, nacos, packages,
-           resilience, simulations, upgrades]
+           resilience, simulations, soak, upgrades]
         include:
           # These need namespaces and mounts. The volumes are there because an overlay file system cannot keep its
           # upper layer on the container's own overlay.

@@ -41,7 +41,7 @@ pub use link::{ForwardedPort, Link, LinkCondition, LinkTraffic};
 pub use namespace::Network;
 pub use node::{NodeSettings, Ready, TestNode, merge_json};
 pub use pki::{CertificateAuthority, CertificateFiles};
-pub use program::{Program, end_program};
+pub use program::{Program, end_program, request_shutdown};
 pub use scenario::{EntryPointMatrix, Scenario};
 pub use slow_cluster::SlowCluster;
 pub use slow_disk::SlowDisk;

@@ -62,7 +62,7 @@ impl Program {
 }
 
 /// Sends SIGTERM to a process and waits for it to exit.
-pub(crate) fn request_shutdown(child: &mut Child) -> Result<()> {
+pub fn request_shutdown(child: &mut Child) -> Result<()> {
     if child.try_wait()?.is_none() {
         kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGTERM)?;
     }

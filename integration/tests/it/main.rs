@@ -50,6 +50,7 @@ mod scenarios;
 mod security;
 mod service_clients;
 mod slow_suites;
+mod soak;
 mod tidy;
 mod upgrade;
 mod wan_acceptance;

@@ -11,7 +11,9 @@ use regex::Regex;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tribune_api::invitation::InvitationCode;
-use tribune_integration::{Host, Ports, Program, end_program, free_port, long_election_timeout, merge_json};
+use tribune_integration::{
+    Host, Ports, Program, end_program, free_port, long_election_timeout, merge_json, request_shutdown,
+};
 use tribune_net::ca::CertificateAndKey;
 
 use crate::wan_acceptance::agent::{Agent, contains};
@@ -28,7 +30,7 @@ pub(crate) const CA_KEY_FILE: &str = "data/auto-encrypt-ca.json";
 /// The secrets of a join whose outcome is unknown.
 pub(crate) const PENDING_FILE: &str = "data/enrollment.json";
 /// The test's own configuration, which overrides the generated one.
-const OVERRIDES_FILE: &str = "config/50-test.json";
+pub(crate) const OVERRIDES_FILE: &str = "config/50-test.json";
 
 /// A host. It kills its agent when it is dropped, and prints the log if the test has failed.
 pub(crate) struct Machine {
@@ -179,6 +181,17 @@ impl Machine {
         let mut command = tribune("agent");
         command.arg(format!("-config-dir={}", self.path("config").display())).envs(variables.iter().copied());
         self.process = Some(command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
+    }
+
+    /// Stops the agent with SIGTERM, and waits for it to exit.
+    pub(crate) fn stop(&mut self) {
+        let mut process = self.process.take().unwrap();
+        step("stop the agent", || request_shutdown(&mut process).inspect_err(|_| end_program(&mut process)));
+    }
+
+    /// Returns the process ID of the running agent.
+    pub(crate) fn pid(&self) -> u32 {
+        self.process.as_ref().unwrap().id()
     }
 
     /// Kills the agent.

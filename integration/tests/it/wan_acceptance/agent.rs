@@ -34,11 +34,19 @@ pub(crate) struct Agent {
     token: Option<String>,
 }
 
-/// A global token.
+/// An ACL token.
 pub(crate) struct Token {
     pub(crate) secret: String,
     /// The path at which it is read and deleted.
     pub(crate) path: String,
+}
+
+impl Token {
+    /// Returns the token in the response to its creation.
+    pub(crate) fn created(token: &Value) -> Result<Self> {
+        let field = |name: &str| token[name].as_str().with_context(|| format!("no {name} in {token}"));
+        Ok(Self { secret: field("SecretID")?.to_owned(), path: format!("/v1/acl/token/{}", field("AccessorID")?) })
+    }
 }
 
 impl Agent {
@@ -149,9 +157,7 @@ impl Agent {
     /// Creates a policy and a global token that has it.
     pub(crate) fn create_token(&self, policy: &str, rules: &str) -> Result<Token> {
         self.ok("PUT", "/v1/acl/policy", &json!({"Name": policy, "Rules": rules}))?;
-        let token = self.ok("PUT", "/v1/acl/token", &json!({"Policies": [{"Name": policy}]}))?.json()?;
-        let field = |name: &str| token[name].as_str().with_context(|| format!("no {name} in {token}"));
-        Ok(Token { secret: field("SecretID")?.to_owned(), path: format!("/v1/acl/token/{}", field("AccessorID")?) })
+        Token::created(&self.ok("PUT", "/v1/acl/token", &json!({"Policies": [{"Name": policy}]}))?.json()?)
     }
 
     /// Checks that a token is valid.
@@ -210,6 +216,7 @@ impl Agent {
     /// Runs the CLI with these space-separated arguments. Returns the exit code and the output without line breaks.
     pub(crate) fn try_run(&self, arguments: &str) -> Result<(Option<i32>, String)> {
         let mut command = Command::new(Program::Tribune.path()?);
+        command.envs(self.token.iter().map(|token| ("CONSUL_HTTP_TOKEN", token)));
         let output = command.args(arguments.split(' ')).env("CONSUL_HTTP_ADDR", self.http.to_string()).output()?;
         let text = String::from_utf8([output.stdout, output.stderr].concat())?;
         Ok((output.status.code(), text.split_whitespace().collect::<Vec<_>>().join(" ")))
