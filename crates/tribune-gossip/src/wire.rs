@@ -2,6 +2,10 @@
 //!
 //! Every list is decoded with a length limit (see `wire/bounded.rs`), so that a decoded message cannot be many times
 //! larger than its encoding.
+//!
+//! The encoding is positional, so a released struct or variant cannot gain a field. Add a member tag instead, or a
+//! variant at the end of its enum, which older versions skip or refuse. The same holds for foca's packets: run
+//! `.ci/upgrades` after updating it.
 
 mod bounded;
 

@@ -30,6 +30,7 @@ mod failover;
 mod federation;
 mod field_policies;
 mod flood;
+mod formats;
 mod guides;
 mod history;
 mod leases;

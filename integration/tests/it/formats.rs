@@ -1,0 +1,162 @@
+//! This build reads the configuration, the data directory and the snapshot of every release.
+//!
+//! Each directory in `integration/releases` has those files, and the responses that the release gave with them.
+//! `UPDATE=1` adds the directory of the current version. Existing ones never change.
+
+mod contents;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use flate2::Compression;
+use flate2::read::GzDecoder;
+use flate2::write::GzEncoder;
+use serde_json::{Value, json};
+
+use crate::enrollment::machine::{AGENT_FILE, MANAGEMENT_FILE, Machine, OVERRIDES_FILE};
+use crate::repository;
+use crate::wan_acceptance::agent::Agent;
+use crate::wan_acceptance::step::{step, wait};
+use contents::{NODE_READS, REMOTE_ADDRESS, STATE_READS};
+
+const HOST_FILE: &str = "server.tar.gz";
+const SNAPSHOT_FILE: &str = "backup.snap";
+const RESPONSES_FILE: &str = "responses.json";
+
+/// What the archived configuration has instead of the host's directory and address.
+const ROOT: &str = "@ROOT@/";
+const ADDRESS: &str = "@ADDRESS@";
+
+#[test]
+fn the_current_version_has_its_files() {
+    let release = directory().join(env!("CARGO_PKG_VERSION"));
+    if !release.exists() && std::env::var_os("UPDATE").is_some() {
+        step("record the release", || record(&release));
+    }
+    assert!(release.exists(), "run UPDATE=1 cargo test --test integration formats::the_current_version");
+}
+
+#[test]
+fn a_server_starts_on_the_files_of_every_release() {
+    for release in releases() {
+        let mut server = host();
+        step("unpack", || unpack(&release, &server));
+        server.start();
+        server.wait_for_management();
+
+        let agent = server.operator();
+        let reads = [STATE_READS.as_slice(), &NODE_READS].concat();
+        // The end of the history moves when the server starts.
+        wait("the responses are unchanged", || has_responses(&agent, &release, &reads, "Cursor"));
+        wait("the other datacenter is still cached", || agent.resolves_stale("web.service.dc2", &[REMOTE_ADDRESS]));
+        Machine::new("client").joined(&server.invite("-client"));
+    }
+}
+
+#[test]
+fn the_snapshot_of_every_release_can_be_restored() {
+    for release in releases() {
+        let original = host();
+        step("unpack", || unpack(&release, &original));
+        let server = Machine::new("replacement").initialized();
+        step("restore", || server.run(&format!("snapshot restore {}", release.join(SNAPSHOT_FILE).display())));
+
+        let agent = server.with_token(&original.management_token());
+        // A restore gives every record a new index.
+        wait("the responses are unchanged", || has_responses(&agent, &release, &STATE_READS, "ModifyIndex"));
+    }
+}
+
+fn directory() -> PathBuf {
+    repository().join("integration/releases")
+}
+
+fn releases() -> Vec<PathBuf> {
+    fs::read_dir(directory()).unwrap().map(|entry| entry.unwrap().path()).collect()
+}
+
+/// Returns a host on which neither the history nor the cache of other datacenters expires.
+fn host() -> Machine {
+    Machine::new("server").configured(&json!({"history_max_age": "876000h", "federation": {"max_stale": "876000h"}}))
+}
+
+/// Writes the files of a release. The server has one copy of the contents in its Raft snapshot and another in its log.
+fn record(release: &Path) -> Result<()> {
+    let mut server = host().configured(&json!({"raft_snapshot_threshold": 1, "raft_snapshot_interval": "1s"}));
+    server = server.initialized();
+    let mut remote = Machine::new("remote").federated(&server.invite("-datacenter=dc2"));
+    let agent = server.operator();
+    remote.operator().register("web", REMOTE_ADDRESS)?;
+    wait("cache the other datacenter", || agent.resolves("web.service.dc2", &[REMOTE_ADDRESS]));
+    contents::write(&agent, "snapshot")?;
+    wait("the Raft snapshot has every write", || {
+        let raft = &agent.get("/v1/agent/self")?.json()?["Stats"]["raft"];
+        ensure!(raft["last_snapshot_index"] == raft["applied_index"], "{raft}");
+        Ok(())
+    });
+
+    server.stop();
+    remote.kill();
+    server = server.configured(&json!({"raft_snapshot_threshold": 16384}));
+    server.start();
+    server.wait_for_management();
+    contents::write(&agent, "log")?;
+
+    fs::create_dir_all(release)?;
+    let read = |target: &&'static str| Ok((*target, agent.get(target)?.json()?));
+    let responses = STATE_READS.iter().chain(&NODE_READS).map(read).collect::<Result<BTreeMap<_, _>>>()?;
+    fs::write(release.join(RESPONSES_FILE), serde_json::to_string_pretty(&responses)? + "\n")?;
+    fs::write(release.join(SNAPSHOT_FILE), agent.get("/v1/snapshot")?.body)?;
+    server.kill();
+    pack(&server, release)
+}
+
+fn pack(server: &Machine, release: &Path) -> Result<()> {
+    fs::remove_file(server.path(OVERRIDES_FILE))?;
+    let configuration = server.read(AGENT_FILE).replace(&server.path("").display().to_string(), ROOT);
+    fs::write(server.path(AGENT_FILE), configuration.replace(&server.address.to_string(), ADDRESS))?;
+
+    let mut archive = tar::Builder::new(GzEncoder::new(File::create(release.join(HOST_FILE))?, Compression::best()));
+    for name in ["config", "data"] {
+        archive.append_dir_all(name, server.path(name))?;
+    }
+    archive.into_inner()?.finish()?;
+    Ok(())
+}
+
+fn unpack(release: &Path, server: &Machine) -> Result<()> {
+    tar::Archive::new(GzDecoder::new(File::open(release.join(HOST_FILE))?)).unpack(server.path(""))?;
+    ensure!(server.path(MANAGEMENT_FILE).exists(), "{} has no management token", release.display());
+    let configuration = server.read(AGENT_FILE).replace(ROOT, &server.path("").display().to_string());
+    Ok(fs::write(server.path(AGENT_FILE), configuration.replace(ADDRESS, &server.address.to_string()))?)
+}
+
+/// Checks the responses to those of `targets` that the release has recorded, except for the field `ignored`.
+fn has_responses(agent: &Agent, release: &Path, targets: &[&str], ignored: &str) -> Result<()> {
+    let recorded: Value = serde_json::from_slice(&fs::read(release.join(RESPONSES_FILE))?)?;
+    for (target, expected) in targets.iter().filter_map(|target| Some((target, recorded.get(target)?))) {
+        let found = agent.get(target)?.json()?;
+        includes(&found, expected, ignored).with_context(|| format!("{}: {target}", release.display()))?;
+    }
+    Ok(())
+}
+
+/// Checks that `found` has everything that `expected` has. Later versions may add fields.
+fn includes(found: &Value, expected: &Value, ignored: &str) -> Result<()> {
+    match (found, expected) {
+        (Value::Object(_), Value::Object(fields)) => {
+            for (name, value) in fields.iter().filter(|(name, _)| *name != ignored) {
+                includes(&found[name], value, ignored).with_context(|| name.clone())?;
+            }
+        }
+        (Value::Array(found), Value::Array(expected)) if found.len() == expected.len() => {
+            for (found, expected) in found.iter().zip(expected) {
+                includes(found, expected, ignored)?;
+            }
+        }
+        _ => ensure!(found == expected, "{found} instead of {expected}"),
+    }
+    Ok(())
+}
