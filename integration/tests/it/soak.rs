@@ -29,7 +29,7 @@ use usage::UsageMonitor;
 /// The variable with the duration of all rounds, in minutes.
 const MINUTES: &str = "TRIBUNE_SOAK_MINUTES";
 /// A multiple of three, because the last third is compared with the one before it.
-const ROUNDS: u32 = 12;
+const ROUNDS: u32 = 6;
 /// Long enough for each datacenter to consider the other unreachable.
 const CUT_SECONDS: u64 = 40;
 

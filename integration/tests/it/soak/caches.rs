@@ -20,10 +20,10 @@ const RESPONSES_BYTES: usize = 320 * MIB;
 const MIRRORED_BYTES: usize = 320 * MIB;
 /// A quarter more than a `ForwardCache` holds.
 const FORWARDED_BYTES: usize = 80 * MIB;
-/// Per round. Four rounds replace nearly all of the 16,384 slots of `PlanCache`.
-const PLANS: usize = 10_000;
-/// Per round. Four rounds fill both generations of two workers' `DnsAnswerCache`.
-const SERVER_QUESTIONS: usize = 20_000;
+/// Per round. Two rounds replace most of the 16,384 slots of `PlanCache`.
+const PLANS: usize = 16_384;
+/// Per round. Two rounds fill both generations of two workers' `DnsAnswerCache`.
+const SERVER_QUESTIONS: usize = 35_000;
 /// More than `CatalogCache` holds.
 const CLIENT_QUESTIONS: usize = 1_500;
 
