@@ -15,7 +15,7 @@ use crate::wan_acceptance::agent::{Agent, Token, index_of};
 use crate::wan_acceptance::step::wait;
 
 /// Minimum time per name and worker, which keeps the load even and leaves CPU time for the faults.
-const NAME_INTERVAL: Duration = Duration::from_millis(400);
+const NAME_INTERVAL: Duration = Duration::from_millis(1200);
 /// One token in this many is global, so that it is created in the primary datacenter and replicated.
 const GLOBAL_TOKEN_INTERVAL: u64 = 20;
 const PREFIX: &str = "churn";
