@@ -3,7 +3,7 @@
 use std::thread;
 
 use serde_json::json;
-use tribune_integration::{Member, Network, Request, Response, TestCluster, eventually};
+use tribune_integration::{Member, Network, Request, Response, TestCluster, eventually, skip};
 
 use crate::LIMIT;
 use crate::outages::start_secured;
@@ -63,7 +63,11 @@ fn no_read_is_empty_while_servers_return() {
     })
     .unwrap();
     cluster.resume(WRITER).unwrap();
-    assert!(first.unwrap().text().contains("outage"));
+    if cluster.node(0).log().contains(&format!("member failed: member={}", cluster.name(WRITER))) {
+        return skip("the servers took so long to start that the paused agent and its instance have failed");
+    }
+    let first = first.unwrap();
+    assert!(first.text().contains("outage"), "the restarted server denied the instance: {first:?}");
     assert_never_empty(cluster, &[0, 1, 2, WRITER, READER]);
 }
 
