@@ -1,12 +1,12 @@
 """Client agents in a DaemonSet, which are reached through host ports."""
 
 import contextlib
-import shutil
 import socket
+import subprocess
 import unittest
 from pathlib import Path
 
-from harness import host, kube, kubelet
+from harness import container, host, kube, kubelet
 from harness.registry import Registry, dig
 from harness.release import Release
 from harness.waiting import becomes, stays, until
@@ -87,8 +87,12 @@ class Agents(unittest.TestCase):
         self.register("after-replacement")
 
     def test_orphans_of_script_checks_are_reaped(self):
-        self.addCleanup(Path(shutil.copy("/bin/sh", host.IMAGE)).unlink)
-        check = {"name": "forks", "args": ["/bin/sh", "-c", "(:) & exit 0"], "interval": "1s"}
+        # The image has neither a shell nor libraries.
+        program = container.PROGRAMS / "forks"
+        source = b"#include <unistd.h>\nint main(void) { return fork() < 0; }"
+        subprocess.run(["cc", "-static", "-x", "c", "-o", program, "-"], input=source, check=True)
+        self.addCleanup(program.unlink)
+        check = {"name": "forks", "args": ["/bin/forks"], "interval": "1s"}
         self.release.apply(agents=self.agents | {"config": {"enable_local_script_checks": True, "checks": [check]}})
         becomes(lambda: self.agent.get("agent/checks")["forks"]["Status"], "passing")
         pids = [pod.container.pid() for pod in self.release.pods("agent")]
