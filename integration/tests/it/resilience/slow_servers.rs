@@ -86,14 +86,15 @@ fn status_names_slow_disks_and_links_of_an_idle_cluster_before_any_election() {
     let leader = slow.cluster.wait_leader().unwrap();
     let term = slow.cluster.term(leader).unwrap();
     let wait_for_warnings = |disks: usize, links: usize| {
+        let mut report = String::new();
         let reported = eventually("status has the expected warnings", LIMIT, || {
             let mut command = Command::new(Program::under_test().path()?);
             let output = command.args(["status", &format!("-http-addr={}", slow.cluster.http(0))]).output()?;
-            let text = String::from_utf8(output.stdout)?;
-            let counts = ["has a slow disk", "has a slow link"].map(|warning| text.matches(warning).count());
+            report = String::from_utf8(output.stdout)?;
+            let counts = ["has a slow disk", "has a slow link"].map(|warning| report.matches(warning).count());
             Ok(output.status.success() && counts == [disks, links])
         });
-        reported.unwrap();
+        reported.unwrap_or_else(|error| panic!("{error}\n{report}"));
     };
 
     slow.set_fsync(Duration::from_millis(250)).unwrap();
