@@ -9,6 +9,7 @@ use tribune_api::ApiError;
 use tribune_api::error::{NO_CLUSTER_LEADER, NO_PATH_TO_DATACENTER};
 use tribune_core::DatacenterName;
 
+use crate::agent_operations::OperationError;
 use crate::error::Error;
 use crate::extract::{Authorized, Query};
 use crate::forwarded_call::{FOR_LEADER, ForwardedCall, VIA};
@@ -146,6 +147,27 @@ impl ServerContext {
             call.path_and_query = format!("{}?{query}", call.path_and_query);
         }
         Err(Error::Forwarded(Box::new(self.server.forward_to_leader(call).await?)))
+    }
+
+    /// Like [`Self::forward_unless_leader`], but outlasts an election. Not for status routes, which must report a
+    /// missing leader at once.
+    pub(crate) async fn forward_across_election(&self, query: &Query, call: ForwardedCall) -> Result<(), Error> {
+        match self.forward_unless_leader(query, call.clone()).await {
+            Err(error) if has_found_no_leader(&error) => {
+                Box::pin(self.dc.replica.confirmed_state()).await?;
+                self.forward_unless_leader(query, call).await
+            }
+            result => result,
+        }
+    }
+}
+
+/// Returns whether this server knew no leader to forward to, or a former one. The call has then had no effect.
+fn has_found_no_leader(error: &Error) -> bool {
+    match error {
+        Error::Operation(OperationError::Failed(text)) => text == NO_CLUSTER_LEADER,
+        Error::Forwarded(response) => response.body().starts_with(NO_CLUSTER_LEADER.as_bytes()),
+        _ => false,
     }
 }
 

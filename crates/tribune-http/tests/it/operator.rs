@@ -28,6 +28,8 @@ use crate::node::TestNode;
 #[derive(Default)]
 pub(crate) struct Others {
     pub(crate) follows: AtomicBool,
+    /// Whether the next forwarded call reaches a server that has just lost its leadership.
+    pub(crate) misses_leader_once: AtomicBool,
     pub(crate) is_unhealthy: AtomicBool,
     pub(crate) done: Mutex<Vec<String>>,
     /// The name, distance and response of each remote datacenter.
@@ -83,6 +85,9 @@ impl ServerOperations for Others {
     fn forward_to_leader(&self, call: ForwardedCall) -> BoxFuture<'_, Result<Response<Bytes>, OperationError>> {
         Box::pin(async move {
             self.note(format!("{} {} {}", call.method, call.path_and_query, call.headers.len()));
+            if self.misses_leader_once.swap(false, Ordering::Relaxed) {
+                return Ok(Response::builder().status(500).body(Bytes::from("No cluster leader")).unwrap());
+            }
             let response = Response::builder()
                 .status(StatusCode::TOO_MANY_REQUESTS)
                 .header(http::header::CONTENT_TYPE, "application/json")
@@ -313,6 +318,21 @@ async fn follower_forwards_to_the_leader_once() {
     assert_eq!(node.request(sent_on, "").await.status_and_text(), (500, "No cluster leader"));
     assert_eq!(node.get("/v1/operator/raft/configuration?stale").await.status, 200);
     assert_eq!(others.take_calls(), Vec::<String>::new());
+}
+
+#[tokio::test]
+async fn raft_requests_outlast_an_election_but_status_requests_do_not() {
+    let (node, others) = start().await;
+    others.follows.store(true, Ordering::Relaxed);
+    for (request, body) in [
+        (Request::get("/v1/operator/raft/configuration"), "[\"from afar\"]"),
+        (Request::delete("/v1/operator/raft/peer?id=s2"), "[\"from afar\"]"),
+        (Request::post("/v1/operator/raft/transfer-leader"), "[\"from afar\"]"),
+        (Request::get("/v1/operator/autopilot/health"), "No cluster leader"),
+    ] {
+        others.misses_leader_once.store(true, Ordering::Relaxed);
+        assert_eq!(node.request(request, "").await.status_and_text().1, body);
+    }
 }
 
 #[tokio::test]
