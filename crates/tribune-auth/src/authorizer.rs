@@ -3,6 +3,7 @@
 //! Permissions are computed once per token and ACL index, and shared by all requests until either changes. A token
 //! deleted on this server is unknown to the next request.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
@@ -36,6 +37,9 @@ const RIGHTS_CHECK_PAUSE: Duration = Duration::from_millis(500);
 /// Maximum time between permission checks for a blocked caller.
 const RIGHTS_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
+/// A token, and the other datacenter for which it was resolved, if any.
+type TokenCacheKey = (TokenSecret, Option<DatacenterName>);
+
 /// Authorizes the clients of a server.
 pub struct CatalogAuthorizer {
     catalog: Arc<dyn Catalog>,
@@ -43,7 +47,9 @@ pub struct CatalogAuthorizer {
     /// The configured initial management token, which the leader of a new datacenter creates.
     first_token: Option<TokenSecret>,
     /// Each token's authority, here or in another datacenter, and the ACL index at which it was computed.
-    known: Cache<(TokenSecret, Option<DatacenterName>), (Index, Arc<TokenAuthority>)>,
+    known: Cache<TokenCacheKey, (Index, Arc<TokenAuthority>)>,
+    /// The highest ACL index in `known`.
+    known_index: AtomicU64,
     /// Permission sets interned by digest, so that responses can be shared without comparing every rule.
     shared: Cache<u64, Arc<Rights>>,
     /// Started by the first wait.
@@ -64,6 +70,7 @@ impl CatalogAuthorizer {
             scope,
             first_token: None,
             known,
+            known_index: AtomicU64::new(0),
             shared,
             watcher: OnceLock::new(),
             refusals: DenialCounter::new(),
@@ -136,8 +143,16 @@ impl CatalogAuthorizer {
         });
         let observer = Some(self.refusals.observe(state, found.accessor.as_ref(), strict));
         let token = Arc::new(TokenAuthority { rights: self.share_rights(found.rights), observer, ..found });
-        self.known.insert(key, (index, Arc::clone(&token)));
+        self.cache_token(key, index, &token);
         Some(Authority::Token(token))
+    }
+
+    /// Also evicts the entries of earlier indexes, because no request would replace those of deleted tokens.
+    fn cache_token(&self, key: TokenCacheKey, index: Index, token: &Arc<TokenAuthority>) {
+        if self.known_index.fetch_max(index.0, Ordering::Relaxed) < index.0 {
+            self.known.invalidate_all();
+        }
+        self.known.insert(key, (index, Arc::clone(token)));
     }
 
     fn share_rights(&self, rights: Arc<Rights>) -> Arc<Rights> {
@@ -185,7 +200,7 @@ impl Authorizer for CatalogAuthorizer {
 
         let found = state.authorize_remote(secret, scope, now)?;
         let token = Arc::new(TokenAuthority { rights: self.share_rights(found.rights), ..found });
-        self.known.insert(key, (index, Arc::clone(&token)));
+        self.cache_token(key, index, &token);
         Some(Authority::Token(token))
     }
 
@@ -284,15 +299,21 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_remote_authority_is_cached_per_scope_until_its_token_expires_or_changes() {
-        let scope = |name: &str, default| AccessScope { datacenter: DatacenterName::new(name).unwrap(), default };
-        let catalog = Arc::new(SlowCatalog { has_leader: true });
-        let authorizer = CatalogAuthorizer::new(catalog, scope("dc1", DefaultPolicy::Deny));
-        let secret = TokenSecret::new("secret");
-        let accessor = AclId::new("00000001-0000-4000-8000-000000000000").unwrap();
-        let token = AclToken {
-            accessor: accessor.clone(),
+    fn scope(name: &str, default: DefaultPolicy) -> AccessScope {
+        AccessScope { datacenter: DatacenterName::new(name).unwrap(), default }
+    }
+
+    fn authorizer(has_leader: bool) -> CatalogAuthorizer {
+        CatalogAuthorizer::new(Arc::new(SlowCatalog { has_leader }), scope("dc1", DefaultPolicy::Deny))
+    }
+
+    fn accessor(number: u64) -> AclId {
+        AclId::new(&format!("{number:08}-0000-4000-8000-000000000000")).unwrap()
+    }
+
+    fn token(number: u64, secret: &TokenSecret, expires: Option<Timestamp>) -> AclObject {
+        AclObject::Token(AclToken {
+            accessor: accessor(number),
             secret: secret.clone().into(),
             description: String::new(),
             roles: Vec::new(),
@@ -300,11 +321,36 @@ mod tests {
             is_local: false,
             auth_method: None,
             created: Timestamp(0),
-            expires: Some(Timestamp(10)),
-        };
-        let change = |put, removed| Command::Acl(Box::new(AclChange::Copy { put, removed }));
+            expires,
+        })
+    }
+
+    fn change(put: Vec<AclObject>, removed: Vec<AclKey>) -> Command {
+        Command::Acl(Box::new(AclChange::Copy { put, removed }))
+    }
+
+    #[test]
+    fn deleted_tokens_are_evicted() {
+        let authorizer = authorizer(true);
         let mut state = State::default();
-        state.apply(Index(1), &change(vec![AclObject::Token(token)], Vec::new()));
+        for number in 1..=100 {
+            let secret = TokenSecret::new(format!("secret-{number}"));
+            let previous = AclKey::Token(accessor(number - 1));
+            state.apply(Index(number), &change(vec![token(number, &secret, None)], vec![previous]));
+            authorizer.look_up(&state, &secret).unwrap();
+            authorizer.resolve_remote(&state, &secret, &scope("dc2", DefaultPolicy::Deny), Timestamp(0)).unwrap();
+        }
+
+        authorizer.known.run_pending_tasks();
+        assert_eq!(authorizer.known.entry_count(), 2);
+    }
+
+    #[test]
+    fn a_remote_authority_is_cached_per_scope_until_its_token_expires_or_changes() {
+        let authorizer = authorizer(true);
+        let secret = TokenSecret::new("secret");
+        let mut state = State::default();
+        state.apply(Index(1), &change(vec![token(1, &secret, Some(Timestamp(10)))], Vec::new()));
         let resolve = |state: &State, name: &str, default, now| match authorizer.resolve_remote(
             state,
             &secret,
@@ -322,16 +368,14 @@ mod tests {
         let allowed = resolve(&state, "dc2", DefaultPolicy::Allow, 0).unwrap();
         assert_eq!(allowed.rights.default_policy(), DefaultPolicy::Allow);
 
-        state.apply(Index(2), &change(Vec::new(), vec![AclKey::Token(accessor)]));
+        state.apply(Index(2), &change(Vec::new(), vec![AclKey::Token(accessor(1))]));
         assert!(resolve(&state, "dc3", DefaultPolicy::Deny, 0).is_none());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_leader_decides_on_an_unknown_token() {
         for has_leader in [true, false] {
-            let scope = AccessScope { datacenter: DatacenterName::new("dc1").unwrap(), default: DefaultPolicy::Deny };
-            let authorizer = CatalogAuthorizer::new(Arc::new(SlowCatalog { has_leader }), scope);
-            let result = authorizer.authorize(&TokenSecret::new("new")).await;
+            let result = authorizer(has_leader).authorize(&TokenSecret::new("new")).await;
             assert_eq!(result == Err(AuthorizeError::UnknownToken), has_leader);
         }
     }

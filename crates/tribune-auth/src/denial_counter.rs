@@ -8,8 +8,8 @@
 //! Every read passes through here while the default policy is `allow`, so counting is lock-free except for the first
 //! denial of each kind.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwap;
@@ -22,7 +22,7 @@ use tribune_core::acl::{ANONYMOUS_TOKEN, Access, AclId, DefaultPolicy, Permissio
 use tribune_core::state::AccessScope;
 use tribune_core::{AccessObserver, State, Timestamp};
 
-/// Maximum number of tokens tracked. Most have no denials and cost almost nothing.
+/// Maximum number of tokens tracked. A token is tracked from its first denial.
 const TOKENS_MAX: u64 = 65_536;
 
 /// Maximum number of sample names stored per kind of permission.
@@ -31,7 +31,8 @@ const NAMES_MAX: usize = 8;
 /// Denials expire after this long without a recurrence, because the client has obtained a token or is gone.
 const KEPT: Duration = Duration::from_secs(3600);
 
-/// Denial counts for all tokens.
+/// Denial counts for all tokens. Clones share them.
+#[derive(Debug, Clone)]
 pub(crate) struct DenialCounter {
     tokens: Cache<Option<AclId>, Arc<TokenRefusals>>,
 }
@@ -63,7 +64,10 @@ struct TokenObserver {
     strict: Option<Arc<Rights>>,
     /// The token's name in log lines.
     label: String,
-    refusals: Arc<TokenRefusals>,
+    accessor: Option<AclId>,
+    counter: DenialCounter,
+    /// The token's entry in `counter`, once this observer has seen a denial.
+    refusals: OnceLock<Arc<TokenRefusals>>,
 }
 
 impl DenialCounter {
@@ -79,7 +83,6 @@ impl DenialCounter {
         accessor: Option<&AclId>,
         strict: Option<Arc<Rights>>,
     ) -> Arc<dyn AccessObserver> {
-        let refusals = self.tokens.get_with(accessor.cloned(), Arc::default);
         let label = match accessor {
             Some(accessor) => {
                 let description = state.acl().token(accessor).map(|token| token.description.as_str());
@@ -87,7 +90,8 @@ impl DenialCounter {
             }
             None => "none".to_owned(),
         };
-        Arc::new(TokenObserver { strict, label, refusals })
+        let accessor = accessor.cloned();
+        Arc::new(TokenObserver { strict, label, accessor, counter: self.clone(), refusals: OnceLock::new() })
     }
 
     /// Returns the counts of requests that would still be denied under the rules in `state`.
@@ -95,12 +99,12 @@ impl DenialCounter {
         let now = Timestamp::from(SystemTime::now());
         let mut counts = Vec::new();
         for (accessor, refusals) in &self.tokens {
-            if refusals.rows.load().is_empty() {
-                continue;
-            }
             let token = state.acl().token(accessor.as_ref().as_ref().unwrap_or(&ANONYMOUS_TOKEN));
             if token.is_none() && accessor.is_some() {
                 self.tokens.invalidate(&*accessor);
+                continue;
+            }
+            if refusals.rows.load().is_empty() {
                 continue;
             }
 
@@ -126,11 +130,17 @@ fn covers(rights: &Rights, resource: Resource, name: &str, access: Access) -> bo
     rights.allows(resource, name, access) || (name.is_empty() && access == Access::Read && reads_some())
 }
 
+impl TokenObserver {
+    fn refusals(&self) -> &TokenRefusals {
+        self.refusals.get_or_init(|| self.counter.tokens.get_with_by_ref(&self.accessor, Arc::default))
+    }
+}
+
 impl AccessObserver for TokenObserver {
     fn note_allowed(&self, resource: Resource, name: &str, access: Access) {
         if let Some(strict) = &self.strict
             && !covers(strict, resource, name, access)
-            && self.refusals.count(resource, name, access, true)
+            && self.refusals().count(resource, name, access, true)
         {
             let token = &self.label;
             let permission = Permission::new(resource, name, access);
@@ -139,7 +149,7 @@ impl AccessObserver for TokenObserver {
     }
 
     fn note_refused(&self, permission: &Permission) {
-        if self.refusals.count(permission.resource, &permission.name, permission.access, false) {
+        if self.refusals().count(permission.resource, &permission.name, permission.access, false) {
             info!(token = self.label, %permission, "request denied by ACLs: see tribune acl status");
         }
     }
@@ -225,5 +235,24 @@ impl RefusalRow {
             count: self.count.load(Ordering::Relaxed),
             last: Timestamp(self.last.load(Ordering::Relaxed)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_tracked_from_its_first_denial() {
+        let counter = DenialCounter::new();
+        let observers = [(); 2].map(|()| counter.observe(&State::default(), None, None));
+        observers[0].note_allowed(Resource::Key, "public", Access::Read);
+        assert!(!counter.tokens.contains_key(&None));
+
+        for observer in observers {
+            observer.note_refused(&Permission::new(Resource::Key, "secret", Access::Read));
+        }
+        let rows = counter.tokens.get(&None).unwrap().rows.load_full();
+        assert_eq!(rows[0].to_count(None).count, 2);
     }
 }
