@@ -272,8 +272,8 @@ paths:
         Counts HTTP requests, DNS questions, prepared queries, Nacos subscriptions and configured watches, but not the
         web UI. Client agents report the lookups that they answer from their caches every five seconds. Another
         datacenter that reads a service from its cache counts as one client with at most one request per minute, and
-        may be reported six minutes late. Each server keeps
-        the 32 most recent clients of a service, in memory.
+        may be reported six minutes late. Each server keeps the 32 most recent clients of a service, in memory. It may
+        drop those of a deregistered service ten minutes after the last request.
       parameters:
         - $ref: "#/components/parameters/Datacenter"
         - {name: service, in: query, description: Return only this service and its clients., schema: {type: string}}

@@ -20,6 +20,9 @@ use tribune_raft::Replica;
 const SERVICES_MAX: u64 = 65_536;
 /// Maximum number of clients tracked per service. A new client evicts the one that has been idle longest.
 const CLIENTS_MAX: usize = 32;
+/// Minimum time for which a deregistered service stays tracked after its last request, which covers a redeployment.
+/// Also the minimum interval between two evictions, each of which visits every service.
+const DEREGISTERED_RETENTION: Duration = Duration::from_secs(600);
 /// Approximate averaging window of the request rate.
 const RATE_SPAN: Duration = Duration::from_secs(30);
 
@@ -28,8 +31,10 @@ pub struct ServiceClients {
     services: Cache<FoldedName, Arc<RequestedService>>,
     /// Stands in for `localhost`, which would not tell the servers' hosts apart.
     own_address: IpAddr,
-    /// Returns whether a service exists. Called only for services that are not tracked yet.
+    /// Returns whether a service exists.
     exists: Box<dyn Fn(&FoldedName) -> bool + Send + Sync>,
+    /// When deregistered services were last evicted, in milliseconds since the Unix epoch.
+    evicted_at: AtomicU64,
 }
 
 /// The clients of one service.
@@ -110,7 +115,12 @@ impl ServiceClients {
     }
 
     fn with_filter(exists: impl Fn(&FoldedName) -> bool + Send + Sync + 'static) -> Self {
-        Self { services: Cache::new(SERVICES_MAX), own_address: Ipv4Addr::LOCALHOST.into(), exists: Box::new(exists) }
+        Self {
+            services: Cache::new(SERVICES_MAX),
+            own_address: Ipv4Addr::LOCALHOST.into(),
+            exists: Box::new(exists),
+            evicted_at: AtomicU64::new(0),
+        }
     }
 
     /// Records `count` lookups of a service that did not pass through this server's HTTP API.
@@ -128,15 +138,39 @@ impl ServiceClients {
         count: u32,
         now: Timestamp,
     ) -> Option<Arc<ServiceClient>> {
-        let track = || (self.exists)(service).then(|| self.services.get_with(service.clone(), Arc::default));
         let program = &program[..program.floor_char_boundary(PROGRAM_BYTES_MAX)];
         let address = match address.to_canonical() {
             IpAddr::V4(Ipv4Addr::LOCALHOST) | IpAddr::V6(Ipv6Addr::LOCALHOST) => self.own_address,
             address => address,
         };
-        let client = self.services.get(service).or_else(track)?.client(address, program)?;
+        let client = self.services.get(service).or_else(|| self.track(service, now))?.client(address, program)?;
         client.note_requests(count, now);
         Some(client)
+    }
+
+    /// Starts to track a service, if it exists.
+    fn track(&self, service: &FoldedName, now: Timestamp) -> Option<Arc<RequestedService>> {
+        if !(self.exists)(service) {
+            return None;
+        }
+        self.evict_deregistered(now);
+        Some(self.services.get_with(service.clone(), Arc::default))
+    }
+
+    /// Evicts the services that neither exist nor are requested, unless that was done recently.
+    fn evict_deregistered(&self, now: Timestamp) {
+        let is_old = |at| now.duration_since(at) >= DEREGISTERED_RETENTION;
+        let claim = |at| is_old(Timestamp(at)).then_some(now.0);
+        if self.evicted_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, claim).is_err() {
+            return;
+        }
+
+        let is_idle = |client: &Arc<ServiceClient>| client.waiting() == 0 && is_old(client.last_request());
+        for (name, service) in &self.services {
+            if service.clients.load().iter().all(is_idle) && !(self.exists)(&name) {
+                self.services.invalidate(&*name);
+            }
+        }
     }
 
     /// Returns the clients of a service.
@@ -218,6 +252,25 @@ mod tests {
         let clients = ServiceClients { own_address: at(9), ..ServiceClients::with_filter(|_| true) };
         let client = clients.record(&FoldedName::new("web"), Ipv4Addr::LOCALHOST.into(), "app", 1, Timestamp(1));
         assert_eq!(client.unwrap().address, at(9));
+    }
+
+    #[test]
+    fn deregistered_services_are_evicted_unless_they_are_requested() {
+        let record = |clients: &ServiceClients, name, now| clients.record(&FoldedName::new(name), at(1), "app", 1, now);
+        let start = Timestamp(1);
+        let mut clients = ServiceClients::with_filter(|_| true);
+        for name in ["idle", "old-idle", "old-polled"] {
+            record(&clients, name, start);
+        }
+        let _waiting = record(&clients, "old-watched", start).unwrap().wait();
+
+        clients.exists = Box::new(|name| !name.as_str().starts_with("old-"));
+        record(&clients, "old-polled", start.saturating_add(SECOND));
+        record(&clients, "new", start.saturating_add(DEREGISTERED_RETENTION));
+
+        let mut tracked = clients.services();
+        tracked.sort();
+        assert_eq!(tracked, ["idle", "new", "old-polled", "old-watched"].map(FoldedName::new));
     }
 
     #[test]
