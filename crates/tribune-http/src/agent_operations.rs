@@ -85,6 +85,9 @@ pub enum OperationError {
     /// The target does not exist (404).
     #[error("{0}")]
     NotFound(String),
+    /// No leader has responded, for this reason. The request has had no effect (500).
+    #[error("{}", tribune_api::error::NO_CLUSTER_LEADER)]
+    NoLeader(String),
     /// The operation failed or is not available on this agent (500).
     #[error("{0}")]
     Failed(String),

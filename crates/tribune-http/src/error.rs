@@ -64,6 +64,9 @@ impl From<Error> for ApiError {
             Error::Agent(error) => from_agent(error),
             Error::Operation(OperationError::BadRequest(text)) => Self::bad_request(text),
             Error::Operation(OperationError::NotFound(text)) => Self::not_found(text),
+            Error::Operation(OperationError::NoLeader(reason)) => {
+                Self::server_error(NO_CLUSTER_LEADER).with_detail(reason)
+            }
             Error::Operation(OperationError::Failed(text)) => Self::server_error(text),
             Error::Forwarded(response) => Self::new(response.status().as_u16(), ""),
         }

@@ -39,6 +39,22 @@ pub(crate) const INTERACTIVE_QUERY_TIMEOUT: Duration = Duration::from_millis(500
 const CALL_FAILED: &str = "rpc error making call: ";
 
 impl Authorized<ServerContext> {
+    /// Forwards a call to the leader, unless this server is the leader. The leader's response ends the request as
+    /// [`Error::Forwarded`]. Waits for a leader up to the hold timeout, or until the caller's permissions change.
+    pub(crate) async fn forward_unless_leader(&self, query: &Query, call: ForwardedCall) -> Result<(), Error> {
+        let replica = &self.dc.replica;
+        let deadline = tokio::time::Instant::now() + replica.hold_timeout();
+        loop {
+            let result = self.try_forward_unless_leader(query, call.clone()).await;
+            let should_retry = result.as_ref().is_err_and(has_found_no_leader)
+                && replica.wait_to_retry(deadline).await.is_ok()
+                && self.dc.authorizer.renew(&self.authority).await? == self.authority;
+            if !should_retry {
+                return result;
+            }
+        }
+    }
+
     /// Forwards a write of ACL data that all datacenters share to the primary datacenter, unless that is this one. The
     /// response from there ends the request as [`Error::Forwarded`], once the write has been replicated to this server.
     pub(crate) async fn forward_unless_primary(&self, call: ForwardedCall) -> Result<(), Error> {
@@ -133,9 +149,9 @@ impl ServerContext {
         Err(Error::Forwarded(Box::new(name_forwarded_error(response))))
     }
 
-    /// Forwards a call to the leader, unless this server is the leader. The leader's response ends the request as
-    /// [`Error::Forwarded`].
-    pub(crate) async fn forward_unless_leader(&self, query: &Query, mut call: ForwardedCall) -> Result<(), Error> {
+    /// Makes one attempt of `forward_unless_leader`. For status routes, which report a missing leader at once, and
+    /// for routes that have already waited for a leader.
+    pub(crate) async fn try_forward_unless_leader(&self, query: &Query, mut call: ForwardedCall) -> Result<(), Error> {
         if self.server.is_leader() {
             return Ok(());
         }
@@ -148,24 +164,12 @@ impl ServerContext {
         }
         Err(Error::Forwarded(Box::new(self.server.forward_to_leader(call).await?)))
     }
-
-    /// Like [`Self::forward_unless_leader`], but outlasts an election. Not for status routes, which must report a
-    /// missing leader at once.
-    pub(crate) async fn forward_across_election(&self, query: &Query, call: ForwardedCall) -> Result<(), Error> {
-        match self.forward_unless_leader(query, call.clone()).await {
-            Err(error) if has_found_no_leader(&error) => {
-                Box::pin(self.dc.replica.confirmed_state()).await?;
-                self.forward_unless_leader(query, call).await
-            }
-            result => result,
-        }
-    }
 }
 
-/// Returns whether this server knew no leader to forward to, or a former one. The call has then had no effect.
+/// Returns whether a call reached no leader, or a former one. It has then had no effect.
 fn has_found_no_leader(error: &Error) -> bool {
     match error {
-        Error::Operation(OperationError::Failed(text)) => text == NO_CLUSTER_LEADER,
+        Error::Operation(OperationError::NoLeader(_)) => true,
         Error::Forwarded(response) => response.body().starts_with(NO_CLUSTER_LEADER.as_bytes()),
         _ => false,
     }

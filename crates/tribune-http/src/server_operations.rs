@@ -32,7 +32,7 @@ pub trait ServerOperations: Send + Sync + 'static {
     }
 
     /// Forwards a request to the leader and returns its response, whatever the status. Returns
-    /// [`OperationError::Failed`] with Consul's text if there is no leader or it is unreachable.
+    /// [`OperationError::NoLeader`] if there is no leader or it is unreachable.
     fn forward_to_leader(&self, call: ForwardedCall) -> BoxFuture<'_, Result<Response<Bytes>, OperationError>>;
 
     /// Sends a request to every other server in this datacenter. Returns each server's name and response, whatever the

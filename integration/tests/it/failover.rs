@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use tribune_integration::{Program, Request, SetOnDrop, TestCluster, eventually, skip};
+use tribune_integration::{ClusterSettings, Program, Request, SetOnDrop, TestCluster, eventually, skip};
 
 use crate::LIMIT;
 
@@ -50,6 +50,33 @@ fn a_killed_leader_is_replaced_and_no_acknowledged_write_is_lost() {
         cluster.restart(leader).unwrap();
         cluster.wait_formed().unwrap();
     }
+}
+
+#[test]
+#[ignore = "slow; run .ci/run"]
+fn requests_that_only_the_leader_handles_wait_for_its_successor() {
+    let acl = json!({"enabled": true, "default_policy": "allow"});
+    let configuration = json!({"acl": acl, "performance": {"raft_multiplier": 7, "rpc_hold_timeout": "30s"}});
+    let settings = ClusterSettings { clients: 1, configuration, ..ClusterSettings::default() };
+    let mut cluster = TestCluster::start_with(settings).unwrap();
+    let (leader, followers) = cluster.roles().unwrap();
+    cluster.kill(leader).unwrap();
+
+    // After this, the follower has no connection on which the outcome of a write could be unknown.
+    cluster.get(followers[0], "/v1/operator/autopilot/health").unwrap();
+    thread::scope(|scope| {
+        for (agent, method, target) in [
+            (followers[0], "PUT", "/v1/acl/bootstrap"),
+            (followers[1], "GET", "/v1/operator/raft/configuration"),
+            (cluster.clients().start, "GET", "/v1/operator/raft/configuration"),
+        ] {
+            let address = cluster.http(agent);
+            scope.spawn(move || {
+                let response = Request::new(method, target).send_within(address, LIMIT).unwrap();
+                assert_eq!(response.status, 200, "{target} at agent {agent}: {}", response.text());
+            });
+        }
+    });
 }
 
 #[test]

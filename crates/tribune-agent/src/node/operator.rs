@@ -11,14 +11,14 @@ use http::{Request, Response};
 use http_body_util::Full;
 use tokio::time::Instant;
 use tribune_api::coordinate::CoordinateEntry;
-use tribune_api::error::{NO_CLUSTER_LEADER, NO_PATH_TO_DATACENTER};
+use tribune_api::error::NO_PATH_TO_DATACENTER;
 use tribune_api::operator::{KeyringPool, RaftConfigurationBody, RaftServerBody};
 use tribune_api::servers::{DiskUsageBody, ServersBody};
 use tribune_core::acl::{Access, AclReplicationStatus, InvitedRole, Resource};
 use tribune_core::autopilot::AutopilotReport;
 use tribune_core::coordinate::Coordinate;
 use tribune_core::federation::{FederationStatus, RemoteCatalogs};
-use tribune_core::{Authority, DatacenterName, Index, NodeName, Timestamp};
+use tribune_core::{Authority, CallError, DatacenterName, Index, NodeName, Timestamp};
 use tribune_gossip::{GossipPool, KeyringError, KeyringReport, MemberStatus};
 use tribune_http::{ForwardedCall, InvitationEndpoint, KeyringCommand, OperationError, ServerOperations};
 use tribune_net::{BODY_STALL_MAX, NodeTransport as _, REQUEST_TIME_MAX, RemoteBody, collect_body};
@@ -84,11 +84,17 @@ impl ServerOperations for RunningNode {
     fn forward_to_leader(&self, call: ForwardedCall) -> BoxFuture<'_, Result<Response<Bytes>, OperationError>> {
         Box::pin(async move {
             let server = self.require_server()?;
-            let leader = server.replica.cluster().leader.ok_or_else(|| host_error(NO_CLUSTER_LEADER))?;
+            let leader = server.replica.cluster().leader;
+            let leader = leader.ok_or_else(|| OperationError::NoLeader("this server knows no leader".to_owned()))?;
+            let is_read = call.method.is_safe();
             let request = build_request(call)?;
             let deadline = Instant::now() + REQUEST_TIME_MAX;
-            let sent = server.rpc_client.send(&server.current_endpoint(&leader), request, deadline).await;
-            collect_response(sent.map_err(host_error)?).await
+            match server.rpc_client.send(&server.current_endpoint(&leader), request, deadline).await {
+                Ok(response) => collect_response(response).await,
+                Err(CallError::NotSent(reason)) => Err(OperationError::NoLeader(reason)),
+                Err(CallError::Unknown(reason)) if is_read => Err(OperationError::NoLeader(reason)),
+                Err(error) => Err(host_error(error)),
+            }
         })
     }
 

@@ -79,7 +79,7 @@ async fn admit_datacenter(
     if replaces_acls {
         // Only the leader replicates, and so learns the origin of the primary.
         call.show_token(&context.authority);
-        context.forward_unless_leader(&query, call).await?;
+        context.try_forward_unless_leader(&query, call).await?;
     } else if is_forced {
         return Err(bad_request(format!("{REPLACE_ACLS} applies only to the primary datacenter, with ACLs enabled")));
     }

@@ -28,8 +28,8 @@ use crate::node::TestNode;
 #[derive(Default)]
 pub(crate) struct Others {
     pub(crate) follows: AtomicBool,
-    /// Whether the next forwarded call reaches a server that has just lost its leadership.
-    pub(crate) misses_leader_once: AtomicBool,
+    /// The results of the next calls to the leader, in reverse order.
+    pub(crate) leader_failures: Mutex<Vec<Result<Response<Bytes>, OperationError>>>,
     pub(crate) is_unhealthy: AtomicBool,
     pub(crate) done: Mutex<Vec<String>>,
     /// The name, distance and response of each remote datacenter.
@@ -85,8 +85,9 @@ impl ServerOperations for Others {
     fn forward_to_leader(&self, call: ForwardedCall) -> BoxFuture<'_, Result<Response<Bytes>, OperationError>> {
         Box::pin(async move {
             self.note(format!("{} {} {}", call.method, call.path_and_query, call.headers.len()));
-            if self.misses_leader_once.swap(false, Ordering::Relaxed) {
-                return Ok(Response::builder().status(500).body(Bytes::from("No cluster leader")).unwrap());
+            let failure = self.leader_failures.lock().unwrap().pop();
+            if let Some(failure) = failure {
+                return failure;
             }
             let response = Response::builder()
                 .status(StatusCode::TOO_MANY_REQUESTS)
@@ -330,9 +331,20 @@ async fn raft_requests_outlast_an_election_but_status_requests_do_not() {
         (Request::post("/v1/operator/raft/transfer-leader"), "[\"from afar\"]"),
         (Request::get("/v1/operator/autopilot/health"), "No cluster leader"),
     ] {
-        others.misses_leader_once.store(true, Ordering::Relaxed);
+        let former_leader = Response::builder().status(500).body(Bytes::from("No cluster leader")).unwrap();
+        let dead_leader = OperationError::NoLeader("connection refused".to_owned());
+        *others.leader_failures.lock().unwrap() = vec![Ok(former_leader), Err(dead_leader)];
         assert_eq!(node.request(request, "").await.status_and_text().1, body);
     }
+}
+
+#[tokio::test]
+async fn a_call_to_the_leader_with_an_unknown_outcome_is_not_retried() {
+    let (node, others) = start().await;
+    others.follows.store(true, Ordering::Relaxed);
+    others.leader_failures.lock().unwrap().push(Err(OperationError::Failed("outcome unknown".to_owned())));
+    let response = node.request(Request::post("/v1/operator/raft/transfer-leader"), "").await;
+    assert_eq!(response.status_and_text(), (500, "outcome unknown"));
 }
 
 #[tokio::test]

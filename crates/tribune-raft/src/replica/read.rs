@@ -210,8 +210,13 @@ impl Replica {
         Err(self.stopped_error())
     }
 
+    /// Returns how long a request waits for a leader.
+    pub fn hold_timeout(&self) -> Duration {
+        self.0.config.rpc_hold_timeout
+    }
+
     /// Waits for a change of leader or role, or for a short delay. Fails once the deadline has passed.
-    pub(crate) async fn wait_to_retry(&self, deadline: Instant) -> Result<(), Error> {
+    pub async fn wait_to_retry(&self, deadline: Instant) -> Result<(), Error> {
         if Instant::now() >= deadline {
             return Err(Error::NoLeader(self.0.config.rpc_hold_timeout));
         }

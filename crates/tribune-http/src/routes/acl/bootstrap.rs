@@ -93,7 +93,7 @@ async fn get_replication_status(
     query: Query,
     call: ForwardedCall,
 ) -> Result<JsonBody, Error> {
-    context.forward_unless_leader(&query, call).await?;
+    context.try_forward_unless_leader(&query, call).await?;
     if query.has_flag(SYNC_REPLICA)
         && tokio::time::timeout(SYNC_WAIT_MAX, context.server.sync_acl_replica()).await == Ok(false)
     {

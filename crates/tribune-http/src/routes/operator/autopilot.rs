@@ -54,7 +54,7 @@ async fn get_health(
     query: Query,
     call: ForwardedCall,
 ) -> Result<(StatusCode, JsonBody), Error> {
-    context.forward_unless_leader(&query, call).await?;
+    context.try_forward_unless_leader(&query, call).await?;
     // Before autopilot's first round the report is empty, which counts as unhealthy.
     let report = context.server.autopilot_report().unwrap_or_default();
     let status = if report.healthy { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
@@ -62,7 +62,7 @@ async fn get_health(
 }
 
 async fn get_state(context: Authorized<ServerContext>, query: Query, call: ForwardedCall) -> Result<JsonBody, Error> {
-    context.forward_unless_leader(&query, call).await?;
+    context.try_forward_unless_leader(&query, call).await?;
     let report = context.server.autopilot_report().unwrap_or_default();
     Ok(json::to_vec(&AutopilotState::new(&report, &context.dc.replica.state()), query.layout)?.into())
 }

@@ -24,7 +24,7 @@ async fn get_configuration(
     call: ForwardedCall,
 ) -> Result<JsonBody, Error> {
     if !query.has_flag("stale") {
-        context.forward_across_election(&query, call).await?;
+        context.forward_unless_leader(&query, call).await?;
     }
     Ok(json::to_vec(&context.server.raft_membership(), query.layout)?.into())
 }
@@ -44,7 +44,7 @@ async fn remove_peer(context: Authorized<ServerContext>, query: Query, call: For
             return Err(ApiError::bad_request("Bad request: Must specify only one of ?id or ?address").into());
         }
     };
-    context.forward_across_election(&query, call).await?;
+    context.forward_unless_leader(&query, call).await?;
 
     let servers = context.server.raft_membership().servers;
     let is_target =
@@ -61,7 +61,7 @@ async fn transfer_leader(
     query: Query,
     call: ForwardedCall,
 ) -> Result<JsonBody, Error> {
-    context.forward_across_election(&query, call).await?;
+    context.forward_unless_leader(&query, call).await?;
     let to = query.get_non_empty("id");
     if let Some(id) = to
         && !context.server.raft_membership().servers.iter().any(|server| server.id == id)
