@@ -550,6 +550,7 @@ paths:
                       properties:
                         Text: {type: string, description: Ends with what to do.}
                         CertificateOf: {type: string, description: The datacenter whose server certificate expires.}
+                        IsWarning: {type: boolean, description: Whether `tribune status` still exits with 0.}
         "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
 

@@ -51,6 +51,8 @@ pub struct FederationProblem {
     /// The datacenter whose server certificate expires, if that is the problem.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate_of: Option<String>,
+    /// Whether the federation counts as healthy despite it.
+    pub is_warning: bool,
 }
 
 /// The state of one datacenter.

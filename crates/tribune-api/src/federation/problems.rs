@@ -72,14 +72,18 @@ pub(super) fn find(
     problems.extend(primary_disagreement(status));
     problems.extend(describe_unadmitted(status, disclosure));
     problems.extend(describe_dangling_groups(status, disclosure));
-    problems.extend(status.cache_problems.iter().map(|(name, problem)| describe_cache(name, *problem)));
 
-    let certificates = members().filter_map(|datacenter| {
-        let text = printable(&describe_old_certificate(datacenter, now, disclosure)?);
-        Some(FederationProblem { text, certificate_of: Some(datacenter.entry.name.to_string()) })
+    let plain = |text: &String| FederationProblem { text: printable(text), ..FederationProblem::default() };
+    let caches = status.cache_problems.iter().map(|(name, problem)| FederationProblem {
+        // It lasts as long as the datacenter is that large, so a rolling restart must not wait for its end.
+        is_warning: *problem == CacheProblem::TooLarge,
+        ..plain(&describe_cache(name, *problem))
     });
-    let general = problems.iter().map(|text| FederationProblem { text: printable(text), certificate_of: None });
-    general.chain(certificates).collect()
+    let certificates = members().filter_map(|datacenter| {
+        let text = describe_old_certificate(datacenter, now, disclosure)?;
+        Some(FederationProblem { certificate_of: Some(datacenter.entry.name.to_string()), ..plain(&text) })
+    });
+    problems.iter().map(plain).chain(caches).chain(certificates).collect()
 }
 
 /// Returns whether there are several datacenters, and all are unreachable or all are rejected for the same reason.

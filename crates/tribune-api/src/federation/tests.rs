@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::json;
-use tribune_core::federation::{ClusterId, FederationChange, NameConflict, WanServer};
+use tribune_core::federation::{CacheProblem, ClusterId, FederationChange, NameConflict, WanServer};
 use tribune_core::{Command, Index, State};
 
 use super::*;
@@ -134,6 +134,17 @@ fn a_conflict_is_reported_once() {
     let rejected = datacenter("hub", LinkState::Rejected, "any wording");
     check(&with_conflict(rejected.clone()), &["any wording", "id-new"]);
     check(&with_conflict(DatacenterStatus { conflict: Some(conflict()), ..rejected }), &["any wording"]);
+}
+
+#[test]
+fn a_full_cache_is_a_warning_but_a_failing_one_is_not() {
+    let mut status = federation([datacenter("a", LinkState::Direct, "")]);
+    for (problem, is_warning) in
+        [(CacheProblem::TooLarge, true), (CacheProblem::Stalled, false), (CacheProblem::Unsaved, false)]
+    {
+        status.cache_problems = vec![(name("a"), problem)];
+        assert_eq!(describe(&status, FederationDisclosure::Full).problems[0].is_warning, is_warning, "{problem:?}");
+    }
 }
 
 #[test]

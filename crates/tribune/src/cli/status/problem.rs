@@ -71,9 +71,10 @@ pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
 pub(super) fn warnings(status: &ClusterStatus) -> Vec<Problem> {
     let disks = status.servers.iter().filter_map(slow_disk);
     let links = status.servers.iter().filter_map(slow_link);
+    let federation = status.federation_problems.iter().filter(|it| it.is_warning).map(split_next_step);
     let leases = status.leases.iter().filter_map(overdue_lease);
     let applications = [blocked_definitions(status), left_out_definitions(status), critical(status)];
-    disks.chain(links).chain(leases).chain(applications.into_iter().flatten()).collect()
+    disks.chain(links).chain(federation).chain(leases).chain(applications.into_iter().flatten()).collect()
 }
 
 fn slow_disk(server: &ServerStatus) -> Option<Problem> {
@@ -225,11 +226,14 @@ fn federation(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
     let has_old_certificate = status.servers.iter().any(|server| old_certificate(server, now).is_some());
     let is_duplicate =
         |it: &FederationProblem| has_old_certificate && it.certificate_of.as_ref() == Some(&status.datacenter);
-    let split = |FederationProblem { text, .. }: &FederationProblem| match text.rsplit_once(". ") {
+    status.federation_problems.iter().filter(|it| !it.is_warning && !is_duplicate(it)).map(split_next_step).collect()
+}
+
+fn split_next_step(FederationProblem { text, .. }: &FederationProblem) -> Problem {
+    match text.rsplit_once(". ") {
         Some((what, next)) => problem(format!("{what}."), next.to_owned()),
         None => problem(text.clone(), String::new()),
-    };
-    status.federation_problems.iter().filter(|it| !is_duplicate(it)).map(split).collect()
+    }
 }
 
 fn outdated_acl(copy: &AclCopy) -> Option<Problem> {

@@ -357,7 +357,7 @@ mod tests {
         datacenters.push(lost);
         status.federation_problems.push(FederationProblem {
             text: "Datacenter dc3 is unreachable: timed out. Check the network.".into(),
-            certificate_of: None,
+            ..FederationProblem::default()
         });
 
         let refused =
@@ -445,10 +445,18 @@ mod tests {
     }
 
     #[test]
+    fn a_federation_warning_is_shown_but_is_not_a_problem() {
+        let warning = FederationProblem { text: "The cache is full.".into(), certificate_of: None, is_warning: true };
+        let report = report(&ClusterStatus { federation_problems: vec![warning], ..healthy_status() });
+        assert!(report.starts_with("dc1: healthy") && report.contains("The cache is full."), "{report}");
+    }
+
+    #[test]
     fn a_local_certificate_is_reported_once() {
         let expiry = |name: &str| FederationProblem {
             text: format!("A server certificate of datacenter {name} expires soon. Replace it."),
             certificate_of: Some(name.to_owned()),
+            is_warning: false,
         };
         let mut status = ClusterStatus { federation_problems: vec![expiry("dc1"), expiry("dc2")], ..healthy_status() };
         status.servers[0].certificate_ends = Some(at(-3 * 24 * 3600));
