@@ -51,21 +51,30 @@ pub(super) fn overflow_mirror(site: &SoakSite, source: &SoakSite) {
     });
 }
 
-/// Overflows the caches of a server and a client agent of `site`.
+/// Overflows the caches of the long-lived agents of `site`.
 pub(super) fn overflow(site: &SoakSite, other: &SoakSite, round: u32) {
     let [server, client] = [site.operator(), site.client()];
     read_large(&server, &format!("stale&dc={}", site.name), &format!("server-{round}"), RESPONSES_BYTES);
     read_large(&server, &format!("dc={}", other.name), &format!("remote-{round}"), FORWARDED_BYTES);
     read_large(&client, &format!("dc={}", site.name), &format!("client-{round}"), FORWARDED_BYTES);
 
-    let names = |count| (0..count).map(|number| format!("absent-{round}-{number}"));
-    for name in names(PLANS) {
-        wait("read an absent service", || server.get(&format!("/v1/health/service/{name}?stale")).map(drop));
-    }
-    for (agent, count) in [(&server, SERVER_QUESTIONS), (&client, CLIENT_QUESTIONS)] {
-        for name in names(count) {
-            wait("resolve an absent service", || agent.denies_name(&format!("{name}.service")));
+    // The churn would take hours to fill these, which looks like a leak.
+    for server in site.long_lived_servers().map(|machine| site.agent_of(machine)) {
+        for name in absent_names(round, PLANS) {
+            wait("read an absent service", || server.get(&format!("/v1/health/service/{name}?stale")).map(drop));
         }
+        resolve_absent(&server, round, SERVER_QUESTIONS);
+    }
+    resolve_absent(&client, round, CLIENT_QUESTIONS);
+}
+
+fn absent_names(round: u32, count: usize) -> impl Iterator<Item = String> {
+    (0..count).map(move |number| format!("absent-{round}-{number}"))
+}
+
+fn resolve_absent(agent: &Agent, round: u32, count: usize) {
+    for name in absent_names(round, count) {
+        wait("resolve an absent service", || agent.denies_name(&format!("{name}.service")));
     }
 }
 

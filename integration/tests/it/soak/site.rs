@@ -14,7 +14,7 @@ pub(super) const WEB_ADDRESS: &str = "10.1.0.1";
 const SERVERS: usize = 3;
 /// The server and the client agent that every round restarts.
 const RESTARTED: [usize; 2] = [2, 4];
-/// The server and the client agent whose caches are filled.
+/// The server and the client agent whose response caches are filled.
 const SERVER: usize = 0;
 const CLIENT: usize = 3;
 
@@ -72,13 +72,23 @@ impl SoakSite {
 
     /// Returns all agents with the management token, servers first.
     pub(super) fn agents(&self) -> Vec<Agent> {
-        self.machines.iter().map(|machine| machine.with_token(&self.token)).collect()
+        self.machines.iter().map(|machine| self.agent_of(machine)).collect()
     }
 
     /// Returns the agents that the rounds do not restart.
     pub(super) fn long_lived(&self) -> impl Iterator<Item = &Machine> {
         let numbers = (0..self.machines.len()).filter(|number| !RESTARTED.contains(number));
         numbers.map(|number| &self.machines[number])
+    }
+
+    /// Returns the servers that the rounds do not restart.
+    pub(super) fn long_lived_servers(&self) -> impl Iterator<Item = &Machine> {
+        self.long_lived().take(SERVERS - 1)
+    }
+
+    /// Returns the agent of a machine, with the management token.
+    pub(super) fn agent_of(&self, machine: &Machine) -> Agent {
+        machine.with_token(&self.token)
     }
 
     /// Drops all traffic on the connections that the servers of `other` open to this datacenter.
@@ -99,15 +109,13 @@ impl SoakSite {
         RESTARTED.into_iter().for_each(|number| self.restart(number));
     }
 
-    /// Restarts an agent and waits for it. `tribune status -wait` would not return, because the mirror is full.
+    /// Restarts an agent as `docs/operations/upgrades.md` describes.
     fn restart(&mut self, number: usize) {
         let machine = &mut self.machines[number];
         machine.stop();
         machine.start();
         let agent = machine.with_token(&self.token);
-        for target in ["/v1/tribune/ready", "/v1/operator/autopilot/health"] {
-            wait("the datacenter is healthy after a restart", || agent.get(target).map(drop));
-        }
+        step("the datacenter is healthy after a restart", || agent.run("status -wait=3m"));
     }
 
     /// Checks that planned restarts and link cuts have raised no alarm in any log.
@@ -122,8 +130,8 @@ impl SoakSite {
 
     /// Checks that the long-lived servers have truncated their logs several times.
     pub(super) fn assert_log_was_compacted(&self) {
-        for machine in self.long_lived().take(SERVERS - 1) {
-            let count = step("read a metric", || metric(&machine.with_token(&self.token), "raft_compactLogs_count"));
+        for machine in self.long_lived_servers() {
+            let count = step("read a metric", || metric(&self.agent_of(machine), "raft_compactLogs_count"));
             report_measurement(&format!("log compactions on {}", machine.name), count, "at least 3");
             assert!(count >= 3.0, "{} has compacted its log only {count} times; run for longer", machine.name);
         }
