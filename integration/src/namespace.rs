@@ -29,8 +29,16 @@ const ALL: u8 = 100;
 pub struct Network {
     number: u32,
     hosts: Vec<Host>,
-    /// Packet loss in percent, by source and destination machine.
-    losses: Mutex<BTreeMap<(usize, usize), u8>>,
+    /// Packet loss in percent.
+    losses: Mutex<BTreeMap<PacketFlow, u8>>,
+}
+
+/// The packets from one machine to another, or only to one of its TCP ports.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct PacketFlow {
+    from: usize,
+    to: usize,
+    port: Option<u16>,
 }
 
 impl Network {
@@ -114,9 +122,18 @@ impl Network {
 
     /// Drops `percent` of the packets from one machine to another.
     pub fn lose(&self, from: usize, to: usize, percent: u8) -> Result<()> {
+        self.set_loss(PacketFlow { from, to, port: None }, percent)
+    }
+
+    /// Drops all packets from `from` to one TCP port of `to`.
+    pub fn cut_port(&self, from: usize, to: usize, port: u16) -> Result<()> {
+        self.set_loss(PacketFlow { from, to, port: Some(port) }, ALL)
+    }
+
+    fn set_loss(&self, flow: PacketFlow, percent: u8) -> Result<()> {
         let mut losses = self.losses.lock().map_err(|_| anyhow::anyhow!("a test thread panicked"))?;
-        losses.insert((from, to), percent);
-        self.apply(to, &losses)
+        losses.insert(flow, percent);
+        self.apply(flow.to, &losses)
     }
 
     /// Removes all partitions and packet loss.
@@ -127,12 +144,13 @@ impl Network {
     }
 
     /// Atomically replaces the filter of one machine.
-    fn apply(&self, to: usize, losses: &BTreeMap<(usize, usize), u8>) -> Result<()> {
+    fn apply(&self, to: usize, losses: &BTreeMap<PacketFlow, u8>) -> Result<()> {
         let mut filter = "flush chain inet cut input\n".to_owned();
-        for ((from, _), percent) in losses.iter().filter(|((_, at), _)| *at == to) {
-            let source = self.hosts[*from].address;
+        for (flow, percent) in losses.iter().filter(|(flow, _)| flow.to == to) {
+            let source = self.hosts[flow.from].address;
+            let port = flow.port.map(|port| format!("tcp dport {port} ")).unwrap_or_default();
             let share = if *percent >= ALL { String::new() } else { format!("numgen random mod 100 < {percent} ") };
-            filter.push_str(&format!("add rule inet cut input ip saddr {source} {share}drop\n"));
+            filter.push_str(&format!("add rule inet cut input ip saddr {source} {port}{share}drop\n"));
         }
         run("ip", &["netns", "exec", &namespace(self.number, to), "nft", "-f", "-"], &filter)
     }

@@ -3,7 +3,7 @@
 use std::thread;
 
 use serde_json::json;
-use tribune_integration::{Member, Network, Request, Response, TestCluster, eventually, skip};
+use tribune_integration::{Member, Network, Request, Response, TestCluster, eventually};
 
 use crate::LIMIT;
 use crate::outages::start_secured;
@@ -48,13 +48,17 @@ fn assert_never_empty(cluster: &TestCluster, agents: &[usize]) {
 #[test]
 #[ignore = "slow; run .ci/resilience"]
 fn no_read_is_empty_while_servers_return() {
-    let mut federation = start_secured(vec![Member::new("dc1", 3, 2)], &json!({}));
+    let Some(network) = Network::create(5) else { return };
+    let member = Member { hosts: network.hosts().to_vec(), ..Member::new("dc1", 3, 2) };
+    let mut federation = start_secured(vec![member], &json!({}));
     let cluster = federation.dc_mut(0);
     (1..3).for_each(|server| cluster.kill(server).unwrap());
     register_provisionally(cluster);
 
-    // The agent is too slow to reach the log before the first reads.
-    cluster.pause(WRITER).unwrap();
+    // The agent cannot reach the log before the first reads, but stays alive in gossip.
+    for server in cluster.servers() {
+        network.cut_port(WRITER, server, cluster.location(server).ports.server).unwrap();
+    }
     (1..3).for_each(|server| cluster.node_mut(server).relaunch().unwrap());
     let mut first = None;
     eventually("a restarted server serves", LIMIT, || {
@@ -62,10 +66,7 @@ fn no_read_is_empty_while_servers_return() {
         Ok(first.is_some())
     })
     .unwrap();
-    cluster.resume(WRITER).unwrap();
-    if cluster.node(0).log().contains(&format!("member failed: member={}", cluster.name(WRITER))) {
-        return skip("the servers took so long to start that the paused agent and its instance have failed");
-    }
+    network.heal().unwrap();
     let first = first.unwrap();
     assert!(first.text().contains("outage"), "the restarted server denied the instance: {first:?}");
     assert_never_empty(cluster, &[0, 1, 2, WRITER, READER]);
