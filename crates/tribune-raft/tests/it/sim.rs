@@ -58,8 +58,22 @@ fn one_seed() {
     if let Ok(filter) = std::env::var("TRIBUNE_SIM_LOG") {
         tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).without_time().init();
     }
+    exit_when_a_task_panics();
     let trace = simulation::run(seed, fault.and_then(incident_for));
     println!("seed {seed} trace {trace}");
+}
+
+/// Makes a panic in a server's task, such as an assertion of openraft, fail the seed. Tokio would only end that task.
+///
+/// Servers start outside of any task, so they can still catch the panics of redb on a damaged file.
+fn exit_when_a_task_panics() {
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        print(panic);
+        if tokio::task::try_id().is_some() {
+            std::process::exit(1);
+        }
+    }));
 }
 
 /// Timeout for one seed on a busy machine. A longer run is a livelock.

@@ -233,7 +233,6 @@ impl Simulation {
     pub(crate) fn expect(&self, checked: Result<(), Violation>) {
         if let Err(violation) = checked {
             self.note(&violation);
-            // A panic in a client's task would end the seed only when the faults do.
             eprintln!("{violation}");
             std::process::exit(1);
         }
