@@ -108,6 +108,7 @@ fn datacenter_recovers_from_a_full_restart_with_new_addresses() {
     cluster.write("kept", "yes").unwrap();
     cluster.node(client).put("/v1/agent/service/register", &json!({"Name": "kept", "Port": 1})).unwrap();
     eventually("the service is in the catalog", LIMIT, || Ok(has_service(&cluster))).unwrap();
+    eventually("every agent has saved its peers", LIMIT, || Ok(have_saved_each_other(&cluster, &all))).unwrap();
 
     // First the servers rejoin through their saved peers, without join addresses. Then all addresses change, and the
     // configuration lists the new ones.
@@ -146,6 +147,15 @@ fn datacenter_recovers_from_a_full_restart_with_new_addresses() {
         }))
     })
     .unwrap();
+}
+
+/// Agents write the file in the background, shortly after they join.
+fn have_saved_each_other(cluster: &TestCluster, agents: &[usize]) -> bool {
+    agents.iter().all(|agent| {
+        let path = cluster.node(*agent).data_dir().join("serf/local.snapshot");
+        let saved = std::fs::read_to_string(path).unwrap_or_default();
+        agents.iter().all(|other| other == agent || saved.contains(&cluster.name(*other)))
+    })
 }
 
 fn has_service(cluster: &TestCluster) -> bool {
