@@ -59,6 +59,20 @@ mod wan_acceptance;
 /// How long a test waits for something that takes a second or two on an idle machine.
 const LIMIT: Duration = Duration::from_secs(60);
 
+/// Returns the directory of each crate of the product, including the extensions.
+fn crate_directories() -> Vec<std::path::PathBuf> {
+    let mut directories = Vec::new();
+    for parent in ["crates", "crates/extensions"] {
+        for entry in std::fs::read_dir(repository().join(parent)).unwrap() {
+            let directory = entry.unwrap().path();
+            if directory.join("Cargo.toml").exists() {
+                directories.push(directory);
+            }
+        }
+    }
+    directories
+}
+
 /// Returns the root of the repository. These tests belong to the package in `crates/tribune`.
 fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()

@@ -27,8 +27,7 @@ fn tribune(arguments: &[&str]) -> String {
 /// Returns the source files of all crates, without their unit tests and comment lines.
 fn product_sources() -> Vec<String> {
     let entries = |directory: PathBuf| fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
-    let crates = entries(crate::repository().join("crates")).map(|directory| directory.join("src"));
-    let mut pending: Vec<_> = crates.filter(|directory| directory.is_dir()).collect();
+    let mut pending: Vec<_> = crate::crate_directories().iter().map(|directory| directory.join("src")).collect();
     let mut sources = Vec::new();
     while let Some(path) = pending.pop() {
         if path.is_dir() {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use regex::Regex;
 use tribune_integration::Scenario;
 
-use crate::repository;
+use crate::{crate_directories, repository};
 
 /// The workspace crates that each crate may depend on. Unlisted crates may depend on none.
 const EDGES: [(&str, &[&str]); 20] = [
@@ -386,7 +386,7 @@ fn scenario_directories_match_the_endpoints() {
 #[test]
 fn architecture_lists_every_crate() {
     let map = fs::read_to_string(repository().join("ARCHITECTURE.md")).unwrap();
-    for dir in entries(&repository().join("crates")) {
+    for dir in crate_directories() {
         let name = dir.file_name().unwrap().to_str().unwrap().to_owned();
         assert!(map.contains(&format!("`{name}`")), "ARCHITECTURE.md does not name {name}");
     }
@@ -432,7 +432,7 @@ fn entries(dir: &Path) -> Vec<PathBuf> {
 }
 
 fn manifests() -> Vec<PathBuf> {
-    entries(&repository().join("crates")).into_iter().map(|dir| dir.join("Cargo.toml")).collect()
+    crate_directories().into_iter().map(|dir| dir.join("Cargo.toml")).collect()
 }
 
 /// Our own crates under `[dependencies]`, without their prefix; tests may use more.
