@@ -3,17 +3,15 @@
 
 use std::time::Duration;
 
-use backon::{BackoffBuilder as _, ExponentialBuilder};
-
-/// Bounds the work of [`Backoff::nth_delay`]. This many doublings turn a nanosecond into centuries.
+/// Keeps the multiplier finite in [`Backoff::nth_delay`]. This many doublings turn a nanosecond into centuries.
 const STEPS_MAX: u32 = 64;
 
-/// An endless sequence of delays that grow from a minimum to a maximum. Those in between have the precision of `f32`.
+/// An endless sequence of delays that grow from a minimum to a maximum.
 #[derive(Debug, Clone)]
 pub struct Backoff {
     min: Duration,
     max: Duration,
-    factor: f32,
+    factor: f64,
     current: Duration,
 }
 
@@ -24,7 +22,7 @@ impl Backoff {
     }
 
     /// Multiplies each delay by `factor` instead of doubling it.
-    pub const fn with_factor(self, factor: f32) -> Self {
+    pub const fn with_factor(self, factor: f64) -> Self {
         Self { factor, ..self }
     }
 
@@ -61,15 +59,8 @@ impl Backoff {
     }
 
     fn grow(&self, start: Duration, steps: u32) -> Duration {
-        let mut delays = ExponentialBuilder::new()
-            .with_min_delay(start)
-            .with_max_delay(self.max)
-            .with_factor(self.factor)
-            .without_max_times()
-            // Without a seed, backon draws one even though jitter is off.
-            .with_jitter_seed(0)
-            .build();
-        delays.nth(steps as usize).unwrap_or(self.max)
+        let seconds = start.as_secs_f64() * self.factor.powf(f64::from(steps));
+        Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX).min(self.max)
     }
 }
 
