@@ -60,7 +60,7 @@ mod wan_acceptance;
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Returns the directory of each crate of the product, including the extensions.
-fn crate_directories() -> Vec<std::path::PathBuf> {
+fn crate_directories() -> Vec<PathBuf> {
     let mut directories = Vec::new();
     for parent in ["crates", "crates/extensions"] {
         for entry in std::fs::read_dir(repository().join(parent)).unwrap() {
