@@ -27,6 +27,7 @@ pub mod origin;
 pub mod query_parameters;
 pub mod read_scope;
 pub mod request_token;
+pub mod routes;
 pub mod timestamp;
 
 pub mod decode;
@@ -75,6 +76,7 @@ pub use error::ApiError;
 pub use json::Layout;
 pub use origin::{EntrySettings, OriginAgent, WriterAddress};
 pub use query_parameters::{QueryParameters, ReadOptions};
+pub use routes::ApiRoute;
 pub use tribune_core::duration::{self, GoDuration};
 
 #[cfg(test)]

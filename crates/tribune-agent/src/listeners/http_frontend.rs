@@ -20,9 +20,9 @@ use http::{HeaderValue, Method, StatusCode};
 use ipnet::IpNet;
 use tower::Service;
 use tracing::debug;
-use tribune_api::headers;
 use tribune_api::in_process::InProcessAgent;
 use tribune_api::query_parameters::routed_path;
+use tribune_api::{ApiRoute, headers};
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{Authorizer, Catalog, DatacenterName, ForeignCatalogs as _};
 use tribune_federation::{DcLayer, forward_to_consul};
@@ -271,11 +271,12 @@ impl HttpFrontend {
     /// The request is passed down by reference. Each future that owned it would reserve space for it twice, for the
     /// whole duration of a blocking query.
     async fn handle(&self, request: &mut Request) -> Response {
+        let route = ApiRoute::classify(request);
         let Some(active) = self.active.load_full() else {
             return refusal_response(StatusCode::SERVICE_UNAVAILABLE, AGENT_STARTING.into());
         };
         if let Some(text) = self.refusal_reason(&active.rules, request) {
-            debug!(method = %request.method(), path = request.uri().path(), %text, "rejected HTTP request");
+            debug!(method = %request.method(), route = route.pattern, %text, "rejected HTTP request");
             return refusal_response(StatusCode::FORBIDDEN, text);
         }
         if let Some(response) = self.readiness.handle_probe(request) {
