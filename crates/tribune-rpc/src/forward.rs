@@ -10,5 +10,7 @@ pub mod origin_header;
 pub mod query;
 pub mod request;
 pub mod response_body;
+mod response_key;
+mod shared_fetch;
 pub(crate) mod single_flight;
 pub mod target;

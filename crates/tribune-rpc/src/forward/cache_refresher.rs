@@ -18,8 +18,9 @@ use tribune_net::{BodyError, CollectError};
 use crate::calls::NodeCall;
 use crate::forward::cache::{ForwardCache, ForwardedResponse};
 use crate::forward::delta_receiver::DeltaReceiver;
-use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig, collect_response};
+use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig};
 use crate::forward::request::{ForwardedRequest, HoldPolicy, RequestKind};
+use crate::forward::shared_fetch::collect_response;
 
 /// Wait time of a blocking query. It bounds the time to detect a gateway that vanished without closing its connections.
 pub const QUERY_WAIT: Duration = Duration::from_secs(30);

@@ -8,23 +8,24 @@ use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use http_body::Body;
 use parking_lot::Mutex;
-use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tribune_api::headers::{self, CacheControl};
 use tribune_api::query_parameters::routed_path;
 use tribune_api::read_scope::is_served_from_remote_cache;
-use tribune_api::{ApiError, EntrySettings, OriginAgent};
+use tribune_api::{ApiError, OriginAgent};
 use tribune_core::DatacenterName;
 use tribune_core::acl::TokenSecret;
-use tribune_net::{BODY_STALL_MAX, BodyError, CollectError, RemoteBody, collect_body};
+use tribune_net::{BODY_STALL_MAX, RemoteBody, collect_body};
 
 use crate::forward::cache::{AgedResponse, DEFAULT_AGE_MAX, ForwardCache, ForwardedResponse};
 use crate::forward::cache_refresher::CacheRefresher;
-use crate::forward::delta_receiver::{DIGEST, DeltaReceiver, RebuiltResponse};
+use crate::forward::delta_receiver::DeltaReceiver;
 use crate::forward::error::ForwardError;
 use crate::forward::request::{self, ForwardedRequest, HoldPolicy, RequestKind};
 use crate::forward::response_body;
+use crate::forward::response_key::cache_key;
+use crate::forward::shared_fetch::{SharedFetch, SharedFetchError, fetch_response, ignore_head, interrupted_read};
 use crate::forward::single_flight::{JoinPolicy, SingleFlight};
 
 /// See [`ForwardingConfig::hold_timeout`].
@@ -43,8 +44,6 @@ const CACHEABLE_PATHS: [&str; 4] = ["/v1/catalog/", "/v1/health/", "/v1/query/",
 const UNSHARED_PATHS: [&str; 2] = ["/v1/snapshot", "/v1/agent/"];
 /// The media type of an unbounded streaming response.
 const EVENT_STREAM: &str = "text/event-stream";
-/// Parameters that control how a request is served rather than its content.
-const MODE_PARAMETERS: [&str; 4] = ["index", "wait", "cached", "dc"];
 
 /// Sends requests to other datacenters, or to the servers of the local one.
 pub trait DatacenterTransport: Send + Sync + 'static {
@@ -108,16 +107,6 @@ impl Default for ForwardingConfig {
         }
     }
 }
-
-/// The reason a shared fetch produced no response.
-#[derive(Debug, Clone, PartialEq)]
-enum SharedFetchError {
-    Failure(ForwardError),
-    /// The response is too large to share and must be streamed to each client.
-    TooLong,
-}
-
-type SharedFetch = Result<Arc<ForwardedResponse>, SharedFetchError>;
 
 /// Fetches responses from other nodes for all clients of this node.
 pub struct ResponseFetcher {
@@ -444,87 +433,6 @@ fn cache_control(headers: &HeaderMap) -> Result<CacheControl, ApiError> {
         Some(Ok(text)) => CacheControl::parse(text),
         Some(Err(_)) => Err(ApiError::bad_request("Invalid Cache-Control header.")),
     }
-}
-
-/// Builds a key from every input that the response depends on, ignoring the order of differently named parameters. A
-/// change of the token version invalidates that token's entries.
-fn cache_key(
-    datacenter: &DatacenterName,
-    token_version: u64,
-    forwarded: &ForwardedRequest,
-    is_cached: bool,
-) -> Arc<str> {
-    let mut pairs: Vec<(&str, &str)> =
-        forwarded.query.pairs().filter(|(name, _)| !MODE_PARAMETERS.contains(name)).collect();
-    pairs.sort_by_key(|(name, _)| *name);
-    let header = |name: &str| forwarded.headers.get(name).map(HeaderValue::as_bytes);
-    let text = |bytes: Option<&[u8]>| bytes.map(|bytes| bytes.escape_ascii().to_string());
-
-    // Responses are per token. Hash it, so that keys contain no secrets.
-    let token = Sha256::digest(forwarded.token().expose_secret());
-    let encoding = text(header(header::ACCEPT_ENCODING.as_str()));
-
-    // Include the client address only where it matters, so that clients behind a proxy share responses.
-    let path = forwarded.target.path();
-    let client = headers::depends_on_client_address(path).then(|| text(header(headers::FORWARDED_FOR)));
-    // The origin's node is not needed: it is the same for all requests of an agent, and other datacenters ignore it.
-    let EntrySettings { discovery_max_stale, use_cache, translates_addresses, is_pretty, .. } =
-        forwarded.entry_settings();
-    let settings = (discovery_max_stale, use_cache, translates_addresses, is_pretty);
-
-    // `is_cached` separates responses that may come from a remote cache from all others.
-    let caller = format!("{token:x} {token_version:x}");
-    format!("{datacenter}\n{path}\n{pairs:?}\n{caller}\n{encoding:?}\n{client:?}\n{settings:?}\n{is_cached}").into()
-}
-
-/// Fetches and buffers a response if the memory budget allows. An interrupted read is retried once.
-async fn fetch_response<F>(room: &Semaphore, datacenter: &DatacenterName, send: impl Fn() -> F) -> SharedFetch
-where
-    F: Future<Output = Result<Response<RemoteBody>, ForwardError>>,
-{
-    let mut again = true;
-    loop {
-        let response = send().await.map_err(SharedFetchError::Failure)?;
-        let bytes = response.body().size_hint().upper().map_or(RESPONSE_BYTES_MAX, |bytes| bytes as usize);
-        let units = u32::try_from(bytes.div_ceil(MEMORY_UNIT_BYTES)).unwrap_or(u32::MAX);
-        let Ok(_permit) = room.try_acquire_many(units) else { return Err(SharedFetchError::TooLong) };
-        match collect_response(response).await {
-            Ok(reply) => return Ok(Arc::new(reply)),
-            Err(CollectError::TooLong(_)) => return Err(SharedFetchError::TooLong),
-            Err(reason) if again => {
-                again = false;
-                tracing::debug!(%datacenter, %reason, "response body interrupted, retrying");
-            }
-            Err(reason) => return Err(SharedFetchError::Failure(interrupted_read(&reason))),
-        }
-    }
-}
-
-fn ignore_head(_: &HeaderMap) {}
-
-fn interrupted_read(reason: &CollectError<BodyError>) -> ForwardError {
-    let text = format!("rpc error making call: the response was interrupted ({reason}); retry the request");
-    ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, text)
-}
-
-/// Buffers a response. Copies its parts, which would otherwise keep the connection's much larger buffers alive.
-pub(crate) async fn collect_response(
-    response: Response<RemoteBody>,
-) -> Result<ForwardedResponse, CollectError<BodyError>> {
-    let (head, body) = response.into_parts();
-    let body = collect_body(body, RESPONSE_BYTES_MAX, BODY_STALL_MAX).await?;
-    let body = if head.extensions.get::<RebuiltResponse>().is_some() { body } else { Bytes::copy_from_slice(&body) };
-    let digest = head.headers.get(DIGEST).map(copy_value);
-    let mut headers = request::strip_hop_headers(head.headers);
-    headers.values_mut().for_each(|value| *value = copy_value(value));
-    let index = headers.get(headers::INDEX).and_then(|value| value.to_str().ok()?.parse().ok());
-    let age = read_age(&headers);
-    Ok(ForwardedResponse { status: head.status, headers, body, index, age, digest })
-}
-
-fn copy_value(value: &HeaderValue) -> HeaderValue {
-    let copied = HeaderValue::from_bytes(value.as_bytes());
-    copied.unwrap_or_else(|_| HeaderValue::from_static(""))
 }
 
 /// Returns the value of a response's `Age` header.
