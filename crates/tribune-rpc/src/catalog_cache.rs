@@ -15,13 +15,14 @@ use http::StatusCode;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, field};
 use tribune_core::federation::FederatedRecords;
 use tribune_core::{Backoff, CallError, DatacenterName, FoundRecords};
 
 pub use self::entry::SliceKey;
-use self::entry::{CachedContent, SliceSubject};
+use self::entry::{CachedContent, FetchTiming, SliceSubject};
 pub(crate) use self::entry::{CatalogSlice, request_slice, state_from_records};
-use self::table::{NextRefresh, SliceTable};
+use self::table::{NextRefresh, SliceMiss, SliceTable};
 use crate::followed_lookup::Fetched;
 use crate::forward::cache_refresher::{BACKOFF_MAX, BACKOFF_MIN, UPDATE_INTERVAL_MIN};
 use crate::forward::error::ForwardError;
@@ -75,6 +76,14 @@ struct CatalogCacheInner {
     fetch_timeout: Duration,
 }
 
+/// A failed fetch, with the error for its callers.
+enum FetchFailure {
+    /// The cached content may still be served as stale.
+    Transient(CallError),
+    /// The cached content must no longer be served.
+    Invalidating(CallError),
+}
+
 impl CatalogCache {
     /// Creates an empty cache that fetches through `transport`.
     pub fn new(transport: Arc<dyn DatacenterTransport>, config: CatalogCacheConfig) -> Self {
@@ -99,7 +108,7 @@ impl CatalogCache {
 
     /// Returns a cached slice without blocking, or `None` if it is missing or too old.
     pub fn peek(&self, key: &SliceKey) -> Option<FoundRecords> {
-        self.peek_records(key)?.parts.pop()
+        self.peek_records(key).ok()?.parts.pop()
     }
 
     /// Returns a slice, fetching it on a miss. Concurrent callers share one fetch.
@@ -112,14 +121,51 @@ impl CatalogCache {
         self.0.table.lock().staleness(key, Instant::now())
     }
 
-    pub(crate) fn peek_records(&self, key: &SliceKey) -> Option<FederatedRecords> {
-        self.0.table.lock().peek(key, Instant::now())
+    /// Returns whether a slice is cached and not stale.
+    pub(crate) fn is_current(&self, key: &SliceKey) -> bool {
+        let Ok(records) = self.0.table.lock().peek(key, Instant::now()) else { return false };
+        matches!(records.parts.last(), Some(FoundRecords { age: None, .. }))
+    }
+
+    pub(crate) fn peek_records(&self, key: &SliceKey) -> Result<FederatedRecords, SliceMiss> {
+        let records = self.0.table.lock().peek(key, Instant::now())?;
+        self.log_served(key, &records, "cache");
+        Ok(records)
     }
 
     pub(crate) async fn get_records(&self, key: SliceKey) -> Result<FederatedRecords, CallError> {
-        if let Some(cached) = self.peek_records(&key) {
-            return Ok(cached);
+        match self.peek_records(&key) {
+            Ok(cached) => return Ok(cached),
+            Err(reason) => debug!(subject = %key, %reason, "fetching records from a server"),
         }
+        // The outcome is logged here and not by the shared call, so that every caller's log has it.
+        let fetched = self.fetch_shared(&key).await;
+        match &fetched {
+            Ok(records) => self.log_served(&key, records, "fetch"),
+            Err(error) => debug!(subject = %key, error = error.reason(), "failed to fetch records"),
+        }
+        fetched
+    }
+
+    fn log_served(&self, key: &SliceKey, records: &FederatedRecords, source: &str) {
+        debug!(
+            subject = %key,
+            source,
+            age = oldest_age(records).map(field::debug),
+            stale_reason = self.stale_reason(key, records),
+            unreachable = unreachable_names(records),
+            "serving records from the catalog cache"
+        );
+    }
+
+    fn stale_reason(&self, key: &SliceKey, records: &FederatedRecords) -> Option<String> {
+        oldest_age(records)?;
+        Some(self.0.table.lock().stale_reason(key, Instant::now()))
+    }
+
+    /// Fetches an entry once for all concurrent callers.
+    async fn fetch_shared(&self, key: &SliceKey) -> Result<FederatedRecords, CallError> {
+        // The cache owns the call, which must not keep it alive before it has even started.
         let inner = Arc::downgrade(&self.0);
         let wanted = key.clone();
         let call = move || async move {
@@ -128,11 +174,11 @@ impl CatalogCache {
                 None => Err(CallError::NotSent("the cache was dropped".to_owned())),
             }
         };
-        let (shared_call, is_new) = self.0.single_flight.join_or_start(&key, JoinPolicy::Any, call);
-        if is_new {
-            self.0.keep_fetching(shared_call.clone().map(drop));
+        let joined = self.0.single_flight.join_or_start(key, JoinPolicy::Any, call);
+        if joined.is_new {
+            self.0.keep_fetching(joined.result.clone().map(drop));
         }
-        let fetched = timeout(self.0.fetch_timeout, shared_call).await;
+        let fetched = timeout(self.0.fetch_timeout, joined.result).await;
         fetched.unwrap_or_else(|_| Err(CallError::Unknown("timed out waiting for a response".to_owned())))
     }
 
@@ -146,6 +192,7 @@ impl CatalogCacheInner {
     /// Lets a fetch outlast its callers. A slice that takes longer than they wait would otherwise never be cached.
     fn keep_fetching(&self, fetch: impl Future<Output = ()> + Send + 'static) {
         let mut fetches = self.fetches.lock();
+        // Finished tasks count toward the limit until they are joined.
         while fetches.try_join_next().is_some() {}
         if fetches.len() < BACKGROUND_FETCHES_MAX {
             fetches.spawn(fetch);
@@ -155,58 +202,80 @@ impl CatalogCacheInner {
     /// Fetches an entry and starts refreshing it. If no server responds, a paused entry is served as stale.
     async fn fetch_and_follow(&self, key: SliceKey) -> Result<FederatedRecords, CallError> {
         let paused = self.table.lock().paused(&key);
+        // An empty result is no fallback, because stale data does not prove that a name is absent.
         let has_fallback = paused.as_ref().is_some_and(CachedContent::has_nodes);
-        let fetch = Box::pin(key.fetch(&*self.transport, paused, false));
-        let fetched = match has_fallback {
-            true => timeout(RESUME_TIMEOUT, fetch).await.unwrap_or(Err(ForwardError::TimedOut)),
-            false => fetch.await,
+        let fetch = Box::pin(key.fetch(&*self.transport, paused, FetchTiming::Immediate));
+        let fetched = if has_fallback {
+            timeout(RESUME_TIMEOUT, fetch).await.unwrap_or(Err(ForwardError::TimedOut))
+        } else {
+            fetch.await
         };
 
         let mut followers = self.followers.lock();
         while followers.try_join_next().is_some() {}
         let mut follow =
-            |is_lost| followers.spawn(follow(self.transport.clone(), self.table.clone(), key.clone(), is_lost));
+            |timing| followers.spawn(follow(self.transport.clone(), self.table.clone(), key.clone(), timing));
         // The follower exits if it finds no entry, so hold the lock until the entry is inserted.
         let mut table = self.table.lock();
-        let error = match fetched {
-            Ok(Ok(content)) => {
+        match classify(&key, fetched) {
+            Ok(content) => {
                 let records = content.records();
-                table.insert(key.clone(), content, follow(false), Instant::now());
-                return Ok(records);
+                table.insert(key.clone(), content, follow(FetchTiming::OnChange), Instant::now());
+                Ok(records)
             }
-            failed if invalidates(&key, &failed) => {
+            Err(FetchFailure::Invalidating(error)) => {
                 table.remove(&key);
-                return Err(to_call_error(&key, failed));
+                Err(error)
             }
-            failed => to_call_error(&key, failed),
-        };
-        table.resume_as_lost(&key, || follow(true));
-        table.peek(&key, Instant::now()).ok_or(error)
+            Err(FetchFailure::Transient(error)) => {
+                table.resume_as_lost(&key, &error, || follow(FetchTiming::Immediate));
+                table.peek(&key, Instant::now()).map_err(|_| error)
+            }
+        }
     }
 }
 
-/// Returns whether a failure means that the cached content must no longer be served.
-fn invalidates(key: &SliceKey, fetched: &Fetched<CachedContent>) -> bool {
-    match fetched {
-        // The datacenter is gone, or the entry has become too large to refresh.
-        Err(ForwardError::UnknownDatacenter | ForwardError::Refused(StatusCode::PAYLOAD_TOO_LARGE, _)) => true,
-        Err(failure) => failure.is_unknown_token(),
-        Ok(Ok(_) | Err(CallError::NotSent(_))) => false,
-        // The server no longer has the instances that are cached, and may not know whether there are others.
-        Ok(Err(_)) => matches!(key.subject, SliceSubject::Lookup(_)),
-    }
+/// Returns the age of the oldest part, or `None` if all are current.
+fn oldest_age(records: &FederatedRecords) -> Option<Duration> {
+    records.parts.iter().filter_map(|part| part.age).max()
 }
 
+fn unreachable_names(records: &FederatedRecords) -> Option<String> {
+    let names: Vec<&str> = records.unreachable.iter().map(DatacenterName::as_str).collect();
+    if names.is_empty() { None } else { Some(names.join(",")) }
+}
+
+/// Decides what the result of a fetch means for the cached content, and which error the callers get.
+///
 /// Only an unknown datacenter or sameness group is a rejection. After any other failure the records may exist.
-fn to_call_error(key: &SliceKey, failed: Fetched<CachedContent>) -> CallError {
-    let reason = match failed {
-        Err(error @ ForwardError::UnknownDatacenter) => return CallError::Refused(error.to_string()),
-        Ok(Err(error @ CallError::Refused(_))) if key.is_remote_name() => return error,
-        Ok(result) => result.err().map(|error| error.to_string()).unwrap_or_default(),
-        Err(error) => error.to_string(),
+fn classify(key: &SliceKey, fetched: Fetched<CachedContent>) -> Result<CachedContent, FetchFailure> {
+    let failure = match fetched {
+        Ok(Ok(content)) => return Ok(content),
+
+        // The server responded with an error.
+        Ok(Err(error @ CallError::Refused(_))) if key.is_remote_name() => FetchFailure::Invalidating(error),
+        Ok(Err(error @ CallError::NotSent(_))) => FetchFailure::Transient(unavailable(&error)),
+        Ok(Err(error)) => match key.subject {
+            // The server no longer has the instances that are cached, and may not know whether there are others.
+            SliceSubject::Lookup(_) => FetchFailure::Invalidating(unavailable(&error)),
+            SliceSubject::Topic(_) => FetchFailure::Transient(unavailable(&error)),
+        },
+
+        // The call itself failed.
+        Err(error @ ForwardError::UnknownDatacenter) => {
+            FetchFailure::Invalidating(CallError::Refused(error.to_string()))
+        }
+        // The token is gone, or the entry has become too large to refresh.
+        Err(error @ (ForwardError::UnknownToken(_) | ForwardError::Refused(StatusCode::PAYLOAD_TOO_LARGE, _))) => {
+            FetchFailure::Invalidating(unavailable(&error))
+        }
+        Err(error) => FetchFailure::Transient(unavailable(&error)),
     };
-    tracing::debug!(datacenter = %key.datacenter, wanted = ?key.subject, error = reason, "failed to fetch catalog slice");
-    CallError::NotSent(reason)
+    Err(failure)
+}
+
+fn unavailable(error: &impl ToString) -> CallError {
+    CallError::NotSent(error.to_string())
 }
 
 /// Refreshes one entry until it becomes idle.
@@ -214,7 +283,7 @@ async fn follow(
     transport: Arc<dyn DatacenterTransport>,
     table: Arc<Mutex<SliceTable>>,
     key: SliceKey,
-    mut is_lost: bool,
+    mut timing: FetchTiming,
 ) {
     let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     loop {
@@ -227,18 +296,23 @@ async fn follow(
             }
             NextRefresh::Stop => return,
         };
-        // After a failure, do not block, so that recovery is detected immediately.
-        let fetched = key.fetch(&*transport, Some(known), !is_lost).await;
-        is_lost = !matches!(fetched, Ok(Ok(_)));
-        match fetched {
-            Ok(Ok(content)) => {
+        let fetched = key.fetch(&*transport, Some(known), timing).await;
+        match classify(&key, fetched) {
+            Ok(content) => {
                 backoff.reset();
+                timing = FetchTiming::OnChange;
                 table.lock().update(&key, content, Instant::now());
                 sleep(UPDATE_INTERVAL_MIN).await;
             }
-            failed if invalidates(&key, &failed) => return table.lock().remove(&key),
-            _ => {
-                table.lock().mark_lost(&key);
+            Err(FetchFailure::Invalidating(error)) => {
+                debug!(subject = %key, error = error.reason(), "dropping cached records that are no longer valid");
+                table.lock().remove(&key);
+                return;
+            }
+            Err(FetchFailure::Transient(error)) => {
+                // After a failure, do not block, so that recovery is detected immediately.
+                timing = FetchTiming::Immediate;
+                table.lock().mark_lost(&key, &error);
                 sleep(backoff.next_delay()).await;
             }
         }

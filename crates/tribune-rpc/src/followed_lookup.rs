@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tracing::debug;
 use tribune_core::federation::FederatedRecords;
 use tribune_core::lookup::{Lookup, LookupUpdate};
 use tribune_core::state::SliceError;
@@ -58,7 +59,10 @@ impl FollowedLookup {
             match base.apply(lookup, response, authority) {
                 Ok(next) => return Ok(Ok(next)),
                 // Without cursors, the server sends everything or rejects it as too large.
-                Err(SliceError::Diverged) if base.version.is_some() => base = &nothing,
+                Err(SliceError::Diverged) if base.version.is_some() => {
+                    debug!(%datacenter, "fetching the whole result because the changes do not fit the cached one");
+                    base = &nothing;
+                }
                 Err(error) => {
                     return Ok(Err(CallError::Unknown(format!("another node sent an invalid result: {error}"))));
                 }
@@ -71,8 +75,14 @@ impl FollowedLookup {
     }
 
     fn request(&self, lookup: &Lookup, wait: Duration) -> LookupRequest {
-        let cursors = self.replicas().map(|(datacenter, slice)| (datacenter.clone(), slice.cursor()));
-        let cursors = cursors.filter(|(_, cursor)| cursor.position.is_some()).collect();
+        let mut cursors = Vec::new();
+        for (datacenter, slice) in self.replicas() {
+            let cursor = slice.cursor();
+            // A part that was sent whole has no position to continue from.
+            if cursor.position.is_some() {
+                cursors.push((datacenter.clone(), cursor));
+            }
+        }
         LookupRequest { lookup: lookup.clone(), known: self.version, cursors, wait_ms: calls::wait_ms(wait) }
     }
 
@@ -80,6 +90,7 @@ impl FollowedLookup {
         let LookupResponse { version, parts, unreachable, changes } = response;
         let mut next = match changes {
             Some(changes) => self.apply_changes(lookup, &parts, changes, authority)?,
+            // The server omits the records if this node has their version. Only their ages may differ.
             None if self.version == Some(version) && self.slices.len() == parts.len() => self.clone(),
             None => return Err(SliceError::Diverged),
         };
@@ -88,7 +99,11 @@ impl FollowedLookup {
         for (part, (_, age)) in next.update.records.parts.iter_mut().zip(parts) {
             part.age = age;
         }
-        if next.bytes() > FOLLOWED_BYTES_MAX { Err(SliceError::Diverged) } else { Ok(next) }
+        // Small changes must not add up to more than a server may send at once.
+        if next.bytes() > FOLLOWED_BYTES_MAX {
+            return Err(SliceError::Diverged);
+        }
+        Ok(next)
     }
 
     fn apply_changes(
@@ -106,7 +121,8 @@ impl FollowedLookup {
         // A prepared query that does not exist has no records.
         let topic = lookup.subject.topic(query.as_deref()).unwrap_or(Topic::Queries);
         // The cursors say nothing about the service that a changed query now refers to.
-        let has_same_topic = lookup.subject.topic(self.update.query().map(|query| &**query)).as_ref() == Some(&topic);
+        let known_topic = lookup.subject.topic(self.update.query().map(|query| &**query));
+        let has_same_topic = known_topic.as_ref() == Some(&topic);
         if !has_same_topic && changes.slices.iter().any(|changes| !changes.is_reset()) {
             return Err(SliceError::Diverged);
         }
@@ -114,13 +130,17 @@ impl FollowedLookup {
         let mut records = FederatedRecords::default();
         let mut slices = Vec::new();
         for ((datacenter, _), changes) in names.iter().zip(changes.slices) {
-            let base = self.replicas().find(|(name, _)| *name == datacenter).map(|(_, slice)| slice.clone());
-            let slice = base.unwrap_or_default().apply(&topic, changes)?;
+            let slice = match self.replicas().find(|(name, _)| *name == datacenter) {
+                Some((_, base)) => base.apply(&topic, changes)?,
+                // The datacenter is new to the result, for example after a failover.
+                None => FollowedSlice::default().apply(&topic, changes)?,
+            };
             if !slice.is_complete() {
                 return Err(SliceError::Diverged);
             }
             // Records that were sent whole have no history that another subscriber could continue.
-            let version = (query.is_none() || slice.cursor().position.is_some()).then(rand::random);
+            let has_history = query.is_none() || slice.cursor().position.is_some();
+            let version = if has_history { Some(rand::random()) } else { None };
             let found = FoundRecords::new(datacenter.clone(), Arc::clone(slice.state()), authority.clone());
             records.parts.push(FoundRecords { query: query.clone(), version, ..found });
             slices.push(slice);

@@ -58,17 +58,22 @@ impl FollowedSlice {
     /// Returns the next version, given the response to [`Self::cursor`].
     pub fn apply(&self, topic: &Topic, changes: SliceChanges) -> Result<Self, SliceError> {
         let bytes = encoded_bytes(&changes);
-        let mut next = match changes.is_reset() {
-            true => Self { measured_bytes: bytes, verified_at: Some(Instant::now()), ..Self::default() },
-            false => Self { added_bytes: self.added_bytes + bytes, ..self.clone() },
+        let mut next = if changes.is_reset() {
+            Self { measured_bytes: bytes, verified_at: Some(Instant::now()), ..Self::default() }
+        } else {
+            Self { added_bytes: self.added_bytes + bytes, ..self.clone() }
         };
         if changes.has_checksum() {
             next.verified_at = Some(Instant::now());
         }
 
-        next.replica = self.replica.apply(topic, changes).inspect_err(|error| {
-            metrics::counter!("tribune.stream.mismatches").increment(u64::from(*error == SliceError::Diverged));
-        })?;
+        let applied = self.replica.apply(topic, changes);
+        if matches!(applied, Err(SliceError::Diverged)) {
+            metrics::counter!("tribune.stream.mismatches").increment(1);
+        }
+        next.replica = applied?;
+
+        // Measuring encodes the whole slice, which is too slow for every change.
         if next.added_bytes > next.measured_bytes / MEASURE_DIVISOR {
             next.measured_bytes = encoded_bytes(&next.replica.contents(topic));
             next.added_bytes = 0;

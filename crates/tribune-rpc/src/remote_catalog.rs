@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::time::Instant;
+use tracing::debug;
 use tribune_core::{
     AgentCommand, Authority, CallError, Catalog, CommandOutcome, DatacenterName, FoldedName, Index, ReadConsistency,
     State, Topic,
@@ -33,6 +34,7 @@ impl RemoteCatalog {
     /// Fetches a whole slice without caching it.
     async fn fetch(&self, request: SliceRequest, authority: &Authority) -> Result<CatalogSlice, CallError> {
         let key = self.key(&request.topic, authority);
+        debug!(subject = %key, "bypassing the catalog cache for a read that blocks or needs the leader");
         request_slice(self.cache.transport(), &key, request, FollowedSlice::default()).await?
     }
 }
@@ -43,7 +45,7 @@ impl Catalog for RemoteCatalog {
     }
 
     fn is_current(&self, topic: &Topic, authority: &Authority) -> bool {
-        self.cache.peek(&self.key(topic, authority)).is_some_and(|cached| cached.age.is_none())
+        self.cache.is_current(&self.key(topic, authority))
     }
 
     fn staleness(&self, topic: &Topic, authority: &Authority) -> Duration {
@@ -121,6 +123,7 @@ impl Catalog for RemoteCatalog {
     ) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
         Box::pin(async move {
             let transport = self.cache.transport();
+            debug!(datacenter = %self.datacenter, "sending a write to a server");
             let (response, _) = calls::call_server(transport, &self.datacenter, &command, authority).await?;
             response.map_err(CallError::from)
         })

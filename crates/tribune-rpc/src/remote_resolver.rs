@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
+use tracing::debug;
 use tribune_core::acl::TokenSecret;
 use tribune_core::federation::FederatedRecords;
 use tribune_core::lookup::{Lookup, LookupScope, LookupSubject, LookupUpdate, LookupUpdates, Resolver};
 use tribune_core::prepared_query::NEAR_CLIENT;
-use tribune_core::{Authority, AuthorizeError, CallError, DatacenterName};
+use tribune_core::{Authority, AuthorizeError, CallError, DatacenterName, FoundRecords};
 
 use crate::catalog_cache::SliceKey;
 use crate::followed_lookup::FollowedLookup;
@@ -30,11 +31,14 @@ struct LookupSubscription {
 
 impl Resolver for RemoteCatalog {
     fn cached(&self, lookup: &Lookup, caller: &Authority) -> Option<FederatedRecords> {
-        let shared = self.cache.peek_records(&self.lookup_key(without_client(lookup), caller).ok()?)?;
-        match sorts_by_client(&shared) {
-            true => self.cache.peek_records(&self.lookup_key(lookup.clone(), caller).ok()?),
-            false => Some(shared),
+        // Only the result tells whether a prepared query sorts by the client's address, so start without it.
+        let shared_key = self.lookup_key(without_client(lookup), caller).ok()?;
+        let shared = self.cache.peek_records(&shared_key).ok()?;
+        if !sorts_by_client(&shared) {
+            return Some(shared);
         }
+        let sorted_key = self.lookup_key(lookup.clone(), caller).ok()?;
+        self.cache.peek_records(&sorted_key).ok()
     }
 
     fn resolve<'a>(
@@ -48,8 +52,11 @@ impl Resolver for RemoteCatalog {
                 return Ok(shared);
             }
             let sorted = self.cache.get_records(self.lookup_key(lookup.clone(), caller)?);
-            // Without that result, the instances are still correct but unsorted.
-            Ok(tokio::time::timeout(SORTED_RESULT_TIMEOUT, sorted).await.ok().and_then(Result::ok).unwrap_or(shared))
+            if let Ok(Ok(sorted)) = tokio::time::timeout(SORTED_RESULT_TIMEOUT, sorted).await {
+                return Ok(sorted);
+            }
+            debug!("serving unsorted instances because no server sorted them for this client in time");
+            Ok(shared)
         })
     }
 
@@ -61,7 +68,11 @@ impl Resolver for RemoteCatalog {
             followed: FollowedLookup::default(),
             wait: Duration::ZERO,
         };
-        futures::stream::unfold(subscription, |mut it| async move { Some((it.next_update().await, it)) }).boxed()
+        let updates = futures::stream::unfold(subscription, |mut subscription| async move {
+            let update = subscription.next_update().await;
+            Some((update, subscription))
+        });
+        updates.boxed()
     }
 }
 
@@ -80,9 +91,11 @@ impl RemoteCatalog {
 impl LookupSubscription {
     async fn next_update(&mut self) -> Result<LookupUpdate, AuthorizeError> {
         let RemoteCatalog { datacenter, cache } = &self.catalog;
-        let wait = std::mem::take(&mut self.wait);
-        self.followed = match self.followed.next(cache.transport(), datacenter, &self.lookup, &self.caller, wait).await
-        {
+        // Only a call that follows a success blocks, so that a recovery is reported immediately.
+        let wait = self.wait;
+        self.wait = Duration::ZERO;
+        let fetched = self.followed.next(cache.transport(), datacenter, &self.lookup, &self.caller, wait).await;
+        self.followed = match fetched {
             Ok(result) => result?,
             Err(error) if error.is_unknown_token() => return Err(AuthorizeError::UnknownToken),
             Err(error) => return Err(CallError::from(error).into()),
@@ -102,5 +115,8 @@ fn without_client(lookup: &Lookup) -> Lookup {
 }
 
 fn sorts_by_client(records: &FederatedRecords) -> bool {
-    records.parts.first().and_then(|part| part.query.as_ref()).is_some_and(|query| query.service.near == NEAR_CLIENT)
+    match records.parts.first() {
+        Some(FoundRecords { query: Some(query), .. }) => query.service.near == NEAR_CLIENT,
+        _ => false,
+    }
 }

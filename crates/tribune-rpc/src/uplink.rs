@@ -12,6 +12,7 @@ use futures::future::BoxFuture;
 use http::{Request, Response, Uri};
 use http_body::Body;
 use tokio::time::Instant;
+use tracing::debug;
 use tribune_api::headers;
 use tribune_core::ephemeral::{CopiesQuery, InstanceCopy};
 use tribune_core::federation::ALL_DATACENTERS;
@@ -106,28 +107,33 @@ impl Uplink {
         B: Body<Data = bytes::Bytes>,
         B::Error: std::error::Error + 'static,
     {
-        // The servers of this datacenter combine the data of all others.
         let named = remote_datacenter(&self.transport.own, request.uri());
-        let named = named.filter(|name| !name.eq_ignore_ascii_case(ALL_DATACENTERS));
         let forwarded = match request::from_client_request(request).await {
             Ok(forwarded) => forwarded.resolve_near_agent(Some(self.node.as_str())),
             Err(failure) => return failure.to_response(),
         };
 
-        match named.map(|name| DatacenterName::new(name.to_lowercase())) {
-            None => {
-                let client = client_of_cached_read(&forwarded);
-                let response = self.fetcher.handle(&self.transport.own, forwarded).await;
-                if let Some(client) =
-                    client.filter(|_| response.headers().get(headers::CACHE).is_some_and(|it| it == "HIT"))
-                {
-                    self.tally.add(client, 1);
-                }
-                response
-            }
-            Some(Ok(datacenter)) => self.fetcher.handle(&datacenter, forwarded).await,
-            Some(Err(_)) => ForwardError::UnknownDatacenter.to_response(),
+        // `_all` stays in this datacenter, whose servers combine the data of all others.
+        if let Some(name) = named
+            && !name.eq_ignore_ascii_case(ALL_DATACENTERS)
+        {
+            let Ok(datacenter) = DatacenterName::new(name.to_lowercase()) else {
+                debug!("rejecting the request because its datacenter name is invalid");
+                return ForwardError::UnknownDatacenter.to_response();
+            };
+            return self.fetcher.handle(&datacenter, forwarded).await;
         }
+
+        let client = client_of_cached_read(&forwarded);
+        let response = self.fetcher.handle(&self.transport.own, forwarded).await;
+        // No server sees a cache hit, so this agent reports the client.
+        if let Some(client) = client
+            && let Some(cache_status) = response.headers().get(headers::CACHE)
+            && cache_status == "HIT"
+        {
+            self.tally.add(client, 1);
+        }
+        response
     }
 
     /// Returns this datacenter's catalog, read through its servers. It also resolves lookups there.
@@ -173,7 +179,9 @@ impl Uplink {
 
     /// Discards the cached permissions of all tokens, after the ACLs have been replaced.
     pub fn forget_tokens(&self) {
-        self.authorizer.iter().for_each(|authorizer| authorizer.forget_tokens());
+        if let Some(authorizer) = &self.authorizer {
+            authorizer.forget_tokens();
+        }
     }
 
     /// Returns the time of the last contact with a server, or `None` if there was none.

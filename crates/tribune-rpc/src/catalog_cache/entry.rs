@@ -1,8 +1,10 @@
 //! What the catalog cache follows, and the calls that fetch its next version.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tracing::debug;
 use tribune_core::federation::FederatedRecords;
 use tribune_core::lookup::{Lookup, LookupScope, LookupSubject};
 use tribune_core::prepared_query::QueryOrigin;
@@ -53,6 +55,14 @@ pub(crate) struct CatalogSlice {
     staleness: Duration,
 }
 
+/// When a server responds to a fetch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FetchTiming {
+    Immediate,
+    /// When it has a newer version than the caller, or after a maximum wait.
+    OnChange,
+}
+
 impl SliceKey {
     /// Returns the key of the slice for `topic`.
     pub fn of_topic(datacenter: &DatacenterName, topic: &Topic, authority: &Authority) -> Self {
@@ -76,7 +86,8 @@ impl SliceKey {
 
     /// Returns whether the entry is followed for only [`REMOTE_FOLLOW_MAX`].
     pub(super) fn is_remote_name(&self) -> bool {
-        self.lookup().is_some_and(|lookup| !matches!(lookup.subject, LookupSubject::Query(..)))
+        let Some(lookup) = self.lookup() else { return false };
+        !matches!(lookup.subject, LookupSubject::Query(..))
     }
 
     /// Returns the datacenter that the entry is charged to, or an empty name if it spans several.
@@ -88,31 +99,63 @@ impl SliceKey {
         }
     }
 
-    /// Fetches the current version, or if it `blocks`, waits for one that is newer than `known`.
+    /// Fetches the version that follows `known`. The server sends only the difference.
     pub(super) async fn fetch(
         &self,
         transport: &dyn DatacenterTransport,
         known: Option<CachedContent>,
-        blocks: bool,
+        timing: FetchTiming,
     ) -> Fetched<CachedContent> {
-        let (topic, known) = match (&self.subject, known) {
-            (SliceSubject::Lookup(lookup), known) => {
-                let base = if let Some(CachedContent::Lookup(base)) = known { base } else { FollowedLookup::default() };
-                let wait = if self.is_remote_name() { REMOTE_FOLLOW_MAX } else { QUERY_WAIT };
-                let wait = if blocks { wait } else { Duration::ZERO };
+        match &self.subject {
+            SliceSubject::Lookup(lookup) => {
+                let base = match known {
+                    Some(CachedContent::Lookup(known)) => known,
+                    _ => FollowedLookup::default(),
+                };
+                let wait = match timing {
+                    FetchTiming::Immediate => Duration::ZERO,
+                    FetchTiming::OnChange if self.is_remote_name() => REMOTE_FOLLOW_MAX,
+                    FetchTiming::OnChange => QUERY_WAIT,
+                };
                 let next = base.next(transport, &self.datacenter, lookup, &self.authority, wait).await?;
-                return Ok(next.map(CachedContent::Lookup));
+                Ok(next.map(CachedContent::Lookup))
             }
-            (SliceSubject::Topic(topic), Some(CachedContent::Slice(known))) => (topic, Some(known)),
-            (SliceSubject::Topic(topic), _) => (topic, None),
-        };
-        let request = SliceRequest::new(topic);
-        let (request, base) = match known {
-            // A topic that never changed has no index. The lowest valid index is 1.
-            Some(known) if blocks => (request.blocking(known.index.max(Index(1)), QUERY_WAIT), known.followed),
-            known => (request, known.map(|known| known.followed.unverified()).unwrap_or_default()),
-        };
-        Ok(request_slice(transport, self, request, base).await?.map(CachedContent::Slice))
+            SliceSubject::Topic(topic) => {
+                let mut request = SliceRequest::new(topic);
+                let base = match known {
+                    Some(CachedContent::Slice(known)) if timing == FetchTiming::OnChange => {
+                        // A topic that never changed has no index. The lowest valid index is 1.
+                        request = request.blocking(known.index.max(Index(1)), QUERY_WAIT);
+                        known.followed
+                    }
+                    // The servers may have been replaced while the slice was not followed.
+                    Some(CachedContent::Slice(known)) => known.followed.unverified(),
+                    _ => FollowedSlice::default(),
+                };
+                Ok(request_slice(transport, self, request, base).await?.map(CachedContent::Slice))
+            }
+        }
+    }
+}
+
+/// Describes the key for the log. Omits the token and the name of a prepared query, which may be its secret ID.
+impl fmt::Display for SliceKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.subject {
+            SliceSubject::Topic(Topic::Service(name)) => write!(f, "service {name}")?,
+            SliceSubject::Topic(Topic::Node(name)) => write!(f, "node {name}")?,
+            SliceSubject::Topic(topic) => write!(f, "{topic:?}")?,
+            SliceSubject::Lookup(lookup) => match &lookup.subject {
+                LookupSubject::Service(name) => write!(f, "service {name}")?,
+                LookupSubject::Node(name) => write!(f, "node {name}")?,
+                LookupSubject::Query(..) => f.write_str("a prepared query")?,
+                LookupSubject::ServiceNames => f.write_str("the service names")?,
+            },
+        }
+        match self.owner() {
+            "" => f.write_str(" in several datacenters"),
+            datacenter => write!(f, " in {datacenter}"),
+        }
     }
 }
 
@@ -168,7 +211,9 @@ pub(crate) async fn request_slice(
             Ok(followed) if followed.is_complete() && followed.bytes() <= FOLLOWED_BYTES_MAX => followed,
             // Without a cursor, the server sends the whole slice or rejects it as too large.
             Ok(_) | Err(SliceError::Diverged) if request.cursor.position.is_some() => {
+                debug!(%datacenter, "fetching the whole slice because the changes do not fit the cached one");
                 base = FollowedSlice::default();
+                // The call has already waited for a change.
                 request.index = Index(0);
                 continue;
             }
@@ -207,6 +252,18 @@ pub(super) mod tests {
 
     fn header(index: Index) -> SnapshotRecord {
         SnapshotRecord::Header { index, node_floor: Index(0), service_floor: Index(0) }
+    }
+
+    #[test]
+    fn a_logged_key_has_no_token_and_no_query_id() {
+        let subject = LookupSubject::Query(tribune_core::FoldedName::new("secret-id"), QueryOrigin::default());
+        let caller = Authority::Bearer(tribune_core::acl::TokenSecret::new("secret-token"));
+        let key = SliceKey::of_lookup(
+            DatacenterName::new("dc2").unwrap(),
+            Lookup::new(subject, LookupScope::Default),
+            &caller,
+        );
+        assert_eq!(key.to_string(), "a prepared query in dc2");
     }
 
     #[test]

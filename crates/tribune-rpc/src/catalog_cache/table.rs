@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
+use tribune_core::CallError;
 use tribune_core::federation::FederatedRecords;
 
 use super::CatalogCacheConfig;
@@ -13,6 +14,9 @@ use super::entry::{CachedContent, REMOTE_FOLLOW_MAX, SliceKey};
 
 /// Time without confirmation after which an entry is stale and the remote side is presumed unreachable.
 const UNCONFIRMED_MAX: Duration = Duration::from_secs(40);
+
+/// Maximum length of a remembered error. Another node chooses the text, and it is not counted as part of the entry.
+const FAILURE_CHARS_MAX: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct SliceTable {
@@ -25,8 +29,8 @@ pub(super) struct SliceTable {
 struct SliceTableEntry {
     content: CachedContent,
     confirmed_at: Instant,
-    /// Whether the last refresh failed.
-    is_lost: bool,
+    /// The error of the last refresh, if it failed.
+    failure: Option<String>,
     /// Whether it is no longer refreshed, and so is not served before a server has been asked.
     is_paused: bool,
     last_use: Instant,
@@ -41,6 +45,24 @@ pub(super) enum NextRefresh {
     /// Waits for this time. The entry is kept as the base for its next use, and for an outage.
     Pause(Duration),
     Stop,
+}
+
+/// The reason why the table cannot serve a key.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SliceMiss {
+    #[error("they are not cached")]
+    Absent,
+    #[error("the cached ones are no longer refreshed")]
+    Paused,
+    #[error("the cached ones have not been confirmed for {0:?}")]
+    Unconfirmed(Duration),
+}
+
+impl SliceTableEntry {
+    /// Returns whether the entry may have missed a change.
+    fn is_unconfirmed(&self, now: Instant) -> bool {
+        self.failure.is_some() || now.saturating_duration_since(self.confirmed_at) > UNCONFIRMED_MAX
+    }
 }
 
 impl SliceTable {
@@ -82,7 +104,7 @@ impl SliceTable {
         self.remove(&key);
         self.bytes += content.bytes();
         let entry =
-            SliceTableEntry { content, confirmed_at: now, is_lost: false, is_paused: false, last_use: now, follower };
+            SliceTableEntry { content, confirmed_at: now, failure: None, is_paused: false, last_use: now, follower };
         self.entries.insert(key, entry);
         self.make_room();
     }
@@ -90,29 +112,35 @@ impl SliceTable {
     pub(super) fn update(&mut self, key: &SliceKey, content: CachedContent, now: Instant) {
         let Some(entry) = self.entries.get_mut(key) else { return };
         entry.confirmed_at = now;
-        entry.is_lost = false;
+        entry.failure = None;
         self.bytes = self.bytes - entry.content.bytes() + content.bytes();
         entry.content = content;
         self.make_room();
     }
 
-    pub(super) fn mark_lost(&mut self, key: &SliceKey) {
+    /// Serves an entry as stale, because its refresh has failed.
+    pub(super) fn mark_lost(&mut self, key: &SliceKey, error: &CallError) {
         if let Some(entry) = self.entries.get_mut(key) {
-            entry.is_lost = true;
+            entry.failure = Some(remembered(error));
         }
     }
 
     /// Returns the content of a paused entry.
     pub(super) fn paused(&self, key: &SliceKey) -> Option<CachedContent> {
-        self.entries.get(key).filter(|entry| entry.is_paused).map(|entry| entry.content.clone())
+        let entry = self.entries.get(key)?;
+        if entry.is_paused { Some(entry.content.clone()) } else { None }
     }
 
     /// Serves a paused entry as stale until the task that `follow` starts has refreshed it.
-    pub(super) fn resume_as_lost(&mut self, key: &SliceKey, follow: impl FnOnce() -> AbortHandle) {
-        if let Some(entry) = self.entries.get_mut(key).filter(|entry| entry.is_paused) {
-            std::mem::replace(&mut entry.follower, follow()).abort();
+    pub(super) fn resume_as_lost(&mut self, key: &SliceKey, error: &CallError, follow: impl FnOnce() -> AbortHandle) {
+        if let Some(entry) = self.entries.get_mut(key)
+            && entry.is_paused
+        {
+            // The old task sleeps until the entry expires.
+            entry.follower.abort();
+            entry.follower = follow();
             entry.is_paused = false;
-            entry.is_lost = true;
+            entry.failure = Some(remembered(error));
         }
     }
 
@@ -125,33 +153,37 @@ impl SliceTable {
             return NextRefresh::Stop;
         }
         // An entry that is lost causes no traffic on the WAN, and each use of a paused one would wait for a server.
-        entry.is_paused |= key.is_remote_name() && idle >= REMOTE_FOLLOW_MAX && !entry.is_lost;
-        match entry.is_paused {
-            true => NextRefresh::Pause(self.config.idle_max - idle),
-            false => NextRefresh::Fetch(Box::new(entry.content.clone())),
+        if key.is_remote_name() && idle >= REMOTE_FOLLOW_MAX && entry.failure.is_none() {
+            entry.is_paused = true;
         }
+        if entry.is_paused {
+            return NextRefresh::Pause(self.config.idle_max - idle);
+        }
+        NextRefresh::Fetch(Box::new(entry.content.clone()))
     }
 
-    /// Returns the records of an entry, unless they are too old to be served.
-    pub(super) fn peek(&mut self, key: &SliceKey, now: Instant) -> Option<FederatedRecords> {
-        let entry = self.entries.get_mut(key)?;
+    /// Marks an entry as used and returns its records, unless they are too old to be served.
+    pub(super) fn peek(&mut self, key: &SliceKey, now: Instant) -> Result<FederatedRecords, SliceMiss> {
+        let entry = self.entries.get_mut(key).ok_or(SliceMiss::Absent)?;
         entry.last_use = now;
         if entry.is_paused {
-            return None;
+            return Err(SliceMiss::Paused);
         }
         let age = now.saturating_duration_since(entry.confirmed_at);
-        let is_unconfirmed = entry.is_lost || age > UNCONFIRMED_MAX;
+        let is_unconfirmed = entry.is_unconfirmed(now);
         let mut records = entry.content.records();
         // A result without parts has no age, so it would be taken for a current denial.
         if is_unconfirmed && (age >= self.config.stale_max || records.parts.is_empty()) {
-            return None;
+            return Err(SliceMiss::Unconfirmed(age));
         }
-        // The server may have used stale records itself.
-        for part in records.parts.iter_mut().filter(|part| is_unconfirmed || part.age.is_some()) {
-            part.age = Some(age.saturating_add(part.age.unwrap_or_default()));
-            metrics::counter!("tribune.wan.stale_slices").increment(1);
+        for part in &mut records.parts {
+            // The server may have used stale records itself.
+            if is_unconfirmed || part.age.is_some() {
+                part.age = Some(age.saturating_add(part.age.unwrap_or_default()));
+                metrics::counter!("tribune.wan.stale_slices").increment(1);
+            }
         }
-        Some(records)
+        Ok(records)
     }
 
     /// Returns how far an entry may be behind the leader's state: zero while a current server refreshes it.
@@ -159,8 +191,26 @@ impl SliceTable {
         let Some(entry) = self.entries.get(key) else { return Duration::MAX };
         let age = now.saturating_duration_since(entry.confirmed_at);
         let behind = entry.content.staleness();
-        if !entry.is_lost && age <= UNCONFIRMED_MAX && behind.is_zero() { behind } else { behind.saturating_add(age) }
+        if behind.is_zero() && !entry.is_unconfirmed(now) {
+            return Duration::ZERO;
+        }
+        behind.saturating_add(age)
     }
+
+    /// Explains why the records of an entry have an age.
+    pub(super) fn stale_reason(&self, key: &SliceKey, now: Instant) -> String {
+        match self.entries.get(key) {
+            Some(SliceTableEntry { failure: Some(error), .. }) => {
+                format!("the last refresh failed: {error}")
+            }
+            Some(entry) if entry.is_unconfirmed(now) => "the last refresh has not returned".to_owned(),
+            _ => "the server could not confirm them with their datacenter".to_owned(),
+        }
+    }
+}
+
+fn remembered(error: &CallError) -> String {
+    error.reason().chars().take(FAILURE_CHARS_MAX).collect()
 }
 
 #[cfg(test)]
@@ -193,8 +243,23 @@ mod tests {
         for key in [shared.clone()].into_iter().chain((0..10).map(of_client)) {
             insert(&mut table, key, &mut now);
         }
-        assert!(table.peek(&shared, now).is_some());
-        assert!(table.peek(&of_client(9), now).is_some() && table.peek(&of_client(0), now).is_none());
+        assert!(table.peek(&shared, now).is_ok());
+        assert!(table.peek(&of_client(9), now).is_ok() && table.peek(&of_client(0), now).is_err());
+    }
+
+    #[tokio::test]
+    async fn a_stale_entry_reports_the_error_of_its_last_refresh() {
+        let mut table = SliceTable::new(CatalogCacheConfig::default());
+        let key = SliceKey::of_topic(&DatacenterName::new("dc1").unwrap(), &Topic::Nodes, &Authority::Anonymous);
+        let mut now = Instant::now();
+        insert(&mut table, key.clone(), &mut now);
+
+        table.mark_lost(&key, &CallError::NotSent("no servers".to_owned()));
+        assert!(table.peek(&key, now).unwrap().parts[0].age.is_some());
+        assert_eq!(table.stale_reason(&key, now), "the last refresh failed: no servers");
+
+        table.update(&key, empty_slice(&key.datacenter), now);
+        assert_eq!(table.peek(&key, now).unwrap().parts[0].age, None);
     }
 
     #[tokio::test]

@@ -2,8 +2,6 @@
 //!
 //! An entry refreshed by a blocking query is as old as the last contact with its datacenter. Any other entry is as old
 //! as its last fetch.
-//!
-//! The key consists of the datacenter, path, parameters, token hash and version, relevant headers and origin settings.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -13,6 +11,8 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use tokio::time::Instant;
 use tribune_api::headers::CacheControl;
+
+use crate::forward::response_key::{EvictionGroup, ForwardCacheKey};
 
 /// Maximum age of a cached response for clients that specify no `max-age`.
 pub(crate) const DEFAULT_AGE_MAX: Duration = Duration::from_secs(10);
@@ -50,21 +50,20 @@ impl ForwardedResponse {
     }
 }
 
-/// A size-bounded cache of responses, keyed by request. It evicts from the datacenter that has the most bytes.
-#[derive(Debug)]
+/// A size-bounded cache of responses, keyed by request. It evicts from the group that has the most bytes.
 pub(crate) struct ForwardCache {
-    entries: HashMap<Arc<str>, ForwardCacheEntry>,
-    datacenters: BTreeMap<String, DatacenterResponses>,
+    entries: HashMap<ForwardCacheKey, ForwardCacheEntry>,
+    groups: BTreeMap<EvictionGroup, GroupResponses>,
     uses: u64,
     bytes: usize,
     bytes_max: usize,
 }
 
-/// The part of the cache that one datacenter occupies. Never empty.
-#[derive(Debug, Default)]
-struct DatacenterResponses {
+/// The part of the cache that one [`EvictionGroup`] occupies. Never empty.
+#[derive(Default)]
+struct GroupResponses {
     /// Keys from least to most recently used.
-    by_use: BTreeMap<u64, Arc<str>>,
+    by_use: BTreeMap<u64, ForwardCacheKey>,
     bytes: usize,
 }
 
@@ -85,8 +84,11 @@ pub(crate) struct ForwardCacheEntry {
 
 impl ForwardCacheEntry {
     fn age(&self, now: Instant, last_contact: Option<Instant>) -> Duration {
-        let signs = last_contact.filter(|_| self.is_live);
-        let confirmed = signs.map_or(self.confirmed_at, |last_contact| last_contact.max(self.confirmed_at));
+        let confirmed = match last_contact {
+            // The open query would have reported a change, so each contact confirms the entry.
+            Some(last_contact) if self.is_live => last_contact.max(self.confirmed_at),
+            _ => self.confirmed_at,
+        };
         let age = self.response.age.saturating_add(now.saturating_duration_since(confirmed));
         if self.is_live && age <= CURRENT_AGE_MAX { Duration::ZERO } else { age }
     }
@@ -97,22 +99,20 @@ pub(crate) type AgedResponse = (Arc<ForwardedResponse>, Duration);
 
 impl ForwardCache {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { entries: HashMap::new(), datacenters: BTreeMap::new(), uses: 0, bytes: 0, bytes_max }
+        Self { entries: HashMap::new(), groups: BTreeMap::new(), uses: 0, bytes: 0, bytes_max }
     }
 
     /// Returns the cached response if it is fresh enough for the client. Its age also depends on the last contact with
     /// its datacenter.
     pub(crate) fn get_fresh(
         &mut self,
-        key: &str,
+        key: &ForwardCacheKey,
         control: &CacheControl,
         now: Instant,
         last_contact: Option<Instant>,
     ) -> Option<AgedResponse> {
-        let accepted = match (control.must_revalidate, control.max_age) {
-            (true, _) => Duration::ZERO,
-            (false, max_age) => max_age.unwrap_or(DEFAULT_AGE_MAX),
-        };
+        let accepted =
+            if control.must_revalidate { Duration::ZERO } else { control.max_age.unwrap_or(DEFAULT_AGE_MAX) };
         self.get(key, accepted, now, last_contact)
     }
 
@@ -120,7 +120,7 @@ impl ForwardCache {
     /// if the client sets no age limit, within `age_max`.
     pub(crate) fn get_stale(
         &mut self,
-        key: &str,
+        key: &ForwardCacheKey,
         control: &CacheControl,
         age_max: Duration,
         now: Instant,
@@ -135,26 +135,40 @@ impl ForwardCache {
         self.get(key, accepted, now, last_contact)
     }
 
+    /// Returns the age of an entry without marking it as used.
+    pub(crate) fn age(&self, key: &ForwardCacheKey, now: Instant, last_contact: Option<Instant>) -> Option<Duration> {
+        Some(self.entries.get(key)?.age(now, last_contact))
+    }
+
     /// Returns the most recent response under these keys that can be the base of a delta, whatever its age.
-    pub(crate) fn delta_base(&self, keys: &[&str]) -> Option<Arc<ForwardedResponse>> {
+    pub(crate) fn delta_base(&self, keys: &[&ForwardCacheKey]) -> Option<Arc<ForwardedResponse>> {
         let entries = keys.iter().filter_map(|key| self.entries.get(*key));
         let newest = entries.filter(|entry| entry.response.digest.is_some()).max_by_key(|entry| entry.confirmed_at);
         newest.map(|entry| entry.response.clone())
     }
 
-    fn get(&mut self, key: &str, accepted: Duration, now: Instant, contact: Option<Instant>) -> Option<AgedResponse> {
+    fn get(
+        &mut self,
+        key: &ForwardCacheKey,
+        accepted: Duration,
+        now: Instant,
+        contact: Option<Instant>,
+    ) -> Option<AgedResponse> {
         let entry = self.mark_used(key, now)?;
         let age = entry.age(now, contact);
-        (age <= accepted).then(|| (entry.response.clone(), age))
+        if age > accepted {
+            return None;
+        }
+        Some((entry.response.clone(), age))
     }
 
-    fn mark_used(&mut self, key: &str, now: Instant) -> Option<&ForwardCacheEntry> {
+    fn mark_used(&mut self, key: &ForwardCacheKey, now: Instant) -> Option<&ForwardCacheEntry> {
         let entry = self.entries.get_mut(key)?;
         self.uses += 1;
-        if let Some(part) = self.datacenters.get_mut(datacenter_of(key))
-            && let Some(name) = part.by_use.remove(&entry.use_number)
+        if let Some(group) = self.groups.get_mut(key.group())
+            && let Some(name) = group.by_use.remove(&entry.use_number)
         {
-            part.by_use.insert(self.uses, name);
+            group.by_use.insert(self.uses, name);
         }
         entry.use_number = self.uses;
         entry.last_use = now;
@@ -162,21 +176,25 @@ impl ForwardCache {
     }
 
     /// Caches a response and marks it as used, unless a fresher one is cached.
-    pub(crate) fn insert(&mut self, key: &Arc<str>, response: Arc<ForwardedResponse>, now: Instant) {
-        if self.mark_used(key, now).is_none_or(|cached| response.age <= cached.age(now, None)) {
-            self.store(key, response, now);
+    pub(crate) fn insert(&mut self, key: &ForwardCacheKey, response: Arc<ForwardedResponse>, now: Instant) {
+        if let Some(cached) = self.mark_used(key, now)
+            && cached.age(now, None) < response.age
+        {
+            return;
         }
+        self.store(key, response, now);
     }
 
     /// Updates an existing entry without marking it as used.
-    pub(crate) fn refresh(&mut self, key: &Arc<str>, response: Arc<ForwardedResponse>, now: Instant) {
+    pub(crate) fn refresh(&mut self, key: &ForwardCacheKey, response: Arc<ForwardedResponse>, now: Instant) {
         if self.entries.contains_key(key) {
             self.store(key, response, now);
         }
     }
 
-    fn store(&mut self, key: &Arc<str>, response: Arc<ForwardedResponse>, now: Instant) {
-        let bytes = response.size() + 2 * key.len();
+    fn store(&mut self, key: &ForwardCacheKey, response: Arc<ForwardedResponse>, now: Instant) {
+        let bytes = response.size() + 2 * key.bytes();
+        // The old response is outdated even if the new one is too large to replace it.
         let old = self.remove(key);
         if bytes > self.bytes_max {
             return;
@@ -186,41 +204,43 @@ impl ForwardCache {
             Some(old) => ForwardCacheEntry { response, confirmed_at: now, bytes, ..old },
             None => {
                 self.uses += 1;
-                let is_live = false;
-                let has_refresher = false;
-                let use_number = self.uses;
                 ForwardCacheEntry {
                     response,
                     confirmed_at: now,
-                    is_live,
-                    has_refresher,
+                    is_live: false,
+                    has_refresher: false,
                     last_use: now,
-                    use_number,
+                    use_number: self.uses,
                     bytes,
                 }
             }
         };
 
-        let part = self.datacenters.entry(datacenter_of(key).to_owned()).or_default();
-        part.by_use.insert(entry.use_number, key.clone());
-        part.bytes += bytes;
+        let group = self.groups.entry(key.group().clone()).or_default();
+        group.by_use.insert(entry.use_number, key.clone());
+        group.bytes += bytes;
         self.bytes += bytes;
         self.entries.insert(key.clone(), entry);
+        self.make_room();
+    }
+
+    /// Evicts the least recently used responses of the largest group until the limit holds.
+    fn make_room(&mut self) {
         while self.bytes > self.bytes_max {
-            let largest = self.datacenters.values().max_by_key(|part| part.bytes);
-            let Some(oldest) = largest.and_then(|part| part.by_use.values().next().cloned()) else { break };
+            let largest = self.groups.values().max_by_key(|group| group.bytes);
+            let Some(oldest) = largest.and_then(|group| group.by_use.values().next().cloned()) else { break };
             self.remove(&oldest);
         }
     }
 
     /// Removes an entry.
-    pub(crate) fn remove(&mut self, key: &str) -> Option<ForwardCacheEntry> {
+    pub(crate) fn remove(&mut self, key: &ForwardCacheKey) -> Option<ForwardCacheEntry> {
         let gone = self.entries.remove(key)?;
-        if let Some(part) = self.datacenters.get_mut(datacenter_of(key)) {
-            part.by_use.remove(&gone.use_number);
-            part.bytes -= gone.bytes;
-            if part.by_use.is_empty() {
-                self.datacenters.remove(datacenter_of(key));
+        if let Some(group) = self.groups.get_mut(key.group()) {
+            group.by_use.remove(&gone.use_number);
+            group.bytes -= gone.bytes;
+            if group.by_use.is_empty() {
+                self.groups.remove(key.group());
             }
         }
         self.bytes -= gone.bytes;
@@ -228,7 +248,7 @@ impl ForwardCache {
     }
 
     /// Claims an entry for refreshing. Returns `false` if it is already claimed or cannot be refreshed.
-    pub(crate) fn claim_refresh(&mut self, key: &str) -> bool {
+    pub(crate) fn claim_refresh(&mut self, key: &ForwardCacheKey) -> bool {
         match self.entries.get_mut(key) {
             Some(entry) if !entry.has_refresher && entry.response.index.is_some() => {
                 entry.has_refresher = true;
@@ -240,21 +260,26 @@ impl ForwardCache {
 
     /// Returns the index for an entry's next blocking query. Returns `None` and ends refreshing if the entry is gone or
     /// has been unused for `idle_max`.
-    pub(crate) fn next_index(&mut self, key: &str, idle_max: Duration, now: Instant) -> Option<u64> {
+    pub(crate) fn next_index(&mut self, key: &ForwardCacheKey, idle_max: Duration, now: Instant) -> Option<u64> {
         let entry = self.entries.get_mut(key)?;
-        let index = entry.response.index.filter(|_| now.saturating_duration_since(entry.last_use) <= idle_max);
-        if index.is_none() {
+        let is_idle = now.saturating_duration_since(entry.last_use) > idle_max;
+        if is_idle || entry.response.index.is_none() {
             entry.is_live = false;
             entry.has_refresher = false;
+            return None;
         }
-        index
+        entry.response.index
     }
 
     /// Records whether the entry's blocking query is open or has failed.
-    pub(crate) fn set_live(&mut self, key: &str, is_live: bool, last_contact: Option<Instant>) {
+    pub(crate) fn set_live(&mut self, key: &ForwardCacheKey, is_live: bool, last_contact: Option<Instant>) {
         if let Some(entry) = self.entries.get_mut(key) {
-            if entry.is_live && !is_live {
-                entry.confirmed_at = entry.confirmed_at.max(last_contact.unwrap_or(entry.confirmed_at));
+            // Contacts count only while the query is open, so keep the last one that did.
+            if entry.is_live
+                && !is_live
+                && let Some(last_contact) = last_contact
+            {
+                entry.confirmed_at = entry.confirmed_at.max(last_contact);
             }
             entry.is_live = is_live;
         }
@@ -267,14 +292,14 @@ impl ForwardCache {
     }
 }
 
-/// Returns the datacenter of a key, which is its first line.
-fn datacenter_of(key: &str) -> &str {
-    key.split_once('\n').map_or("", |(datacenter, _)| datacenter)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::forward::response_key::tests::key_in;
+
+    fn key(name: &str) -> ForwardCacheKey {
+        key_in("dc1", name)
+    }
 
     fn response_with(body: &'static str) -> Arc<ForwardedResponse> {
         let body = Bytes::from_static(body.as_bytes());
@@ -300,9 +325,9 @@ mod tests {
     fn fresh_lookup_honors_cache_control() {
         let start = Instant::now();
         let mut cache = ForwardCache::new(1 << 20);
-        cache.insert(&"k".into(), response_with("a"), start);
+        cache.insert(&key("k"), response_with("a"), start);
         let mut age = |header: &str, seconds: u64| {
-            let found = cache.get_fresh("k", &control(header), start + secs(seconds), None);
+            let found = cache.get_fresh(&key("k"), &control(header), start + secs(seconds), None);
             found.map(|(_, age)| age.as_secs())
         };
         assert_eq!(age("", 0), Some(0));
@@ -319,10 +344,10 @@ mod tests {
     fn stale_lookup_honors_stale_if_error() {
         let start = Instant::now();
         let mut cache = ForwardCache::new(1 << 20);
-        cache.insert(&"k".into(), response_with("a"), start);
+        cache.insert(&key("k"), response_with("a"), start);
         let mut age = |header: &str, seconds: u64| {
             let now = start + secs(seconds);
-            let found = cache.get_stale("k", &control(header), secs(600), now, None);
+            let found = cache.get_stale(&key("k"), &control(header), secs(600), now, None);
             found.map(|(_, age)| age.as_secs())
         };
         assert_eq!(age("", 600), Some(600));
@@ -339,15 +364,15 @@ mod tests {
         let start = Instant::now();
         let mut cache = ForwardCache::new(1 << 20);
         let aged = |body, seconds| Arc::new(ForwardedResponse { age: secs(seconds), ..(*response_with(body)).clone() });
-        cache.insert(&"k".into(), aged("old", 30), start);
+        cache.insert(&key("k"), aged("old", 30), start);
         let found = |cache: &mut ForwardCache, seconds| {
-            let found = cache.get_stale("k", &control(""), secs(600), start + secs(seconds), None);
+            let found = cache.get_stale(&key("k"), &control(""), secs(600), start + secs(seconds), None);
             found.map(|(response, age)| (response.body.clone(), age.as_secs())).unwrap()
         };
         assert_eq!(found(&mut cache, 5), ("old".into(), 35));
-        cache.insert(&"k".into(), aged("older", 36), start + secs(5));
+        cache.insert(&key("k"), aged("older", 36), start + secs(5));
         assert_eq!(found(&mut cache, 5), ("old".into(), 35));
-        cache.insert(&"k".into(), aged("younger", 34), start + secs(5));
+        cache.insert(&key("k"), aged("younger", 34), start + secs(5));
         assert_eq!(found(&mut cache, 6), ("younger".into(), 35));
     }
 
@@ -355,17 +380,21 @@ mod tests {
     fn live_entry_ages_from_last_contact() {
         let start = Instant::now();
         let mut cache = ForwardCache::new(1 << 20);
-        cache.insert(&"k".into(), response_with("a"), start);
-        assert!(cache.claim_refresh("k"));
-        assert!(!cache.claim_refresh("k"), "one task is enough");
-        cache.set_live("k", true, None);
+        cache.insert(&key("k"), response_with("a"), start);
+        assert!(cache.claim_refresh(&key("k")));
+        assert!(!cache.claim_refresh(&key("k")), "one task is enough");
+        cache.set_live(&key("k"), true, None);
         let strict = control("must-revalidate");
         let last_contact = Some(start + secs(99));
-        assert!(matches!(cache.get_fresh("k", &strict, start + secs(100), last_contact), Some((_, Duration::ZERO))));
-        let found = cache.get_fresh("k", &control("max-age=60"), start + secs(109), last_contact).unwrap();
+        assert!(matches!(
+            cache.get_fresh(&key("k"), &strict, start + secs(100), last_contact),
+            Some((_, Duration::ZERO))
+        ));
+        let found = cache.get_fresh(&key("k"), &control("max-age=60"), start + secs(109), last_contact).unwrap();
         assert_eq!(found.1, secs(10));
-        cache.set_live("k", false, last_contact);
-        let found = cache.get_fresh("k", &control("max-age=60"), start + secs(119), Some(start + secs(119))).unwrap();
+        cache.set_live(&key("k"), false, last_contact);
+        let found =
+            cache.get_fresh(&key("k"), &control("max-age=60"), start + secs(119), Some(start + secs(119))).unwrap();
         assert_eq!(found.1, secs(20), "later contact does not confirm the entry");
     }
 
@@ -373,20 +402,21 @@ mod tests {
     fn least_recently_used_entry_is_evicted() {
         let now = Instant::now();
         let mut cache = ForwardCache::new(3 * ENTRY_BYTES + 100);
-        for key in ["a", "b", "c"] {
-            cache.insert(&key.into(), response_with("x"), now);
+        for name in ["a", "b", "c"] {
+            cache.insert(&key(name), response_with("x"), now);
         }
 
-        cache.get_fresh("a", &control(""), now, None).unwrap();
-        cache.insert(&"d".into(), response_with("x"), now);
-        let held = |cache: &mut ForwardCache, key: &str| cache.get_fresh(key, &control(""), now, None).is_some();
+        cache.get_fresh(&key("a"), &control(""), now, None).unwrap();
+        cache.insert(&key("d"), response_with("x"), now);
+        let held =
+            |cache: &mut ForwardCache, name: &str| cache.get_fresh(&key(name), &control(""), now, None).is_some();
         assert!(held(&mut cache, "a") && !held(&mut cache, "b") && held(&mut cache, "c") && held(&mut cache, "d"));
 
         let large = ForwardedResponse { body: Bytes::from(vec![0; 4 * ENTRY_BYTES]), ..(*response_with("")).clone() };
-        cache.insert(&"e".into(), Arc::new(large), now);
+        cache.insert(&key("e"), Arc::new(large), now);
         assert!(!held(&mut cache, "e"));
         let (entries, bytes) = cache.size();
-        assert_eq!((entries, cache.datacenters[""].by_use.len()), (3, 3));
+        assert_eq!((entries, cache.groups[key("").group()].by_use.len()), (3, 3));
         assert!(bytes <= cache.bytes_max);
     }
 
@@ -394,17 +424,17 @@ mod tests {
     fn refresh_does_not_count_as_use() {
         let now = Instant::now();
         let mut cache = ForwardCache::new(3 * ENTRY_BYTES + 100);
-        for key in ["unused", "used", "late"] {
-            cache.insert(&key.into(), response_with("x"), now);
+        for name in ["unused", "used", "late"] {
+            cache.insert(&key(name), response_with("x"), now);
         }
-        cache.get_fresh("used", &control(""), now, None).unwrap();
-        cache.refresh(&"unused".into(), response_with("y"), now);
-        cache.insert(&"new".into(), response_with("x"), now);
-        let held = |key: &str| cache.entries.contains_key(key);
+        cache.get_fresh(&key("used"), &control(""), now, None).unwrap();
+        cache.refresh(&key("unused"), response_with("y"), now);
+        cache.insert(&key("new"), response_with("x"), now);
+        let held = |name: &str| cache.entries.contains_key(&key(name));
         assert!(!held("unused") && held("used") && held("late") && held("new"));
-        cache.refresh(&"unused".into(), response_with("z"), now);
+        cache.refresh(&key("unused"), response_with("z"), now);
         assert_eq!(
-            (cache.entries.len(), cache.datacenters[""].by_use.len()),
+            (cache.entries.len(), cache.groups[key("").group()].by_use.len()),
             (3, 3),
             "a refresh does not restore an evicted entry"
         );
@@ -414,19 +444,34 @@ mod tests {
     fn refresh_stops_for_idle_entry() {
         let start = Instant::now();
         let mut cache = ForwardCache::new(1 << 20);
-        cache.insert(&"k".into(), response_with("a"), start);
-        assert!(cache.claim_refresh("k"));
-        assert_eq!(cache.next_index("k", secs(60), start + secs(60)), Some(7));
-        assert_eq!(cache.next_index("k", secs(60), start + secs(61)), None);
-        assert!(cache.claim_refresh("k"), "the refresh can be claimed again");
+        cache.insert(&key("k"), response_with("a"), start);
+        assert!(cache.claim_refresh(&key("k")));
+        assert_eq!(cache.next_index(&key("k"), secs(60), start + secs(60)), Some(7));
+        assert_eq!(cache.next_index(&key("k"), secs(60), start + secs(61)), None);
+        assert!(cache.claim_refresh(&key("k")), "the refresh can be claimed again");
     }
 
     #[test]
     fn a_large_datacenter_evicts_its_own_responses() {
         let mut cache = ForwardCache::new(3 * ENTRY_BYTES + 100);
-        for key in ["dc2\na", "edge\na", "edge\nb", "edge\nc"] {
-            cache.insert(&key.into(), response_with("x"), Instant::now());
+        for (datacenter, name) in [("dc2", "a"), ("edge", "a"), ("edge", "b"), ("edge", "c")] {
+            cache.insert(&key_in(datacenter, name), response_with("x"), Instant::now());
         }
-        assert!(cache.entries.contains_key("dc2\na") && !cache.entries.contains_key("edge\na"));
+        assert!(cache.entries.contains_key(&key_in("dc2", "a")) && !cache.entries.contains_key(&key_in("edge", "a")));
+    }
+
+    #[test]
+    fn delta_bases_are_not_served_and_evict_each_other() {
+        let now = Instant::now();
+        let mut cache = ForwardCache::new(3 * ENTRY_BYTES + 100);
+        cache.insert(&key("served"), response_with("x"), now);
+        let bases = ["dc1", "dc2", "dc3"].map(|datacenter| key_in(datacenter, "a").to_delta_base());
+        for base in &bases {
+            cache.insert(base, response_with("x"), now);
+        }
+
+        assert_eq!(bases.map(|base| cache.entries.contains_key(&base)), [false, true, true]);
+        assert!(cache.get_fresh(&key("served"), &control(""), now, None).is_some());
+        assert!(cache.get_fresh(&key_in("dc3", "a"), &control(""), now, None).is_none());
     }
 }

@@ -2,6 +2,7 @@
 //! which bounds the age of the entries.
 
 use std::collections::HashMap;
+use std::fmt::Display;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
+use tracing::debug;
 use tribune_api::headers;
 use tribune_core::{Backoff, DatacenterName};
 use tribune_net::{BodyError, CollectError};
@@ -20,6 +22,7 @@ use crate::forward::cache::{ForwardCache, ForwardedResponse};
 use crate::forward::delta_receiver::DeltaReceiver;
 use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig};
 use crate::forward::request::{ForwardedRequest, HoldPolicy, RequestKind};
+use crate::forward::response_key::ForwardCacheKey;
 use crate::forward::shared_fetch::collect_response;
 
 /// Wait time of a blocking query. It bounds the time to detect a gateway that vanished without closing its connections.
@@ -63,18 +66,23 @@ impl CacheRefresher {
     }
 
     /// Starts refreshing an entry, unless it is already being refreshed or the limit is reached.
-    pub(crate) fn start_refresh(&self, datacenter: &DatacenterName, forwarded: &ForwardedRequest, key: &Arc<str>) {
+    pub(crate) fn start_refresh(
+        &self,
+        datacenter: &DatacenterName,
+        forwarded: &ForwardedRequest,
+        key: &ForwardCacheKey,
+    ) {
         let mut tasks = self.tasks.lock();
+        // Finished tasks count toward the limit until they are joined.
         while tasks.entries.try_join_next().is_some() {}
-        if tasks.entries.len() >= self.entries_max || !self.cache.lock().claim_refresh(key) {
+        if tasks.entries.len() >= self.entries_max {
             return;
         }
-
-        tasks.heartbeats.retain(|_, heartbeat| heartbeat.strong_count() > 0);
-        let heartbeat = tasks.heartbeats.get(datacenter).and_then(Weak::upgrade).unwrap_or_else(|| {
-            Arc::new(AbortOnDropHandle::new(tokio::spawn(send_heartbeats(self.transport.clone(), datacenter.clone()))))
-        });
-        tasks.heartbeats.insert(datacenter.clone(), Arc::downgrade(&heartbeat));
+        let is_claimed = self.cache.lock().claim_refresh(key);
+        if !is_claimed {
+            return;
+        }
+        debug!(%datacenter, "refreshing the cached response in the background while it is in use");
 
         let refresher = EntryRefresher {
             transport: self.transport.clone(),
@@ -84,9 +92,27 @@ impl CacheRefresher {
             forwarded: forwarded.clone(),
             key: key.clone(),
             idle_max: self.idle_max,
-            _heartbeat: heartbeat,
+            _heartbeat: tasks.join_heartbeat(&self.transport, datacenter),
         };
         tasks.entries.spawn(refresher.run());
+    }
+}
+
+impl RefreshTasks {
+    /// Returns the heartbeat task of a datacenter, and starts it if no other entry holds it.
+    fn join_heartbeat(
+        &mut self,
+        transport: &Arc<dyn DatacenterTransport>,
+        datacenter: &DatacenterName,
+    ) -> Arc<AbortOnDropHandle<()>> {
+        self.heartbeats.retain(|_, heartbeat| heartbeat.strong_count() > 0);
+        if let Some(running) = self.heartbeats.get(datacenter).and_then(Weak::upgrade) {
+            return running;
+        }
+        let task = tokio::spawn(send_heartbeats(transport.clone(), datacenter.clone()));
+        let heartbeat = Arc::new(AbortOnDropHandle::new(task));
+        self.heartbeats.insert(datacenter.clone(), Arc::downgrade(&heartbeat));
+        heartbeat
     }
 }
 
@@ -106,7 +132,7 @@ struct EntryRefresher {
     deltas: Option<DeltaReceiver>,
     datacenter: DatacenterName,
     forwarded: ForwardedRequest,
-    key: Arc<str>,
+    key: ForwardCacheKey,
     idle_max: Duration,
     _heartbeat: Arc<AbortOnDropHandle<()>>,
 }
@@ -125,10 +151,16 @@ impl EntryRefresher {
                     self.store_response(response);
                     tokio::time::sleep(UPDATE_INTERVAL_MIN).await;
                 }
-                Ok(response) if response.is_unavailable() => self.back_off(backoff.next_delay()).await,
-                Err(CollectError::TimedOut | CollectError::Broken(_)) => self.back_off(backoff.next_delay()).await,
+                Ok(response) if response.is_unavailable() => {
+                    self.note_failure(&response.status);
+                    tokio::time::sleep(backoff.next_delay()).await;
+                }
+                Err(error @ (CollectError::TimedOut | CollectError::Broken(_))) => {
+                    self.note_failure(&error);
+                    tokio::time::sleep(backoff.next_delay()).await;
+                }
                 Ok(_) | Err(CollectError::TooLong(_)) => {
-                    // The query now fails or is uncacheable, so the cached response is invalid.
+                    debug!(datacenter = %self.datacenter, "dropping a response that is now rejected or uncacheable");
                     self.cache.lock().remove(&self.key);
                     return;
                 }
@@ -136,11 +168,15 @@ impl EntryRefresher {
         }
     }
 
-    /// Marks the entry as not live and sleeps for `pause`.
-    async fn back_off(&self, pause: Duration) {
+    fn note_failure(&self, error: &dyn Display) {
+        debug!(datacenter = %self.datacenter, %error, "failed to refresh a cached response");
+        self.start_aging();
+    }
+
+    /// Stops heartbeats from confirming the entry.
+    fn start_aging(&self) {
         let last_contact = self.transport.last_contact(&self.datacenter);
         self.cache.lock().set_live(&self.key, false, last_contact);
-        tokio::time::sleep(pause).await;
     }
 
     fn store_response(&self, response: ForwardedResponse) {
@@ -159,14 +195,19 @@ impl EntryRefresher {
         let on_head = |head: &HeaderMap| {
             if head.get(headers::INDEX) != Some(&HeaderValue::from(index)) {
                 // Heartbeats must not confirm the entry while its replacement is in transit.
-                let last_contact = self.transport.last_contact(&self.datacenter);
-                self.cache.lock().set_live(&self.key, false, last_contact);
+                self.start_aging();
             }
         };
-        let base = self.cache.lock().delta_base(&[&*self.key]);
+        let base = self.cache.lock().delta_base(&[&self.key]);
         let sent = match &self.deltas {
             Some(deltas) => deltas.send(&*self.transport, &self.datacenter, forwarded, base, &on_head).await,
-            None => self.transport.send(&self.datacenter, forwarded).await.inspect(|it| on_head(it.headers())),
+            None => {
+                let sent = self.transport.send(&self.datacenter, forwarded).await;
+                if let Ok(response) = &sent {
+                    on_head(response.headers());
+                }
+                sent
+            }
         };
         let response = sent.map_err(|failure| CollectError::Broken(BodyError::new(failure)))?;
         collect_response(response).await

@@ -14,6 +14,7 @@ use flate2::write::GzEncoder;
 use http::header::CONTENT_ENCODING;
 use http::{HeaderMap, HeaderName, HeaderValue, Response};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tracing::debug;
 use tribune_api::delta::{DELTA_BODY_BYTES_MAX, apply_delta, rebuilt_bytes};
 use tribune_api::headers;
 use tribune_core::DatacenterName;
@@ -72,8 +73,11 @@ impl DeltaReceiver {
         base: Option<Arc<ForwardedResponse>>,
         on_head: &(dyn Fn(&HeaderMap) + Sync),
     ) -> Result<Response<RemoteBody>, ForwardError> {
-        let held = base.and_then(|base| Some((base.digest.clone()?, reserve(&self.held, base.body.len())?, base)));
-        if let Some((digest, _permit, base)) = held {
+        // The call keeps its base in memory even if the cache evicts it, so it asks for a delta only within a budget.
+        if let Some(base) = base
+            && let Some(digest) = base.digest.clone()
+            && let Some(_permit) = reserve(&self.held, base.body.len())
+        {
             forwarded.headers.insert(DELTA_BASE, digest);
             let response = transport.send(datacenter, forwarded.clone()).await?;
             on_head(response.headers());
@@ -86,8 +90,13 @@ impl DeltaReceiver {
                     metrics::counter!("tribune.stream.deltas").increment(1);
                     return Ok(response);
                 }
-                Err(RebuildError::Mismatch) => metrics::counter!("tribune.stream.mismatches").increment(1),
-                Err(RebuildError::Unavailable) => {}
+                Err(RebuildError::Mismatch) => {
+                    metrics::counter!("tribune.stream.mismatches").increment(1);
+                    debug!(%datacenter, "fetching the whole response because the delta does not fit the cached one");
+                }
+                Err(RebuildError::Unavailable) => {
+                    debug!(%datacenter, "fetching the whole response because the delta was interrupted or too large");
+                }
             }
             if matches!(forwarded.kind, RequestKind::Wait(_) | RequestKind::Watch(_)) {
                 // The query has already waited. Zero would select the default wait.
@@ -114,6 +123,7 @@ impl DeltaReceiver {
             let wants_gzip = head.headers.get(DELTA) == Some(&GZIP);
             (self.apply(base, delta, wants_gzip).await?, wants_gzip)
         } else if head.headers.get(DIGEST) == base.digest.as_ref() {
+            // An empty delta stands for the base itself.
             (base.body.clone(), is_compressed(&base))
         } else {
             return Err(RebuildError::Mismatch);
@@ -132,6 +142,7 @@ impl DeltaReceiver {
         let bytes = inflated + rebuilt_bytes(&delta).ok_or(RebuildError::Mismatch)?;
         let permit = reserve(&self.room, bytes).ok_or(RebuildError::Unavailable)?;
         let work = move || {
+            // A blocking task outlasts a canceled request, so it must own the permit.
             let _permit = permit;
             rebuild_body(&base, &delta, wants_gzip).ok_or(RebuildError::Mismatch)
         };
@@ -172,7 +183,8 @@ fn inflate(gzip: &[u8]) -> Option<Vec<u8>> {
 /// Compresses at the same level as the servers.
 fn deflate(plain: &[u8]) -> Option<Vec<u8>> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-    let mut gzip = encoder.write_all(plain).and_then(|()| encoder.finish()).ok()?;
+    encoder.write_all(plain).ok()?;
+    let mut gzip = encoder.finish().ok()?;
     gzip.shrink_to_fit();
     Some(gzip)
 }

@@ -1,5 +1,6 @@
 //! Obtains responses for client requests: from the cache, through a shared single-flight fetch, or by streaming.
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use http_body::Body;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use tracing::{debug, field};
 use tribune_api::headers::{self, CacheControl};
 use tribune_api::query_parameters::routed_path;
 use tribune_api::read_scope::is_served_from_remote_cache;
@@ -24,8 +26,8 @@ use crate::forward::delta_receiver::DeltaReceiver;
 use crate::forward::error::ForwardError;
 use crate::forward::request::{self, ForwardedRequest, HoldPolicy, RequestKind};
 use crate::forward::response_body;
-use crate::forward::response_key::cache_key;
-use crate::forward::shared_fetch::{SharedFetch, SharedFetchError, fetch_response, ignore_head, interrupted_read};
+use crate::forward::response_key::ForwardCacheKey;
+use crate::forward::shared_fetch::{SharedFetch, SharedFetchCall, SharedFetchError, interrupted_read};
 use crate::forward::single_flight::{JoinPolicy, SingleFlight};
 
 /// See [`ForwardingConfig::hold_timeout`].
@@ -112,7 +114,7 @@ impl Default for ForwardingConfig {
 pub struct ResponseFetcher {
     transport: Arc<dyn DatacenterTransport>,
     cache: Arc<Mutex<ForwardCache>>,
-    single_flight: SingleFlight<Arc<str>, SharedFetch>,
+    single_flight: SingleFlight<SharedFetchKey, SharedFetch>,
     /// Memory budget for responses being buffered, in units of [`MEMORY_UNIT_BYTES`].
     memory_permits: Arc<Semaphore>,
     /// `None` on a server, because other datacenters send no deltas.
@@ -122,9 +124,8 @@ pub struct ResponseFetcher {
 }
 
 /// A request's cache key and freshness requirements.
-#[derive(Debug)]
 struct ShareableRequest {
-    key: Arc<str>,
+    key: ForwardCacheKey,
     mode: FetchMode,
     /// Whether a stale response may be served if the fetch fails.
     allows_stale: bool,
@@ -142,12 +143,27 @@ enum FetchMode {
     Cached(CacheControl),
 }
 
+/// Identifies the requests that can share a call.
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum SharedFetchKey {
+    /// Reads that may be held while no server responds.
+    Read(ForwardCacheKey),
+    /// Reads that have a stale response to fall back on, and so must not join a call that is held.
+    ReadWithFallback(ForwardCacheKey),
+    /// Blocking queries with this query string, which has the index that they wait on.
+    Blocking(ForwardCacheKey, Arc<str>),
+}
+
 impl ResponseFetcher {
     /// Creates a fetcher with an empty cache.
     pub fn new(transport: Arc<dyn DatacenterTransport>, config: ForwardingConfig) -> Self {
         let cache = Arc::new(Mutex::new(ForwardCache::new(config.cache_bytes_max)));
         let room = Arc::new(Semaphore::new(COLLECTING_BYTES_MAX / MEMORY_UNIT_BYTES));
-        let deltas = config.caches_catalog_responses.then(|| DeltaReceiver::new(config.cache_bytes_max, room.clone()));
+        let deltas = if config.caches_catalog_responses {
+            Some(DeltaReceiver::new(config.cache_bytes_max, room.clone()))
+        } else {
+            None
+        };
         let refresher = CacheRefresher::new(transport.clone(), cache.clone(), deltas.clone(), &config);
         let single_flight = SingleFlight::new();
         Self { transport, cache, single_flight, memory_permits: room, deltas, refresher, config }
@@ -156,7 +172,13 @@ impl ResponseFetcher {
     /// Serves a client's request from the cache or from `datacenter`. Failures become error responses.
     pub async fn handle(&self, datacenter: &DatacenterName, forwarded: ForwardedRequest) -> Response<RemoteBody> {
         let forwarded = forwarded.with_wan_addresses(datacenter);
-        self.try_handle(datacenter, forwarded).await.unwrap_or_else(|failure| failure.to_response())
+        match self.try_handle(datacenter, forwarded).await {
+            Ok(response) => response,
+            Err(error) => {
+                debug!(%datacenter, %error, "failed to forward the request");
+                error.to_response()
+            }
+        }
     }
 
     async fn try_handle(
@@ -166,6 +188,7 @@ impl ResponseFetcher {
     ) -> Result<Response<RemoteBody>, ForwardError> {
         // Box the slow paths to keep the cache-hit future small.
         let Some(classified) = self.classify_request(datacenter, &forwarded).await? else {
+            debug!(%datacenter, "forwarding the request alone because its response cannot be shared");
             return Box::pin(self.stream_response(datacenter, forwarded)).await;
         };
         match classified.mode {
@@ -176,6 +199,7 @@ impl ResponseFetcher {
                 let Some(response) = self.fresh_response(datacenter, &classified.key, &control) else {
                     return Box::pin(self.fetch_and_cache(datacenter, forwarded, classified, control)).await;
                 };
+                // The entry may have been idle, or there may have been no room for its refresh task.
                 self.refresher.start_refresh(datacenter, &forwarded, &classified.key);
                 Ok(response)
             }
@@ -192,7 +216,9 @@ impl ResponseFetcher {
         let response = self.transport.send(datacenter, forwarded).await?;
         let (mut head, body) = response.into_parts();
         head.headers = request::strip_hop_headers(head.headers);
-        if body.size_hint().exact().is_some_and(|bytes| bytes <= SHORT_BYTES_MAX as u64) {
+        if let Some(bytes) = body.size_hint().exact()
+            && bytes <= SHORT_BYTES_MAX as u64
+        {
             let body = collect_body(body, SHORT_BYTES_MAX, BODY_STALL_MAX).await.map_err(|reason| match kind {
                 RequestKind::Write => ForwardError::OutcomeUnknown(reason.to_string()),
                 _ => interrupted_read(&reason),
@@ -211,27 +237,31 @@ impl ResponseFetcher {
         classified: ShareableRequest,
         join: JoinPolicy,
     ) -> Result<Response<RemoteBody>, ForwardError> {
-        match self.fetch_shared(datacenter, &forwarded, &classified, join).await {
-            Ok(response) => Ok(build_response(&response)),
-            Err(SharedFetchError::TooLong) => self.stream_response(datacenter, forwarded).await,
-            Err(SharedFetchError::Failure(failure)) if classified.allows_stale && failure != ForwardError::TimedOut => {
-                self.last_good_response(datacenter, &classified.key, &classified.stale_limits).ok_or(failure)
-            }
-            Err(SharedFetchError::Failure(failure)) => Err(failure),
+        debug!(%datacenter, kind = ?forwarded.kind, "forwarding the read because it needs a new response");
+        let failure = match self.fetch_shared(datacenter, &forwarded, &classified, join).await {
+            Ok(response) => return Ok(build_response(&response)),
+            Err(SharedFetchError::TooLong) => return self.stream_response(datacenter, forwarded).await,
+            Err(SharedFetchError::Failure(failure)) => failure,
+        };
+        // A timeout does not show that the servers are unreachable, which alone justifies a stale response.
+        if !classified.allows_stale || failure == ForwardError::TimedOut {
+            return Err(failure);
         }
+        self.last_good_response(datacenter, &classified.key, &classified.stale_limits, &failure).ok_or(failure)
     }
 
     /// Returns the cached response if it is fresh enough for the client.
     fn fresh_response(
         &self,
         datacenter: &DatacenterName,
-        key: &str,
+        key: &ForwardCacheKey,
         control: &CacheControl,
     ) -> Option<Response<RemoteBody>> {
         let last_contact = self.transport.last_contact(datacenter);
         let control = self.fresh_within(*control);
         let (response, age) = self.cache.lock().get_fresh(key, &control, Instant::now(), last_contact)?;
         metrics::counter!("tribune.wan.cache_hits").increment(1);
+        debug!(%datacenter, ?age, "serving a cached response because it is fresh enough for the client");
         Some(cache_hit(&response, age))
     }
 
@@ -250,40 +280,61 @@ impl ResponseFetcher {
         control: CacheControl,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         metrics::counter!("tribune.wan.cache_misses").increment(1);
-        match self.fetch_shared(datacenter, &forwarded, &classified, JoinPolicy::Any).await {
-            Ok(response) if response.is_unavailable() => Ok(self
-                .last_good_response(datacenter, &classified.key, &control)
-                .unwrap_or_else(|| build_response(&response))),
+        let key = &classified.key;
+        debug!(
+            %datacenter,
+            cached_age = self.cached_age(datacenter, key).map(field::debug),
+            "forwarding the read because no cached response is fresh enough"
+        );
+        let response = match self.fetch_shared(datacenter, &forwarded, &classified, JoinPolicy::Any).await {
+            Ok(response) => response,
+            Err(SharedFetchError::TooLong) => return self.stream_response(datacenter, forwarded).await.map(cache_miss),
+            Err(SharedFetchError::Failure(failure)) => {
+                return self.last_good_response(datacenter, key, &control, &failure).ok_or(failure);
+            }
+        };
+
+        if response.is_unavailable() {
+            let stale = self.last_good_response(datacenter, key, &control, &response.status);
+            return Ok(stale.unwrap_or_else(|| build_response(&response)));
+        }
+        if !response.age.is_zero() {
             // The server could not reach the source and responded from its own cache, without knowing this client's
             // limits. For a client without any, the server's limit applies.
-            Ok(response) if !response.age.is_zero() && control == CacheControl::default() => {
-                Ok(cache_hit(&response, response.age))
+            if control == CacheControl::default() {
+                debug!(%datacenter, age = ?response.age, "serving a stale response because the server's is stale");
+                return Ok(cache_hit(&response, response.age));
             }
-            Ok(response) if !response.age.is_zero() => {
-                self.last_good_response(datacenter, &classified.key, &control).ok_or(ForwardError::Unreachable)
-            }
-            Ok(response) => {
-                if response.status == StatusCode::OK {
-                    self.refresher.start_refresh(datacenter, &forwarded, &classified.key);
-                }
-                Ok(cache_miss(build_response(&response)))
-            }
-            Err(SharedFetchError::TooLong) => self.stream_response(datacenter, forwarded).await.map(cache_miss),
-            Err(SharedFetchError::Failure(failure)) => {
-                self.last_good_response(datacenter, &classified.key, &control).ok_or(failure)
-            }
+            let failure = ForwardError::Unreachable;
+            return self.last_good_response(datacenter, key, &control, &failure).ok_or(failure);
         }
+        if response.status == StatusCode::OK {
+            self.refresher.start_refresh(datacenter, &forwarded, key);
+        }
+        Ok(cache_miss(build_response(&response)))
     }
 
-    /// Returns the last good response, for use when a fetch fails.
+    /// Returns the last good response after a fetch has failed with `error`, if the client accepts its age.
     fn last_good_response(
         &self,
         datacenter: &DatacenterName,
-        key: &str,
+        key: &ForwardCacheKey,
         control: &CacheControl,
+        error: &dyn Display,
     ) -> Option<Response<RemoteBody>> {
-        let (reply, age) = self.fallback(datacenter, key, control)?;
+        let Some((reply, age)) = self.fallback(datacenter, key, control) else {
+            debug!(
+                %datacenter,
+                cached_age = self.cached_age(datacenter, key).map(field::debug),
+                %error,
+                "the fetch failed and no stale response is within the client's limits"
+            );
+            return None;
+        };
+        debug!(%datacenter, ?age, %error, "serving a stale response because the fetch failed");
         metrics::counter!("tribune.wan.stale_answers").increment(1);
+
+        // Clients detect stale data by the headers of a server that has lost its leader.
         let mut response = cache_hit(&reply, age);
         let behind = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         response.headers_mut().insert(headers::LAST_CONTACT, HeaderValue::from(behind));
@@ -292,14 +343,23 @@ impl ResponseFetcher {
     }
 
     /// Returns the cached response that the client accepts if no server responds.
-    fn fallback(&self, datacenter: &DatacenterName, key: &str, control: &CacheControl) -> Option<AgedResponse> {
+    fn fallback(
+        &self,
+        datacenter: &DatacenterName,
+        key: &ForwardCacheKey,
+        control: &CacheControl,
+    ) -> Option<AgedResponse> {
         let last_contact = self.transport.last_contact(datacenter);
         let age_max = self.config.stale_max;
         self.cache.lock().get_stale(key, control, age_max, Instant::now(), last_contact)
     }
 
-    /// Fetches a response once for all identical requests. A cacheable response is stored before any caller receives
-    /// it.
+    fn cached_age(&self, datacenter: &DatacenterName, key: &ForwardCacheKey) -> Option<Duration> {
+        let last_contact = self.transport.last_contact(datacenter);
+        self.cache.lock().age(key, Instant::now(), last_contact)
+    }
+
+    /// Fetches a response once for all identical requests.
     async fn fetch_shared(
         &self,
         datacenter: &DatacenterName,
@@ -307,61 +367,40 @@ impl ResponseFetcher {
         classified: &ShareableRequest,
         join: JoinPolicy,
     ) -> SharedFetch {
-        let key = classified.key.clone();
-        let accepts = match classified.mode {
-            FetchMode::Cached(control) => Some(control),
+        let key = &classified.key;
+        let fresh_limits = match classified.mode {
+            FetchMode::Cached(control) => Some(self.fresh_within(control)),
             FetchMode::New(_) => None,
         };
-        let is_kept = classified.allows_stale || accepts.is_some();
-        let deltas = self.deltas.clone().filter(|_| classified.may_be_cached);
-        let cache = (is_kept || deltas.is_some()).then(|| self.cache.clone());
-        let has_fallback = is_kept && self.fallback(datacenter, &key, &classified.stale_limits).is_some();
+        let is_reusable = classified.allows_stale || fresh_limits.is_some();
+
+        // During an outage, a stale response now is better than a request that waits for a server.
+        let has_fallback = is_reusable && self.fallback(datacenter, key, &classified.stale_limits).is_some();
         let hold = if has_fallback { HoldPolicy::Never } else { forwarded.hold };
-        let forwarded = ForwardedRequest { hold, ..forwarded.clone() };
-        let transport = self.transport.clone();
-        let datacenter = datacenter.clone();
-        let room = self.memory_permits.clone();
-        let fresh = accepts.map(|control| self.fresh_within(control));
-
-        // Blocking queries are shared only if they wait on the same index.
-        let flight_key: Arc<str> = match forwarded.kind {
-            RequestKind::Wait(_) | RequestKind::Watch(_) => format!("{key}\n{}", forwarded.query.as_str()).into(),
-            // A caller with a fallback must not join a request that is held.
-            RequestKind::Read if has_fallback => format!("{key}\nfallback").into(),
-            RequestKind::Read | RequestKind::Write => key.clone(),
+        let flight_key = match forwarded.kind {
+            RequestKind::Wait(_) | RequestKind::Watch(_) => {
+                SharedFetchKey::Blocking(key.clone(), forwarded.query.as_str().into())
+            }
+            RequestKind::Read if has_fallback => SharedFetchKey::ReadWithFallback(key.clone()),
+            RequestKind::Read | RequestKind::Write => SharedFetchKey::Read(key.clone()),
         };
 
-        let call = move || async move {
-            let Some(cache) = cache else {
-                return fetch_response(&room, &datacenter, || transport.send(&datacenter, forwarded.clone())).await;
-            };
-            // Another call may have filled the cache since the caller looked.
-            if let Some(control) = fresh {
-                let last_contact = transport.last_contact(&datacenter);
-                let cached = cache.lock().get_fresh(&key, &control, Instant::now(), last_contact);
-                if let Some((response, _)) = cached {
-                    return Ok(response);
-                }
-            }
-
-            // A response that is only the base of the next delta has a key under which nothing is served. Its first
-            // line makes all bases count as one datacenter, so that they evict each other before anything else.
-            let stored_key: Arc<str> = if is_kept { key.clone() } else { format!("_base\n{key}").into() };
-            let send = || async {
-                let Some(deltas) = &deltas else { return transport.send(&datacenter, forwarded.clone()).await };
-                let base = cache.lock().delta_base(&[&*key, &*stored_key]);
-                deltas.send(&*transport, &datacenter, forwarded.clone(), base, &ignore_head).await
-            };
-            let response = fetch_response(&room, &datacenter, send).await?;
-            if response.status == StatusCode::OK && (is_kept || response.digest.is_some()) {
-                cache.lock().insert(&stored_key, response.clone(), Instant::now());
-            } else if !response.is_unavailable() {
-                // A rejection or a 404 supersedes the cached response.
-                cache.lock().remove(&stored_key);
-            }
-            Ok(response)
+        let call = SharedFetchCall {
+            transport: self.transport.clone(),
+            cache: self.cache.clone(),
+            deltas: if classified.may_be_cached { self.deltas.clone() } else { None },
+            memory_permits: self.memory_permits.clone(),
+            datacenter: datacenter.clone(),
+            forwarded: ForwardedRequest { hold, ..forwarded.clone() },
+            key: key.clone(),
+            is_reusable,
+            fresh_limits,
         };
-        self.single_flight.run(&flight_key, join, call).await
+        let fetched = self.single_flight.run(&flight_key, join, move || async move { call.run().await }).await;
+        if matches!(fetched, Err(SharedFetchError::TooLong)) {
+            debug!(%datacenter, "forwarding the request again because there is no room to buffer its response");
+        }
+        fetched
     }
 
     /// Classifies a request. Returns `None` if its response must not be shared.
@@ -385,11 +424,16 @@ impl ResponseFetcher {
         let accepts_cached = wants_cached && may_be_cached && forwarded.entry_settings().use_cache && !waits;
         let is_discovery =
             self.config.caches_catalog_responses && may_be_cached && !waits && !query.has_flag("consistent");
+
+        // Without a version of the token, a cached response could outlive its permissions.
         let token = forwarded.token();
         let mut version = self.transport.token_version(datacenter, &token);
         if version.is_none() && (accepts_cached || is_discovery) {
             self.transport.resolve_token(&token).await;
             version = self.transport.token_version(datacenter, &token);
+            if version.is_none() {
+                debug!(%datacenter, "bypassing the response cache because the token could not be confirmed");
+            }
         }
 
         let is_delegated = self.is_cached_by_server(forwarded);
@@ -397,15 +441,18 @@ impl ResponseFetcher {
         let mode = if accepts_cached && version.is_some() && !is_delegated {
             FetchMode::Cached(stale_limits)
         } else if waits || query.has_flag("stale") || query.get_non_empty("max_stale").is_some() {
+            // The client accepts a response from before its request.
             FetchMode::New(JoinPolicy::Any)
         } else {
             FetchMode::New(JoinPolicy::NotStarted)
         };
 
         let token_version = version.unwrap_or_default();
-        let mut key = cache_key(datacenter, token_version, forwarded, matches!(mode, FetchMode::Cached(_)));
+        let mut key =
+            ForwardCacheKey::of_request(datacenter, token_version, forwarded, matches!(mode, FetchMode::Cached(_)));
         if is_delegated {
-            key = format!("{key}\n{:?} {wants_cached} {stale_limits:?}", query.datacenter()).into();
+            debug!(%datacenter, "leaving the cache policy to the server, which alone knows the age of remote data");
+            key = key.with_cache_policy(query.datacenter(), wants_cached, stale_limits);
         }
         let allows_stale = is_discovery && version.is_some();
         Ok(Some(ShareableRequest { key, mode, allows_stale, stale_limits, may_be_cached }))

@@ -20,6 +20,7 @@ use futures::future::{BoxFuture, Shared, WeakShared};
 use parking_lot::Mutex;
 use tokio::task::JoinError;
 use tokio_util::task::AbortOnDropHandle;
+use tracing::debug;
 
 /// Maximum time that a gathering call waits for its predecessor before running concurrently with it.
 const GATHER_TIME_MAX: Duration = Duration::from_millis(200);
@@ -45,20 +46,42 @@ pub(crate) struct SingleFlight<K, T: Clone> {
     next_id: AtomicU64,
 }
 
+/// The call that a caller waits for.
+pub(crate) struct JoinedCall<T> {
+    pub(crate) result: SharedCall<T>,
+    /// Whether it was started for this caller.
+    pub(crate) is_new: bool,
+}
+
 struct CallSlot<T: Clone> {
-    gathering: Option<(u64, WeakShared<BoxFuture<'static, T>>)>,
-    running: Option<(u64, WeakShared<BoxFuture<'static, T>>)>,
+    gathering: Option<WeakCall<T>>,
+    running: Option<WeakCall<T>>,
     /// Total number of callers that have joined its calls.
     callers: u64,
 }
 
+/// A call in the table, which must not keep it running once its waiters are gone.
+struct WeakCall<T> {
+    id: u64,
+    result: WeakShared<BoxFuture<'static, T>>,
+}
+
 impl<T: Clone> CallSlot<T> {
     fn joinable_call(&self, join: JoinPolicy) -> Option<SharedCall<T>> {
-        let of = |shared_call: &Option<(u64, WeakShared<_>)>| shared_call.as_ref().and_then(|(_, weak)| weak.upgrade());
-        of(&self.gathering).or_else(|| match join {
-            JoinPolicy::Any => of(&self.running),
+        // Every caller prefers the call that has not started, because its result is newer.
+        if let Some(gathering) = &self.gathering
+            && let Some(result) = gathering.result.upgrade()
+        {
+            return Some(result);
+        }
+        match join {
+            JoinPolicy::Any => self.running_call(),
             JoinPolicy::NotStarted => None,
-        })
+        }
+    }
+
+    fn running_call(&self) -> Option<SharedCall<T>> {
+        self.running.as_ref()?.result.upgrade()
     }
 }
 
@@ -76,17 +99,16 @@ where
     where
         F: Future<Output = T> + Send + 'static,
     {
-        let (shared_call, _) = self.join_or_start(key, join, call);
-        shared_call.await
+        self.join_or_start(key, join, call).result.await
     }
 
-    /// Returns the call that [`Self::run`] waits for, and whether it is new.
+    /// Returns the call that [`Self::run`] waits for.
     pub(crate) fn join_or_start<F>(
         &self,
         key: &K,
         join: JoinPolicy,
         call: impl FnOnce() -> F + Send + 'static,
-    ) -> (SharedCall<T>, bool)
+    ) -> JoinedCall<T>
     where
         F: Future<Output = T> + Send + 'static,
     {
@@ -94,18 +116,20 @@ where
         let empty = || CallSlot { gathering: None, running: None, callers: 0 };
         let slot = slots.entry(key.clone()).or_insert_with(empty);
         slot.callers += 1;
-        match slot.joinable_call(join) {
-            Some(shared_call) => (shared_call, false),
-            None => {
-                let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-                let ahead = slot.running.as_ref().and_then(|(_, weak)| weak.upgrade());
-                let entry = CallEntry { slots: self.slots.clone(), key: key.clone(), id };
-                let task = tokio::spawn(run_call(entry.clone(), ahead, call));
-                let shared_call = wait_for_call(CallGuard(entry), AbortOnDropHandle::new(task)).boxed().shared();
-                slot.gathering = shared_call.downgrade().map(|weak| (id, weak));
-                (shared_call, true)
-            }
+        if let Some(result) = slot.joinable_call(join) {
+            drop(slots);
+            debug!("joining the call of an identical request");
+            return JoinedCall { result, is_new: false };
         }
+
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let ahead = slot.running_call();
+        let entry = CallEntry { slots: self.slots.clone(), key: key.clone(), id };
+        // The call has its own task, so that it does not depend on any one of its callers being polled.
+        let task = tokio::spawn(run_call(entry.clone(), ahead, call));
+        let result = wait_for_call(CallGuard(entry), AbortOnDropHandle::new(task)).boxed().shared();
+        slot.gathering = result.downgrade().map(|result| WeakCall { id, result });
+        JoinedCall { result, is_new: true }
     }
 }
 
@@ -125,6 +149,7 @@ where
     F: Future<Output = T> + Send,
 {
     match ahead {
+        // The callers that arrive during one call all share the next.
         Some(ahead) => {
             let _ = tokio::time::timeout(GATHER_TIME_MAX, ahead).await;
         }
@@ -139,7 +164,8 @@ async fn gather_callers<K: Eq + Hash, T: Clone>(entry: &CallEntry<K, T>) {
     let mut joined = entry.caller_count();
     for _ in 0..ROUNDS_MAX {
         tokio::task::yield_now().await;
-        let before = std::mem::replace(&mut joined, entry.caller_count());
+        let before = joined;
+        joined = entry.caller_count();
         if before == joined {
             break;
         }
@@ -165,7 +191,8 @@ impl<K: Eq + Hash, T: Clone> CallEntry<K, T> {
     fn mark_started(&self) {
         let mut slots = self.slots.lock();
         if let Some(slot) = slots.get_mut(&self.key)
-            && slot.gathering.as_ref().is_some_and(|(id, _)| *id == self.id)
+            && let Some(gathering) = &slot.gathering
+            && gathering.id == self.id
         {
             slot.running = slot.gathering.take();
         }
@@ -177,8 +204,14 @@ impl<K: Eq + Hash, T: Clone> Drop for CallGuard<K, T> {
         let CallEntry { slots, key, id } = &self.0;
         let mut slots = slots.lock();
         let Some(slot) = slots.get_mut(key) else { return };
-        let _ = slot.gathering.take_if(|shared_call| shared_call.0 == *id);
-        let _ = slot.running.take_if(|shared_call| shared_call.0 == *id);
+        // A later call may have taken either place.
+        for place in [&mut slot.gathering, &mut slot.running] {
+            if let Some(call) = place
+                && call.id == *id
+            {
+                *place = None;
+            }
+        }
         if slot.gathering.is_none() && slot.running.is_none() {
             slots.remove(key);
         }

@@ -20,8 +20,8 @@ use moka::sync::Cache;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-use tracing::warn;
-use tribune_core::acl::{DefaultPolicy, Rights, TokenSecret};
+use tracing::{debug, field, warn};
+use tribune_core::acl::{AclId, DefaultPolicy, Rights, TokenSecret};
 use tribune_core::{
     Authority, AuthorizeError, Authorizer, CallError, LogThrottle, Timestamp, TokenAuthority, TokenSource,
 };
@@ -122,6 +122,12 @@ impl KnownAuthority {
 }
 
 impl ServerTokens {
+    /// Returns a cached token, however long ago it was resolved, unless it has expired.
+    fn unexpired(&self, secret: &TokenSecret) -> Option<KnownAuthority> {
+        let known = self.known.get(secret)?;
+        if known.is_valid() { Some(known) } else { None }
+    }
+
     /// Resolves a token, retrying during an election, because a server needs a leader to decide on a token that it does
     /// not have. Retries last at most the hold timeout, and stop altogether once there has been no leader for that
     /// long.
@@ -132,7 +138,9 @@ impl ServerTokens {
                 *self.leaderless_since.lock() = None;
                 return result;
             }
-            let since = started.min(*self.leaderless_since.lock().get_or_insert(started));
+            // All requests share one hold timeout, so that a long outage does not delay each of them.
+            let leaderless_since = *self.leaderless_since.lock().get_or_insert(started);
+            let since = started.min(leaderless_since);
             if hold == HoldPolicy::Never || since.elapsed() >= self.transport.hold_timeout {
                 return Err(leaderless_error().into());
             }
@@ -147,6 +155,7 @@ impl ServerTokens {
         hold: HoldPolicy,
     ) -> Result<Option<Authority>, AuthorizeError> {
         let bearer = Authority::Bearer(secret.clone());
+        // The response may be delayed, so its age counts from the request.
         let resolved_at = Instant::now();
         let body = encode_message(&()).map_err(CallError::from)?;
         let call = ForwardedRequest::node_call(NodeCall::Authorize, body, NodeCall::Authorize.kind(None))
@@ -158,18 +167,27 @@ impl ServerTokens {
             return Ok(None);
         }
 
-        let authority = response.map_err(CallError::from)?.into_authority(secret);
-        match &authority {
-            Ok(authority) => self.store(secret, authority, resolved_at),
-            Err(_) => self.known.invalidate(secret),
+        match response.map_err(CallError::from)?.into_authority(secret) {
+            Ok(authority) => {
+                debug!(accessor = accessor_of(&authority).map(field::display), "resolved the token on a server");
+                self.store(secret, &authority, resolved_at);
+                Ok(Some(authority))
+            }
+            Err(error) => {
+                debug!(%error, "a server rejected the token");
+                self.known.invalidate(secret);
+                Err(error)
+            }
         }
-        authority.map(Some)
     }
 
     fn store(&self, secret: &TokenSecret, authority: &Authority, resolved_at: Instant) {
         self.known.entry_by_ref(secret).and_upsert_with(|old| {
-            let same = old.map(moka::Entry::into_value).filter(|old| old.authority == *authority);
-            let version = same.map_or_else(|| self.next_version.fetch_add(1, Ordering::Relaxed), |old| old.version);
+            let version = match old {
+                // The permissions are unchanged, so the responses that are cached for the token stay valid.
+                Some(old) if old.value().authority == *authority => old.value().version,
+                _ => self.next_version.fetch_add(1, Ordering::Relaxed),
+            };
             KnownAuthority { authority: authority.clone(), resolved_at, attempted: resolved_at, version }
         });
     }
@@ -199,7 +217,7 @@ impl UplinkAuthorizer {
     /// Returns the version under which responses are cached for a token, or `None` if the cache must not be used: the
     /// token was never resolved, was rejected, has expired, or is older than `token_ttl` under `down_policy = "deny"`.
     pub(crate) fn token_version(&self, secret: &TokenSecret) -> Option<u64> {
-        let known = self.servers.known.get(secret).filter(KnownAuthority::is_valid)?;
+        let known = self.servers.unexpired(secret)?;
         if known.resolved_at.elapsed() >= self.config.token_ttl {
             if self.config.down_policy == DownPolicy::Deny {
                 return None;
@@ -218,10 +236,12 @@ impl UplinkAuthorizer {
     /// Checks a token after a request with it has failed with "ACL not found", which may also be about another token or
     /// come from another datacenter. The token is forgotten unless a server confirms it.
     pub(crate) async fn confirm_rejection(&self, secret: &TokenSecret) {
-        if *secret != TokenSecret::ANONYMOUS
-            && self.servers.known.contains_key(secret)
-            && !matches!(self.servers.resolve_on_server(secret, HoldPolicy::Never).await, Ok(Some(_)))
-        {
+        if *secret == TokenSecret::ANONYMOUS || !self.servers.known.contains_key(secret) {
+            return;
+        }
+        let resolved = self.servers.resolve_on_server(secret, HoldPolicy::Never).await;
+        if !matches!(resolved, Ok(Some(_))) {
+            debug!("forgetting the cached token because a request was rejected and no server confirms the token");
             self.servers.known.invalidate(secret);
         }
     }
@@ -232,6 +252,7 @@ impl UplinkAuthorizer {
             return;
         }
         let mut refreshes = self.refreshes.lock();
+        // Finished tasks count toward the limit until they are joined.
         while refreshes.try_join_next().is_some() {}
         if refreshes.len() >= REFRESHES_MAX {
             return;
@@ -251,17 +272,34 @@ impl UplinkAuthorizer {
         });
     }
 
-    /// Applies `down_policy` while no server responds.
-    fn decide_alone(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
+    /// Applies `down_policy` after no server has resolved a token for this `reason`.
+    fn decide_alone(&self, secret: &TokenSecret, reason: &str) -> Result<Authority, AuthorizeError> {
         let policy = match self.config.down_policy {
             DownPolicy::Deny => DefaultPolicy::Deny,
             DownPolicy::Allow => DefaultPolicy::Allow,
             DownPolicy::ExtendCache | DownPolicy::AsyncCache => match self.servers.known.get(secret) {
-                Some(known) if known.is_valid() => return Ok(known.authority),
-                Some(_) => return Err(AuthorizeError::UnknownToken),
+                Some(known) if known.is_valid() => {
+                    debug!(
+                        accessor = accessor_of(&known.authority).map(field::display),
+                        age = ?known.resolved_at.elapsed(),
+                        reason,
+                        "extending the cached token by the down policy because no server resolved it"
+                    );
+                    return Ok(known.authority);
+                }
+                Some(_) => {
+                    debug!(reason, "rejecting the token because it has expired and no server resolved it");
+                    return Err(AuthorizeError::UnknownToken);
+                }
                 None => self.config.default_policy,
             },
         };
+        debug!(
+            down_policy = self.config.down_policy.as_str(),
+            ?policy,
+            reason,
+            "authorizing by the down policy because no server resolved the token"
+        );
         let rights = Arc::new(Rights::new(policy, []));
         let token = TokenAuthority::configured(secret.clone(), rights);
         Ok(Authority::Token(Arc::new(TokenAuthority { source: TokenSource::DownPolicy, ..token })))
@@ -275,13 +313,18 @@ impl Authorizer for UplinkAuthorizer {
 
     fn cached(&self, secret: &TokenSecret) -> Option<Authority> {
         let started = Instant::now();
-        let known = self.servers.known.get(secret).filter(KnownAuthority::is_valid)?;
+        let known = self.servers.unexpired(secret)?;
         if known.resolved_at.elapsed() >= self.config.token_ttl {
             if self.config.down_policy != DownPolicy::AsyncCache {
                 return None;
             }
             self.refresh(secret, &known);
         }
+        debug!(
+            accessor = accessor_of(&known.authority).map(field::display),
+            age = ?known.resolved_at.elapsed(),
+            "resolved the token from the cache"
+        );
         self.cache_hits.increment(1);
         self.resolve_time.record(started.elapsed().as_secs_f64() * 1e3);
         Some(known.authority)
@@ -290,6 +333,7 @@ impl Authorizer for UplinkAuthorizer {
     fn wait_for_change<'a>(&'a self, authority: &'a Authority) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let Authority::Token(token) = authority else { return std::future::pending().await };
+            // Servers do not announce changes to tokens, so check whenever the cached one runs out.
             loop {
                 let age =
                     self.servers.known.get(&token.secret).map_or(Duration::MAX, |known| known.resolved_at.elapsed());
@@ -306,6 +350,7 @@ impl Authorizer for UplinkAuthorizer {
             if let Some(authority) = self.cached(secret) {
                 return Ok(authority);
             }
+            // With cached permissions to fall back on, the request does not wait for a server to return.
             let extends_cache = matches!(self.config.down_policy, DownPolicy::ExtendCache | DownPolicy::AsyncCache);
             let has_fallback = extends_cache && self.servers.known.contains_key(secret);
             let hold = if has_fallback { HoldPolicy::Never } else { HoldPolicy::WhilePaused };
@@ -323,7 +368,13 @@ impl Authorizer for UplinkAuthorizer {
                 let policy = self.config.down_policy.as_str();
                 warn!(%reason, down_policy = policy, "failed to resolve token on any server, applying down policy");
             }
-            self.decide_alone(secret)
+            self.decide_alone(secret, &reason)
         })
     }
+}
+
+/// Returns the ID that identifies a token in the log.
+fn accessor_of(authority: &Authority) -> Option<&AclId> {
+    let Authority::Token(token) = authority else { return None };
+    token.accessor.as_ref()
 }

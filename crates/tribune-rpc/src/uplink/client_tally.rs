@@ -35,8 +35,10 @@ impl ClientTally {
     /// Takes the counts. Loopback addresses, which identify nobody on a server, become `own_address`.
     fn take(&self, own_address: IpAddr) -> Vec<(ReportedClient, u32)> {
         let mut counts = Vec::from_iter(std::mem::take(&mut *self.0.lock()));
-        for (client, _) in counts.iter_mut().filter(|(client, _)| client.address.to_canonical().is_loopback()) {
-            client.address = own_address;
+        for (client, _) in &mut counts {
+            if client.address.to_canonical().is_loopback() {
+                client.address = own_address;
+            }
         }
         counts
     }
@@ -72,7 +74,10 @@ impl Uplink {
 /// request is forwarded.
 pub(super) fn client_of_cached_read(request: &ForwardedRequest) -> Option<ReportedClient> {
     let RequestTarget::Api(path) = &request.target else { return None };
-    let path = request.query.has_flag("cached").then(|| path.routed())?;
+    if !request.query.has_flag("cached") {
+        return None;
+    }
+    let path = path.routed();
     let program = program_of_user_agent(request.headers.get(USER_AGENT).and_then(|value| value.to_str().ok()))?;
     let service = FoldedName::new(listed_service(&path)?);
     Some(ReportedClient { service, address: Ipv4Addr::LOCALHOST.into(), program: program.into() })

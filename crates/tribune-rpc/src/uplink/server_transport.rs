@@ -9,6 +9,7 @@ use http::Response;
 use metrics::Counter;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
+use tracing::debug;
 use tribune_core::{CallError, DatacenterName};
 use tribune_net::{BalancedRequest, Balancer, CONTACT_TIMEOUT, EndpointDiscovery, NodeTransport, RequestKind};
 
@@ -68,12 +69,15 @@ impl ServerTransport {
             }
 
             let sent = Instant::now();
-            match self.balancer.send(&servers, request, contact_timeout).await {
+            let reason = match self.balancer.send(&servers, request, contact_timeout).await {
                 Ok(response) => return Ok(response),
-                Err(CallError::NotSent(_)) => {}
+                Err(CallError::NotSent(reason)) => reason,
                 Err(error @ CallError::Unknown(_)) => return Err(ForwardError::from_balancer(error, request)),
-                Err(CallError::Refused(_) | CallError::Denied(_)) => return Err(ForwardError::NoServers),
-            }
+                Err(CallError::Refused(reason) | CallError::Denied(reason)) => {
+                    debug!(%reason, "failing the request because the servers refused it");
+                    return Err(ForwardError::NoServers);
+                }
+            };
 
             // A blocking query that had reconnected has hit a new outage, so restart the hold timeout.
             let has_time_left = matches!(request.kind, RequestKind::Wait(wait) if request.started.elapsed() < wait);
@@ -81,15 +85,25 @@ impl ServerTransport {
                 first_failure = None;
             }
 
-            let until = self.hold_deadline(hold, *first_failure.get_or_insert_with(Instant::now));
-            let until = until.ok_or(ForwardError::NoServers)?;
-            let _permit = self.hold_permits.try_acquire().map_err(|_| ForwardError::Overloaded)?;
+            let failed_at = *first_failure.get_or_insert_with(Instant::now);
+            let Some(until) = self.hold_deadline(hold, failed_at) else {
+                debug!(%reason, ?hold, "failing the request because no server responds and it cannot be held");
+                return Err(ForwardError::NoServers);
+            };
+            let Ok(_permit) = self.hold_permits.try_acquire() else {
+                debug!(%reason, "failing the request because no server responds and too many requests are held");
+                return Err(ForwardError::Overloaded);
+            };
+            debug!(%reason, "holding the request until a server responds");
             let reachable = async {
                 sleep(RETRY_PAUSE).await;
                 let fleet_size = self.discovery.fleet_size();
                 self.balancer.wait_until_reachable(fleet_size, || self.discovery.gateways(&self.own)).await;
             };
-            timeout_at(until, Box::pin(reachable)).await.map_err(|_| ForwardError::NoServers)?;
+            if timeout_at(until, Box::pin(reachable)).await.is_err() {
+                debug!(timeout = ?self.hold_timeout, "failing the request because no server responded in time");
+                return Err(ForwardError::NoServers);
+            }
         }
     }
 
@@ -99,6 +113,7 @@ impl ServerTransport {
         let since = match hold {
             HoldPolicy::Always if !servers.is_empty() => failed,
             HoldPolicy::WhilePaused if self.discovery.has_live_gateway(&self.own) => {
+                // Counting from the start of the silence keeps a long outage from delaying every call.
                 self.balancer.silent_since(&servers)?.min(failed)
             }
             HoldPolicy::Always | HoldPolicy::WhilePaused | HoldPolicy::Never => return None,
@@ -118,6 +133,7 @@ impl DatacenterTransport for ServerTransport {
             let forwarded = if *datacenter == self.own { forwarded } else { forwarded.with_datacenter(datacenter) };
             let request = forwarded.to_balanced()?;
             let response = self.send_with_hold(datacenter, &request, forwarded.hold).await?;
+            // The server reports in a header that it could not pass the request on.
             if let Some(failure) = ForwardError::from_response(&response) {
                 return Err(failure);
             }

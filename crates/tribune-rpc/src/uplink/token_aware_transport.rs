@@ -38,6 +38,7 @@ impl DatacenterTransport for TokenAwareTransport {
         Box::pin(async move {
             let token = forwarded.token();
             let response = self.servers.send(datacenter, forwarded).await?;
+            // Only the text tells an unknown token from a missing permission. Other bodies are passed on unread.
             let is_short = response.body().size_hint().exact() == Some(ACL_NOT_FOUND.len() as u64);
             if response.status() != StatusCode::FORBIDDEN || !is_short {
                 return Ok(response);
