@@ -19,14 +19,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tracing::debug;
 use tribune_core::state::{SliceCursor, SliceQuery};
 use tribune_core::{Authority, DatacenterName, Index, Topic};
-use tribune_net::{DiscoveredEndpoint, NodeTransport, collect_body};
-use tribune_rpc::calls::{RESPONSE_BYTES_MAX, decode_message, encode_message};
+use tribune_net::{DiscoveredEndpoint, NodeTransport};
+use tribune_rpc::calls::{EndpointTimeouts, call_endpoint, encode_message};
 use tribune_rpc::forward::error::ForwardError;
-use tribune_rpc::forward::request::{ForwardedRequest, RequestKind};
 use tribune_rpc::{CallRequest, FollowedSlice, NodeCall};
 
 use super::CatalogMirror;
@@ -41,9 +40,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A sibling has this time, plus twice the time of this server's last page, to receive as much as that page.
 const PROGRESS_GRACE: Duration = Duration::from_secs(5);
 
-/// Time after which a call to a sibling that sends nothing is abandoned, and its maximum duration.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
-const CALL_TIME_MAX: Duration = Duration::from_secs(60);
+/// A copy may be large, but a sibling that sends nothing must not delay the fetch from the source.
+const TIMEOUTS: EndpointTimeouts = EndpointTimeouts { call: Duration::from_secs(60), silence: Duration::from_secs(3) };
 
 /// The servers of this datacenter on their RPC ports. The way to their WAN addresses may cross the thin line.
 #[derive(Clone)]
@@ -174,14 +172,13 @@ impl CatalogMirror {
     /// Returns `None` if the call fails or the sibling is silent.
     async fn call_sibling<Q: CallRequest>(&self, sibling: &DiscoveredEndpoint, request: &Q) -> Option<Q::Reply> {
         let transport = &self.0.config.siblings.as_ref()?.transport;
-        let call = ForwardedRequest::node_call(Q::CALL, encode_message(request).ok()?, RequestKind::Read);
-        let sent = transport.send(&sibling.endpoint, call.to_request().ok()?, Instant::now() + CALL_TIME_MAX);
-        let response = timeout(SILENCE_MAX, sent).await.ok().and_then(Result::ok);
-        let Some(response) = response.filter(|response| response.status().is_success()) else {
-            debug!(call = ?Q::CALL, server = sibling.name, "failed to call another server of this datacenter");
-            return None;
-        };
-        decode_message(&collect_body(response.into_body(), RESPONSE_BYTES_MAX, SILENCE_MAX).await.ok()?).ok()
+        match call_endpoint(&**transport, &sibling.endpoint, request, &Authority::Unrestricted, TIMEOUTS).await {
+            Ok(reply) => Some(reply),
+            Err(error) => {
+                debug!(call = ?Q::CALL, server = sibling.name, %error, "failed to call another local server");
+                None
+            }
+        }
     }
 
     /// Makes the siblings follow a datacenter, starting with the unfinished slices that have readers here.

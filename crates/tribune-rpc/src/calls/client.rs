@@ -3,17 +3,26 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::StatusCode;
+use http::{Response, StatusCode};
 use serde::de::DeserializeOwned;
-use tokio::time::Instant;
-use tribune_core::{Authority, DatacenterName};
-use tribune_net::{BODY_STALL_MAX, CollectError, collect_body};
+use tokio::time::{Instant, timeout};
+use tribune_core::{Authority, CallError, DatacenterName};
+use tribune_net::{BODY_STALL_MAX, CollectError, NodeEndpoint, NodeTransport, RemoteBody, collect_body};
 
 use super::messages::{SliceRequest, decode_message, encode_message};
 use super::{CallRequest, LookupRequest, NodeCall, RESPONSE_BYTES_MAX};
 use crate::forward::error::ForwardError;
 use crate::forward::fetcher::DatacenterTransport;
 use crate::forward::request::{ForwardedRequest, RequestKind};
+
+/// The time limits of [`call_endpoint`].
+#[derive(Debug, Clone, Copy)]
+pub struct EndpointTimeouts {
+    /// The deadline for the transport, from the start of the call.
+    pub call: Duration,
+    /// Maximum wait for the head of the response, and for each part of its body.
+    pub silence: Duration,
+}
 
 /// Converts a wait duration to its wire form in milliseconds.
 pub fn wait_ms(wait: Duration) -> u64 {
@@ -33,9 +42,25 @@ pub async fn call_server<Q: CallRequest>(
     request: &Q,
     authority: &Authority,
 ) -> Result<(Q::Reply, usize), ForwardError> {
-    let kind = Q::CALL.kind(request.wait());
-    let forwarded = ForwardedRequest::node_call(Q::CALL, encode_message(request)?, kind).on_authority_of(authority);
+    let forwarded = encode_call(request, authority)?;
     send_call(transport, datacenter, forwarded).await
+}
+
+/// Calls one particular node with the caller's authority. The call is never balanced, retried or held.
+pub async fn call_endpoint<Q: CallRequest>(
+    transport: &dyn NodeTransport,
+    endpoint: &NodeEndpoint,
+    request: &Q,
+    authority: &Authority,
+    timeouts: EndpointTimeouts,
+) -> Result<Q::Reply, ForwardError> {
+    let call = encode_call(request, authority)?;
+    let sending = transport.send(endpoint, call.to_request()?, Instant::now() + timeouts.call);
+    let sent = timeout(timeouts.silence, sending).await;
+    let sent = sent.unwrap_or_else(|_| Err(CallError::Unknown("timed out waiting for a response".to_owned())));
+    let response = sent.map_err(|error| ForwardError::from_call(error, call.kind))?;
+    let (reply, _) = decode_reply(response, call.kind, timeouts.silence).await?;
+    Ok(reply)
 }
 
 /// Sends a prepared call. Returns the decoded response and its length in bytes.
@@ -46,8 +71,21 @@ pub async fn send_call<A: DeserializeOwned>(
 ) -> Result<(A, usize), ForwardError> {
     let kind = forwarded.kind;
     let response = transport.send(datacenter, forwarded).await?;
+    decode_reply(response, kind, BODY_STALL_MAX).await
+}
+
+fn encode_call<Q: CallRequest>(request: &Q, authority: &Authority) -> Result<ForwardedRequest, ForwardError> {
+    let kind = Q::CALL.kind(request.wait());
+    Ok(ForwardedRequest::node_call(Q::CALL, encode_message(request)?, kind).on_authority_of(authority))
+}
+
+async fn decode_reply<A: DeserializeOwned>(
+    response: Response<RemoteBody>,
+    kind: RequestKind,
+    stall_max: Duration,
+) -> Result<(A, usize), ForwardError> {
     let (head, body) = response.into_parts();
-    let body = collect_body(body, RESPONSE_BYTES_MAX, BODY_STALL_MAX).await;
+    let body = collect_body(body, RESPONSE_BYTES_MAX, stall_max).await;
     if !head.status.is_success() {
         return Err(ForwardError::from_rejection(&head, &body.unwrap_or_default()));
     }

@@ -6,22 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use http::Response;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 use tribune_core::state::SnapshotRecord;
-use tribune_core::{AgentCommand, Authority, CallError, CommandOutcome, DatacenterName, FoldedName, State, SyncTarget};
-use tribune_net::{NodeEndpoint, NodeTransport};
+use tribune_core::{AgentCommand, Authority, CallError, CommandOutcome, FoldedName, State, SyncTarget};
+use tribune_net::{BODY_STALL_MAX, NodeEndpoint, NodeTransport};
 
-use super::{CallErrorMessage, CallRequest, NodeCall, call_server};
+use super::{CallErrorMessage, CallRequest, EndpointTimeouts, NodeCall, call_endpoint};
 use crate::catalog_cache::state_from_records;
-use crate::forward::error::ForwardError;
-use crate::forward::fetcher::DatacenterTransport;
-use crate::forward::request::ForwardedRequest;
-use crate::forward::response_body::RemoteBody;
 
-/// Timeout of a call. The server waits for no other server, and for at most one fsync.
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// The server waits for no other server, and for at most one fsync.
+const TIMEOUTS: EndpointTimeouts = EndpointTimeouts { call: Duration::from_secs(3), silence: BODY_STALL_MAX };
 
 /// The provisional catalog of another server of this datacenter.
 pub struct RemoteProvisionalCatalog {
@@ -56,7 +50,7 @@ impl CallRequest for ProvisionalRequest {
 
 impl RemoteProvisionalCatalog {
     async fn call(&self, request: ProvisionalRequest, authority: &Authority) -> Result<ProvisionalReply, CallError> {
-        let (response, _) = call_server(self, &self.server.datacenter, &request, authority).await?;
+        let response = call_endpoint(&*self.transport, &self.server, &request, authority, TIMEOUTS).await?;
         Ok(response?)
     }
 }
@@ -86,23 +80,6 @@ impl SyncTarget for RemoteProvisionalCatalog {
                 ProvisionalReply::Records(_) => Err(mismatched_reply()),
             }
         })
-    }
-}
-
-impl DatacenterTransport for RemoteProvisionalCatalog {
-    fn send<'a>(
-        &'a self,
-        _: &'a DatacenterName,
-        call: ForwardedRequest,
-    ) -> BoxFuture<'a, Result<Response<RemoteBody>, ForwardError>> {
-        Box::pin(async move {
-            let sent = self.transport.send(&self.server, call.to_request()?, Instant::now() + CALL_TIMEOUT).await;
-            sent.map_err(|error| ForwardError::from_call(error, call.kind))
-        })
-    }
-
-    fn last_contact(&self, _: &DatacenterName) -> Option<Instant> {
-        None
     }
 }
 
