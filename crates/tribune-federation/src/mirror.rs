@@ -19,6 +19,7 @@
 
 mod datacenter;
 mod eviction;
+mod failure;
 mod follower;
 mod read;
 mod search;
@@ -43,7 +44,7 @@ use tribune_core::{Authority, Authorizer, Catalog, DatacenterName, NoAccessContr
 use crate::acl_replication::acl_stamp::AclStampCache;
 use crate::forwarder::Forwarder;
 use crate::service::WANTED_SLICES_MAX;
-use datacenter::DatacenterMirror;
+use datacenter::{DatacenterMirror, FollowerSignals};
 pub(crate) use siblings::PrefetchRequest;
 pub use siblings::SiblingServers;
 pub use store::MirrorStore;
@@ -108,6 +109,12 @@ struct MirrorShared {
     stored: Arc<tokio::sync::Mutex<Vec<DatacenterName>>>,
 }
 
+/// The task that follows one datacenter. Dropping it stops the task.
+struct FollowerTask {
+    signals: Arc<FollowerSignals>,
+    _task: AbortOnDropHandle<()>,
+}
+
 impl MirrorConfig {
     /// Returns the default settings for a server of `datacenter`.
     pub fn new(datacenter: DatacenterName) -> Self {
@@ -162,12 +169,19 @@ impl CatalogMirror {
 
     /// Returns the time since the cached services of a datacenter were last confirmed, if there are any.
     pub fn cache_age(&self, datacenter: &DatacenterName) -> Option<Duration> {
-        self.edit(datacenter, |mirror| mirror.cursor.is_some().then(|| mirror.confirmed_at.elapsed())).flatten()
+        self.edit(
+            datacenter,
+            |mirror| if mirror.cursor.is_some() { Some(mirror.confirmed_at.elapsed()) } else { None },
+        )?
     }
 
     /// Returns why a partition would find the cached services of a datacenter incomplete or outdated.
     pub fn cache_problem(&self, datacenter: &DatacenterName) -> Option<CacheProblem> {
-        let share = Some(self.share_of(datacenter)).filter(|share| *share > 0)?;
+        let share = self.share_of(datacenter);
+        if share == 0 {
+            // The cache is disabled.
+            return None;
+        }
         self.edit(datacenter, |mirror| mirror.problem(share, Instant::now())).flatten()
     }
 
@@ -184,45 +198,42 @@ impl CatalogMirror {
                 continue;
             }
             self.follow_whole(datacenter);
-            self.edit(datacenter, |mirror| {
-                match mirror.slices.get_mut(topic).filter(|slice| slice.is_followed) {
-                    Some(slice) => (slice.last_use, slice.shared_at) = (Some(now), Some(now)),
-                    // A reminder names the nodes. It must not fetch them again if they were evicted.
-                    None if *topic == Topic::Nodes => {}
-                    None => {
-                        mirror.request(topic);
-                        mirror.request_refresh(now);
-                    }
-                }
-            });
+            self.edit(datacenter, |mirror| mirror.prefetch(topic, now));
         }
     }
 
     async fn run_followers(&self) {
         let mut followers = HashMap::new();
         loop {
-            let config = &self.0.config;
-            self.needed_datacenters().iter().for_each(|name| self.follow_whole(name));
-            {
-                let now = Instant::now();
-                let mut datacenters = self.0.datacenters.lock();
-                datacenters.retain(|_, mirror| now - mirror.last_use <= config.retention());
-                // A datacenter that was forgotten and added again has other signals, and needs another task.
-                followers.retain(|name, (signals, _)| {
-                    datacenters.get(name).is_some_and(|it| Arc::ptr_eq(&it.signals, signals))
-                });
-                for (name, mirror) in datacenters.iter() {
-                    followers.entry(name.clone()).or_insert_with(|| {
-                        let task = tokio::spawn(self.clone().follow(name.clone(), mirror.signals.clone()));
-                        (mirror.signals.clone(), AbortOnDropHandle::new(task))
-                    });
-                }
+            for name in self.needed_datacenters() {
+                self.follow_whole(&name);
             }
+            self.reconcile_followers(&mut followers);
             for name in followers.keys() {
                 let share = self.share_of(name);
                 self.edit(name, |mirror| mirror.forget_missing(share, Instant::now()));
             }
             let _ = timeout(MAINTENANCE_INTERVAL, self.0.added.notified()).await;
+        }
+    }
+
+    /// Forgets the unused datacenters, and leaves each of the others with one follower.
+    fn reconcile_followers(&self, followers: &mut HashMap<DatacenterName, FollowerTask>) {
+        let now = Instant::now();
+        let mut datacenters = self.0.datacenters.lock();
+        datacenters.retain(|_, mirror| now - mirror.last_use <= self.0.config.retention());
+        followers.retain(|name, follower| match datacenters.get(name) {
+            // A datacenter that was forgotten and added again has other signals, and needs another task.
+            Some(mirror) => Arc::ptr_eq(&mirror.signals, &follower.signals),
+            None => false,
+        });
+        for (name, mirror) in datacenters.iter() {
+            if followers.contains_key(name) {
+                continue;
+            }
+            let signals = mirror.signals.clone();
+            let task = tokio::spawn(self.clone().follow(name.clone(), signals.clone()));
+            followers.insert(name.clone(), FollowerTask { signals, _task: AbortOnDropHandle::new(task) });
         }
     }
 
@@ -232,10 +243,19 @@ impl CatalogMirror {
         let mut needed: BTreeSet<_> = self.0.config.replicate_from.iter().cloned().collect();
         if let Some(state) = self.local_state() {
             let others = self.nearest();
-            let groups = state.config_entries(ConfigKind::SamenessGroup).filter_map(|it| it.value.as_sameness_group());
-            needed.extend(groups.flat_map(|group| group.failover_order(&state, own, &others)));
-            let queries = state.prepared_queries().map(|query| &query.value.service).filter(|it| it.fails_over());
-            needed.extend(queries.filter_map(|query| failover_datacenters(query, &state, own, &others)).flatten());
+            for entry in state.config_entries(ConfigKind::SamenessGroup) {
+                if let Some(group) = entry.value.as_sameness_group() {
+                    needed.extend(group.failover_order(&state, own, &others));
+                }
+            }
+            for query in state.prepared_queries() {
+                let query = &query.value.service;
+                if query.fails_over()
+                    && let Some(targets) = failover_datacenters(query, &state, own, &others)
+                {
+                    needed.extend(targets);
+                }
+            }
         }
         let has_cache = !self.0.config.max_stale.is_zero();
         needed.retain(|name| has_cache && name != own && self.0.forwarder.topology().route(name).is_ok());
@@ -245,21 +265,20 @@ impl CatalogMirror {
     fn follow_whole(&self, datacenter: &DatacenterName) {
         let now = Instant::now();
         self.add(datacenter);
-        self.edit(datacenter, |mirror| {
-            mirror.last_use = now;
-            if !std::mem::replace(&mut mirror.is_followed_whole, true) && mirror.has_been_called {
-                mirror.request_refresh(now);
-            }
-        });
+        self.edit(datacenter, |mirror| mirror.follow_whole(now));
     }
 
     async fn remind_servers(&self) {
         loop {
             sleep(REMINDER_INTERVAL).await;
-            let is_read =
-                |it: &DatacenterMirror| it.read_at.is_some_and(|at| at.elapsed() <= self.0.config.retention());
-            for (name, _) in self.0.datacenters.lock().iter().filter(|(_, mirror)| is_read(mirror)) {
-                self.share(name, &Topic::Nodes);
+            let datacenters = self.0.datacenters.lock();
+            for (name, mirror) in datacenters.iter() {
+                // Only this server's own readers count, or the servers would keep reminding each other forever.
+                if let Some(read_at) = mirror.read_at
+                    && read_at.elapsed() <= self.0.config.retention()
+                {
+                    self.share(name, &Topic::Nodes);
+                }
             }
         }
     }
@@ -268,15 +287,18 @@ impl CatalogMirror {
         let mut unshared = self.0.unshared.subscribe();
         while unshared.wait_for(|names| !names.is_empty()).await.is_ok() {
             sleep(SHARE_DELAY).await;
-            self.notify_siblings(&PrefetchRequest(self.0.unshared.send_replace(Vec::new()))).await;
+            let names = self.0.unshared.send_replace(Vec::new());
+            self.notify_siblings(&PrefetchRequest(names)).await;
         }
     }
 
     fn add(&self, datacenter: &DatacenterName) {
-        self.0.datacenters.lock().entry(datacenter.clone()).or_insert_with(|| {
-            self.0.added.notify_one();
-            DatacenterMirror::new(Instant::now())
-        });
+        let mut datacenters = self.0.datacenters.lock();
+        if datacenters.contains_key(datacenter) {
+            return;
+        }
+        datacenters.insert(datacenter.clone(), DatacenterMirror::new(Instant::now()));
+        self.0.added.notify_one();
     }
 
     /// Drops a datacenter that was removed from the federation.
@@ -285,6 +307,12 @@ impl CatalogMirror {
         self.note_change();
     }
 
+    /// Returns whether a datacenter is cached and meets a condition.
+    fn holds_for(&self, datacenter: &DatacenterName, condition: impl FnOnce(&DatacenterMirror) -> bool) -> bool {
+        self.0.datacenters.lock().get(datacenter).is_some_and(condition)
+    }
+
+    /// Runs `edit` under the lock of all datacenters. Returns `None` if this one is not cached.
     fn edit<T>(&self, datacenter: &DatacenterName, edit: impl FnOnce(&mut DatacenterMirror) -> T) -> Option<T> {
         self.0.datacenters.lock().get_mut(datacenter).map(edit)
     }

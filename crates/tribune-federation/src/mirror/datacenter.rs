@@ -12,6 +12,7 @@ use tribune_core::state::ServiceOutline;
 use tribune_core::{FoldedName, Index, State, Topic};
 use tribune_rpc::FollowedSlice;
 
+use super::failure::FeedLoss;
 use super::siblings::BulkSource;
 use super::slice::{CachedSlice, state_without_services};
 use super::store::SaveProgress;
@@ -67,9 +68,9 @@ pub(super) struct DatacenterMirror {
     /// The size of all pages from the source, before compression. It shows siblings that this server makes progress.
     pub(super) received_bytes: u64,
     pub(super) confirmed_at: Instant,
-    /// Whether the last call failed, or its server had no leader.
-    pub(super) is_lost: bool,
-    /// Whether changes are held back until the local ACLs catch up with those of the source. Implies `is_lost`.
+    /// Why the last call did not confirm the cache, if it did not.
+    pub(super) loss: Option<FeedLoss>,
+    /// Whether changes are held back until the local ACLs catch up with those of the source. Implies a `loss`.
     pub(super) is_held: bool,
     /// Whether the summaries differ from those of the source, so that the next call starts over.
     pub(super) has_diverged: bool,
@@ -121,7 +122,7 @@ impl DatacenterMirror {
             bulk_source: BulkSource::Undecided,
             received_bytes: 0,
             confirmed_at: now,
-            is_lost: false,
+            loss: None,
             is_held: false,
             has_diverged: false,
             failing_since: None,
@@ -141,13 +142,75 @@ impl DatacenterMirror {
     pub(super) fn index_of(&self, topic: &Topic) -> Option<Index> {
         match topic {
             Topic::Service(name) => self.services.get(name).map(|summary| summary.index),
-            _ => Some(self.nodes_index).filter(|_| *topic == Topic::Nodes),
+            Topic::Nodes => Some(self.nodes_index),
+            _ => None,
         }
     }
 
     /// Returns the time of the last confirmation or read.
     pub(super) fn last_activity(&self) -> Instant {
         self.confirmed_at.max(self.last_use)
+    }
+
+    /// Returns whether the cached data is stale, however recently it was confirmed.
+    pub(super) fn is_lost(&self) -> bool {
+        self.loss.is_some()
+    }
+
+    /// Records a call that did not confirm the cache. Returns whether that makes the data stale for readers.
+    pub(super) fn mark_lost(&mut self, loss: FeedLoss, has_route: bool, now: Instant) -> bool {
+        // Failures during a partition are expected, and do not count as a stall.
+        if !has_route {
+            self.failing_since = None;
+        } else if self.failing_since.is_none() {
+            self.failing_since = Some(now);
+        }
+        let was_current = !self.is_lost();
+        if was_current {
+            self.saved.note_change(None);
+        }
+        self.loss = Some(loss);
+        was_current
+    }
+
+    /// Holds back changes until the local ACLs catch up. Returns `false` if they were already held back.
+    pub(super) fn start_holding_back(&mut self) -> bool {
+        let is_new = !self.is_held;
+        self.is_held = true;
+        is_new
+    }
+
+    /// Records that a call has returned, so that the next reader of old data asks for another.
+    pub(super) fn finish_call(&mut self) {
+        self.refresh_requested_at = None;
+        self.has_been_called = true;
+    }
+
+    /// Keeps the datacenter in use, and fetches all its services while they fit.
+    pub(super) fn follow_whole(&mut self, now: Instant) {
+        self.last_use = now;
+        // The follower may be in a blocking call that wants no services.
+        if !self.is_followed_whole && self.has_been_called {
+            self.request_refresh(now);
+        }
+        self.is_followed_whole = true;
+    }
+
+    /// Keeps or fetches a topic that another server of this datacenter is using.
+    pub(super) fn prefetch(&mut self, topic: &Topic, now: Instant) {
+        match self.slices.get_mut(topic) {
+            Some(slice) if slice.is_followed => {
+                slice.last_use = Some(now);
+                // The sender has told all other servers.
+                slice.shared_at = Some(now);
+            }
+            // A reminder names the nodes. It must not fetch them again if they were evicted.
+            _ if *topic == Topic::Nodes => {}
+            _ => {
+                self.request(topic);
+                self.request_refresh(now);
+            }
+        }
     }
 
     /// Adds a topic to the next call.
@@ -159,36 +222,42 @@ impl DatacenterMirror {
 
     /// Reports a requested topic to the source as being in use.
     pub(super) fn note_waiting_lookup(&mut self, topic: &Topic) {
-        self.looked_up.extend(self.requested.get(topic).cloned());
+        if self.requested.contains(topic) {
+            self.looked_up.insert(topic.clone());
+        }
     }
 
     /// Asks the follower for a call that does not block, and returns since when readers have been waiting for one.
     pub(super) fn request_refresh(&mut self, now: Instant) -> Instant {
-        *self.refresh_requested_at.get_or_insert_with(|| {
-            self.signals.wake.notify_one();
-            now
-        })
+        if let Some(since) = self.refresh_requested_at {
+            return since;
+        }
+        self.refresh_requested_at = Some(now);
+        self.signals.wake.notify_one();
+        now
     }
 
     /// Returns the topics to fetch: those that readers wait for, other changes, those that take several pages, and
     /// last, while the datacenter takes less than `share` bytes, those that nobody has read. Omits the last two kinds
     /// while they are left to the siblings.
     pub(super) fn wanted(&self, share: usize) -> impl Iterator<Item = Topic> {
-        let is_due = |topic: &Topic, slice: &CachedSlice| {
-            slice.is_followed
-                && (slice.outdated_at.is_some() || slice.content.is_none())
-                && self.index_of(topic).is_some()
-        };
-        let due = self.slices.iter().filter(|(topic, slice)| is_due(topic, slice) && !self.requested.contains(topic));
-        let mut due: Vec<_> = due.map(|(topic, _)| topic).chain(&self.requested).collect();
-        due.retain(|topic| !(self.defers_bulk() && self.slices.get(*topic).is_some_and(CachedSlice::is_unfinished)));
+        let mut due: Vec<&Topic> = self.requested.iter().collect();
+        for (topic, slice) in &self.slices {
+            let is_behind = slice.outdated_at.is_some() || slice.content.is_none();
+            if slice.is_followed && is_behind && self.index_of(topic).is_some() && !self.requested.contains(topic) {
+                due.push(topic);
+            }
+        }
+        if self.defers_bulk() {
+            due.retain(|topic| !self.slices.get(*topic).is_some_and(CachedSlice::is_unfinished));
+        }
         due.sort_by_cached_key(|topic| {
             let slice = self.slices.get(topic);
             let is_long = slice.is_some_and(|slice| slice.pending.is_some());
             (is_long, !self.requested.contains(topic), slice.and_then(|slice| slice.outdated_at), *topic)
         });
 
-        let unread = (!self.defers_bulk()).then(|| self.unread(share));
+        let unread = if self.defers_bulk() { None } else { Some(self.unread(share)) };
         due.into_iter().cloned().chain(unread.into_iter().flatten())
     }
 
@@ -211,8 +280,8 @@ impl DatacenterMirror {
     /// Returns the topics that are fetched only because the datacenter takes less than `share` bytes.
     fn unread(&self, share: usize) -> impl Iterator<Item = Topic> {
         let has_room = self.is_followed_whole && self.cursor.is_some() && self.bytes() < share;
-        let missing = has_room.then(|| self.missing()).into_iter().flatten();
-        missing.filter(|topic| !self.requested.contains(topic))
+        let missing = if has_room { Some(self.missing()) } else { None };
+        missing.into_iter().flatten().filter(|topic| !self.requested.contains(topic))
     }
 
     /// Returns the topics that have never been fetched.
@@ -243,7 +312,8 @@ impl DatacenterMirror {
     pub(super) fn take_read_services(&mut self, now: Instant) -> Vec<FoldedName> {
         let mut topics: BTreeSet<&Topic> = self.looked_up.iter().collect();
         if now >= self.reads_reported_at + READ_REPORT_INTERVAL {
-            let since = Some(std::mem::replace(&mut self.reads_reported_at, now));
+            let since = Some(self.reads_reported_at);
+            self.reads_reported_at = now;
             topics.extend(self.slices.iter().filter(|(_, slice)| slice.last_lookup > since).map(|(topic, _)| topic));
         }
         let service = |topic: &Topic| if let Topic::Service(name) = topic { Some(name.clone()) } else { None };
@@ -265,13 +335,17 @@ impl DatacenterMirror {
         let FeedChanges { cursor, is_full, is_leaderless, default_policy, summaries, nodes_index, .. } = changes;
         let has_changed = is_full
             || !(summaries.changed.is_empty() && summaries.removed.is_empty() && nodes_index.is_none())
-            || (self.is_lost, self.default_policy) != (is_leaderless, default_policy);
+            || self.is_lost() != is_leaderless
+            || self.default_policy != default_policy;
 
-        // The change can be as old as the last confirmation.
-        let was_current_at = self.confirmed_at;
-        let mut changed: Vec<Topic> = nodes_index.map(|_| Topic::Nodes).into_iter().collect();
+        let mut changed = Vec::new();
+        if nodes_index.is_some() {
+            changed.push(Topic::Nodes);
+        }
         if is_full {
-            (self.services, self.summary_bytes, self.checksum) = Default::default();
+            self.services.clear();
+            self.summary_bytes = 0;
+            self.checksum = 0;
             self.saved.start_over();
             changed.extend(self.slices.keys().cloned());
         }
@@ -288,23 +362,13 @@ impl DatacenterMirror {
         }
 
         for topic in changed {
-            let exists = self.index_of(&topic).is_some();
-            if let Some(slice) = self.slices.get_mut(&topic) {
-                if !exists {
-                    slice.clear();
-                } else if self.has_diverged {
-                    slice.pending = None;
-                    slice.transfer = None;
-                    slice.content = slice.content.take().map(FollowedSlice::unverified);
-                }
-                slice.outdated_at = slice.content.as_ref().map(|_| slice.outdated_at.unwrap_or(was_current_at));
-            }
+            self.mark_outdated(&topic);
             self.saved.note_change(Some(&topic));
         }
 
         if self.services_index != changes.services_index {
-            (self.services_index, self.empty) =
-                (changes.services_index, state_without_services(changes.services_index));
+            self.services_index = changes.services_index;
+            self.empty = state_without_services(changes.services_index);
         }
 
         self.nodes_index = nodes_index.unwrap_or(self.nodes_index);
@@ -315,12 +379,38 @@ impl DatacenterMirror {
         self.is_held = false;
         self.failing_since = None;
         self.has_diverged = !is_full && self.checksum != changes.checksum;
-        self.is_lost = is_leaderless || self.has_diverged;
-        self.confirmed_at = if self.is_lost { self.confirmed_at } else { as_of };
+        if self.has_diverged {
+            self.loss = Some(FeedLoss::Diverged);
+        } else if is_leaderless {
+            self.loss = Some(FeedLoss::SourceLeaderless);
+        } else {
+            self.loss = None;
+            self.confirmed_at = as_of;
+        }
         if has_changed {
             self.saved.note_change(None);
         }
         has_changed || self.has_diverged
+    }
+
+    /// Marks the slice of a topic that has changed as outdated, or drops it if the topic is gone.
+    fn mark_outdated(&mut self, topic: &Topic) {
+        let exists = self.index_of(topic).is_some();
+        let Some(slice) = self.slices.get_mut(topic) else { return };
+        if !exists {
+            slice.clear();
+        } else if self.has_diverged {
+            // The summaries were wrong, so the slice may be too.
+            slice.pending = None;
+            slice.transfer = None;
+            slice.content = slice.content.take().map(FollowedSlice::unverified);
+        }
+        if slice.content.is_none() {
+            slice.outdated_at = None;
+        } else if slice.outdated_at.is_none() {
+            // The change can be as old as the last confirmation.
+            slice.outdated_at = Some(self.confirmed_at);
+        }
     }
 
     /// Replaces the summary of a service, or removes it.
@@ -350,7 +440,9 @@ impl DatacenterMirror {
         }
 
         let slice = self.slices.entry(topic).or_default();
-        slice.last_use = was_requested.then_some(now).or(slice.last_use);
+        if was_requested {
+            slice.last_use = Some(now);
+        }
         let was_copy = slice.pending.as_ref().is_some_and(FollowedSlice::is_complete);
         let starts_over = next.as_ref().is_some_and(|next| !is_complete && !next.cursor().predates(Index::MAX));
         if was_copy && starts_over {
@@ -364,8 +456,11 @@ impl DatacenterMirror {
     /// Counts a page from the source, after it has been stored.
     pub(super) fn count_page(&mut self, topic: &Topic, bytes: usize, now: Instant) {
         self.received_bytes += bytes as u64;
-        if let Some(slice) = self.slices.get_mut(topic).filter(|slice| slice.is_unfinished()) {
-            slice.transfer.get_or_insert((now, 0)).1 += bytes;
+        if let Some(slice) = self.slices.get_mut(topic)
+            && slice.is_unfinished()
+        {
+            let (_, received) = slice.transfer.get_or_insert((now, 0));
+            *received += bytes;
         }
     }
 
@@ -402,10 +497,17 @@ impl DatacenterMirror {
         let mut has_evicted = false;
         let services = &self.services;
         self.slices.retain(|topic, slice| {
-            let fits = slice.evicted_bytes.filter(|bytes| *bytes <= room);
-            room -= fits.unwrap_or_default();
-            has_evicted |= fits.is_some();
-            fits.is_none() && !matches!(topic, Topic::Service(name) if !services.contains_key(name))
+            if let Some(bytes) = slice.evicted_bytes
+                && bytes <= room
+            {
+                room -= bytes;
+                has_evicted = true;
+                return false;
+            }
+            match topic {
+                Topic::Service(name) => services.contains_key(name),
+                _ => true,
+            }
         });
         if has_evicted {
             self.request_refresh(now);

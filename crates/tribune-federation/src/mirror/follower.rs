@@ -13,6 +13,7 @@ use tribune_rpc::{FollowedSlice, calls};
 
 use super::CatalogMirror;
 use super::datacenter::{DatacenterMirror, FollowerSignals};
+use super::failure::FeedLoss;
 use super::siblings::PageTransfer;
 use super::slice::{CachedSlice, apply_page};
 use crate::service::{FEED_WAIT_MAX, FeedChanges, FeedRequest, FeedResponse, PAGE_BYTES_MAX};
@@ -55,6 +56,15 @@ struct AppliedPage {
     bytes: usize,
 }
 
+/// The cache of a datacenter after a response has been stored.
+struct StoredChanges {
+    /// Whether readers may see a difference.
+    has_changed: bool,
+    /// Whether the response failed to confirm the cache.
+    is_lost: bool,
+    summary_bytes: usize,
+}
+
 /// What the follower does after a call.
 enum NextCall {
     /// Waits for changes, unless slices are wanted.
@@ -94,14 +104,22 @@ impl CatalogMirror {
             let took = started.elapsed();
             let received_before = self.received_bytes(datacenter);
             let next = self.apply_response(datacenter, &request, response, bases, started).await;
-            self.edit(datacenter, |mirror| (mirror.refresh_requested_at, mirror.has_been_called) = (None, true));
+            self.edit(datacenter, DatacenterMirror::finish_call);
+
+            // A slow page with more to come suggests a thin line, which only one server should use.
             let is_unfinished = matches!(next, NextCall::Continue);
             let bytes = self.received_bytes(datacenter).saturating_sub(received_before);
             let is_slow = is_unfinished && bytes > 0 && took >= PAGE_TIME_MIN;
-            self.choose_bulk_source(datacenter, is_slow.then_some(PageTransfer { bytes, took }));
+            let slow_page = if is_slow { Some(PageTransfer { bytes, took }) } else { None };
+            self.choose_bulk_source(datacenter, slow_page);
 
-            let defers_bulk = self.edit(datacenter, |mirror| mirror.defers_bulk()) == Some(true);
-            signals.rounds.send_modify(|rounds| *rounds += usize::from(!is_unfinished && !defers_bulk));
+            let defers_bulk = self.holds_for(datacenter, DatacenterMirror::defers_bulk);
+            // Every call wakes the readers, but they give up only after calls that have left nothing to fetch.
+            signals.rounds.send_modify(|rounds| {
+                if !is_unfinished && !defers_bulk {
+                    *rounds += 1;
+                }
+            });
             if !request.wanted.is_empty() {
                 page_bytes = next_page_bytes(page_bytes, took, is_unfinished);
             }
@@ -109,6 +127,7 @@ impl CatalogMirror {
             let pause = BATCH_INTERVAL.saturating_sub(started.elapsed());
             match next {
                 NextCall::After(pause) => sleep(pause).await,
+                // A blocking call reports only which services have changed, so fetch them without a pause.
                 NextCall::Poll if blocks && self.is_behind(datacenter) => {}
                 // The readers of a slice that a sibling is fetching would otherwise cause calls without a pause.
                 NextCall::Poll if defers_bulk => sleep(pause).await,
@@ -125,12 +144,15 @@ impl CatalogMirror {
 
     fn is_behind(&self, datacenter: &DatacenterName) -> bool {
         let share = self.share_of(datacenter);
-        self.edit(datacenter, |mirror| !mirror.is_per_token && mirror.wanted(share).next().is_some()) == Some(true)
+        self.holds_for(datacenter, |mirror| !mirror.is_per_token && mirror.wanted(share).next().is_some())
     }
 
     fn acl_origin(&self) -> Option<ClusterId> {
-        let state = self.0.config.authorizer.default_policy().and_then(|_| self.local_state())?;
-        state.federation().acl_origin().cloned()
+        let has_acls = self.0.config.authorizer.default_policy().is_some();
+        if !has_acls {
+            return None;
+        }
+        self.local_state()?.federation().acl_origin().cloned()
     }
 
     fn next_request(
@@ -147,10 +169,14 @@ impl CatalogMirror {
         let share = self.share_of(datacenter);
         let is_compressed = self.is_trusted(datacenter);
         self.edit(datacenter, |mirror| {
+            // In these states, pages would be denied or discarded.
             let is_paused = mirror.is_per_token || mirror.is_held || mirror.has_diverged;
             let count = if is_paused { 0 } else { page_bytes / SLICE_BYTES_MIN };
-            let base = |topic: &Topic| mirror.slices.get(topic).map(CachedSlice::base).unwrap_or_default();
-            let bases: SliceBases = mirror.wanted(share).take(count).map(|it| (it.clone(), base(&it))).collect();
+            let mut bases = SliceBases::new();
+            for topic in mirror.wanted(share).take(count) {
+                let base = mirror.slices.get(&topic).map(CachedSlice::base).unwrap_or_default();
+                bases.push((topic, base));
+            }
             let blocks = may_block && bases.is_empty() && mirror.refresh_requested_at.is_none();
             let request = FeedRequest {
                 cursor: mirror.cursor.clone(),
@@ -183,9 +209,16 @@ impl CatalogMirror {
             let _ = timeout(WAITING_INTERVAL, signals.wake.notified()).await;
             let heartbeat = self.0.forwarder.topology().route(datacenter).ok().and_then(|route| route.heartbeat);
             let may_wait = self.edit(datacenter, |mirror| {
-                heartbeat.is_none_or(|it| mirror.confirm(it)) && mirror.refresh_requested_at.is_none()
+                if let Some(heartbeat) = heartbeat {
+                    let is_call_due = !mirror.confirm(heartbeat);
+                    if is_call_due {
+                        return false;
+                    }
+                }
+                mirror.refresh_requested_at.is_none()
             });
-            if may_wait != Some(true) || self.acl_origin() != request.acl_origin {
+            // The source grants or denies its feed by the ACL origin in the request.
+            if !may_wait.unwrap_or(false) || self.acl_origin() != request.acl_origin {
                 return;
             }
         }
@@ -202,12 +235,14 @@ impl CatalogMirror {
         match response {
             Ok(FeedResponse::Changes(changes)) if !changes.is_valid() => {
                 debug!(%datacenter, "discarding invalid changes to the services of a remote datacenter");
-                self.mark_lost(datacenter);
+                self.mark_lost(datacenter, FeedLoss::InvalidData);
             }
-            Ok(FeedResponse::Changes(changes)) => match self.wait_for_acls(datacenter, &changes).await {
-                true => return self.apply_changes(datacenter, request, *changes, bases, sent).await,
-                false => self.hold_back(datacenter),
-            },
+            Ok(FeedResponse::Changes(changes)) => {
+                if self.wait_for_acls(datacenter, &changes).await {
+                    return self.apply_changes(datacenter, request, *changes, bases, sent).await;
+                }
+                self.hold_back(datacenter);
+            }
             Ok(FeedResponse::Denied) => {
                 self.switch_to_per_token(datacenter);
                 return NextCall::Poll;
@@ -216,10 +251,10 @@ impl CatalogMirror {
             Err(ForwardError::UnknownDatacenter) if self.is_unknown(datacenter) => self.forget(datacenter),
             // The call may have ended because the link moved to another server.
             Ok(FeedResponse::Behind) | Err(_) if request.wait_ms > 0 => return NextCall::After(Duration::ZERO),
-            Ok(FeedResponse::Behind) => self.mark_lost(datacenter),
+            Ok(FeedResponse::Behind) => self.mark_lost(datacenter, FeedLoss::SourceBehind),
             Err(error) => {
                 debug!(%datacenter, %error, "failed to update the cached services of a remote datacenter");
-                self.mark_lost(datacenter);
+                self.mark_lost(datacenter, FeedLoss::of_call(&error));
             }
         }
         NextCall::After(RETRY_PAUSE)
@@ -229,14 +264,15 @@ impl CatalogMirror {
     async fn wait_for_acls(&self, datacenter: &DatacenterName, changes: &FeedChanges) -> bool {
         let Some(required) = &changes.acls else { return true };
         let Some(configured) = self.0.forwarder.topology().acl_primary() else { return true };
-        if changes.is_empty() && self.edit(datacenter, |mirror| mirror.is_held) == Some(false) {
+        // A mere confirmation shows a revoked token nothing new.
+        if changes.is_empty() && self.holds_for(datacenter, |mirror| !mirror.is_held) {
             return true;
         }
 
         let deadline = Instant::now() + ACL_WAIT_MAX;
         let everything = Authority::Unrestricted;
-        let mut next = self.local_state();
-        while let Some(state) = next {
+        let Some(mut state) = self.local_state() else { return false };
+        loop {
             let seen = state.index_of(&Topic::Federation);
             let is_primary = *state.federation().primary(&configured) == self.0.config.datacenter;
             if is_primary || self.0.acl_stamps.covers(state, required).await {
@@ -244,14 +280,18 @@ impl CatalogMirror {
             }
             let wait = deadline.saturating_duration_since(Instant::now());
             let changed = self.0.catalog.wait_for_change(&Topic::Federation, seen, wait, &everything).await;
-            next = changed.ok().filter(|state| state.index_of(&Topic::Federation) > seen);
+            state = match changed {
+                Ok(state) if state.index_of(&Topic::Federation) > seen => state,
+                // Replication has made no progress before the deadline.
+                _ => return false,
+            };
         }
-        false
     }
 
     fn hold_back(&self, datacenter: &DatacenterName) {
-        self.mark_lost(datacenter);
-        if self.edit(datacenter, |mirror| std::mem::replace(&mut mirror.is_held, true)) == Some(false) {
+        self.mark_lost(datacenter, FeedLoss::AclsBehind);
+        let has_started = self.edit(datacenter, DatacenterMirror::start_holding_back).unwrap_or(false);
+        if has_started {
             warn!(%datacenter, "not updating the cached services of a remote datacenter until ACL replication catches up");
         }
     }
@@ -269,27 +309,34 @@ impl CatalogMirror {
         let is_compressed = request.is_compressed;
         let apply_pages = move || {
             let pages = pages.unpack(is_compressed, bases.len())?;
-            let apply = |((topic, base), page): ((Topic, FollowedSlice), Option<Bytes>)| {
+            let mut applied = Vec::new();
+            for ((topic, base), page) in bases.into_iter().zip(pages) {
                 let bytes = page.as_ref().map_or(0, Bytes::len);
                 let next = apply_page(&topic, &base, page);
-                AppliedPage { topic, next, bytes }
-            };
-            Some(bases.into_iter().zip(pages).map(apply).collect::<Vec<_>>())
+                applied.push(AppliedPage { topic, next, bytes });
+            }
+            Some(applied)
         };
-        let slices = match request.wanted.is_empty() {
-            true => Some(Vec::new()),
-            false => tokio::task::spawn_blocking(apply_pages).await.ok().flatten(),
-        };
-        let Some(slices) = slices.filter(|slices| slices.is_empty() == request.wanted.is_empty()) else {
-            debug!(%datacenter, "discarding invalid instances of a remote datacenter");
-            self.mark_lost(datacenter);
-            return NextCall::After(RETRY_PAUSE);
+        let slices = if request.wanted.is_empty() {
+            Vec::new()
+        } else {
+            // Decompressing and decoding a page would block the runtime.
+            match tokio::task::spawn_blocking(apply_pages).await {
+                // A response without any of the wanted slices makes no progress.
+                Ok(Some(slices)) if !slices.is_empty() => slices,
+                _ => {
+                    debug!(%datacenter, "discarding invalid instances of a remote datacenter");
+                    self.mark_lost(datacenter, FeedLoss::InvalidData);
+                    return NextCall::After(RETRY_PAUSE);
+                }
+            }
         };
 
-        let is_unfinished = changes.is_full
-            || slices.len() < request.wanted.len()
-            || slices.len() == request.page_bytes / SLICE_BYTES_MIN
-            || slices.iter().any(|page| page.next.as_ref().is_some_and(|next| !next.is_complete()));
+        let has_omitted_slices = slices.len() < request.wanted.len();
+        let was_request_full = slices.len() == request.page_bytes / SLICE_BYTES_MIN;
+        let has_partial_slice = slices.iter().any(|page| matches!(&page.next, Some(next) if !next.is_complete()));
+        // After a full list of services, all their slices remain to be fetched.
+        let is_unfinished = changes.is_full || has_omitted_slices || was_request_full || has_partial_slice;
         match self.store_changes(datacenter, changes, slices, responded_at) {
             NextCall::Poll if is_unfinished => NextCall::Continue,
             next => next,
@@ -306,7 +353,7 @@ impl CatalogMirror {
     ) -> NextCall {
         let has_slices = !slices.is_empty();
         let summary_bytes_max = self.0.config.bytes_max / SUMMARY_SHARE_DIVISOR;
-        let applied = self.edit(datacenter, |mirror| {
+        let stored = self.edit(datacenter, |mirror| {
             let mut has_changed = mirror.apply_summaries(changes, as_of);
             for AppliedPage { topic, next, bytes } in slices {
                 has_changed |= mirror.store(topic.clone(), next, Instant::now());
@@ -316,14 +363,18 @@ impl CatalogMirror {
                 warn!(%datacenter, "the cached services of a remote datacenter differ from their source; starting over");
                 metrics::counter!("tribune.stream.mismatches").increment(1);
             }
-            (has_changed, mirror.is_lost, mirror.summary_bytes <= summary_bytes_max)
+            StoredChanges { has_changed, is_lost: mirror.is_lost(), summary_bytes: mirror.summary_bytes }
         });
-        let Some((has_changed, is_lost, true)) = applied else {
+        let Some(StoredChanges { has_changed, is_lost, summary_bytes }) = stored else {
+            // The datacenter was forgotten during the call, so this task is about to be stopped.
+            return NextCall::After(FEED_WAIT_MAX);
+        };
+        if summary_bytes > summary_bytes_max {
             warn!(%datacenter, "the service list of a remote datacenter is too large to cache");
             self.switch_to_per_token(datacenter);
             self.edit(datacenter, |mirror| mirror.is_list_too_large = true);
             return NextCall::After(FEED_WAIT_MAX);
-        };
+        }
 
         if has_changed || has_slices {
             self.make_room();
@@ -334,22 +385,16 @@ impl CatalogMirror {
         if is_lost { NextCall::After(RETRY_PAUSE) } else { NextCall::Poll }
     }
 
-    fn mark_lost(&self, datacenter: &DatacenterName) {
+    fn mark_lost(&self, datacenter: &DatacenterName, loss: FeedLoss) {
         let has_route = self.0.forwarder.topology().route(datacenter).is_ok_and(|route| route.exists());
-        let mark = |mirror: &mut DatacenterMirror| {
-            mirror.failing_since = has_route.then(|| mirror.failing_since.unwrap_or_else(Instant::now));
-            if !mirror.is_lost {
-                mirror.saved.note_change(None);
-            }
-            !std::mem::replace(&mut mirror.is_lost, true)
-        };
-        if self.edit(datacenter, mark) == Some(true) {
+        let has_become_stale = self.edit(datacenter, |mirror| mirror.mark_lost(loss, has_route, Instant::now()));
+        if has_become_stale.unwrap_or(false) {
             self.note_change();
         }
     }
 
     fn switch_to_per_token(&self, datacenter: &DatacenterName) {
-        if self.edit(datacenter, |mirror| mirror.is_per_token) == Some(false) {
+        if self.holds_for(datacenter, |mirror| !mirror.is_per_token) {
             debug!(%datacenter, "remote datacenter has no feed for this one; reading it with each caller's token");
             self.edit(datacenter, DatacenterMirror::switch_to_per_token);
             self.note_change();

@@ -3,20 +3,21 @@
 //! An idle link is confirmed only by its heartbeats, so a read of older data first asks the source. If the source does
 //! not respond in time, the read returns the cached data with its age. Stale data never proves that a name is absent.
 
-use std::cell::Cell;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use tokio::time::{Instant, timeout, timeout_at};
-use tribune_core::acl::{Access, DefaultPolicy, Resource, Rule, TokenSecret};
+use tracing::{debug, field};
+use tribune_core::acl::{Access, DefaultPolicy, PermissionDenied, Resource, Rule, TokenSecret};
 use tribune_core::federation::RemoteServiceList;
-use tribune_core::state::{AccessScope, OutlineCounts};
+use tribune_core::state::{AccessScope, OutlineCounts, ServiceOutline};
 use tribune_core::{Authority, AuthorizeError, CallError, DatacenterName, FoundRecords, State, Timestamp, Topic};
 use tribune_rpc::calls::leaderless_error;
 use tribune_rpc::catalog_cache::SliceKey;
 use tribune_rpc::forward::error::ForwardError;
 
 use super::datacenter::{CONFIRM_AFTER, CURRENT_MAX, DatacenterMirror};
+use super::failure::MirrorReadError;
 use super::{CatalogMirror, MirrorReadPurpose};
 use crate::service::WANTED_SLICES_MAX;
 
@@ -36,11 +37,12 @@ const SHARE_INTERVAL: Duration = Duration::from_secs(60);
 /// What the cache can tell without waiting.
 enum MirrorLookup<T> {
     Found(MirrorHit<T>),
-    Failed(CallError),
+    Failed(MirrorReadError),
     /// The source has been asked, and the reader waits for its response.
     Pending,
     /// The source has been asked to confirm cached data, which is returned with its age after this time.
     Unconfirmed(MirrorHit<T>, Instant),
+    /// The source has no feed for this datacenter.
     PerToken,
 }
 
@@ -57,8 +59,18 @@ struct AuthorizedSlice {
     authority: Result<Authority, CallError>,
 }
 
-/// The cached form of what a reader wants, and the last time at which it was current if it is outdated.
-type Selected<T> = Option<(T, Option<Instant>)>;
+/// What the cache has of the data that a reader wants, whatever its age.
+enum MirrorSelection<T> {
+    Cached {
+        value: T,
+        /// The last time at which it was current, if the source has reported a change since.
+        outdated_at: Option<Instant>,
+    },
+    /// It has to be fetched.
+    Missing,
+    /// The name is not known to exist. Only a source with a leader can confirm that, and the last call found none.
+    UnconfirmedAbsence,
+}
 
 impl CatalogMirror {
     /// Returns the records of a service or node, unless that needs a remote call.
@@ -75,7 +87,10 @@ impl CatalogMirror {
             MirrorLookup::Pending | MirrorLookup::Unconfirmed(..) => return None,
             MirrorLookup::PerToken => return per_token().map(Ok),
         };
-        if self.asks_source(datacenter, topic, caller, &cached) { per_token().map(Ok) } else { Some(cached) }
+        if self.asks_source(datacenter, topic, caller, &cached) {
+            return per_token().map(Ok);
+        }
+        Some(self.finish_read(datacenter, topic, cached))
     }
 
     /// Returns the records of a service or node.
@@ -92,16 +107,67 @@ impl CatalogMirror {
             Err(error) => Err(error),
         };
         if !self.asks_source(datacenter, topic, caller, &cached) {
-            return cached;
+            return self.finish_read(datacenter, topic, cached);
         }
-        match timeout(if cached.is_ok() { CONFIRMATION_WAIT } else { FETCH_WAIT }, per_token()).await {
-            Ok(Ok(found)) => Ok(found),
-            // The caller's permissions may have changed during the wait.
-            _ => match self.look_up_slice(datacenter, topic, caller) {
-                MirrorLookup::Found(hit) | MirrorLookup::Unconfirmed(hit, _) => hit.into_records(datacenter, topic),
-                _ => Err(ForwardError::Unreachable.into()),
-            },
+
+        debug!(%datacenter, "reading with the caller's token because the mirror waits for ACL replication");
+        let wait = if cached.is_ok() { CONFIRMATION_WAIT } else { FETCH_WAIT };
+        if let Ok(Ok(found)) = timeout(wait, per_token()).await {
+            return Ok(found);
         }
+        // Look again, because the caller's permissions may have changed during the wait.
+        let cached = match self.look_up_slice(datacenter, topic, caller) {
+            MirrorLookup::Found(hit) | MirrorLookup::Unconfirmed(hit, _) => hit.into_records(datacenter, topic),
+            _ => Err(MirrorReadError::HeldBack),
+        };
+        self.finish_read(datacenter, topic, cached)
+    }
+
+    /// Logs the outcome of a read, and reduces its error to what a client may learn.
+    fn finish_read(
+        &self,
+        datacenter: &DatacenterName,
+        topic: &Topic,
+        cached: Result<FoundRecords, MirrorReadError>,
+    ) -> Result<FoundRecords, CallError> {
+        match cached {
+            Ok(found) => {
+                self.log_hit(datacenter, topic, found.age);
+                Ok(found)
+            }
+            Err(error) => {
+                self.log_failure(datacenter, topic, &error);
+                Err(error.into())
+            }
+        }
+    }
+
+    fn log_hit(&self, datacenter: &DatacenterName, topic: &Topic, age: Option<Duration>) {
+        match age {
+            None => debug!(%datacenter, subject = describe(topic), "serving current records from the mirror"),
+            Some(age) => debug!(
+                %datacenter,
+                subject = describe(topic),
+                ?age,
+                reason = self.feed_loss(datacenter).as_deref().unwrap_or("the source did not confirm them in time"),
+                "serving stale records from the mirror"
+            ),
+        }
+    }
+
+    fn log_failure(&self, datacenter: &DatacenterName, topic: &Topic, reason: &MirrorReadError) {
+        debug!(
+            %datacenter,
+            subject = describe(topic),
+            %reason,
+            feed = self.feed_loss(datacenter),
+            cache_age = self.cache_age(datacenter).map(field::debug),
+            "the mirror cannot answer"
+        );
+    }
+
+    fn feed_loss(&self, datacenter: &DatacenterName) -> Option<String> {
+        self.edit(datacenter, |mirror| mirror.loss.as_ref().map(ToString::to_string))?
     }
 
     /// Returns whether a read goes to the source with the caller's token, because changes are held back. A source that
@@ -111,20 +177,30 @@ impl CatalogMirror {
         datacenter: &DatacenterName,
         topic: &Topic,
         caller: &Authority,
-        cached: &Result<FoundRecords, CallError>,
+        cached: &Result<FoundRecords, MirrorReadError>,
     ) -> bool {
-        let is_held = |mirror: &mut DatacenterMirror| {
+        if let Ok(FoundRecords { age: None, .. }) = cached {
+            return false;
+        }
+        let is_worth_asking =
+            |mirror: &DatacenterMirror| mirror.is_held && self.may_read_at_source(datacenter, mirror, topic, caller);
+        self.holds_for(datacenter, is_worth_asking) && self.is_trusted(datacenter)
+    }
+
+    fn may_read_at_source(
+        &self,
+        datacenter: &DatacenterName,
+        mirror: &DatacenterMirror,
+        topic: &Topic,
+        caller: &Authority,
+    ) -> bool {
+        let as_sent = match self.authority_for(datacenter, mirror, caller) {
             // The source does not receive a local token, whatever that may read in the cache.
-            let as_sent = |own: Authority| match own.secret() {
-                Some(_) => Ok(own),
-                None => self.authority_for(datacenter, mirror, &Authority::Anonymous),
-            };
-            mirror.is_held
-                && self.authority_for(datacenter, mirror, caller).and_then(as_sent).is_ok_and(|it| may_read(&it, topic))
+            Ok(own) if own.secret().is_none() => self.authority_for(datacenter, mirror, &Authority::Anonymous),
+            resolved => resolved,
         };
-        !cached.as_ref().is_ok_and(|found| found.age.is_none())
-            && self.edit(datacenter, is_held) == Some(true)
-            && self.is_trusted(datacenter)
+        let Ok(authority) = as_sent else { return false };
+        require_read(&authority, topic).is_ok()
     }
 
     pub(super) async fn read_list(
@@ -132,22 +208,17 @@ impl CatalogMirror {
         datacenter: &DatacenterName,
         caller: &Authority,
     ) -> Result<RemoteServiceList, CallError> {
-        let select = |mirror: &mut DatacenterMirror| {
-            let services = mirror.services.values().map(|it| (it.name.clone(), it.tags.clone())).collect();
-            let list = RemoteServiceList { services, index: mirror.services_index, age: None };
-            mirror.cursor.is_some().then_some((list, None))
-        };
-        let Some(hit) = self.wait_for(datacenter, || self.look_up(datacenter, select)).await? else {
+        let look_up = || self.look_up(datacenter, |mirror| select_list(mirror, |service| service.tags.clone()));
+        let Some(hit) = self.wait_for_list(datacenter, look_up).await? else {
             let found = self.0.per_token.get(SliceKey::of_topic(datacenter, &Topic::Services, caller)).await?;
             let services = found.state.view(&found.authority).services();
-            let services = services.map(|it| (it.name().clone(), it.tags().cloned().collect())).collect();
+            let services =
+                services.map(|service| (service.name().clone(), service.tags().cloned().collect())).collect();
             return Ok(RemoteServiceList { services, index: found.state.index_of(&Topic::Services), age: found.age });
         };
 
         let authority = self.authority_in(datacenter, hit.default_policy, caller)?;
-        let mut list = hit.value;
-        list.services.retain(|(name, _)| authority.may_read_service(name));
-        Ok(RemoteServiceList { age: hit.age, ..list })
+        Ok(hit.into_visible_list(datacenter, &authority))
     }
 
     pub(super) async fn read_counts(
@@ -155,26 +226,39 @@ impl CatalogMirror {
         datacenter: &DatacenterName,
         caller: &Authority,
     ) -> Result<RemoteServiceList<OutlineCounts>, CallError> {
-        let select = |mirror: &mut DatacenterMirror| {
-            let services = mirror.services.values().map(|it| (it.name.clone(), it.counts)).collect();
-            let list = RemoteServiceList { services, index: mirror.services_index, age: None };
-            mirror.cursor.is_some().then_some((list, None))
-        };
-        let look_up = || match self.look_up(datacenter, select) {
+        let look_up = || match self.look_up(datacenter, |mirror| select_list(mirror, |service| service.counts)) {
+            // Counts are only displayed, so they do not wait for a confirmation.
             MirrorLookup::Unconfirmed(hit, _) => MirrorLookup::Found(hit),
             lookup => lookup,
         };
-        let Some(hit) = self.wait_for(datacenter, look_up).await? else {
+        let Some(hit) = self.wait_for_list(datacenter, look_up).await? else {
             return Err(CallError::Denied(format!("the services of {datacenter} are not copied to this datacenter")));
         };
 
         let authority = self.authority_in(datacenter, hit.default_policy, caller)?;
-        let mut list = hit.value;
-        list.services.retain(|(name, _)| authority.may_read_service(name));
+        let mut list = hit.into_visible_list(datacenter, &authority);
         if !may_read_every_node(&authority) {
-            list.services.iter_mut().for_each(|(_, counts)| *counts = OutlineCounts::default());
+            debug!(%datacenter, "hiding the instance counts because the caller may not read every node");
+            for (_, counts) in &mut list.services {
+                *counts = OutlineCounts::default();
+            }
         }
-        Ok(RemoteServiceList { age: hit.age, ..list })
+        Ok(list)
+    }
+
+    /// Waits for the list of services like [`Self::wait_for`], and logs the outcome.
+    async fn wait_for_list<T>(
+        &self,
+        datacenter: &DatacenterName,
+        look_up: impl Fn() -> MirrorLookup<T>,
+    ) -> Result<Option<MirrorHit<T>>, MirrorReadError> {
+        let outcome = self.wait_for(datacenter, look_up).await;
+        match &outcome {
+            Ok(Some(hit)) => self.log_hit(datacenter, &Topic::Services, hit.age),
+            Ok(None) => {}
+            Err(error) => self.log_failure(datacenter, &Topic::Services, error),
+        }
+        outcome
     }
 
     /// Repeats a lookup after each call to the source. Returns `None` if the datacenter is read per token.
@@ -182,27 +266,32 @@ impl CatalogMirror {
         &self,
         datacenter: &DatacenterName,
         look_up: impl Fn() -> MirrorLookup<T>,
-    ) -> Result<Option<MirrorHit<T>>, CallError> {
+    ) -> Result<Option<MirrorHit<T>>, MirrorReadError> {
         let deadline = Instant::now() + FETCH_WAIT;
         let mut rounds = 0;
         loop {
+            // Subscribe before the lookup, or a call that returns in between would be missed.
             let receiver = self.edit(datacenter, |mirror| mirror.signals.rounds.subscribe());
             let is_over = rounds >= ROUNDS_MAX || Instant::now() >= deadline;
             let until = match look_up() {
                 MirrorLookup::Found(hit) => return Ok(Some(hit)),
                 MirrorLookup::Failed(error) => return Err(error),
-                MirrorLookup::PerToken => return Ok(None),
+                MirrorLookup::PerToken => {
+                    debug!(%datacenter, "bypassing the mirror because the source has no usable feed for it");
+                    return Ok(None);
+                }
                 MirrorLookup::Unconfirmed(hit, _) if is_over => {
                     metrics::counter!("tribune.wan.stale_slices").increment(1);
                     return Ok(Some(hit));
                 }
                 MirrorLookup::Unconfirmed(_, until) => until.min(deadline),
-                MirrorLookup::Pending if is_over => return Err(ForwardError::Unreachable.into()),
+                MirrorLookup::Pending if is_over => return Err(MirrorReadError::NoResponse),
                 MirrorLookup::Pending => deadline,
             };
 
             // The first lookup has added the datacenter if there is no receiver.
             if let Some(mut receiver) = receiver {
+                debug!(%datacenter, rounds, "waiting for the source because the mirror lacks current records");
                 let before = *receiver.borrow();
                 if timeout_at(until, receiver.changed()).await.is_ok() {
                     rounds += *receiver.borrow() - before;
@@ -219,112 +308,159 @@ impl CatalogMirror {
     ) -> MirrorLookup<AuthorizedSlice> {
         // Nodes can be named by a prefix of their ID, so they are cached together.
         let topic = if matches!(topic, Topic::Node(_)) { &Topic::Nodes } else { topic };
-        let is_lookup = self.1 == MirrorReadPurpose::Lookup;
-        let is_unanswerable = Cell::new(false);
-        let lookup = self.look_up(datacenter, |mirror| {
-            let now = Instant::now();
+        self.look_up(datacenter, |mirror| {
             let authority = self.authority_for(datacenter, mirror, caller);
-            let is_allowed = authority.as_ref().is_ok_and(|it| may_read(it, topic));
-            let authorized =
-                |state: &Arc<State>, version: u64| AuthorizedSlice { state: Arc::clone(state), version, authority };
-            if !is_allowed {
-                // Nothing is fetched or kept for this caller. Filtering what is there tells it that ACLs hide something.
-                let content = mirror.slices.get(topic).and_then(|it| Some((it.content.as_ref()?.state(), it.version)));
-                let (state, version) = content.unwrap_or((&mirror.empty, 0));
-                return mirror.cursor.is_some().then(|| (authorized(state, version), None));
+            let Ok(resolved) = &authority else { return select_without_fetching(mirror, topic, authority) };
+            if let Err(denied) = require_read(resolved, topic) {
+                debug!(%datacenter, reason = %denied, "ACLs hide the mirror's records from the caller");
+                return select_without_fetching(mirror, topic, authority);
             }
+            self.select_slice(datacenter, mirror, topic, authority)
+        })
+    }
 
-            mirror.is_followed_whole = true;
-            mirror.read_at = Some(now);
-            if let Some(slice) = mirror.slices.get_mut(topic) {
-                slice.last_use = Some(now);
-                slice.last_lookup = is_lookup.then_some(now).or(slice.last_lookup);
-                // An unfinished slice may be left to a sibling, which must learn that it has a reader.
-                let is_due = slice.shared_at.is_none_or(|shared| now - shared > SHARE_INTERVAL);
-                if is_due && (slice.content.is_some() || slice.is_unfinished()) && self.share(datacenter, topic) {
+    /// Selects a slice for a caller that may read it. Marks it as used, or adds it to the next call if it is missing.
+    fn select_slice(
+        &self,
+        datacenter: &DatacenterName,
+        mirror: &mut DatacenterMirror,
+        topic: &Topic,
+        authority: Result<Authority, CallError>,
+    ) -> MirrorSelection<AuthorizedSlice> {
+        let now = Instant::now();
+        let is_lookup = self.1 == MirrorReadPurpose::Lookup;
+        // One read makes the whole datacenter worth having during a partition.
+        mirror.is_followed_whole = true;
+        mirror.read_at = Some(now);
+
+        if let Some(slice) = mirror.slices.get_mut(topic) {
+            slice.last_use = Some(now);
+            if is_lookup {
+                slice.last_lookup = Some(now);
+            }
+            // An unfinished slice may be left to a sibling, which must learn that it has a reader.
+            let is_due = slice.shared_at.is_none_or(|shared| now - shared > SHARE_INTERVAL);
+            if is_due && (slice.content.is_some() || slice.is_unfinished()) {
+                let is_queued = self.share(datacenter, topic);
+                if is_queued {
                     slice.shared_at = Some(now);
                 }
-                if let Some(content) = &slice.content {
-                    return Some((authorized(content.state(), slice.version), slice.outdated_at));
-                }
             }
-            let is_absent = mirror.cursor.is_some() && mirror.index_of(topic).is_none();
-            if is_absent && !mirror.is_lost && now - mirror.confirmed_at <= CURRENT_MAX {
-                return Some((authorized(&mirror.empty, mirror.services_index.0), None));
+            if let Some(content) = &slice.content {
+                let value = AuthorizedSlice { state: Arc::clone(content.state()), version: slice.version, authority };
+                return MirrorSelection::Cached { value, outdated_at: slice.outdated_at };
             }
-            mirror.request(topic);
-            if is_lookup {
-                mirror.note_waiting_lookup(topic);
-            }
-            is_unanswerable.set(is_absent && mirror.is_lost && mirror.has_been_called);
-            None
-        });
-
-        match lookup {
-            // Only a source with a leader can confirm that a name is absent, so waiting would only delay a failover.
-            MirrorLookup::Pending if is_unanswerable.get() => MirrorLookup::Failed(ForwardError::Unreachable.into()),
-            lookup => lookup,
         }
+
+        // A current list of services proves that a name is absent, without a call.
+        let is_absent = mirror.cursor.is_some() && mirror.index_of(topic).is_none();
+        if is_absent && !mirror.is_lost() && now - mirror.confirmed_at <= CURRENT_MAX {
+            let value =
+                AuthorizedSlice { state: Arc::clone(&mirror.empty), version: mirror.services_index.0, authority };
+            return MirrorSelection::Cached { value, outdated_at: None };
+        }
+
+        mirror.request(topic);
+        if is_lookup {
+            mirror.note_waiting_lookup(topic);
+        }
+        if is_absent && mirror.is_lost() && mirror.has_been_called {
+            return MirrorSelection::UnconfirmedAbsence;
+        }
+        MirrorSelection::Missing
     }
 
     /// Queues a slice for the other servers. Returns `false` if the queue is full.
     pub(super) fn share(&self, datacenter: &DatacenterName, topic: &Topic) -> bool {
         self.0.unshared.send_if_modified(|names| {
-            let has_room = names.len() < WANTED_SLICES_MAX;
-            names.extend(has_room.then(|| (datacenter.clone(), topic.clone())));
-            has_room
+            // The queue is sent in one call, whose receiver ignores any further names. A later read tries again.
+            if names.len() >= WANTED_SLICES_MAX {
+                debug!(%datacenter, "not telling the other servers about a slice in use because the queue is full");
+                return false;
+            }
+            names.push((datacenter.clone(), topic.clone()));
+            true
         })
     }
 
+    /// Looks up what `select` picks, and starts following the datacenter if it is not cached yet.
     fn look_up<T>(
         &self,
         datacenter: &DatacenterName,
-        select: impl Fn(&mut DatacenterMirror) -> Selected<T>,
+        select: impl Fn(&mut DatacenterMirror) -> MirrorSelection<T>,
     ) -> MirrorLookup<T> {
-        let look_up = |mirror: &mut DatacenterMirror| {
-            let now = Instant::now();
-            mirror.last_use = now;
-            if mirror.is_per_token {
-                return MirrorLookup::PerToken;
-            }
-            let missing = match mirror.is_held {
-                true => MirrorLookup::Failed(ForwardError::Unreachable.into()),
-                false => MirrorLookup::Pending,
-            };
-            let Some((value, outdated_at)) = select(mirror) else {
-                mirror.request_refresh(now);
-                return missing;
-            };
-            let age = now - outdated_at.unwrap_or(mirror.confirmed_at);
-            let default_policy = mirror.default_policy;
-            let until = if age > CONFIRM_AFTER { mirror.request_refresh(now) + CONFIRMATION_WAIT } else { now };
-            if age <= CURRENT_MAX && !mirror.is_lost {
-                MirrorLookup::Found(MirrorHit { value, age: None, default_policy })
-            } else if age >= self.0.config.max_stale {
-                missing
-            } else if now < until && !mirror.is_lost {
-                MirrorLookup::Unconfirmed(MirrorHit { value, age: Some(age), default_policy }, until)
-            } else {
-                metrics::counter!("tribune.wan.stale_slices").increment(1);
-                MirrorLookup::Found(MirrorHit { value, age: Some(age), default_policy })
-            }
-        };
-
+        let look_up = |mirror: &mut DatacenterMirror| self.look_up_in(mirror, &select);
         let cached = match self.edit(datacenter, look_up) {
+            // Current data is the common case, and needs no route.
             Some(hit @ MirrorLookup::Found(MirrorHit { age: None, .. })) => return hit,
             cached => cached,
         };
-        match (self.0.forwarder.topology().route(datacenter), cached) {
-            (Err(error @ ForwardError::UnknownDatacenter), _) => MirrorLookup::Failed(error.into()),
-            (_, Some(cached @ (MirrorLookup::Found(_) | MirrorLookup::PerToken | MirrorLookup::Unconfirmed(..)))) => {
-                cached
-            }
-            (Ok(route), _) if route.exists() => {
-                self.add(datacenter);
-                self.edit(datacenter, look_up).unwrap_or(MirrorLookup::Pending)
-            }
-            _ => MirrorLookup::Failed(ForwardError::Unreachable.into()),
+        let has_route = match self.0.forwarder.topology().route(datacenter) {
+            Ok(route) => route.exists(),
+            // Not even stale data is served for a datacenter that has been removed.
+            Err(ForwardError::UnknownDatacenter) => return MirrorLookup::Failed(MirrorReadError::UnknownDatacenter),
+            Err(_) => false,
+        };
+        if let Some(usable @ (MirrorLookup::Found(_) | MirrorLookup::Unconfirmed(..) | MirrorLookup::PerToken)) = cached
+        {
+            return usable;
         }
+        if !has_route {
+            return MirrorLookup::Failed(MirrorReadError::NoRoute);
+        }
+        // Only a reachable datacenter is added, so that clients cannot fill the table with invented names.
+        self.add(datacenter);
+        self.edit(datacenter, look_up).unwrap_or(MirrorLookup::Pending)
+    }
+
+    /// Decides by its age whether the selected data is served, and asks the follower for a call if it needs one.
+    fn look_up_in<T>(
+        &self,
+        mirror: &mut DatacenterMirror,
+        select: &impl Fn(&mut DatacenterMirror) -> MirrorSelection<T>,
+    ) -> MirrorLookup<T> {
+        let now = Instant::now();
+        mirror.last_use = now;
+        if mirror.is_per_token {
+            return MirrorLookup::PerToken;
+        }
+        // While changes are held back, no call will deliver what is missing.
+        let missing =
+            if mirror.is_held { MirrorLookup::Failed(MirrorReadError::HeldBack) } else { MirrorLookup::Pending };
+        let (value, current_at) = match select(mirror) {
+            MirrorSelection::Cached { value, outdated_at } => (value, outdated_at.unwrap_or(mirror.confirmed_at)),
+            MirrorSelection::Missing => {
+                mirror.request_refresh(now);
+                return missing;
+            }
+            // Waiting would only delay a failover.
+            MirrorSelection::UnconfirmedAbsence => {
+                mirror.request_refresh(now);
+                return MirrorLookup::Failed(MirrorReadError::UnconfirmedAbsence);
+            }
+        };
+
+        let age = now - current_at;
+        let mut wait_until = now;
+        if age > CONFIRM_AFTER {
+            // All readers share the wait of the first, so that a silent source delays them only once.
+            let requested_at = mirror.request_refresh(now);
+            wait_until = requested_at + CONFIRMATION_WAIT;
+        }
+
+        let default_policy = mirror.default_policy;
+        if age <= CURRENT_MAX && !mirror.is_lost() {
+            return MirrorLookup::Found(MirrorHit { value, age: None, default_policy });
+        }
+        if age >= self.0.config.max_stale {
+            return missing;
+        }
+        let stale = MirrorHit { value, age: Some(age), default_policy };
+        if now < wait_until && !mirror.is_lost() {
+            return MirrorLookup::Unconfirmed(stale, wait_until);
+        }
+        metrics::counter!("tribune.wan.stale_slices").increment(1);
+        MirrorLookup::Found(stale)
     }
 
     /// Returns the caller's permissions for a mirror. Until its source has responded, assumes the local default policy.
@@ -358,21 +494,80 @@ impl CatalogMirror {
 }
 
 impl MirrorHit<AuthorizedSlice> {
-    fn into_records(self, datacenter: &DatacenterName, topic: &Topic) -> Result<FoundRecords, CallError> {
+    fn into_records(self, datacenter: &DatacenterName, topic: &Topic) -> Result<FoundRecords, MirrorReadError> {
         let Self { value: AuthorizedSlice { state, version, authority }, age, .. } = self;
-        let authority = authority?;
-        if age.is_some() && matches!(topic, Topic::Node(name) if state.view(&authority).node(name.as_str()).is_none()) {
-            return Err(ForwardError::Unreachable.into());
+        let authority = authority.map_err(MirrorReadError::Token)?;
+        // All nodes share one slice, so having the slice says nothing about this node.
+        if age.is_some()
+            && let Topic::Node(name) = topic
+            && state.view(&authority).node(name.as_str()).is_none()
+        {
+            return Err(MirrorReadError::UnconfirmedAbsence);
         }
         Ok(FoundRecords { age, version: Some(version), ..FoundRecords::new(datacenter.clone(), state, authority) })
     }
 }
 
-/// Returns whether a caller may be able to see any record of a service, or of the nodes.
-fn may_read(authority: &Authority, topic: &Topic) -> bool {
+impl<T> MirrorHit<RemoteServiceList<T>> {
+    fn into_visible_list(self, datacenter: &DatacenterName, authority: &Authority) -> RemoteServiceList<T> {
+        let mut list = RemoteServiceList { age: self.age, ..self.value };
+        let total = list.services.len();
+        list.services.retain(|(name, _)| authority.may_read_service(name));
+        if list.services.len() < total {
+            debug!(%datacenter, hidden = total - list.services.len(), "ACLs hide services from the caller");
+        }
+        list
+    }
+}
+
+/// Selects the names of all services, each with one `detail`.
+fn select_list<T>(
+    mirror: &DatacenterMirror,
+    detail: impl Fn(&ServiceOutline) -> T,
+) -> MirrorSelection<RemoteServiceList<T>> {
+    if mirror.cursor.is_none() {
+        return MirrorSelection::Missing;
+    }
+    let services = mirror.services.values().map(|service| (service.name.clone(), detail(service))).collect();
+    let value = RemoteServiceList { services, index: mirror.services_index, age: None };
+    MirrorSelection::Cached { value, outdated_at: None }
+}
+
+/// Selects a slice for a caller that may not read it, and for whom nothing is fetched or kept. Filtering what is there
+/// tells the caller that ACLs hide something.
+fn select_without_fetching(
+    mirror: &DatacenterMirror,
+    topic: &Topic,
+    authority: Result<Authority, CallError>,
+) -> MirrorSelection<AuthorizedSlice> {
+    // The source's default policy is still unknown, and may allow the read.
+    if mirror.cursor.is_none() {
+        return MirrorSelection::Missing;
+    }
+    let value = if let Some(slice) = mirror.slices.get(topic)
+        && let Some(content) = &slice.content
+    {
+        AuthorizedSlice { state: Arc::clone(content.state()), version: slice.version, authority }
+    } else {
+        AuthorizedSlice { state: Arc::clone(&mirror.empty), version: 0, authority }
+    };
+    MirrorSelection::Cached { value, outdated_at: None }
+}
+
+/// Names a topic for the log.
+fn describe(topic: &Topic) -> String {
     match topic {
-        Topic::Service(name) => authority.require_service_read(name).is_ok(),
-        _ => authority.require_any_read(Resource::Node).is_ok(),
+        Topic::Service(name) => format!("service {name}"),
+        Topic::Node(name) => format!("node {name}"),
+        _ => format!("{topic:?}"),
+    }
+}
+
+/// Fails unless a caller may be able to see some record of a service, or of the nodes.
+fn require_read(authority: &Authority, topic: &Topic) -> Result<(), PermissionDenied> {
+    match topic {
+        Topic::Service(name) => authority.require_service_read(name),
+        _ => authority.require_any_read(Resource::Node),
     }
 }
 

@@ -76,13 +76,13 @@ impl RemoteCatalogs for CatalogMirror {
             // Their order changes with the round-trip times, and only sorts a union.
             let trusted = || self.nearest().into_iter().collect::<BTreeSet<_>>();
             let members = trusted();
-            // No feed reports when such data changes or expires.
-            let needs_reads = |name| self.edit(name, |mirror| mirror.is_per_token || mirror.is_lost) != Some(false);
+            // Without a live feed, only a read finds out that data has changed or expired.
+            let has_live_feed = |name| self.holds_for(name, |mirror| !mirror.is_per_token && !mirror.is_lost());
             let until = Instant::now() + IDLE_WAIT_MAX;
             loop {
                 self.wait_for_change(seen).await;
                 let has_changed = self.generation() > seen || trusted() != members;
-                if has_changed || members.iter().any(needs_reads) || Instant::now() >= until {
+                if has_changed || !members.iter().all(has_live_feed) || Instant::now() >= until {
                     return;
                 }
             }

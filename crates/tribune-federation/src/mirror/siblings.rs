@@ -81,6 +81,12 @@ pub(super) struct PageTransfer {
     pub(super) took: Duration,
 }
 
+/// The last time at which a sibling had received another page, and its total then.
+struct SiblingProgress {
+    received_bytes: u64,
+    at: Instant,
+}
+
 /// A request for whole slices from the cache of another server of this datacenter.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SliceCopyRequest {
@@ -110,8 +116,10 @@ impl CatalogMirror {
         let offer = self.edit(&request.datacenter, |mirror| {
             let has_room = mirror.bytes() < share;
             let will_fetch = |topic: &Topic| mirror.slices.get(topic).map_or(has_room, |slice| slice.is_followed);
-            let is_fetching = !mirror.is_lost && !mirror.is_per_token && wanted.iter().any(|it| will_fetch(&it.0));
-            (complete_slices(mirror, wanted), is_fetching.then_some(mirror.received_bytes))
+            let has_live_feed = !mirror.is_lost() && !mirror.is_per_token;
+            let is_fetching = has_live_feed && wanted.iter().any(|(topic, _)| will_fetch(topic));
+            let received_bytes = if is_fetching { Some(mirror.received_bytes) } else { None };
+            (complete_slices(mirror, wanted), received_bytes)
         });
         // The caller has announced the datacenter, so this server is about to follow it.
         let (slices, received_bytes) = offer.unwrap_or((Vec::new(), Some(0)));
@@ -122,9 +130,10 @@ impl CatalogMirror {
     /// Chooses the source of bulk data after a call. `slow_page` is set if that call suggests a thin line.
     pub(super) fn choose_bulk_source(&self, datacenter: &DatacenterName, slow_page: Option<PageTransfer>) {
         let share = self.share_of(datacenter);
-        let slow_page = slow_page.filter(|_| !self.siblings().is_empty());
+        let may_defer = slow_page.is_some() && !self.siblings().is_empty();
         self.edit(datacenter, |mirror| match (mirror.bulk_source, slow_page) {
-            (BulkSource::Undecided, Some(page)) if mirror.has_bulk(share) => {
+            (BulkSource::Undecided, Some(page)) if may_defer && mirror.has_bulk(share) => {
+                debug!(%datacenter, took = ?page.took, "leaving bulk data to the other servers after a slow page");
                 mirror.bulk_source = BulkSource::Siblings(page);
                 mirror.signals.bulk.notify_one();
             }
@@ -185,16 +194,19 @@ impl CatalogMirror {
     fn announce_bulk(&self, datacenter: &DatacenterName) {
         self.share(datacenter, &Topic::Nodes);
         self.edit(datacenter, |mirror| {
-            for (topic, _) in mirror.slices.iter().filter(|(_, it)| it.is_unfinished() && it.last_use.is_some()) {
-                self.share(datacenter, topic);
+            for (topic, slice) in &mirror.slices {
+                if slice.is_unfinished() && slice.last_use.is_some() {
+                    self.share(datacenter, topic);
+                }
             }
         });
     }
 
     /// Returns when no bulk data are left, or when this sibling will not deliver them in time.
     async fn copy_from(&self, datacenter: &DatacenterName, sibling: &DiscoveredEndpoint) {
+        // Waiting in only one direction keeps two servers from waiting for each other.
         let may_wait = self.0.config.siblings.as_ref().is_some_and(|siblings| sibling.name < siblings.own_name);
-        let mut progress: Option<(u64, Instant)> = None;
+        let mut progress: Option<SiblingProgress> = None;
         while let Some((request, page)) = self.copy_request(datacenter) {
             let Some(response) = self.call_sibling(sibling, &request).await else { return };
             if self.store_copies(datacenter, response.slices).await {
@@ -202,12 +214,20 @@ impl CatalogMirror {
                 continue;
             }
 
-            let Some(received) = response.received_bytes.filter(|_| may_wait) else { return };
-            progress =
-                progress.filter(|(before, _)| received.saturating_sub(*before) < page.bytes.max(PAGE_BYTES_MIN as u64));
-            let (_, since) = *progress.get_or_insert_with(|| (received, Instant::now()));
-            if since.elapsed() > PROGRESS_GRACE + 2 * page.took {
+            // The sibling has nothing of use yet. Wait only while it fetches about as fast as this server did.
+            let Some(received_bytes) = response.received_bytes else { return };
+            if !may_wait {
                 return;
+            }
+            let page_bytes = page.bytes.max(PAGE_BYTES_MIN as u64);
+            if let Some(last) = &progress
+                && received_bytes.saturating_sub(last.received_bytes) < page_bytes
+            {
+                if last.at.elapsed() > PROGRESS_GRACE + 2 * page.took {
+                    return;
+                }
+            } else {
+                progress = Some(SiblingProgress { received_bytes, at: Instant::now() });
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -219,7 +239,10 @@ impl CatalogMirror {
         self.edit(datacenter, |mirror| {
             let BulkSource::Siblings(page) = mirror.bulk_source else { return None };
             let wanted: Vec<_> = mirror.bulk(share).take(WANTED_SLICES_MAX).collect();
-            (!wanted.is_empty()).then(|| (SliceCopyRequest { datacenter: datacenter.clone(), wanted }, page))
+            if wanted.is_empty() {
+                return None;
+            }
+            Some((SliceCopyRequest { datacenter: datacenter.clone(), wanted }, page))
         })?
     }
 
@@ -242,7 +265,7 @@ impl CatalogMirror {
             has_stored
         });
         self.make_room();
-        stored == Some(true)
+        stored.unwrap_or(false)
     }
 }
 
@@ -251,8 +274,11 @@ fn complete_slices(mirror: &DatacenterMirror, wanted: &[(Topic, Index)]) -> Vec<
     let mut slices = Vec::new();
     let mut bytes = 0;
     for (topic, index) in wanted {
-        let content = mirror.slices.get(topic).and_then(|slice| slice.content.as_ref());
-        let Some(content) = content.filter(|content| content.state().index_of(topic) >= *index) else { continue };
+        let Some(slice) = mirror.slices.get(topic) else { continue };
+        let Some(content) = &slice.content else { continue };
+        if content.state().index_of(topic) < *index {
+            continue;
+        }
         slices.push((topic.clone(), content.clone()));
         bytes += content.bytes();
         if bytes >= PAGE_BYTES_MAX {

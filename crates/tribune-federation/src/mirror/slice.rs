@@ -105,9 +105,9 @@ impl CachedSlice {
 /// or the page is invalid.
 pub(super) fn apply_page(topic: &Topic, base: &FollowedSlice, page: Option<Bytes>) -> Option<FollowedSlice> {
     match base.apply(topic, decode_message(&page?).ok()?) {
-        Ok(next) => (next.bytes() <= SLICE_BYTES_MAX).then_some(next),
+        Ok(next) if next.bytes() <= SLICE_BYTES_MAX => Some(next),
         Err(SliceError::Diverged) if base.cursor().position.is_some() => Some(FollowedSlice::default()),
-        Err(_) => None,
+        Ok(_) | Err(_) => None,
     }
 }
 

@@ -17,6 +17,7 @@ use tribune_core::state::{ServiceOutline, SliceChanges, SliceCursor, SliceQuery}
 use tribune_core::{Authority, DatacenterName, Index, Topic};
 
 use super::datacenter::{CURRENT_MAX, DatacenterMirror};
+use super::failure::FeedLoss;
 use super::slice::{CachedSlice, state_without_services};
 use super::{CatalogMirror, MirrorConfig};
 use crate::service::FeedCursor;
@@ -205,7 +206,7 @@ fn restore(datacenter: &DatacenterName, mut bytes: &[u8]) -> Option<DatacenterMi
     }
 
     // Nothing is current until the source has responded.
-    mirror.is_lost = true;
+    mirror.loss = Some(FeedLoss::Restored);
     mirror.saved.activity = Some(mirror.last_activity());
     mirror.cursor.is_some().then_some(mirror)
 }

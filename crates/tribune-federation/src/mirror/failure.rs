@@ -1,0 +1,63 @@
+//! Why the cache of a datacenter is not current, and why a read of it fails. Clients learn only that the datacenter is
+//! unreachable; the debug log has these reasons.
+
+use tribune_core::CallError;
+use tribune_rpc::forward::error::ForwardError;
+
+/// Maximum length of a remembered error. Another datacenter chooses the text, and each read may log it.
+const ERROR_CHARS_MAX: usize = 256;
+
+/// The reason why the feed does not confirm the cache.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(super) enum FeedLoss {
+    #[error("the cache was loaded from disk and its source has not responded since")]
+    Restored,
+    #[error("the last call to the feed failed: {0}")]
+    CallFailed(String),
+    #[error("the responding server is behind the cache")]
+    SourceBehind,
+    #[error("the source has no leader")]
+    SourceLeaderless,
+    #[error("the source sent invalid data")]
+    InvalidData,
+    #[error("the cache differs from its source and is starting over")]
+    Diverged,
+    #[error("ACL replication has not caught up with the source")]
+    AclsBehind,
+}
+
+/// The reason why the cache cannot answer a read.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum MirrorReadError {
+    #[error("the datacenter is unknown")]
+    UnknownDatacenter,
+    #[error("there is no route to the datacenter, and the data is not cached or older than max_stale")]
+    NoRoute,
+    #[error("the source did not deliver in time, and the data is not cached or older than max_stale")]
+    NoResponse,
+    #[error("changes are held back, and the data is not cached or older than max_stale")]
+    HeldBack,
+    #[error("the name is not in the cache, and stale data does not prove that it is absent")]
+    UnconfirmedAbsence,
+    #[error("the caller's token could not be resolved: {0}")]
+    Token(CallError),
+}
+
+impl FeedLoss {
+    pub(super) fn of_call(error: &ForwardError) -> Self {
+        Self::CallFailed(error.to_string().chars().take(ERROR_CHARS_MAX).collect())
+    }
+}
+
+impl From<MirrorReadError> for CallError {
+    fn from(error: MirrorReadError) -> Self {
+        match error {
+            MirrorReadError::Token(error) => error,
+            MirrorReadError::UnknownDatacenter => ForwardError::UnknownDatacenter.into(),
+            MirrorReadError::NoRoute
+            | MirrorReadError::NoResponse
+            | MirrorReadError::HeldBack
+            | MirrorReadError::UnconfirmedAbsence => ForwardError::Unreachable.into(),
+        }
+    }
+}
