@@ -24,10 +24,10 @@ use tracing::{info, warn};
 use tribune_api::clients::DNS_PROGRAM;
 use tribune_api::query_parameters::is_likely_blocking;
 use tribune_dns::{DnsServer, DnsSockets, DnsSources, LiveDnsConfig};
-use tribune_federation::RpcService;
 use tribune_gossip::GossipTasks;
 use tribune_http::UserEvents as _;
 use tribune_net::{Acceptor, ConnectionLimiter, Listener};
+use tribune_rpc_server::RpcService;
 
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::acl::token_authority::TokenAuthorities;
@@ -355,7 +355,7 @@ impl Daemon {
         wan: Option<tokio::net::TcpListener>,
     ) -> anyhow::Result<()> {
         let RunningRole::Server(server, federation) = self.node.parts.role.clone() else { return Ok(()) };
-        let forwarder = federation.as_ref().map(|federation| federation.forwarder.clone());
+        let wan_transport = federation.as_ref().map(|federation| federation.forwarder.datacenter_transport());
         let authorizer = self.node.parts.authorizer.clone();
         let catalog = Arc::new(server.replica.clone());
         if authorizer.default_policy().is_some() {
@@ -372,12 +372,10 @@ impl Daemon {
             });
         }
 
-        let rpc_service = RpcService::new(authorizer, settings.datacenter.clone(), catalog, forwarder)
+        let rpc_service = RpcService::new(authorizer, settings.datacenter.clone(), catalog, wan_transport)
             .with_discovery(Arc::new(server.replica.discovery()))
             .with_resolver(self.node.server_resolver())
-            .with_primary(settings.primary_datacenter.clone())
-            .with_client_observer(server.client_observer())
-            .with_admission_writer(Arc::new(ReplicaAdmissionWriter(server.replica.clone())));
+            .with_client_observer(server.client_observer());
         if let Some(federation) = &federation {
             federation.spawn_tasks(server.replica.clone(), &mut self.tasks, &self.stop_leading);
             if rpc_service.has_access_control() {
@@ -412,7 +410,8 @@ impl Daemon {
             server.serve_rpc(listener, security, context.clone(), services, &mut self.tasks, stop.clone())?;
         }
         if let (Some(listener), Some(federation)) = (wan, federation) {
-            federation.serve_datacenters(listener, enrollment, context, &mut self.tasks, stop)?;
+            let admissions = Arc::new(ReplicaAdmissionWriter(server.replica.clone()));
+            federation.serve_datacenters(listener, enrollment, admissions, context, &mut self.tasks, stop)?;
         }
 
         let record = self.node.record.clone();

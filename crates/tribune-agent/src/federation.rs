@@ -23,7 +23,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use tribune_core::{Catalog, DatacenterName};
 use tribune_federation::{
-    CatalogMirror, Forwarder, LinkTransports, Links, LinksConfig, MirrorConfig, MirrorStore, WanAddressFilter,
+    AdmissionWriter, CatalogMirror, Forwarder, Gateway, LinkTransports, Links, LinksConfig, MirrorConfig, MirrorStore,
+    WanAddressFilter,
 };
 use tribune_gossip::{AllowedNetworks, GossipPool};
 use tribune_net::{Acceptor, ClientAuth, NodeClient, TlsCredentials, TwoWayTransport};
@@ -194,6 +195,7 @@ impl Federation {
         &self,
         listener: TcpListener,
         enrollment: Arc<EnrollmentService>,
+        admissions: Arc<dyn AdmissionWriter>,
         context: NodeListenerContext<'_>,
         tasks: &mut TaskSet,
         stop: CancellationToken,
@@ -205,7 +207,12 @@ impl Federation {
         // Peers must present a server certificate of their datacenter, except to redeem an invitation.
         let acceptor =
             acceptor.with_reverse(self.transport.clone()).with_tls(self.tls.clone(), ClientAuth::Server(None))?;
-        let wan_service = wan_service::wan_router(frontend, rpc_service, enrollment, self);
+        let drain = frontend.drain.clone();
+        let api = frontend.for_datacenters().into_router();
+        let gateway = Gateway::new(self.own_datacenter.clone(), api, rpc_service, self.forwarder.clone())
+            .with_primary(settings.primary_datacenter.clone())
+            .with_admission_writer(admissions);
+        let wan_service = wan_service::wan_router(gateway, drain, enrollment, self.request_runtime.clone());
         let links = self.links.clone();
         let client = self.client.clone();
         let tunnels = ReverseTunnels { links, client, tls: self.tls.clone(), wan_service: wan_service.clone() };

@@ -40,13 +40,14 @@ use tribune_core::Authorizer;
 use tribune_core::acl::TokenSecret;
 use tribune_core::lookup::Resolver;
 use tribune_dns::LiveDnsConfig;
-use tribune_federation::{DcLayer, ServerResolver};
+use tribune_federation::{ConsulExit, DcLayer};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_http::{
     AgentApiConfig, AgentOperations, DatacenterApiConfig, ForwardedRequestMetrics, HttpService, OperationError,
     ReceivedEvents, ServerOperations as _,
 };
 use tribune_local::LocalAgent;
+use tribune_rpc_server::ServerResolver;
 
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::acl::token_authority::TokenAuthorities;
@@ -203,7 +204,7 @@ impl RunningNode {
             resolver = resolver.with_mirror(federation.mirror.clone());
         }
         match self.parts.takeover.datacenters.clone() {
-            Some(on_consul) => resolver.with_foreign(on_consul),
+            Some(on_consul) => resolver.with_foreign(Arc::new(ConsulExit::new(self.parts.role.catalog(), on_consul))),
             None => resolver,
         }
     }

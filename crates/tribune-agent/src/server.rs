@@ -21,11 +21,12 @@ use tracing::{info, warn};
 use tribune_auth::CatalogAuthorizer;
 use tribune_core::state::AccessScope;
 use tribune_core::{Authorizer, DatacenterName, NoAccessControl};
-use tribune_federation::{ServiceClientObserver, SiblingServers};
+use tribune_federation::SiblingServers;
 use tribune_gossip::{CLUSTER_TAG, GossipPool, MemberStatus};
 use tribune_http::ServiceClients;
 use tribune_net::{Acceptor, DiscoveredEndpoint, NodeClient, NodeEndpoint};
 use tribune_raft::{ClusterAdminError, LogRecoveryStage, Replica, ReplicaStorage, ServerInfo};
+use tribune_rpc_server::ServiceClientObserver;
 
 use crate::config::settings::{BootstrapMode, NodeRole, Settings};
 use crate::data_dir::RAFT_DIR;

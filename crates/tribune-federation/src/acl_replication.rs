@@ -15,18 +15,21 @@ use serde::{Deserialize, Serialize};
 use tribune_core::acl::{AclChange, GLOBAL_MANAGEMENT};
 use tribune_core::federation::{AclVersion, ClusterId};
 use tribune_core::state::AclTable;
-use tribune_core::{Authority, CallError, DatacenterName, Index, ReadConsistency, State, Timestamp, Topic};
+use tribune_core::{
+    Authority, Authorizer, CallError, Catalog, DatacenterName, Index, ReadConsistency, State, Timestamp, Topic,
+};
 use tribune_rpc::NodeCall;
 use tribune_rpc::calls::{CallErrorMessage, CallRequest, WAIT_MAX, call_server, decode_message};
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::request::ForwardedRequest;
 use tribune_rpc::forward::response_body::RemoteBody;
+use tribune_rpc_server::result_response;
 
 use self::acl_digests::{AclBucket, AclDigests};
+use self::acl_stamp::{AclStamp, AclStampCache};
 pub use self::admission::AdmissionWriter;
 use self::admission::forbidden;
 use crate::forwarder::Forwarder;
-use crate::service::{RpcService, result_response};
 
 /// Encoded size after which no further bucket is added to a response. The caller requests the rest immediately.
 const OBJECT_BYTES_MAX: usize = 4 << 20;
@@ -104,7 +107,47 @@ impl Forwarder {
     }
 }
 
-impl RpcService {
+/// What a server tells other datacenters about its ACLs: the objects, their version and their stamp.
+pub(crate) struct AclSource {
+    own: DatacenterName,
+    /// The primary datacenter, until a promotion overrides it.
+    pub(crate) configured_primary: DatacenterName,
+    /// Records the admission of datacenters that present a replication token.
+    pub(crate) admission_writer: Option<Arc<dyn AdmissionWriter>>,
+    authorizer: Arc<dyn Authorizer>,
+    catalog: Arc<dyn Catalog>,
+    acl_stamps: AclStampCache,
+}
+
+impl AclSource {
+    /// Creates the source of a datacenter that is its own primary.
+    pub(crate) fn new(own: DatacenterName, authorizer: Arc<dyn Authorizer>, catalog: Arc<dyn Catalog>) -> Self {
+        let configured_primary = own.clone();
+        Self {
+            own,
+            configured_primary,
+            admission_writer: None,
+            authorizer,
+            catalog,
+            acl_stamps: AclStampCache::default(),
+        }
+    }
+
+    fn has_access_control(&self) -> bool {
+        self.authorizer.default_policy().is_some()
+    }
+
+    /// Returns the stamp of the current ACLs, or `None` if they are disabled or have not been replicated yet.
+    pub(crate) async fn acl_stamp(&self) -> Result<Option<AclStamp>, ForwardError> {
+        let log = self.catalog.cached(&Topic::Acl, &Authority::Unrestricted).ok_or(ForwardError::Unreachable)?;
+        let version = match *log.federation().primary(&self.configured_primary) == self.own {
+            true => Some(log.acl_version_as_primary(&self.own)),
+            false => log.federation().acl_version().cloned(),
+        };
+        let Some(version) = version.filter(|_| self.has_access_control()) else { return Ok(None) };
+        self.acl_stamps.stamp(log, version).await.map(Some).ok_or(ForwardError::Unreachable)
+    }
+
     /// Serves a server of another datacenter, if that datacenter is admitted or presents a replication token.
     pub(crate) async fn handle_acl_copy(
         &self,

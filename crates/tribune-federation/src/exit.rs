@@ -33,9 +33,10 @@ use tribune_rpc::forward::request::{
 };
 use tribune_rpc::{ForwardError, NodeCall};
 
-use crate::gateway::restriction::RESTRICTED_HEADER;
+use crate::remote_caller::RESTRICTED_HEADER;
 use crate::topology::{WanRoute, WanTopology};
-pub use consul::forward_to_consul;
+pub use consul::{ConsulExit, forward_to_consul};
+pub use link_channel::{InboundTunnels, LinkTransports};
 pub(crate) use link_channel::{LinkChannel, LinkChannels};
 
 /// These routes need no token, so none is sent.

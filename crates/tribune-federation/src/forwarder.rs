@@ -139,8 +139,8 @@ impl Forwarder {
         &self.transport.catalog
     }
 
-    /// Returns the underlying uncached transport.
-    pub(crate) fn datacenter_transport(&self) -> Arc<dyn DatacenterTransport> {
+    /// Returns the underlying uncached transport, over which a server passes on the calls of its agents.
+    pub fn datacenter_transport(&self) -> Arc<dyn DatacenterTransport> {
         self.transport.clone()
     }
 

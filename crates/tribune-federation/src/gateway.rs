@@ -9,7 +9,7 @@
 //! served through `restriction`.
 
 mod request_limits;
-pub(crate) mod restriction;
+mod restriction;
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use tribune_core::fair_share::ShareHolder;
 use tribune_core::federation::DatacenterTrust;
 use tribune_core::{Authority, AuthorizeError, DatacenterName, Topic};
 use tribune_net::{ClientAddress, PeerIdentity, PeerRole, mark_leaderless};
-use tribune_rpc::calls::leaderless_error;
+use tribune_rpc::calls::{CallRequest, decode_message, leaderless_error};
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::origin_header::accept_reported_origin;
 use tribune_rpc::forward::request::{
@@ -34,11 +34,14 @@ use tribune_rpc::forward::request::{
 };
 use tribune_rpc::forward::target::RequestTarget;
 use tribune_rpc::{NodeCall, NodeCaller};
+use tribune_rpc_server::{RpcService, call_kind, relay_refusal, result_response};
 
+use crate::acl_replication::{AclSource, AdmissionWriter};
+use crate::feed::{FeedRequest, FeedSource};
 use crate::forwarder::Forwarder;
 use crate::gateway::request_limits::GatewayLimits;
-use crate::gateway::restriction::{ExportFilter, RESTRICTED_HEADER, RemoteCaller, RestrictedAccess};
-use crate::service::{RpcService, call_kind, relay_refusal, result_response};
+use crate::gateway::restriction::{ExportFilter, RestrictedAccess};
+use crate::remote_caller::{RESTRICTED_HEADER, RemoteCaller};
 
 /// Prefix of agent-local endpoints.
 const AGENT_PREFIX: &str = "/v1/agent/";
@@ -49,6 +52,7 @@ pub struct Gateway {
     own: DatacenterName,
     forwarder: Forwarder,
     rpc: RpcService,
+    acls: AclSource,
     limits: GatewayLimits,
     exports: ExportFilter,
 }
@@ -61,12 +65,33 @@ struct PeerClaims {
 }
 
 impl Gateway {
-    /// Builds the gateway router of datacenter `own`. `api` serves `/v1/…` locally, `rpc` serves node calls, and
+    /// Creates the gateway of datacenter `own`. `api` serves `/v1/…` locally, `rpc` serves node calls, and
     /// `forwarder` relays requests for other datacenters.
-    pub fn router(own: DatacenterName, api: Router, rpc: RpcService, forwarder: Forwarder) -> Router {
+    pub fn new(own: DatacenterName, api: Router, rpc: RpcService, forwarder: Forwarder) -> Self {
+        let acls = AclSource::new(own.clone(), rpc.authorizer().clone(), rpc.catalog().clone());
         let exports = ExportFilter::new(forwarder.catalog().clone());
-        let gateway = Self { api, own, forwarder, rpc, limits: GatewayLimits::default(), exports };
-        Router::new().fallback(handle_request).with_state(Arc::new(gateway))
+        Self { api, own, forwarder, rpc, acls, limits: GatewayLimits::default(), exports }
+    }
+
+    /// Sets the configured primary datacenter. The gateway rejects replication requests while the local datacenter is
+    /// not the primary.
+    #[must_use]
+    pub fn with_primary(mut self, primary: DatacenterName) -> Self {
+        self.acls.configured_primary = primary;
+        self
+    }
+
+    /// Records the admission of datacenters that present a replication token, so that the other datacenters trust them
+    /// too.
+    #[must_use]
+    pub fn with_admission_writer(mut self, writer: Arc<dyn AdmissionWriter>) -> Self {
+        self.acls.admission_writer = Some(writer);
+        self
+    }
+
+    /// Returns the router that serves all paths.
+    pub fn into_router(self) -> Router {
+        Router::new().fallback(handle_request).with_state(Arc::new(self))
     }
 
     /// Checks the peer's certificate and dispatches its request.
@@ -221,7 +246,7 @@ impl Gateway {
     /// Returns whose share of its datacenter's budget a request takes. An unknown or default token counts as none.
     fn holder(&self, headers: &HeaderMap, client: Option<ClientAddress>) -> ShareHolder {
         let address = client.map_or(Ipv4Addr::UNSPECIFIED.into(), |client| client.0);
-        match self.rpc.authorizer.cached(&request::read_token(headers)) {
+        match self.rpc.authorizer().cached(&request::read_token(headers)) {
             Some(authority) if !headers.contains_key(DEFAULT_TOKEN_HEADER) => ShareHolder::new(address, &authority),
             _ => ShareHolder::anonymous(address),
         }
@@ -230,7 +255,7 @@ impl Gateway {
     /// Checks the permission to restore a snapshot, before the archive is buffered.
     async fn authorize_restore(&self, headers: &HeaderMap) -> Result<(), ForwardError> {
         let authority =
-            self.rpc.authorizer.authorize(&request::read_token(headers)).await.map_err(|error| match error {
+            self.rpc.authorizer().authorize(&request::read_token(headers)).await.map_err(|error| match error {
                 AuthorizeError::UnknownToken => ForwardError::UnknownToken(error.to_string()),
                 AuthorizeError::Call(_) => ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
             })?;
@@ -274,7 +299,7 @@ impl Gateway {
             refusal = permit.evicted(&payer) => return Err(refusal),
         };
         if let Some(call) = call {
-            forwarded.kind = call_kind(call, &forwarded.body);
+            forwarded.kind = wan_call_kind(call, &forwarded.body);
         }
         if !is_internal && let Some(bytes) = forwarded.blocking_bytes() {
             permit = self.limits.acquire_blocking(&payer, holder, bytes)?;
@@ -388,7 +413,7 @@ impl Gateway {
         client: Option<ClientAddress>,
     ) -> Result<Response, ForwardError> {
         if let Some(call) = forwarded.target.node_call() {
-            return Ok(Box::pin(self.rpc.handle_datacenter(call, &forwarded, caller, client)).await?.into_response());
+            return Box::pin(self.serve_call(call, &forwarded, caller, client)).await;
         }
         // The query keeps `dc`, which names this datacenter: a redirect must lead here again.
         let mut request = forwarded.to_request()?.map(Body::from);
@@ -399,6 +424,26 @@ impl Gateway {
         }
         let Ok(response) = self.api.clone().oneshot(request).await;
         Ok(response)
+    }
+
+    /// Serves the calls that only datacenters make, and leaves the others to the service that agents call too.
+    async fn serve_call(
+        &self,
+        call: NodeCall,
+        forwarded: &ForwardedRequest,
+        caller: &RemoteCaller,
+        client: Option<ClientAddress>,
+    ) -> Result<Response, ForwardError> {
+        let response = match call {
+            NodeCall::AclCopy => self.acls.handle_acl_copy(forwarded, &caller.via).await?,
+            NodeCall::AclVersion => self.acls.handle_acl_version().await?,
+            NodeCall::Feed => {
+                let feed = FeedSource { rpc: &self.rpc, acls: &self.acls, topology: &**self.forwarder.topology() };
+                feed.handle_feed(&forwarded.body, caller, client).await?
+            }
+            call => self.rpc.handle_datacenter(call, forwarded).await?,
+        };
+        Ok(response.into_response())
     }
 }
 
@@ -430,6 +475,14 @@ async fn handle_request(State(gateway): State<Arc<Gateway>>, request: Request) -
         response.headers_mut().insert(FROM_HEADER, own);
     }
     response
+}
+
+/// Returns the kind of a call from another datacenter, including its maximum wait.
+fn wan_call_kind(call: NodeCall, body: &[u8]) -> RequestKind {
+    match call {
+        NodeCall::Feed => call.kind(decode_message::<FeedRequest>(body).ok().and_then(|request| request.wait())),
+        _ => call_kind(call, body),
+    }
 }
 
 /// Returns the error for a request that exceeds a limit after it may have been processed.

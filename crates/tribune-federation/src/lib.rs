@@ -1,9 +1,9 @@
-//! WAN federation: sends requests to other datacenters, and serves the calls of other datacenters and client agents.
+//! WAN federation: sends requests to other datacenters, and serves theirs.
 //!
 //! [`DcLayer`] wraps a node's HTTP service and routes `?dc`; the handlers behind it know only the local datacenter.
-//! Requests for other datacenters go through a [`Forwarder`] and arrive at a [`Gateway`]. [`RpcService`] serves the
-//! calls that `tribune-rpc` defines. Transport and discovery are traits from `tribune-net`, so this crate opens no
-//! sockets.
+//! Requests for other datacenters go through a [`Forwarder`] and arrive at a [`Gateway`]. [`Links`] finds the routes,
+//! and [`CatalogMirror`] caches remote services. Transport and discovery are traits from `tribune-net`, so this crate
+//! opens no sockets. Calls within a datacenter are served by `tribune-rpc-server`.
 //!
 //! ```text
 //!  DcLayer ─▶ Forwarder ─▶ ResponseFetcher ─ not cached ─▶ FederationTransport ─▶ WanExit
@@ -19,22 +19,20 @@
 mod acl_replication;
 mod dc_layer;
 mod exit;
+mod feed;
 mod forwarder;
 mod gateway;
 mod links;
 mod mirror;
-mod resolver;
-mod service;
+mod remote_caller;
 mod topology;
 
 pub use acl_replication::acl_digests::AclDigests;
 pub use acl_replication::{AclCopyRequest, AclUpdate, AdmissionWriter};
 pub use dc_layer::DcLayer;
-pub use exit::forward_to_consul;
+pub use exit::{ConsulExit, InboundTunnels, LinkTransports, forward_to_consul};
 pub use forwarder::Forwarder;
 pub use gateway::Gateway;
-pub use links::{FederationLog, InboundTunnels, LinkTransports, Links, LinksConfig, WanAddressFilter, WanJoinError};
+pub use links::{FederationLog, Links, LinksConfig, WanAddressFilter, WanJoinError};
 pub use mirror::{CatalogMirror, MirrorConfig, MirrorStore, SiblingServers};
-pub use resolver::ServerResolver;
-pub use service::{RpcService, ServiceClientObserver};
 pub use topology::{FeedHeartbeat, WanRoute, WanTopology};

@@ -41,9 +41,9 @@ use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tribune_core::federation::{ClusterId, DatacenterEntry, DatacenterTrust, LinkState, Restrictions, WanServer};
 use tribune_core::{Authority, CallError, Catalog, DatacenterName, State, Topic};
-use tribune_net::{DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint, NodeTransport, TwoWayTransport};
+use tribune_net::{DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint};
 
-use crate::exit::LinkChannels;
+use crate::exit::{LinkChannels, LinkTransports};
 use crate::topology::{WanRoute, WanTopology};
 pub use dialer::WanJoinError;
 pub use recorder::FederationLog;
@@ -80,27 +80,6 @@ pub struct LinksConfig {
 pub trait WanAddressFilter: Debug + Send + Sync + 'static {
     /// Returns the reason an address is not allowed, or `None` if it is.
     fn rejection(&self, address: IpAddr) -> Option<String>;
-}
-
-/// The connections of a server to other datacenters.
-#[derive(Clone)]
-pub struct LinkTransports {
-    /// Prefers a reverse tunnel, and otherwise connects directly. Shared with forwarded requests.
-    pub requests: Arc<dyn NodeTransport>,
-    /// Always connects directly.
-    pub direct: Arc<dyn NodeTransport>,
-    /// Accepts a server of any datacenter. Used only to learn the datacenter at a join address.
-    pub unverified: Arc<dyn NodeTransport>,
-    /// The reverse tunnels that `requests` uses.
-    pub tunnels: Arc<dyn InboundTunnels>,
-}
-
-/// The reverse tunnels that other datacenters have opened to this server.
-pub trait InboundTunnels: Send + Sync + 'static {
-    /// Returns whether the datacenter has an open tunnel.
-    fn is_open(&self, datacenter: &DatacenterName) -> bool;
-    /// Closes the datacenter's tunnels after their requests have finished.
-    fn close(&self, datacenter: &DatacenterName);
 }
 
 /// A server's directory of datacenters and its links to them. Clones are cheap and share state.
@@ -392,16 +371,6 @@ impl WanTopology for Links {
         request: &'a [u8],
     ) -> BoxFuture<'a, Result<Bytes, ForwardError>> {
         Box::pin(async move { self.respond(from, request).await })
-    }
-}
-
-impl InboundTunnels for TwoWayTransport {
-    fn is_open(&self, datacenter: &DatacenterName) -> bool {
-        self.has_tunnel(datacenter)
-    }
-
-    fn close(&self, datacenter: &DatacenterName) {
-        self.close_tunnels(datacenter);
     }
 }
 

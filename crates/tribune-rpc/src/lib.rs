@@ -1,4 +1,4 @@
-//! Calls between nodes: the call table, the messages and the calling side. `tribune-federation` serves them.
+//! Calls between nodes: the call table, the messages and the calling side. `tribune-rpc-server` serves them.
 //!
 //! A client agent reaches its servers through an [`Uplink`]. It shares the fetcher and cache in [`forward`] with
 //! requests to other datacenters. [`calls`] defines the calls outside the HTTP API. Transport and discovery are traits

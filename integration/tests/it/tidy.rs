@@ -10,7 +10,7 @@ use tribune_integration::Scenario;
 use crate::{crate_directories, repository};
 
 /// The workspace crates that each crate may depend on. Unlisted crates may depend on none.
-const EDGES: [(&str, &[&str]); 20] = [
+const EDGES: [(&str, &[&str]); 21] = [
     ("api", &["core"]),
     ("net", &["core", "trust-store"]),
     ("auth", &["core", "trust-store"]),
@@ -24,7 +24,8 @@ const EDGES: [(&str, &[&str]); 20] = [
     ("xds", &["core", "net"]),
     ("auto-join", &["auth", "trust-store"]),
     ("rpc", &["core", "api", "net"]),
-    ("federation", &["core", "api", "net", "rpc"]),
+    ("rpc-server", &["core", "net", "rpc"]),
+    ("federation", &["core", "api", "net", "rpc", "rpc-server"]),
     ("client", &["core", "api", "trust-store"]),
     ("ui", &["api"]),
     ("takeover", &["core", "api", "net", "raft", "rpc", "local", "client"]),
@@ -43,6 +44,7 @@ const EDGES: [(&str, &[&str]); 20] = [
             "dns",
             "nacos",
             "rpc",
+            "rpc-server",
             "federation",
             "client",
             "ui",
@@ -81,6 +83,19 @@ const AGENT_MODULES: [&str; 25] = [
     "node",
     "daemon",
     "banner",
+];
+/// The top-level modules of `tribune-federation`. Each may use only those before it.
+const FEDERATION_MODULES: [&str; 10] = [
+    "topology",
+    "remote_caller",
+    "exit",
+    "forwarder",
+    "acl_replication",
+    "feed",
+    "links",
+    "mirror",
+    "gateway",
+    "dc_layer",
 ];
 /// Module names that do not describe their contents.
 const VAGUE_MODULE_NAMES: [&str; 9] =
@@ -220,12 +235,23 @@ fn shared_mechanisms_are_not_reimplemented() {
 
 #[test]
 fn agent_modules_use_only_lower_modules() {
-    let dir = repository().join("crates/tribune-agent/src");
+    check_module_order("tribune-agent", &AGENT_MODULES);
+}
+
+#[test]
+fn federation_modules_use_only_lower_modules() {
+    check_module_order("tribune-federation", &FEDERATION_MODULES);
+}
+
+/// Checks that each top-level module of a crate uses only those before it in `modules`, which rules out cycles.
+fn check_module_order(package: &str, modules: &[&str]) {
+    let dir = repository().join("crates").join(package).join("src");
+    assert!(dir.is_dir(), "{package} has moved");
     for file in sources().iter().filter(|file| file.starts_with(&dir) && !file.ends_with("lib.rs")) {
         let path = file.strip_prefix(&dir).unwrap().to_str().unwrap();
         let module = first_identifier(path);
-        let position = AGENT_MODULES.iter().position(|name| *name == module);
-        let position = position.unwrap_or_else(|| panic!("add {module} to AGENT_MODULES"));
+        let position = modules.iter().position(|name| *name == module);
+        let position = position.unwrap_or_else(|| panic!("add {module} to the list of the modules of {package}"));
 
         let text = fs::read_to_string(file).unwrap();
         let relative_root = format!("\nuse {}", "super::".repeat(path.split('/').count()));
@@ -236,7 +262,7 @@ fn agent_modules_use_only_lower_modules() {
             let group = rest.strip_prefix('{').and_then(|rest| rest.split('}').next());
             let names = group.unwrap_or(first_identifier(rest)).split(',').map(first_identifier);
             for used in names.filter(|name| !name.is_empty()) {
-                assert!(AGENT_MODULES[..=position].contains(&used), "{path} must not use crate::{used}");
+                assert!(modules[..=position].contains(&used), "{path} must not use crate::{used}");
             }
         }
     }

@@ -12,12 +12,10 @@ use http::StatusCode;
 use tokio::runtime::Handle;
 use tower::ServiceExt;
 use tribune_core::check::PROBE_HEADER;
-use tribune_federation::{Gateway, RpcService};
+use tribune_federation::Gateway;
 use tribune_net::PeerIdentity;
 use tribune_rpc::NodeCall;
 
-use super::Federation;
-use crate::listeners::http_frontend::HttpFrontend;
 use crate::listeners::request_drain::RequestDrain;
 use crate::runtimes::run_on;
 use crate::server::enrollment_service::{EnrollmentPort, EnrollmentService};
@@ -33,19 +31,12 @@ struct WanService {
 
 /// Builds the WAN port's router.
 pub(crate) fn wan_router(
-    frontend: HttpFrontend,
-    rpc_service: RpcService,
+    gateway: Gateway,
+    drain: RequestDrain,
     enrollment: Arc<EnrollmentService>,
-    federation: &Federation,
+    request_runtime: Handle,
 ) -> Router {
-    let own = federation.own_datacenter.clone();
-    let forwarder = federation.forwarder.clone();
-    let service = WanService {
-        drain: frontend.drain.clone(),
-        gateway: Gateway::router(own, frontend.for_datacenters().into_router(), rpc_service, forwarder),
-        enrollment,
-        request_runtime: federation.request_runtime.clone(),
-    };
+    let service = WanService { drain, gateway: gateway.into_router(), enrollment, request_runtime };
     Router::new().fallback(handle_on_request_runtime).layer(from_fn(refuse_health_checks)).with_state(service)
 }
 

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use tribune_federation::RpcService;
 use tribune_nacos::NacosServer;
+use tribune_rpc_server::RpcService;
 use tribune_takeover::TakeoverCoordinator;
 
 use super::http_frontend::HttpFrontend;

@@ -131,6 +131,7 @@ pub(super) fn module_name(target: &str) -> &str {
         ("tribune_local::sync", "agent.anti_entropy"),
         ("tribune_local", "agent"),
         ("tribune_rpc", "agent.server.wan"),
+        ("tribune_rpc_server", "agent.server.rpc"),
         ("tribune_federation", "agent.server.wan"),
         ("tribune_gossip", "agent.gossip"),
         ("tribune_net", "agent.net"),

@@ -21,13 +21,13 @@ use tokio::runtime::Handle;
 use tower::ServiceExt;
 use tribune_core::DatacenterName;
 use tribune_core::check::PROBE_HEADER;
-use tribune_federation::RpcService;
 use tribune_gossip::GossipPool;
 use tribune_http::is_addressed_by_ip;
 use tribune_nacos::{ForwardOutcome, ForwardedChange, NacosServer};
 use tribune_net::{ClearText, ClientAddress, PeerIdentity, PeerRole, collect_body};
 use tribune_raft::{BODY_BYTES_MAX, RaftMethod, Replica};
 use tribune_rpc::{NodeCall, NodeCaller, accept_reported_origin, is_api_path};
+use tribune_rpc_server::RpcService;
 use tribune_takeover::{TakeoverCoordinator, TakeoverRequest};
 
 use super::bootstrap::{BootstrapVoteRequest, BootstrapVoter};

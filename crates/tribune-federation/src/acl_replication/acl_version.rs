@@ -14,10 +14,11 @@ use tribune_rpc::NodeCall;
 use tribune_rpc::calls::{CallRequest, call_server};
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::response_body::RemoteBody;
+use tribune_rpc_server::encoded_response;
 
+use super::AclSource;
 use crate::acl_replication::acl_digests::AclDigests;
 use crate::forwarder::Forwarder;
-use crate::service::{RpcService, encoded_response};
 
 /// Maximum wait for the responder's leader. Without one, it reports the state that it has.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -62,7 +63,7 @@ impl AclFingerprint {
     }
 }
 
-impl RpcService {
+impl AclSource {
     /// Responds with the fingerprint, or with `None` if this server has no state.
     pub(crate) async fn handle_acl_version(&self) -> Result<Response<RemoteBody>, ForwardError> {
         let everything = Authority::Unrestricted;

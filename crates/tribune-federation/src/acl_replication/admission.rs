@@ -3,8 +3,6 @@
 //! A certificate only proves a datacenter's name. Permission comes from the primary, which admits a datacenter by that
 //! name or because it presents a replication token.
 
-use std::sync::Arc;
-
 use futures::future::BoxFuture;
 use http::StatusCode;
 use tribune_core::acl::{Access, AclChange, DatacenterAdmission, Resource};
@@ -13,7 +11,7 @@ use tribune_core::{Authority, AuthorizeError, CallError, DatacenterName, State};
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::request::ForwardedRequest;
 
-use crate::service::RpcService;
+use super::AclSource;
 
 /// Writes admissions to the log of the primary datacenter.
 pub trait AdmissionWriter: Send + Sync {
@@ -21,14 +19,7 @@ pub trait AdmissionWriter: Send + Sync {
     fn write_admission(&self, change: AclChange) -> BoxFuture<'_, Result<(), CallError>>;
 }
 
-impl RpcService {
-    /// Records the admission of datacenters that present a replication token, so that the other datacenters trust them
-    /// too.
-    #[must_use]
-    pub fn with_admission_writer(self, writer: Arc<dyn AdmissionWriter>) -> Self {
-        Self { admission_writer: Some(writer), ..self }
-    }
-
+impl AclSource {
     /// Returns the admission under which `from` may replicate ACLs. The outer error is a rejection; the inner one is
     /// transient.
     pub(crate) async fn authorize_replication(

@@ -8,11 +8,40 @@ use bytes::Bytes;
 use http::Response;
 use tokio::time::Instant;
 use tribune_core::{CallError, DatacenterName};
-use tribune_net::{NodeEndpoint, NodeTransport, RemoteBody, RequestKind, wait_for_silence};
+use tribune_net::{NodeEndpoint, NodeTransport, RemoteBody, RequestKind, TwoWayTransport, wait_for_silence};
 use tribune_rpc::NodeCall;
 use tribune_rpc::forward::request::{ForwardedRequest, ping_request};
 
-use crate::links::{InboundTunnels, LinkTransports};
+/// The connections of a server to other datacenters.
+#[derive(Clone)]
+pub struct LinkTransports {
+    /// Prefers a reverse tunnel, and otherwise connects directly. Shared with forwarded requests.
+    pub requests: Arc<dyn NodeTransport>,
+    /// Always connects directly.
+    pub direct: Arc<dyn NodeTransport>,
+    /// Accepts a server of any datacenter. Used only to learn the datacenter at a join address.
+    pub unverified: Arc<dyn NodeTransport>,
+    /// The reverse tunnels that `requests` uses.
+    pub tunnels: Arc<dyn InboundTunnels>,
+}
+
+/// The reverse tunnels that other datacenters have opened to this server.
+pub trait InboundTunnels: Send + Sync + 'static {
+    /// Returns whether the datacenter has an open tunnel.
+    fn is_open(&self, datacenter: &DatacenterName) -> bool;
+    /// Closes the datacenter's tunnels after their requests have finished.
+    fn close(&self, datacenter: &DatacenterName);
+}
+
+impl InboundTunnels for TwoWayTransport {
+    fn is_open(&self, datacenter: &DatacenterName) -> bool {
+        self.has_tunnel(datacenter)
+    }
+
+    fn close(&self, datacenter: &DatacenterName) {
+        self.close_tunnels(datacenter);
+    }
+}
 
 /// The [`LinkTransports`] of a server, each confined to a [`LinkChannel`].
 pub(crate) struct LinkChannels {

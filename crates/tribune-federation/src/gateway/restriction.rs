@@ -16,7 +16,6 @@ use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_api::query_parameters::PercentEncoded;
 use tribune_api::{Layout, headers, json};
 use tribune_core::config_entry::ExportedServices;
-use tribune_core::federation::DatacenterTrust;
 use tribune_core::state::{SliceCursor, SnapshotRecord};
 use tribune_core::{Authority, Catalog, DatacenterName, FoldedName, Index, State, Topic};
 use tribune_rpc::NodeCall;
@@ -27,10 +26,6 @@ use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::request::{ForwardedRequest, RequestKind, TOKEN_HEADER, VIA_HEADER};
 use tribune_rpc::forward::target::{ApiPath, RequestTarget};
 
-use crate::topology::WanTopology;
-
-/// Set by a relay that restricts the origin of a request.
-pub(crate) const RESTRICTED_HEADER: HeaderName = HeaderName::from_static("x-tribune-restricted");
 /// The routes that read the one service whose name follows.
 const SERVICE_ROUTES: [&str; 3] = ["/v1/health/service/", "/v1/health/checks/", "/v1/catalog/service/"];
 /// The route that lists all services.
@@ -39,37 +34,6 @@ const SERVICE_LIST_PATH: &str = "/v1/catalog/services";
 const ATTEMPTS_MAX: usize = 4;
 /// Time after which the wait for a change of the exports is renewed.
 const EXPORTS_WAIT: Duration = Duration::from_secs(300);
-
-/// The datacenter on whose behalf a request arrives.
-pub(crate) struct RemoteCaller {
-    /// The datacenters that the request has passed, origin first. Never empty; the last is verified by its certificate.
-    pub(crate) via: Vec<DatacenterName>,
-    topology: Arc<dyn WanTopology>,
-}
-
-impl RemoteCaller {
-    /// Parses a via path. Fails if it is empty or has an invalid name.
-    pub(crate) fn new(via: &[String], topology: Arc<dyn WanTopology>) -> Result<Self, ForwardError> {
-        let via: Option<Vec<_>> = via.iter().map(|name| DatacenterName::new(name.as_str()).ok()).collect();
-        let invalid = || ForwardError::refused(StatusCode::FORBIDDEN, "the request names an invalid source datacenter");
-        Ok(Self { via: via.filter(|via| !via.is_empty()).ok_or_else(invalid)?, topology })
-    }
-
-    /// Returns the datacenter that made the request.
-    pub(crate) fn origin(&self) -> &DatacenterName {
-        &self.via[0]
-    }
-
-    /// Returns the current trust in the least trusted datacenter that the request has passed.
-    pub(crate) fn trust(&self) -> DatacenterTrust {
-        self.via.iter().map(|name| self.topology.trust(name)).min().unwrap_or_default()
-    }
-
-    /// Returns whether the caller is restricted now.
-    pub(crate) fn is_restricted(&self) -> bool {
-        self.trust() == DatacenterTrust::Restricted
-    }
-}
 
 /// How a request of a restricted datacenter is served.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use tribune_rpc::forward::error::ForwardError;
 
 use super::message::{LinkCursor, LinkRequest, LinkResponse, LinkUpdate};
 use super::{HEARTBEAT_MAX, Links, no_state_error};
-use crate::service::last_feed_change;
+use crate::feed::last_feed_change;
 use crate::topology::WanTopology;
 
 /// Time for which changes are collected before a waiting call returns. Changes come in bursts when a datacenter joins.

@@ -16,7 +16,7 @@ use super::failure::FeedLoss;
 use super::siblings::BulkSource;
 use super::slice::{CachedSlice, state_without_services};
 use super::store::SaveProgress;
-use crate::service::{FeedChanges, FeedCursor, WANTED_SLICES_MAX};
+use crate::feed::{FeedChanges, FeedCursor, WANTED_SLICES_MAX};
 use crate::topology::FeedHeartbeat;
 
 /// Age at which a read requests a confirmation, so that a steady reader never has to wait for one.

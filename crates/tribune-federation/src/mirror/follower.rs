@@ -16,7 +16,7 @@ use super::datacenter::{DatacenterMirror, FollowerSignals};
 use super::failure::FeedLoss;
 use super::siblings::PageTransfer;
 use super::slice::{CachedSlice, apply_page};
-use crate::service::{FEED_WAIT_MAX, FeedChanges, FeedRequest, FeedResponse, PAGE_BYTES_MAX};
+use crate::feed::{FEED_WAIT_MAX, FeedChanges, FeedRequest, FeedResponse, PAGE_BYTES_MAX};
 
 /// Minimum interval between calls unless a reader waits. It batches the changes of a busy datacenter, and limits the
 /// work that a hostile one can cause.

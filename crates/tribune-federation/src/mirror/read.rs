@@ -20,7 +20,7 @@ use tribune_rpc::forward::error::ForwardError;
 use super::datacenter::{CONFIRM_AFTER, CURRENT_MAX, DatacenterMirror};
 use super::failure::MirrorReadError;
 use super::{CatalogMirror, MirrorReadPurpose};
-use crate::service::WANTED_SLICES_MAX;
+use crate::feed::WANTED_SLICES_MAX;
 
 /// Maximum wait for a confirmation of cached data, shared by all its readers.
 const CONFIRMATION_WAIT: Duration = Duration::from_secs(1);

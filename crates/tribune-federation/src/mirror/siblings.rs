@@ -32,7 +32,7 @@ use super::CatalogMirror;
 use super::datacenter::{DatacenterMirror, FollowerSignals};
 use super::follower::PAGE_BYTES_MIN;
 use super::slice::apply_page;
-use crate::service::{PAGE_BYTES_MAX, SLICE_BYTES_MAX, WANTED_SLICES_MAX};
+use crate::feed::{PAGE_BYTES_MAX, SLICE_BYTES_MAX, WANTED_SLICES_MAX};
 
 /// Interval at which a sibling that is still fetching is asked again.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

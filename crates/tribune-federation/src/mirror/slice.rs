@@ -9,7 +9,7 @@ use tribune_core::{Index, State, Topic};
 use tribune_rpc::FollowedSlice;
 use tribune_rpc::calls::decode_message;
 
-use crate::service::SLICE_BYTES_MAX;
+use crate::feed::SLICE_BYTES_MAX;
 
 /// The memory for a slice as a multiple of its encoded size.
 const MEMORY_FACTOR: usize = 4;

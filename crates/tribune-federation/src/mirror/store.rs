@@ -20,7 +20,7 @@ use super::datacenter::{CURRENT_MAX, DatacenterMirror};
 use super::failure::FeedLoss;
 use super::slice::{CachedSlice, state_without_services};
 use super::{CatalogMirror, MirrorConfig};
-use crate::service::FeedCursor;
+use crate::feed::FeedCursor;
 
 /// Interval at which changes are saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);

@@ -10,8 +10,8 @@ use http_body_util::Full;
 use tokio::time::Instant;
 use tribune_core::acl::{Access, AccessLevel, AclId, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
 use tribune_core::{Authority, AuthorizeError, Authorizer, CallError, NodeName, TokenAuthority};
-use tribune_federation::RpcService;
 use tribune_rpc::{DownPolicy, ForwardingConfig, Uplink, UplinkAuthorizerConfig};
+use tribune_rpc_server::RpcService;
 
 use crate::world::{FakeStore, Link, World, dc};
 

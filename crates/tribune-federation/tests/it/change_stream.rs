@@ -16,8 +16,9 @@ use tribune_core::{
     AgentCommand, Authority, Catalog, Command, Deregistration, DeregistrationTarget, FoldedName, NoAccessControl,
     NodeName, ReadConsistency, State, Topic,
 };
-use tribune_federation::{MirrorConfig, RpcService, ServerResolver};
+use tribune_federation::MirrorConfig;
 use tribune_rpc::{CatalogCacheConfig, Uplink};
+use tribune_rpc_server::{RpcService, ServerResolver};
 
 use crate::mirror::{MemoryMirrorStore, RunningMirror, config, is_unknown, partition, start, world};
 use crate::world::{FakeStore, Link, World, dc, no_leader, registration};

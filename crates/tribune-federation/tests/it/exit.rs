@@ -16,8 +16,9 @@ use tokio::time::{sleep, timeout};
 use tribune_api::{EntrySettings, OriginAgent, WriterAddress};
 use tribune_core::acl::TokenSecret;
 use tribune_core::{Authority, NodeName};
-use tribune_federation::{ServerResolver, forward_to_consul};
+use tribune_federation::forward_to_consul;
 use tribune_net::remote_body;
+use tribune_rpc_server::ServerResolver;
 
 use crate::tokens::{put_reader, start_mirror, with_token};
 use crate::world::{FakeStore, World, dc, fetch, get, read};

@@ -14,10 +14,11 @@ use tower::ServiceExt;
 use tribune_api::{OriginAgent, WriterAddress};
 use tribune_core::Authorizer;
 use tribune_core::federation::DatacenterTrust;
-use tribune_federation::{Gateway, RpcService, WanRoute};
+use tribune_federation::{Gateway, WanRoute};
 use tribune_net::{ClientAddress, PeerIdentity, PeerRole, RemoteBody};
 use tribune_rpc::NodeCall;
 use tribune_rpc::forward::request::mark_default_token;
+use tribune_rpc_server::RpcService;
 
 use crate::tokens::{Guard, put_reader};
 use crate::topology::{cluster_of, direct_route};
@@ -45,11 +46,11 @@ async fn call_gateway(role: PeerRole, from: Option<&str>, via: &str, uri: &str) 
         Arc::new(tribune_core::NoAccessControl),
         dc("dc2"),
         Arc::new(FakeStore::default()),
-        Some(forwarder.clone()),
+        Some(forwarder.datacenter_transport()),
     );
 
     let inner = Router::new().fallback(|request| api("dc2", request));
-    let gateway = Gateway::router(dc("dc2"), inner, rpc, forwarder);
+    let gateway = Gateway::new(dc("dc2"), inner, rpc, forwarder).into_router();
     let mut request = get(uri);
     if !via.is_empty() {
         request.headers_mut().insert("x-tribune-via", via.parse().unwrap());
@@ -69,12 +70,17 @@ async fn a_datacenter_cannot_write_in_the_name_of_another() {
     world.put_echo("dc1", "a", Duration::ZERO);
     let forwarder = world.forwarder("dc2");
     let store = Arc::new(FakeStore::default());
-    let rpc = RpcService::new(Arc::new(tribune_core::NoAccessControl), dc("dc2"), store, Some(forwarder.clone()));
+    let rpc = RpcService::new(
+        Arc::new(tribune_core::NoAccessControl),
+        dc("dc2"),
+        store,
+        Some(forwarder.datacenter_transport()),
+    );
     let echo_origin = |mut request: Request<Body>| async move {
         tribune_rpc::accept_origin(&mut request);
         request.extensions().get::<Arc<OriginAgent>>().unwrap().to_header()
     };
-    let gateway = Gateway::router(dc("dc2"), Router::new().fallback(echo_origin), rpc, forwarder);
+    let gateway = Gateway::new(dc("dc2"), Router::new().fallback(echo_origin), rpc, forwarder).into_router();
 
     let peer = IpAddr::from([10, 0, 0, 1]);
     let forged = r#"{"node":"n","datacenter":"dc2","settings":{},"writer":"192.0.2.1"}"#;
@@ -215,9 +221,10 @@ async fn gateway_without_peer_list_is_skipped() {
             Arc::new(tribune_core::NoAccessControl),
             dc("dc2"),
             Arc::new(FakeStore::default()),
-            Some(forwarder.clone()),
+            Some(forwarder.datacenter_transport()),
         );
-        let gateway = Gateway::router(dc("dc2"), Router::new().fallback(|request| api("dc2", request)), rpc, forwarder);
+        let gateway = Gateway::new(dc("dc2"), Router::new().fallback(|request| api("dc2", request)), rpc, forwarder)
+            .into_router();
         world.put("dc2", name, move |request: Request<Bytes>| {
             let gateway = gateway.clone();
             async move { gateway.oneshot(request.map(Full::new)).await.unwrap().map(tribune_net::remote_body) }
@@ -277,7 +284,8 @@ fn slow_gateway_with(world: &World, authorizer: Arc<dyn Authorizer>) -> Router {
     world.put_echo("dc1", "a", Duration::ZERO);
     world.put_echo("dc3", "c", Duration::ZERO);
     let forwarder = world.forwarder("dc2");
-    let rpc = RpcService::new(authorizer, dc("dc2"), Arc::new(FakeStore::default()), Some(forwarder.clone()));
+    let rpc =
+        RpcService::new(authorizer, dc("dc2"), Arc::new(FakeStore::default()), Some(forwarder.datacenter_transport()));
 
     let inner = Router::new().fallback(|request: Request<Body>| async move {
         if request.uri().path() == "/v1/kv/slow" {
@@ -285,7 +293,7 @@ fn slow_gateway_with(world: &World, authorizer: Arc<dyn Authorizer>) -> Router {
         }
         api("dc2", request).await
     });
-    Gateway::router(dc("dc2"), inner, rpc, forwarder)
+    Gateway::new(dc("dc2"), inner, rpc, forwarder).into_router()
 }
 
 /// Sends a request from a server of the last datacenter in `via`, and returns the status.

@@ -8,8 +8,8 @@ use http::Request;
 use http_body_util::Full;
 use tokio::time::{Instant, sleep};
 use tribune_core::{Authority, Catalog, NoAccessControl, NodeName, ReadConsistency, Topic};
-use tribune_federation::RpcService;
 use tribune_rpc::{ForwardingConfig, Uplink};
+use tribune_rpc_server::RpcService;
 
 use crate::world::{FakeStore, Link, World, dc, get, ok_response, read};
 

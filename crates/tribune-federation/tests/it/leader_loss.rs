@@ -12,8 +12,8 @@ use tribune_api::QueryParameters;
 use tribune_api::query_parameters::WaitLimits;
 use tribune_core::state::ProvisionalCatalog;
 use tribune_core::{Authority, Catalog, FoldedName, NoAccessControl, NodeName, ReadConsistency, Topic};
-use tribune_federation::RpcService;
 use tribune_rpc::{ForwardingConfig, Uplink};
+use tribune_rpc_server::RpcService;
 
 use crate::world::{FakeStore, Link, World, dc, get, no_leader, ok_response, read};
 

@@ -12,8 +12,9 @@ use tokio::time::Instant;
 use tribune_core::lookup::Resolver;
 use tribune_core::prepared_query::{PreparedQueryDefinition, QueryTemplateSpec, ServiceQuery};
 use tribune_core::{Authority, CallError, Command, DatacenterName, FoundRecords, NoAccessControl, NodeName};
-use tribune_federation::{MirrorConfig, RpcService, ServerResolver};
+use tribune_federation::MirrorConfig;
 use tribune_rpc::Uplink;
+use tribune_rpc_server::{RpcService, ServerResolver};
 
 use crate::mirror::{RunningMirror, query_lookup};
 use crate::topology::direct_route;
@@ -78,7 +79,7 @@ impl Federation {
             Arc::new(NoAccessControl),
             dc("dc1"),
             self.stores[0].clone(),
-            Some(self.world.forwarder("dc1")),
+            Some(self.world.forwarder("dc1").datacenter_transport()),
         );
 
         let rpc = rpc.with_resolver(self.resolver.clone());

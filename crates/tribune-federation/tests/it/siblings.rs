@@ -11,9 +11,10 @@ use http::{Request, Response};
 use tokio::time::{Instant, sleep};
 use tribune_core::federation::DatacenterTrust;
 use tribune_core::{AgentCommand, CallError, InstanceId, NoAccessControl};
-use tribune_federation::{CatalogMirror, Forwarder, MirrorConfig, RpcService, ServerResolver, SiblingServers};
+use tribune_federation::{CatalogMirror, Forwarder, MirrorConfig, SiblingServers};
 use tribune_net::{NodeEndpoint, NodeTransport, RemoteBody};
 use tribune_rpc::NodeCall;
+use tribune_rpc_server::{RpcService, ServerResolver};
 
 use crate::mirror::{RunningMirror, config};
 use crate::topology::StaticTopology;

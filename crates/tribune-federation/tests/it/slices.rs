@@ -9,8 +9,9 @@ use bytes::Bytes;
 use http::Request;
 use http_body_util::Full;
 use tribune_core::{Authority, CallError, Catalog, FoldedName, ReadConsistency, State, Topic};
-use tribune_federation::{Forwarder, RpcService};
+use tribune_federation::Forwarder;
 use tribune_rpc::{CatalogCache, CatalogCacheConfig};
+use tribune_rpc_server::RpcService;
 
 use crate::world::{FakeStore, Link, World, dc, ok_response};
 
@@ -192,7 +193,7 @@ async fn agents_get_slices_of_other_datacenters_from_their_servers() {
         Arc::new(tribune_core::NoAccessControl),
         dc("dc1"),
         Arc::new(FakeStore::default()),
-        Some(forwarder),
+        Some(forwarder.datacenter_transport()),
     );
 
     world.put("dc1-agents", "server", move |request: Request<Bytes>| {

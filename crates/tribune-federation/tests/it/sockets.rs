@@ -16,13 +16,14 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tribune_core::{Authority, CallError, Catalog, DatacenterName, FoldedName, ReadConsistency, Topic};
-use tribune_federation::{Forwarder, Gateway, RpcService};
+use tribune_federation::{Forwarder, Gateway};
 use tribune_net::ca::{self, CaRequest, CertificateAndKey, CertificateHolder, CertificateRequest};
 use tribune_net::{
     Acceptor, AcceptorLimits, ClientAuth, DiscoveredEndpoint, EndpointDiscovery, NodeClient, NodeEndpoint,
     NodeTransport, TlsCredentials, TlsFiles, TwoWayTransport,
 };
 use tribune_rpc::{CatalogCacheConfig, ForwardingConfig};
+use tribune_rpc_server::RpcService;
 
 use crate::topology::StaticTopology;
 use crate::world::{FakeStore, dc, fetch, get, read};
@@ -91,8 +92,13 @@ async fn api(request: Request<Body>) -> Vec<u8> {
 fn gateway(own: &str, tls: &TlsCredentials, book: AddressBook, store: Arc<FakeStore>) -> Router {
     let transport = Arc::new(NodeClient::tls(tls.clone(), true));
     let forwarder = forwarder_of(own, transport, book);
-    let rpc = RpcService::new(Arc::new(tribune_core::NoAccessControl), dc(own), store, Some(forwarder.clone()));
-    Gateway::router(dc(own), Router::new().fallback(api), rpc, forwarder)
+    let rpc = RpcService::new(
+        Arc::new(tribune_core::NoAccessControl),
+        dc(own),
+        store,
+        Some(forwarder.datacenter_transport()),
+    );
+    Gateway::new(dc(own), Router::new().fallback(api), rpc, forwarder).into_router()
 }
 
 struct Server {

@@ -19,7 +19,8 @@ use tribune_core::state::AccessScope;
 use tribune_core::{
     Authority, AuthorizeError, Authorizer, CallError, Catalog, Command, FoldedName, ReadConsistency, Timestamp, Topic,
 };
-use tribune_federation::{DcLayer, Forwarder, MirrorConfig, RpcService, ServerResolver};
+use tribune_federation::{DcLayer, Forwarder, MirrorConfig};
+use tribune_rpc_server::{RpcService, ServerResolver};
 
 use crate::mirror::RunningMirror;
 use crate::topology::cluster_of;
@@ -358,8 +359,12 @@ async fn local_nodes_cannot_call_acl_replication_or_feed() {
     let world = World::default();
     let home = Arc::new(FakeStore::default());
     world.put_echo("dc2", "a", Duration::ZERO);
-    let rpc =
-        RpcService::new(Arc::new(Guard("dc1", home.clone())), dc("dc1"), home.clone(), Some(forwarder(&world, &home)));
+    let rpc = RpcService::new(
+        Arc::new(Guard("dc1", home.clone())),
+        dc("dc1"),
+        home.clone(),
+        Some(forwarder(&world, &home).datacenter_transport()),
+    );
     for uri in ["/rpc/acl-copy", "/rpc/acl-copy?dc=dc1", "/rpc/acl-copy?dc=dc2", "/rpc/feed?dc=dc2"] {
         let request = Request::post(uri).body(Full::new(Bytes::new())).unwrap();
         let (status, _, body) = read(rpc.handle_call(request).await).await;

@@ -11,9 +11,9 @@ use tribune_core::{
     AgentCommand, AgentDeregistrationTarget, Authority, CallError, Catalog, CheckId, Command, CommandOutcome,
     Deregistration, DeregistrationTarget, FoldedName, Index, KvChange, NodeName, ReadConsistency, SessionChange, Topic,
 };
-use tribune_federation::RpcService;
 use tribune_net::mark_leaderless;
 use tribune_rpc::{ForwardingConfig, Uplink};
+use tribune_rpc_server::RpcService;
 
 use crate::world::{FakeStore, Link, World, dc, get, no_leader, ok_response, read, registration};
 

@@ -19,11 +19,12 @@ use tribune_core::{
     AgentCommand, Authority, Authorizer, CallError, Catalog, Command, CommandOutcome, DatacenterName, Index,
     InstanceId, Node, NodeName, ReadConsistency, Registration, ServiceInstance, ServiceName, State, Topic,
 };
-use tribune_federation::{Forwarder, Gateway, RpcService};
+use tribune_federation::{Forwarder, Gateway};
 use tribune_net::{
     DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint, NodeTransport, PeerIdentity, PeerRole, RemoteBody, remote_body,
 };
 use tribune_rpc::ForwardingConfig;
+use tribune_rpc_server::RpcService;
 
 use crate::topology::StaticTopology;
 
@@ -192,8 +193,8 @@ impl World {
         let transport = self.transport(datacenter);
         let topology = self.topology(datacenter);
         let forwarder = Forwarder::new(dc(datacenter), store.clone(), transport, topology, ForwardingConfig::default());
-        let rpc = RpcService::new(authorizer, dc(datacenter), store, Some(forwarder.clone()));
-        let gateway = Gateway::router(dc(datacenter), inner, rpc, forwarder);
+        let rpc = RpcService::new(authorizer, dc(datacenter), store, Some(forwarder.datacenter_transport()));
+        let gateway = Gateway::new(dc(datacenter), inner, rpc, forwarder).into_router();
         self.put(datacenter, name, move |request: Request<Bytes>| {
             let gateway = gateway.clone();
             async move {

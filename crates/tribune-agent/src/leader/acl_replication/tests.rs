@@ -20,12 +20,13 @@ use tribune_core::acl::{
 use tribune_core::federation::{DatacenterTrust, Promotion};
 use tribune_core::state::AccessScope;
 use tribune_core::{AuthorizeError, Authorizer as _, NodeName, Timestamp};
-use tribune_federation::{Gateway, RpcService, WanRoute};
+use tribune_federation::{Gateway, WanRoute};
 use tribune_net::{
     DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint, NodeTransport, PeerIdentity, PeerRole, RemoteBody, remote_body,
 };
 use tribune_raft::{Config, ReplicaStorage, ServerInfo};
 use tribune_rpc::{ForwardError, NodeCall};
+use tribune_rpc_server::RpcService;
 
 use super::*;
 
@@ -237,9 +238,10 @@ impl Federation {
         primary.change(vec![policy(GLOBAL_MANAGEMENT, "global-management", Vec::new())], Vec::new()).await;
         primary.set_origin("first").await;
         let catalog = Arc::new(primary.replica.clone());
-        let rpc = RpcService::new(primary.authorizer.clone(), dc("dc1"), catalog, None)
-            .with_admission_writer(Arc::new(ReplicaAdmissionWriter(primary.replica.clone())));
-        let gateway = Gateway::router(dc("dc1"), Router::new(), rpc, primary.forwarder.clone());
+        let rpc = RpcService::new(primary.authorizer.clone(), dc("dc1"), catalog, None);
+        let gateway = Gateway::new(dc("dc1"), Router::new(), rpc, primary.forwarder.clone())
+            .with_admission_writer(Arc::new(ReplicaAdmissionWriter(primary.replica.clone())))
+            .into_router();
         *copy.link.gateway.lock() = Some(gateway);
         let token = Arc::<Mutex<Option<TokenSecret>>>::default();
         let stop = CancellationToken::new();

@@ -21,10 +21,11 @@ use tribune_core::federation::{ClusterId, FederationChange, LinkState, WanServer
 use tribune_core::{CallError, DatacenterName, NoAccessControl};
 use tribune_federation::{
     CatalogMirror, DcLayer, FederationLog, Forwarder, Gateway, InboundTunnels, LinkTransports, Links, LinksConfig,
-    MirrorConfig, MirrorStore, RpcService,
+    MirrorConfig, MirrorStore,
 };
 use tribune_net::{NodeEndpoint, NodeTransport, RemoteBody, mark_leaderless, remote_body};
 use tribune_rpc::ForwardingConfig;
+use tribune_rpc_server::RpcService;
 
 use crate::sim::kill_switch::KillSwitch;
 use crate::sim::network::{Network, Serve};
@@ -100,9 +101,14 @@ impl Plan {
         };
 
         let mirror = CatalogMirror::new(config, site.clone(), forwarder.clone());
-        let rpc = RpcService::new(Arc::new(NoAccessControl), own.clone(), site.clone(), Some(forwarder.clone()));
+        let rpc = RpcService::new(
+            Arc::new(NoAccessControl),
+            own.clone(),
+            site.clone(),
+            Some(forwarder.datacenter_transport()),
+        );
         let layer = DcLayer::new(own.clone(), Some(forwarder.clone()), Arc::new(NoAccessControl));
-        network.connect(self.address, &own, serve(Gateway::router(own.clone(), site.api(), rpc, forwarder)));
+        network.connect(self.address, &own, serve(Gateway::new(own.clone(), site.api(), rpc, forwarder).into_router()));
 
         let mut tasks = JoinSet::new();
         let running = (links.clone(), mirror.clone());

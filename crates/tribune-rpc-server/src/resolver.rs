@@ -1,9 +1,10 @@
 //! Resolves lookups on a server, for its own DNS and xDS clients and for its client agents. The records of other
-//! datacenters come from the [`CatalogMirror`].
+//! datacenters come from the [`MirroredCatalogs`].
 
 mod watch;
 
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -11,6 +12,7 @@ use tribune_core::acl::TokenSecret;
 use tribune_core::federation::{FederatedRecords, RemoteCatalogs};
 use tribune_core::lookup::{Lookup, LookupPlan, LookupScope, LookupSubject, LookupUpdates, Resolver, UnknownGroup};
 use tribune_core::prepared_query::PreparedQueryDefinition;
+use tribune_core::state::AccessScope;
 use tribune_core::{
     Authority, AuthorizeError, Authorizer, CallError, Catalog, DatacenterName, FoldedName, ForeignCatalogs,
     FoundRecords, State, Topic,
@@ -20,8 +22,7 @@ use tribune_rpc::forward::error::ForwardError;
 
 pub(crate) use self::watch::LookupOutcome;
 use self::watch::LookupWatch;
-use crate::exit::tokens::{authorize_in, may_leave};
-use crate::mirror::CatalogMirror;
+use crate::mirrored_catalogs::MirroredCatalogs;
 
 /// The [`Resolver`] of a server. Clones are cheap and share state.
 #[derive(Clone)]
@@ -29,7 +30,7 @@ pub struct ServerResolver {
     own: DatacenterName,
     catalog: Arc<dyn Catalog>,
     authorizer: Arc<dyn Authorizer>,
-    mirror: Option<CatalogMirror>,
+    mirror: Option<Arc<dyn MirroredCatalogs>>,
     foreign: Option<Arc<dyn ForeignCatalogs>>,
 }
 
@@ -70,22 +71,23 @@ impl ServerResolver {
 
     /// Reads the other members of the federation through `mirror`.
     #[must_use]
-    pub fn with_mirror(self, mirror: CatalogMirror) -> Self {
-        Self { mirror: Some(mirror), ..self }
+    pub fn with_mirror(self, mirror: impl MirroredCatalogs) -> Self {
+        Self { mirror: Some(Arc::new(mirror)), ..self }
     }
 
-    /// Looks up the services and nodes of `foreign` datacenters there, if a lookup names one.
+    /// Looks up the services and nodes of `foreign` datacenters there, if a lookup names one. `foreign` gets the
+    /// caller's authority, and must withhold the tokens that may not leave this datacenter.
     #[must_use]
     pub fn with_foreign(self, foreign: Arc<dyn ForeignCatalogs>) -> Self {
         Self { foreign: Some(foreign), ..self }
     }
 
-    pub(crate) fn mirror(&self) -> Option<&CatalogMirror> {
-        self.mirror.as_ref()
+    pub(crate) fn mirror(&self) -> Option<&dyn MirroredCatalogs> {
+        self.mirror.as_deref()
     }
 
     fn remote(&self) -> Option<&dyn RemoteCatalogs> {
-        self.mirror.as_ref().map(|mirror| mirror as _)
+        self.mirror().map(|mirror| mirror as _)
     }
 
     fn foreign_catalog(&self, datacenter: &DatacenterName) -> Option<&dyn ForeignCatalogs> {
@@ -150,7 +152,8 @@ impl ServerResolver {
         match caller {
             Authority::Token(token) if !query.token.is_empty() => {
                 let secret = TokenSecret::new(query.token.clone());
-                let found = authorize_in(state, &secret, &self.own, token.rights.default_policy());
+                let scope = AccessScope { datacenter: self.own.clone(), default: token.rights.default_policy() };
+                let found = state.authorize(&secret, &scope, SystemTime::now().into());
                 Ok(Authority::Token(Arc::new(found.ok_or(LookupFailure::QueryToken)?)))
             }
             caller => Ok(caller.clone()),
@@ -166,13 +169,11 @@ impl ServerResolver {
         let datacenter = DatacenterName::new(name).map_err(|_| ForwardError::UnknownDatacenter)?;
         let mirror = self.mirror().ok_or(ForwardError::UnknownDatacenter);
         let found = match (lookup.subject.topic(None), self.foreign_catalog(&datacenter)) {
-            (Some(topic), Some(foreign)) => {
-                foreign.read(&datacenter, &topic, &self.shown_authority(caller).await?).await
-            }
-            (Some(topic), None) => mirror?.read(&datacenter, &topic, caller).await,
+            (Some(topic), Some(foreign)) => foreign.read(&datacenter, &topic, caller).await,
+            (Some(topic), None) => mirror?.read_topic(&datacenter, &topic, caller).await,
             (None, _) => {
                 let query = Lookup::new(lookup.subject.clone(), LookupScope::Default);
-                return mirror?.per_token().catalog(datacenter).resolve(&query, caller).await;
+                return mirror?.resolver_in(datacenter).resolve(&query, caller).await;
             }
         };
         let unavailable = |error: CallError| match error.is_denied() {
@@ -186,19 +187,12 @@ impl ServerResolver {
     fn peek_named(&self, name: &str, lookup: &Lookup, caller: &Authority) -> Option<FederatedRecords> {
         let datacenter = DatacenterName::new(name).ok().filter(|name| self.foreign_catalog(name).is_none())?;
         match lookup.subject.topic(None) {
-            Some(topic) => self.mirror()?.peek(&datacenter, &topic, caller)?.ok().map(FederatedRecords::of),
+            Some(topic) => self.mirror()?.cached_topic(&datacenter, &topic, caller)?.ok().map(FederatedRecords::of),
             None => {
                 let query = Lookup::new(lookup.subject.clone(), LookupScope::Default);
-                Resolver::cached(&self.mirror()?.per_token().catalog(datacenter), &query, caller)
+                Resolver::cached(&self.mirror()?.resolver_in(datacenter), &query, caller)
             }
         }
-    }
-
-    /// Returns the caller as a datacenter outside the federation may know it.
-    async fn shown_authority(&self, caller: &Authority) -> Result<Authority, CallError> {
-        let Some(secret) = caller.secret() else { return Ok(Authority::Anonymous) };
-        let leaves = may_leave(&*self.catalog, secret).await.map_err(|error| CallError::NotSent(error.to_string()))?;
-        Ok(if leaves { caller.clone() } else { Authority::Anonymous })
     }
 }
 

@@ -15,9 +15,10 @@ use tribune_rpc::calls::{
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::response_body::RemoteBody;
 
+use super::RpcService;
 use super::slice::LARGE_SLICE_BYTES_MIN;
-use super::{RpcService, bounded_response, refuse_caller};
 use crate::resolver::{LookupFailure, LookupOutcome};
+use crate::response::{bounded_response, refuse_caller};
 
 /// Where a lookup comes from.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use foldhash::quality::FixedState;
 use tokio::time::{Instant, sleep, sleep_until};
 use tribune_core::acl::{Resource, TokenSecret};
-use tribune_core::federation::{FederatedRecords, RemoteCatalogs};
+use tribune_core::federation::FederatedRecords;
 use tribune_core::lookup::{Lookup, LookupPlan, LookupSubject, LookupUpdate};
 use tribune_core::prepared_query::{NEAR_AGENT, NEAR_CLIENT};
 use tribune_core::{

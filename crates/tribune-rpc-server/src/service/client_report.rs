@@ -12,7 +12,8 @@ use tribune_rpc::calls::{ClientReport, REPORTED_CLIENTS_MAX, decode_message, enc
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::response_body::RemoteBody;
 
-use super::{RpcService, bounded_response};
+use super::RpcService;
+use crate::response::bounded_response;
 
 /// A callback that receives a service, the address and program of a client, and the number of its lookups.
 pub type ServiceClientObserver = Arc<dyn Fn(&FoldedName, IpAddr, &str, u32) + Send + Sync>;
@@ -22,6 +23,11 @@ impl RpcService {
     #[must_use]
     pub fn with_client_observer(self, observer: ServiceClientObserver) -> Self {
         Self { client_observer: observer, ..self }
+    }
+
+    /// Returns the callback that [`RpcService::with_client_observer`] has set.
+    pub fn client_observer(&self) -> &ServiceClientObserver {
+        &self.client_observer
     }
 
     /// Requires `node:write` on the reporting node, which its agent token has.

@@ -6,14 +6,11 @@ use tribune_rpc::calls::{LookupRequest, SliceRequest, decode_message};
 use tribune_rpc::forward::request::RequestKind;
 use tribune_rpc::{CallRequest, NodeCall};
 
-use super::FeedRequest;
-
-/// Returns the kind of a call that can be relayed, including its maximum wait.
-pub(crate) fn call_kind(call: NodeCall, body: &[u8]) -> RequestKind {
+/// Returns the kind of a client agent's call that can be relayed, including its maximum wait.
+pub fn call_kind(call: NodeCall, body: &[u8]) -> RequestKind {
     call.kind(match call {
         NodeCall::Slice => decode_wait::<SliceRequest>(body),
         NodeCall::Lookup => decode_wait::<LookupRequest>(body),
-        NodeCall::Feed => decode_wait::<FeedRequest>(body),
         _ => None,
     })
 }

@@ -10,7 +10,8 @@ use tribune_rpc::calls::{CallErrorMessage, SliceRequest, SliceResponse, WAIT_MAX
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::response_body::RemoteBody;
 
-use super::{RpcService, bounded_response, refuse_caller, result_response};
+use super::RpcService;
+use crate::response::{bounded_response, refuse_caller, result_response};
 
 /// Estimated size from which a whole slice is encoded where it does not delay other requests.
 pub(super) const LARGE_SLICE_BYTES_MIN: usize = 64 << 10;

@@ -6,7 +6,8 @@ use tribune_rpc::calls::{ProvisionalReply, ProvisionalRequest};
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::response_body::RemoteBody;
 
-use super::{RpcService, result_response};
+use super::RpcService;
+use crate::response::result_response;
 
 impl RpcService {
     pub(super) async fn handle_provisional(

@@ -7,6 +7,8 @@
 //!
 //! The caller applies the permissions of its clients itself, so it must enforce the same ACLs as this datacenter.
 
+mod slice_pages;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,11 +26,13 @@ use tribune_rpc::calls::{decode_message, encode_message, wait_ms};
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::response_body::RemoteBody;
 use tribune_rpc::{CallRequest, NodeCall};
+use tribune_rpc_server::{RpcService, bounded_response};
 
-use super::slice_pages::{EncodedPages, SlicePages};
-use super::{RpcService, bounded_response};
+use self::slice_pages::{EncodedPages, SlicePages};
+use crate::acl_replication::AclSource;
 use crate::acl_replication::acl_stamp::AclStamp;
-use crate::gateway::restriction::RemoteCaller;
+use crate::remote_caller::RemoteCaller;
+use crate::topology::WanTopology;
 
 /// Maximum wait of a call. The heartbeats of the link show that its connection is alive.
 pub(crate) const FEED_WAIT_MAX: Duration = Duration::from_secs(300);
@@ -118,6 +122,13 @@ pub(crate) struct FeedChanges {
     pub(crate) pages: SlicePages,
 }
 
+/// The parts of a server that its feed is computed from.
+pub(crate) struct FeedSource<'a> {
+    pub(crate) rpc: &'a RpcService,
+    pub(crate) acls: &'a AclSource,
+    pub(crate) topology: &'a dyn WanTopology,
+}
+
 /// What one caller may read of a state.
 struct FeedView {
     state: Arc<State>,
@@ -159,8 +170,8 @@ impl FeedChanges {
     }
 }
 
-impl RpcService {
-    pub(super) async fn handle_feed(
+impl FeedSource<'_> {
+    pub(crate) async fn handle_feed(
         &self,
         body: &[u8],
         caller: &RemoteCaller,
@@ -172,7 +183,9 @@ impl RpcService {
         {
             let program = format!("datacenter {}", caller.origin());
             let services = request.read.iter().take(WANTED_SLICES_MAX).map(|name| FoldedName::new(name.as_str()));
-            services.filter(|it| view.is_visible(it)).for_each(|it| (self.client_observer)(&it, address, &program, 1));
+            services
+                .filter(|it| view.is_visible(it))
+                .for_each(|it| self.rpc.client_observer()(&it, address, &program, 1));
         }
 
         let received = Instant::now();
@@ -181,7 +194,7 @@ impl RpcService {
             let wait = request.wait().unwrap_or_default().saturating_sub(held).min(RECHECK_INTERVAL);
             let seen = match self.feed_view(&request, caller) {
                 Ok(view) if wait.is_zero() || view.has_updates(request.cursor.as_ref()) => {
-                    return bounded_response(view.encode(request, held, self.acl_stamp().await?).await?);
+                    return bounded_response(view.encode(request, held, self.acls.acl_stamp().await?).await?);
                 }
                 Ok(view) => view.state.index(),
                 Err(FeedResponse::Denied) if request.was_denied && !wait.is_zero() => Index(u64::MAX),
@@ -189,7 +202,7 @@ impl RpcService {
             };
 
             let due = Instant::now() + wait;
-            match self.discovery.wait_for_change(&Topic::Catalog, seen, wait, &Authority::Unrestricted).await {
+            match self.rpc.discovery().wait_for_change(&Topic::Catalog, seen, wait, &Authority::Unrestricted).await {
                 // A catalog that is shutting down returns at once.
                 Ok(state) if state.index() <= seen => {
                     drop(state);
@@ -201,22 +214,12 @@ impl RpcService {
         }
     }
 
-    /// Returns the stamp of the current ACLs, or `None` if they are disabled or have not been replicated yet.
-    async fn acl_stamp(&self) -> Result<Option<AclStamp>, ForwardError> {
-        let log = self.catalog.cached(&Topic::Acl, &Authority::Unrestricted).ok_or(ForwardError::Unreachable)?;
-        let version = match *log.federation().primary(&self.configured_primary) == self.own {
-            true => Some(log.acl_version_as_primary(&self.own)),
-            false => log.federation().acl_version().cloned(),
-        };
-        let Some(version) = version.filter(|_| self.has_access_control()) else { return Ok(None) };
-        self.acl_stamps.stamp(log, version).await.map(Some).ok_or(ForwardError::Unreachable)
-    }
-
     fn feed_view(&self, request: &FeedRequest, caller: &RemoteCaller) -> Result<FeedView, FeedResponse> {
-        let state = self.discovery.cached(&Topic::Catalog, &Authority::Unrestricted).ok_or(FeedResponse::Behind)?;
-        let log = self.catalog.cached(&Topic::Acl, &Authority::Unrestricted).ok_or(FeedResponse::Behind)?;
-        let is_leaderless = !self.has_leader() || state.is_provisional();
-        let cluster = self.forwarder.as_ref().and_then(|it| it.topology().log_id());
+        let state =
+            self.rpc.discovery().cached(&Topic::Catalog, &Authority::Unrestricted).ok_or(FeedResponse::Behind)?;
+        let log = self.rpc.catalog().cached(&Topic::Acl, &Authority::Unrestricted).ok_or(FeedResponse::Behind)?;
+        let is_leaderless = !self.rpc.has_leader() || state.is_provisional();
+        let cluster = self.topology.log_id();
         let lineage =
             FeedLineage { cluster, restored_at: state.restored().at, provisional: state.provisional_origin() };
         let is_behind = |known: &FeedCursor| match known.lineage == lineage {
@@ -228,10 +231,10 @@ impl RpcService {
         if request.cursor.as_ref().is_some_and(is_behind) {
             return Err(FeedResponse::Behind);
         }
-        let default_policy = self.authorizer.default_policy();
+        let default_policy = self.rpc.authorizer().default_policy();
         let shares_acls = || {
             log.federation().acl_origin().is_some_and(|origin| request.acl_origin.as_ref() == Some(origin))
-                && caller.via.iter().all(|datacenter| self.is_admitted(&log, datacenter))
+                && caller.via.iter().all(|datacenter| self.acls.is_admitted(&log, datacenter))
         };
 
         if default_policy.is_some() && !shares_acls() {
