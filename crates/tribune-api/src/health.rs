@@ -123,7 +123,7 @@ impl Serialize for HealthCheck {
 }
 
 /// Decodes the `Definition` of a check in the catalog. Unknown fields are ignored, as in Consul.
-pub(crate) fn decode_catalog_definition(value: Value) -> Result<CheckDefinition, DecodeError> {
+pub fn decode_catalog_definition(value: Value) -> Result<CheckDefinition, DecodeError> {
     let mut object = ObjectDecoder::new(value)?;
     let session_name = object.take_text(&["SessionName"])?.into();
     Ok(CheckDefinition { session_name, ..decode_check_definition(&mut object)? })

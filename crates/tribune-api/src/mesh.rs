@@ -183,7 +183,7 @@ impl ProxyBody {
     }
 
     /// Returns the mesh role to store in the catalog, or `None` for a service that is not part of a mesh.
-    pub(crate) fn to_role(this: Option<&Self>, kind: &str) -> Option<MeshRole> {
+    pub fn to_role(this: Option<&Self>, kind: &str) -> Option<MeshRole> {
         if this.is_none() && kind.is_empty() {
             return None;
         }
@@ -195,7 +195,7 @@ impl ProxyBody {
     }
 
     /// Decodes the stored proxy configuration. It is empty for an ordinary service.
-    pub(crate) fn of(role: Option<&MeshRole>) -> Self {
+    pub fn of(role: Option<&MeshRole>) -> Self {
         role.and_then(|role| serde_json::from_str(&role.proxy).ok()).unwrap_or_default()
     }
 }

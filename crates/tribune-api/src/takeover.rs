@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use tribune_core::takeover::ActiveRegistry;
 
-use crate::snapshot::consul::ConversionReport;
+use crate::conversion_report::ConversionReport;
 
 /// Where one agent sends its requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,15 +10,16 @@ use tribune_integration::Scenario;
 use crate::{crate_directories, repository};
 
 /// The workspace crates that each crate may depend on. Unlisted crates may depend on none.
-const EDGES: [(&str, &[&str]); 21] = [
+const EDGES: &[(&str, &[&str])] = &[
     ("api", &["core"]),
+    ("snapshot", &["core", "api"]),
     ("net", &["core", "trust-store"]),
     ("auth", &["core", "trust-store"]),
     ("history", &["core", "fs"]),
     ("raft", &["core", "fs", "history"]),
     ("gossip", &["core", "fs"]),
     ("local", &["core", "fs", "trust-store"]),
-    ("http", &["core", "api", "net", "auth", "history", "raft", "local"]),
+    ("http", &["core", "api", "snapshot", "net", "auth", "history", "raft", "local"]),
     ("dns", &["core"]),
     ("nacos", &["core", "api", "net", "local"]),
     ("xds", &["core", "net"]),
@@ -28,7 +29,7 @@ const EDGES: [(&str, &[&str]); 21] = [
     ("federation", &["core", "api", "net", "rpc", "rpc-server"]),
     ("client", &["core", "api", "trust-store"]),
     ("ui", &["api"]),
-    ("takeover", &["core", "api", "net", "raft", "rpc", "local", "client"]),
+    ("takeover", &["core", "api", "snapshot", "net", "raft", "rpc", "local", "client"]),
     (
         "agent",
         &[
@@ -54,7 +55,7 @@ const EDGES: [(&str, &[&str]); 21] = [
         ],
     ),
     ("kubernetes", &["core", "api", "net", "client", "auto-join"]),
-    ("tribune", &["core", "fs", "api", "net", "raft", "gossip", "client", "agent"]),
+    ("tribune", &["core", "fs", "api", "snapshot", "net", "raft", "gossip", "client", "agent"]),
 ];
 /// The top-level modules of `tribune-agent`. Each may use only those before it.
 const AGENT_MODULES: [&str; 25] = [

@@ -4,9 +4,9 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _};
 use std::path::Path;
 
-use tribune_api::snapshot::consul::{SavedCheck, SavedService, SavedTtlResult};
 use tribune_core::Timestamp;
 use tribune_local::{ImportedRegistrations, ImportedTtlResult};
+use tribune_snapshot::consul::{SavedCheck, SavedService, SavedTtlResult};
 
 /// Maximum size of a file, in bytes. Consul accepts far smaller registrations.
 const FILE_BYTES_MAX: u64 = 16 << 20;

@@ -14,10 +14,10 @@ use moka::future::Cache;
 use tokio::time::timeout;
 use tribune_api::query_parameters::{PercentEncoded, QueryParameters, is_likely_blocking};
 use tribune_api::read_scope::DATACENTER_PARAMETERS;
-use tribune_api::snapshot::consul::{state_from_instances, state_from_node};
 use tribune_core::acl::TokenSecret;
 use tribune_core::{Authority, CallError, DatacenterName, ForeignCatalogs, FoundRecords, State, Topic};
 use tribune_net::collect_body;
+use tribune_snapshot::consul::{state_from_instances, state_from_node};
 
 use crate::consul_api::{ConsulApi, ConsulFailure, request_token, set_token};
 use crate::gate::is_read;

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tribune_api::snapshot::consul::service_definition;
 use tribune_core::{Check, FoldedName, ServiceInstance};
 use tribune_local::AgentSnapshot;
+use tribune_snapshot::consul::service_definition;
 
 use crate::names::list_names;
 
@@ -100,7 +100,7 @@ fn describe_change(old: &Value, new: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tribune_api::snapshot::consul::instance_from_json;
+    use tribune_snapshot::consul::instance_from_json;
 
     use super::*;
 

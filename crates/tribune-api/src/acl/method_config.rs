@@ -27,7 +27,7 @@ pub enum AuthMethodConfig {
 
 impl AuthMethodConfig {
     /// The supported types, sorted.
-    pub(crate) const TYPES: [&str; 2] = ["jwt", KUBERNETES_METHOD];
+    pub const TYPES: [&str; 2] = ["jwt", KUBERNETES_METHOD];
 
     /// Decodes the configuration of a stored method.
     pub fn of_method(method: &AuthMethod) -> Result<Self, String> {
@@ -35,7 +35,7 @@ impl AuthMethodConfig {
     }
 
     /// Decodes the configuration of a method whose type is one of [`AuthMethodConfig::TYPES`].
-    pub(crate) fn decode(kind: &str, config: &Value) -> Result<Self, String> {
+    pub fn decode(kind: &str, config: &Value) -> Result<Self, String> {
         match kind {
             KUBERNETES_METHOD => decode_kubernetes(config).map(Self::Kubernetes),
             _ => JwtConfig::decode(config).map(Self::Jwt),

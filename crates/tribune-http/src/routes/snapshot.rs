@@ -11,12 +11,12 @@ use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use tribune_api::ApiError;
 use tribune_api::acl::{NewTokenIds, management_token};
-use tribune_api::snapshot::consul::ConsulOrigin;
-use tribune_api::snapshot::{self, ArchiveContents, ArchiveError, ArchiveMeta, ArchiveServer};
 use tribune_core::acl::{Access, AclChange, Resource, TokenSecret};
 use tribune_core::state::SnapshotRecord;
 use tribune_core::{Authority, Command, CommandOutcome, DatacenterName, ReadConsistency, State};
 use tribune_raft::StateBackup;
+use tribune_snapshot::consul::ConsulOrigin;
+use tribune_snapshot::{ArchiveContents, ArchiveError, ArchiveMeta, ArchiveServer};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
@@ -56,7 +56,7 @@ async fn save_snapshot(read: DatacenterRead) -> Result<Response, Error> {
     let meta = ArchiveMeta { datacenter, ..ArchiveMeta::new(saved.term, saved.index.0, millis, servers.collect()) };
     let state = saved.state;
     let index = saved.index;
-    let write = move || snapshot::write_archive(meta, since.as_secs(), state.records()).map(Bytes::from);
+    let write = move || tribune_snapshot::write_archive(meta, since.as_secs(), state.records()).map(Bytes::from);
     let archive = read.options.client.with_pool(&read.dc.archive_pool).run_in_pool(write).await??;
     let mut response = ([(CONTENT_TYPE, ARCHIVE)], archive).into_response();
     read.dc.insert_read_headers(response.headers_mut(), index, &read.options);
@@ -81,7 +81,7 @@ async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body
     let _permit = context.dc.restore_permit.acquire().await;
 
     // Decoding a large archive takes seconds and would block a runtime thread.
-    let read = tokio::task::spawn_blocking(move || snapshot::read_archive(body.as_ref())).await;
+    let read = tokio::task::spawn_blocking(move || tribune_snapshot::read_archive(body.as_ref())).await;
     let ArchiveContents { meta, mut records, consul } =
         read.map_err(|_| ApiError::server_error("restore aborted: the server is shutting down"))??;
     if !query.is_confirmed("force") {

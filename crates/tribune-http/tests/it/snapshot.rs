@@ -8,9 +8,9 @@ use bytes::Bytes;
 use futures::stream;
 use http::Request;
 use serde_json::json;
-use tribune_api::snapshot::consul::{ForeignRecords, export_archive};
-use tribune_api::snapshot::{ArchiveMeta, read_archive, write_archive};
 use tribune_core::State;
+use tribune_snapshot::consul::{ForeignRecords, export_archive};
+use tribune_snapshot::{ArchiveMeta, read_archive, write_archive};
 
 use crate::node::TestNode;
 
@@ -24,7 +24,7 @@ async fn snapshot_is_saved_and_restored() {
     let saved = node.request(Request::get("/v1/snapshot").header("accept-encoding", "gzip"), "").await;
     assert_eq!((saved.status, &saved.headers["content-type"]), (200, &"application/x-gzip".parse().unwrap()));
     assert!(!saved.headers.contains_key("content-encoding"));
-    let tribune_api::snapshot::ArchiveContents { meta, records, .. } = read_archive(saved.body.as_ref()).unwrap();
+    let tribune_snapshot::ArchiveContents { meta, records, .. } = read_archive(saved.body.as_ref()).unwrap();
     assert_eq!(meta.index, saved.index());
     assert_eq!(meta.configuration.servers[0].address, "127.0.0.1:8300");
     assert!(!records.is_empty());
@@ -47,7 +47,7 @@ async fn snapshot_is_saved_and_restored() {
     assert_eq!(names, [json!("web1")]);
     assert_eq!(node.get("/v1/health/service/web").await.json().as_array().unwrap().len(), 1);
     let stale = node.get("/v1/snapshot?stale").await;
-    assert!(tribune_api::snapshot::inspect_archive(stale.body.as_ref()).unwrap().meta.index >= after.index());
+    assert!(tribune_snapshot::inspect_archive(stale.body.as_ref()).unwrap().meta.index >= after.index());
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! The table of what a conversion from or to Consul's format keeps and skips.
 
-use tribune_api::snapshot::consul::{ConversionOutcome, ConversionReport, ConversionRow};
+use tribune_api::conversion_report::{ConversionOutcome, ConversionReport, ConversionRow};
 
 use super::output::{align_columns, replace_controls, row};
 use crate::columns::wrap_text;

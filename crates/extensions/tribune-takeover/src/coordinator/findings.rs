@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
-use tribune_api::snapshot::consul::{ConsulOrigin, ConversionReport};
+use tribune_api::conversion_report::ConversionReport;
 use tribune_api::takeover::FindingSeverity::{self, Error, Note, Warning};
 use tribune_api::takeover::TakeoverFinding;
 use tribune_core::acl::DefaultPolicy;
 use tribune_core::reconcile::SERVER_INSTANCE;
 use tribune_core::state::{LIVENESS_CHECK, SnapshotRecord};
 use tribune_core::{DatacenterName, FoldedName};
+use tribune_snapshot::consul::ConsulOrigin;
 
 use super::attempt::AgentReports;
 use crate::messages::TakeoverMember;

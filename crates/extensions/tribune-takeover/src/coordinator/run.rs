@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use tokio::time::{Instant, sleep};
-use tribune_api::snapshot::consul::ConsulOrigin;
-use tribune_api::snapshot::{ArchiveContents, read_archive};
 use tribune_api::takeover::FindingSeverity::{Error, Note, Warning};
 use tribune_core::state::SnapshotRecord;
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{Authority, State};
+use tribune_snapshot::consul::ConsulOrigin;
+use tribune_snapshot::{ArchiveContents, read_archive};
 
 use super::attempt::{AgentReports, TakeoverAttempt, compute};
 use super::findings::{self, about, finding};

@@ -9,10 +9,10 @@ use std::time::{Duration, SystemTime};
 use http::Method;
 use serde_json::{Value, json};
 use tokio::time::Instant;
-use tribune_api::snapshot::consul::{ConsulPatch, ForeignRecords, export_archive};
 use tribune_api::takeover::FindingSeverity::Note;
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{Authority, State};
+use tribune_snapshot::consul::{ConsulPatch, ForeignRecords, export_archive};
 
 use super::attempt::{TakeoverAttempt, compute};
 use super::findings::{self, finding};

@@ -7,11 +7,11 @@ use futures::{StreamExt as _, stream};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tribune_api::query_parameters::PercentEncoded;
-use tribune_api::snapshot::consul::{check_definition, service_definition};
 use tribune_core::acl::TokenSecret;
 use tribune_core::check::is_maintenance_check;
 use tribune_core::{CheckKind, CheckSpec, ServiceInstance};
 use tribune_local::{AgentSnapshot, ImportedRegistrations, RegistrationOrigin};
+use tribune_snapshot::consul::{check_definition, service_definition};
 
 use super::TakeoverParticipant;
 

@@ -7,11 +7,11 @@ use std::time::Duration;
 use http::{Method, StatusCode};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
-use tribune_api::snapshot::consul::{check_from_json, instance_from_json};
 use tribune_core::acl::TokenSecret;
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{Check, HealthStatus};
 use tribune_local::{AgentSnapshot, RegistrationOrigin};
+use tribune_snapshot::consul::{check_from_json, instance_from_json};
 
 use super::TakeoverParticipant;
 use crate::registrations::{NodeRegistrations, RegistrationChanges};

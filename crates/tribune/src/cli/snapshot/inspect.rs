@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use serde_json::json;
-use tribune_api::snapshot::{self, ArchiveInspection};
+use tribune_snapshot::ArchiveInspection;
 
 use super::single_file;
 use crate::cli::conversion::format_conversion;
@@ -25,7 +25,7 @@ pub(in crate::cli) struct SnapshotInspectArguments {
 pub(in crate::cli) fn run(arguments: &SnapshotInspectArguments) -> CommandResult {
     let file = single_file(&arguments.files)?;
     let opened = File::open(file).map_err(|error| super::open_failed(file, &error))?;
-    let inspection = snapshot::inspect_archive(BufReader::new(opened)).context("Error verifying snapshot")?;
+    let inspection = tribune_snapshot::inspect_archive(BufReader::new(opened)).context("Error verifying snapshot")?;
     succeed_with(if arguments.format.is_json() { format_json(&inspection) } else { format_text(&inspection) })
 }
 
@@ -66,7 +66,7 @@ fn format_json(inspection: &ArchiveInspection) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tribune_api::snapshot::{ArchiveMeta, RecordKindSize};
+    use tribune_snapshot::{ArchiveMeta, RecordKindSize};
 
     use super::*;
 

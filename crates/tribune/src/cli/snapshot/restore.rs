@@ -5,7 +5,7 @@ use std::io::Read as _;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
-use tribune_api::snapshot::inspect_archive;
+use tribune_snapshot::inspect_archive;
 
 use super::single_file;
 use crate::cli::connection::ScopeArguments;

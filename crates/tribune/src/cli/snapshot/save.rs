@@ -9,10 +9,10 @@ use std::time::SystemTime;
 
 use anyhow::Context;
 use futures::StreamExt;
-use tribune_api::snapshot::consul::{ForeignRecords, export_archive};
-use tribune_api::snapshot::{self, ArchiveMeta};
 use tribune_client::agent;
 use tribune_core::State;
+use tribune_snapshot::ArchiveMeta;
+use tribune_snapshot::consul::{ForeignRecords, export_archive};
 
 use super::single_file;
 use crate::cli::connection::{ScopeArguments, block_on};
@@ -106,7 +106,7 @@ fn download_snapshot(arguments: &SnapshotSaveArguments, unverified: &Path) -> an
 
 /// Rewrites a downloaded archive in Consul's format, unless it came from Consul through a proxy.
 fn convert_for_consul(file: &Path, datacenter: &str) -> anyhow::Result<()> {
-    let contents = snapshot::read_archive(BufReader::new(File::open(file)?))?;
+    let contents = tribune_snapshot::read_archive(BufReader::new(File::open(file)?))?;
     if contents.consul.is_none() {
         let state = State::from_records(contents.records)?;
         let export = export_archive(&state, datacenter, &ForeignRecords::default(), SystemTime::now().into())?;
@@ -121,6 +121,6 @@ fn convert_for_consul(file: &Path, datacenter: &str) -> anyhow::Result<()> {
 
 fn verify_snapshot(unverified: &Path) -> anyhow::Result<ArchiveMeta> {
     let file = File::open(unverified).context("Error opening snapshot file for verify")?;
-    let inspected = snapshot::inspect_archive(BufReader::new(file)).context("Error verifying snapshot file")?;
+    let inspected = tribune_snapshot::inspect_archive(BufReader::new(file)).context("Error verifying snapshot file")?;
     Ok(inspected.meta)
 }

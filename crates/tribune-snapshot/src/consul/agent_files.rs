@@ -4,15 +4,15 @@
 use std::sync::Arc;
 
 use serde_json::Value;
+use tribune_api::agent::{AgentCheckDefinition, ServiceDefinition};
+use tribune_api::catalog::{PortBody, TaggedAddress};
+use tribune_api::mesh::ProxyBody;
 use tribune_core::acl::TokenSecret;
 use tribune_core::check::{MaintenanceRequest, is_maintenance_check};
 use tribune_core::{Check, CheckId, CheckSpec, HealthStatus, InstanceId, ServiceInstance, Timestamp};
 
 use super::value::{ConsulValue, RecordFields};
 use super::{RecordError, catalog};
-use crate::agent::{AgentCheckDefinition, ServiceDefinition};
-use crate::catalog::{PortBody, TaggedAddress};
-use crate::mesh::ProxyBody;
 
 /// A file in `services/`.
 #[derive(Debug, Clone, PartialEq)]

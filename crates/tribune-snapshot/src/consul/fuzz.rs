@@ -6,7 +6,7 @@ use super::stream::read_records;
 use super::tests::{ARCHIVE, import, with_state};
 use super::{ForeignRecords, STATE_PREFIX, export_archive};
 use crate::fuzzer::fuzz_target;
-use crate::snapshot::tests::unpacked;
+use crate::tests::unpacked;
 
 #[test]
 fn fuzz_consul_record() {

@@ -5,9 +5,10 @@ use std::io::{self, ErrorKind, Read};
 
 use flate2::read::GzDecoder;
 use sha2::{Digest, Sha256};
+use tribune_api::conversion_report::ConversionReport;
 use tribune_core::state::SnapshotRecord;
 
-use super::consul::{self, ConsulOrigin, ConversionReport};
+use super::consul::{self, ConsulOrigin};
 use super::write::to_hex;
 use super::{
     ARCHIVE_VERSION, ArchiveError, ArchiveMeta, META_FILE, RECORD_BYTES_MAX, STATE_BYTES_MAX, STATE_FILE, STATE_MAGIC,

@@ -7,20 +7,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
 use flate2::Compression;
+use tribune_api::conversion_report::ConversionOutcome::{Converted, Skipped};
+use tribune_api::conversion_report::{ConversionReport, LOCK_DELAYS};
 use tribune_core::acl::{AclId, AclObject, AclToken, TokenSecret};
 use tribune_core::state::{AclTable, SnapshotRecord};
 use tribune_core::takeover::MARKER_QUERY;
 use tribune_core::{Authority, Index, State, Timestamp, Topic, Versioned};
 
-use super::ConversionOutcome::{Converted, Skipped};
 use super::import::acl_kind;
-use super::report::LOCK_DELAYS;
 use super::stream::{ConsulRecord, read_records};
 use super::value::{ConsulValue, record};
-use super::{BOOTSTRAP_INDEX, ConversionReport, RecordError, acl, catalog, keys, msgpack, record_type, settings};
-use crate::snapshot::read::read_files;
-use crate::snapshot::write::pack_state;
-use crate::snapshot::{ArchiveError, ArchiveMeta};
+use super::{BOOTSTRAP_INDEX, RecordError, acl, catalog, keys, msgpack, record_type, settings};
+use crate::read::read_files;
+use crate::write::pack_state;
+use crate::{ArchiveError, ArchiveMeta};
 
 /// Consul's tables whose index an export raises above all that Tribune has returned.
 const CATALOG_TABLES: [&str; 5] = ["nodes", "services", "checks", "service_last_extinction", "node_last_extinction"];

@@ -3,6 +3,9 @@
 use std::sync::Arc;
 
 use serde_json::Value;
+use tribune_api::convert::status_from_text;
+use tribune_api::health::decode_catalog_definition;
+use tribune_api::mesh::ProxyBody;
 use tribune_core::duration::GoDuration;
 use tribune_core::locality::Locality;
 use tribune_core::{
@@ -12,9 +15,6 @@ use tribune_core::{
 
 use super::RecordError;
 use super::value::{ConsulValue, RecordFields, record};
-use crate::convert::status_from_text;
-use crate::health::decode_catalog_definition;
-use crate::mesh::ProxyBody;
 
 /// Reads a node. Its metadata is `NodeMeta` in a registration and `Meta` in a response.
 pub(super) fn read_node(fields: RecordFields<'_>, meta: &str) -> Result<Node, RecordError> {

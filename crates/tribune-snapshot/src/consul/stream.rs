@@ -5,8 +5,8 @@ use std::io::Read;
 use super::RecordError;
 use super::msgpack::{self, MsgpackError};
 use super::value::ConsulValue;
-use crate::snapshot::read::invalid_archive;
-use crate::snapshot::{ArchiveError, RECORD_BYTES_MAX, STATE_FILE};
+use crate::read::invalid_archive;
+use crate::{ArchiveError, RECORD_BYTES_MAX, STATE_FILE};
 
 /// Minimum number of bytes to read at a time.
 const READ_BYTES: usize = 256 << 10;

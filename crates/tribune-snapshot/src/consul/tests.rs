@@ -4,6 +4,7 @@
 //! UTF-8. Its tokens and its CA were never used elsewhere.
 
 use serde_json::{Value, json};
+use tribune_api::conversion_report::ConversionReport;
 use tribune_core::acl::{
     Access, AclChange, AclId, AclObject, DefaultPolicy, Invitation, InvitedRole, Resource, SecretHash, TokenSecret,
     node_token,
@@ -16,10 +17,10 @@ use tribune_core::{
 
 use super::value::{ConsulValue, record};
 use super::*;
-use crate::snapshot::tests::{packed, summed, unpacked};
-use crate::snapshot::{ArchiveError, read_archive};
+use crate::tests::{packed, summed, unpacked};
+use crate::{ArchiveError, read_archive};
 
-pub(super) const ARCHIVE: &[u8] = include_bytes!("../../../testdata/consul-1.8.7.snap");
+pub(super) const ARCHIVE: &[u8] = include_bytes!("../../testdata/consul-1.8.7.snap");
 
 /// Returns an archive with this `state.bin`.
 pub(super) fn with_state(state: &[u8]) -> Vec<u8> {

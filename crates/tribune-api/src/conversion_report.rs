@@ -1,4 +1,4 @@
-//! The account of a conversion between the two formats: what was converted, what was skipped, and why.
+//! The account of a conversion from or to Consul's snapshot format: what was converted, what was skipped, and why.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,10 +8,12 @@ const EXAMPLES_MAX: usize = 10;
 /// Maximum length of an example, in characters.
 const EXAMPLE_CHARS_MAX: usize = 200;
 
-/// The kinds of records that servers write for themselves, or that last for seconds. Skipping them loses no data.
-pub(super) const CONSUL_SERVERS: &str = "Consul servers";
-pub(super) const FEDERATION_STATES: &str = "Federation states";
-pub(super) const LOCK_DELAYS: &str = "Lock delays";
+/// The kind of the catalog records of Consul's servers. Skipping them loses no data: servers register themselves.
+pub const CONSUL_SERVERS: &str = "Consul servers";
+/// The kind of the federation states. Skipping them loses no data: Consul's servers write them for themselves.
+pub const FEDERATION_STATES: &str = "Federation states";
+/// The kind of the lock delays. Skipping them loses no data: they last for seconds.
+pub const LOCK_DELAYS: &str = "Lock delays";
 
 /// Record counts by kind and outcome.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,7 +63,7 @@ impl ConversionReport {
     }
 
     /// Counts converted records.
-    pub(super) fn count(&mut self, kind: &str, count: usize) {
+    pub fn count(&mut self, kind: &str, count: usize) {
         if count > 0 {
             self.row(kind, ConversionOutcome::Converted, "").count += count as u64;
         }
@@ -69,7 +71,7 @@ impl ConversionReport {
 
     /// Counts one record, and names it unless `example` is empty. `kind` and `reason` must be constants, so that the
     /// number of rows is bounded.
-    pub(super) fn note(&mut self, kind: &'static str, outcome: ConversionOutcome, reason: &'static str, example: &str) {
+    pub fn note(&mut self, kind: &'static str, outcome: ConversionOutcome, reason: &'static str, example: &str) {
         let row = self.row(kind, outcome, reason);
         row.count += 1;
         if !example.is_empty() && row.examples.len() < EXAMPLES_MAX {

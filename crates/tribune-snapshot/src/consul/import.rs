@@ -6,6 +6,8 @@ use std::io::Read;
 use std::sync::Arc;
 
 use serde_json::Value;
+use tribune_api::conversion_report::ConversionOutcome::{Converted, Rejected, Skipped};
+use tribune_api::conversion_report::{CONSUL_SERVERS, ConversionReport, FEDERATION_STATES};
 use tribune_core::acl::{AclId, AclKey, AclObject, AclToken, Grants};
 use tribune_core::coordinate::NodeCoordinate;
 use tribune_core::prepared_query::PreparedQueryDefinition;
@@ -17,13 +19,11 @@ use tribune_core::{
     Versioned, autopilot,
 };
 
-use super::ConversionOutcome::{Converted, Rejected, Skipped};
-use super::report::{CONSUL_SERVERS, FEDERATION_STATES};
 use super::stream::{ConsulRecord, read_records};
 use super::value::{ConsulValue, RecordFields};
-use super::{BOOTSTRAP_INDEX, ConversionReport, RecordError, acl, catalog, keys, record_type, settings};
-use crate::snapshot::ArchiveError;
-use crate::snapshot::read::invalid_archive;
+use super::{BOOTSTRAP_INDEX, RecordError, acl, catalog, keys, record_type, settings};
+use crate::ArchiveError;
+use crate::read::invalid_archive;
 
 /// Maximum index of an archive. Indexes continue above it, and JSON clients are exact only up to 2^53.
 const INDEX_MAX: u64 = Index::JUMP_TARGET_MAX.0;
@@ -46,7 +46,7 @@ pub struct ConsulOrigin {
 
 /// The converted records of a Consul state.
 #[derive(Debug, Default)]
-pub(in crate::snapshot) struct ConsulImport {
+pub(crate) struct ConsulImport {
     origin: ConsulOrigin,
     nodes: BTreeMap<FoldedName, ImportedNode>,
     keys: BTreeMap<KvKey, Versioned<KvEntry>>,
@@ -71,14 +71,14 @@ struct ImportedNode {
 }
 
 impl ConsulImport {
-    pub(in crate::snapshot) fn read(state: &mut dyn Read) -> Result<Self, ArchiveError> {
+    pub(crate) fn read(state: &mut dyn Read) -> Result<Self, ArchiveError> {
         let mut import = Self::default();
         read_records(state, &mut |record| import.add_record(&record))?;
         Ok(import)
     }
 
     /// Returns the datacenter that the nodes were registered in, if they name one.
-    pub(in crate::snapshot) fn datacenter(&self) -> Option<&str> {
+    pub(crate) fn datacenter(&self) -> Option<&str> {
         Some(self.origin.datacenter.as_str()).filter(|name| !name.is_empty())
     }
 
@@ -239,10 +239,7 @@ impl ConsulImport {
     }
 
     /// Returns the records of the state at `index`, the index of the archive.
-    pub(in crate::snapshot) fn finish(
-        mut self,
-        index: u64,
-    ) -> Result<(Vec<SnapshotRecord>, ConsulOrigin), ArchiveError> {
+    pub(crate) fn finish(mut self, index: u64) -> Result<(Vec<SnapshotRecord>, ConsulOrigin), ArchiveError> {
         if index > INDEX_MAX {
             return Err(invalid_archive(format!("its index {index} is larger than {INDEX_MAX}")));
         }

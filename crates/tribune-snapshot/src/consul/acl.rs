@@ -3,6 +3,7 @@
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use smol_str::SmolStr;
+use tribune_api::acl::{AuthMethodConfig, builtin_policies, parse_rules};
 use tribune_core::acl::{
     AclId, AclObject, AclPolicy, AclRole, AclToken, AuthMethod, BindType, BindingRule, GLOBAL_MANAGEMENT, Grants,
     NodeIdentity, PolicyTemplate, ServiceIdentity, TemplatedPolicy, TokenLocality, TokenSecret,
@@ -11,7 +12,6 @@ use tribune_core::state::AclTable;
 
 use super::value::{ConsulValue, RecordFields, record};
 use super::{RecordError, msgpack, record_type};
-use crate::acl::{AuthMethodConfig, builtin_policies, parse_rules};
 
 pub(super) const LEGACY_TOKEN: &str = "legacy tokens must be converted in Consul first";
 

@@ -21,7 +21,6 @@ mod settings;
 mod export;
 mod import;
 mod patch;
-mod report;
 
 mod agent_files;
 
@@ -32,7 +31,6 @@ pub use export::{ConsulExport, ForeignRecords, export_archive};
 pub(super) use import::ConsulImport;
 pub use import::{ConsulOrigin, state_from_instances, state_from_node};
 pub use patch::{ConsulPatch, KeyPatch};
-pub use report::{ConversionOutcome, ConversionReport, ConversionRow};
 
 /// The first bytes of a Consul state: a map whose only key is `LastIndex`.
 pub(super) const STATE_PREFIX: &[u8] = b"\x81\xa9LastIndex";
