@@ -1,18 +1,17 @@
 //! Allocation of a unique address and free ports for each node.
 
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Result, bail};
 use serde_json::{Value, json};
 
+use crate::reservation::ReservedNumbers;
+
 /// Ports below the ephemeral range, so that no outgoing connection takes one between allocation and use.
 const PORTS: std::ops::Range<u32> = 10_240..32_768;
 /// Loopback addresses for hosts start at 127.64.0.0, away from those that developers and other tests use.
-const LOOPBACK_FROM: u32 = 0x7f40_0000;
-const LOOPBACK_COUNT: u32 = 1 << 22;
-/// Distance between the first host addresses of two test processes with adjacent process IDs.
-const PER_PROCESS: u32 = 256;
+const LOOPBACK_ADDRESSES: std::ops::Range<u32> = 0x7f40_0000..0x7f80_0000;
 
 /// An address and the command that runs a program there.
 #[derive(Debug, Clone)]
@@ -44,14 +43,15 @@ impl Host {
         Self { address: Ipv4Addr::LOCALHOST, wrapper: Vec::new() }
     }
 
-    /// A loopback address that no other host of this process has.
+    /// Returns a loopback address that no other host of any running test has.
     pub fn loopback() -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
+        static RESERVED: Mutex<ReservedNumbers<'_>> = Mutex::new(ReservedNumbers::new("addresses", LOOPBACK_ADDRESSES));
+        let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
         let address = loop {
-            let at = std::process::id().wrapping_mul(PER_PROCESS).wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed));
+            let address = reserved.take().expect("failed to reserve a loopback address");
             // Avoid 0 and 255 in the last byte, which look like network and broadcast addresses.
-            if (1..=254).contains(&(at & 0xff)) {
-                break LOOPBACK_FROM + at % LOOPBACK_COUNT;
+            if (1..=254).contains(&(address & 0xff)) {
+                break address;
             }
         };
         Self { address: Ipv4Addr::from(address), wrapper: Vec::new() }
@@ -83,14 +83,12 @@ pub fn free_port() -> Result<u16> {
     free_port_on(Ipv4Addr::LOCALHOST)
 }
 
-/// Returns a currently free port. No two calls in a process return the same one, and each process starts at a different
-/// offset.
+/// Returns a currently free port that no other call in any running test has returned.
 pub(crate) fn free_port_on(address: Ipv4Addr) -> Result<u16> {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let count = PORTS.end - PORTS.start;
-    for _ in 0..count {
-        let at = std::process::id().wrapping_mul(61).wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % count;
-        let port = u16::try_from(PORTS.start + at)?;
+    static RESERVED: Mutex<ReservedNumbers<'_>> = Mutex::new(ReservedNumbers::new("ports", PORTS));
+    let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
+    for _ in PORTS {
+        let port = u16::try_from(reserved.take()?)?;
         if TcpListener::bind((address, port)).is_ok() && UdpSocket::bind((address, port)).is_ok() {
             return Ok(port);
         }

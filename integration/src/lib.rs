@@ -21,6 +21,7 @@ mod namespace;
 mod node;
 mod pki;
 mod program;
+mod reservation;
 mod scenario;
 mod slow_cluster;
 mod slow_disk;
