@@ -44,4 +44,6 @@ jobs:
         with:
           go-version: stable
       - uses: azure/setup-helm@v4
+      # Without it, the script compiles cargo-nextest.
+      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run

@@ -49,6 +49,5 @@ jobs:
         uses: actions/setup-go@v5
         with:
           go-version: stable
-      - if: matrix.script == 'kubernetes' || matrix.script == 'packages'
-        uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/${{ matrix.script }}

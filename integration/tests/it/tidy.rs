@@ -304,23 +304,24 @@ fn files_are_short_and_descriptively_named() {
     }
 }
 
-/// A test name states the subject and the expected behavior, as in `policy_update_revokes_and_grants_access`.
-/// The gate finds its opt-in tests by their reason, and reads each name from the next line.
+/// `cargo test` prints the reason, from which the reader learns how to run the test. It selects nothing: the profiles
+/// in `.config/nextest.toml` do, and `.ci/check-profiles.py` checks that they omit no test.
 #[test]
 fn ignored_tests_name_the_script_that_runs_them() {
-    let attribute = Regex::new(r"(?m)^ *#\[ignore.*\n.*").unwrap();
-    let valid = Regex::new(r#"= "(.+); run (\.ci/[a-z-]+)"]\n *(?:async )?fn "#).unwrap();
+    let attribute = Regex::new(r"(?m)^ *#\[ignore.*").unwrap();
+    let reason = Regex::new(r#"= ".+; run (\.ci/[a-z-]+)"]"#).unwrap();
     for file in sources() {
         for found in attribute.find_iter(&fs::read_to_string(&file).unwrap()) {
-            let is_run = valid.captures(found.as_str()).is_some_and(|parts| match &parts[2] {
-                ".ci/run" => ["slow", "needs a client", "needs root"].contains(&&parts[1]),
-                script => repository().join(script).exists(),
-            });
-            assert!(is_run, "{}: no script runs\n{}", file.display(), found.as_str());
+            let Some(parts) = reason.captures(found.as_str()) else {
+                panic!("{}: write {} with \"REASON; run .ci/SCRIPT\"", file.display(), found.as_str().trim());
+            };
+            let script = &parts[1];
+            assert!(repository().join(script).exists(), "{}: {script} does not exist", file.display());
         }
     }
 }
 
+/// A test name states the subject and the expected behavior, as in `policy_update_revokes_and_grants_access`.
 #[test]
 fn test_names_use_searchable_terms() {
     let test_function = Regex::new(r"#\[(?:tokio::)?test[\](][^{]*?\sfn (\w+)").unwrap();
