@@ -26,16 +26,12 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts Chromium, or returns `None` if it is not installed. Writes its log to `dir`.
-    pub fn start(dir: &Path) -> Option<Result<Self>> {
+    /// Starts Chromium. Writes its log to `dir`.
+    pub fn start(dir: &Path) -> Result<Self> {
         let program = Client::find("chromedriver")?;
-        let _ = Client::find("chromium")?;
-        Some(Self::start_driver(&program, dir))
-    }
-
-    fn start_driver(program: &Path, dir: &Path) -> Result<Self> {
+        Client::find("chromium")?;
         let port = free_port()?;
-        let process = Client::start(program, &[&format!("--port={port}")], &dir.join("chromedriver.log"))?;
+        let process = Client::start(&program, &[&format!("--port={port}")], &dir.join("chromedriver.log"))?;
         let driver = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         eventually("chromedriver is ready", START_LIMIT, || {
             Ok(Request::new("GET", "/status").send(driver).is_ok_and(|response| response.status == 200))

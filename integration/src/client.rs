@@ -1,4 +1,4 @@
-//! Runs real third-party clients of the registry, if they are installed.
+//! Runs real third-party clients of the registry.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -6,12 +6,10 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result};
 
-use crate::program::{end_program, request_shutdown};
+use crate::program::{Program, end_program, request_shutdown};
 
 /// Directories searched after `PATH`, because daemons are often not in a user's path.
 const EXTRA_DIRS: [&str; 3] = ["/usr/local/sbin", "/usr/sbin", "/sbin"];
-/// Environment variable that makes a test fail instead of being skipped when a client is missing.
-const DEMANDED: &str = "TRIBUNE_REQUIRE_CLIENTS";
 
 /// A client program that runs until it is dropped.
 pub struct Client {
@@ -19,20 +17,12 @@ pub struct Client {
 }
 
 impl Client {
-    /// Looks up a binary. If it is missing, prints that the test is skipped, or panics if `TRIBUNE_REQUIRE_CLIENTS=1`.
-    pub fn find(name: &str) -> Option<PathBuf> {
+    /// Returns the path of an installed program.
+    pub fn find(name: &str) -> Result<PathBuf> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let dirs = std::env::split_paths(&path).chain(EXTRA_DIRS.map(PathBuf::from));
         let found = dirs.map(|dir| dir.join(name)).find(|file| file.is_file());
-        if found.is_none() {
-            Self::missing(&format!("{name} is not installed: apt-get install {name}"));
-        }
-        found
-    }
-
-    /// Skips the test because a client is missing, or fails it if clients are required.
-    pub fn missing(reason: &str) {
-        skip_unless_demanded(reason, DEMANDED);
+        found.with_context(|| format!("this test needs {name} in PATH: install it, as .ci/run does on Debian"))
     }
 
     /// Starts the program with its output redirected to the file `log`.
@@ -60,14 +50,11 @@ impl Drop for Client {
     }
 }
 
-/// Reports the running test as skipped, or panics if the environment variable `variable` is set.
-pub(crate) fn skip_unless_demanded(reason: &str, variable: &str) {
-    assert!(std::env::var_os(variable).is_none(), "{reason} (required by {variable})");
-    skip(reason);
-}
-
-/// Reports the running test as skipped, bypassing the capture of test output.
+/// Reports that the running test does not apply to Consul, bypassing the capture of test output.
+///
+/// Panics if Tribune is under test: a test whose prerequisite is missing must fail.
 pub fn skip(reason: &str) {
+    assert!(Program::under_test().is_consul(), "only a run against Consul may skip a test: {reason}");
     let test = std::thread::current().name().unwrap_or("a test").to_owned();
     // If stderr is closed, there is nowhere to report the error.
     let _ = writeln!(std::io::stderr(), "skipped {test}: {reason}");

@@ -8,9 +8,6 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 use tempfile::TempDir;
 
-use crate::client::skip_unless_demanded;
-use crate::namespace::DEMANDED;
-
 /// Large enough for a few thousand small objects, and quick to fill.
 const SIZE: &str = "size=12m";
 /// The size to grow to after the disk was full.
@@ -24,21 +21,11 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts a disk. If that is not permitted, reports the skip and returns `None`, or panics if
-    /// `TRIBUNE_REQUIRE_NETNS` is set.
-    pub fn mount() -> Option<Self> {
-        match Self::try_mount() {
-            Ok(disk) => Some(disk),
-            Err(error) => {
-                skip_unless_demanded(&format!("failed to mount a small disk (requires root): {error:#}"), DEMANDED);
-                None
-            }
-        }
-    }
-
-    fn try_mount() -> Result<Self> {
+    /// Mounts a disk, which requires root.
+    pub fn mount() -> Result<Self> {
         let disk = Self { dir: TempDir::with_prefix("tribune-disk-")? };
-        disk.run("mount", &["-t", "tmpfs", "-o", SIZE, "tmpfs"])?;
+        disk.run("mount", &["-t", "tmpfs", "-o", SIZE, "tmpfs"])
+            .context("failed to mount a small disk: run as root")?;
         Ok(disk)
     }
 

@@ -10,12 +10,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result, bail};
 
-use crate::client::skip_unless_demanded;
 use crate::host::Host;
 
-/// Environment variable that makes a test fail instead of being skipped when it cannot create namespaces or disks,
-/// which require root.
-pub(crate) const DEMANDED: &str = "TRIBUNE_REQUIRE_NETNS";
 /// Networks are 10.192.0.0/24 to 10.255.255.0/24.
 const NETWORKS: u32 = 64 * 256;
 /// Number of network numbers to try before concluding that the failure is not a collision.
@@ -42,17 +38,9 @@ struct PacketFlow {
 }
 
 impl Network {
-    /// Creates a network of `count` machines. If that is not permitted, reports the test as skipped and returns `None`,
-    /// or panics if `TRIBUNE_REQUIRE_NETNS` is set.
-    pub fn create(count: usize) -> Option<Self> {
-        match Self::try_create(count) {
-            Ok(network) => Some(network),
-            Err(error) => {
-                let reason = format!("failed to create network namespaces (needs root, iproute2, nftables): {error:#}");
-                skip_unless_demanded(&reason, DEMANDED);
-                None
-            }
-        }
+    /// Creates a network of `count` machines.
+    pub fn create(count: usize) -> Result<Self> {
+        Self::try_create(count).context("failed to create network namespaces: run as root, with iproute2 and nftables")
     }
 
     fn try_create(count: usize) -> Result<Self> {
@@ -215,8 +203,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root; run .ci/run"]
     fn machines_reach_each_other_except_where_they_are_cut() {
-        let Some(network) = Network::create(3) else { return };
+        let network = Network::create(3).unwrap();
         assert!(reaches(&network, 0, 1) && reaches(&network, 2, 0));
         network.cut_one_way(0, 1).unwrap();
         assert!(!reaches(&network, 0, 1) && reaches(&network, 0, 2));
@@ -230,8 +219,10 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root; run .ci/run"]
     fn networks_have_distinct_addresses() {
-        let (Some(one), Some(other)) = (Network::create(1), Network::create(1)) else { return };
+        let one = Network::create(1).unwrap();
+        let other = Network::create(1).unwrap();
         assert_ne!(one.hosts()[0].address, other.hosts()[0].address);
     }
 }

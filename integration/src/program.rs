@@ -39,9 +39,12 @@ impl Program {
         std::env::var_os(PEER).map_or(Self::Tribune, |path| Self::Consul(path.into()))
     }
 
-    /// Returns the older Tribune build that `TRIBUNE_TEST_OLDER` specifies, if set.
-    pub fn older() -> Option<Self> {
-        std::env::var_os(OLDER).map(|path| Self::Build(path.into()))
+    /// Returns the older Tribune build that `TRIBUNE_TEST_OLDER` specifies.
+    pub fn older() -> Result<Self> {
+        let Some(path) = std::env::var_os(OLDER) else {
+            bail!("this test needs an older build: run .ci/upgrades, or set {OLDER} to its binary");
+        };
+        Ok(Self::Build(path.into()))
     }
 
     /// Returns whether this is Consul.

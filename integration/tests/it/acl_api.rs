@@ -87,7 +87,7 @@ DELETE policy/{ops}
 "#;
 
 #[test]
-#[ignore = "slow; run .ci/run"]
+#[ignore = "needs Consul; run .ci/run"]
 fn acl_api_matches_consul() {
     compare(REQUESTS, &[]);
 }
@@ -96,10 +96,7 @@ fn acl_api_matches_consul() {
 pub(crate) fn compare(requests: &str, names: &[(&str, &str)]) {
     let peer = match Program::under_test() {
         Program::Consul(_) => return skip("there is nothing to compare Consul with"),
-        _ => match Client::find("consul") {
-            Some(path) => Program::Consul(path),
-            None => return,
-        },
+        _ => Program::Consul(Client::find("consul").unwrap()),
     };
     let mut theirs = Side::start(peer);
     let mut ours = Side::start(Program::under_test());

@@ -127,14 +127,11 @@ acl auth-method delete -name m
 "#;
 
 #[test]
-#[ignore = "slow; run .ci/run"]
+#[ignore = "needs Consul; run .ci/run"]
 fn acl_commands_match_consul() {
     let peer = match Program::under_test() {
         Program::Consul(path) => path,
-        _ => match Client::find("consul") {
-            Some(path) => path,
-            None => return,
-        },
+        _ => Client::find("consul").unwrap(),
     };
     let mut theirs = Side::start(&peer, &peer);
     let mut ours = Side::start(&peer, &Program::Tribune.path().unwrap());

@@ -17,8 +17,9 @@ use super::LIMIT;
 const ROOT: &str = "b1c5a6f0-0000-4000-8000-00000000000a";
 
 #[test]
+#[ignore = "needs Consul; run .ci/run"]
 fn setup_assigns_working_agent_and_dns_tokens() {
-    let Some(node) = start_with_access_control() else { return };
+    let node = start_with_access_control();
     let dns = DnsProbe::new(node.dns());
     let is_known = |name| dns.query(name, RecordType::A).unwrap().metadata.response_code == ResponseCode::NoError;
     assert!(!is_known("scenario.node.consul"), "without a token nothing is seen");
@@ -89,10 +90,10 @@ fn denied_registrations_are_reported_without_blocking_setup() {
     reading.join().unwrap().unwrap();
 }
 
-/// Starts Consul with a default-deny policy, or returns `None` if it is not installed.
-fn start_with_access_control() -> Option<TestNode> {
+/// Starts Consul with a default-deny policy.
+fn start_with_access_control() -> TestNode {
     let program = match Program::under_test() {
-        Program::Tribune | Program::Build(_) => Program::Consul(Client::find("consul")?),
+        Program::Tribune | Program::Build(_) => Program::Consul(Client::find("consul").unwrap()),
         consul => consul,
     };
     let configuration = json!({"acl": {"enabled": true, "default_policy": "deny"}});
@@ -104,7 +105,7 @@ fn start_with_access_control() -> Option<TestNode> {
         Ok(response.status == 403 && node.log().contains("Created ACL anonymous token"))
     })
     .unwrap();
-    Some(node)
+    node
 }
 
 /// One of our commands, about this node.

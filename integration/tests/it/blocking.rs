@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tribune_integration::{NodeSettings, Response, TestNode, skip};
+use tribune_integration::{NodeSettings, Response, TestNode};
 
 const WATCHERS: usize = 10_000;
 const SERVICES: usize = 100;
@@ -45,25 +45,23 @@ struct WatcherHistory {
 #[test]
 #[ignore = "slow; run .ci/run"]
 fn ten_thousand_watchers_use_little_memory_and_wake_only_for_their_changes() {
-    let watchers = watchers_allowed();
-    if watchers < WATCHERS {
-        skip(&format!("only {watchers} of {WATCHERS} watchers: the limit of open files is low (ulimit -Hn)"));
-    }
-    let configuration = json!({"limits": {"http_max_conns_per_client": watchers + 1000}});
+    raise_open_file_limit();
+    let configuration = json!({"limits": {"http_max_conns_per_client": WATCHERS + 1000}});
     let node = TestNode::start_with(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let (histories, seen) = runtime.block_on(watch_and_change(&node, watchers));
-    assert_eq!(seen.len(), watchers);
+    let (histories, seen) = runtime.block_on(watch_and_change(&node, WATCHERS));
+    assert_eq!(seen.len(), WATCHERS);
     for watcher in &seen {
         check(watcher, &histories[watcher.service]);
     }
 }
 
-/// Raises the open file limit as far as allowed and returns the number of connections that fit.
-fn watchers_allowed() -> usize {
+/// Raises the open file limit as far as allowed, which must leave room for all watchers.
+fn raise_open_file_limit() {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).unwrap();
-    usize::try_from(hard.saturating_sub(OTHER_FILES)).unwrap().min(WATCHERS)
+    let needed = WATCHERS as u64 + OTHER_FILES;
+    assert!(hard >= needed, "this test needs {needed} open files: raise the hard limit (ulimit -Hn)");
 }
 
 async fn watch_and_change(node: &TestNode, watchers: usize) -> (Vec<History>, Vec<WatcherHistory>) {

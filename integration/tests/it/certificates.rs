@@ -59,7 +59,7 @@ fn ports_accept_only_authorized_certificates() {
     if Program::under_test().is_consul() {
         return skip("its ports speak another protocol");
     }
-    let Some(curl) = Client::find("curl") else { return };
+    let curl = Client::find("curl").unwrap();
     let program = Program::under_test();
     let own = CertificateAuthority::create(&program).unwrap();
     let other = CertificateAuthority::create(&program).unwrap();

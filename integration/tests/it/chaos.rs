@@ -65,10 +65,10 @@ const STALE: &[&str] = &["?stale"];
 /// The histories of all objects, by name.
 type Histories<C> = BTreeMap<String, Vec<Event<C>>>;
 
-/// Three servers, in namespaces and on small disks where possible. The servers end before those do.
+/// Three servers, in namespaces and on small disks. The servers end before those do.
 struct ChaosCluster {
     cluster: TestCluster,
-    network: Option<Network>,
+    network: Network,
     disks: Vec<SmallDisk>,
     /// Runs so far: each has objects of its own.
     count: usize,
@@ -85,9 +85,9 @@ struct ChaosRun {
 
 impl ChaosCluster {
     fn start() -> Self {
-        let network = Network::create(SERVERS);
-        let hosts = network.as_ref().map(|network| network.hosts().to_vec()).unwrap_or_default();
-        let disks: Vec<_> = (0..SERVERS).map_while(|_| SmallDisk::mount()).collect();
+        let network = Network::create(SERVERS).unwrap();
+        let hosts = network.hosts().to_vec();
+        let disks: Vec<_> = (0..SERVERS).map(|_| SmallDisk::mount().unwrap()).collect();
         let settings = ClusterSettings {
             servers: SERVERS,
             hosts,
@@ -147,7 +147,7 @@ impl ChaosCluster {
             let _until = SetOnDrop(&run.stopped);
             tribune_integration::eventually("all servers have a snapshot", crate::LIMIT, || Ok(self.has_snapshots()))
                 .unwrap();
-            let mut faults = FaultInjector::new(&mut self.cluster, self.network.as_ref(), &self.disks);
+            let mut faults = FaultInjector::new(&mut self.cluster, &self.network, &self.disks);
             faults.inject_for(Duration::from_secs(seconds));
             faults.events().to_owned()
         });

@@ -133,7 +133,7 @@ fn command(host: &Host, dir: &Path) -> Result<Command> {
 #[test]
 #[ignore = "needs root; run .ci/run"]
 fn consul_configuration_files_deploy_two_datacenters() {
-    let Some(network) = Network::create(6) else { return };
+    let network = Network::create(6).unwrap();
     let authority = CertificateAuthority::create(&Program::under_test()).unwrap();
     let [first, other] = [0, 5].map(|number| network.hosts()[number].address.to_string());
     let start = |number: usize, name: &str, datacenter: &str, role: &str, expect: usize| {

@@ -20,7 +20,7 @@ const PADDING_BYTES: usize = 8000;
 #[test]
 #[ignore = "needs root; run .ci/run"]
 fn full_disk_rejects_writes_and_keeps_acknowledged_data() {
-    let Some(disk) = SmallDisk::mount() else { return };
+    let disk = SmallDisk::mount().unwrap();
     let settings = NodeSettings { data_dir: Some(disk.data_dir()), ..NodeSettings::default() };
     let mut node = TestNode::start_with(settings).unwrap();
     let (acknowledged, status, text) = register_until_refused(&node);
@@ -46,11 +46,7 @@ fn full_leader_disk_is_reported_and_cluster_stays_available() {
 }
 
 fn assert_available_with_one_full_disk(choose: impl FnOnce(&TestCluster) -> usize) {
-    let disks: Vec<_> = (0..3).map_while(|_| SmallDisk::mount()).collect();
-    if disks.len() < 3 {
-        return;
-    }
-
+    let disks: Vec<_> = (0..3).map(|_| SmallDisk::mount().unwrap()).collect();
     let data_dirs = disks.iter().map(SmallDisk::data_dir).collect();
     let settings = ClusterSettings { data_dirs, ..ClusterSettings::default() };
     let mut cluster = TestCluster::start_with(settings).unwrap();

@@ -70,7 +70,7 @@ GET tokens?authmethod=j
 "#;
 
 #[test]
-#[ignore = "slow; run .ci/run"]
+#[ignore = "needs Consul; run .ci/run"]
 fn logins_match_consul() {
     compare(REQUESTS, &[("key", KEY), ("proof", PROOF)]);
 }

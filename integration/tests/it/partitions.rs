@@ -1,5 +1,5 @@
 //! Partial network partitions: a single broken link, a chain, one-way loss, flapping, and a two-server side. Each
-//! server runs in its own network namespace; the tests are skipped where namespaces are unavailable.
+//! server runs in its own network namespace.
 
 mod client_agent;
 mod provisional;
@@ -24,15 +24,15 @@ const FLAPS: u32 = 10;
 const FLAP: Duration = Duration::from_secs(1);
 
 /// So many servers, each on a machine of its own. The servers end before the network does.
-fn start(servers: usize) -> Option<(TestCluster, Network)> {
+fn start(servers: usize) -> (TestCluster, Network) {
     start_with(servers, json!({}))
 }
 
-fn start_with(servers: usize, configuration: Value) -> Option<(TestCluster, Network)> {
-    let network = Network::create(servers)?;
+fn start_with(servers: usize, configuration: Value) -> (TestCluster, Network) {
+    let network = Network::create(servers).unwrap();
     let hosts = network.hosts().to_vec();
     let settings = ClusterSettings { servers, hosts, configuration, ..ClusterSettings::default() };
-    Some((TestCluster::start_with(settings).unwrap(), network))
+    (TestCluster::start_with(settings).unwrap(), network)
 }
 
 /// Writes at a server until that is acknowledged.
@@ -85,7 +85,7 @@ fn write_meanwhile(cluster: &TestCluster, server: usize) -> String {
 #[test]
 #[ignore = "needs root; run .ci/run"]
 fn three_servers_stay_available_with_one_link_cut() {
-    let Some((cluster, network)) = start_with(3, long_election_timeout()) else { return };
+    let (cluster, network) = start_with(3, long_election_timeout());
     // Between the followers it changes nothing: the leader reaches both.
     let stayed = stays(&cluster, |leader, followers| {
         network.cut(followers[0], followers[1]).unwrap();
@@ -109,7 +109,7 @@ fn three_servers_stay_available_with_one_link_cut() {
 #[test]
 #[ignore = "needs root; run .ci/run"]
 fn five_servers_in_a_chain_elect_a_leader() {
-    let Some((cluster, network)) = start(5) else { return };
+    let (cluster, network) = start(5);
     for one in 0..5 {
         for other in one + 2..5 {
             network.cut(one, other).unwrap();
@@ -136,7 +136,7 @@ fn five_servers_in_a_chain_elect_a_leader() {
 #[test]
 #[ignore = "needs root; run .ci/run"]
 fn rejoining_follower_does_not_disrupt_the_leader() {
-    let Some((cluster, network)) = start_with(3, long_election_timeout()) else { return };
+    let (cluster, network) = start_with(3, long_election_timeout());
     let stayed = stays(&cluster, |leader, followers| {
         let isolated = followers[0];
         network.part(&[isolated], &[leader, followers[1]]).unwrap();
@@ -150,7 +150,7 @@ fn rejoining_follower_does_not_disrupt_the_leader() {
 #[test]
 #[ignore = "needs root; run .ci/run"]
 fn minority_leader_acknowledges_no_writes_and_serves_no_stale_data() {
-    let Some((cluster, network)) = start(5) else { return };
+    let (cluster, network) = start(5);
     cluster.write("sides", "old").unwrap();
     cluster.servers().for_each(|server| wait_for(&cluster, server, "sides", "old"));
     let (leader, followers) = cluster.roles().unwrap();
@@ -187,7 +187,7 @@ fn minority_leader_acknowledges_no_writes_and_serves_no_stale_data() {
 #[test]
 #[ignore = "needs root; run .ci/run"]
 fn leader_behind_a_one_way_partition_is_replaced() {
-    let Some((cluster, network)) = start(3) else { return };
+    let (cluster, network) = start(3);
     for deaf in [false, true] {
         let (leader, others) = cluster.roles().unwrap();
         for other in &others {
@@ -209,7 +209,7 @@ fn leader_behind_a_one_way_partition_is_replaced() {
 #[test]
 #[ignore = "needs root; run .ci/run"]
 fn writes_continue_while_a_link_flaps() {
-    let Some((cluster, network)) = start(3) else { return };
+    let (cluster, network) = start(3);
     let (leader, followers) = cluster.roles().unwrap();
     for flap in 0..FLAPS {
         let started = Instant::now();

@@ -25,8 +25,9 @@ fn run(root: &Path, options: &[&str], middle_suite: &str) -> (i32, String, Strin
 }
 
 #[test]
+#[ignore = "needs git; run .ci/run"]
 fn interrupted_run_resumes_until_the_tree_changes() {
-    let Some(git) = Client::find("git") else { return };
+    let git = Client::find("git").unwrap();
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     assert!(Command::new(git).env_clear().arg("init").arg(root).output().unwrap().status.success());

@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tribune_integration::{
     ClusterSettings, DnsProbe, Federation, FederationSettings, Member, Program, Request, TestCluster, eventually,
-    long_election_timeout, skip,
+    long_election_timeout,
 };
 
 use crate::LIMIT;
@@ -18,10 +18,9 @@ use crate::cluster::restart_one_by_one;
 const ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [2, 1, 0], [1, 0, 2], [2, 0, 1], [0, 2, 1], [1, 2, 0]];
 
 #[test]
+#[ignore = "needs an older build; run .ci/upgrades"]
 fn an_upgrade_in_any_order_and_the_way_back_lose_no_write_and_fail_no_stale_read() {
-    let Some(older) = Program::older() else {
-        return skip("TRIBUNE_TEST_OLDER names no older build to upgrade from");
-    };
+    let older = Program::older().unwrap();
     let settings = ClusterSettings {
         program: older.clone(),
         configuration: long_election_timeout(),
@@ -46,10 +45,9 @@ fn an_upgrade_in_any_order_and_the_way_back_lose_no_write_and_fail_no_stale_read
 }
 
 #[test]
+#[ignore = "needs an older build; run .ci/upgrades"]
 fn client_agents_and_datacenters_of_both_versions_work_together() {
-    let Some(older) = Program::older() else {
-        return skip("TRIBUNE_TEST_OLDER names no older build to upgrade from");
-    };
+    let older = Program::older().unwrap();
     let members = vec![Member::new("dc1", 1, 1), Member::new("dc2", 1, 1)];
     let settings = FederationSettings { program: older, ..FederationSettings::linked(members) };
     let mut federation = Federation::start_with(settings).unwrap();

@@ -388,13 +388,10 @@ async fn recursion_requires_rd_flag() {
 
 /// The client's socket is connected, so it takes nothing from another address.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs IPv6; run .ci/run"]
 async fn wildcard_listener_replies_from_queried_address() {
-    // Some machines that run tests have no IPv6.
-    let has_ipv6 = UdpSocket::bind("[::1]:0").is_ok();
+    UdpSocket::bind("[::1]:0").expect("enable IPv6 on the loopback interface");
     for (listens, query) in [("0.0.0.0", "127.0.0.2"), ("::", "127.0.0.2"), ("::", "::1")] {
-        if listens == "::" && !has_ipv6 {
-            continue;
-        }
         let (address, thread) = recursor(0, ResponseCode::NoError);
         let settings = with_recursors(vec![address]);
         let server = Server::start_on(listens.parse().unwrap(), settings, Arc::new(NoOtherDatacenters));

@@ -1,5 +1,5 @@
 //! Scenarios for the injected faults that the simulation does not detect (see `Fault::found_by`). A fault affects the
-//! whole process, so each scenario runs in a child process.
+//! whole process, so it is planted only in a child process.
 
 use std::process::{Command, Output};
 use std::time::Duration;
@@ -32,13 +32,13 @@ fn check(scenario: &str, fault: Fault) {
     assert!(found.contains("FOUND"), "{scenario} fails for another reason: {found}");
 }
 
-/// Plants the fault of a child; `false` in a usual run, where scenarios do nothing.
-fn plant_requested_fault() -> bool {
-    let Ok(name) = std::env::var(FAULT) else { return false };
-    if let Some(fault) = Fault::from_name(&name) {
+/// Plants the fault that the parent process has named. Without one, the scenario tests the unchanged server.
+fn plant_requested_fault() {
+    if let Ok(name) = std::env::var(FAULT)
+        && let Some(fault) = Fault::from_name(&name)
+    {
         fault.plant();
     }
-    true
 }
 
 #[test]
@@ -58,9 +58,7 @@ fn planted_faults_are_found_in_their_scenarios() {
 
 #[tokio::test(start_paused = true)]
 async fn lost_proposal_response_is_not_retried() {
-    if !plant_requested_fault() {
-        return;
-    }
+    plant_requested_fault();
     let cluster =
         Cluster::bootstrap_with(3, |config| Config { rpc_hold_timeout: Duration::from_millis(800), ..config }).await;
     let follower = cluster.get(cluster.follower().await);
@@ -74,9 +72,7 @@ async fn lost_proposal_response_is_not_retried() {
 
 #[tokio::test(start_paused = true)]
 async fn restore_increases_topic_index() {
-    if !plant_requested_fault() {
-        return;
-    }
+    plant_requested_fault();
     let cluster = Cluster::bootstrap(1).await;
     propose(cluster.get(1), register(1, "web")).await;
     let records: Vec<SnapshotRecord> = cluster.get(1).admin().save_state().await.unwrap().state.records().collect();
@@ -92,9 +88,7 @@ async fn restore_increases_topic_index() {
 /// A vote must survive a restart, or the server could vote twice in one term.
 #[tokio::test(start_paused = true)]
 async fn vote_survives_restart() {
-    if !plant_requested_fault() {
-        return;
-    }
+    plant_requested_fault();
     let mut cluster = Cluster::bootstrap(3).await;
     let leader = cluster.leader().await;
     propose(cluster.get(leader), register(1, "web")).await;
@@ -119,9 +113,7 @@ async fn vote_survives_restart() {
 /// Once a leadership transfer starts, the old leader must not serve lease reads.
 #[tokio::test(start_paused = true)]
 async fn leader_transfer_revokes_lease() {
-    if !plant_requested_fault() {
-        return;
-    }
+    plant_requested_fault();
     let cluster = Cluster::bootstrap(3).await;
 
     for round in 0..5 {
@@ -157,9 +149,7 @@ async fn leader_transfer_revokes_lease() {
 /// An isolated leader must not serve lease reads once another server could be leader.
 #[tokio::test(start_paused = true)]
 async fn isolated_leader_serves_no_stale_default_read() {
-    if !plant_requested_fault() {
-        return;
-    }
+    plant_requested_fault();
     let cluster = Cluster::bootstrap(3).await;
     let old = cluster.leader().await;
     propose(cluster.get(old), register(1, "web")).await;
@@ -179,9 +169,7 @@ async fn isolated_leader_serves_no_stale_default_read() {
 /// A vote may only be taken from a server if those that are left with one can agree without it.
 #[tokio::test(start_paused = true)]
 async fn demotion_that_breaks_quorum_is_rejected() {
-    if !plant_requested_fault() {
-        return;
-    }
+    plant_requested_fault();
     let mut cluster =
         Cluster::bootstrap_with(3, |config| Config { rpc_hold_timeout: Duration::from_millis(800), ..config }).await;
     let leader = cluster.leader().await;
@@ -201,9 +189,7 @@ async fn demotion_that_breaks_quorum_is_rejected() {
 /// expiring.
 #[tokio::test(start_paused = true)]
 async fn lease_command_with_wrong_term_is_rejected() {
-    if !plant_requested_fault() {
-        return;
-    }
+    plant_requested_fault();
     let cluster = Cluster::bootstrap(3).await;
     let leader = cluster.leader().await;
     let follower = cluster.follower().await;
@@ -226,9 +212,7 @@ async fn lease_command_with_wrong_term_is_rejected() {
 /// Once a follower has shown a write, no default read may show the state before it.
 #[tokio::test(start_paused = true)]
 async fn default_read_waits_for_slow_apply_on_leader() {
-    if !plant_requested_fault() {
-        return;
-    }
+    plant_requested_fault();
     let cluster = Cluster::bootstrap(3).await;
     let leader = cluster.get(cluster.leader().await);
     let follower = cluster.get(cluster.follower().await);

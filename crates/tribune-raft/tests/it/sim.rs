@@ -49,10 +49,16 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// The child's part; in a usual run it does nothing.
+/// Runs the seed in `TRIBUNE_SIM_SEED`, or else seed 1. The other tests start this one as a child process.
 #[test]
+#[ignore = "slow; run .ci/simulations"]
 fn one_seed() {
-    let Some(seed) = number("TRIBUNE_SIM_SEED") else { return };
+    let Some(seed) = number("TRIBUNE_SIM_SEED") else {
+        // A seed sets the panic hook, so it needs a process of its own.
+        let outcome = finish(1, start(1, None, None));
+        assert!(outcome.passed, "{}", outcome.text);
+        return;
+    };
     let fault = std::env::var("TRIBUNE_SIM_FAULT").ok().map(|name| Fault::from_name(&name).expect("a fault's name"));
     fault.inspect(|fault| fault.plant());
     if let Ok(filter) = std::env::var("TRIBUNE_SIM_LOG") {
@@ -81,7 +87,7 @@ const SEED_TIMEOUT: Duration = Duration::from_secs(600);
 
 fn start(seed: u64, fault: Option<Fault>, clients: Option<&str>) -> Child {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", "sim::one_seed", "--nocapture"]).env("TRIBUNE_SIM_SEED", seed.to_string());
+    command.args(["--ignored", "--exact", "sim::one_seed", "--nocapture"]).env("TRIBUNE_SIM_SEED", seed.to_string());
     // A child's output is read only after it exits, so a backtrace would fill the pipe and block it.
     command.env("RUST_BACKTRACE", "0");
     if let Some(fault) = fault {

@@ -33,10 +33,9 @@ async fn watches_ignore_a_leading_slash() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs IPv6; run .ci/run"]
 async fn wildcards_cover_both_ip_versions() {
-    let Ok(free) = TcpListener::bind("[::1]:0").and_then(|listener| listener.local_addr()) else {
-        return eprintln!("skipped: this host has no IPv6");
-    };
+    let free = TcpListener::bind("[::1]:0").expect("enable IPv6 on the loopback interface").local_addr().unwrap();
     for (written, ports) in [("0.0.0.0", ""), ("::", ""), ("0.0.0.0 ::", &*format!("http = {}", free.port()))] {
         let dir = tempfile::tempdir().unwrap();
         let more =

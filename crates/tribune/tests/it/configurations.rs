@@ -1,7 +1,7 @@
 //! Realistic configurations and whether Tribune and Consul 1.8.7 accept each. The table next to the files explains the
 //! differences.
 //!
-//! With `TRIBUNE_TEST_PEER=consul`, the Consul column is verified too.
+//! An opt-in test verifies the Consul column, with the binary in `TRIBUNE_TEST_PEER`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -87,8 +87,9 @@ fn configurations_validate_as_the_table_specifies() {
 }
 
 #[test]
+#[ignore = "needs Consul; run .ci/run"]
 fn consul_validates_configurations_as_the_table_specifies() {
-    let Ok(consul) = std::env::var("TRIBUNE_TEST_PEER") else { return };
+    let consul = std::env::var("TRIBUNE_TEST_PEER").expect("set TRIBUNE_TEST_PEER to a Consul binary");
     let dir = prepare_files();
     for Verdict { file, consul: expected, .. } in read_verdicts() {
         let (verdict, output) = validate(&consul, dir.path(), &file);

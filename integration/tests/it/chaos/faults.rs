@@ -18,7 +18,7 @@ const INTERVAL_MS: std::ops::Range<u64> = 200..1500;
 /// Does one thing after the other to a datacenter and undoes it.
 pub(super) struct FaultInjector<'a> {
     cluster: &'a mut TestCluster,
-    network: Option<&'a Network>,
+    network: &'a Network,
     disks: &'a [SmallDisk],
     events: Vec<String>,
     started: Instant,
@@ -45,26 +45,22 @@ enum Fault {
 }
 
 impl<'a> FaultInjector<'a> {
-    pub(super) fn new(cluster: &'a mut TestCluster, network: Option<&'a Network>, disks: &'a [SmallDisk]) -> Self {
+    pub(super) fn new(cluster: &'a mut TestCluster, network: &'a Network, disks: &'a [SmallDisk]) -> Self {
         Self { cluster, network, disks, events: Vec::new(), started: Instant::now() }
     }
 
     /// Faults for so long; at the end all servers run, reach each other and follow one leader.
     pub(super) fn inject_for(&mut self, length: Duration) {
-        let mut kinds = vec![Fault::Kill, Fault::Pause];
-        if self.network.is_some() {
-            kinds.extend([
-                Fault::Isolate,
-                Fault::DropIncoming,
-                Fault::DropOutgoing,
-                Fault::CutOneLink,
-                Fault::LosePackets,
-            ]);
-        }
-
-        if self.disks.len() == SERVERS {
-            kinds.push(Fault::FillDisk);
-        }
+        let kinds = vec![
+            Fault::Kill,
+            Fault::Pause,
+            Fault::Isolate,
+            Fault::DropIncoming,
+            Fault::DropOutgoing,
+            Fault::CutOneLink,
+            Fault::LosePackets,
+            Fault::FillDisk,
+        ];
         let mut random = rand::rng();
         let mut left = Vec::new();
         while self.started.elapsed() < length {
@@ -111,10 +107,9 @@ impl<'a> FaultInjector<'a> {
                 self.recover_from_full_disk(victim);
             }
             _ => {
-                let network = self.network.unwrap();
-                self.cut(network, fault, victim);
+                self.cut(fault, victim);
                 thread::sleep(length);
-                network.heal().unwrap();
+                self.network.heal().unwrap();
             }
         }
     }
@@ -141,7 +136,8 @@ impl<'a> FaultInjector<'a> {
         }
     }
 
-    fn cut(&self, network: &Network, fault: Fault, victim: usize) {
+    fn cut(&self, fault: Fault, victim: usize) {
+        let network = self.network;
         let others: Vec<_> = (0..SERVERS).filter(|server| *server != victim).collect();
         match fault {
             Fault::Isolate => network.part(&[victim], &others).unwrap(),

@@ -67,8 +67,7 @@ fn address(node: &TestNode, path: &str) -> String {
 #[ignore = "needs a client; run .ci/run"]
 fn every_page_is_readable_on_every_screen() {
     let node = start();
-    let Some(browser) = Browser::start(node.dir()) else { return };
-    let browser = browser.unwrap();
+    let browser = Browser::start(node.dir()).unwrap();
     let paths = [
         "",
         "/services",
@@ -124,8 +123,7 @@ fn unnamed_elements(browser: &Browser) -> Vec<Value> {
 #[ignore = "needs a client; run .ci/run"]
 fn page_updates_live_and_keeps_expanded_sections() {
     let node = start();
-    let Some(browser) = Browser::start(node.dir()) else { return };
-    let browser = browser.unwrap();
+    let browser = Browser::start(node.dir()).unwrap();
     browser.open(&address(&node, "/services/service-3")).unwrap();
     let shows = |text: &str| {
         let shown = browser.run("return document.getElementById('main').innerText");
@@ -146,8 +144,7 @@ fn page_updates_live_and_keeps_expanded_sections() {
 #[ignore = "needs a client; run .ci/run"]
 fn ui_is_navigable_by_keyboard() {
     let node = start();
-    let Some(browser) = Browser::start(node.dir()) else { return };
-    let browser = browser.unwrap();
+    let browser = Browser::start(node.dir()).unwrap();
     browser.open(&address(&node, "")).unwrap();
     let is_at = |path: &str| {
         let expected = format!("/ui/dc1{path}");

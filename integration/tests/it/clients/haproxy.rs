@@ -21,7 +21,7 @@ const OVER_TCP: (&str, &str) = ("nameserver agent ", "nameserver agent tcp@");
 #[test]
 #[ignore = "needs a client; run .ci/run"]
 fn haproxy_follows_100_instances_and_never_removes_a_healthy_one() {
-    let Some(program) = Client::find("haproxy") else { return };
+    let program = Client::find("haproxy").unwrap();
     let mut fleet = Fleet::start(&json!({}));
     let [local, remote] = fleet.entry_points();
     let proxies = [(local, None), (remote, None), (local, Some(SMALLER_PAYLOAD)), (remote, Some(OVER_TCP))]

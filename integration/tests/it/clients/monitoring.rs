@@ -30,7 +30,7 @@ const LIMIT: Duration = Duration::from_secs(150);
 #[test]
 #[ignore = "slow; run .ci/docs"]
 fn the_dashboard_has_data_and_alerts_follow_outages() {
-    let Some(program) = Client::find("prometheus") else { return };
+    let program = Client::find("prometheus").unwrap();
     let https = free_port().unwrap();
     let mut federation = start_federation(https);
     let directory = create_credentials(&federation);

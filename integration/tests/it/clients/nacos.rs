@@ -11,7 +11,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tribune_integration::{Client, Federation, Host, Member, Request, TestCluster, end_program, eventually, free_port};
+use tribune_integration::{Federation, Host, Member, Request, TestCluster, end_program, eventually, free_port};
 
 use crate::LIMIT;
 use crate::nacos::{GrpcClient, address, retry, start_datacenters, wait_for_catalog};
@@ -42,15 +42,14 @@ struct NacosApplication {
 }
 
 impl NacosSite {
-    fn start() -> Option<Self> {
+    fn start() -> Self {
         let Some(programs) = std::env::var_os(DIRECTORY).map(PathBuf::from) else {
-            Client::missing(&format!("run integration/nacos/build, and set {DIRECTORY} to its directory"));
-            return None;
+            panic!("this test needs Nacos clients: run integration/nacos/build, and set {DIRECTORY} to its directory");
         };
         let federation = start_datacenters(vec![Member::new("dc1", 3, 1)]);
         let token = federation.dc(0).node(0).token("dev", RULES).unwrap();
         federation.dc(0).send_until_ok(0, &Request::new("PUT", KEY).body("greeting=hello")).unwrap();
-        Some(Self { federation, token, programs })
+        Self { federation, token, programs }
     }
 
     fn cluster(&mut self) -> &mut TestCluster {
@@ -170,7 +169,7 @@ fn exchange_configurations(applications: &mut [NacosApplication]) {
 }
 
 fn use_all_calls(names: &[&str]) {
-    let Some(mut site) = NacosSite::start() else { return };
+    let mut site = NacosSite::start();
     let mut applications = site.launch_peers(names, &[0, 1, 2]);
     for application in &mut applications {
         application.wait_for("config", "content", json!("greeting=hello"));
@@ -206,7 +205,7 @@ fn all_clients_register_subscribe_and_share_configuration() {
 #[test]
 #[ignore = "needs all clients; run .ci/nacos"]
 fn no_instance_is_missing_while_each_server_fails_and_restarts() {
-    let Some(mut site) = NacosSite::start() else { return };
+    let mut site = NacosSite::start();
     let mut applications = site.launch_peers(&ALL_CLIENTS, &[0, 1, 2]);
     for stays_down in [true, false] {
         for server in 0..3 {
@@ -232,7 +231,7 @@ fn no_instance_is_missing_while_each_server_fails_and_restarts() {
 #[test]
 #[ignore = "needs all clients; run .ci/nacos"]
 fn instances_outlast_their_agent_but_not_their_application() {
-    let Some(mut site) = NacosSite::start() else { return };
+    let mut site = NacosSite::start();
     let mut applications = site.launch_peers(&ALL_CLIENTS, &[3]);
     let subscriber = GrpcClient::connect(site.cluster().node(0), "");
     let all = Vec::from_iter(1..=ALL_CLIENTS.len() as u64);
@@ -260,7 +259,7 @@ fn instances_outlast_their_agent_but_not_their_application() {
 #[test]
 #[ignore = "needs all clients; run .ci/nacos"]
 fn dubbo_calls_the_live_providers() {
-    let Some(mut site) = NacosSite::start() else { return };
+    let mut site = NacosSite::start();
     let mut ports = [free_port().unwrap().to_string(), free_port().unwrap().to_string()];
     ports.sort();
     let host = Host::loopback().address.to_string();
@@ -289,7 +288,7 @@ fn dubbo_calls_the_live_providers() {
 #[test]
 #[ignore = "needs all clients; run .ci/nacos"]
 fn no_subscription_that_races_with_a_registration_stays_wrong() {
-    let Some(site) = NacosSite::start() else { return };
+    let site = NacosSite::start();
     let mut application = site.launch_peers(&["java2"], &[0, 1, 2]).remove(0);
     application.send("race 1000");
     let results = || [application.events("race", "wrong"), application.events("error", "message")].concat();

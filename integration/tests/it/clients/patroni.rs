@@ -18,8 +18,8 @@ const KEYS: [&str; 6] = ["config", "initialize", "leader", "members/one", "membe
 #[test]
 #[ignore = "needs a client; run .ci/run"]
 fn patroni_elects_a_leader_and_fails_over() {
-    let Some(python) = python_with("patroni, psycopg", "patroni[consul] psycopg[binary]") else { return };
-    let Some(binaries) = postgresql() else { return };
+    let python = python_with("patroni, psycopg", "patroni[consul] psycopg[binary]");
+    let binaries = postgresql();
     let node = TestNode::start_with(NodeSettings::with_access_control()).unwrap();
     let token = node.token("patroni", RULES).unwrap();
     let dir = TempDir::with_prefix("tribune-test-").unwrap();
@@ -80,13 +80,10 @@ impl Drop for Member {
 }
 
 /// Returns the directory with the installed PostgreSQL binaries.
-fn postgresql() -> Option<PathBuf> {
+fn postgresql() -> PathBuf {
     let versions = fs::read_dir(POSTGRESQL).into_iter().flatten().flatten();
     let found = versions.map(|version| version.path().join("bin")).find(|dir| dir.join("initdb").is_file());
-    if found.is_none() {
-        Client::missing("PostgreSQL is not installed: apt-get install postgresql");
-    }
-    found
+    found.expect("this test needs PostgreSQL: apt-get install postgresql")
 }
 
 fn configuration(name: &str, http: u16, token: &str, dir: &Path, binaries: &Path) -> String {

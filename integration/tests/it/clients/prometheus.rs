@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 #[test]
 #[ignore = "needs a client; run .ci/run"]
 fn prometheus_follows_100_instances_that_its_token_may_read() {
-    let Some(program) = find_prometheus() else { return };
+    let program = find_prometheus();
     let mut fleet = Fleet::start(&json!({}));
     let prometheus = Prometheus::start(&program, &fleet);
     fleet.churn(|fleet| prometheus.assert_follows(fleet));
@@ -102,13 +102,10 @@ fn configuration(fleet: &Fleet) -> Value {
 }
 
 /// A Prometheus that has this discovery.
-fn find_prometheus() -> Option<PathBuf> {
-    let found = Client::find("prometheus")?;
-    if supports_consul_discovery(&found) {
-        return Some(found);
-    }
-    Client::missing("this build of prometheus has no consul_sd_configs; Debian 11 has one that does");
-    None
+fn find_prometheus() -> PathBuf {
+    let found = Client::find("prometheus").unwrap();
+    assert!(supports_consul_discovery(&found), "this Prometheus has no consul_sd_configs: install that of Debian 11");
+    found
 }
 
 /// Debian 12 builds Prometheus without this discovery; the build that has it carries the name of its labels.

@@ -8,7 +8,7 @@ use tribune_integration::{Client, TestNode};
 #[test]
 #[ignore = "needs a client; run .ci/run"]
 fn a_python_client_reads_writes_and_locks_keys() {
-    let Some(python) = python_with("consul", "py-consul") else { return };
+    let python = python_with("consul", "py-consul");
     let node = TestNode::start().unwrap();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../integration/tests/it/clients/python/kv.py");
     let port = node.http().port().to_string();
@@ -23,16 +23,14 @@ fn a_python_client_reads_writes_and_locks_keys() {
 
 /// An interpreter that can import these modules, which come with `packages`: the one that `TRIBUNE_TEST_PYTHON` names,
 /// else the system's.
-pub(super) fn python_with(modules: &str, packages: &str) -> Option<PathBuf> {
+pub(super) fn python_with(modules: &str, packages: &str) -> PathBuf {
     let named = std::env::var_os("TRIBUNE_TEST_PYTHON").map(PathBuf::from);
-    let python = named.or_else(|| Client::find("python3"))?;
+    let python = named.unwrap_or_else(|| Client::find("python3").unwrap());
     let imported = Command::new(&python).args(["-c", &format!("import {modules}")]).output();
-    if imported.is_ok_and(|output| output.status.success()) {
-        return Some(python);
-    }
-    Client::missing(&format!(
+    assert!(
+        imported.is_ok_and(|output| output.status.success()),
         "python has no {modules}: make a venv, pip install {packages} there, and name its interpreter in \
          TRIBUNE_TEST_PYTHON"
-    ));
-    None
+    );
+    python
 }

@@ -13,7 +13,7 @@ use hickory_resolver::config::{NameServerConfig, ResolverConfig};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use serde_json::json;
 use tempfile::TempDir;
-use tribune_integration::{Backend, Client, NodeSettings, TestNode, eventually};
+use tribune_integration::{Backend, NodeSettings, TestNode, eventually};
 
 use super::fleet::Fleet;
 use crate::{LIMIT, repository};
@@ -29,7 +29,7 @@ fn resolvers_follow_100_instances() {
             let name = format!("web.{domain}.");
             let has_changed = || Ok(resolve_with_hickory(agent.dns(), &name) == expected);
             eventually(&format!("hickory finds the instances of {name}"), LIMIT, has_changed).unwrap();
-            for resolver in resolvers.iter().flatten() {
+            for resolver in &resolvers {
                 assert_eq!(resolver.resolve(agent.dns(), &name), expected, "{name} with {}", resolver.library);
             }
         }
@@ -46,7 +46,7 @@ fn resolvers_without_edns_need_enable_truncate_for_30_instances() {
         node
     });
     let all = records_of(addresses);
-    for resolver in ["glibc", "c-ares", "java"].into_iter().filter_map(ResolverProgram::build) {
+    for resolver in ["glibc", "c-ares", "java"].map(ResolverProgram::build) {
         let some = resolver.resolve(default.dns(), "web.service.consul.");
         // Three A records and three SRV records.
         assert!(some.len() == 6 && some.is_subset(&all), "{}: {some:?}", resolver.library);
@@ -57,7 +57,7 @@ fn resolvers_without_edns_need_enable_truncate_for_30_instances() {
 #[test]
 #[ignore = "needs a client; run .ci/run"]
 fn go_resolves_a_service_despite_invalid_addresses() {
-    let Some(go) = ResolverProgram::build("go") else { return };
+    let go = ResolverProgram::build("go");
     let node = TestNode::start().unwrap();
     register(&node, "10.0.0.1");
     let expected = records_of([SocketAddr::from(([10, 0, 0, 1], 80))]);
@@ -74,16 +74,14 @@ struct ResolverProgram {
 }
 
 impl ResolverProgram {
-    /// Returns `None` if the library or its compiler is not installed.
-    fn build(library: &'static str) -> Option<Self> {
+    /// Panics if the library or its compiler is not installed.
+    fn build(library: &'static str) -> Self {
         let dir = TempDir::new().unwrap();
         let script = repository().join("integration/tests/it/clients/resolvers/build");
         let output = Command::new(script).arg(library).arg(dir.path()).output().unwrap();
-        if !output.status.success() {
-            Client::missing(&format!("failed to build with {library}: {}", String::from_utf8_lossy(&output.stderr)));
-            return None;
-        }
-        Some(Self { library, dir })
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "failed to build with {library}; install it and its compiler: {errors}");
+        Self { library, dir }
     }
 
     fn resolve(&self, server: SocketAddr, name: &str) -> BTreeSet<String> {

@@ -24,8 +24,8 @@ const NAMES: [(&str, &str); 7] = [
 #[test]
 #[ignore = "needs a client; run .ci/run"]
 fn unbound_resolves_with_strict_qname_minimization() {
-    let Some(program) = Client::find("unbound") else { return };
-    let Some(dig) = Client::find("dig") else { return };
+    let program = Client::find("unbound").unwrap();
+    let dig = Client::find("dig").unwrap();
     let node = TestNode::start().unwrap();
     register(&node, "10.0.0.1");
     let query = json!({"Name": "nearest", "Service": {"Service": "web"}}).to_string();

@@ -29,8 +29,8 @@ const APP_RULES: &str = r#"key_prefix "app/" { policy = "write" } session_prefix
 
 /// Returns the Consul binary in `TRIBUNE_TEST_CONSUL`, or else the installed one.
 pub(crate) fn consul() -> Program {
-    let path = std::env::var_os("TRIBUNE_TEST_CONSUL").map(PathBuf::from).or_else(|| Client::find("consul"));
-    Program::Consul(path.expect("these tests need Consul"))
+    let path = std::env::var_os("TRIBUNE_TEST_CONSUL").map(PathBuf::from);
+    Program::Consul(path.unwrap_or_else(|| Client::find("consul").unwrap()))
 }
 
 /// The HTTP API of an agent of either product, with a token.

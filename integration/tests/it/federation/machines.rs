@@ -29,7 +29,7 @@ fn start(network: &Network) -> Federation {
 #[test]
 #[ignore = "needs root; run .ci/run"]
 fn three_datacenters_survive_partitions_one_way_links_and_packet_loss() {
-    let Some(network) = Network::create(3 * SERVERS) else { return };
+    let network = Network::create(3 * SERVERS).unwrap();
     let federation = start(&network);
     let one = machines(0);
     let two = machines(1);

@@ -50,7 +50,7 @@ fn register(cluster: &TestCluster, server: usize, node: &str) {
 #[test]
 #[ignore = "needs root; run .ci/run"]
 fn no_request_fails_while_all_packets_to_the_servers_are_lost() {
-    let Some(network) = Network::create(CLIENT + 1) else { return };
+    let network = Network::create(CLIENT + 1).unwrap();
     let federation = start_secured(vec![first_datacenter(&network)], &json!({"raft_multiplier": 7}));
     assert_no_request_fails(federation.dc(0), || {
         network.part(&[CLIENT], &SERVERS).unwrap();
@@ -62,7 +62,7 @@ fn no_request_fails_while_all_packets_to_the_servers_are_lost() {
 #[test]
 #[ignore = "needs root; run .ci/run"]
 fn blocking_queries_move_off_a_leaderless_server() {
-    let Some(network) = Network::create(REMOTE + 1) else { return };
+    let network = Network::create(REMOTE + 1).unwrap();
     let remote = Member { hosts: vec![network.hosts()[REMOTE].clone()], ..Member::new("dc2", 1, 0) };
     let federation = start_secured(vec![first_datacenter(&network), remote], &json!({"raft_multiplier": 2}));
     let cluster = federation.dc(0);

@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use hickory_proto::rr::{RData, RecordType};
 use serde_json::json;
-use tribune_integration::{DnsProbe, Federation, Member, Network, Program, Request, Response, TestCluster, eventually};
+use tribune_integration::{
+    DnsProbe, Federation, Member, Network, Program, Request, Response, TestCluster, eventually, skip,
+};
 
 use crate::LIMIT;
 use crate::outages::start_secured;
@@ -37,7 +39,11 @@ const PROVISIONAL: &str = "x-tribune-provisional";
 type Observations = Vec<(u64, BTreeSet<u16>)>;
 
 fn start() -> Option<(Federation, Network)> {
-    let network = Network::create(REMOTE + 1).filter(|_| !Program::under_test().is_consul())?;
+    if Program::under_test().is_consul() {
+        skip("Consul has no provisional catalog");
+        return None;
+    }
+    let network = Network::create(REMOTE + 1).unwrap();
     let own = Member { hosts: network.hosts()[..REMOTE].to_vec(), ..Member::new("dc1", 3, CLIENTS.len()) };
     let remote = Member { hosts: vec![network.hosts()[REMOTE].clone()], ..Member::new("dc2", 1, 0) };
     let federation = start_secured(vec![own, remote], &json!({"raft_multiplier": 2}));
@@ -293,7 +299,7 @@ fn watchers_catch_up_after_a_restart_during_the_outage() {
 #[ignore = "needs root; run .ci/run"]
 fn discovery_continues_on_a_leader_and_a_follower_of_five_servers() {
     if Program::under_test().is_consul() {
-        return;
+        return skip("Consul has no provisional catalog");
     }
     let mut federation = start_secured(vec![Member::new("dc1", 5, 1)], &json!({"raft_multiplier": 2}));
     let cluster = federation.dc_mut(0);

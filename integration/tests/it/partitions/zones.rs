@@ -15,7 +15,7 @@ const REMOVAL_LIMIT: Duration = Duration::from_secs(15);
 /// Cuts off the leader and two client agents. `web` runs on every node, `local` only in the lost zone.
 fn lose_the_leaders_zone(clients: usize) {
     let count = 3 + clients;
-    let Some(network) = Network::create(count) else { return };
+    let network = Network::create(count).unwrap();
     let member = Member { hosts: network.hosts().to_vec(), ..Member::new("dc1", 3, clients) };
     let federation = start_secured(vec![member], &json!({"raft_multiplier": 2}));
     let cluster = federation.dc(0);

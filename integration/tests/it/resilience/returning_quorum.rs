@@ -48,7 +48,7 @@ fn assert_never_empty(cluster: &TestCluster, agents: &[usize]) {
 #[test]
 #[ignore = "slow; run .ci/resilience"]
 fn no_read_is_empty_while_servers_return() {
-    let Some(network) = Network::create(5) else { return };
+    let network = Network::create(5).unwrap();
     let member = Member { hosts: network.hosts().to_vec(), ..Member::new("dc1", 3, 2) };
     let mut federation = start_secured(vec![member], &json!({}));
     let cluster = federation.dc_mut(0);
@@ -75,7 +75,7 @@ fn no_read_is_empty_while_servers_return() {
 #[test]
 #[ignore = "slow; run .ci/resilience"]
 fn no_read_on_the_minority_side_is_empty_while_a_partition_heals() {
-    let Some(network) = Network::create(5) else { return };
+    let network = Network::create(5).unwrap();
     let member = Member { hosts: network.hosts().to_vec(), ..Member::new("dc1", 3, 2) };
     let federation = start_secured(vec![member], &json!({}));
     let cluster = federation.dc(0);

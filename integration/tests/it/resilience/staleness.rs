@@ -53,10 +53,7 @@ fn limited_staleness() -> Value {
 #[test]
 #[ignore = "slow; run .ci/resilience"]
 fn follower_with_a_full_disk_is_stale_and_avoided() {
-    let disks: Vec<_> = (0..3).map_while(|_| SmallDisk::mount()).collect();
-    if disks.len() < 3 {
-        return;
-    }
+    let disks: Vec<_> = (0..3).map(|_| SmallDisk::mount().unwrap()).collect();
     let data_dirs = disks.iter().map(SmallDisk::data_dir).collect();
     let configuration = limited_staleness();
     let settings = ClusterSettings { clients: 1, data_dirs, configuration, ..ClusterSettings::default() };
@@ -142,10 +139,7 @@ fn server_restarted_without_a_quorum_never_denies_its_last_registration() {
 #[test]
 #[ignore = "slow; run .ci/resilience"]
 fn another_datacenter_leaves_a_stale_server() {
-    let disks: Vec<_> = (0..3).map_while(|_| SmallDisk::mount()).collect();
-    if disks.len() < 3 {
-        return;
-    }
+    let disks: Vec<_> = (0..3).map(|_| SmallDisk::mount().unwrap()).collect();
     let hub = Member { data_dirs: disks.iter().map(SmallDisk::data_dir).collect(), ..Member::new("dc1", 3, 0) };
     let federation = Federation::start(vec![hub, Member::new("dc2", 1, 0)]).unwrap();
     let hub = federation.dc(0);

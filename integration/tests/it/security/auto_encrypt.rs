@@ -152,21 +152,19 @@ fn https_verifies_against_the_roots_across_leader_changes_and_never_as_a_server(
     for name in ["server.dc1.consul", "server.dc2.consul", "dc1-server-0"] {
         assert!(!setup.verifies_as(&root, name), "{name}");
     }
-    if let Some(openssl) = Client::find("openssl") {
-        let verifies_at = |number: usize| {
-            let address = setup.cluster.location(number).host.address.to_string();
-            let mut command = Command::new(&openssl);
-            command.args(["s_client", "-verify_return_error", "-verify_ip", &address, "-CAfile"]).arg(&root);
-            command.args(["-connect", &setup.https_address()]).output().unwrap().status.success()
-        };
-        assert!(verifies_at(setup.agent) && !verifies_at(0));
-    }
+    let openssl = Client::find("openssl").unwrap();
+    let verifies_at = |number: usize| {
+        let address = setup.cluster.location(number).host.address.to_string();
+        let mut command = Command::new(&openssl);
+        command.args(["s_client", "-verify_return_error", "-verify_ip", &address, "-CAfile"]).arg(&root);
+        command.args(["-connect", &setup.https_address()]).output().unwrap().status.success()
+    };
+    assert!(verifies_at(setup.agent) && !verifies_at(0));
 
-    if let Some(curl) = Client::find("curl") {
-        let url = format!("https://{}/v1/status/leader", setup.https_address());
-        let output = Command::new(curl).args(["-sS", "--noproxy", "*", &url, "--cacert"]).arg(&root).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
-    }
+    let curl = Client::find("curl").unwrap();
+    let url = format!("https://{}/v1/status/leader", setup.https_address());
+    let output = Command::new(curl).args(["-sS", "--noproxy", "*", &url, "--cacert"]).arg(&root).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
 
     setup.cluster.kill(leader).unwrap();
     setup.restart(setup.agent, &json!({}));

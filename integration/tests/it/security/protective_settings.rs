@@ -130,8 +130,9 @@ fn allow_write_http_from_covers_every_write() {
 }
 
 #[test]
+#[ignore = "needs openssl; run .ci/run"]
 fn only_the_listed_cipher_suites_are_negotiated() {
-    let Some(openssl) = Client::find("openssl") else { return };
+    let openssl = Client::find("openssl").unwrap();
     let authority = CertificateAuthority::create(&Program::under_test()).unwrap();
     let port = free_port().unwrap();
     let mut configuration = authority.server("dc1").unwrap().configuration();

@@ -52,8 +52,9 @@ fn start(disk: &SmallDisk) -> TestNode {
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn full_disk_keeps_its_reserve_and_writes_resume_after_space_is_freed() {
-    let Some(disk) = SmallDisk::mount() else { return };
+    let disk = SmallDisk::mount().unwrap();
     let node = start(&disk);
     let written = write(&node, |number| format!("filler/{number}"), 1000, 10);
     assert!(written > 0, "nothing could be written at all");
@@ -67,8 +68,9 @@ fn full_disk_keeps_its_reserve_and_writes_resume_after_space_is_freed() {
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn rewriting_one_key_does_not_permanently_fill_a_small_disk() {
-    let Some(disk) = SmallDisk::mount() else { return };
+    let disk = SmallDisk::mount().unwrap();
     let node = start(&disk);
     // Write ten times the disk's capacity, minus the rejected writes.
     write(&node, |_| "large".to_owned(), 40, usize::MAX);

@@ -151,9 +151,11 @@ impl SimulatedDatacenter {
 
 /// The leases that a server kept when it led before are out of date: another leader has renewed sessions since.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow; run .ci/run"]
 async fn sessions_survive_reelection_of_a_former_leader() {
-    let Ok(name) = std::env::var(FAULT) else { return };
-    if let Some(fault) = Fault::from_name(&name) {
+    if let Ok(name) = std::env::var(FAULT)
+        && let Some(fault) = Fault::from_name(&name)
+    {
         fault.plant();
     }
     let datacenter = SimulatedDatacenter::bootstrap().await;

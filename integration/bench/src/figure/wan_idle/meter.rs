@@ -30,7 +30,7 @@ impl WanMeter {
     pub(super) fn create(datacenters: usize, servers_per_datacenter: usize, topology: Topology) -> Result<Self> {
         let count = datacenters * servers_per_datacenter;
         ensure!(count <= SERVERS_MAX, "at most {SERVERS_MAX} servers are supported");
-        let network = Network::create(1).context("root, iproute2 and nftables are required")?;
+        let network = Network::create(1)?;
         let first = network.hosts()[0].clone();
         let addresses = (u32::from(first.address)..).map(Ipv4Addr::from);
         let hosts = addresses.take(count).map(|address| Host { address, ..first.clone() }).collect();

@@ -34,13 +34,13 @@ fn an_operator_handles_an_incident_in_the_browser() {
         "performance": {"raft_multiplier": 2}});
     let members = vec![Member::new("dc1", 3, 2), Member::new("dc2", 1, 0)];
     let dir = tempfile::tempdir().unwrap();
-    let Some(browser) = Browser::start(dir.path()) else { return };
+    let browser = Browser::start(dir.path()).unwrap();
     let with_default = json!({"acl": {"tokens": {"default": MANAGEMENT}}});
     let mut settings = FederationSettings { configuration, ..FederationSettings::linked(members) };
     tribune_integration::merge_json(&mut settings.configuration, &with_default);
 
     let federation = Federation::start_with(settings).unwrap();
-    let mut console = Console { federation, browser: browser.unwrap(), maria: String::new(), deploy: String::new() };
+    let mut console = Console { federation, browser, maria: String::new(), deploy: String::new() };
     console.browser.set_viewport(1600, false).unwrap();
     console.prepare();
     let mut backend = Backend::start("web", Ipv4Addr::LOCALHOST).unwrap();

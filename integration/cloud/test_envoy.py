@@ -1,4 +1,4 @@
-"""Envoy with the output of `tribune xds bootstrap -envoy`. Skipped unless `envoy` is in PATH."""
+"""Envoy with the output of `tribune xds bootstrap -envoy`. Needs `envoy` in PATH."""
 
 import collections
 import http.client
@@ -7,7 +7,6 @@ import json
 import shutil
 import subprocess
 import threading
-import unittest
 
 from agents import PORTS, ca_file, free_port, new_directory, tribune, wait_for
 from deployment import DeploymentTest, read_service
@@ -33,7 +32,11 @@ def loopback(port):
     return {"socket_address": {"address": "127.0.0.1", "port_value": port}}
 
 
-@unittest.skipUnless(shutil.which("envoy"), "envoy is not in PATH")
+def setUpModule():
+    if not shutil.which("envoy"):
+        raise RuntimeError("these tests need Envoy: install it, and add `envoy` to PATH")
+
+
 class EnvoyTest(DeploymentTest):
     def start_backend(self):
         server = http.server.HTTPServer(("127.0.0.1", 0), Backend)
