@@ -1,7 +1,7 @@
 //! Registers a service with one agent, renews its check, discovers it and deregisters it. Start here.
 //!
 //! ```text
-//! cargo run --release -- agent -dev                               # in one terminal
+//! cargo run -- agent -dev                                         # in one terminal
 //! cargo run -p tribune-examples --example single_node             # in another
 //! ```
 

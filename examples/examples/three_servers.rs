@@ -2,7 +2,7 @@
 //! next.
 //!
 //! ```text
-//! cargo run --release -- demo                                     # in one terminal; press l to kill the leader
+//! cargo run -- demo                                               # in one terminal; press l to kill the leader
 //! cargo run -p tribune-examples --example three_servers           # in another
 //! ```
 //!
@@ -25,10 +25,7 @@ async fn main() -> anyhow::Result<()> {
     let addresses = texts.iter().map(|text| text.parse()).collect::<Result<Vec<AgentAddress>, _>>()?;
     let client = Client::new(Config { addresses, ..Config::default() })?;
     let peers = client.query(&status::peers()).await.with_context(|| {
-        format!(
-            "no response from any of {}; start `cargo run --release -- demo`, or pass server addresses",
-            texts.join(", ")
-        )
+        format!("no response from any of {}; start `cargo run -- demo`, or pass server addresses", texts.join(", "))
     })?;
     println!("servers in the datacenter: {}", peers.value.join(", "));
 

@@ -3,7 +3,7 @@
 //! that service until interrupted.
 //!
 //! ```text
-//! cargo run --release -- demo                                     # in one terminal
+//! cargo run -- demo                                               # in one terminal
 //! cargo run -p tribune-examples --example two_datacenters         # in another
 //! ```
 

@@ -12,7 +12,7 @@ pub async fn connect() -> anyhow::Result<Client> {
     }
     let client = Client::new(config)?;
     let info = client.query(&agent::info()).await.context(
-        "no agent responded; start one in another terminal with `cargo run --release -- agent -dev`, or set \
+        "no agent responded; start one in another terminal with `cargo run -- agent -dev`, or set \
          CONSUL_HTTP_ADDR to another agent's address",
     )?;
     println!("agent {} in datacenter {}", info.value.config.node_name, info.value.config.datacenter);

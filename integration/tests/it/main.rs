@@ -27,6 +27,7 @@ mod disk;
 mod enrollment;
 mod entry_points;
 mod failover;
+mod features;
 mod federation;
 mod field_policies;
 mod flood;
