@@ -17,8 +17,8 @@ use http::header::{ALLOW, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, LOCATI
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use tower::Service;
 use tracing::{debug, warn};
-use tribune_api::query_parameters::routed_path;
-use tribune_api::{ApiError, OriginAgent, headers};
+use tribune_api::routes::BodyClass;
+use tribune_api::{ApiError, ApiRoute, OriginAgent, headers};
 use tribune_core::Authorizer;
 use tribune_core::acl::TokenSecret;
 
@@ -68,12 +68,13 @@ impl HttpService {
 
     /// Handles a request. May take it and leave an empty one in its place.
     pub async fn handle(&self, request: &mut Request) -> Response {
+        let route = ApiRoute::classify(request);
         let entered_here = has_entered_here(request);
         let gzip_for = takes_gzip(request.headers()).then(|| self.context.rendering_client(request.extensions()));
         let mut response = match self.plans.handle(&self.context, request) {
             Some(result) => {
                 let response = result.await;
-                log_error(&response, request.method(), request.uri());
+                log_error(&response, request.method(), route);
                 response
             }
             None => {
@@ -82,7 +83,7 @@ impl HttpService {
                 let settings = self.context.origin_of(request.extensions()).settings;
                 let keeps_plan = allows_plan(request.headers());
                 let mut response = Box::pin(self.dispatch(&method, request)).await;
-                log_error(&response, &method, &uri);
+                log_error(&response, &method, route);
                 if keeps_plan {
                     self.plans.take_from(&mut response, &uri, settings);
                 }
@@ -103,12 +104,13 @@ impl HttpService {
     where
         F: Future<Output = Response>,
     {
+        let route = ApiRoute::classify(&mut request);
         let entered_here = has_entered_here(&request);
         let origin = self.context.origin_with_writer(request.method(), request.extensions());
-        let limit = BodyLimit::of(&routed_path(request.uri().path()), &origin.settings);
+        let limit = BodyLimit::of(route, &origin.settings);
         request.extensions_mut().insert(origin);
 
-        let checked = check_request_scope(&request).and(limit.check_announced_length(request.body()));
+        let checked = check_request_scope(route, &request).and(limit.check_announced_length(request.body()));
         // Paths are normalized here, because a redirect from another datacenter is not passed on.
         let local = normalize_path(request.uri().path()).and_then(|normalized| match normalized {
             NormalizedPath::Redirect(path) => {
@@ -117,7 +119,7 @@ impl HttpService {
             NormalizedPath::Clean(_) => checked.map(|()| None),
         });
         let mut local = local.unwrap_or_else(|error| Some(error_response(error)));
-        if local.is_none() && !request.body().is_end_stream() && routed_path(request.uri().path()) == "/v1/snapshot" {
+        if local.is_none() && !request.body().is_end_stream() && route.body == BodyClass::Archive {
             let token = request_token(request.uri(), request.headers()).unwrap_or(TokenSecret::ANONYMOUS);
             local =
                 authorize_forwarded_restore(&*self.context.authorizer, &token).await.err().map(Error::into_response);
@@ -188,7 +190,7 @@ impl HttpService {
             NormalizedPath::Clean(path) => *request.uri_mut() = routed_uri(&path, uri.query())?,
         }
 
-        check_request_scope(request)?;
+        check_request_scope(ApiRoute::of(request), request)?;
         if request.method() == Method::HEAD {
             // axum routes HEAD to the GET handlers, but Consul rejects HEAD. No route handles TRACE.
             *request.method_mut() = Method::TRACE;
@@ -268,15 +270,15 @@ fn redirect_response(method: &Method, path: &str, query: Option<&str>) -> Result
 }
 
 /// Logs the error attached to a response, if any.
-fn log_error(response: &Response, method: &Method, uri: &Uri) {
+fn log_error(response: &Response, method: &Method, route: &ApiRoute) {
     let Some(error) = response.extensions().get::<ApiError>() else { return };
-    let path = uri.path();
+    let route = route.pattern;
     let status = error.status;
     let message = error.message.as_str();
     let detail = error.detail.as_deref().unwrap_or_default();
     match status {
-        500.. => warn!(%method, path, status, message, detail, "HTTP request failed"),
-        _ => debug!(%method, path, status, message, detail, "HTTP request rejected"),
+        500.. => warn!(%method, route, status, message, detail, "HTTP request failed"),
+        _ => debug!(%method, route, status, message, detail, "HTTP request rejected"),
     }
 }
 

@@ -4,7 +4,8 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use http::{Extensions, Method};
-use tribune_api::{OriginAgent, WriterAddress};
+use tribune_api::routes::ServedBy;
+use tribune_api::{ApiRoute, OriginAgent, WriterAddress};
 use tribune_core::{Authorizer, NoAccessControl};
 use tribune_net::ClientAddress;
 
@@ -56,9 +57,9 @@ impl ServiceContext {
         self.own.node.as_str()
     }
 
-    /// Returns the authorizer for requests to `path`.
-    pub(crate) fn authorizer_for(&self, path: &str) -> &dyn Authorizer {
-        if path.starts_with("/v1/agent/") { &*self.agent_authorizer } else { &*self.authorizer }
+    /// Returns the authorizer for requests to `route`.
+    pub(crate) fn authorizer_for(&self, route: &ApiRoute) -> &dyn Authorizer {
+        if route.served_by == ServedBy::OwnAgent { &*self.agent_authorizer } else { &*self.authorizer }
     }
 
     /// Returns whether ACLs are enabled.

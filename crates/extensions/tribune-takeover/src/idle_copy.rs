@@ -5,13 +5,10 @@
 use axum::response::{IntoResponse, Response};
 use futures::future::BoxFuture;
 use http::StatusCode;
-use tribune_api::query_parameters::routed_path;
+use tribune_api::ApiRoute;
 use tribune_core::ReadConsistency;
 use tribune_core::takeover::TRIBUNE_IS_IDLE;
 use tribune_raft::Replica;
-
-/// The prefixes of the endpoints that describe Tribune's processes, not the registry.
-const PROCESS_PATHS: [&str; 3] = ["/v1/status/", "/v1/agent/self", "/v1/agent/metrics"];
 
 /// The check that a server applies before and after it serves a request.
 pub struct IdleCopyGuard(pub Replica);
@@ -22,9 +19,9 @@ impl IdleCopyGuard {
         self.0.takeover().is_consul_in_charge()
     }
 
-    /// Returns the refusal of a request for `path`, unless this server was merely behind the leader.
-    pub fn refusal(&self, path: &str) -> BoxFuture<'_, Option<Response>> {
-        let refusal = idle_refusal(path);
+    /// Returns the refusal of a request for `route`, unless this server was merely behind the leader.
+    pub fn refusal(&self, route: &ApiRoute) -> BoxFuture<'_, Option<Response>> {
+        let refusal = idle_refusal(route);
         Box::pin(async move {
             if refusal.is_some() && self.0.leader_status().known_leader {
                 let _ = self.0.read(ReadConsistency::Default).await;
@@ -39,10 +36,9 @@ impl IdleCopyGuard {
     }
 }
 
-/// Returns the response of an idle copy, or `None` if it may serve `path`.
-pub(crate) fn idle_refusal(path: &str) -> Option<Response> {
-    let path = routed_path(path);
-    (!PROCESS_PATHS.iter().any(|prefix| path.starts_with(prefix))).then(idle_response)
+/// Returns the response of an idle copy, or `None` if it may serve `route`.
+pub(crate) fn idle_refusal(route: &ApiRoute) -> Option<Response> {
+    if route.describes_process() { None } else { Some(idle_response()) }
 }
 
 fn idle_response() -> Response {

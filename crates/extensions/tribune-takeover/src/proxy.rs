@@ -11,6 +11,7 @@ use serde::Serialize;
 use tokio::time::timeout;
 use tribune_api::QueryParameters;
 use tribune_api::query_parameters::routed_path;
+use tribune_api::routes::{ApiRoute, RouteKind};
 use tribune_api::takeover::{TakeoverAction, TakeoverRoute};
 use tribune_core::takeover::ActiveRegistry;
 use tribune_net::collect_body;
@@ -22,7 +23,6 @@ use crate::messages::{LeaderCall, LeaderReply};
 use crate::participant::TakeoverParticipant;
 
 const API_PATH: &str = "/v1/tribune/takeover";
-const SNAPSHOT_PATH: &str = "/v1/snapshot";
 
 /// Consul's leader exits if it is given one of Tribune's archives, and the proxy cannot tell without reading it all.
 const NO_RESTORE: &str = "Consul is in charge, and a snapshot in Tribune's format would crash it. Restore one in \
@@ -55,13 +55,11 @@ impl TakeoverParticipant {
     where
         F: Future<Output = Response>,
     {
-        match request.uri().path().strip_prefix(API_PATH) {
-            Some(rest) => {
-                let rest = rest.to_owned();
-                self.handle_operator_request(&rest, request).await
-            }
-            None => self.route_request(request, serve).await,
+        if ApiRoute::of(&request).kind != RouteKind::Takeover {
+            return self.route_request(request, serve).await;
         }
+        let path = routed_path(request.uri().path()).into_owned();
+        self.handle_operator_request(path.strip_prefix(API_PATH).unwrap_or(&path), request).await
     }
 
     /// Handles a request from another datacenter, which must not get the default token of Consul's agent.
@@ -76,8 +74,8 @@ impl TakeoverParticipant {
 
     /// Returns the refusal of a request that another node has forwarded, if this server proxies to Consul. The log
     /// does not say so before the first survey.
-    pub fn refusal_for_node(&self, path: &str) -> Option<Response> {
-        if self.route() == TakeoverRoute::open(ActiveRegistry::Consul) { idle_refusal(path) } else { None }
+    pub fn refusal_for_node(&self, route: &ApiRoute) -> Option<Response> {
+        if self.route() == TakeoverRoute::open(ActiveRegistry::Consul) { idle_refusal(route) } else { None }
     }
 
     async fn route_request<F>(&self, request: Request, serve: impl Fn(Request) -> F) -> Response
@@ -99,7 +97,7 @@ impl TakeoverParticipant {
         };
         let (mut head, mut body) = request.into_parts();
         if !is_read(&head.method) {
-            let is_restore = routed_path(head.uri.path()) == SNAPSHOT_PATH;
+            let is_restore = ApiRoute::of_parts(&head.extensions, &head.uri).kind == RouteKind::Snapshot;
             if !is_restore {
                 body = match collect_body(body, self.config.body_bytes_max, BODY_TIMEOUT).await {
                     Ok(bytes) => bytes.into(),

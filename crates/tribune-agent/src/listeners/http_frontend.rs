@@ -22,6 +22,7 @@ use tower::Service;
 use tracing::debug;
 use tribune_api::in_process::InProcessAgent;
 use tribune_api::query_parameters::routed_path;
+use tribune_api::routes::{RouteKind, ServedBy};
 use tribune_api::{ApiRoute, headers};
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{Authorizer, Catalog, DatacenterName, ForeignCatalogs as _};
@@ -31,7 +32,7 @@ use tribune_http::{
     restore_in_redirect,
 };
 use tribune_net::{ClientAddress, FairShare, RequestBody, mark_behind, mark_leaderless};
-use tribune_rpc::{Uplink, accept_origin, is_api_path, remote_datacenter};
+use tribune_rpc::{Uplink, accept_origin, remote_datacenter};
 use tribune_takeover::{ConsulDatacenters, IdleCopyGuard, TakeoverParticipant};
 use tribune_ui::ReaderAddress;
 
@@ -43,14 +44,8 @@ use super::web_ui::WebInterface;
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::{AgentTokenPurpose, Settings};
 
-/// Endpoints of the agent itself.
-const AGENT_PREFIX: &str = "/v1/agent/";
-
-/// User events, which every agent sends and receives by itself in its own datacenter.
-const EVENT_PREFIX: &str = "/v1/event/";
-
-/// Only servers know the CA roots, so a client agent forwards the first path to the second.
-const CA_ROOTS_PATHS: [&str; 2] = ["/v1/agent/connect/ca/roots", "/v1/connect/ca/roots"];
+/// The servers' route for the CA roots.
+const SERVER_CA_ROOTS_PATH: &str = "/v1/connect/ca/roots";
 
 const ENDPOINT_BLOCKED: &str = "Endpoint is blocked by agent configuration";
 const ACCESS_RESTRICTED: &str = "Access is restricted";
@@ -233,7 +228,7 @@ impl HttpFrontend {
     fn refusal_reason(&self, rules: &HttpAccessRules, request: &Request) -> Option<Cow<'static, str>> {
         let path = request.uri().path();
         if self.is_for_nodes() {
-            return routed_path(path).starts_with(AGENT_PREFIX).then_some(NOT_FOR_NODES.into());
+            return (ApiRoute::of(request).served_by == ServedBy::OwnAgent).then_some(NOT_FOR_NODES.into());
         }
         let client = request.extensions().get::<ClientAddress>().map(|client| client.0);
         let unproven = client.filter(|_| matches!(self.listener, ListenerKind::Http));
@@ -279,18 +274,18 @@ impl HttpFrontend {
             debug!(method = %request.method(), route = route.pattern, %text, "rejected HTTP request");
             return refusal_response(StatusCode::FORBIDDEN, text);
         }
-        if let Some(response) = self.readiness.handle_probe(request) {
+        if let Some(response) = self.readiness.handle_probe(route, request) {
             return response;
         }
 
-        let _write = self.drain.track(request);
+        let _write = self.drain.track_route(request.method(), route);
         record_client_address(request);
         if let Some(takeover) = &active.takeover {
             // A node has passed its own gate.
             if !matches!(self.listener, ListenerKind::Nodes) {
                 return self.handle_in_takeover(takeover, &active, take(request)).await;
             }
-            if let Some(refusal) = takeover.refusal_for_node(request.uri().path()) {
+            if let Some(refusal) = takeover.refusal_for_node(route) {
                 return refusal;
             }
         }
@@ -317,7 +312,7 @@ impl HttpFrontend {
     async fn serve(&self, active: &ActiveBackend, request: &mut Request) -> Response {
         let mut guard = active.idle_guard.as_ref();
         if let Some(guard) = guard.take_if(|guard| guard.suspects_idle()) {
-            let refusal = guard.refusal(request.uri().path());
+            let refusal = guard.refusal(ApiRoute::of(request));
             if let Some(refusal) = refusal.await {
                 return refusal;
             }
@@ -393,10 +388,11 @@ impl Backend {
     }
 
     fn route(&self, request: &mut Request) -> RequestRoute<'_> {
-        if matches!(self, Self::Client(..)) && request.uri().path() == CA_ROOTS_PATHS[0] {
+        if matches!(self, Self::Client(..)) && ApiRoute::of(request).kind == RouteKind::AgentCaRoots {
             let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
-            if let Ok(uri) = format!("{}{query}", CA_ROOTS_PATHS[1]).parse() {
+            if let Ok(uri) = format!("{SERVER_CA_ROOTS_PATH}{query}").parse() {
                 *request.uri_mut() = uri;
+                request.extensions_mut().insert(ApiRoute::of_path(SERVER_CA_ROOTS_PATH));
             }
         }
         if let Self::Server(_, _, Some(forwarding @ ConsulForwarding { own, on_consul, .. })) = self
@@ -408,7 +404,7 @@ impl Backend {
         match self {
             Self::Server(datacenters, ..) if datacenters.is_remote(request) => RequestRoute::Datacenter(datacenters),
             Self::Client(uplink, _, metrics)
-                if !is_served_by_agent(request.uri().path()) || uplink.is_for_remote(request.uri()) =>
+                if ApiRoute::of(request).needs_server() || uplink.is_for_remote(request.uri()) =>
             {
                 RequestRoute::Servers(uplink, metrics)
             }
@@ -431,11 +427,11 @@ impl Backend {
             }
             RequestRoute::Servers(uplink, metrics) => {
                 let method = request.method().clone();
-                let uri = request.uri().clone();
+                let route = ApiRoute::of(request);
                 let started = Instant::now();
                 let forward = async |request| uplink.handle(request).await.into_response();
                 let response = Box::pin(service.handle_by_forwarding(take(request), forward)).await;
-                metrics.record_response(&method, uri.path(), response.status(), started.elapsed());
+                metrics.record_response(&method, route, response.status(), started.elapsed());
                 response
             }
             RequestRoute::Local => service.handle(request).await,
@@ -446,7 +442,7 @@ impl Backend {
 /// Puts the address of the connection into `X-Forwarded-For` where the response may depend on it, unless a proxy has
 /// named the client.
 fn record_client_address(request: &mut Request) {
-    if !headers::depends_on_client_address(request.uri().path()) {
+    if !ApiRoute::of(request).depends_on_client_address() {
         return;
     }
     let named = request.headers().get(headers::FORWARDED_FOR);
@@ -465,12 +461,6 @@ fn refusal_response(status: StatusCode, text: Cow<'static, str>) -> Response {
         response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
     }
     response
-}
-
-/// Returns whether every agent serves this path itself: agent endpoints, events, and all paths outside the API.
-fn is_served_by_agent(path: &str) -> bool {
-    let routed = routed_path(path);
-    !is_api_path(path) || routed.starts_with(AGENT_PREFIX) || routed.starts_with(EVENT_PREFIX)
 }
 
 impl HttpAccessRules {
@@ -531,6 +521,7 @@ mod tests {
 
     #[test]
     fn agent_local_paths_are_recognized_in_any_encoding() {
+        let is_served_by_agent = |path| !ApiRoute::of_path(path).needs_server();
         assert!(
             is_served_by_agent("/v1/agent/self")
                 && is_served_by_agent("/v1/%61gent/self")

@@ -15,6 +15,7 @@ use axum::response::{IntoResponse, Response};
 use http::header::ALLOW;
 use http::{Method, StatusCode};
 use parking_lot::Mutex;
+use tribune_api::routes::{ApiRoute, RouteKind};
 
 const STOPPING: &str = "shutting down";
 
@@ -33,10 +34,10 @@ impl Default for NodeReadiness {
 
 impl NodeReadiness {
     /// Returns the response if the request is a probe.
-    pub(crate) fn handle_probe(&self, request: &Request) -> Option<Response> {
-        let outcome = match request.uri().path() {
-            "/v1/tribune/live" => Ok(""),
-            "/v1/tribune/ready" => self.state.lock().map(|()| "ready"),
+    pub(crate) fn handle_probe(&self, route: &ApiRoute, request: &Request) -> Option<Response> {
+        let outcome = match route.kind {
+            RouteKind::Liveness => Ok(""),
+            RouteKind::Readiness => self.state.lock().map(|()| "ready"),
             _ => return None,
         };
         Some(match outcome {

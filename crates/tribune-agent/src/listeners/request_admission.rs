@@ -16,9 +16,10 @@ use http::Method;
 use http::header::RETRY_AFTER;
 use http_body_util::BodyExt;
 use tokio::sync::watch;
-use tribune_api::query_parameters::{is_likely_blocking, routed_path};
+use tribune_api::query_parameters::is_likely_blocking;
 use tribune_api::request_token::find_token;
-use tribune_api::{ApiError, QueryParameters};
+use tribune_api::routes::RateClass;
+use tribune_api::{ApiError, ApiRoute, QueryParameters};
 use tribune_core::acl::TokenSecret;
 use tribune_core::fair_share::ShareHolder;
 use tribune_core::{Authority, Authorizer};
@@ -45,8 +46,6 @@ const STREAM_COST_MIN: usize = 128 << 10;
 const LOOKUPS_MAX: usize = 1024;
 /// Time after which a request proceeds as anonymous, so that it is not held twice during an outage.
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(2);
-/// Endpoints that a server's rate limits spare.
-const UNRATED_PREFIXES: [&str; 2] = ["/v1/agent/", "/v1/status/"];
 
 const SHARE_FULL: &str = "too many concurrent requests: this client exceeds its share of the agent; try again later";
 const RATE_EXCEEDED: &str = "rate limit exceeded, try again later";
@@ -119,8 +118,8 @@ impl RequestAdmission {
     ) -> Option<RequestDemand> {
         let is_write = !matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
         let is_wait = !is_write && !is_from_node && request.uri().query().is_some_and(may_block);
-        let is_spared = || UNRATED_PREFIXES.iter().any(|prefix| routed_path(request.uri().path()).starts_with(prefix));
-        let is_rated = rates.applies_to(is_write, is_forwarded) && (is_forwarded || !is_spared());
+        let is_rated = rates.applies_to(is_write, is_forwarded)
+            && (is_forwarded || ApiRoute::of(request).rate == RateClass::Limited);
         if !is_wait && !is_forwarded && !is_rated {
             return None;
         }

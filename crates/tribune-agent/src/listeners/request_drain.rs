@@ -5,19 +5,17 @@ use std::time::Duration;
 
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
-use http::StatusCode;
+use http::{Method, StatusCode};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::warn;
+use tribune_api::routes::{ApiRoute, OUTSIDE_API, RouteKind};
 use tribune_net::STOPPING_HEADER;
 use tribune_rpc::{NodeCall, RetryClass, is_api_path};
 
 /// How long a stop waits for writes in flight.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// This request waits for the stop, so the stop must not wait for it.
-const LEAVE_PATH: &str = "/v1/agent/leave";
 
 /// The writes in flight on all listeners of a node. Clones share the state.
 #[derive(Clone, Default)]
@@ -32,7 +30,15 @@ impl RequestDrain {
         self.writes.token()
     }
 
-    /// Returns a guard that delays the stop, if the request must not be interrupted and repeated.
+    /// Returns a guard that delays the stop, if a request at the HTTP front end is a write to the API.
+    pub(crate) fn track_route(&self, method: &Method, route: &ApiRoute) -> Option<TaskTrackerToken> {
+        if method.is_safe() || route.kind == RouteKind::Leave || *route == OUTSIDE_API {
+            return None;
+        }
+        Some(self.start_write())
+    }
+
+    /// Returns a guard that delays the stop, if another node's request must not be interrupted and repeated.
     pub(crate) fn track(&self, request: &Request) -> Option<TaskTrackerToken> {
         if request.method().is_safe() {
             return None;
@@ -40,7 +46,7 @@ impl RequestDrain {
         let path = request.uri().path();
         let is_write = match NodeCall::from_path(path) {
             Some(call) => call.spec().retry == RetryClass::Write,
-            None => is_api_path(path) && path != LEAVE_PATH,
+            None => is_api_path(path),
         };
         is_write.then(|| self.start_write())
     }

@@ -6,12 +6,13 @@ use axum::extract::Request;
 use futures::future::Either;
 use http::{HeaderMap, Uri};
 use tribune_api::request_token::token_or_anonymous;
-use tribune_api::{ApiError, QueryParameters};
+use tribune_api::routes::RouteAccess;
+use tribune_api::{ApiError, ApiRoute, QueryParameters};
 use tribune_core::acl::{Access, Resource, TokenSecret};
 use tribune_core::{Authority, AuthorizeError, Authorizer};
 
 use crate::error::Error;
-use crate::middleware::route_access::RouteAccess;
+use crate::middleware::route_access::check_access;
 use crate::service_context::ServiceContext;
 
 /// The error for a request that carries a token before ACLs are bootstrapped.
@@ -24,7 +25,7 @@ pub(crate) fn authorize_cached(
     access: RouteAccess,
     request: &Request,
 ) -> Option<Result<Authority, Error>> {
-    let authorizer = service.authorizer_for(request.uri().path());
+    let authorizer = service.authorizer_for(ApiRoute::of(request));
     if authorizer.default_policy().is_none() || access == RouteAccess::Open {
         return Some(Ok(Authority::Anonymous));
     }
@@ -32,7 +33,7 @@ pub(crate) fn authorize_cached(
         Ok(token) => authorizer.cached(&token)?,
         Err(error) => return Some(Err(error.into())),
     };
-    Some(access.check(&authority, service.agent_name()).map(|()| authority))
+    Some(check_access(access, &authority, service.agent_name()).map(|()| authority).map_err(Error::from))
 }
 
 /// Authorizes a request, querying the leader or a server if its token is not cached. The future does not borrow the
@@ -46,7 +47,7 @@ pub(crate) fn authorize_request<'a>(
         return Either::Left(ready(authorized));
     }
 
-    let authorizer = service.authorizer_for(request.uri().path());
+    let authorizer = service.authorizer_for(ApiRoute::of(request));
     let token = request_token(request.uri(), request.headers());
     Either::Right(async move {
         let token = token?;
@@ -58,7 +59,7 @@ pub(crate) fn authorize_request<'a>(
             return Err(ApiError::new(403, NOT_BOOTSTRAPPED).into());
         }
         let authority = authorized?;
-        access.check(&authority, service.agent_name())?;
+        check_access(access, &authority, service.agent_name())?;
         Ok(authority)
     })
 }
@@ -88,7 +89,7 @@ pub(crate) async fn authorize_again(
         return Ok(earlier.clone());
     }
     let authority = authorizer.renew(earlier).await?;
-    access.check(&authority, service.agent_name())?;
+    check_access(access, &authority, service.agent_name())?;
     Ok(authority)
 }
 

@@ -6,7 +6,8 @@ use axum::body::{Body, HttpBody};
 use axum::extract::{DefaultBodyLimit, Request};
 use bytes::Bytes;
 use http_body_util::BodyExt;
-use tribune_api::{ApiError, EntrySettings};
+use tribune_api::routes::BodyClass;
+use tribune_api::{ApiError, ApiRoute, EntrySettings};
 use tribune_net::{CollectError, collect_body};
 
 use crate::limits::{CONFIGURED_BYTES_MAX, REQUEST_BODY_TIMEOUT, REQUEST_BYTES_MAX};
@@ -36,13 +37,13 @@ impl BodyLimit {
     /// The limit for snapshot archives.
     pub(crate) const SNAPSHOT: Self = Self { bytes_max: SNAPSHOT_BYTES_MAX, setting: None };
 
-    /// Returns the limit for a request to `path` that entered at an agent with these settings.
-    pub(crate) fn of(path: &str, settings: &EntrySettings) -> Self {
-        match path {
-            "/v1/snapshot" => Self::SNAPSHOT,
-            "/v1/txn" => Self::configured(settings.txn_bytes_max, "limits.txn_max_req_len"),
-            _ if path.starts_with("/v1/kv/") => Self::configured(settings.value_bytes_max, "limits.kv_max_value_size"),
-            _ => Self::STANDARD,
+    /// Returns the limit for a request to `route` that entered at an agent with these settings.
+    pub(crate) fn of(route: &ApiRoute, settings: &EntrySettings) -> Self {
+        match route.body {
+            BodyClass::Archive => Self::SNAPSHOT,
+            BodyClass::Transaction => Self::configured(settings.txn_bytes_max, "limits.txn_max_req_len"),
+            BodyClass::KvValue => Self::configured(settings.value_bytes_max, "limits.kv_max_value_size"),
+            BodyClass::Standard => Self::STANDARD,
         }
     }
 

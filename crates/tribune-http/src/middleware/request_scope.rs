@@ -3,8 +3,9 @@
 
 use axum::extract::Request;
 use http::Method;
-use tribune_api::query_parameters::{may_name, routed_path};
-use tribune_api::{ApiError, QueryParameters};
+use tribune_api::query_parameters::may_name;
+use tribune_api::routes::{RouteKind, RouteSubject};
+use tribune_api::{ApiError, ApiRoute, QueryParameters};
 use tribune_core::federation::ALL_DATACENTERS;
 
 /// The parameters and headers that may only name the default, each with its feature.
@@ -15,30 +16,21 @@ const TENANT_HEADERS: [(&str, &str); 2] = [("X-Consul-Namespace", "Namespaces"),
 /// The other parameters that are checked here.
 const DATACENTER_SELECTORS: [&str; 3] = ["peer", "sameness-group", "sg"];
 
-/// The routes with which clients find out what they are connected to. They are the same for all tenants.
-const TENANTLESS_PREFIXES: [&str; 2] = ["/v1/status/", "/v1/agent/self"];
-/// The routes whose reads support `?peer`.
-const PEER_PREFIXES: [&str; 2] = ["/v1/catalog/", "/v1/health/"];
-/// The only route that supports `?sameness-group`.
-const SAMENESS_GROUP_PREFIX: &str = "/v1/health/service/";
-
-pub(crate) fn check_request_scope(request: &Request) -> Result<(), ApiError> {
+pub(crate) fn check_request_scope(route: &ApiRoute, request: &Request) -> Result<(), ApiError> {
     let raw = request.uri().query().unwrap_or_default();
     let mut names = TENANT_PARAMETERS.into_iter().map(|(name, _)| name).chain(DATACENTER_SELECTORS);
     let may_have_scope = names.any(|name| may_name(raw, name));
     let query = if may_have_scope { QueryParameters::parse(raw)? } else { QueryParameters::default() };
-    let path = routed_path(request.uri().path());
-    let is_below = |prefixes: &[&str]| prefixes.iter().any(|prefix| path.starts_with(prefix));
 
-    if !is_below(&TENANTLESS_PREFIXES) {
+    if route.subject != RouteSubject::Identity {
         check_tenant(request, &query)?;
     }
-    if query.sameness_group().is_some() && !path.starts_with(SAMENESS_GROUP_PREFIX) {
-        return Err(invalid_parameter("sameness-group", &format!("only {SAMENESS_GROUP_PREFIX} supports it")));
+    if query.sameness_group().is_some() && route.kind != RouteKind::ServiceHealth {
+        return Err(invalid_parameter("sameness-group", "only /v1/health/service/ supports it"));
     }
 
     let Some(peer) = query.get_non_empty("peer") else { return Ok(()) };
-    if request.method() != Method::GET || !is_below(&PEER_PREFIXES) {
+    if request.method() != Method::GET || route.subject != RouteSubject::Catalog {
         return Err(invalid_parameter("peer", "only catalog and health reads support it; use ?dc"));
     }
     let mut named = query.get_all("dc").chain(query.get_all("datacenter")).chain([peer]);

@@ -3,6 +3,7 @@
 //! The client controls how long its body takes to arrive, so a request is authorized both before and after that.
 
 use std::convert::Infallible;
+use std::future::ready;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Instant;
@@ -16,13 +17,14 @@ use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use http::{Method, StatusCode};
 use tower::{Service, layer::layer_fn};
+use tribune_api::routes::RouteAccess;
+use tribune_api::{ApiError, ApiRoute};
 use tribune_core::Authority;
 
 use crate::error::Error;
 use crate::middleware::authorize::{authorize_again, authorize_cached, authorize_request};
 use crate::middleware::body_limit::{BodyLimit, collect_request, drain_refused_body};
 use crate::middleware::metrics::RouteMetrics;
-use crate::middleware::route_access::RouteAccess;
 use crate::read::plan_cache::RoutePlan;
 use crate::service_context::ServiceContext;
 
@@ -31,7 +33,7 @@ pub(crate) fn guard_routes<S>(routes: Router<S>) -> Router<S>
 where
     S: Clone + Send + Sync + 'static,
 {
-    routes.route_layer(layer_fn(|handler| GuardedRoute { handler, profile: Arc::default() }))
+    routes.route_layer(layer_fn(|handler| GuardedRoute { handler, metrics: Arc::default() }))
 }
 
 /// One method of a route. Implemented as a service because every request passes through it, and a layer built with
@@ -39,14 +41,8 @@ where
 #[derive(Clone)]
 struct GuardedRoute {
     handler: Route,
-    /// The route's profile, initialized on the first request.
-    profile: Arc<OnceLock<RouteProfile>>,
-}
-
-/// A route's required permission and metrics.
-struct RouteProfile {
-    access: RouteAccess,
-    metrics: Arc<RouteMetrics>,
+    /// Registered on the first request, because a layer is not told its route or method.
+    metrics: Arc<OnceLock<Arc<RouteMetrics>>>,
 }
 
 impl Service<Request> for GuardedRoute {
@@ -59,24 +55,27 @@ impl Service<Request> for GuardedRoute {
     }
 
     fn call(&mut self, mut request: Request) -> Self::Future {
-        let route = request.extensions().get::<MatchedPath>().map_or("", MatchedPath::as_str);
-        let profile = self.profile.get_or_init(|| RouteProfile {
-            access: RouteAccess::of(request.method(), route),
-            metrics: Arc::new(RouteMetrics::new(request.method(), route)),
-        });
+        let route = ApiRoute::of(&request);
+        let matched = request.extensions().get::<MatchedPath>().map_or("", MatchedPath::as_str);
+        if matched != route.pattern {
+            // Everything so far was decided by the row, so no other route's handler may run.
+            let error = ApiError::server_error(format!("{matched} is not in the table of routes"));
+            return Box::pin(ready(Ok(Error::from(error).into_response())));
+        }
+        self.metrics.get_or_init(|| Arc::new(RouteMetrics::new(request.method(), route.pattern)));
 
         let service = ServiceContext::of(request.extensions());
-        let access = profile.access;
+        let access = route.access(request.method());
         if request.body().is_end_stream()
             && !access.needs_permission()
             && let Some(Ok(authority)) = authorize_cached(&service, access, &request)
         {
             request.extensions_mut().insert(authority);
-            return self.handle(request);
+            return self.handle(access, request);
         }
 
-        let route = self.clone();
-        Box::pin(async move { Ok(route.authorize_and_handle(&service, access, request).await.into_response()) })
+        let guarded = self.clone();
+        Box::pin(async move { Ok(guarded.authorize_and_handle(&service, route, request).await.into_response()) })
     }
 }
 
@@ -84,10 +83,11 @@ impl GuardedRoute {
     async fn authorize_and_handle(
         mut self,
         service: &ServiceContext,
-        access: RouteAccess,
+        route: &ApiRoute,
         mut request: Request,
     ) -> Result<Response, Error> {
-        let authorizer = service.authorizer_for(request.uri().path());
+        let access = route.access(request.method());
+        let authorizer = service.authorizer_for(route);
         let mut authority = match authorize_request(service, access, &request).await {
             Ok(authority) => authority,
             Err(error) => {
@@ -98,14 +98,14 @@ impl GuardedRoute {
         // Only its handler knows whether a restore with an unresolved token is worth reading.
         let is_first_restore = access == RouteAccess::AclWriteOrFirst && matches!(authority, Authority::Bearer(_));
         if !request.body().is_end_stream() && !is_first_restore {
-            let limit = BodyLimit::of(request.uri().path(), &service.origin_of(request.extensions()).settings);
+            let limit = BodyLimit::of(route, &service.origin_of(request.extensions()).settings);
             request = collect_request(request, limit).await?;
             authority = authorize_again(service, authorizer, access, &authority).await?;
         }
 
         let is_guarded_read = request.method() == Method::GET && access.needs_permission();
         request.extensions_mut().insert(authority.clone());
-        let Ok(response) = self.handle(request).await;
+        let Ok(response) = self.handle(access, request).await;
         if is_guarded_read && response.status().is_success() {
             // The handler may have waited for a leader or in a queue, and does not check this permission itself.
             authorize_again(service, authorizer, access, &authority).await?;
@@ -113,16 +113,16 @@ impl GuardedRoute {
         Ok(response)
     }
 
-    fn handle(&mut self, request: Request) -> BoxFuture<'static, Result<Response, Infallible>> {
-        let profile = Arc::clone(&self.profile);
+    fn handle(&mut self, access: RouteAccess, request: Request) -> BoxFuture<'static, Result<Response, Infallible>> {
+        let metrics = Arc::clone(&self.metrics);
         let started = Instant::now();
         let record = move |mut response: Response| {
             // Clients can send arbitrary methods, so unhandled ones are not recorded.
             if response.status() != StatusCode::METHOD_NOT_ALLOWED
-                && let Some(RouteProfile { access, metrics }) = profile.get()
+                && let Some(metrics) = metrics.get()
             {
                 metrics.record_response(response.status(), started.elapsed());
-                RoutePlan::complete(&mut response, *access, metrics);
+                RoutePlan::complete(&mut response, access, metrics);
             }
             response
         };

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use http::request::Parts;
 use tribune_api::query_parameters::ReadOptions;
+use tribune_api::routes::{ApiRoute, RouteSubject};
 use tribune_core::{Authority, Index, ReadConsistency, SplitMix64};
 
 use crate::extract::Authorized;
@@ -14,12 +15,6 @@ use crate::read::rendering_pool::RenderingClient;
 /// The maximum jitter is the wait time divided by this. Jitter keeps clients that started waiting together from all
 /// returning together.
 const JITTER_DIVISOR: u32 = 16;
-
-/// The reads that `discovery_max_stale` applies to.
-const DISCOVERY_PATHS: [&str; 2] = ["/v1/catalog/", "/v1/health/"];
-
-/// The other reads that a provisional catalog serves, besides the execution of a prepared query.
-const PROVISIONAL_PATHS: [&str; 2] = ["/v1/tribune/services", "/v1/tribune/nodes"];
 
 /// The options of a read after applying the configuration to those in the request.
 pub(crate) struct EffectiveReadOptions {
@@ -47,9 +42,14 @@ impl EffectiveReadOptions {
     /// Combines the options of a request with the settings of the agent at which it entered.
     pub(crate) fn new<T>(options: &ReadOptions, request: &Parts, context: &Authorized<T>) -> Self {
         let settings = &context.origin.settings;
-        let path = request.uri.path();
-        let is_below = |prefixes: &[&str]| prefixes.iter().any(|prefix| path.starts_with(prefix));
-        let default_bound = settings.discovery_max_stale.filter(|_| is_below(&DISCOVERY_PATHS));
+        let subject = ApiRoute::of_parts(&request.extensions, &request.uri).subject;
+        let is_discovery = match subject {
+            RouteSubject::Catalog | RouteSubject::Summary => true,
+            // One route reads, explains and executes a query, because a name may contain slashes.
+            RouteSubject::PreparedQuery => request.uri.path().ends_with("/execute"),
+            RouteSubject::Process | RouteSubject::Identity | RouteSubject::Other => false,
+        };
+        let default_bound = if subject == RouteSubject::Catalog { settings.discovery_max_stale } else { None };
         let (consistency, max_stale) = match (options.consistency, default_bound) {
             (Some(requested), _) => (requested, options.max_stale),
             (None, Some(bound)) => (ReadConsistency::Stale, Some(bound)),
@@ -62,9 +62,7 @@ impl EffectiveReadOptions {
             index: Index(options.index),
             wait: options.wait,
             cached: options.cached && settings.use_cache,
-            is_discovery: is_below(&DISCOVERY_PATHS)
-                || is_below(&PROVISIONAL_PATHS)
-                || (is_below(&["/v1/query/"]) && path.ends_with("/execute")),
+            is_discovery,
             delta_base: requested_base(&request.extensions, &request.headers),
             client: context.client.clone(),
             authority: context.authority.clone(),

@@ -19,13 +19,13 @@ use axum::response::{IntoResponse, Response};
 use foldhash::quality::RandomState;
 use futures::future::BoxFuture;
 use http::{HeaderMap, Method, Uri};
+use tribune_api::routes::RouteAccess;
 use tribune_api::{EntrySettings, headers};
 use tribune_core::Authority;
 
 use crate::forwarded_call::VIA;
 use crate::middleware::authorize::authorize_cached;
 use crate::middleware::metrics::RouteMetrics;
-use crate::middleware::route_access::RouteAccess;
 use crate::read::plan::ReadPlan;
 use crate::service_context::ServiceContext;
 

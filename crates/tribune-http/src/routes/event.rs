@@ -137,7 +137,7 @@ async fn list_received_events(
                 _ = is_closed.wait_for(|is_closed| *is_closed) => true,
             }
         };
-        let (has_ended, renewed) = reauthorize_after(service.authorizer_for("/v1/event/"), &authority, wait).await?;
+        let (has_ended, renewed) = reauthorize_after(&*service.authorizer, &authority, wait).await?;
         is_over = has_ended == Some(true);
         authority = renewed;
     }

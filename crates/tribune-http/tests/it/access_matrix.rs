@@ -472,9 +472,7 @@ fn parse_rules(text: &str) -> Vec<Rule> {
 
 /// The routes in the table of the service, as the router spells them.
 pub(crate) fn listed_routes() -> BTreeSet<&'static str> {
-    let source = include_str!("../../src/middleware/route_access.rs");
-    let table = source.split_once("const ROUTES").unwrap().1.split_once("];").unwrap().0;
-    table.split('"').filter(|quoted| quoted.starts_with('/')).collect()
+    tribune_api::routes::ROUTES.iter().map(|route| route.pattern).collect()
 }
 
 /// Returns whether this route is the longest that matches the path.

@@ -6,29 +6,27 @@ use std::fs;
 use std::path::Path;
 
 use http::Method;
-
-use super::{ROUTES, RouteAccess};
+use tribune_api::routes::{ApiRoute, ROUTES, RouteAccess};
 
 #[test]
 fn the_reference_lists_every_route_with_its_permission() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/routes.md");
     let page = fs::read_to_string(&file).unwrap();
-    let mut unlisted: Vec<&str> = ROUTES.iter().map(|(_, route, _)| *route).collect();
+    let mut unlisted: Vec<&ApiRoute> = ROUTES.iter().collect();
     let mut expected = String::new();
     for line in page.split_inclusive('\n') {
         match line.split('|').map(str::trim).collect::<Vec<_>>()[..] {
             ["", methods, path, _, description, ""] if path.starts_with("`/") => {
-                let Some((_, route, _)) = ROUTES.iter().find(|(_, route, _)| path_cell(route) == path) else {
+                let Some(route) = ROUTES.iter().find(|route| path_cell(route) == path) else {
                     continue;
                 };
-                unlisted.retain(|other| other != route);
+                unlisted.retain(|other| *other != route);
                 expected += &render_row(methods, route, description);
             }
             _ => expected += line,
         }
     }
 
-    unlisted.dedup();
     expected.extend(unlisted.iter().map(|route| render_row("GET", route, "")));
     if std::env::var_os("UPDATE").is_some() {
         fs::write(&file, &expected).unwrap();
@@ -43,12 +41,12 @@ fn the_reference_lists_every_route_with_its_permission() {
     assert!(incomplete.is_empty(), "complete these rows of routes.md and move them to a section: {incomplete:#?}");
 }
 
-fn path_cell(route: &str) -> String {
-    format!("`{}`", route.replace("{*", "{"))
+fn path_cell(route: &ApiRoute) -> String {
+    format!("`{}`", route.pattern.replace("{*", "{"))
 }
 
-fn render_row(methods: &str, route: &str, description: &str) -> String {
-    let access_of = |method: &str| RouteAccess::of(&method.parse::<Method>().unwrap(), route);
+fn render_row(methods: &str, route: &ApiRoute, description: &str) -> String {
+    let access_of = |method: &str| route.access(&method.parse::<Method>().unwrap());
     let mut accesses: Vec<_> = methods.split(", ").map(access_of).collect();
     accesses.dedup();
     let permission = match accesses[..] {
@@ -57,7 +55,7 @@ fn render_row(methods: &str, route: &str, description: &str) -> String {
         [RouteAccess::ByName] => "by name".to_owned(),
         [RouteAccess::Needs(resource, access)] => format!("`{resource}:{}`", access.as_str()),
         [RouteAccess::OwnNode(resource, access)] => format!("`{resource}:{}` on the agent", access.as_str()),
-        _ => panic!("{methods} of {route} need different permissions: split the row in routes.md"),
+        _ => panic!("{methods} of {} need different permissions: split the row in routes.md", route.pattern),
     };
     format!("| {methods} | {} | {permission} | {description} |\n", path_cell(route))
 }
