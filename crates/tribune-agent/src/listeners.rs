@@ -3,6 +3,7 @@
 pub(crate) mod connection_limits;
 pub(crate) mod encrypted_dns;
 pub(crate) mod failed_lookups;
+pub(crate) mod http_backend;
 pub(crate) mod http_frontend;
 pub(crate) mod listener_context;
 pub(crate) mod probes;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response};
 use serde::de::DeserializeOwned;
+use tracing::debug;
 use tribune_api::ApiError;
 use tribune_api::error::{NO_CLUSTER_LEADER, NO_PATH_TO_DATACENTER};
 use tribune_core::DatacenterName;
@@ -45,13 +46,20 @@ impl Authorized<ServerContext> {
         let replica = &self.dc.replica;
         let deadline = tokio::time::Instant::now() + replica.hold_timeout();
         loop {
-            let result = self.try_forward_unless_leader(query, call.clone()).await;
-            let should_retry = result.as_ref().is_err_and(has_found_no_leader)
-                && replica.wait_to_retry(deadline).await.is_ok()
-                && self.dc.authorizer.renew(&self.authority).await? == self.authority;
-            if !should_retry {
-                return result;
+            let leaderless = match self.try_forward_unless_leader(query, call.clone()).await {
+                Err(error) if has_found_no_leader(&error) => error,
+                outcome => return outcome,
+            };
+            if let Err(error) = replica.wait_to_retry(deadline).await {
+                debug!(%error, "giving up on forwarding the request to a leader");
+                return Err(leaderless);
             }
+            // This server may be the leader by now, and would act on the permissions from before the wait.
+            if self.dc.authorizer.renew(&self.authority).await? != self.authority {
+                debug!("not retrying the request because the caller's permissions have changed");
+                return Err(leaderless);
+            }
+            debug!("retrying the request because it reached no leader");
         }
     }
 
@@ -70,7 +78,9 @@ impl Authorized<ServerContext> {
         let forwarded = self.forward_read_unless_primary(call).await;
         if matches!(&forwarded, Err(Error::Forwarded(response)) if response.status().is_success()) {
             // The write has succeeded even if it arrives later.
-            let _ = tokio::time::timeout_at(deadline, Box::pin(self.wait_for_replication(sync))).await;
+            if tokio::time::timeout_at(deadline, Box::pin(self.wait_for_replication(sync))).await.is_err() {
+                debug!("responding before the write has been replicated because the wait timed out");
+            }
         }
         forwarded
     }
@@ -78,10 +88,12 @@ impl Authorized<ServerContext> {
     /// Has the leader compare its replica with the primary, and waits until this server has applied the result.
     async fn wait_for_replication(&self, sync: ForwardedCall) {
         loop {
-            let is_done = match self.server.is_leader() {
-                true => self.server.sync_acl_replica().await,
-                false => {
-                    self.server.forward_to_leader(sync.clone()).await.is_ok_and(|it| !it.status().is_server_error())
+            let is_done = if self.server.is_leader() {
+                self.server.sync_acl_replica().await
+            } else {
+                match self.server.forward_to_leader(sync.clone()).await {
+                    Ok(response) => !response.status().is_server_error(),
+                    Err(_) => false,
                 }
             };
             if is_done && self.dc.replica.confirmed_state().await.is_ok() {
@@ -145,6 +157,7 @@ impl ServerContext {
         if call.received_query.is_pretty() {
             call.add_flag("pretty");
         }
+        debug!(dc = %datacenter, "forwarding the request because another datacenter owns its data");
         let response = self.server.forward_to_datacenter(&datacenter, call).await?;
         Err(Error::Forwarded(Box::new(name_forwarded_error(response))))
     }
@@ -155,9 +168,14 @@ impl ServerContext {
         if self.server.is_leader() {
             return Ok(());
         }
-        if call.headers.insert(FOR_LEADER, HeaderValue::from_static("1")).is_some() {
+        // Two servers that each consider the other the leader must not pass a request back and forth.
+        if call.headers.contains_key(FOR_LEADER) {
+            debug!("not forwarding the request again because its sender took this server for the leader");
             return Err(ApiError::server_error(NO_CLUSTER_LEADER).into());
         }
+
+        debug!("forwarding the request because only the leader can serve it");
+        call.headers.insert(FOR_LEADER, HeaderValue::from_static("1"));
         let query = query.to_string();
         if !query.is_empty() {
             call.path_and_query = format!("{}?{query}", call.path_and_query);

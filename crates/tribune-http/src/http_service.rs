@@ -70,10 +70,17 @@ impl HttpService {
     pub async fn handle(&self, request: &mut Request) -> Response {
         let route = ApiRoute::classify(request);
         let entered_here = has_entered_here(request);
-        let gzip_for = takes_gzip(request.headers()).then(|| self.context.rendering_client(request.extensions()));
+        // The router consumes the request, so whatever is needed afterwards is read first.
+        let gzip_for = if takes_gzip(request.headers()) {
+            Some(self.context.rendering_client(request.extensions()))
+        } else {
+            None
+        };
+
         let mut response = match self.plans.handle(&self.context, request) {
-            Some(result) => {
-                let response = result.await;
+            Some(planned) => {
+                debug!("skipping the router because this caller's plan for the URL is cached");
+                let response = planned.await;
                 log_error(&response, request.method(), route);
                 response
             }
@@ -82,7 +89,8 @@ impl HttpService {
                 let uri = request.uri().clone();
                 let settings = self.context.origin_of(request.extensions()).settings;
                 let keeps_plan = allows_plan(request.headers());
-                let mut response = Box::pin(self.dispatch(&method, request)).await;
+                // Boxed to keep the future of a planned read small.
+                let mut response = Box::pin(self.call_router(route, &method, request)).await;
                 log_error(&response, &method, route);
                 if keeps_plan {
                     self.plans.take_from(&mut response, &uri, settings);
@@ -90,10 +98,12 @@ impl HttpService {
                 response
             }
         };
-        if let Some(client) = gzip_for.filter(|_| is_worth_compressing(&response)) {
-            response = Box::pin(compress_response(response, &client)).await;
-        }
 
+        if let Some(client) = &gzip_for
+            && is_worth_compressing(&response)
+        {
+            response = Box::pin(compress_response(response, client)).await;
+        }
         self.insert_common_headers(response.headers_mut(), entered_here);
         response
     }
@@ -110,19 +120,17 @@ impl HttpService {
         let limit = BodyLimit::of(route, &origin.settings);
         request.extensions_mut().insert(origin);
 
-        let checked = check_request_scope(route, &request).and(limit.check_announced_length(request.body()));
-        // Paths are normalized here, because a redirect from another datacenter is not passed on.
-        let local = normalize_path(request.uri().path()).and_then(|normalized| match normalized {
-            NormalizedPath::Redirect(path) => {
-                redirect_response(request.method(), &path, request.uri().query()).map(Some)
-            }
-            NormalizedPath::Clean(_) => checked.map(|()| None),
-        });
-        let mut local = local.unwrap_or_else(|error| Some(error_response(error)));
-        if local.is_none() && !request.body().is_end_stream() && route.body == BodyClass::Archive {
+        let mut local = match check_before_forwarding(route, limit, &request) {
+            Ok(redirect) => redirect,
+            Err(error) => Some(reject_early(error)),
+        };
+        // Forwarding buffers the body, and not everyone may make this node hold an archive.
+        if local.is_none() && route.body == BodyClass::Archive && !request.body().is_end_stream() {
             let token = request_token(request.uri(), request.headers()).unwrap_or(TokenSecret::ANONYMOUS);
-            local =
-                authorize_forwarded_restore(&*self.context.authorizer, &token).await.err().map(Error::into_response);
+            if let Err(error) = authorize_forwarded_restore(&*self.context.authorizer, &token).await {
+                debug!(%error, "not forwarding a snapshot because its sender is not authorized");
+                local = Some(error.into_response());
+            }
         }
         let mut response = match local {
             None => forward(request).await,
@@ -166,13 +174,18 @@ impl HttpService {
         }
     }
 
-    async fn dispatch(&self, method: &Method, request: &mut Request) -> Response {
-        let prepared = self.prepare_request(request);
-        if let Some(response) = prepared.unwrap_or_else(|error| Some(error_response(error))) {
+    /// Passes a request to its handler. `method` is the one that the client sent.
+    async fn call_router(&self, route: &ApiRoute, method: &Method, request: &mut Request) -> Response {
+        let early = match self.prepare_request(route, request) {
+            Ok(redirect) => redirect,
+            Err(error) => Some(reject_early(error)),
+        };
+        if let Some(response) = early {
             drain_refused_body(request.body_mut()).await;
             return response;
         }
         let Ok(response) = self.routes.clone().call(std::mem::take(request)).await;
+        // axum sets this header only if the route has no handler for the method.
         match response.headers().get(ALLOW) {
             Some(handled) => method_response(method, handled),
             None => response,
@@ -180,17 +193,18 @@ impl HttpService {
     }
 
     /// Rewrites the path and method for axum's router, or returns a redirect to the normalized path.
-    fn prepare_request(&self, request: &mut Request) -> Result<Option<Response>, ApiError> {
+    fn prepare_request(&self, route: &ApiRoute, request: &mut Request) -> Result<Option<Response>, ApiError> {
         let uri = request.uri();
         match normalize_path(uri.path())? {
             NormalizedPath::Redirect(path) => {
                 return redirect_response(request.method(), &path, uri.query()).map(Some);
             }
+            // Almost every path can be routed as it is.
             NormalizedPath::Clean(path) if path == uri.path() && !path.ends_with('/') => {}
             NormalizedPath::Clean(path) => *request.uri_mut() = routed_uri(&path, uri.query())?,
         }
 
-        check_request_scope(ApiRoute::of(request), request)?;
+        check_request_scope(route, request)?;
         if request.method() == Method::HEAD {
             // axum routes HEAD to the GET handlers, but Consul rejects HEAD. No route handles TRACE.
             *request.method_mut() = Method::TRACE;
@@ -198,6 +212,28 @@ impl HttpService {
         request.extensions_mut().insert(Arc::clone(&self.context));
         Ok(None)
     }
+}
+
+/// Applies the checks that need no other node. Returns a redirect if the path is not normalized, because one from
+/// another datacenter would not be passed on.
+fn check_before_forwarding(
+    route: &ApiRoute,
+    limit: BodyLimit,
+    request: &Request,
+) -> Result<Option<Response>, ApiError> {
+    if let NormalizedPath::Redirect(path) = normalize_path(request.uri().path())? {
+        return redirect_response(request.method(), &path, request.uri().query()).map(Some);
+    }
+    check_request_scope(route, request)?;
+    limit.check_announced_length(request.body())?;
+    Ok(None)
+}
+
+/// Builds the response to a request that is neither routed nor forwarded. The message is not logged, because it may
+/// quote the URL.
+fn reject_early(error: ApiError) -> Response {
+    debug!(status = error.status, "rejecting the request because its URL, scope or size is invalid");
+    error_response(error)
 }
 
 fn has_entered_here(request: &Request) -> bool {
@@ -246,6 +282,7 @@ async fn handle_unknown_path(mut routes: Router, mut request: Request) -> Result
         }
     }
 
+    debug!("rejecting the request because no route matches its path");
     Ok(error_response(ApiError::not_found(if path.starts_with("/v1/") {
         "Invalid URL path: not a recognized HTTP API endpoint"
     } else {
@@ -255,6 +292,7 @@ async fn handle_unknown_path(mut routes: Router, mut request: Request) -> Result
 
 /// Builds a 301 response with the same body as Go's router.
 fn redirect_response(method: &Method, path: &str, query: Option<&str>) -> Result<Response, ApiError> {
+    debug!("redirecting the request because its path is not in canonical form");
     let target = match query {
         Some(query) => format!("{path}?{query}"),
         None => path.to_owned(),
@@ -285,8 +323,8 @@ fn log_error(response: &Response, method: &Method, route: &ApiRoute) {
 /// Returns whether a response is long enough for gzip, and is not a stream, a delta or already compressed.
 fn is_worth_compressing(response: &Response) -> bool {
     let headers = response.headers();
-    let is_compressed =
-        headers.contains_key(CONTENT_ENCODING) || headers.get(CONTENT_TYPE).is_some_and(|it| *it == ARCHIVE);
+    let is_compressed = headers.contains_key(CONTENT_ENCODING)
+        || headers.get(CONTENT_TYPE).is_some_and(|media_type| *media_type == ARCHIVE);
     let is_long = response.body().size_hint().exact().unwrap_or_default() >= GZIP_BYTES_MIN as u64;
     is_long && !is_compressed && !headers.contains_key(DELTA)
 }

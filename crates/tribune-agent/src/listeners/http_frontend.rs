@@ -1,12 +1,22 @@
 //! The front end of the HTTP API, which applies the configured access rules and passes requests to the backend. Rules
 //! and backend are swapped atomically on reload.
+//!
+//! Every request passes the same steps, whether it comes from a client, a node, another datacenter or this process:
+//!
+//! ```text
+//!   handle               1 classify ─▶ 2 access rules ─▶ 3 probes ─▶ 4 drain ─▶ 5 takeover gate (or to Consul)
+//!   serve_from_tribune   6 idle copy ─▶ 7 origin or token (or to the web UI)
+//!   send_within_limits   8 destination ─▶ 9 rate limits, fair share ─▶ 10 local handlers, uplink or WAN
+//! ```
+//!
+//! ACLs are checked later, on the node that runs the handler.
 
 use std::borrow::Cow;
 use std::convert::Infallible;
+use std::future::ready;
 use std::mem::take;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
 use axum::Router;
@@ -22,20 +32,17 @@ use tower::Service;
 use tracing::debug;
 use tribune_api::in_process::InProcessAgent;
 use tribune_api::query_parameters::routed_path;
-use tribune_api::routes::{RouteKind, ServedBy};
+use tribune_api::routes::ServedBy;
 use tribune_api::{ApiRoute, headers};
+use tribune_core::Authorizer;
 use tribune_core::takeover::ActiveRegistry;
-use tribune_core::{Authorizer, Catalog, DatacenterName, ForeignCatalogs as _};
-use tribune_federation::{DcLayer, forward_to_consul};
-use tribune_http::{
-    BehindResponse, CrossSiteGuard, ForwardedRequestMetrics, HttpService, LeaderlessResponse, move_token_to_header,
-    restore_in_redirect,
-};
+use tribune_http::{BehindResponse, CrossSiteGuard, LeaderlessResponse, move_token_to_header, restore_in_redirect};
 use tribune_net::{ClientAddress, FairShare, RequestBody, mark_behind, mark_leaderless};
-use tribune_rpc::{Uplink, accept_origin, remote_datacenter};
-use tribune_takeover::{ConsulDatacenters, IdleCopyGuard, TakeoverParticipant};
+use tribune_rpc::accept_origin;
+use tribune_takeover::{IdleCopyGuard, TakeoverParticipant};
 use tribune_ui::ReaderAddress;
 
+use super::http_backend::{Backend, RequestDestination};
 use super::probes::NodeReadiness;
 use super::rate_limits::RateLimits;
 use super::request_admission::RequestAdmission;
@@ -43,9 +50,6 @@ use super::request_drain::RequestDrain;
 use super::web_ui::WebInterface;
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::{AgentTokenPurpose, Settings};
-
-/// The servers' route for the CA roots.
-const SERVER_CA_ROOTS_PATH: &str = "/v1/connect/ca/roots";
 
 const ENDPOINT_BLOCKED: &str = "Endpoint is blocked by agent configuration";
 const ACCESS_RESTRICTED: &str = "Access is restricted";
@@ -105,30 +109,6 @@ struct ActiveBackend {
     takeover: Option<Arc<TakeoverParticipant>>,
     /// Only on servers.
     idle_guard: Option<IdleCopyGuard>,
-}
-
-/// The handler for a node's requests.
-pub(crate) enum Backend {
-    /// A server handles its own datacenter and forwards requests for others.
-    Server(DcLayer, Arc<HttpService>, Option<ConsulForwarding>),
-    /// A client agent handles its own endpoints and forwards everything else to the servers.
-    Client(Uplink, Arc<HttpService>, ForwardedRequestMetrics),
-}
-
-/// What a server needs to forward requests to the datacenters that still run Consul.
-#[derive(Clone)]
-pub(crate) struct ConsulForwarding {
-    pub(crate) own: DatacenterName,
-    pub(crate) catalog: Arc<dyn Catalog>,
-    pub(crate) on_consul: Arc<ConsulDatacenters>,
-}
-
-/// Where a request is served.
-enum RequestRoute<'a> {
-    Local,
-    Datacenter(&'a DcLayer),
-    Consul(&'a ConsulForwarding, DatacenterName),
-    Servers(&'a Uplink, &'a ForwardedRequestMetrics),
 }
 
 impl HttpFrontend {
@@ -225,15 +205,25 @@ impl HttpFrontend {
         Router::new().fallback(async move |mut request| self.handle(&mut request).await)
     }
 
-    fn refusal_reason(&self, rules: &HttpAccessRules, request: &Request) -> Option<Cow<'static, str>> {
-        let path = request.uri().path();
+    /// Returns why this listener must reject a request, whatever its token, if it must.
+    fn refusal_reason(
+        &self,
+        rules: &HttpAccessRules,
+        route: &ApiRoute,
+        request: &Request,
+    ) -> Option<Cow<'static, str>> {
         if self.is_for_nodes() {
-            return (ApiRoute::of(request).served_by == ServedBy::OwnAgent).then_some(NOT_FOR_NODES.into());
+            // The agent at which the request entered has applied its own rules.
+            return if route.served_by == ServedBy::OwnAgent { Some(NOT_FOR_NODES.into()) } else { None };
         }
+
         let client = request.extensions().get::<ClientAddress>().map(|client| client.0);
-        let unproven = client.filter(|_| matches!(self.listener, ListenerKind::Http));
-        let foreign = rules.cross_site_guard.refusal_reason(request, unproven).map(Cow::Owned);
-        foreign.or_else(|| rules.refusal_reason(request.method(), path, client).map(Cow::Borrowed))
+        // Only plaintext TCP is open to DNS rebinding.
+        let plaintext_client = if matches!(self.listener, ListenerKind::Http) { client } else { None };
+        if let Some(reason) = rules.cross_site_guard.refusal_reason(request, plaintext_client) {
+            return Some(reason.into());
+        }
+        rules.refusal_reason(request.method(), request.uri().path(), client).map(Cow::Borrowed)
     }
 
     /// Returns why a browser's request to another plaintext port of this agent must be rejected, if it must.
@@ -263,111 +253,108 @@ impl HttpFrontend {
         self.active.store(Some(Arc::new(ActiveBackend { rules, rates, backend, ui, takeover, idle_guard })));
     }
 
+    /// Runs the pipeline in this file's header.
+    ///
     /// The request is passed down by reference. Each future that owned it would reserve space for it twice, for the
     /// whole duration of a blocking query.
     async fn handle(&self, request: &mut Request) -> Response {
+        // 1. Attach the route's row, which all later decisions on this node read.
         let route = ApiRoute::classify(request);
+
+        // 2. Apply the access rules. The request keeps this configuration even if the agent reloads.
         let Some(active) = self.active.load_full() else {
+            debug!("rejecting the request because the agent is starting");
             return refusal_response(StatusCode::SERVICE_UNAVAILABLE, AGENT_STARTING.into());
         };
-        if let Some(text) = self.refusal_reason(&active.rules, request) {
-            debug!(method = %request.method(), route = route.pattern, %text, "rejected HTTP request");
-            return refusal_response(StatusCode::FORBIDDEN, text);
+        if let Some(reason) = self.refusal_reason(&active.rules, route, request) {
+            debug!(listener = ?self.listener, %reason, "rejecting the request because of the listener's access rules");
+            return refusal_response(StatusCode::FORBIDDEN, reason);
         }
+
+        // 3. Answer probes before anything that can hold or limit them.
         if let Some(response) = self.readiness.handle_probe(route, request) {
             return response;
         }
 
+        // 4. Make a stop wait for a write, and name the client before the request can leave this node.
         let _write = self.drain.track_route(request.method(), route);
-        record_client_address(request);
+        if route.depends_on_client_address() {
+            record_client_address(request);
+        }
+
+        // 5. During a migration, a gate chooses between Tribune and Consul. A node has passed its own gate.
         if let Some(takeover) = &active.takeover {
-            // A node has passed its own gate.
             if !matches!(self.listener, ListenerKind::Nodes) {
-                return self.handle_in_takeover(takeover, &active, take(request)).await;
+                return self.pass_takeover_gate(takeover, &active, route, take(request)).await;
             }
             if let Some(refusal) = takeover.refusal_for_node(route) {
+                debug!("rejecting a node's request because this server proxies to Consul");
                 return refusal;
             }
         }
-        self.serve(&active, request).await
+        self.serve_from_tribune(&active, route, request).await
     }
 
-    /// Boxed to keep the future of all other requests small.
-    fn handle_in_takeover<'a>(
-        &'a self,
-        takeover: &'a TakeoverParticipant,
-        active: &'a ActiveBackend,
-        request: Request,
-    ) -> BoxFuture<'a, Response> {
-        let serve = move |mut request| async move { self.serve(active, &mut request).await };
-        let is_page = active.ui.as_ref().is_some_and(|ui| request.uri().path().starts_with(&ui.path));
-        match self.listener {
-            ListenerKind::Datacenters => Box::pin(takeover.handle_datacenter_request(request, serve)),
-            // The web UI's own requests pass the gate, and would wait for a pause that waits for the page.
-            _ if is_page && takeover.route().registry == ActiveRegistry::Tribune => Box::pin(serve(request)),
-            _ => Box::pin(takeover.handle_client_request(request, serve)),
-        }
-    }
-
-    async fn serve(&self, active: &ActiveBackend, request: &mut Request) -> Response {
-        let mut guard = active.idle_guard.as_ref();
-        if let Some(guard) = guard.take_if(|guard| guard.suspects_idle()) {
-            let refusal = guard.refusal(ApiRoute::of(request));
-            if let Some(refusal) = refusal.await {
+    /// The rest of the pipeline, which the takeover gate may skip, delay or repeat.
+    async fn serve_from_tribune(&self, active: &ActiveBackend, route: &ApiRoute, request: &mut Request) -> Response {
+        // 6. A server must not serve its copy of the data while its log says that Consul is in charge.
+        let mut late_guard = None;
+        if let Some(guard) = &active.idle_guard {
+            if !guard.suspects_idle() {
+                late_guard = Some(guard);
+            } else if let Some(refusal) = guard.refusal(route).await {
+                debug!("rejecting the request because Consul is in charge");
                 return refusal;
             }
         }
-        let response = self.dispatch(active, request).await;
-        guard.and_then(IdleCopyGuard::late_refusal).unwrap_or(response)
-    }
 
-    async fn dispatch(&self, active: &ActiveBackend, request: &mut Request) -> Response {
-        if self.is_for_nodes() {
-            // Nodes forward their clients' tokens.
+        // 7. Establish on whose behalf the request is served.
+        let response = if self.is_for_nodes() {
+            // A node forwards its client's token and origin, so this agent's default token does not apply.
             accept_origin(request);
-            let mut response = self.handle_within_limits(active, request).await;
-            if response.extensions().get::<BehindResponse>().is_some() {
-                mark_behind(&mut response);
-            }
-            let is_leaderless = response.extensions().get::<LeaderlessResponse>().is_some();
-            return if is_leaderless { mark_leaderless(response) } else { response };
-        }
+            mark_for_balancer(self.send_within_limits(active, request).await)
+        } else if let Some(page) = serve_page(active.ui.as_ref(), request) {
+            // The web UI has its own sessions. Its API requests run through this pipeline from the start.
+            page.await
+        } else {
+            let parameter = move_token_to_header(request, self.tokens.load().get(AgentTokenPurpose::Default));
+            let mut response = self.send_within_limits(active, request).await;
+            restore_in_redirect(&mut response, parameter);
+            response
+        };
 
-        if let Some(ui) = &active.ui {
-            let path = request.uri().path();
-            if ["/", ui.path.trim_end_matches('/')].contains(&path) {
-                return Redirect::temporary(&ui.path).into_response();
-            }
-            if path.starts_with(&ui.path) {
-                // Boxed to keep the future of all other requests small.
-                return Box::pin(ui.handle(take(request))).await;
-            }
-        } else if request.uri().path() == "/ui" || request.uri().path().starts_with("/ui/") {
-            return refusal_response(StatusCode::NOT_FOUND, UI_DISABLED.into());
+        // Step 6 again, because the request may have waited.
+        if let Some(guard) = late_guard
+            && let Some(refusal) = guard.late_refusal()
+        {
+            debug!("discarding the response because Consul has taken charge meanwhile");
+            return refusal;
         }
-
-        let parameter = move_token_to_header(request, self.tokens.load().get(AgentTokenPurpose::Default));
-        let mut response = self.handle_within_limits(active, request).await;
-        restore_in_redirect(&mut response, parameter);
         response
     }
 
-    async fn handle_within_limits(&self, active: &ActiveBackend, request: &mut Request) -> Response {
-        let route = active.backend.route(request);
-        let is_forwarded = !matches!(route, RequestRoute::Local);
+    /// The end of the pipeline, for API requests of clients and nodes alike.
+    async fn send_within_limits(&self, active: &ActiveBackend, request: &mut Request) -> Response {
+        // 8. Choose the destination, on which the limits depend.
+        let destination = active.backend.choose_destination(request);
+        let is_forwarded = !matches!(destination, RequestDestination::Local);
+
+        // 9. Apply the rate limits and take a permit of the fair share. A plain local read usually needs neither.
         let demand = self.admission.classify(request, &active.rates, is_forwarded, self.is_for_nodes());
         self.admission.update_default_mark(request, is_forwarded);
         let Some(demand) = demand else {
-            return active.backend.handle(&route, request).await;
+            return active.backend.send_to(&destination, request).await;
         };
         let mut admitted = self.admission.admit(demand, &active.rates).await;
         if let Ok(admitted) = &mut admitted {
             admitted.meter_body(request);
         }
+
+        // 10. Send the request, and give up on it if a client with a smaller share takes its permit.
         let refusal = match admitted {
             Ok(ref admitted) => tokio::select! {
                 biased;
-                response = active.backend.handle(&route, request) => {
+                response = active.backend.send_to(&destination, request) => {
                     match self.admission.charge_response(admitted, response).await {
                         Ok(response) => return response,
                         Err(refusal) => refusal,
@@ -377,74 +364,62 @@ impl HttpFrontend {
             },
             Err(refusal) => refusal,
         };
+        debug!(?refusal, is_forwarded, "rejecting the request because it exceeds a rate limit or its fair share");
         Box::pin(refusal.respond(active.backend.service(), request)).await
     }
-}
 
-impl Backend {
-    fn service(&self) -> &HttpService {
-        let (Self::Server(_, service, _) | Self::Client(_, service, _)) = self;
-        service
-    }
-
-    fn route(&self, request: &mut Request) -> RequestRoute<'_> {
-        if matches!(self, Self::Client(..)) && ApiRoute::of(request).kind == RouteKind::AgentCaRoots {
-            let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
-            if let Ok(uri) = format!("{SERVER_CA_ROOTS_PATH}{query}").parse() {
-                *request.uri_mut() = uri;
-                request.extensions_mut().insert(ApiRoute::of_path(SERVER_CA_ROOTS_PATH));
-            }
+    /// Sends a request to the registry in charge. Boxed to keep the future of all other requests small.
+    fn pass_takeover_gate<'a>(
+        &'a self,
+        takeover: &'a TakeoverParticipant,
+        active: &'a ActiveBackend,
+        route: &'a ApiRoute,
+        request: Request,
+    ) -> BoxFuture<'a, Response> {
+        let serve = move |mut request| async move { self.serve_from_tribune(active, route, &mut request).await };
+        if matches!(self.listener, ListenerKind::Datacenters) {
+            return Box::pin(takeover.handle_datacenter_request(request, serve));
         }
-        if let Self::Server(_, _, Some(forwarding @ ConsulForwarding { own, on_consul, .. })) = self
-            && let Some(name) = remote_datacenter(own, request.uri())
-            && let Some(name) = DatacenterName::new(name.to_lowercase()).ok().filter(|name| on_consul.contains(name))
+        // A page skips the gate. Its own requests pass it, and would wait for a pause that waits for the page.
+        if let Some(ui) = &active.ui
+            && request.uri().path().starts_with(&ui.path)
+            && takeover.route().registry == ActiveRegistry::Tribune
         {
-            return RequestRoute::Consul(forwarding, name);
+            return Box::pin(serve(request));
         }
-        match self {
-            Self::Server(datacenters, ..) if datacenters.is_remote(request) => RequestRoute::Datacenter(datacenters),
-            Self::Client(uplink, _, metrics)
-                if ApiRoute::of(request).needs_server() || uplink.is_for_remote(request.uri()) =>
-            {
-                RequestRoute::Servers(uplink, metrics)
-            }
-            Self::Server(..) | Self::Client(..) => RequestRoute::Local,
-        }
-    }
-
-    async fn handle(&self, route: &RequestRoute<'_>, request: &mut Request) -> Response {
-        let service = self.service();
-        // Forwarding is boxed to keep the future of a local request small.
-        match *route {
-            RequestRoute::Consul(ConsulForwarding { catalog, on_consul, .. }, ref name) => {
-                let forward =
-                    |request| forward_to_consul(&**catalog, request, |request| on_consul.forward(name, request));
-                Box::pin(service.handle_by_forwarding(take(request), forward)).await
-            }
-            RequestRoute::Datacenter(datacenters) => {
-                let forward = async |request| datacenters.handle(request).await;
-                Box::pin(service.handle_by_forwarding(take(request), forward)).await
-            }
-            RequestRoute::Servers(uplink, metrics) => {
-                let method = request.method().clone();
-                let route = ApiRoute::of(request);
-                let started = Instant::now();
-                let forward = async |request| uplink.handle(request).await.into_response();
-                let response = Box::pin(service.handle_by_forwarding(take(request), forward)).await;
-                metrics.record_response(&method, route, response.status(), started.elapsed());
-                response
-            }
-            RequestRoute::Local => service.handle(request).await,
-        }
+        Box::pin(takeover.handle_client_request(request, serve))
     }
 }
 
-/// Puts the address of the connection into `X-Forwarded-For` where the response may depend on it, unless a proxy has
-/// named the client.
-fn record_client_address(request: &mut Request) {
-    if !ApiRoute::of(request).depends_on_client_address() {
-        return;
+/// Returns the response if a request is for the web UI, whose path is configurable and so not in the table of routes.
+/// Boxed to keep the future of all other requests small.
+fn serve_page<'a>(ui: Option<&'a WebInterface>, request: &mut Request) -> Option<BoxFuture<'a, Response>> {
+    let path = request.uri().path();
+    match ui {
+        Some(ui) if path == "/" || path == ui.path.trim_end_matches('/') => {
+            Some(Box::pin(ready(Redirect::temporary(&ui.path).into_response())))
+        }
+        Some(ui) if path.starts_with(&ui.path) => Some(Box::pin(ui.handle(take(request)))),
+        None if path == "/ui" || path.starts_with("/ui/") => {
+            Some(Box::pin(ready(refusal_response(StatusCode::NOT_FOUND, UI_DISABLED.into()))))
+        }
+        _ => None,
     }
+}
+
+/// Turns a handler's markers into the headers that make the calling node try another server.
+fn mark_for_balancer(mut response: Response) -> Response {
+    if response.extensions().get::<BehindResponse>().is_some() {
+        mark_behind(&mut response);
+    }
+    if response.extensions().get::<LeaderlessResponse>().is_some() {
+        response = mark_leaderless(response);
+    }
+    response
+}
+
+/// Puts the address of the connection into `X-Forwarded-For`, unless a proxy has named the client.
+fn record_client_address(request: &mut Request) {
     let named = request.headers().get(headers::FORWARDED_FOR);
     if named.and_then(|value| headers::parse_forwarded_for(value.as_bytes())).is_none()
         && let Some(ClientAddress(address)) = request.extensions().get()
@@ -493,9 +468,10 @@ impl HttpAccessRules {
             return None;
         }
 
-        let client = client.map(|client| client.to_canonical());
-        let is_allowed = client.is_some_and(|client| self.write_networks.iter().any(|net| net.contains(&client)));
-        (!is_allowed).then_some(ACCESS_RESTRICTED)
+        match client {
+            Some(client) if self.write_networks.iter().any(|net| net.contains(&client.to_canonical())) => None,
+            _ => Some(ACCESS_RESTRICTED),
+        }
     }
 }
 

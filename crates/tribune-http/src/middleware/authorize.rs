@@ -5,6 +5,7 @@ use std::future::ready;
 use axum::extract::Request;
 use futures::future::Either;
 use http::{HeaderMap, Uri};
+use tracing::debug;
 use tribune_api::request_token::token_or_anonymous;
 use tribune_api::routes::RouteAccess;
 use tribune_api::{ApiError, ApiRoute, QueryParameters};
@@ -51,8 +52,10 @@ pub(crate) fn authorize_request<'a>(
     let token = request_token(request.uri(), request.headers());
     Either::Right(async move {
         let token = token?;
+        debug!("resolving the token because it is not cached");
         let authorized = authorizer.authorize(&token).await;
         if authorized == Err(AuthorizeError::UnknownToken) && !authorizer.has_tokens() {
+            // A new cluster has no tokens until its first restore, whose handler decides.
             if access == RouteAccess::AclWriteOrFirst {
                 return Ok(Authority::Bearer(token));
             }
@@ -85,6 +88,7 @@ pub(crate) async fn authorize_again(
     access: RouteAccess,
     earlier: &Authority,
 ) -> Result<Authority, Error> {
+    // Only a resolved token has permissions that can change.
     if !matches!(earlier, Authority::Token(_)) {
         return Ok(earlier.clone());
     }
@@ -95,9 +99,10 @@ pub(crate) async fn authorize_again(
 
 /// Returns the token of a request, or the anonymous token if it has none.
 pub(crate) fn request_token(uri: &Uri, headers: &HeaderMap) -> Result<TokenSecret, ApiError> {
-    let query = match uri.query().filter(|query| query.contains('=')) {
-        Some(query) => QueryParameters::parse(query)?,
-        None => QueryParameters::default(),
+    let query = match uri.query() {
+        // A query of flags alone cannot hold a token, and is not worth parsing.
+        Some(query) if query.contains('=') => QueryParameters::parse(query)?,
+        _ => QueryParameters::default(),
     };
     Ok(token_or_anonymous(&query, headers))
 }

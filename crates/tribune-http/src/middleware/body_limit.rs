@@ -89,7 +89,10 @@ pub(crate) async fn read_body(mut body: Body, limit: BodyLimit) -> Result<Bytes,
         }
         CollectError::Broken(reason) => ApiError::body_not_received(&reason),
     });
-    if read.as_ref().is_err_and(|error| error.status == TOO_LARGE) {
+    // After any other error, no more of the body will arrive.
+    if let Err(error) = &read
+        && error.status == TOO_LARGE
+    {
         let _drained = tokio::time::timeout(DRAIN_TIMEOUT, drain_body(&mut body)).await;
     }
     read

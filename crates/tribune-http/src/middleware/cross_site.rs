@@ -63,21 +63,22 @@ impl CrossSiteGuard {
 
         let only_reads = [Method::GET, Method::HEAD, Method::OPTIONS].contains(request.method());
         if only_reads {
-            let is_refused = self.allowed_origin.is_none() && is_cross_site_fetch(request.headers());
-            return is_refused.then(|| {
-                "cross-site requests are not allowed: to allow an origin, set Access-Control-Allow-Origin in \
-                 http_config.response_headers"
-                    .to_owned()
-            });
+            if self.allowed_origin.is_some() || !is_cross_site_fetch(request.headers()) {
+                return None;
+            }
+            let reason = "cross-site requests are not allowed: to allow an origin, set Access-Control-Allow-Origin in \
+                          http_config.response_headers";
+            return Some(reason.to_owned());
         }
 
+        // Browsers name the origin of every write, so one without it is not from a page.
         let origin = request.headers().get(ORIGIN)?;
-        (!self.may_write(origin, host().as_ref())).then(|| {
-            format!(
-                "origin {origin:?} may not write to this agent: to allow it, add its host to \
-                 http_config.allowed_hosts"
-            )
-        })
+        if self.may_write(origin, host().as_ref()) {
+            return None;
+        }
+        Some(format!(
+            "origin {origin:?} may not write to this agent: to allow it, add its host to http_config.allowed_hosts"
+        ))
     }
 
     fn is_own_host(&self, host: &str) -> bool {
@@ -109,7 +110,7 @@ impl CrossSiteGuard {
 
 /// Returns whether a browser is fetching a subresource for a page of another site. Navigation does not count.
 fn is_cross_site_fetch(headers: &HeaderMap) -> bool {
-    let says = |name, value| headers.get(name).is_some_and(|it: &HeaderValue| it == value);
+    let says = |name, value| headers.get(name).is_some_and(|sent: &HeaderValue| sent == value);
     says("sec-fetch-site", "cross-site") && !says("sec-fetch-mode", "navigate")
 }
 

@@ -5,6 +5,7 @@ use axum::extract::Request;
 use http::header::LOCATION;
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue, StatusCode, Uri};
+use tracing::debug;
 use tribune_api::query_parameters::may_name;
 use tribune_api::request_token::{TOKEN_PARAMETER, find_token, token_header_value};
 use tribune_api::{QueryParameters, headers};
@@ -21,7 +22,12 @@ pub fn move_token_to_header(request: &mut Request, default: Option<&TokenSecret>
     let token = match find_token(&query, request.headers()) {
         // A token that is already in a header stays there.
         Some(_) => query.get_non_empty(TOKEN_PARAMETER),
-        None => default.map(TokenSecret::expose_secret),
+        None => {
+            if default.is_some() {
+                debug!("using the agent's default token because the request has none");
+            }
+            default.map(TokenSecret::expose_secret)
+        }
     };
     if let Some(token) = token {
         request.headers_mut().insert(TOKEN, token_header_value(token));
@@ -32,7 +38,10 @@ pub fn move_token_to_header(request: &mut Request, default: Option<&TokenSecret>
 /// Adds the removed parameter back to a redirect's location, because the client follows it without the header.
 /// Only locations in this agent's API get it.
 pub fn restore_in_redirect(response: &mut axum::response::Response, parameter: Option<String>) {
-    let Some(parameter) = parameter.filter(|_| response.status() == StatusCode::MOVED_PERMANENTLY) else { return };
+    let Some(parameter) = parameter else { return };
+    if response.status() != StatusCode::MOVED_PERMANENTLY {
+        return;
+    }
     let Some(location) = response.headers().get(LOCATION).and_then(|value| value.to_str().ok()) else { return };
     if !location.starts_with("/v1/") {
         return;

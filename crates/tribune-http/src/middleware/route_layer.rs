@@ -17,6 +17,7 @@ use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use http::{Method, StatusCode};
 use tower::{Service, layer::layer_fn};
+use tracing::debug;
 use tribune_api::routes::RouteAccess;
 use tribune_api::{ApiError, ApiRoute};
 use tribune_core::Authority;
@@ -66,10 +67,12 @@ impl Service<Request> for GuardedRoute {
 
         let service = ServiceContext::of(request.extensions());
         let access = route.access(request.method());
+        // Most reads have nothing to wait for before the handler, and nothing to check after it.
         if request.body().is_end_stream()
             && !access.needs_permission()
             && let Some(Ok(authority)) = authorize_cached(&service, access, &request)
         {
+            log_authorized(access, &authority);
             request.extensions_mut().insert(authority);
             return self.handle(access, request);
         }
@@ -88,6 +91,7 @@ impl GuardedRoute {
     ) -> Result<Response, Error> {
         let access = route.access(request.method());
         let authorizer = service.authorizer_for(route);
+        // This comes first, so that a caller without the permission cannot make this node buffer a body.
         let mut authority = match authorize_request(service, access, &request).await {
             Ok(authority) => authority,
             Err(error) => {
@@ -100,9 +104,11 @@ impl GuardedRoute {
         if !request.body().is_end_stream() && !is_first_restore {
             let limit = BodyLimit::of(route, &service.origin_of(request.extensions()).settings);
             request = collect_request(request, limit).await?;
+            // The token may have been revoked while the body arrived.
             authority = authorize_again(service, authorizer, access, &authority).await?;
         }
 
+        log_authorized(access, &authority);
         let is_guarded_read = request.method() == Method::GET && access.needs_permission();
         request.extensions_mut().insert(authority.clone());
         let Ok(response) = self.handle(access, request).await;
@@ -113,6 +119,7 @@ impl GuardedRoute {
         Ok(response)
     }
 
+    /// Runs the handler, and records its latency and its plan.
     fn handle(&mut self, access: RouteAccess, request: Request) -> BoxFuture<'static, Result<Response, Infallible>> {
         let metrics = Arc::clone(&self.metrics);
         let started = Instant::now();
@@ -127,5 +134,19 @@ impl GuardedRoute {
             response
         };
         Box::pin(self.handler.call(request).map_ok(record))
+    }
+}
+
+/// Logs as whom a request reaches its handler. A denial is logged with its response, like every error.
+fn log_authorized(required: RouteAccess, authority: &Authority) {
+    match authority {
+        Authority::Token(token) => match &token.accessor {
+            Some(accessor) => debug!(?required, %accessor, "authorized the request with its token"),
+            None => debug!(?required, "authorized the request as anonymous"),
+        },
+        Authority::Bearer(_) => debug!(?required, "passing the request to its handler with an unresolved token"),
+        Authority::Anonymous | Authority::Unrestricted => {
+            debug!(?required, "skipping authorization because the route is open or ACLs are disabled");
+        }
     }
 }

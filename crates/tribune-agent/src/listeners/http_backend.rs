@@ -1,0 +1,130 @@
+//! The last stage of the HTTP front end: chooses where a request is served, and sends it there.
+
+use std::mem::take;
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::extract::Request;
+use axum::response::{IntoResponse, Response};
+use tracing::debug;
+use tribune_api::routes::{ApiRoute, RouteKind};
+use tribune_core::{Catalog, DatacenterName, ForeignCatalogs as _};
+use tribune_federation::{DcLayer, forward_to_consul};
+use tribune_http::{ForwardedRequestMetrics, HttpService};
+use tribune_rpc::{Uplink, remote_datacenter};
+use tribune_takeover::ConsulDatacenters;
+
+/// The servers' route for the CA roots.
+const SERVER_CA_ROOTS_PATH: &str = "/v1/connect/ca/roots";
+
+/// The handler for a node's requests.
+pub(crate) enum Backend {
+    /// A server handles its own datacenter and forwards requests for others.
+    Server(DcLayer, Arc<HttpService>, Option<ConsulForwarding>),
+    /// A client agent handles its own endpoints and forwards everything else to the servers.
+    Client(Uplink, Arc<HttpService>, ForwardedRequestMetrics),
+}
+
+/// What a server needs to forward requests to the datacenters that still run Consul.
+#[derive(Clone)]
+pub(crate) struct ConsulForwarding {
+    pub(crate) own: DatacenterName,
+    pub(crate) catalog: Arc<dyn Catalog>,
+    pub(crate) on_consul: Arc<ConsulDatacenters>,
+}
+
+/// Where a request is served.
+pub(super) enum RequestDestination<'a> {
+    /// By this node's handlers.
+    Local,
+    /// In another datacenter of the federation.
+    Datacenter(&'a DcLayer),
+    /// In a datacenter that still runs Consul.
+    Consul(&'a ConsulForwarding, DatacenterName),
+    /// By this client agent's servers, or wherever they forward it.
+    Servers(&'a Uplink, &'a ForwardedRequestMetrics),
+}
+
+impl Backend {
+    pub(super) fn service(&self) -> &HttpService {
+        let (Self::Server(_, service, _) | Self::Client(_, service, _)) = self;
+        service
+    }
+
+    /// Chooses where a request is served, by its route and its `?dc`.
+    pub(super) fn choose_destination(&self, request: &mut Request) -> RequestDestination<'_> {
+        match self {
+            Self::Server(datacenters, _, consul) => {
+                if let Some(consul) = consul
+                    && let Some(dc) = consul.datacenter_of(request)
+                {
+                    debug!(%dc, "forwarding the request to Consul because its datacenter has not migrated");
+                    return RequestDestination::Consul(consul, dc);
+                }
+                if datacenters.is_remote(request) {
+                    return RequestDestination::Datacenter(datacenters);
+                }
+            }
+            Self::Client(uplink, _, metrics) => {
+                if ApiRoute::of(request).kind == RouteKind::AgentCaRoots {
+                    point_at_server_ca_roots(request);
+                }
+                if ApiRoute::of(request).needs_server() {
+                    debug!("passing the request to the uplink because only servers handle its route");
+                    return RequestDestination::Servers(uplink, metrics);
+                }
+                if uplink.is_for_remote(request.uri()) {
+                    debug!("passing the request to the uplink because it names another datacenter");
+                    return RequestDestination::Servers(uplink, metrics);
+                }
+            }
+        }
+        debug!("serving the request on this node");
+        RequestDestination::Local
+    }
+
+    /// Returns the response of `destination`.
+    pub(super) async fn send_to(&self, destination: &RequestDestination<'_>, request: &mut Request) -> Response {
+        let service = self.service();
+        // Forwarding is boxed to keep the future of a local request small.
+        match *destination {
+            RequestDestination::Consul(ConsulForwarding { catalog, on_consul, .. }, ref name) => {
+                let forward =
+                    |request| forward_to_consul(&**catalog, request, |request| on_consul.forward(name, request));
+                Box::pin(service.handle_by_forwarding(take(request), forward)).await
+            }
+            RequestDestination::Datacenter(datacenters) => {
+                let forward = async |request| datacenters.handle(request).await;
+                Box::pin(service.handle_by_forwarding(take(request), forward)).await
+            }
+            RequestDestination::Servers(uplink, metrics) => {
+                let method = request.method().clone();
+                let route = ApiRoute::of(request);
+                let started = Instant::now();
+                let forward = async |request| uplink.handle(request).await.into_response();
+                let response = Box::pin(service.handle_by_forwarding(take(request), forward)).await;
+                metrics.record_response(&method, route, response.status(), started.elapsed());
+                response
+            }
+            RequestDestination::Local => service.handle(request).await,
+        }
+    }
+}
+
+impl ConsulForwarding {
+    /// Returns the datacenter that a request names, if that one still runs Consul.
+    fn datacenter_of(&self, request: &Request) -> Option<DatacenterName> {
+        let name = remote_datacenter(&self.own, request.uri())?;
+        let name = DatacenterName::new(name.to_lowercase()).ok()?;
+        if self.on_consul.contains(&name) { Some(name) } else { None }
+    }
+}
+
+/// Rewrites a request for an agent's CA roots, which only the servers know, into one for theirs.
+fn point_at_server_ca_roots(request: &mut Request) {
+    let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
+    if let Ok(uri) = format!("{SERVER_CA_ROOTS_PATH}{query}").parse() {
+        *request.uri_mut() = uri;
+        request.extensions_mut().insert(ApiRoute::of_path(SERVER_CA_ROOTS_PATH));
+    }
+}
