@@ -9,6 +9,7 @@ use tracing::debug;
 use tribune_api::ApiError;
 use tribune_api::error::{NO_CLUSTER_LEADER, NO_PATH_TO_DATACENTER};
 use tribune_core::DatacenterName;
+use tribune_net::is_leaderless;
 
 use crate::agent_operations::OperationError;
 use crate::error::Error;
@@ -184,11 +185,11 @@ impl ServerContext {
     }
 }
 
-/// Returns whether a call reached no leader, or a former one. It has then had no effect.
+/// Returns whether a call reached no leader, or a server that marked it as not processed. It has then had no effect.
 fn has_found_no_leader(error: &Error) -> bool {
     match error {
         Error::Operation(OperationError::NoLeader(_)) => true,
-        Error::Forwarded(response) => response.body().starts_with(NO_CLUSTER_LEADER.as_bytes()),
+        Error::Forwarded(response) => is_leaderless(response),
         _ => false,
     }
 }

@@ -333,9 +333,21 @@ async fn raft_requests_outlast_an_election_but_status_requests_do_not() {
     ] {
         let former_leader = Response::builder().status(500).body(Bytes::from("No cluster leader")).unwrap();
         let dead_leader = OperationError::NoLeader("connection refused".to_owned());
-        *others.leader_failures.lock().unwrap() = vec![Ok(former_leader), Err(dead_leader)];
+        *others.leader_failures.lock().unwrap() =
+            vec![Ok(tribune_net::mark_leaderless(former_leader)), Err(dead_leader)];
         assert_eq!(node.request(request, "").await.status_and_text().1, body);
     }
+}
+
+#[tokio::test]
+async fn the_text_of_a_response_does_not_cause_a_retry() {
+    let (node, others) = start().await;
+    others.follows.store(true, Ordering::Relaxed);
+    let unmarked = Response::builder().status(500).body(Bytes::from("No cluster leader")).unwrap();
+    others.leader_failures.lock().unwrap().push(Ok(unmarked));
+    let response = node.request(Request::post("/v1/operator/raft/transfer-leader"), "").await;
+    assert_eq!(response.status_and_text(), (500, "No cluster leader"));
+    assert_eq!(others.take_calls().len(), 1);
 }
 
 #[tokio::test]
