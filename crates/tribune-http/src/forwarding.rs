@@ -31,9 +31,6 @@ pub(crate) const SYNC_REPLICA: &str = "sync";
 /// has forwarded the write, which would report an error.
 const REPLICATION_WAIT_MAX: Duration = Duration::from_secs(8);
 
-/// Pause before the leader is asked again to replicate, during an election.
-const REPLICATION_RETRY_PAUSE: Duration = Duration::from_millis(100);
-
 /// Timeout for the other servers in a query that a page waits for, so that a paused server does not hold it up.
 pub(crate) const INTERACTIVE_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -79,7 +76,7 @@ impl Authorized<ServerContext> {
         let forwarded = self.forward_read_unless_primary(call).await;
         if matches!(&forwarded, Err(Error::Forwarded(response)) if response.status().is_success()) {
             // The write has succeeded even if it arrives later.
-            if tokio::time::timeout_at(deadline, Box::pin(self.wait_for_replication(sync))).await.is_err() {
+            if tokio::time::timeout_at(deadline, Box::pin(self.wait_for_replication(sync, deadline))).await.is_err() {
                 debug!("responding before the write has been replicated because the wait timed out");
             }
         }
@@ -87,7 +84,7 @@ impl Authorized<ServerContext> {
     }
 
     /// Has the leader compare its replica with the primary, and waits until this server has applied the result.
-    async fn wait_for_replication(&self, sync: ForwardedCall) {
+    async fn wait_for_replication(&self, sync: ForwardedCall, deadline: tokio::time::Instant) {
         loop {
             let is_done = if self.server.is_leader() {
                 self.server.sync_acl_replica().await
@@ -100,7 +97,10 @@ impl Authorized<ServerContext> {
             if is_done && self.dc.replica.confirmed_state().await.is_ok() {
                 return;
             }
-            tokio::time::sleep(REPLICATION_RETRY_PAUSE).await;
+            if let Err(error) = self.dc.replica.wait_to_retry(deadline).await {
+                debug!(%error, "responding before the write has been replicated because no leader confirmed it");
+                return;
+            }
         }
     }
 
