@@ -8,6 +8,7 @@ use std::time::SystemTime;
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
+use tracing::debug;
 use tribune_core::acl::TokenSecret;
 use tribune_core::federation::{FederatedRecords, RemoteCatalogs};
 use tribune_core::lookup::{Lookup, LookupPlan, LookupScope, LookupSubject, LookupUpdates, Resolver, UnknownGroup};
@@ -91,7 +92,8 @@ impl ServerResolver {
     }
 
     fn foreign_catalog(&self, datacenter: &DatacenterName) -> Option<&dyn ForeignCatalogs> {
-        self.foreign.as_deref().filter(|foreign| foreign.contains(datacenter))
+        let foreign = self.foreign.as_deref()?;
+        if foreign.contains(datacenter) { Some(foreign) } else { None }
     }
 
     fn newest_state(&self, caller: &Authority) -> Result<Arc<State>, CallError> {
@@ -100,8 +102,10 @@ impl ServerResolver {
 
     /// Returns the other datacenter that a lookup names. Such a lookup needs no local state.
     fn named_datacenter<'a>(&self, lookup: &'a Lookup) -> Option<&'a str> {
-        let LookupScope::Datacenter(name) = &lookup.scope else { return None };
-        (!lookup.scope.is_local(&self.own)).then_some(name.as_str())
+        match &lookup.scope {
+            LookupScope::Datacenter(name) if !lookup.scope.is_local(&self.own) => Some(name.as_str()),
+            _ => None,
+        }
     }
 
     /// Plans a lookup that starts in this datacenter.
@@ -135,6 +139,7 @@ impl ServerResolver {
         caller: &Authority,
     ) -> Result<FoundRecords, LookupFailure> {
         let Some(query) = state.find_prepared_query(name.as_str()).ok().flatten().map(|found| found.value) else {
+            // Records without a query mean that the name does not exist.
             return Ok(FoundRecords::new(self.own.clone(), state, caller.clone()));
         };
         let authority = self.executing_authority(&state, &query, caller)?;
@@ -160,38 +165,63 @@ impl ServerResolver {
         }
     }
 
+    /// Reads the datacenters of a plan.
     async fn run(&self, lookup: &Lookup, plan: &LookupPlan) -> Result<FederatedRecords, CallError> {
-        complete(lookup, plan, plan.run(self.remote(), &|found| plan.matches(found)).await)
+        let records = plan.run(self.remote(), &|found| plan.matches(found)).await;
+        if plan.reads_others() {
+            debug!(
+                service = plan.service.as_str(),
+                found_in = ?records.parts.iter().map(|part| part.datacenter.as_str()).collect::<Vec<_>>(),
+                unreachable = ?records.unreachable,
+                "resolved a lookup that can span datacenters"
+            );
+        }
+        complete(lookup, plan, records)
     }
 
     /// Resolves a lookup in the other datacenter that it names. Only an unknown datacenter is a rejection.
     async fn read_named(&self, name: &str, lookup: &Lookup, caller: &Authority) -> Result<FederatedRecords, CallError> {
         let datacenter = DatacenterName::new(name).map_err(|_| ForwardError::UnknownDatacenter)?;
-        let mirror = self.mirror().ok_or(ForwardError::UnknownDatacenter);
-        let found = match (lookup.subject.topic(None), self.foreign_catalog(&datacenter)) {
-            (Some(topic), Some(foreign)) => foreign.read(&datacenter, &topic, caller).await,
-            (Some(topic), None) => mirror?.read_topic(&datacenter, &topic, caller).await,
-            (None, _) => {
-                let query = Lookup::new(lookup.subject.clone(), LookupScope::Default);
-                return mirror?.resolver_in(datacenter).resolve(&query, caller).await;
-            }
+        let Some(topic) = lookup.subject.topic(None) else {
+            // Only that datacenter has the definition of its query. The name is not logged, because an ID is a secret.
+            let mirror = self.mirror().ok_or(ForwardError::UnknownDatacenter)?;
+            debug!(dc = %datacenter, "resolving a prepared query in the datacenter that defines it");
+            let query = Lookup::new(lookup.subject.clone(), LookupScope::Default);
+            return mirror.resolver_in(datacenter).resolve(&query, caller).await;
         };
-        let unavailable = |error: CallError| match error.is_denied() {
-            true => CallError::NotSent(error.reason().to_owned()),
-            false => error,
+
+        let found = if let Some(foreign) = self.foreign_catalog(&datacenter) {
+            debug!(dc = %datacenter, ?topic, "bypassing the mirror because the datacenter is outside the federation");
+            foreign.read(&datacenter, &topic, caller).await
+        } else if let Some(mirror) = self.mirror() {
+            mirror.read_topic(&datacenter, &topic, caller).await
+        } else {
+            debug!(dc = %datacenter, "treating the datacenter as unknown because this server is not federated");
+            return Err(ForwardError::UnknownDatacenter.into());
         };
-        found.map(FederatedRecords::of).map_err(unavailable)
+        match found {
+            Ok(records) => Ok(FederatedRecords::of(records)),
+            // That a token is rejected there does not mean that the name is absent, or that the token is invalid here.
+            Err(CallError::Denied(reason)) => Err(CallError::NotSent(reason)),
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns the result of [`ServerResolver::read_named`], unless that needs a remote call.
     fn peek_named(&self, name: &str, lookup: &Lookup, caller: &Authority) -> Option<FederatedRecords> {
-        let datacenter = DatacenterName::new(name).ok().filter(|name| self.foreign_catalog(name).is_none())?;
-        match lookup.subject.topic(None) {
-            Some(topic) => self.mirror()?.cached_topic(&datacenter, &topic, caller)?.ok().map(FederatedRecords::of),
-            None => {
-                let query = Lookup::new(lookup.subject.clone(), LookupScope::Default);
-                Resolver::cached(&self.mirror()?.resolver_in(datacenter), &query, caller)
-            }
+        let datacenter = DatacenterName::new(name).ok()?;
+        if self.foreign_catalog(&datacenter).is_some() {
+            return None;
+        }
+        let mirror = self.mirror()?;
+        let Some(topic) = lookup.subject.topic(None) else {
+            let query = Lookup::new(lookup.subject.clone(), LookupScope::Default);
+            return Resolver::cached(&mirror.resolver_in(datacenter), &query, caller);
+        };
+        match mirror.cached_topic(&datacenter, &topic, caller) {
+            Some(Ok(records)) => Some(FederatedRecords::of(records)),
+            // The caller goes on to `read_named`, which reports the error.
+            Some(Err(_)) | None => None,
         }
     }
 }
@@ -201,8 +231,11 @@ impl Resolver for ServerResolver {
         if let Some(name) = self.named_datacenter(lookup) {
             return self.peek_named(name, lookup, caller);
         }
-        let plan = self.plan(lookup, self.newest_state(caller).ok()?, caller).ok()?;
-        complete(lookup, &plan, plan.peek(self.remote(), &|found| plan.matches(found))?).ok()
+        // Every failure counts as a miss here, and `resolve` then reports it.
+        let state = self.newest_state(caller).ok()?;
+        let plan = self.plan(lookup, state, caller).ok()?;
+        let records = plan.peek(self.remote(), &|found| plan.matches(found))?;
+        complete(lookup, &plan, records).ok()
     }
 
     fn resolve<'a>(
@@ -221,7 +254,7 @@ impl Resolver for ServerResolver {
 
     fn watch(&self, lookup: Lookup, token: TokenSecret) -> LookupUpdates {
         let watch = LookupWatch { resolver: self.clone(), lookup, token, known: None };
-        futures::stream::unfold(watch, |mut it| async move { Some((it.next_update().await, it)) }).boxed()
+        futures::stream::unfold(watch, |mut watch| async move { Some((watch.next_update().await, watch)) }).boxed()
     }
 }
 

@@ -3,11 +3,18 @@
 use bytes::Bytes;
 use http::{Response, StatusCode};
 use serde::Serialize;
+use tracing::debug;
 use tribune_core::{AuthorizeError, CallError};
 use tribune_rpc::NodeCall;
 use tribune_rpc::calls::{CallErrorMessage, RESPONSE_BYTES_MAX, encode_message};
 use tribune_rpc::forward::error::{ForwardError, mark_leaderless};
 use tribune_rpc::forward::response_body::{RemoteBody, full_body};
+
+/// Logs why a call was not served, and builds the response that tells the calling node.
+pub(crate) fn failure_response(call: NodeCall, error: &ForwardError) -> Response<RemoteBody> {
+    debug!(?call, %error, "failed to serve a call");
+    error.to_peer()
+}
 
 /// Builds the response for a caller that failed authorization.
 pub(crate) fn refuse_caller(error: AuthorizeError) -> Result<Response<RemoteBody>, ForwardError> {
@@ -29,6 +36,10 @@ pub fn relay_refusal(call: NodeCall) -> ForwardError {
 
 /// Encodes a result, marking the response as leaderless if there is no leader.
 pub fn result_response<T: Serialize>(reply: Result<T, CallError>) -> Result<Response<RemoteBody>, ForwardError> {
+    if let Err(error) = &reply {
+        debug!(%error, "answering a call with an error");
+    }
+    // The mark lets the caller's balancer try another server without decoding the body.
     let is_leaderless = matches!(reply, Err(CallError::NotSent(_)));
     let response = encoded_response(reply.map_err(CallErrorMessage::from))?;
     Ok(if is_leaderless { mark_leaderless(response) } else { response })

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Request, Response, StatusCode};
 use http_body::Body;
+use tracing::debug;
 use tribune_core::ephemeral::CopiesQuery;
 use tribune_core::{AgentCommand, Authority, Authorizer, Catalog, DatacenterName, SyncTarget, Topic};
 use tribune_net::{add_no_leader_hint, add_provisional_hint};
@@ -28,7 +29,7 @@ pub use self::client_report::ServiceClientObserver;
 use self::lookup::LookupSender;
 use crate::resolver::ServerResolver;
 use crate::response::{
-    agent_refusal, bounded_response, encoded_response, refuse_caller, relay_refusal, result_response,
+    agent_refusal, bounded_response, encoded_response, failure_response, refuse_caller, relay_refusal, result_response,
 };
 
 /// Serves calls from other nodes on a server. Clones are cheap.
@@ -108,7 +109,9 @@ impl RpcService {
         if !self.has_leader() {
             add_no_leader_hint(response);
         }
-        if self.discovery.cached(&Topic::Catalog, &Authority::Unrestricted).is_some_and(|it| it.is_provisional()) {
+        if let Some(state) = self.discovery.cached(&Topic::Catalog, &Authority::Unrestricted)
+            && state.is_provisional()
+        {
             add_provisional_hint(response);
         }
     }
@@ -128,29 +131,44 @@ impl RpcService {
             return ForwardError::refused(StatusCode::NOT_FOUND, text).to_peer();
         };
         if !call.allows(NodeCaller::Agent) {
-            return agent_refusal(call).to_peer();
+            return failure_response(call, &agent_refusal(call));
         }
 
         let forwarded = match request::collect_request(RequestTarget::Call(call), request).await {
             Ok(forwarded) => forwarded,
-            Err(failure) => return failure.to_peer(),
+            Err(failure) => return failure_response(call, &failure),
         };
-        let elsewhere = forwarded
-            .query
-            .datacenter()
-            .and_then(|name| DatacenterName::new(name.to_lowercase()).ok())
-            .filter(|named| *named != self.own);
+        let result = match self.other_datacenter(&forwarded) {
+            None => self.handle_locally(call, &forwarded).await,
+            Some(datacenter) => match self.transport_for(call) {
+                Ok(wan) => {
+                    debug!(?call, dc = %datacenter, "passing the call on because it names another datacenter");
+                    // The kind is not sent between nodes, but the transport needs it for its timeout and retries.
+                    let kind = call_kind(call, &forwarded.body);
+                    wan.send(&datacenter, ForwardedRequest { kind, ..forwarded }).await
+                }
+                Err(refusal) => Err(refusal),
+            },
+        };
+        match result {
+            Ok(response) => response,
+            Err(failure) => failure_response(call, &failure),
+        }
+    }
 
-        let result = match (elsewhere, &self.wan) {
-            (None, _) => self.handle_locally(call, &forwarded).await,
-            (Some(_), None) => Err(ForwardError::UnknownDatacenter),
-            (Some(_), Some(_)) if !call.spec().is_relayed => Err(relay_refusal(call)),
-            (Some(datacenter), Some(wan)) => {
-                let kind = call_kind(call, &forwarded.body);
-                wan.send(&datacenter, ForwardedRequest { kind, ..forwarded }).await
-            }
-        };
-        result.unwrap_or_else(|failure| failure.to_peer())
+    /// Returns the datacenter that a call names, unless that is this one or the name is invalid.
+    fn other_datacenter(&self, forwarded: &ForwardedRequest) -> Option<DatacenterName> {
+        let named = DatacenterName::new(forwarded.query.datacenter()?.to_lowercase()).ok()?;
+        if named == self.own { None } else { Some(named) }
+    }
+
+    /// Returns the transport to other datacenters, if there is one and the call may be passed on.
+    fn transport_for(&self, call: NodeCall) -> Result<&dyn DatacenterTransport, ForwardError> {
+        let Some(wan) = &self.wan else { return Err(ForwardError::UnknownDatacenter) };
+        if !call.spec().is_relayed {
+            return Err(relay_refusal(call));
+        }
+        Ok(&**wan)
     }
 
     /// Serves a call from a server of another datacenter. The gateway has checked that it may make the call.
@@ -190,7 +208,10 @@ impl RpcService {
                 call => Err(agent_refusal(call)),
             }
         };
-        result.await.unwrap_or_else(|failure| failure.to_peer())
+        match result.await {
+            Ok(response) => response,
+            Err(failure) => failure_response(call, &failure),
+        }
     }
 
     /// Serves a call from local state. The caller is authorized by its token; the node's certificate alone grants
@@ -204,11 +225,13 @@ impl RpcService {
     ) -> BoxFuture<'a, Result<Response<RemoteBody>, ForwardError>> {
         Box::pin(async move {
             let body = &forwarded.body;
+            // A ping needs no token: balancers send it to choose a server, whoever they then call for.
             if call == NodeCall::Ping {
                 let response = text_response(StatusCode::OK, String::new());
                 return Ok(if self.has_leader() { response } else { mark_leaderless(response) });
             }
             let authorized = self.authorizer.authorize(&forwarded.token()).await;
+            // For this call, an unknown token is an answer and not a reason to refuse.
             if call == NodeCall::Authorize {
                 return result_response(AuthorizeResponse::from_result(authorized));
             }
@@ -217,9 +240,11 @@ impl RpcService {
                 Err(error) => return refuse_caller(error),
             };
             match call {
+                // Answered above.
                 NodeCall::Ping | NodeCall::Authorize => Err(ForwardError::Unreachable),
                 NodeCall::Slice => self.handle_slice(decode_message(body)?, caller).await,
                 NodeCall::Propose => {
+                    // A registration arrives here. The catalog checks its permissions and takes it to the leader.
                     let command: AgentCommand = decode_message(body)?;
                     result_response(self.catalog.propose(command, &caller).await)
                 }
@@ -230,6 +255,7 @@ impl RpcService {
                     result_response(query.run(&*self.discovery, &caller).await)
                 }
                 NodeCall::ReportClients => self.handle_client_report(body, &caller),
+                // These are served by the agent's RPC port itself, by the gateway, or by `handle_sibling`.
                 NodeCall::Certificate
                 | NodeCall::HttpsCertificate
                 | NodeCall::AgentAccess

@@ -19,6 +19,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tower::ServiceExt;
+use tracing::debug;
 use tribune_core::DatacenterName;
 use tribune_core::check::PROBE_HEADER;
 use tribune_gossip::GossipPool;
@@ -101,6 +102,7 @@ impl RpcServer {
             }
             // If certificates are optional, one for another datacenter is treated like none.
             Some(peer) if self.requires_certificate => {
+                debug!(from = %peer.datacenter, "refusing a call because its certificate is for another datacenter");
                 let own = &self.datacenter;
                 let other = &peer.datacenter;
                 let text = format!("this is datacenter {own}, but the certificate is for {other}");
@@ -108,6 +110,7 @@ impl RpcServer {
             }
             None if self.requires_certificate => Ok(NodeCaller::Uncertified),
             _ if self.is_encrypted(request) => Ok(NodeCaller::Agent),
+            // Without TLS, nothing tells nodes apart.
             _ => Ok(NodeCaller::Server),
         }
     }
@@ -121,6 +124,7 @@ impl RpcServer {
             || !self.is_encrypted(request) && !is_addressed_by_ip(request.uri(), request.headers());
         let is_of_client = is_api_path(request.uri().path()) && request.version() != Version::HTTP_2;
         if is_of_page || is_of_client {
+            debug!(is_of_page, is_of_client, "refusing a request on the RPC port because it is not from a node");
             return Err((StatusCode::FORBIDDEN, NOT_FOR_CLIENTS.to_owned()));
         }
         Ok(())
@@ -129,6 +133,7 @@ impl RpcServer {
     /// Serves a call that its caller may make, or else the HTTP API.
     async fn serve(&self, call: Option<NodeCall>, mut request: Request) -> Result<Response, RpcRefusal> {
         let Some(call) = call else {
+            // Only a server is believed about where a request entered. What an agent states counts as its own report.
             if self.identify_caller(&request)? != NodeCaller::Server {
                 accept_reported_origin(&mut request, &self.datacenter);
             }
@@ -171,7 +176,11 @@ impl RpcServer {
 
     async fn serve_raft(&self, method: RaftMethod, request: Request) -> Result<Bytes, RpcRefusal> {
         let body = read_body(request, BODY_BYTES_MAX).await?;
-        let _write = matches!(method, RaftMethod::Propose).then(|| self.drain.start_write());
+        // A stopping server waits for a write that a follower has forwarded, so that its outcome is known.
+        let _write = match method {
+            RaftMethod::Propose => Some(self.drain.start_write()),
+            _ => None,
+        };
         let response = self.replica.serve(method, body).await;
         response.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
     }
@@ -247,6 +256,7 @@ fn admit(caller: NodeCaller, method: &Method, path: &str) -> Result<RpcTarget, R
         (None, None) => (is_api_path(path).then_some(RpcTarget::Api), caller != NodeCaller::Uncertified),
     };
     if !is_allowed {
+        debug!(?caller, call = ?NodeCall::from_path(path), "refusing a call that the role of its caller may not make");
         let text = match caller {
             NodeCaller::Uncertified => {
                 "an agent without a certificate may only request one (auto_encrypt.tls)".to_owned()
@@ -262,6 +272,7 @@ fn admit(caller: NodeCaller, method: &Method, path: &str) -> Result<RpcTarget, R
     target.ok_or_else(|| (StatusCode::NOT_FOUND, format!("this version does not support {path}")))
 }
 
+/// Serves a request away from the consensus runtime, so that no amount of work can delay a heartbeat.
 async fn serve_on_request_runtime(server: Arc<RpcServer>, call: Option<NodeCall>, request: Request) -> Response {
     server.requests.increment(1);
     let write = server.drain.track(&request);

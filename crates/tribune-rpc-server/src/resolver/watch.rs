@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use foldhash::quality::FixedState;
 use tokio::time::{Instant, sleep, sleep_until};
+use tracing::debug;
 use tribune_core::acl::{Resource, TokenSecret};
 use tribune_core::federation::FederatedRecords;
 use tribune_core::lookup::{Lookup, LookupPlan, LookupSubject, LookupUpdate};
@@ -43,10 +44,18 @@ pub(crate) struct LookupOutcome {
 /// What can change a result.
 #[derive(Default)]
 struct LookupInputs {
-    /// The local topics, the authority that they were read with, and their index. A prepared query may have its own
-    /// token.
-    local: Option<(WatchedTopics, Authority, Index)>,
+    /// `None` for a lookup that names another datacenter.
+    local: Option<LocalLookupInputs>,
     reads_others: bool,
+}
+
+/// The part of the local state that a result was computed from.
+struct LocalLookupInputs {
+    topics: WatchedTopics,
+    /// The authority that the topics were read with. A prepared query may have its own token.
+    authority: Authority,
+    /// The index that the topics had.
+    seen: Index,
 }
 
 /// A lookup that a client of this server follows.
@@ -59,6 +68,7 @@ pub(super) struct LookupWatch {
 
 impl LookupWatch {
     pub(super) async fn next_update(&mut self) -> Result<LookupUpdate, AuthorizeError> {
+        // After a failure no version is known, so the next result is returned at once.
         let known = self.known.take();
         let caller = self.resolver.authorizer.authorize(&self.token).await?;
         let (outcome, _) = self.resolver.resolve_when_changed(&self.lookup, known, QUERY_WAIT, caller).await?;
@@ -80,6 +90,7 @@ impl ServerResolver {
         let arrived = Instant::now();
         loop {
             let started = Instant::now();
+            // Read before the evaluation, so that a change during it ends the wait below.
             let generation = self.mirror().map(|mirror| mirror.generation());
             let outcome = Box::pin(self.evaluate(lookup, &caller)).await;
             // The rights must not be older than the state, and reading other datacenters may have taken seconds.
@@ -87,12 +98,17 @@ impl ServerResolver {
             let has_same_rights = renewed == caller;
             caller = renewed;
             if !has_same_rights {
+                debug!("evaluating a lookup again because the permissions of its caller have changed");
                 continue;
             }
 
             let outcome = outcome?;
-            let pause = known.map_or(Some(Duration::ZERO), |known| pause_before(outcome.version, known));
-            let due = arrived + pause.map_or(wait, |pause| pause.min(wait));
+            let pause = match known {
+                Some(known) => pause_before(outcome.version, known).unwrap_or(wait),
+                // The caller has nothing yet, so any result is new.
+                None => Duration::ZERO,
+            };
+            let due = arrived + pause.min(wait);
             if Instant::now() >= due {
                 return Ok((outcome, caller));
             }
@@ -100,7 +116,8 @@ impl ServerResolver {
             let LookupOutcome { inputs, update, .. } = outcome;
             drop(update);
             let change = Box::pin(self.wait_for_inputs(&inputs, generation, due));
-            caller = reauthorize_after(&*self.authorizer, &caller, change).await?.1;
+            let (_, renewed) = reauthorize_after(&*self.authorizer, &caller, change).await?;
+            caller = renewed;
             sleep_until(due.min(started + ROUND_PAUSE)).await;
         }
     }
@@ -108,16 +125,18 @@ impl ServerResolver {
     /// Returns when a result may have changed, or at `until`. The next evaluation reports any error.
     async fn wait_for_inputs(&self, inputs: &LookupInputs, generation: Option<u64>, until: Instant) {
         let local = async {
-            let Some((topics, authority, seen)) = &inputs.local else { return pending().await };
+            let Some(LocalLookupInputs { topics, authority, seen }) = &inputs.local else { return pending().await };
             let consistency = ReadConsistency::Stale;
             let watch = Watch { catalog: &*self.catalog, authorizer: &*self.authorizer, topics, consistency };
             drop(watch.wait(authority, *seen, until.saturating_duration_since(Instant::now())).await);
         };
         let remote = async {
-            match self.mirror().zip(generation) {
-                _ if !inputs.reads_others => pending().await,
-                Some((mirror, seen)) => mirror.wait_for_change(seen).await,
-                None => sleep(POLL_INTERVAL).await,
+            if !inputs.reads_others {
+                return pending().await;
+            }
+            match (self.mirror(), generation) {
+                (Some(mirror), Some(seen)) => mirror.wait_for_change(seen).await,
+                _ => sleep(POLL_INTERVAL).await,
             }
         };
         tokio::select! {
@@ -127,19 +146,36 @@ impl ServerResolver {
         }
     }
 
+    /// Computes the current result of a lookup, with its version and what can change it.
     async fn evaluate(&self, lookup: &Lookup, caller: &Authority) -> Result<LookupOutcome, LookupFailure> {
         let mut outcome = match self.named_datacenter(lookup) {
             Some(name) => self.evaluate_named(name, lookup, caller).await?,
             None => self.evaluate_here(lookup, caller).await?,
         };
         let LookupUpdate { records, service_names, denial } = &mut outcome.update;
+        let found = records.parts.len();
         *records = std::mem::take(records).without_expired(lookup.max_stale);
+        if records.parts.len() < found {
+            debug!(max_stale = ?lookup.max_stale, "dropping cached records that are older than the caller accepts");
+        }
 
         let topic = lookup.subject.topic(records.parts.first().and_then(|part| part.query.as_deref()));
-        if let Some(Topic::Service(service)) = topic.as_ref().filter(|_| lookup.with_fallbacks) {
-            let reader = outcome.inputs.local.as_ref().map_or(caller, |(_, authority, _)| authority);
-            *denial = denial.take().or_else(|| records.denial(service, reader));
+        if lookup.with_fallbacks
+            && denial.is_none()
+            && let Some(Topic::Service(service)) = &topic
+        {
+            // ACLs only hide instances. The subscriber is told why, or it would take the service for empty.
+            let reader = match &outcome.inputs.local {
+                Some(local) => &local.authority,
+                None => caller,
+            };
+            *denial = records.denial(service, reader);
+            if let Some(reason) = denial {
+                debug!(service = service.as_str(), %reason, "permissions hide the instances of a service");
+            }
         }
+
+        // Local indexes do not cover other datacenters, so a hash stands for the rest of the result.
         let is_planned_here = outcome.inputs.local.is_some();
         let parts: Vec<_> = records.parts.iter().map(|part| identify(part, topic.as_ref(), is_planned_here)).collect();
         outcome.version.hash = FixedState::default().hash_one((parts, &records.unreachable, service_names, denial));
@@ -154,7 +190,11 @@ impl ServerResolver {
     ) -> Result<LookupOutcome, CallError> {
         let records = match self.read_named(name, lookup, caller).await {
             Ok(records) => records,
-            Err(CallError::Refused(_)) if lookup.with_fallbacks => FederatedRecords::default(),
+            Err(CallError::Refused(reason)) if lookup.with_fallbacks => {
+                // A subscription stays open, because the datacenter may join later.
+                debug!(dc = name, %reason, "returning an empty result because the lookup was refused");
+                FederatedRecords::default()
+            }
             // `NotSent` would tell the caller that this server has no leader.
             Err(CallError::NotSent(reason)) => return Err(CallError::Unknown(reason)),
             Err(error) => return Err(error),
@@ -174,8 +214,12 @@ impl ServerResolver {
         let plan = match self.plan(lookup, state.clone(), caller) {
             Ok(plan) => plan,
             Err(failure) if lookup.with_fallbacks => {
+                // A subscription stays open, and waits for the query or group to be corrected.
+                debug!(error = %failure, "returning an empty result because the lookup cannot be planned");
                 let mut outcome = LookupOutcome::depending_on(definition_topics(lookup), &[], &state, caller);
-                outcome.update.denial = matches!(failure, LookupFailure::QueryToken).then(|| failure.to_string());
+                if matches!(failure, LookupFailure::QueryToken) {
+                    outcome.update.denial = Some(failure.to_string());
+                }
                 return Ok(outcome);
             }
             Err(failure) => return Err(failure),
@@ -195,12 +239,14 @@ impl LookupOutcome {
         let view = state.view(authority);
         let index = topics.visible_index(view);
         let context_index = context.iter().map(|topic| state.index_of(topic)).max().unwrap_or_default();
-        context.iter().for_each(|topic| topics.add_topic(topic.clone()));
+        for topic in context {
+            topics.add_topic(topic.clone());
+        }
         Self {
             update: LookupUpdate::default(),
             version: LookupVersion { index, context: context_index, hash: 0 },
             inputs: LookupInputs {
-                local: Some((topics, authority.clone(), index.max(context_index))),
+                local: Some(LocalLookupInputs { topics, authority: authority.clone(), seen: index.max(context_index) }),
                 reads_others: false,
             },
         }
@@ -218,11 +264,12 @@ fn identify(part: &FoundRecords, topic: Option<&Topic>, is_planned_here: bool) -
         part.state.cache_version(WatchedTopics::new(indexed).data_index(view))
     });
     // No index covers the query of another datacenter, or records without a version, such as Consul's.
-    let unindexed =
-        topic.filter(|_| !is_planned_here && (part.version.is_none() || part.query.is_some())).map(|topic| {
-            let records = part.version.is_none().then(|| view.slice(topic));
-            encode_message(&(records, part.query.as_deref())).ok()
-        });
+    let is_unindexed = !is_planned_here && (part.version.is_none() || part.query.is_some());
+    let mut unindexed = None;
+    if is_unindexed && let Some(topic) = topic {
+        let records = if part.version.is_none() { Some(view.slice(topic)) } else { None };
+        unindexed = Some(encode_message(&(records, part.query.as_deref())).ok());
+    }
     hasher.hash_one((&part.datacenter, part.age.is_some(), rights, index, unindexed))
 }
 
@@ -232,8 +279,10 @@ fn pause_before(version: LookupVersion, known: LookupVersion) -> Option<Duration
         Some(Duration::ZERO)
     } else if (version.index, version.hash) != (known.index, known.hash) {
         Some(DIFFERENCE_PAUSE)
+    } else if version.context > known.context {
+        Some(CONTEXT_PAUSE)
     } else {
-        (version.context > known.context).then_some(CONTEXT_PAUSE)
+        None
     }
 }
 
@@ -241,8 +290,11 @@ fn pause_before(version: LookupVersion, known: LookupVersion) -> Option<Duration
 fn list_services(state: &State, caller: &Authority) -> LookupOutcome {
     let mut outcome = LookupOutcome::depending_on(WatchedTopics::new(Topic::Services), &[], state, caller);
     outcome.version = LookupVersion::default();
-    outcome.update.service_names = state.view(caller).services().map(|it| it.name().as_str().into()).collect();
-    outcome.update.denial = caller.require_any_read(Resource::Service).err().map(|denied| denied.to_string());
+    outcome.update.service_names =
+        state.view(caller).services().map(|service| service.name().as_str().into()).collect();
+    if let Err(denied) = caller.require_any_read(Resource::Service) {
+        outcome.update.denial = Some(denied.to_string());
+    }
     outcome
 }
 
@@ -259,8 +311,12 @@ fn definition_topics(lookup: &Lookup) -> WatchedTopics {
 fn plan_topics(lookup: &Lookup, plan: &LookupPlan) -> (WatchedTopics, &'static [Topic]) {
     let mut topics = definition_topics(lookup);
     topics.add_topic(Topic::Service(plan.service.clone()));
-    let query = plan.local.query.as_ref().filter(|_| !lookup.with_fallbacks);
-    let context: &[Topic] = match query.map_or("", |query| query.service.near.as_str()) {
+    let near = match &plan.local.query {
+        Some(query) if !lookup.with_fallbacks => query.service.near.as_str(),
+        // The result is not sorted by distance.
+        _ => "",
+    };
+    let context: &[Topic] = match near {
         "" => &[],
         NEAR_AGENT => &[Topic::Coordinates],
         NEAR_CLIENT => &[Topic::Coordinates, Topic::Nodes],

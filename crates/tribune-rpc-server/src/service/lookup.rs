@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use http::{Response, StatusCode};
+use tracing::debug;
 use tribune_core::acl::{Access, Resource};
 use tribune_core::lookup::{Lookup, LookupScope, LookupSubject, LookupUpdate};
 use tribune_core::prepared_query::{PreparedQueryDefinition, QueryOrigin, ServiceQuery};
@@ -49,7 +50,12 @@ impl RpcService {
             return Err(ForwardError::refused(StatusCode::FORBIDDEN, "another datacenter may only execute a query"));
         }
         let known = request.known.unwrap_or_default().index;
-        let is_unknown = self.discovery.cached(&Topic::Queries, &caller).is_some_and(|it| !it.has_reached(known));
+        // An index that this server has not reached comes from a server that is ahead, or from another history. The
+        // caller must not sit out a whole wait for it.
+        let is_unknown = match self.discovery.cached(&Topic::Queries, &caller) {
+            Some(state) => !state.has_reached(known),
+            None => false,
+        };
         let wait_max = if is_unknown { UNKNOWN_INDEX_WAIT_MAX } else { WAIT_MAX };
         let wait = Duration::from_millis(request.wait_ms).min(wait_max);
         let (outcome, caller) =
@@ -60,13 +66,21 @@ impl RpcService {
             };
 
         let LookupOutcome { update, version, .. } = outcome;
-        // The result of another datacenter's query has only what that datacenter has shared.
-        let shares_criteria = !request.lookup.scope.is_local(&self.own)
-            || update.query().is_none_or(|query| may_share_criteria(query, &request.lookup, &caller));
-        let only_whole_service_of = (sender == LookupSender::OtherDatacenter).then(|| self.own.clone());
+        let shares_criteria = match update.query() {
+            Some(query) if request.lookup.scope.is_local(&self.own) => {
+                may_share_criteria(query, &request.lookup, &caller)
+            }
+            // The result of another datacenter's query has only what that datacenter has shared.
+            Some(_) | None => true,
+        };
+        let only_whole_service_of = match sender {
+            LookupSender::OwnAgent => None,
+            LookupSender::OtherDatacenter => Some(self.own.clone()),
+        };
         let delivery = LookupDelivery { request, update, version, shares_criteria, only_whole_service_of };
         let mut response = delivery.encode().await?;
         if is_unknown && version.index < known {
+            debug!(known = known.0, index = version.index.0, "marking a lookup as behind because its caller is ahead");
             mark_behind(&mut response);
         }
         Ok(response)
@@ -77,14 +91,16 @@ impl LookupDelivery {
     async fn encode(self) -> Result<Response<RemoteBody>, ForwardError> {
         let is_large = self.has_changes() && self.update.records.parts.iter().any(|part| self.is_large(part));
         let encode = move || encode_message(&Ok::<_, CallErrorMessage>(self.into_response()));
-        bounded_response(match is_large {
-            true => tokio::task::spawn_blocking(encode).await.unwrap_or(Err(ForwardError::Unreachable))?,
-            false => encode()?,
-        })
+        if !is_large {
+            return bounded_response(encode()?);
+        }
+        // Encoding a whole large service would delay the other requests on this thread.
+        bounded_response(tokio::task::spawn_blocking(encode).await.unwrap_or(Err(ForwardError::Unreachable))?)
     }
 
+    /// Returns whether the response has records: the result is new, or the caller wants to verify its copy.
     fn has_changes(&self) -> bool {
-        self.request.known != Some(self.version) || self.request.cursors.iter().any(|(_, it)| it.wants_checksum)
+        self.request.known != Some(self.version) || self.request.cursors.iter().any(|(_, cursor)| cursor.wants_checksum)
     }
 
     fn topic(&self) -> Option<Topic> {
@@ -93,24 +109,39 @@ impl LookupDelivery {
 
     /// Returns the position from which a part continues, or `None` if it is sent as the instances that a query selects.
     fn cursor(&self, part: &FoundRecords) -> Option<SliceCursor> {
-        let is_shown = self.only_whole_service_of.as_ref().is_none_or(|own| *own == part.datacenter);
-        // Records without a version, such as Consul's, have no history to continue.
-        let known = self.request.cursors.iter().find(|(name, _)| *name == part.datacenter && part.version.is_some());
-        (self.shares_criteria && is_shown).then(|| known.map(|(_, cursor)| cursor.clone()).unwrap_or_default())
+        if !self.shares_criteria {
+            return None;
+        }
+        if let Some(own) = &self.only_whole_service_of
+            && *own != part.datacenter
+        {
+            return None;
+        }
+        match self.request.cursors.iter().find(|(name, _)| *name == part.datacenter) {
+            Some((_, cursor)) if part.version.is_some() => Some(cursor.clone()),
+            // The caller lacks this part, or it has no version, like Consul's records, and so no history to continue.
+            _ => Some(SliceCursor::default()),
+        }
     }
 
     fn is_large(&self, part: &FoundRecords) -> bool {
         let Some(topic) = self.topic() else { return false };
         let view = part.state.view(&part.authority);
-        !self.cursor(part).is_some_and(|cursor| view.reads_only_changes(SliceQuery::new(&topic, &cursor)))
-            && part.state.estimated_bytes(&topic, LARGE_SLICE_BYTES_MIN) >= LARGE_SLICE_BYTES_MIN
+        if let Some(cursor) = self.cursor(part)
+            && view.reads_only_changes(SliceQuery::new(&topic, &cursor))
+        {
+            return false;
+        }
+        part.state.estimated_bytes(&topic, LARGE_SLICE_BYTES_MIN) >= LARGE_SLICE_BYTES_MIN
     }
 
     fn changes_of(&self, part: &FoundRecords) -> SliceChanges {
         let view = part.state.view(&part.authority);
         match (self.topic(), self.cursor(part), &part.query) {
             (Some(topic), Some(cursor), _) => view.slice_changes(SliceQuery::new(&topic, &cursor)),
+            // The caller may not follow the whole service, so it gets only what the query selects.
             (_, _, Some(query)) => SliceChanges::whole(view.prepared_query_slice(&query.service, &self.origin())),
+            // The query does not exist.
             _ => SliceChanges::whole(State::default().view(&part.authority).slice(&Topic::Queries)),
         }
     }
@@ -122,13 +153,17 @@ impl LookupDelivery {
         }
     }
 
-    fn into_response(self) -> LookupResponse {
-        let changes = self.has_changes().then(|| LookupChanges {
+    fn changes(&self) -> LookupChanges {
+        LookupChanges {
             slices: self.update.records.parts.iter().map(|part| self.changes_of(part)).collect(),
             query: self.update.query().map(|query| shown_definition(query, self.shares_criteria)),
             service_names: self.update.service_names.iter().map(ToString::to_string).collect(),
             denial: self.update.denial.clone(),
-        });
+        }
+    }
+
+    fn into_response(self) -> LookupResponse {
+        let changes = if self.has_changes() { Some(self.changes()) } else { None };
         let records = self.update.records;
         let parts = records.parts.into_iter().map(|part| (part.datacenter, part.age)).collect();
         LookupResponse { version: self.version, parts, unreachable: records.unreachable, changes }

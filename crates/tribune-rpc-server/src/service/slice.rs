@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use http::{Response, StatusCode};
+use tracing::debug;
 use tribune_core::state::{SliceChanges, SliceQuery, SnapshotRecord, View};
 use tribune_core::{Authority, AuthorizeError, Index, ReadConsistency, Topic, Watch, WatchOutcome, WatchedTopics};
 use tribune_net::mark_behind;
@@ -31,44 +32,45 @@ impl RpcService {
             Ok(read) => read,
             Err(error) => return refuse_caller(error),
         };
-        match request.address {
-            Some(address) => {
-                let records = read.state.view(&read.authority).address_slice(address);
-                result_response(Ok(SliceResponse {
-                    index: Index(0),
-                    changes: SliceChanges::whole(records),
-                    provisional: read.state.provisional_origin(),
-                    staleness_secs: self.staleness_secs(),
-                }))
-            }
-            None => {
-                let view = read.state.view(&read.authority);
-                let known = request.index;
-                let is_behind = !request.fresh
-                    && !read.state.has_reached(known)
-                    && slice_topics(&request, view).visible_index(view) < known;
-                let mut response = Box::pin(self.encode_slice(request, read)).await?;
-                if is_behind {
-                    mark_behind(&mut response);
-                }
-                Ok(response)
-            }
+        if let Some(address) = request.address {
+            // A reverse lookup is not followed, so it has neither an index nor a cursor.
+            let records = read.state.view(&read.authority).address_slice(address);
+            return result_response(Ok(SliceResponse {
+                index: Index(0),
+                changes: SliceChanges::whole(records),
+                provisional: read.state.provisional_origin(),
+                staleness_secs: self.staleness_secs(),
+            }));
         }
+
+        let is_behind = is_behind_caller(&request, &read);
+        if is_behind {
+            debug!(topic = ?request.topic, "marking a slice as behind because its caller is ahead");
+        }
+        let mut response = Box::pin(self.encode_slice(request, read)).await?;
+        if is_behind {
+            mark_behind(&mut response);
+        }
+        Ok(response)
     }
 
     /// Returns the state to take a slice from, and the caller's rights as of that state.
     async fn read_slice(&self, request: &SliceRequest, caller: Authority) -> Result<WatchOutcome, AuthorizeError> {
         let catalog = &*self.discovery;
         let authorizer = &*self.authorizer;
-        let (state, consistency) = match request.fresh {
-            true => (catalog.read(&request.topic, ReadConsistency::Default, &caller).await?, ReadConsistency::Default),
-            false => (catalog.cached(&request.topic, &caller).ok_or_else(leaderless_error)?, ReadConsistency::Stale),
+        let consistency = if request.fresh { ReadConsistency::Default } else { ReadConsistency::Stale };
+        let state = if request.fresh {
+            catalog.read(&request.topic, consistency, &caller).await?
+        } else {
+            catalog.cached(&request.topic, &caller).ok_or_else(leaderless_error)?
         };
+        // The state may have a revocation that was applied after the caller was authorized.
         let authority = if caller.predates(&state) { authorizer.renew(&caller).await? } else { caller };
         let topics = &slice_topics(request, state.view(&authority));
         if request.index == Index(0) || topics.visible_index(state.view(&authority)) > request.index {
             return Ok(WatchOutcome { state, authority });
         }
+        // The caller is up to date. Its wait must not keep an old state alive.
         drop(state);
         let wait = Duration::from_millis(request.wait_ms).min(WAIT_MAX);
         Watch { catalog, authorizer, topics, consistency }.wait(&authority, request.index, wait).await
@@ -91,8 +93,12 @@ impl RpcService {
         let response = move || {
             let view = state.view(&authority);
             let mut changes = view.slice_changes(SliceQuery::new(&request.topic, &request.cursor));
-            let group = state.default_failover_group().filter(|_| includes_group(&request));
-            changes.records.extend(group.map(|group| SnapshotRecord::ConfigEntry(Box::new(group.clone()))));
+            if includes_group(&request)
+                && let Some(group) = state.default_failover_group()
+            {
+                // With it, the agent can tell whether a service without healthy instances fails over.
+                changes.records.push(SnapshotRecord::ConfigEntry(Box::new(group.clone())));
+            }
             SliceResponse {
                 index: slice_topics(&request, view).visible_index(view),
                 changes,
@@ -107,6 +113,15 @@ impl RpcService {
         let encoding = tokio::task::spawn_blocking(move || encode_message(&Ok::<_, CallErrorMessage>(response())));
         bounded_response(encoding.await.unwrap_or(Err(ForwardError::Unreachable))?)
     }
+}
+
+/// Returns whether the caller has seen a newer slice than this server can give it.
+fn is_behind_caller(request: &SliceRequest, read: &WatchOutcome) -> bool {
+    if request.fresh || read.state.has_reached(request.index) {
+        return false;
+    }
+    let view = read.state.view(&read.authority);
+    slice_topics(request, view).visible_index(view) < request.index
 }
 
 /// Returns the topics that a slice depends on. An unknown node name may be a node ID, which any node change can affect.
