@@ -6,6 +6,7 @@ use std::sync::Arc;
 use axum::extract::Request;
 use axum::response::IntoResponse;
 use http::{Method, StatusCode};
+use tracing::debug;
 use tribune_api::query_parameters::routed_path;
 use tribune_api::read_scope::{is_remote_overview, is_served_from_remote_cache, supports_all_datacenters};
 use tribune_api::request_token::token_or_anonymous;
@@ -64,10 +65,15 @@ impl DcLayer {
         if named.as_deref() == Some(ALL_DATACENTERS) {
             return ForwardError::refused(StatusCode::BAD_REQUEST, ALL_IS_UNSUPPORTED).to_response().into_response();
         }
-        match (named.and_then(|name| DatacenterName::new(name).ok()), &self.forwarder) {
-            (Some(datacenter), Some(forwarder)) => forwarder.handle(&datacenter, request).await.into_response(),
-            _ => ForwardError::UnknownDatacenter.to_response().into_response(),
-        }
+        let Some(Ok(datacenter)) = named.map(DatacenterName::new) else {
+            debug!("treating the datacenter as unknown because its name is invalid");
+            return ForwardError::UnknownDatacenter.to_response().into_response();
+        };
+        let Some(forwarder) = &self.forwarder else {
+            debug!(dc = %datacenter, "treating the datacenter as unknown because this server is not federated");
+            return ForwardError::UnknownDatacenter.to_response().into_response();
+        };
+        forwarder.handle(&datacenter, request).await.into_response()
     }
 
     /// Returns whether the cache of remote services may serve a caller. A token that is unknown here may be known in
@@ -76,11 +82,25 @@ impl DcLayer {
         let (Some(forwarder), Ok(datacenter)) = (&self.forwarder, DatacenterName::new(name.to_lowercase())) else {
             return false;
         };
-        let origin = request.extensions().get::<Arc<OriginAgent>>();
-        let secret = || token_or_anonymous(query, request.headers());
-        origin.map_or(self.use_cache, |origin| origin.settings.use_cache)
-            && !matches!(forwarder.topology().route(&datacenter), Err(ForwardError::UnknownDatacenter))
-            && (self.authorizer.default_policy().is_none() || self.authorizer.cached(&secret()).is_some())
+        // The setting of the agent at which the request entered applies, not that of this server.
+        let use_cache = match request.extensions().get::<Arc<OriginAgent>>() {
+            Some(origin) => origin.settings.use_cache,
+            None => self.use_cache,
+        };
+        if !use_cache {
+            debug!(dc = %datacenter, "bypassing the mirror because http_config.use_cache is off");
+            return false;
+        }
+        if matches!(forwarder.topology().route(&datacenter), Err(ForwardError::UnknownDatacenter)) {
+            // The forwarder reports the error.
+            return false;
+        }
+        let has_acls = self.authorizer.default_policy().is_some();
+        if has_acls && self.authorizer.cached(&token_or_anonymous(query, request.headers())).is_none() {
+            debug!(dc = %datacenter, "bypassing the mirror because the token is unknown in this datacenter");
+            return false;
+        }
+        true
     }
 }
 

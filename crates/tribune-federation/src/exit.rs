@@ -16,8 +16,9 @@ pub(crate) mod tokens;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{HeaderName, HeaderValue, Method, Response, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, header};
 use tokio::time::Instant;
+use tracing::debug;
 use tribune_api::query_parameters::routed_path;
 use tribune_api::{EntrySettings, OriginAgent};
 use tribune_core::acl::TokenSecret;
@@ -101,6 +102,7 @@ impl WanExit {
 
     /// Returns the error for a request that only a trusted datacenter may receive.
     pub(crate) fn refusal(&self, to: &DatacenterName) -> ForwardError {
+        // An unknown datacenter is not trusted either, nor is any while this server has no state. Report that instead.
         if let Err(failure) = self.topology.route(to).and_then(|_| tokens::acl_state(&*self.catalog)) {
             return failure;
         }
@@ -108,6 +110,7 @@ impl WanExit {
             DatacenterTrust::Restricted => ("restricted", "federation unrestrict"),
             DatacenterTrust::Unadmitted | DatacenterTrust::Trusted => ("not admitted", "federation admit"),
         };
+        debug!(dc = %to, reason, "refusing a request that only a trusted datacenter may receive");
         ForwardError::Denied(format!(
             "Permission denied: datacenter {to} is {reason}, and receives only anonymous reads outside {ACL_PREFIX}; \
              send this request to one of its own agents, or trust it with `tribune {command}`"
@@ -122,6 +125,7 @@ impl WanExit {
         route: &WanRoute,
         mut request: ForwardedRequest,
     ) -> Result<ClearedRequest, ForwardError> {
+        // The token has a header of its own by now. Other credentials were meant for this datacenter.
         request.headers.remove(header::COOKIE);
         request.headers.remove(header::AUTHORIZATION);
         if request.target.node_call() == Some(NodeCall::Feed) || request.target.path().starts_with(STATUS_PREFIX) {
@@ -136,7 +140,9 @@ impl WanExit {
         }
 
         for (name, cluster) in [(CLUSTER_HEADER, &self.topology.identity()), (TO_CLUSTER_HEADER, &route.cluster)] {
-            if let Some(value) = cluster.as_ref().and_then(|cluster| HeaderValue::from_str(&cluster.0).ok()) {
+            if let Some(cluster) = cluster
+                && let Ok(value) = HeaderValue::from_str(&cluster.0)
+            {
                 request.headers.insert(name, value);
             }
         }
@@ -152,6 +158,7 @@ impl WanExit {
         let has_token = request.token() != TokenSecret::ANONYMOUS;
         // The origin of a relayed request trusts the destination, and would mistake a narrower response for its own.
         if request.headers.contains_key(VIA_HEADER) && (has_token || !is_allowed) {
+            debug!(dc = %to, has_token, "refusing to relay because this datacenter does not trust the destination");
             return Err(ForwardError::Unreachable);
         }
         if !is_allowed {
@@ -160,12 +167,15 @@ impl WanExit {
         if has_token {
             // Without a state, the destination only appears to be untrusted.
             tokens::acl_state(&*self.catalog)?;
+            debug!(dc = %to, "dropping the token because the datacenter is not trusted; the request is anonymous");
         }
 
-        let with_value = |name: &HeaderName| Some((name.clone(), request.headers.get(name)?.clone()));
-        request.headers = UNTRUSTED_HEADERS.iter().filter_map(with_value).collect();
+        // Any other header could hold a credential, such as that of a proxy.
+        request.headers = copy_headers(&request.headers, &UNTRUSTED_HEADERS);
         // A client agent has replaced `near=_agent` with its name.
-        if request.origin.as_ref().is_some_and(|it| request.query.get_non_empty("near") == Some(it.node.as_str())) {
+        if let Some(origin) = &request.origin
+            && request.query.get_non_empty("near") == Some(origin.node.as_str())
+        {
             request.query.remove("near");
         }
         request.origin = request.origin.as_deref().and_then(anonymous_origin).map(Arc::new);
@@ -196,10 +206,12 @@ impl WanExit {
         self.accept(request, response, self.may_carry(via, request)).await
     }
 
+    /// Returns whether a server may see a request: it belongs to the destination or to a trusted relay.
     fn may_carry(&self, hop: &NodeEndpoint, request: &ClearedRequest) -> bool {
         hop.datacenter == request.destination || self.trusts(&hop.datacenter)
     }
 
+    /// Checks the trust again for each attempt, because it may have fallen since the request was cleared.
     fn check_departure(&self, request: &ClearedRequest, may_carry: bool) -> Result<(), CallError> {
         if !may_carry || (request.was_trusted && !self.trusts(&request.destination)) {
             return Err(CallError::NotSent("a datacenter on the route is not trusted".to_owned()));
@@ -256,6 +268,17 @@ impl WanExit {
     pub(crate) fn note_contact(&self, datacenter: &DatacenterName) {
         self.balancer.note_contact(datacenter);
     }
+}
+
+/// Returns the first value of each of the named headers.
+pub(crate) fn copy_headers(headers: &HeaderMap, names: &[HeaderName]) -> HeaderMap {
+    let mut copied = HeaderMap::new();
+    for name in names {
+        if let Some(value) = headers.get(name) {
+            copied.insert(name.clone(), value.clone());
+        }
+    }
+    copied
 }
 
 /// Returns as much of an origin as the response to a read in another datacenter depends on.

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use http::Response;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+use tracing::debug;
 use tribune_core::acl::DefaultPolicy;
 use tribune_core::federation::ClusterId;
 use tribune_core::state::{ProvisionalOrigin, SliceCursor, SliceExports, SliceQuery, SummaryChanges};
@@ -129,6 +130,13 @@ pub(crate) struct FeedSource<'a> {
     pub(crate) topology: &'a dyn WanTopology,
 }
 
+/// Why a call gets [`FeedResponse::Denied`] or [`FeedResponse::Behind`]. The reason is logged, not sent.
+#[derive(Clone, Copy)]
+enum FeedRefusal {
+    Denied(&'static str),
+    Behind(&'static str),
+}
+
 /// What one caller may read of a state.
 struct FeedView {
     state: Arc<State>,
@@ -178,16 +186,11 @@ impl FeedSource<'_> {
         peer: Option<ClientAddress>,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         let request: FeedRequest = decode_message(body)?;
-        if let Some(ClientAddress(address)) = peer.filter(|_| !request.read.is_empty())
-            && let Ok(view) = self.feed_view(&request, caller)
-        {
-            let program = format!("datacenter {}", caller.origin());
-            let services = request.read.iter().take(WANTED_SLICES_MAX).map(|name| FoldedName::new(name.as_str()));
-            services
-                .filter(|it| view.is_visible(it))
-                .for_each(|it| self.rpc.client_observer()(&it, address, &program, 1));
+        if let Some(peer) = peer {
+            self.report_reads(&request, caller, peer);
         }
 
+        // The wait is cut into short rounds, because a loss of access or of the leader does not change the catalog.
         let received = Instant::now();
         loop {
             let held = received.elapsed();
@@ -197,8 +200,9 @@ impl FeedSource<'_> {
                     return bounded_response(view.encode(request, held, self.acls.acl_stamp().await?).await?);
                 }
                 Ok(view) => view.state.index(),
-                Err(FeedResponse::Denied) if request.was_denied && !wait.is_zero() => Index(u64::MAX),
-                Err(response) => return bounded_response(encode_message(&response)?),
+                // The caller knows that it is denied, and waits for access. No change of the catalog ends this round.
+                Err(FeedRefusal::Denied(_)) if request.was_denied && !wait.is_zero() => Index(u64::MAX),
+                Err(refusal) => return refusal.into_response(caller),
             };
 
             let due = Instant::now() + wait;
@@ -209,72 +213,132 @@ impl FeedSource<'_> {
                     tokio::time::sleep_until(due.min(Instant::now() + Duration::from_millis(50))).await;
                 }
                 Ok(_) => {}
-                Err(_) => return bounded_response(encode_message(&FeedResponse::Behind)?),
+                Err(_) => return FeedRefusal::Behind("the catalog is unavailable").into_response(caller),
             }
         }
     }
 
-    fn feed_view(&self, request: &FeedRequest, caller: &RemoteCaller) -> Result<FeedView, FeedResponse> {
-        let state =
-            self.rpc.discovery().cached(&Topic::Catalog, &Authority::Unrestricted).ok_or(FeedResponse::Behind)?;
-        let log = self.rpc.catalog().cached(&Topic::Acl, &Authority::Unrestricted).ok_or(FeedResponse::Behind)?;
+    /// Counts the calling datacenter as a client of the services that it has served from its cache.
+    fn report_reads(&self, request: &FeedRequest, caller: &RemoteCaller, ClientAddress(address): ClientAddress) {
+        if request.read.is_empty() {
+            return;
+        }
+        let Ok(view) = self.feed_view(request, caller) else { return };
+        let program = format!("datacenter {}", caller.origin());
+        let observe = self.rpc.client_observer();
+        for name in request.read.iter().take(WANTED_SLICES_MAX) {
+            // The name comes from the wire, so it may not be folded.
+            let service = FoldedName::new(name.as_str());
+            if view.is_visible(&service) {
+                observe(&service, address, &program, 1);
+            }
+        }
+    }
+
+    /// Returns what the caller may read now. Services come from the discovery catalog, and permissions from the log.
+    fn feed_view(&self, request: &FeedRequest, caller: &RemoteCaller) -> Result<FeedView, FeedRefusal> {
+        let no_state = FeedRefusal::Behind("this server has no state");
+        let state = self.rpc.discovery().cached(&Topic::Catalog, &Authority::Unrestricted).ok_or(no_state)?;
+        let log = self.rpc.catalog().cached(&Topic::Acl, &Authority::Unrestricted).ok_or(no_state)?;
         let is_leaderless = !self.rpc.has_leader() || state.is_provisional();
         let cluster = self.topology.log_id();
         let lineage =
             FeedLineage { cluster, restored_at: state.restored().at, provisional: state.provisional_origin() };
-        let is_behind = |known: &FeedCursor| match known.lineage == lineage {
-            true => known.index > state.index(),
+
+        if let Some(known) = &request.cursor {
+            if known.lineage == lineage && known.index > state.index() {
+                return Err(FeedRefusal::Behind("the caller has a newer index"));
+            }
             // Agents keep a provisional catalog current, so it may replace data from the same cluster.
-            false => is_leaderless && (lineage.provisional.is_none() || known.lineage.cluster != lineage.cluster),
-        };
-
-        if request.cursor.as_ref().is_some_and(is_behind) {
-            return Err(FeedResponse::Behind);
+            let is_kept_current = lineage.provisional.is_some() && known.lineage.cluster == lineage.cluster;
+            if known.lineage != lineage && is_leaderless && !is_kept_current {
+                return Err(FeedRefusal::Behind("the caller has another history, and this server has no leader"));
+            }
         }
+
         let default_policy = self.rpc.authorizer().default_policy();
-        let shares_acls = || {
-            log.federation().acl_origin().is_some_and(|origin| request.acl_origin.as_ref() == Some(origin))
-                && caller.via.iter().all(|datacenter| self.acls.is_admitted(&log, datacenter))
-        };
+        if default_policy.is_some() {
+            self.require_shared_acls(&log, request, caller)?;
+        }
 
-        if default_policy.is_some() && !shares_acls() {
-            return Err(FeedResponse::Denied);
+        let mut cursor = FeedCursor { lineage, exports: None, index: state.index() };
+        let mut consumer = None;
+        if caller.is_restricted() {
+            let exports = state.index_of(&Topic::Config);
+            if state.is_provisional() && exports < log.index_of(&Topic::Config) {
+                // The provisional catalog may still export a service that the log no longer does.
+                return Err(FeedRefusal::Behind("the provisional catalog has outdated exports"));
+            }
+            cursor.exports = Some(exports);
+            consumer = Some(caller.origin().clone());
         }
-        let consumer = caller.is_restricted().then(|| caller.origin().clone());
-        let exports = consumer.as_ref().map(|_| state.index_of(&Topic::Config));
-        if state.is_provisional() && exports.is_some_and(|exports| exports < log.index_of(&Topic::Config)) {
-            // The provisional catalog may still export a service that the log no longer does.
-            return Err(FeedResponse::Behind);
-        }
-        let cursor = FeedCursor { lineage, exports, index: state.index() };
         Ok(FeedView { state, cursor, consumer, is_leaderless, default_policy })
+    }
+
+    /// Checks that the caller enforces this datacenter's ACLs, because no token filters the feed.
+    fn require_shared_acls(
+        &self,
+        log: &State,
+        request: &FeedRequest,
+        caller: &RemoteCaller,
+    ) -> Result<(), FeedRefusal> {
+        let Some(origin) = log.federation().acl_origin() else {
+            return Err(FeedRefusal::Denied("this datacenter has no ACLs yet"));
+        };
+        if request.acl_origin.as_ref() != Some(origin) {
+            return Err(FeedRefusal::Denied("the caller does not enforce the same ACLs"));
+        }
+        // A relay sees the whole feed too.
+        for datacenter in &caller.via {
+            if !self.acls.is_admitted(log, datacenter) {
+                return Err(FeedRefusal::Denied("the caller or its relay is not admitted"));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl FeedRefusal {
+    fn into_response(self, caller: &RemoteCaller) -> Result<Response<RemoteBody>, ForwardError> {
+        let (response, reason) = match self {
+            Self::Denied(reason) => (FeedResponse::Denied, reason),
+            Self::Behind(reason) => (FeedResponse::Behind, reason),
+        };
+        debug!(from = %caller.origin(), reason, "refusing a feed call");
+        bounded_response(encode_message(&response)?)
     }
 }
 
 impl FeedView {
     fn is_visible(&self, service: &FoldedName) -> bool {
-        self.consumer.as_ref().is_none_or(|consumer| {
-            self.state.exported_services().is_some_and(|exports| exports.allows(consumer, service.as_str()))
-        })
+        let Some(consumer) = &self.consumer else { return true };
+        let Some(exports) = self.state.exported_services() else { return false };
+        exports.allows(consumer, service.as_str())
     }
 
     /// Returns the summaries that changed after a cursor, or `None` if the caller has to start over.
     fn summaries_after(&self, known: Option<&FeedCursor>) -> Option<SummaryChanges> {
-        let known = known.filter(|it| (&it.lineage, it.exports) == (&self.cursor.lineage, self.cursor.exports))?;
+        let known = known?;
+        if known.lineage != self.cursor.lineage || known.exports != self.cursor.exports {
+            return None;
+        }
         if self.state.index_of(&Topic::Catalog) <= known.index {
             return Some(SummaryChanges::default());
         }
         self.state.summaries_after(known.index, |service| self.is_visible(service))
     }
 
+    /// Returns the index of the nodes, if those that the caller sees may have changed after `known`.
     fn nodes_index(&self, known: Index, summaries: &SummaryChanges) -> Option<Index> {
-        match self.consumer {
-            // The topic of a service covers the nodes that run it.
-            Some(_) => (*summaries != SummaryChanges::default()).then_some(self.cursor.index),
-            None => Some(self.state.index_of(&Topic::Nodes)).filter(|index| *index > known),
+        if self.consumer.is_some() {
+            // A restricted caller sees only the nodes of its services, and the topic of a service covers those.
+            return if *summaries == SummaryChanges::default() { None } else { Some(self.cursor.index) };
         }
+        let index = self.state.index_of(&Topic::Nodes);
+        if index > known { Some(index) } else { None }
     }
 
+    /// Returns whether a call ends its wait. Without a leader it does, because silence would mean "nothing changed".
     fn has_updates(&self, known: Option<&FeedCursor>) -> bool {
         let (Some(summaries), Some(known)) = (self.summaries_after(known), known) else { return true };
         self.is_leaderless
@@ -285,10 +349,11 @@ impl FeedView {
     async fn encode(self, request: FeedRequest, held: Duration, acls: Option<AclStamp>) -> Result<Bytes, ForwardError> {
         let is_small = request.wanted.is_empty() && request.cursor.is_some() && !request.starts_over;
         let encode = move || encode_message(&FeedResponse::Changes(Box::new(self.into_changes(&request, held, acls)?)));
-        match is_small {
-            true => encode(),
-            false => tokio::task::spawn_blocking(encode).await.unwrap_or(Err(ForwardError::Unreachable)),
+        if is_small {
+            return encode();
         }
+        // Encoding slices or all summaries would delay the other requests on this thread.
+        tokio::task::spawn_blocking(encode).await.unwrap_or(Err(ForwardError::Unreachable))
     }
 
     fn into_changes(
@@ -297,15 +362,19 @@ impl FeedView {
         held: Duration,
         acls: Option<AclStamp>,
     ) -> Result<FeedChanges, ForwardError> {
-        let changes = self.summaries_after(request.cursor.as_ref().filter(|_| !request.starts_over));
+        let changes = if request.starts_over { None } else { self.summaries_after(request.cursor.as_ref()) };
         let is_full = changes.is_none();
         let known = request.cursor.as_ref().map_or(Index(0), |known| known.index);
-        let all = || self.state.summaries_after(Index(0), |service| self.is_visible(service));
-        let mut summaries = changes.or_else(all).unwrap_or_default();
+        let mut summaries = match changes {
+            Some(changes) => changes,
+            None => self.state.summaries_after(Index(0), |service| self.is_visible(service)).unwrap_or_default(),
+        };
 
         // Blocking queries must see a change of the exports.
         let exports = self.cursor.exports.unwrap_or_default();
-        summaries.changed.iter_mut().for_each(|summary| summary.index = summary.index.max(exports));
+        for summary in &mut summaries.changed {
+            summary.index = summary.index.max(exports);
+        }
         Ok(FeedChanges {
             held_ms: wait_ms(held),
             is_full,
@@ -328,9 +397,12 @@ impl FeedView {
         let nothing = State::default();
         let mut pages = Vec::new();
         let mut room = request.page_bytes.min(PAGE_BYTES_MAX);
-        // A small page can still take time in proportion to its slice, so none is served twice.
         let mut served = BTreeSet::new();
-        for (topic, cursor) in request.wanted.iter().take(WANTED_SLICES_MAX).take_while(|it| served.insert(&it.0)) {
+        for (topic, cursor) in request.wanted.iter().take(WANTED_SLICES_MAX) {
+            // A small page can still take time in proportion to its slice, so none is served twice.
+            if !served.insert(topic) {
+                break;
+            }
             let state = match topic {
                 Topic::Service(name) if self.exists(name) => &*self.state,
                 Topic::Nodes => &*self.state,
@@ -339,7 +411,12 @@ impl FeedView {
             let query = SliceQuery { topic, cursor, bytes_max: room, exports };
             let page = encode_message(&state.view(&Authority::Unrestricted).slice_changes(query))?;
             room = room.saturating_sub(page.len());
-            pages.push((page.len() <= SLICE_BYTES_MAX).then_some(page));
+            if page.len() <= SLICE_BYTES_MAX {
+                pages.push(Some(page));
+            } else {
+                debug!(?topic, bytes = page.len(), "leaving a slice out of the feed because it is too large");
+                pages.push(None);
+            }
             if room == 0 {
                 break;
             }

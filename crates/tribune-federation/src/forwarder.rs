@@ -13,6 +13,7 @@ use http::{Request, Response, StatusCode};
 use http_body::Body;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
+use tracing::debug;
 use tribune_core::acl::TokenSecret;
 use tribune_core::{CallError, Catalog, DatacenterName};
 use tribune_net::{
@@ -25,7 +26,7 @@ use tribune_rpc::forward::request::{self, ForwardedRequest, RequestKind};
 use tribune_rpc::{CatalogCache, CatalogCacheConfig, NodeCall};
 
 use crate::exit::{ClearedRequest, WanExit, is_plain_read, tokens};
-use crate::topology::WanTopology;
+use crate::topology::{WanRoute, WanTopology};
 
 /// Time after which an unanswered read has the link checked, so that the route is up to date soon after the read fails.
 const SUSPECT_AFTER: Duration = Duration::from_secs(1);
@@ -116,10 +117,12 @@ impl Forwarder {
         let transport = &*self.transport;
         let route = transport.topology.route(datacenter)?;
         if !route.is_direct {
+            debug!(dc = %datacenter, "refusing to relay because there is no direct link");
             return Err(ForwardError::Unreachable);
         }
         metrics::counter!("tribune.wan.relayed").increment(1);
         if forwarded.target.node_call() == Some(NodeCall::Feed) {
+            // A feed call shares the connection of the link, whose heartbeats show that it is alive.
             let endpoint = transport.topology.stream_endpoint(datacenter, false).await;
             let endpoint = endpoint.map_err(|_| ForwardError::Unreachable)?;
             return Box::pin(transport.send_pinned(datacenter, &endpoint, forwarded)).await;
@@ -170,19 +173,20 @@ impl DatacenterTransport for FederationTransport {
             if matches!(forwarded.target.node_call(), Some(NodeCall::Feed | NodeCall::AclCopy)) {
                 return Box::pin(self.send_stream_call(datacenter, forwarded)).await;
             }
-            let route = self.topology.route(datacenter)?;
-            if !route.exists() {
-                metrics::counter!("tribune.wan.failed_fast").increment(1);
-                return Err(ForwardError::Unreachable);
-            }
-
+            let route = self.usable_route(datacenter)?;
             let request = self.exit.clear(datacenter, &route, forwarded.with_datacenter(datacenter)).await?;
             if !route.is_direct {
+                debug!(dc = %datacenter, relays = ?route.relays, "sending by relay because there is no direct link");
                 let relayed = Box::pin(self.send_by_relay(datacenter, route.relays, &request)).await;
-                return relayed.inspect_err(|_| self.topology.suspect(datacenter));
+                if relayed.is_err() {
+                    self.topology.suspect(datacenter);
+                }
+                return relayed;
             }
 
+            debug!(dc = %datacenter, kind = ?request.kind(), "sending over the direct link");
             let mut direct = pin!(self.send_directly(datacenter, &request));
+            // Only a plain read is hedged: a write must not be sent twice, and a blocking query is slow by design.
             if request.kind() == RequestKind::Read {
                 return match timeout(SUSPECT_AFTER, &mut direct).await {
                     Ok(sent) => self.finish_or_relay(datacenter, sent, &request).await,
@@ -199,6 +203,7 @@ impl DatacenterTransport for FederationTransport {
     }
 
     fn token_version(&self, datacenter: &DatacenterName, secret: &TokenSecret) -> Option<u64> {
+        // The response depends on the token that the exit lets through, not on the one that the client has.
         let anonymous = TokenSecret::ANONYMOUS;
         let shown = if self.exit.trusts(datacenter) { secret } else { &anonymous };
         Some(tokens::token_version(&*self.catalog, datacenter, shown))
@@ -206,6 +211,23 @@ impl DatacenterTransport for FederationTransport {
 }
 
 impl FederationTransport {
+    /// Returns the route to a datacenter. Fails at once if the links show none, so that clients do not wait for a
+    /// timeout during a partition.
+    fn usable_route(&self, datacenter: &DatacenterName) -> Result<WanRoute, ForwardError> {
+        match self.topology.route(datacenter) {
+            Ok(route) if route.exists() => Ok(route),
+            Ok(_) => {
+                metrics::counter!("tribune.wan.failed_fast").increment(1);
+                debug!(dc = %datacenter, "failing fast because the link is down and no relay reaches the datacenter");
+                Err(ForwardError::Unreachable)
+            }
+            Err(error) => {
+                debug!(dc = %datacenter, %error, "failing fast because the datacenter is not in the directory");
+                Err(error)
+            }
+        }
+    }
+
     /// Sends a request to a server of the datacenter, and has the link checked if that fails.
     async fn send_directly(
         &self,
@@ -227,13 +249,18 @@ impl FederationTransport {
                 RequestKind::Wait(_) | RequestKind::Watch(_) => match sending.await {
                     // In a rolling restart, a blocking query can outlive all servers that it has started with.
                     Err(CallError::NotSent(_)) if started.elapsed() > SUSPECT_AFTER && self.has_gateway(datacenter) => {
+                        debug!(dc = %datacenter, "restarting a blocking query because its servers have gone away");
                         continue;
                     }
                     sent => sent,
                 },
                 RequestKind::Write => sending.await,
             };
-            return sent.inspect_err(|_| self.topology.suspect(datacenter));
+            if let Err(error) = &sent {
+                debug!(dc = %datacenter, gateways = gateways.len(), %error, "the request failed on the direct link");
+                self.topology.suspect(datacenter);
+            }
+            return sent;
         }
     }
 
@@ -251,8 +278,13 @@ impl FederationTransport {
     ) -> Result<Response<RemoteBody>, ForwardError> {
         let is_rejected = match sent {
             Ok(response) => return self.check_response(datacenter, response),
-            Err(error @ CallError::Unknown(_)) => return Err(request.failure(error)),
-            Err(error) => matches!(error, CallError::Refused(_)),
+            Err(error @ CallError::Unknown(_)) => {
+                debug!(dc = %datacenter, "not trying a relay because the request may have been processed");
+                return Err(request.failure(error));
+            }
+            // The servers there do not know this datacenter. If no relay works either, that is the more useful error.
+            Err(CallError::Refused(_)) => true,
+            Err(CallError::NotSent(_) | CallError::Denied(_)) => false,
         };
         match Box::pin(self.send_by_relay(datacenter, self.neighbors(), request)).await {
             Err(ForwardError::Unreachable) if is_rejected => Err(self.not_federated(datacenter)),
@@ -269,10 +301,15 @@ impl FederationTransport {
         direct: impl Future<Output = Result<Response<RemoteBody>, CallError>> + Unpin,
         request: &ClearedRequest,
     ) -> Result<Response<RemoteBody>, ForwardError> {
-        if self.exit.last_received(datacenter).is_some_and(|last_contact| last_contact > request.started()) {
+        if let Some(received_at) = self.exit.last_received(datacenter)
+            && received_at > request.started()
+        {
+            // The datacenter is slow, not silent.
             return self.finish_or_relay(datacenter, direct.await, request).await;
         }
+        debug!(dc = %datacenter, "also sending a read by relay because the direct link is silent");
         let relayed = pin!(self.send_by_relay(datacenter, self.neighbors(), request));
+        // Both run until the direct attempt ends. By then, the relayed one is either still running or has its result.
         let (sent, relayed) = match select(direct, relayed).await {
             Either::Left((sent, relayed)) => (sent, Either::Left(relayed)),
             Either::Right((relayed, direct)) => (direct.await, Either::Right(ready(relayed))),
@@ -310,17 +347,20 @@ impl FederationTransport {
         let sent = tokio::select! {
             biased;
             sent = self.exit.send_to(endpoint, &request) => sent,
-            () = self.topology.wait_for_move(datacenter, endpoint) => return Err(ForwardError::Unreachable),
+            () = self.topology.wait_for_move(datacenter, endpoint) => {
+                debug!(dc = %datacenter, %endpoint, "abandoning a call because the link has left its server");
+                return Err(ForwardError::Unreachable);
+            }
             () = self.exit.wait_for_silence(endpoint, due) => {
                 Err(CallError::NotSent("the server is silent".to_owned()))
             }
         };
 
-        let is_rejection = |response: &Response<RemoteBody>| {
-            response.headers().get(FAILURE_HEADER).is_some_and(|code| code == NOT_FEDERATED)
-        };
+        if let Err(error) = &sent {
+            debug!(dc = %datacenter, %endpoint, %error, "the call failed on the connection of the link");
+        }
         let failure = match sent {
-            Ok(response) if is_rejection(&response) => self.not_federated(&endpoint.datacenter),
+            Ok(response) if is_not_federated(&response) => self.not_federated(&endpoint.datacenter),
             Ok(response) => match self.check_response(datacenter, response) {
                 // A relay that does not know the datacenter says nothing about its existence.
                 Err(_) => ForwardError::Unreachable,
@@ -345,15 +385,33 @@ impl FederationTransport {
         let silence = self.exit.silence_limit(&left);
         let ends = Instant::now() + silence;
         while !left.is_empty() && Instant::now() < ends {
-            let sent = self.exit.send(&left, request, silence).await;
-            let response = sent.map_err(|error| request.failure(error))?;
-            if ForwardError::from_response(&response).is_none() {
+            let response = match self.exit.send(&left, request, silence).await {
+                Ok(response) => response,
+                Err(error) => {
+                    debug!(dc = %datacenter, ?relays, %error, "no relay responded");
+                    return Err(request.failure(error));
+                }
+            };
+            let Some(error) = ForwardError::from_response(&response) else {
+                debug!(
+                    dc = %datacenter,
+                    relay = responding_datacenter(&response).as_ref().map(DatacenterName::as_str),
+                    "reached the datacenter through a relay"
+                );
                 return self.check_response(datacenter, response);
-            }
-            let Some(through) = responding_datacenter(&response).filter(|it| relays.contains(it)) else { break };
+            };
+
+            // The balancer chose the server, so only the response tells which relay has failed. Without a plausible
+            // name, the next round would choose the same one.
+            let through = match responding_datacenter(&response) {
+                Some(through) if relays.contains(&through) => through,
+                _ => break,
+            };
+            debug!(dc = %datacenter, relay = %through, %error, "skipping a relay that could not deliver the request");
             self.note_failed_relay(&through, datacenter);
-            left.retain(|held| held.endpoint.datacenter != through);
+            left.retain(|gateway| gateway.endpoint.datacenter != through);
         }
+        debug!(dc = %datacenter, ?relays, "giving up because no usable relay is left");
         Err(ForwardError::Unreachable)
     }
 
@@ -400,6 +458,11 @@ impl FederationTransport {
             }
         }
     }
+}
+
+/// Returns whether a gateway has rejected a request because it does not know this datacenter.
+fn is_not_federated(response: &Response<RemoteBody>) -> bool {
+    response.headers().get(FAILURE_HEADER).is_some_and(|code| code == NOT_FEDERATED)
 }
 
 /// Returns the datacenter that a response claims to come from.

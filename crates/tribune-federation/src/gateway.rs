@@ -20,6 +20,7 @@ use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use tower::ServiceExt;
+use tracing::debug;
 use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_core::acl::{Access, Resource};
 use tribune_core::fair_share::ShareHolder;
@@ -109,7 +110,10 @@ impl Gateway {
         let target = RequestTarget::from_path(request.uri().path());
         let call = target.as_ref().and_then(RequestTarget::node_call);
         let outsider = if *from == self.own { NodeCaller::OwnGateway } else { NodeCaller::Stranger };
-        if let Some(call) = call.filter(|call| call.allows(outsider)) {
+        // A link call is how a datacenter becomes a member, so it comes before the check of membership.
+        if let Some(call) = call
+            && call.allows(outsider)
+        {
             return Box::pin(self.handle_unrouted(from, call, request)).await;
         }
 
@@ -120,9 +124,11 @@ impl Gateway {
         if caller.is_restricted()
             && let Some(response) = self.refuse_without_state(call)?
         {
+            debug!(%from, "refusing a request because this server has no state to decide the trust with");
             return Ok(response);
         }
         if let Some(failure) = self.reject_relayed(from, &caller, &claims) {
+            debug!(relay = %from, error = %failure, "telling a relayed request to take another route");
             // The request was not processed, and the relay's own requests are unaffected.
             return Ok(failure.to_peer_as_unreachable().into_response());
         }
@@ -131,14 +137,25 @@ impl Gateway {
             RequestTarget::Api(path) => !path.routed().starts_with(AGENT_PREFIX),
             RequestTarget::Call(call) => call.allows(NodeCaller::Datacenter(caller.trust())),
         };
-        match target.filter(is_allowed) {
-            Some(target) => self.handle_member(from, &caller, &claims, target, request).await,
-            None if caller.is_restricted() => Err(RestrictedAccess::denial(caller.origin())),
-            None if call.is_some_and(|call| call.allows(NodeCaller::Datacenter(DatacenterTrust::Trusted))) => {
-                Err(forbidden(format!("datacenter {} is not admitted", caller.origin())))
-            }
-            None => Err(forbidden(format!("{} is not available to other datacenters", request.uri().path()))),
+        if let Some(target) = target
+            && is_allowed(&target)
+        {
+            return self.handle_member(from, &caller, &claims, target, request).await;
         }
+
+        // The request is refused. Tell the caller whether more trust would change that.
+        if caller.is_restricted() {
+            return Err(RestrictedAccess::denial(caller.origin()));
+        }
+        if let Some(call) = call
+            && call.allows(NodeCaller::Datacenter(DatacenterTrust::Trusted))
+        {
+            return Err(forbidden(format!("datacenter {} is not admitted", caller.origin())));
+        }
+        // An error would be logged with its text, and a path can hold a secret.
+        debug!(%from, ?call, "refusing a request because its route is not available to other datacenters");
+        let refusal = forbidden(format!("{} is not available to other datacenters", request.uri().path()));
+        Ok(refusal.to_peer().into_response())
     }
 
     /// Responds with "no leader" while this server has no state. Everyone counts as restricted then, and must not take
@@ -229,7 +246,10 @@ impl Gateway {
         match DatacenterName::new(named) {
             Ok(datacenter) if datacenter == self.own => Ok(None),
             // Relay only once: a second relay would know less than the calling datacenter.
-            Ok(_) if caller.via.len() > 1 => Err(ForwardError::Unreachable),
+            Ok(datacenter) if caller.via.len() > 1 => {
+                debug!(dc = %datacenter, "refusing to relay a request that has already been relayed");
+                Err(ForwardError::Unreachable)
+            }
             Ok(datacenter) => Ok(Some(datacenter)),
             Err(_) if caller.is_restricted() => Err(RestrictedAccess::denial(caller.origin())),
             Err(_) => Err(ForwardError::UnknownDatacenter),
@@ -276,13 +296,16 @@ impl Gateway {
         let client: Option<ClientAddress> = request.extensions().get().copied();
         let payer = self.payer(from, caller);
         let holder = self.holder(request.headers(), client);
-        let mut permit = match is_internal {
-            true => self.limits.acquire_internal(&payer)?,
-            false => self.limits.acquire_ordinary(&payer, holder, request::announced_bytes(&request))?,
+        // The permit comes before the body is read, so that the budget also bounds the memory for bodies.
+        let mut permit = if is_internal {
+            self.limits.acquire_internal(&payer)?
+        } else {
+            self.limits.acquire_ordinary(&payer, holder, request::announced_bytes(&request))?
         };
         metrics::counter!("tribune.wan.answered", "datacenter" => from.to_string()).increment(1);
         accept_reported_origin(&mut request, &payer);
 
+        // A restricted datacenter may only read, so the body of its API request is never buffered.
         if call.is_none() && caller.is_restricted() {
             if !request.method().is_safe() {
                 return Err(RestrictedAccess::denial(caller.origin()));
@@ -301,6 +324,7 @@ impl Gateway {
         if let Some(call) = call {
             forwarded.kind = wan_call_kind(call, &forwarded.body);
         }
+        // A blocking query moves to its own budget, so that its long wait does not hold up ordinary requests.
         if !is_internal && let Some(bytes) = forwarded.blocking_bytes() {
             permit = self.limits.acquire_blocking(&payer, holder, bytes)?;
         }
@@ -313,6 +337,7 @@ impl Gateway {
         }
     }
 
+    /// Relays a request for a third datacenter, and serves any other as far as the trust in its caller allows.
     async fn relay_or_serve(
         &self,
         from: &DatacenterName,
@@ -327,8 +352,10 @@ impl Gateway {
         if let Some(to) = &claims.to_cluster
             && self.forwarder.topology().identity().is_none_or(|own| own.0 != *to)
         {
+            debug!(%from, "refusing a request that is meant for another cluster with the name of this datacenter");
             return Err(self.not_federated(from));
         }
+        debug!(from = %caller.origin(), trust = ?caller.trust(), "serving a request from another datacenter");
         if caller.is_restricted() {
             let serve = |forwarded| self.serve(forwarded, caller, client);
             return Box::pin(self.exports.handle(caller.origin(), &self.own, forwarded, serve)).await;
@@ -361,10 +388,16 @@ impl Gateway {
         if topology.route(origin).is_err() {
             return Some(self.not_federated(origin));
         }
-        (claims.is_marked_restricted && !caller.is_restricted())
-            .then(|| forbidden(format!("datacenter {origin} is restricted in {from}, but not yet in {}", self.own)))
+        if claims.is_marked_restricted && !caller.is_restricted() {
+            return Some(forbidden(format!(
+                "datacenter {origin} is restricted in {from}, but not yet in {}",
+                self.own
+            )));
+        }
+        None
     }
 
+    /// Passes a request on to the third datacenter that it names.
     async fn relay(
         &self,
         datacenter: &DatacenterName,
@@ -380,24 +413,32 @@ impl Gateway {
         if was_restricted && RestrictedAccess::of(&forwarded, datacenter) == RestrictedAccess::Denied {
             return Err(RestrictedAccess::denial(caller.origin()));
         }
-        if let Some(call) = call.filter(|call| !call.spec().is_relayed) {
+        if let Some(call) = call
+            && !call.spec().is_relayed
+        {
             return Err(relay_refusal(call));
         }
 
         let route = self.forwarder.topology().route(datacenter)?;
-        if let (Some(wanted), Some(known)) = (&claims.to_cluster, &route.cluster)
-            && known.0 != *wanted
-        {
-            return Err(ForwardError::Unreachable);
-        }
-        if let Some(wanted) = claims.to_cluster.as_deref().and_then(|wanted| HeaderValue::from_str(wanted).ok()) {
-            forwarded.headers.insert(TO_CLUSTER_HEADER, wanted);
+        if let Some(wanted) = &claims.to_cluster {
+            if let Some(known) = &route.cluster
+                && known.0 != *wanted
+            {
+                debug!(dc = %datacenter, "refusing to relay because the caller means another cluster of that name");
+                return Err(ForwardError::Unreachable);
+            }
+            // Internal headers were stripped on arrival, and the destination checks this one too.
+            if let Ok(wanted) = HeaderValue::from_str(wanted) {
+                forwarded.headers.insert(TO_CLUSTER_HEADER, wanted);
+            }
         }
 
         if was_restricted {
             forwarded.headers.insert(RESTRICTED_HEADER, HeaderValue::from_static("1"));
         }
+        debug!(from = %caller.origin(), dc = %datacenter, "relaying a request because it names a third datacenter");
         let response = self.forwarder.relay(datacenter, forwarded).await?;
+        // The destination has not filtered its response for a caller that was restricted during the wait.
         if !was_restricted && caller.is_restricted() {
             return Err(RestrictedAccess::denial(caller.origin()));
         }
@@ -460,16 +501,22 @@ impl PeerClaims {
 async fn handle_request(State(gateway): State<Arc<Gateway>>, request: Request) -> Response {
     let peer = request.extensions().get::<PeerIdentity>().cloned();
     let result = gateway.handle(peer.as_ref(), request).await;
-    let mut response = result.unwrap_or_else(|failure| {
-        let from = peer.map(|peer| peer.datacenter.to_string());
-        tracing::debug!(?from, error = %failure, "failed to serve request from another datacenter");
-        let response = match failure {
-            ForwardError::NotFederated { .. } => failure.to_unfederated_peer(),
-            _ => failure.to_peer(),
-        };
-        response.into_response()
-    });
+    let mut response = match result {
+        Ok(response) => response,
+        Err(failure) => {
+            debug!(
+                from = peer.as_ref().map(|peer| peer.datacenter.as_str()),
+                error = %failure,
+                "failed to serve request from another datacenter"
+            );
+            match failure {
+                ForwardError::NotFederated { .. } => failure.to_unfederated_peer().into_response(),
+                _ => failure.to_peer().into_response(),
+            }
+        }
+    };
 
+    // With these, the caller prefers a server that has a leader, and learns which relay has responded.
     gateway.rpc.add_leader_hint(&mut response);
     if let Ok(own) = HeaderValue::from_str(gateway.own.as_str()) {
         response.headers_mut().insert(FROM_HEADER, own);

@@ -22,9 +22,15 @@ pub(crate) struct RemoteCaller {
 impl RemoteCaller {
     /// Parses a via path. Fails if it is empty or has an invalid name.
     pub(crate) fn new(via: &[String], topology: Arc<dyn WanTopology>) -> Result<Self, ForwardError> {
-        let via: Option<Vec<_>> = via.iter().map(|name| DatacenterName::new(name.as_str()).ok()).collect();
         let invalid = || ForwardError::refused(StatusCode::FORBIDDEN, "the request names an invalid source datacenter");
-        Ok(Self { via: via.filter(|via| !via.is_empty()).ok_or_else(invalid)?, topology })
+        if via.is_empty() {
+            return Err(invalid());
+        }
+        let mut names = Vec::new();
+        for name in via {
+            names.push(DatacenterName::new(name.as_str()).map_err(|_| invalid())?);
+        }
+        Ok(Self { via: names, topology })
     }
 
     /// Returns the datacenter that made the request.

@@ -45,7 +45,10 @@ impl SlicePages {
         }
         // A missing page takes one byte here, but 32 in memory.
         let count = rmp::decode::read_array_len(&mut &*plain).ok()?;
-        (count as usize <= wanted).then(|| decode_message(plain).ok())?
+        if count as usize > wanted {
+            return None;
+        }
+        decode_message(plain).ok()
     }
 }
 

@@ -11,7 +11,8 @@ use std::time::Duration;
 use axum::body::{Body, to_bytes};
 use axum::response::Response;
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use http::{HeaderValue, Method, StatusCode, header};
+use tracing::debug;
 use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_api::query_parameters::PercentEncoded;
 use tribune_api::{Layout, headers, json};
@@ -25,6 +26,8 @@ use tribune_rpc::calls::{
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::request::{ForwardedRequest, RequestKind, TOKEN_HEADER, VIA_HEADER};
 use tribune_rpc::forward::target::{ApiPath, RequestTarget};
+
+use crate::exit::copy_headers;
 
 /// The routes that read the one service whose name follows.
 const SERVICE_ROUTES: [&str; 3] = ["/v1/health/service/", "/v1/health/checks/", "/v1/catalog/service/"];
@@ -114,6 +117,10 @@ impl ConsumerExports<'_> {
     fn allows(&self, service: &str) -> bool {
         self.exports.as_ref().is_some_and(|exports| exports.allows(self.consumer, service))
     }
+
+    fn log_hidden(&self, service: &str) {
+        debug!(from = %self.consumer, service, "reading a service as absent because it is not exported to the caller");
+    }
 }
 
 impl ExportFilter {
@@ -140,6 +147,7 @@ impl ExportFilter {
                 let state = self.state()?;
                 ConsumerExports { consumer, exports: state.exported_services().cloned(), index: exports_index(&state) }
             };
+            // Only the first attempt may block: a change of the exports is itself what the caller waits for.
             let request = self.rewrite(&access, forwarded.clone(), &exports, attempt == 0)?;
             let response = tokio::select! {
                 biased;
@@ -147,6 +155,7 @@ impl ExportFilter {
                 () = self.wait_for_change(exports.index) => continue,
             };
             let response = self.filter(&access, &forwarded, &exports, response).await?;
+            // The response may be newer than the exports that it was filtered by.
             if exports_index(&*self.state()?) == exports.index {
                 return Ok(response);
             }
@@ -184,6 +193,7 @@ impl ExportFilter {
         if let RestrictedAccess::Slice(name, request) = access {
             let mut request = request.clone();
             if !exports.allows(name.as_str()) {
+                exports.log_hidden(name.as_str());
                 request.topic = Topic::Service(self.absent.clone());
             }
             if !may_block || request.index < exports.index {
@@ -208,14 +218,18 @@ impl ExportFilter {
         let mut kept = vec![TOKEN_HEADER, VIA_HEADER, header::CACHE_CONTROL];
         if let RestrictedAccess::Service(route, name) = access {
             // The name is encoded anew, so that the router reads exactly the one that was checked.
-            let name = if exports.allows(name) { name.as_str() } else { self.absent.as_str() };
+            let name = if exports.allows(name) {
+                name.as_str()
+            } else {
+                exports.log_hidden(name);
+                self.absent.as_str()
+            };
             let path = ApiPath::new(&format!("{route}{}", PercentEncoded(name)));
             forwarded.target = RequestTarget::Api(path.ok_or_else(|| RestrictedAccess::denial(exports.consumer))?);
             kept.push(header::ACCEPT_ENCODING);
         }
 
-        let with_value = |name: HeaderName| forwarded.headers.get(&name).cloned().map(|value| (name, value));
-        forwarded.headers = kept.into_iter().filter_map(with_value).collect::<HeaderMap>();
+        forwarded.headers = copy_headers(&forwarded.headers, &kept);
         Ok(forwarded)
     }
 
@@ -233,7 +247,9 @@ impl ExportFilter {
         }
 
         let index = head.headers.get(headers::INDEX).and_then(|index| index.to_str().ok()?.parse::<u64>().ok());
-        if index.is_some_and(|index| index < exports.index.0) {
+        if let Some(index) = index
+            && index < exports.index.0
+        {
             head.headers.insert(headers::INDEX, HeaderValue::from(exports.index.0));
         }
 
@@ -268,6 +284,7 @@ impl ExportFilter {
             for record in &mut slice.changes.records {
                 if let SnapshotRecord::Topic(Topic::Service(service), index) = record {
                     *index = slice.index;
+                    // The substitute name would reveal that the service is hidden.
                     if *service == self.absent {
                         service.clone_from(name);
                     }
@@ -288,6 +305,11 @@ async fn collect(body: Body) -> Result<Bytes, ForwardError> {
 
 fn filter_list(exports: &ConsumerExports<'_>, body: &[u8], layout: Layout) -> Result<Bytes, ForwardError> {
     let services: BTreeMap<String, Vec<String>> = serde_json::from_slice(body).map_err(|error| unfilterable(&error))?;
+    debug!(
+        from = %exports.consumer,
+        hidden = services.keys().filter(|name| !exports.allows(name)).count(),
+        "listing only exported services because the caller is restricted"
+    );
     Ok(json::object_to_vec(services.iter().filter(|(name, _)| exports.allows(name)), layout)?.into())
 }
 
