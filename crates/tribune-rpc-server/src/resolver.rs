@@ -4,7 +4,6 @@
 mod watch;
 
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -12,8 +11,6 @@ use tracing::debug;
 use tribune_core::acl::TokenSecret;
 use tribune_core::federation::{FederatedRecords, RemoteCatalogs};
 use tribune_core::lookup::{Lookup, LookupPlan, LookupScope, LookupSubject, LookupUpdates, Resolver, UnknownGroup};
-use tribune_core::prepared_query::PreparedQueryDefinition;
-use tribune_core::state::AccessScope;
 use tribune_core::{
     Authority, AuthorizeError, Authorizer, CallError, Catalog, DatacenterName, FoldedName, ForeignCatalogs,
     FoundRecords, State, Topic,
@@ -142,27 +139,16 @@ impl ServerResolver {
             // Records without a query mean that the name does not exist.
             return Ok(FoundRecords::new(self.own.clone(), state, caller.clone()));
         };
-        let authority = self.executing_authority(&state, &query, caller)?;
+        let authority = match caller {
+            Authority::Token(_) if !query.token.is_empty() => {
+                // `state` may be provisional, so only the authorizer decides what the stored token may do.
+                debug!("running a prepared query with its stored token instead of the caller's");
+                self.authorizer.cached(&TokenSecret::new(query.token.clone())).ok_or(LookupFailure::QueryToken)?
+            }
+            _ => caller.clone(),
+        };
         let local = self.local_records(state, &FoldedName::new(&query.service.service), &authority);
         Ok(FoundRecords { query: Some(Arc::new(query)), ..local })
-    }
-
-    /// Returns the authority of the token stored in the query, or the caller's if there is none.
-    fn executing_authority(
-        &self,
-        state: &State,
-        query: &PreparedQueryDefinition,
-        caller: &Authority,
-    ) -> Result<Authority, LookupFailure> {
-        match caller {
-            Authority::Token(token) if !query.token.is_empty() => {
-                let secret = TokenSecret::new(query.token.clone());
-                let scope = AccessScope { datacenter: self.own.clone(), default: token.rights.default_policy() };
-                let found = state.authorize(&secret, &scope, SystemTime::now().into());
-                Ok(Authority::Token(Arc::new(found.ok_or(LookupFailure::QueryToken)?)))
-            }
-            caller => Ok(caller.clone()),
-        }
     }
 
     /// Reads the datacenters of a plan.

@@ -9,14 +9,18 @@ use bytes::Bytes;
 use http::Request;
 use http_body_util::Full;
 use tokio::time::Instant;
+use tribune_core::acl::TokenSecret;
 use tribune_core::lookup::Resolver;
 use tribune_core::prepared_query::{PreparedQueryDefinition, QueryTemplateSpec, ServiceQuery};
-use tribune_core::{Authority, CallError, Command, DatacenterName, FoundRecords, NoAccessControl, NodeName};
+use tribune_core::{
+    Authority, Authorizer, CallError, Command, DatacenterName, FoundRecords, NoAccessControl, NodeName,
+};
 use tribune_federation::MirrorConfig;
 use tribune_rpc::Uplink;
 use tribune_rpc_server::{RpcService, ServerResolver};
 
 use crate::mirror::{RunningMirror, query_lookup};
+use crate::tokens::{Guard, put_reader};
 use crate::topology::direct_route;
 use crate::world::{FakeStore, Link, World, dc, ok_response};
 
@@ -299,4 +303,23 @@ async fn an_unknown_datacenter_in_a_failover_is_unreachable() {
     it.stores[2].register("web", "c1");
     tokio::time::sleep(SOON).await;
     assert_eq!(find(&it.resolver, "early").await, Ok((dc("dc3"), 1)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn stored_token_is_resolved_from_the_log_and_not_the_discovery_catalog() {
+    let discovery = Arc::new(FakeStore::default());
+    put_reader(&discovery, 1, "secret", &[], false);
+    discovery.register("web", "n1");
+    discovery.apply(&put(query("q", &[]), true));
+    let log = Arc::new(FakeStore::default());
+    let guard = Arc::new(Guard("dc1", log.clone()));
+    let caller = guard.cached(&TokenSecret::ANONYMOUS).unwrap();
+    let resolver = ServerResolver::new(dc("dc1"), discovery, guard);
+
+    let error = crate::mirror::execute(&resolver, "dc1", "q", &caller).await.unwrap_err();
+    assert_eq!(error.reason(), "the prepared query's token was not found");
+
+    put_reader(&log, 1, "secret", &[], false);
+    let found = crate::mirror::execute(&resolver, "dc1", "q", &caller).await.unwrap();
+    assert_eq!(found.authority.secret(), Some(&TokenSecret::new("secret")));
 }
