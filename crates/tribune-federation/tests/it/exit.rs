@@ -8,6 +8,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::response::IntoResponse;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::stream;
 use http::{HeaderMap, Request, Response};
 use http_body::Frame;
@@ -15,8 +16,8 @@ use http_body_util::{BodyExt, StreamBody};
 use tokio::time::{sleep, timeout};
 use tribune_api::{EntrySettings, OriginAgent, WriterAddress};
 use tribune_core::acl::TokenSecret;
-use tribune_core::{Authority, NodeName};
-use tribune_federation::forward_to_consul;
+use tribune_core::{Authority, CallError, DatacenterName, ForeignCatalogs, FoundRecords, NodeName, Topic};
+use tribune_federation::{ConsulExit, forward_to_consul};
 use tribune_net::remote_body;
 use tribune_rpc_server::ServerResolver;
 
@@ -208,5 +209,35 @@ async fn a_consul_datacenter_gets_no_local_token_and_sets_no_cookie() {
         };
         let response = forward_to_consul(&home, with_token("/v1/kv/a", secret).map(Body::new), send).await;
         assert!(response.status() == 200 && !response.headers().contains_key("set-cookie"));
+    }
+}
+
+/// A Consul datacenter that returns the authority that it was shown.
+struct EchoingConsul;
+
+impl ForeignCatalogs for EchoingConsul {
+    fn contains(&self, _: &DatacenterName) -> bool {
+        true
+    }
+
+    fn read<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        _: &'a Topic,
+        caller: &'a Authority,
+    ) -> BoxFuture<'a, Result<FoundRecords, CallError>> {
+        Box::pin(async move { Ok(FoundRecords::new(datacenter.clone(), Arc::default(), caller.clone())) })
+    }
+}
+
+#[tokio::test]
+async fn a_lookup_in_a_consul_datacenter_carries_no_local_token() {
+    let home = Arc::new(FakeStore::default());
+    put_reader(&home, 1, "global", &[], false);
+    put_reader(&home, 2, "local", &[], true);
+    let exit = ConsulExit::new(home, Arc::new(EchoingConsul));
+    for (secret, shown) in [("global", Some(TokenSecret::new("global"))), ("local", None)] {
+        let found = exit.read(&dc("old"), &Topic::Nodes, &Authority::Bearer(TokenSecret::new(secret))).await.unwrap();
+        assert_eq!(found.authority.secret(), shown.as_ref());
     }
 }
