@@ -9,7 +9,6 @@ use std::time::Duration;
 use tribune_core::ReadConsistency;
 
 use crate::error::ApiError;
-use crate::query_parameters::routed_path;
 
 /// The index of a response; never 0.
 pub const INDEX: &str = "x-consul-index";
@@ -57,11 +56,6 @@ pub const DELTA: &str = "x-tribune-delta";
 pub fn parse_forwarded_for(value: &[u8]) -> Option<IpAddr> {
     let addresses = std::str::from_utf8(value).ok()?;
     addresses.split(',').next()?.trim().parse().ok()
-}
-
-/// Whether the response to a request for `path` may depend on [`FORWARDED_FOR`].
-pub fn depends_on_client_address(path: &str) -> bool {
-    routed_path(path).starts_with("/v1/query/")
 }
 
 /// Returns the `X-Consul-Effective-Consistency` value for a consistency mode.

@@ -4,14 +4,10 @@
 use tribune_core::prepared_query::NEAR_AGENT;
 
 use crate::query_parameters::QueryParameters;
+use crate::routes::{ApiRoute, RouteKind};
 
 /// The parameters that name a datacenter, in order of precedence.
 pub const DATACENTER_PARAMETERS: [&str; 3] = ["peer", "dc", "datacenter"];
-
-/// The route that lists the names and tags of all services.
-const SERVICE_LIST_PATH: &str = "/v1/catalog/services";
-/// The routes that list the instances of the service whose name follows.
-const INSTANCE_LIST_PREFIXES: [&str; 2] = ["/v1/health/service/", "/v1/catalog/service/"];
 
 impl QueryParameters {
     /// Returns the requested datacenter: `peer`, or else `dc` or its long form `datacenter`. Clients add their own
@@ -26,32 +22,22 @@ impl QueryParameters {
     }
 }
 
-/// Returns whether a route accepts `?dc=_all`.
-pub fn supports_all_datacenters(routed_path: &str) -> bool {
-    routed_path == SERVICE_LIST_PATH || INSTANCE_LIST_PREFIXES.iter().any(|prefix| routed_path.starts_with(prefix))
-}
-
-/// Returns the service whose instances a route lists, if it is such a route.
-pub fn listed_service(routed_path: &str) -> Option<&str> {
-    INSTANCE_LIST_PREFIXES.iter().find_map(|prefix| routed_path.strip_prefix(prefix))
-}
-
 /// Returns whether a read of another datacenter can be answered from a server's cache of remote services. That cache
 /// has no coordinates and no configuration entries, and its list of services has only names and tags.
-pub fn is_served_from_remote_cache(routed_path: &str, query: &QueryParameters) -> bool {
+pub fn is_served_from_remote_cache(route: &ApiRoute, query: &QueryParameters) -> bool {
     let selects_instances = || query.get_non_empty("filter").is_some() || query.has_flag("node-meta");
     query.has_flag("cached")
         && !query.has_flag("consistent")
-        && supports_all_datacenters(routed_path)
-        && !(routed_path == SERVICE_LIST_PATH && selects_instances())
+        && route.supports_all_datacenters()
+        && !(route.kind == RouteKind::ServiceList && selects_instances())
         && query.get_non_empty("near").is_none_or(|near| near == NEAR_AGENT)
         && query.sameness_group().is_none()
 }
 
 /// Returns whether a read is for the overview of another datacenter. It is never forwarded, so that viewing a page about
 /// all datacenters sends no token to any of them.
-pub fn is_remote_overview(routed_path: &str, query: &QueryParameters) -> bool {
-    routed_path == "/v1/tribune/services"
+pub fn is_remote_overview(route: &ApiRoute, query: &QueryParameters) -> bool {
+    route.kind == RouteKind::ServiceOverview
         && query.has_flag("brief")
         && query.has_flag("cached")
         && !query.has_flag("indexes")
@@ -89,7 +75,7 @@ mod tests {
             ("/v1/health/service/web", "cached&peer=p", true),
             ("/v1/health/service/web", "cached&sg=europe", false),
         ] {
-            assert_eq!(is_served_from_remote_cache(path, &parse(raw)), expected, "{path}?{raw}");
+            assert_eq!(is_served_from_remote_cache(ApiRoute::of_path(path), &parse(raw)), expected, "{path}?{raw}");
         }
     }
 }

@@ -7,10 +7,9 @@ use axum::extract::Request;
 use axum::response::IntoResponse;
 use http::{Method, StatusCode};
 use tracing::debug;
-use tribune_api::query_parameters::routed_path;
-use tribune_api::read_scope::{is_remote_overview, is_served_from_remote_cache, supports_all_datacenters};
+use tribune_api::read_scope::{is_remote_overview, is_served_from_remote_cache};
 use tribune_api::request_token::token_or_anonymous;
-use tribune_api::{OriginAgent, QueryParameters};
+use tribune_api::{ApiRoute, OriginAgent, QueryParameters};
 use tribune_core::federation::ALL_DATACENTERS;
 use tribune_core::{Authorizer, DatacenterName};
 use tribune_rpc::forward::error::ForwardError;
@@ -44,24 +43,24 @@ impl DcLayer {
 
     /// Returns whether a request must go to [`DcLayer::handle`] instead of the local routes.
     pub fn is_remote(&self, request: &Request) -> bool {
-        let Some(query) = remote_query(&self.own, request.uri()) else { return false };
+        let Some(query) = remote_query(&self.own, request) else { return false };
         if request.method() != Method::GET {
             return true;
         }
-        let path = routed_path(request.uri().path());
+        let route = ApiRoute::of(request);
         let name = query.datacenter().unwrap_or_default();
         if name.eq_ignore_ascii_case(ALL_DATACENTERS) {
-            return !supports_all_datacenters(&path);
+            return !route.supports_all_datacenters();
         }
-        if is_remote_overview(&path, &query) {
+        if is_remote_overview(route, &query) {
             return false;
         }
-        !(is_served_from_remote_cache(&path, &query) && self.may_use_cache(name, &query, request))
+        !(is_served_from_remote_cache(route, &query) && self.may_use_cache(name, &query, request))
     }
 
     /// Handles a request that concerns other datacenters.
     pub async fn handle(&self, request: Request) -> axum::response::Response {
-        let named = remote_datacenter(&self.own, request.uri()).map(|name| name.to_lowercase());
+        let named = remote_datacenter(&self.own, &request).map(|name| name.to_lowercase());
         if named.as_deref() == Some(ALL_DATACENTERS) {
             return ForwardError::refused(StatusCode::BAD_REQUEST, ALL_IS_UNSUPPORTED).to_response().into_response();
         }

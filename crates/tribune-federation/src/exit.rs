@@ -16,10 +16,10 @@ pub(crate) mod tokens;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, header};
 use tokio::time::Instant;
 use tracing::debug;
-use tribune_api::query_parameters::routed_path;
+use tribune_api::routes::WanExposure;
 use tribune_api::{EntrySettings, OriginAgent};
 use tribune_core::acl::TokenSecret;
 use tribune_core::federation::DatacenterTrust;
@@ -40,12 +40,6 @@ pub use consul::{ConsulExit, forward_to_consul};
 pub use link_channel::{InboundTunnels, LinkTransports};
 pub(crate) use link_channel::{LinkChannel, LinkChannels};
 
-/// These routes need no token, so none is sent.
-const STATUS_PREFIX: &str = "/v1/status/";
-/// The paths of these routes can contain a secret.
-const ACL_PREFIX: &str = "/v1/acl/";
-/// The exceptions, which show an operator whether a datacenter replicates and what it makes of a request.
-const ACL_DIAGNOSTIC_PATHS: [&str; 2] = ["/v1/acl/replication", "/v1/acl/token/self"];
 /// Replaces the name of the agent at which a request entered.
 const ANONYMOUS_NODE: &str = "unknown";
 /// The request headers that are passed on to a datacenter that is not trusted.
@@ -112,7 +106,7 @@ impl WanExit {
         };
         debug!(dc = %to, reason, "refusing a request that only a trusted datacenter may receive");
         ForwardError::Denied(format!(
-            "Permission denied: datacenter {to} is {reason}, and receives only anonymous reads outside {ACL_PREFIX}; \
+            "Permission denied: datacenter {to} is {reason}, and receives only anonymous reads outside /v1/acl/; \
              send this request to one of its own agents, or trust it with `tribune {command}`"
         ))
     }
@@ -128,7 +122,7 @@ impl WanExit {
         // The token has a header of its own by now. Other credentials were meant for this datacenter.
         request.headers.remove(header::COOKIE);
         request.headers.remove(header::AUTHORIZATION);
-        if request.target.node_call() == Some(NodeCall::Feed) || request.target.path().starts_with(STATUS_PREFIX) {
+        if request.target.node_call() == Some(NodeCall::Feed) || request.target.route().wan == WanExposure::Tokenless {
             request.headers.remove(TOKEN_HEADER);
         }
 
@@ -153,7 +147,7 @@ impl WanExit {
     fn make_anonymous(&self, to: &DatacenterName, request: &mut ForwardedRequest) -> Result<(), ForwardError> {
         let is_allowed = match request.target.node_call() {
             Some(call) => matches!(call, NodeCall::Ping | NodeCall::Slice | NodeCall::Lookup | NodeCall::Feed),
-            None => request.body.is_empty() && is_plain_read(&request.method, request.target.path()),
+            None => request.body.is_empty() && request.target.route().may_reach_untrusted(&request.method),
         };
         let has_token = request.token() != TokenSecret::ANONYMOUS;
         // The origin of a relayed request trusts the destination, and would mistake a narrower response for its own.
@@ -288,10 +282,4 @@ fn anonymous_origin(origin: &OriginAgent) -> Option<OriginAgent> {
         EntrySettings { discovery_max_stale, use_cache, translates_addresses, is_pretty, ..EntrySettings::default() };
     let node = NodeName::new(ANONYMOUS_NODE).ok()?;
     Some(OriginAgent { node, datacenter: origin.datacenter.clone(), settings, writer: None })
-}
-
-/// Returns whether an API request is a read whose path holds no secret.
-pub(crate) fn is_plain_read(method: &Method, path: &str) -> bool {
-    let path = routed_path(path);
-    method.is_safe() && (!path.starts_with(ACL_PREFIX) || ACL_DIAGNOSTIC_PATHS.contains(&&*path))
 }

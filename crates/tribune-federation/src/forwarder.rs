@@ -14,6 +14,7 @@ use http_body::Body;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tracing::debug;
+use tribune_api::ApiRoute;
 use tribune_core::acl::TokenSecret;
 use tribune_core::{CallError, Catalog, DatacenterName};
 use tribune_net::{
@@ -25,7 +26,7 @@ use tribune_rpc::forward::fetcher::{DatacenterTransport, ForwardingConfig, Respo
 use tribune_rpc::forward::request::{self, ForwardedRequest, RequestKind};
 use tribune_rpc::{CatalogCache, CatalogCacheConfig, NodeCall};
 
-use crate::exit::{ClearedRequest, WanExit, is_plain_read, tokens};
+use crate::exit::{ClearedRequest, WanExit, tokens};
 use crate::topology::{WanRoute, WanTopology};
 
 /// Time after which an unanswered read has the link checked, so that the route is up to date soon after the read fails.
@@ -77,7 +78,7 @@ impl Forwarder {
             let exit = &self.transport.exit;
             let fetcher = if exit.trusts(datacenter) {
                 &self.fetcher
-            } else if is_plain_read(request.method(), request.uri().path()) {
+            } else if ApiRoute::of(&request).may_reach_untrusted(request.method()) {
                 &self.untrusted_fetcher
             } else {
                 // The exit would refuse it too, but only after its body has been buffered.

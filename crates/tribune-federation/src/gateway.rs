@@ -22,6 +22,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use tower::ServiceExt;
 use tracing::debug;
 use tribune_api::error::NO_CLUSTER_LEADER;
+use tribune_api::routes::WanExposure;
 use tribune_core::acl::{Access, Resource};
 use tribune_core::fair_share::ShareHolder;
 use tribune_core::federation::DatacenterTrust;
@@ -43,9 +44,6 @@ use crate::forwarder::Forwarder;
 use crate::gateway::request_limits::GatewayLimits;
 use crate::gateway::restriction::{ExportFilter, RestrictedAccess};
 use crate::remote_caller::{RESTRICTED_HEADER, RemoteCaller};
-
-/// Prefix of agent-local endpoints.
-const AGENT_PREFIX: &str = "/v1/agent/";
 
 /// The entry point for requests from other datacenters, in front of the local HTTP service.
 pub struct Gateway {
@@ -134,7 +132,7 @@ impl Gateway {
         }
 
         let is_allowed = |target: &RequestTarget| match target {
-            RequestTarget::Api(path) => !path.routed().starts_with(AGENT_PREFIX),
+            RequestTarget::Api(path) => path.route().wan != WanExposure::Closed,
             RequestTarget::Call(call) => call.allows(NodeCaller::Datacenter(caller.trust())),
         };
         if let Some(target) = target
@@ -458,6 +456,7 @@ impl Gateway {
         }
         // The query keeps `dc`, which names this datacenter: a redirect must lead here again.
         let mut request = forwarded.to_request()?.map(Body::from);
+        request.extensions_mut().insert(forwarded.target.route());
         drop(forwarded);
         // Keep the address, so that each datacenter counts as a separate client.
         if let Some(client) = client {

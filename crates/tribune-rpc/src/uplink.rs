@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use http::{Request, Response, Uri};
+use http::{Request, Response};
 use http_body::Body;
 use tokio::time::Instant;
 use tracing::debug;
@@ -97,8 +97,8 @@ impl Uplink {
     }
 
     /// Returns whether a request targets another datacenter. Agent-local endpoints never do.
-    pub fn is_for_remote(&self, uri: &Uri) -> bool {
-        remote_datacenter(&self.transport.own, uri).is_some()
+    pub fn is_for_remote<B>(&self, request: &Request<B>) -> bool {
+        remote_datacenter(&self.transport.own, request).is_some()
     }
 
     /// Serves an API request as a server would.
@@ -107,7 +107,7 @@ impl Uplink {
         B: Body<Data = bytes::Bytes>,
         B::Error: std::error::Error + 'static,
     {
-        let named = remote_datacenter(&self.transport.own, request.uri());
+        let named = remote_datacenter(&self.transport.own, &request);
         let forwarded = match request::from_client_request(request).await {
             Ok(forwarded) => forwarded.resolve_near_agent(Some(self.node.as_str())),
             Err(failure) => return failure.to_response(),

@@ -73,7 +73,7 @@ impl Backend {
                     debug!("passing the request to the uplink because only servers handle its route");
                     return RequestDestination::Servers(uplink, metrics);
                 }
-                if uplink.is_for_remote(request.uri()) {
+                if uplink.is_for_remote(request) {
                     debug!("passing the request to the uplink because it names another datacenter");
                     return RequestDestination::Servers(uplink, metrics);
                 }
@@ -114,7 +114,7 @@ impl Backend {
 impl ConsulForwarding {
     /// Returns the datacenter that a request names, if that one still runs Consul.
     fn datacenter_of(&self, request: &Request) -> Option<DatacenterName> {
-        let name = remote_datacenter(&self.own, request.uri())?;
+        let name = remote_datacenter(&self.own, request)?;
         let name = DatacenterName::new(name.to_lowercase()).ok()?;
         if self.on_consul.contains(&name) { Some(name) } else { None }
     }

@@ -15,6 +15,7 @@ use http::{HeaderValue, Method, StatusCode, header};
 use tracing::debug;
 use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_api::query_parameters::PercentEncoded;
+use tribune_api::routes::WanExposure;
 use tribune_api::{Layout, headers, json};
 use tribune_core::config_entry::ExportedServices;
 use tribune_core::state::{SliceCursor, SnapshotRecord};
@@ -29,10 +30,6 @@ use tribune_rpc::forward::target::{ApiPath, RequestTarget};
 
 use crate::exit::copy_headers;
 
-/// The routes that read the one service whose name follows.
-const SERVICE_ROUTES: [&str; 3] = ["/v1/health/service/", "/v1/health/checks/", "/v1/catalog/service/"];
-/// The route that lists all services.
-const SERVICE_LIST_PATH: &str = "/v1/catalog/services";
 /// Maximum number of times that a request is served, if the exports change each time.
 const ATTEMPTS_MAX: usize = 4;
 /// Time after which the wait for a change of the exports is renewed.
@@ -73,20 +70,22 @@ impl RestrictedAccess {
                 },
                 Err(_) => Self::Denied,
             },
-            RequestTarget::Api(path) if forwarded.method == Method::GET => Self::of_route(&path.routed()),
+            RequestTarget::Api(path) if forwarded.method == Method::GET => Self::of_route(path),
             RequestTarget::Api(_) | RequestTarget::Call(_) => Self::Denied,
         }
     }
 
-    fn of_route(path: &str) -> Self {
-        if path == SERVICE_LIST_PATH {
-            return Self::ServiceList;
+    fn of_route(path: &ApiPath) -> Self {
+        match path.route().wan {
+            WanExposure::ExportedList => Self::ServiceList,
+            WanExposure::ExportedService => {
+                let name = path.rest();
+                if name.is_empty() { Self::Denied } else { Self::Service(path.route().prefix(), name) }
+            }
+            WanExposure::Closed | WanExposure::Confidential | WanExposure::Unrestricted | WanExposure::Tokenless => {
+                Self::Denied
+            }
         }
-        let named = |route: &'static str| Some((route, path.strip_prefix(route).filter(|name| !name.is_empty())?));
-        SERVICE_ROUTES
-            .into_iter()
-            .find_map(named)
-            .map_or(Self::Denied, |(route, name)| Self::Service(route, name.into()))
     }
 
     /// Returns the error for a request that is denied.

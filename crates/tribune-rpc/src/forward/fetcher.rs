@@ -13,8 +13,8 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tracing::{debug, field};
 use tribune_api::headers::{self, CacheControl};
-use tribune_api::query_parameters::routed_path;
 use tribune_api::read_scope::is_served_from_remote_cache;
+use tribune_api::routes::ResponseReuse;
 use tribune_api::{ApiError, OriginAgent};
 use tribune_core::DatacenterName;
 use tribune_core::acl::TokenSecret;
@@ -40,10 +40,6 @@ const COLLECTING_BYTES_MAX: usize = 128 << 20;
 pub(super) const MEMORY_UNIT_BYTES: usize = 16 << 10;
 /// An unshared response up to this size is buffered, so that it frees its stream whether or not the client reads it.
 const SHORT_BYTES_MAX: usize = 16 << 10;
-/// Endpoints that may be served from the cache. `?cached` has no effect on others.
-const CACHEABLE_PATHS: [&str; 4] = ["/v1/catalog/", "/v1/health/", "/v1/query/", "/v1/tribune/"];
-/// Endpoints whose responses are never shared between clients.
-const UNSHARED_PATHS: [&str; 2] = ["/v1/snapshot", "/v1/agent/"];
 /// The media type of an unbounded streaming response.
 const EVENT_STREAM: &str = "text/event-stream";
 
@@ -131,7 +127,7 @@ struct ShareableRequest {
     allows_stale: bool,
     /// The client's limits for that response.
     stale_limits: CacheControl,
-    /// Whether the path is one of [`CACHEABLE_PATHS`].
+    /// Whether the route is [`ResponseReuse::Cached`].
     may_be_cached: bool,
 }
 
@@ -409,8 +405,8 @@ impl ResponseFetcher {
         datacenter: &DatacenterName,
         forwarded: &ForwardedRequest,
     ) -> Result<Option<ShareableRequest>, ForwardError> {
-        let path = forwarded.target.path();
-        let unshared = UNSHARED_PATHS.iter().any(|prefix| path.starts_with(prefix));
+        let reuse = forwarded.target.route().reuse;
+        let unshared = reuse == ResponseReuse::Never;
         let accepted = forwarded.headers.get(header::ACCEPT);
         let is_endless = accepted.is_some_and(|accepted| accepted.as_bytes().starts_with(EVENT_STREAM.as_bytes()));
         if forwarded.method != Method::GET || unshared || is_endless || !forwarded.body.is_empty() {
@@ -418,7 +414,7 @@ impl ResponseFetcher {
         }
 
         let query = &forwarded.query;
-        let may_be_cached = CACHEABLE_PATHS.iter().any(|prefix| path.starts_with(prefix));
+        let may_be_cached = reuse == ResponseReuse::Cached;
         let wants_cached = query.has_flag("cached") && !query.has_flag("consistent");
         let waits = matches!(forwarded.kind, RequestKind::Wait(_));
         let accepts_cached = wants_cached && may_be_cached && forwarded.entry_settings().use_cache && !waits;
@@ -468,7 +464,7 @@ impl ResponseFetcher {
         let is_mirrored = || {
             self.config.caches_catalog_responses
                 && forwarded.origin.as_ref().map_or(query.datacenter().is_some(), is_for_other)
-                && is_served_from_remote_cache(&routed_path(forwarded.target.path()), query)
+                && is_served_from_remote_cache(forwarded.target.route(), query)
         };
         query.sameness_group().is_some() || query.names_all_datacenters() || is_mirrored()
     }

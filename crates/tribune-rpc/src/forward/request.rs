@@ -9,8 +9,9 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri,
 use http_body::Body;
 use tokio::time::Instant;
 use tribune_api::address_translation::{ADDRESSES_PARAMETER, WAN_ADDRESSES};
-use tribune_api::query_parameters::{WaitLimits, routed_path};
+use tribune_api::query_parameters::WaitLimits;
 use tribune_api::request_token::{TOKEN_PARAMETER, bearer_token, find_token, token_header_value};
+use tribune_api::routes::{ApiRoute, RouteKind};
 use tribune_api::session::SessionCreateRequest;
 use tribune_api::{ApiError, EntrySettings, OriginAgent, QueryParameters, headers};
 use tribune_core::acl::TokenSecret;
@@ -46,12 +47,6 @@ const PUBLIC_HEADERS: [&str; 4] =
 
 /// Maximum size of a forwarded request body, in bytes. The destination enforces per-endpoint limits.
 pub const REQUEST_BYTES_MAX: usize = 8 << 20;
-/// Creates a session, by default for the node at which the request entered.
-const SESSION_CREATE_PATH: &str = "/v1/session/create";
-/// The snapshot endpoint, which transfers the full state in either direction.
-pub(super) const SNAPSHOT_PATH: &str = "/v1/snapshot";
-/// The history endpoint, which blocks without an index.
-const HISTORY_PATH: &str = "/v1/tribune/history";
 /// Maximum size of a forwarded snapshot, in bytes. It matches the HTTP server's limit.
 const SNAPSHOT_BYTES_MAX: usize = 256 << 20;
 /// Time that a server may take to create a snapshot.
@@ -65,9 +60,6 @@ pub const HEADER_FIELDS_MAX: usize = 100;
 
 /// The error for a request path outside the API.
 const NOT_API: &str = "Invalid URL path: if attempting to use the HTTP API, ensure the path starts with '/v1/'";
-
-/// Endpoints whose responses contain addresses.
-const PATHS_WITH_ADDRESSES: [&str; 3] = ["/v1/catalog/", "/v1/health/", "/v1/query/"];
 
 /// Hop-by-hop headers (RFC 9110, 7.6.1), and headers that are regenerated for the next hop.
 static HOP_BY_HOP_HEADERS: [HeaderName; 10] = [
@@ -125,7 +117,7 @@ impl ForwardedRequest {
             return Err(ForwardError::refused(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, text));
         }
         let mut query = ForwardedQuery::parse(head.uri.query().unwrap_or_default())?;
-        let kind = request_kind(&head, &query)?;
+        let kind = request_kind(target.route(), &head.method, &query)?;
         let origin = head.extensions.get().cloned();
         let has_default_token = head.headers.contains_key(DEFAULT_TOKEN_HEADER);
         let mut headers = move_token(&query, strip_hop_headers(head.headers));
@@ -180,7 +172,7 @@ impl ForwardedRequest {
     /// Returns the size of the URL, headers and body if this is a blocking query, which holds them while it waits.
     pub fn blocking_bytes(&self) -> Option<usize> {
         let blocks = matches!(self.kind, RequestKind::Wait(_) | RequestKind::Watch(_));
-        (blocks && self.target.path() != SNAPSHOT_PATH).then(|| {
+        (blocks && self.target.route().kind != RouteKind::Snapshot).then(|| {
             let headers: usize = self.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
             self.target.path().len() + self.query.as_str().len() + headers + self.body.len()
         })
@@ -236,7 +228,7 @@ impl ForwardedRequest {
     #[must_use]
     fn with_session_node(mut self) -> Self {
         if self.method == Method::PUT
-            && routed_path(self.target.path()) == SESSION_CREATE_PATH
+            && self.target.route().kind == RouteKind::SessionCreate
             && let Some(origin) = &self.origin
             && let Some(body) = SessionCreateRequest::with_default_node(&self.body, &origin.node)
         {
@@ -254,9 +246,7 @@ impl ForwardedRequest {
         if !self.origin.as_deref().is_some_and(translates) {
             return self;
         }
-        let path = routed_path(self.target.path());
-        let has_addresses = PATHS_WITH_ADDRESSES.iter().any(|prefix| path.starts_with(prefix));
-        if self.method == Method::GET && has_addresses {
+        if self.method == Method::GET && self.target.route().is_discovery() {
             self.query.set(ADDRESSES_PARAMETER, WAN_ADDRESSES);
         }
         self
@@ -309,14 +299,14 @@ impl ForwardedRequest {
         let is_stale_by_default = self.origin.as_ref().is_some_and(|it| it.settings.discovery_max_stale.is_some());
         let is_stale =
             has_any(&["stale", "max_stale", "cached"]) || (is_stale_by_default && !has_any(&["consistent", "leader"]));
-        is_stale && PATHS_WITH_ADDRESSES.iter().any(|prefix| self.target.path().starts_with(prefix))
+        is_stale && self.target.route().is_discovery()
     }
 }
 
 /// Returns a copy of a blocking query with a new wait. An API request without `wait` gets it only to end now.
 fn with_wait(request: &Request<Bytes>, wait: Duration) -> Request<Bytes> {
     let mut request = request.clone();
-    if let Some(RequestTarget::Call(call)) = RequestTarget::from_path(request.uri().path()) {
+    if let Some(call) = NodeCall::from_path(request.uri().path()) {
         return request.map(|body| body_with_wait(call, &body, wait).unwrap_or(body));
     }
     let mut query = ForwardedQuery::parse(request.uri().query().unwrap_or_default()).unwrap_or_default();
@@ -342,7 +332,7 @@ pub fn ping_request(own: &DatacenterName) -> Request<Bytes> {
 pub async fn from_client_request(
     request: Request<impl Body<Data = Bytes, Error: Error + 'static>>,
 ) -> Result<ForwardedRequest, ForwardError> {
-    match ApiPath::new(request.uri().path()) {
+    match ApiPath::of(&request) {
         Some(path) => Ok(collect_request(RequestTarget::Api(path), request).await?.with_session_node()),
         None => Err(ForwardError::refused(StatusCode::NOT_FOUND, NOT_API)),
     }
@@ -379,16 +369,16 @@ pub fn announced_bytes(request: &Request<impl Body>) -> usize {
     target + headers + body as usize
 }
 
-fn request_kind(head: &request::Parts, query: &QueryParameters) -> Result<RequestKind, ForwardError> {
-    if ![Method::GET, Method::HEAD, Method::OPTIONS].contains(&head.method) {
+fn request_kind(route: &ApiRoute, method: &Method, query: &QueryParameters) -> Result<RequestKind, ForwardError> {
+    if ![Method::GET, Method::HEAD, Method::OPTIONS].contains(method) {
         return Ok(RequestKind::Write);
     }
-    if head.uri.path() == SNAPSHOT_PATH {
+    if route.kind == RouteKind::Snapshot {
         // A snapshot is slow and created per request, so do not hedge it.
         return Ok(RequestKind::Wait(SNAPSHOT_TIME_MAX));
     }
 
-    let follows_history = head.uri.path() == HISTORY_PATH && query.get_non_empty("wait").is_some();
+    let follows_history = route.kind == RouteKind::History && query.get_non_empty("wait").is_some();
     let waits = follows_history
         || query.get_non_empty("index").is_some_and(|index| index != "0")
         || query.get_non_empty("hash").is_some();
@@ -494,6 +484,7 @@ mod tests {
         assert_eq!(kind("PUT", "/v1/kv/a?index=7"), Ok(RequestKind::Write));
         assert_eq!(kind("DELETE", "/v1/kv/a"), Ok(RequestKind::Write));
         assert_eq!(kind("GET", "/v1/snapshot?stale"), Ok(RequestKind::Wait(SNAPSHOT_TIME_MAX)));
+        assert_eq!(kind("GET", "/v1/%73napshot"), Ok(RequestKind::Wait(SNAPSHOT_TIME_MAX)));
         let refused = kind("GET", "/v1/kv/a?index=7&wait=x").unwrap_err();
         assert_eq!(refused, ForwardError::refused(StatusCode::BAD_REQUEST, "Invalid wait time"));
     }

@@ -51,7 +51,7 @@ impl ForwardCacheKey {
 
         // Include the client address only where it matters, so that clients behind a proxy share responses.
         let path = forwarded.target.path();
-        let client = headers::depends_on_client_address(path).then(|| text(header(headers::FORWARDED_FOR)));
+        let client = forwarded.target.route().depends_on_client_address().then(|| text(header(headers::FORWARDED_FOR)));
         // The origin's node is not needed: all requests of an agent have the same, and other datacenters ignore it.
         let EntrySettings { discovery_max_stale, use_cache, translates_addresses, is_pretty, .. } =
             forwarded.entry_settings();

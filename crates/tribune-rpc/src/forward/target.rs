@@ -1,19 +1,17 @@
 //! Targets of node-to-node requests: the HTTP API or an internal call. They are distinct types, so that a
 //! client-supplied path can never name an internal call.
 
+use http::Request;
 use tribune_api::QueryParameters;
 use tribune_api::query_parameters::{decode_path_segment, may_name, routed_path};
 use tribune_api::read_scope::DATACENTER_PARAMETERS;
+use tribune_api::routes::{ApiRoute, BodyClass, OUTSIDE_API};
 use tribune_core::DatacenterName;
 
 use crate::calls::NodeCall;
-use crate::forward::request::SNAPSHOT_PATH;
 
 /// Prefix of all HTTP API paths.
 const API_PREFIX: &str = "/v1/";
-/// Endpoints that ignore `?dc`: agent state, received events, and datacenter lists.
-const LOCAL_PREFIXES: [&str; 5] =
-    ["/v1/agent/", "/v1/event/list", "/v1/catalog/datacenters", "/v1/coordinate/datacenters", "/v1/tribune/services/"];
 
 /// The handler that a request targets at its destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,9 +22,12 @@ pub enum RequestTarget {
     Call(NodeCall),
 }
 
-/// An HTTP API path, still escaped, that starts with a literal `/v1/`.
+/// An HTTP API path, still escaped, that starts with a literal `/v1/`, and its row in the table of routes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ApiPath(String);
+pub struct ApiPath {
+    path: String,
+    route: &'static ApiRoute,
+}
 
 impl RequestTarget {
     /// Parses the path of another node's request. Returns `None` for an unknown target.
@@ -44,53 +45,74 @@ impl RequestTarget {
 
     /// Returns whether a request with this method restores a snapshot, and so may be very large.
     pub fn is_snapshot_restore(&self, method: &http::Method) -> bool {
-        *method == http::Method::PUT && self.path() == SNAPSHOT_PATH
+        *method == http::Method::PUT && self.route().body == BodyClass::Archive
+    }
+
+    /// Returns the row in the table of routes. A call has that of the paths outside the API.
+    pub fn route(&self) -> &'static ApiRoute {
+        match self {
+            Self::Api(path) => path.route,
+            Self::Call(_) => &OUTSIDE_API,
+        }
     }
 
     /// Returns the request path.
     pub fn path(&self) -> &str {
         match self {
-            Self::Api(ApiPath(path)) => path,
+            Self::Api(ApiPath { path, .. }) => path,
             Self::Call(call) => call.path(),
         }
     }
 }
 
 impl ApiPath {
-    /// Parses a client's request path. Returns `None` if it is outside the API. An escaped prefix such as `/%761/` is
-    /// normalized, because nodes compare prefixes literally.
+    /// Parses and classifies a client's request path. Returns `None` if it is outside the API.
     pub fn new(path: &str) -> Option<Self> {
-        if path.starts_with(API_PREFIX) {
-            return Some(Self(path.to_owned()));
-        }
-        let (version, rest) = path.strip_prefix('/')?.split_once('/')?;
-        let is_api = decode_path_segment(version).is_ok_and(|version| version == API_PREFIX.trim_matches('/'));
-        is_api.then(|| Self(format!("{API_PREFIX}{rest}")))
+        let path = with_literal_prefix(path)?;
+        Some(Self { route: ApiRoute::of_path(&path), path })
     }
 
-    /// Returns the path as the router matches it.
-    pub fn routed(&self) -> std::borrow::Cow<'_, str> {
-        routed_path(&self.0)
+    /// Like [`Self::new`], but reuses the row that the request carries.
+    pub(crate) fn of<B>(request: &Request<B>) -> Option<Self> {
+        Some(Self { path: with_literal_prefix(request.uri().path())?, route: ApiRoute::of(request) })
     }
+
+    /// Returns its row in the table of routes.
+    pub fn route(&self) -> &'static ApiRoute {
+        self.route
+    }
+
+    /// Returns the decoded rest of the path after its route's prefix, such as the name of a service.
+    pub fn rest(&self) -> String {
+        routed_path(&self.path).strip_prefix(self.route.prefix()).unwrap_or_default().to_owned()
+    }
+}
+
+/// Normalizes an escaped prefix such as `/%761/`, because nodes compare it literally. Returns `None` outside the API.
+fn with_literal_prefix(path: &str) -> Option<String> {
+    if path.starts_with(API_PREFIX) {
+        return Some(path.to_owned());
+    }
+    let (version, rest) = path.strip_prefix('/')?.split_once('/')?;
+    let is_api = decode_path_segment(version).is_ok_and(|version| version == API_PREFIX.trim_matches('/'));
+    is_api.then(|| format!("{API_PREFIX}{rest}"))
 }
 
 /// Returns whether a client's request path is in the HTTP API. All other paths are served by the receiving node.
 pub fn is_api_path(path: &str) -> bool {
-    path.starts_with(API_PREFIX) || ApiPath::new(path).is_some()
+    path.starts_with(API_PREFIX) || with_literal_prefix(path).is_some()
 }
 
 /// Returns the remote datacenter that an API request targets, which may be `_all`.
-pub fn remote_datacenter(own: &DatacenterName, uri: &http::Uri) -> Option<String> {
-    remote_query(own, uri)?.datacenter().map(str::to_owned)
+pub fn remote_datacenter<B>(own: &DatacenterName, request: &Request<B>) -> Option<String> {
+    remote_query(own, request)?.datacenter().map(str::to_owned)
 }
 
 /// Returns the query of an API request that names another datacenter. A request with a malformed query stays local,
 /// where it is rejected with the reason.
-pub fn remote_query(own: &DatacenterName, uri: &http::Uri) -> Option<QueryParameters> {
-    let raw = uri.query().filter(|raw| DATACENTER_PARAMETERS.iter().any(|name| may_name(raw, name)))?;
-    let path = ApiPath::new(uri.path())?;
-    let path = path.routed();
-    if LOCAL_PREFIXES.iter().any(|prefix| path.starts_with(prefix)) {
+pub fn remote_query<B>(own: &DatacenterName, request: &Request<B>) -> Option<QueryParameters> {
+    let raw = request.uri().query().filter(|raw| DATACENTER_PARAMETERS.iter().any(|name| may_name(raw, name)))?;
+    if !ApiRoute::of(request).follows_dc() {
         return None;
     }
     let query = QueryParameters::parse(raw).ok()?;
@@ -110,13 +132,13 @@ mod tests {
                 assert_eq!(ApiPath::new(path), None, "{path}");
             }
             let below = ApiPath::new(&format!("/v1/..{}", call.path())).unwrap();
-            assert!(matches!(RequestTarget::from_path(&below.0), Some(RequestTarget::Api(_))), "{below:?}");
+            assert!(matches!(RequestTarget::from_path(&below.path), Some(RequestTarget::Api(_))), "{below:?}");
         }
     }
 
     #[test]
     fn api_prefix_is_recognized_when_percent_encoded() {
-        let written = |path: &str| ApiPath::new(path).map(|path| path.0);
+        let written = |path: &str| ApiPath::new(path).map(|path| path.path);
         assert_eq!(written("/v1/kv/a%2fb").as_deref(), Some("/v1/kv/a%2fb"));
         assert_eq!(written("/%761/kv/a%2fb").as_deref(), Some("/v1/kv/a%2fb"));
         for path in ["/", "/v1", "/ui/", "/v1%2fkv/a", "/raft/vote", "*", ""] {

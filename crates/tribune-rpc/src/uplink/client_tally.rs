@@ -8,7 +8,6 @@ use futures::future::BoxFuture;
 use http::header::USER_AGENT;
 use parking_lot::Mutex;
 use tribune_api::clients::program_of_user_agent;
-use tribune_api::read_scope::listed_service;
 use tribune_core::{Authority, FoldedName, NAME_BYTES_MAX};
 
 use super::Uplink;
@@ -74,12 +73,11 @@ impl Uplink {
 /// request is forwarded.
 pub(super) fn client_of_cached_read(request: &ForwardedRequest) -> Option<ReportedClient> {
     let RequestTarget::Api(path) = &request.target else { return None };
-    if !request.query.has_flag("cached") {
+    if !path.route().lists_instances() || !request.query.has_flag("cached") {
         return None;
     }
-    let path = path.routed();
     let program = program_of_user_agent(request.headers.get(USER_AGENT).and_then(|value| value.to_str().ok()))?;
-    let service = FoldedName::new(listed_service(&path)?);
+    let service = FoldedName::new(&path.rest());
     Some(ReportedClient { service, address: Ipv4Addr::LOCALHOST.into(), program: program.into() })
 }
 
