@@ -351,10 +351,12 @@ async fn compress_response(response: Response, client: &RenderingClient) -> Resp
 mod tests {
     use axum::routing::get;
     use bytes::Bytes;
+    use tribune_api::routes::ROUTES;
     use tribune_core::{DatacenterName, NodeName};
 
     use super::*;
     use crate::extract::PathTail;
+    use crate::middleware::route_layer::guard_routes;
 
     fn service() -> Arc<HttpService> {
         let named = |name| move |PathTail(tail): PathTail| async move { format!("{name}({tail})") };
@@ -404,6 +406,30 @@ mod tests {
         ] {
             let (status, _, body) = send("GET", uri).await;
             assert_eq!((status, body.as_str()), (200, response), "{uri}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_handler_runs_only_under_its_own_row() {
+        let mut routes = Router::new().route("/v1/kv/unlisted", get(""));
+        for route in ROUTES {
+            routes = routes.route(route.pattern, get(""));
+        }
+        let service = HttpService::new(guard_routes(routes), Arc::clone(&service().context.own), Vec::new());
+        let status = async |path: &str| {
+            let mut request = Request::get(path).body(Body::empty()).unwrap();
+            service.handle(&mut request).await.status().as_u16()
+        };
+        assert_eq!(status("/v1/kv/unlisted").await, 500);
+
+        for route in ROUTES {
+            let path = route.pattern.replace(['{', '*', '}'], "");
+            assert_eq!(status(&path.replace('a', "%61")).await, 200, "{path}");
+            for suffix in ["", "/", "//", "%2f", "x", "/x", "/..", "%2561"] {
+                for odd in [format!("{path}{suffix}"), format!("{}{suffix}", route.prefix())] {
+                    assert_ne!(status(&odd).await, 500, "the router and the table disagree about {odd}");
+                }
+            }
         }
     }
 
