@@ -290,7 +290,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.0.tail.read().vote)
+        let vote = self.0.tail.read().vote;
+        // At startup, openraft renews the lease of the leader that a committed vote names.
+        if Fault::VoteAfterRestart.is_planted() {
+            return Ok(vote.map(|vote| Vote { committed: false, ..vote }));
+        }
+        Ok(vote)
     }
 
     /// Returns only as many entries as one call can carry, to avoid reading hundreds of large entries just to send a

@@ -1,8 +1,8 @@
 //! The client side of the Raft network: translates openraft's requests into the types of [`crate::wire`] and sends them
 //! over the [`RaftTransport`].
 //!
-//! openraft's timeouts are ignored, because they make a slow server look dead. A late response counts, and openraft
-//! dates it from the time of the request.
+//! openraft waits for every call to end, so each needs a deadline here. The timeouts that it suggests are ignored,
+//! because they make a slow server look dead. A late response counts, and openraft dates it from the request.
 
 use std::future::Future;
 use std::io;
@@ -16,7 +16,7 @@ use openraft::alias::VoteOf;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
@@ -396,7 +396,7 @@ impl NetworkClient {
         let request = VoteCall {
             vote: (&rpc.vote).into(),
             last: rpc.last_log_id.as_ref().map(Into::into),
-            transfer: rpc.leadership_transfer,
+            transfer_from: rpc.leadership_transfer_from.as_ref().map(Into::into),
         };
         let VoteReply { vote, granted, last } = self.call_server(method, request, timeout).await?;
         let vote: VoteOf<TypeConfig> = vote.into();
@@ -481,7 +481,7 @@ impl RaftNetworkV2<TypeConfig> for NetworkClient {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
+    ) -> RpcResult<AppendResult<TypeConfig>> {
         let previous = rpc.prev_log_id.map(|id| id.index);
         let started = Instant::now();
         let (sent, appended) = match self.append_method {
@@ -494,15 +494,17 @@ impl RaftNetworkV2<TypeConfig> for NetworkClient {
                 self.factory.stale_servers.record(self.target, is_stale);
                 let last = sent.checked_sub(1).and_then(|last| rpc.entries.get(last)).map(|entry| entry.log_id);
                 self.confirmed_index = self.confirmed_index.max(last.map(|id| id.index)).max(previous);
-                match sent == rpc.entries.len() {
-                    true => AppendEntriesResponse::Success,
-                    false => AppendEntriesResponse::PartialSuccess(last),
-                }
+                // If only some of the entries were sent, openraft continues after the last of them.
+                Ok(last.or(rpc.prev_log_id))
             }
-            AppendEntriesReply::UpTo(last) => AppendEntriesResponse::PartialSuccess(last.map(Into::into)),
             AppendEntriesReply::Conflict if self.had_confirmed(previous) => return Err(self.lost_log_error()),
-            AppendEntriesReply::Conflict => AppendEntriesResponse::Conflict,
-            AppendEntriesReply::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote.into()),
+            AppendEntriesReply::Conflict => match rpc.prev_log_id {
+                Some(log_id) => Err(AppendError::Conflict { log_id, hint: None }),
+                None => {
+                    return Err(unreachable_error("the server reported a conflict before the first entry".to_owned()));
+                }
+            },
+            AppendEntriesReply::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
             AppendEntriesReply::NeedsRefill { .. } => return Err(self.request_refill()),
         })
     }

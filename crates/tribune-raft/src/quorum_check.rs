@@ -6,6 +6,8 @@
 //!
 //! A leader whose own disk hangs pauses too. It counts itself toward every quorum, so it would otherwise look current
 //! while it cannot commit, and prevent both an election and a provisional catalog.
+//!
+//! openraft's `quorum_loss_probe_interval` is not used, because it handles neither a suspension nor a hung disk.
 
 use std::sync::OnceLock;
 use std::time::Duration;

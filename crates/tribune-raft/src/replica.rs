@@ -427,8 +427,8 @@ fn quorum_ack_age(metrics: &RaftMetrics<TypeConfig>) -> Option<Duration> {
     metrics.last_quorum_acked.as_ref().map(|at| at.elapsed())
 }
 
-/// Returns whether a server is a voter regardless of the outcome of a pending membership change. During a change, both
-/// the old and the new voters must agree, and the last entry may still be lost.
+/// Returns whether a server is a voter regardless of the outcome of a pending membership change, whose entry may still
+/// be lost.
 pub(crate) fn is_settled_voter(metrics: &RaftMetrics<TypeConfig>, id: &u64) -> bool {
     let memberships = [&metrics.committed_membership_config, &metrics.membership_config];
     memberships.iter().flat_map(|one| one.membership().get_joint_config()).all(|voters| voters.contains(id))

@@ -33,9 +33,11 @@ impl RaftTypeConfig for TypeConfig {
     type Term = u64;
     type LeaderId = LeaderId<u64, u64>;
     type Vote = openraft::impls::Vote<Self::LeaderId>;
-    type Payload = EntryPayload<Self::D, Self::NodeId, Self::Node>;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<Self::NodeId, Self::Node>;
+    type Payload = EntryPayload<Self::D, Self::Membership>;
     type Entry = openraft::Entry<<Self::LeaderId as RaftLeaderId>::Committed, Self::Payload>;
-    type AsyncRuntime = crate::runtime::RaftRuntime;
+    type AsyncRuntime = openraft_rt_tokio::TokioRuntime;
     type Responder<T>
         = ProposalResponder<T>
     where

@@ -81,7 +81,6 @@ pub(crate) enum AppendEntriesReply {
         /// Whether the receiver is too far behind in applying the log.
         is_stale: bool,
     },
-    UpTo(Option<LogIdRecord>),
     Conflict,
     HigherVote(VoteRecord),
     /// The receiver is recovering its log and acknowledges nothing. It has all entries up to `committed`.
@@ -96,8 +95,8 @@ pub(crate) enum AppendEntriesReply {
 pub(crate) struct VoteCall {
     pub(crate) vote: VoteRecord,
     pub(crate) last: Option<LogIdRecord>,
-    /// Whether the leader requested this election as part of a transfer.
-    pub(crate) transfer: bool,
+    /// The leader that requested this election as part of a transfer. Only that leader's lease is waived.
+    pub(crate) transfer_from: Option<VoteRecord>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -33,7 +33,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::cluster::LogRecoveryStage;
 use crate::codec::{LogIdRecord, VoteRecord};
-use crate::config::{ELECTION_TIMEOUT_BASE, ServerInfo};
+use crate::config::ServerInfo;
 use crate::faults::Fault;
 use crate::log::{LogStatus, LogStore};
 use crate::replica::{Replica, ReplicaInner};
@@ -49,11 +49,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct LogRecovery {
     state: Mutex<RecoveryState>,
     stage: watch::Sender<LogRecoveryStage>,
-    /// One lease period after the start. Until then, a leader may still rely on a promise that this server made before
-    /// its restart.
-    old_lease_end: Instant,
-    /// Whether the server had a vote or a log at its start.
-    has_restarted: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -78,28 +73,17 @@ impl LogRecovery {
                 is_bootstrapping: false,
             }),
             stage: watch::Sender::new(stage_of(status)),
-            old_lease_end: Instant::now() + ELECTION_TIMEOUT_BASE,
-            has_restarted: !log.is_blank(),
         }
     }
 
+    /// Returns whether this server may vote, which includes starting an election.
     pub(crate) fn is_complete(&self) -> bool {
         self.state.lock().status == LogStatus::Complete
-    }
-
-    /// Returns whether this server may start an election, in which it votes for itself.
-    pub(crate) fn may_campaign(&self) -> bool {
-        self.is_complete() && !self.is_within_old_lease()
     }
 
     /// Records that this server is about to vote in the bootstrap election, so it has nothing to recover.
     pub(crate) fn mark_bootstrapping(&self) {
         self.state.lock().is_bootstrapping = true;
-    }
-
-    /// Returns whether this server may still be bound by a leader's lease from before its restart.
-    pub(crate) fn is_within_old_lease(&self) -> bool {
-        self.has_restarted && Instant::now() < self.old_lease_end && !Fault::VoteAfterRestart.is_planted()
     }
 }
 

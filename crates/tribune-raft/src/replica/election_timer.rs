@@ -2,7 +2,7 @@
 //! election that takes longer than the timeout would be interrupted by the next one, forever.
 //!
 //! The timer affects only liveness. However early it fires, openraft refuses to campaign or vote while it has promised
-//! a leader not to, and a pre-vote precedes every new term.
+//! a leader not to, even across a restart, and a pre-vote precedes every new term.
 
 use std::ops::Range;
 use std::sync::Weak;
@@ -68,7 +68,7 @@ impl Replica {
         let (vote, renewed) = state.await.ok()?;
         backoff.observe_vote(vote);
         let interval = self.0.config.retry_interval();
-        if self.is_leader_now() || !self.0.recovery.may_campaign() {
+        if self.is_leader_now() || !self.0.recovery.is_complete() {
             return Some(interval.mul_f64(1.0 + random_fraction()));
         }
 

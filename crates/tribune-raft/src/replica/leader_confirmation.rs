@@ -62,7 +62,7 @@ pub(super) fn leads_in_own_term(metrics: &RaftMetrics<TypeConfig>) -> bool {
         && metrics.last_applied.is_some_and(|id| id.committed_leader_id().term == metrics.current_term)
 }
 
-/// Returns the most recently heard voters that form a quorum with the leader, or `None` during a change of voters.
+/// Returns the most recently heard voters that form a quorum with the leader, or `None` in a joint configuration.
 fn most_recent_quorum(metrics: &RaftMetrics<TypeConfig>) -> Option<Vec<ServerInfo>> {
     let membership = metrics.membership_config.membership();
     let [voters] = &membership.get_joint_config()[..] else { return None };

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
+use openraft::metrics::RaftServerMetrics;
 use openraft::{Instant as _, LinearizerOption, RaftMetrics, ReadPolicy};
 use tokio::time::Instant;
 use tribune_core::{ReadConsistency, State};
@@ -221,19 +221,22 @@ impl Replica {
             return Err(Error::NoLeader(self.0.config.rpc_hold_timeout));
         }
         let mut servers = self.0.raft.server_metrics();
-        // A new receiver reports its initial value as changed, so consume that first.
-        let _ = servers.changed().now_or_never();
+        // The metrics also change with every request from the leader, which is no reason to retry.
+        let leadership = |servers: &RaftServerMetrics<TypeConfig>| (servers.vote, servers.state);
+        let before = leadership(&servers.borrow_watched());
+        let changed = servers.wait_until(|servers| leadership(servers) != before);
         let until = deadline.min(Instant::now() + RETRY_PAUSE);
-        match tokio::time::timeout_at(until, servers.changed()).await {
+        match tokio::time::timeout_at(until, changed).await {
             Ok(Err(_)) => Err(self.stopped_error()),
             // Either way the caller tries again.
-            Ok(Ok(())) | Err(_) => Ok(()),
+            Ok(Ok(_)) | Err(_) => Ok(()),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
     use tribune_core::NodeName;
 
     use super::*;

@@ -2,12 +2,8 @@
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use openraft::alias::InstantOf;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest,
-};
-use openraft::type_config::TypeConfigExt as _;
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderError, TransferLeaderRequest, VoteRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::cmp::Ordering;
@@ -27,16 +23,13 @@ use crate::snapshot::reception::SnapshotReception;
 use crate::staleness::STALENESS_MAX;
 use crate::state_hashes::HASH_FORMAT;
 use crate::transport::{BODY_BYTES_MAX, RaftMethod};
-use crate::types::{Entry, LogId, TypeConfig, Vote};
+use crate::types::{Entry, TypeConfig, Vote};
 use crate::wire::{
     self, AdminCall, AppendEntriesCall, AppendEntriesReply, CurrentVoteCall, CurrentVoteReply, LeaderServiceCall,
     ProposeCall, ProposeReply, ProvisionalChangesCall, RaftEnvelope, ReadIndexCall, ReadIndexReply, SnapshotChunkCall,
     SnapshotChunkReply, StateHashesCall, StateHashesReply, TransferLeaderCall, TransferLeaderReply, VitalsCall,
     VoteCall, VoteReply,
 };
-
-/// How long a heartbeat waits for openraft's response, which a fast disk allows well within this time.
-const HEARTBEAT_DISK_WAIT: Duration = Duration::from_millis(10);
 
 /// The reason a call was rejected. The call was certainly not processed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -80,9 +73,7 @@ impl Replica {
     fn handle_call(&self, method: RaftMethod, body: Bytes) -> BoxFuture<'_, Result<Bytes, ServeError>> {
         Box::pin(async move {
             match method {
-                RaftMethod::AppendEntries | RaftMethod::Heartbeat => {
-                    encode_reply(&self.serve_append(&body, method).await?)
-                }
+                RaftMethod::AppendEntries | RaftMethod::Heartbeat => encode_reply(&self.serve_append(&body).await?),
                 RaftMethod::Vote => encode_reply(&self.serve_vote(&body, false).await?),
                 RaftMethod::PreVote => encode_reply(&self.serve_vote(&body, true).await?),
                 RaftMethod::TransferLeader => encode_reply(&self.serve_transfer(&body).await?),
@@ -151,7 +142,7 @@ impl Replica {
         self.0.offload.run_blocking(move || identity.join_cluster(&cluster)).await?
     }
 
-    async fn serve_append(&self, body: &[u8], method: RaftMethod) -> Result<AppendEntriesReply, ServeError> {
+    async fn serve_append(&self, body: &[u8]) -> Result<AppendEntriesReply, ServeError> {
         let received = tokio::time::Instant::now();
         let call = self.open_from_leader::<AppendEntriesCall>(body).await?.payload;
         let AppendEntriesCall { vote, to_voter, was_acknowledged, lacks_quorum, refill, .. } = call;
@@ -170,17 +161,12 @@ impl Replica {
         };
 
         let last = request.entries.last().map(|entry: &Entry| (&entry.log_id).into()).or(call.previous);
-        let previous = request.prev_log_id;
-        let is_heartbeat = method == RaftMethod::Heartbeat && request.entries.is_empty();
-        let response = tokio::select! {
-            biased;
-            response = self.0.raft.append_entries(request) => response,
-            true = self.has_accepted_heartbeat(vote.into(), previous, TypeConfig::now()), if is_heartbeat => {
-                Ok(AppendEntriesResponse::Success)
-            }
-        };
-        let response = response.map_err(|error| self.stopped_serve_error(&error))?;
-        if !lacks_quorum && !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+        let is_heartbeat = request.entries.is_empty();
+        let response = self.0.raft.append_entries(request).await.map_err(|error| self.stopped_serve_error(&error))?;
+        if is_heartbeat && response.is_ok() {
+            self.wait_while_log_is_stalled().await?;
+        }
+        if !lacks_quorum && !matches!(response, Err(AppendError::HigherVote(_))) {
             self.0.leader_contact.record_contact();
             // A leader knows the commit index only once it has committed an entry of its own term.
             if let Some(commit) = call.commit.filter(|commit| commit.term == vote.term && refill.is_none()) {
@@ -189,40 +175,33 @@ impl Replica {
         }
 
         Ok(match response {
-            AppendEntriesResponse::Success => {
+            Ok(_) => {
                 if let Some(refill) = refill {
                     self.advance_refill(vote, refill, last).await?;
                 }
                 AppendEntriesReply::All { is_stale: self.0.staleness.elapsed().is_none_or(|it| it > STALENESS_MAX) }
             }
-            AppendEntriesResponse::PartialSuccess(last) => AppendEntriesReply::UpTo(last.as_ref().map(Into::into)),
-            AppendEntriesResponse::Conflict if to_voter && was_acknowledged => {
+            Err(AppendError::Conflict { .. }) if to_voter && was_acknowledged => {
                 self.mark_reverted_log_lost().await?;
                 self.request_refill(to_voter).unwrap_or(AppendEntriesReply::Conflict)
             }
-            AppendEntriesResponse::Conflict => AppendEntriesReply::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => AppendEntriesReply::HigherVote((&vote).into()),
+            Err(AppendError::Conflict { .. }) => AppendEntriesReply::Conflict,
+            Err(AppendError::HigherVote(vote)) => AppendEntriesReply::HigherVote((&vote).into()),
         })
     }
 
-    /// Returns whether openraft has accepted a heartbeat to which it has not responded yet.
+    /// Holds back the response to a heartbeat while a log write hangs.
     ///
-    /// openraft responds once all earlier entries are durable, which makes a slow disk look like a dead server. But a
-    /// heartbeat acknowledges no entry. It only needs the promise not to vote, renewed since it `arrived`.
-    ///
-    /// A disk that hangs does count as dead, or a leader that cannot commit would prevent a provisional catalog.
-    async fn has_accepted_heartbeat(
-        &self,
-        leader: Vote,
-        previous: Option<LogId>,
-        arrived: InstantOf<TypeConfig>,
-    ) -> bool {
-        tokio::time::sleep(HEARTBEAT_DISK_WAIT).await;
-        let accepted = self.read_raft_state(move |state| {
-            let has_entry = |id: LogId| Some(&id) <= state.local_committed() || state.log_ids.get(id.index) == Some(id);
-            *state.vote_ref() == leader && state.vote_last_modified() >= Some(arrived) && previous.is_none_or(has_entry)
-        });
-        accepted.await.unwrap_or(false) && !self.0.log.is_stalled()
+    /// openraft responds to a heartbeat without waiting for the disk, so that a slow disk does not look like a dead
+    /// server. One that hangs must count as dead, or a leader that cannot commit would prevent a provisional catalog.
+    async fn wait_while_log_is_stalled(&self) -> Result<(), ServeError> {
+        while self.0.log.is_stalled() {
+            tokio::time::sleep(self.0.config.heartbeat_interval).await;
+            if self.has_stopped() {
+                return Err(self.stopped_serve_error(&self.stopped_error()));
+            }
+        }
+        Ok(())
     }
 
     /// Returns this server's vote if it shows that `leader` has been replaced.
@@ -240,7 +219,11 @@ impl Replica {
         } else if !is_pre_vote {
             self.0.recovery.mark_bootstrapping();
         }
-        if !self.may_vote(&call) {
+        // This server may have forgotten a vote or an acknowledged entry. See `log_recovery`.
+        if !self.0.recovery.is_complete() {
+            self.0.client.report_throttled(&self.0.config.server.id, || {
+                tracing::warn!("rejected a vote request because this server has no complete Raft log");
+            });
             let own = self.0.metrics.borrow_watched().vote;
             return Ok(VoteReply { vote: (&own).into(), granted: false, last: None });
         }
@@ -248,9 +231,9 @@ impl Replica {
         if !is_pre_vote {
             self.join_cluster(&cluster).await?;
         }
-        let VoteCall { vote, last, transfer } = call;
+        let VoteCall { vote, last, transfer_from } = call;
         let mut request = VoteRequest::<TypeConfig>::new(vote.into(), last.map(Into::into));
-        request.leadership_transfer = transfer;
+        request.leadership_transfer_from = transfer_from.map(Into::into);
 
         let response = match is_pre_vote {
             true => self.0.raft.pre_vote(request).await,
@@ -262,19 +245,6 @@ impl Replica {
             granted: response.vote_granted,
             last: response.last_log_id.as_ref().map(Into::into),
         })
-    }
-
-    /// Returns whether this server has enough persistent state to consider a candidate. See
-    /// [`crate::recovery::log_recovery`].
-    fn may_vote(&self, candidate: &VoteCall) -> bool {
-        if !self.0.recovery.is_complete() {
-            self.0.client.report_throttled(&self.0.config.server.id, || {
-                tracing::warn!("rejected a vote request because this server has no complete Raft log");
-            });
-            return false;
-        }
-        // A leader gives up its lease before it transfers leadership.
-        candidate.transfer || !self.0.recovery.is_within_old_lease()
     }
 
     async fn serve_transfer(&self, body: &[u8]) -> Result<TransferLeaderReply, ServeError> {

@@ -328,14 +328,14 @@ fn consensus_config(config: &Config) -> Result<openraft::Config, ReplicaStartErr
     let consensus = openraft::Config {
         cluster_name: "tribune".to_owned(),
         heartbeat_interval: millis(config.heartbeat_interval),
-        // The maximum is the time for which a follower refuses to vote after a heartbeat.
+        // The maximum is the time for which a follower refuses to vote after a heartbeat or a restart. The range has
+        // one value, so that openraft's random numbers, which no simulation can seed, decide nothing.
         election_timeout_min: millis(config.election_timeout_min) - 1,
         election_timeout_max: millis(config.election_timeout_min),
         enable_pre_vote: Some(true),
         // See `election_timer`.
         enable_elect: false,
-        // A restarted leader that resumes without an election only knows the commit hint on its disk, so its reads
-        // could miss recently acknowledged writes.
+        // A restarted leader would campaign at once: without a pre-vote, and even if its log is incomplete.
         enable_leader_restore: Some(false),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_threshold),
         max_in_snapshot_log_to_keep: config.trailing_logs.saturating_mul(TRAILING_LOGS_FACTOR),
