@@ -6,6 +6,7 @@
 //! resends anything changed or removed in the meantime, so the order in which the catalog applies concurrent commands
 //! does not matter.
 
+mod commands;
 mod failing_checks;
 mod maintenance;
 mod provisional;
@@ -21,17 +22,19 @@ use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
-use tribune_core::reconcile::{self, CHECKS_PER_COMMAND, DesiredCheck, DesiredNode, ReconcilePlan};
+use tribune_core::reconcile::{self, DesiredCheck, DesiredNode, ReconcilePlan};
 use tribune_core::state::View;
 use tribune_core::{
-    AgentCommand, AgentDeregistrationTarget, Authority, Backoff, CallError, Check, CheckId, CommandOutcome,
-    CommandRefusal, FoldedName, InstanceId, Node, State, SyncTarget,
+    AgentCommand, Authority, Backoff, CallError, CommandOutcome, CommandRefusal, Node, State, SyncTarget,
 };
 
 use crate::agent_state::AgentState;
 use crate::registry::RegistryKey;
 use crate::snapshot::AgentSnapshot;
 use crate::sync_authorizer::SyncToken;
+use commands::{
+    SyncCommand, build_commands, in_write_order, is_node_record, keys_of, log_command, report_denial, same_but_outputs,
+};
 
 pub use provisional::ProvisionalTargets;
 pub(crate) use provisional::run_provisional_sync;
@@ -399,141 +402,4 @@ async fn run_round(state: &AgentState, everything: bool) -> Result<bool, CallErr
 /// Adds up to 100% jitter, so that the agents of a datacenter do not all sync at once.
 fn add_jitter(state: &AgentState, span: Duration) -> Duration {
     span + state.update_registry(|registry, _| registry.jitter.random_part(span))
-}
-
-/// A command and the token to write it with.
-struct SyncCommand {
-    command: AgentCommand,
-    token: SyncToken,
-}
-
-/// Splits commands into two batches, because a check with a different token than its service is written after it.
-fn in_write_order(commands: Vec<SyncCommand>) -> [Vec<SyncCommand>; 2] {
-    let has_only_checks =
-        |it: &SyncCommand| matches!(&it.command, AgentCommand::Register(put) if put.service.is_none());
-    let (checks, others) = commands.into_iter().partition(has_only_checks);
-    [others, checks]
-}
-
-fn is_node_record(command: &AgentCommand) -> bool {
-    matches!(command, AgentCommand::Register(put) if put.service.is_none() && put.checks.is_empty())
-}
-
-/// Builds the commands that sync these keys to the catalog, each with its token.
-fn build_commands(snapshot: &AgentSnapshot, node: &Node, keys: &BTreeMap<RegistryKey, SyncToken>) -> Vec<SyncCommand> {
-    let mut commands = Vec::new();
-    let mut checks: BTreeMap<&SyncToken, Vec<Check>> = BTreeMap::new();
-    for (key, token) in keys {
-        let command = match key {
-            RegistryKey::Service(id) => service_command(snapshot, node, id),
-            RegistryKey::Check(id) => match snapshot.checks.get(id) {
-                Some(check) => {
-                    checks.entry(token).or_default().push(check.to_check());
-                    None
-                }
-                None => {
-                    let gone = CheckId::new(id.as_str()).ok().map(AgentDeregistrationTarget::Check);
-                    gone.map(|gone| deregister_command(node, gone))
-                }
-            },
-        };
-        commands.extend(command.map(|command| SyncCommand { command, token: token.clone() }));
-    }
-
-    for (token, checks) in checks {
-        let puts = checks.chunks(CHECKS_PER_COMMAND);
-        let puts = puts.map(|checks| reconcile::registration_command(node, true, None, checks.to_vec()));
-        commands.extend(puts.map(|command| SyncCommand { command, token: token.clone() }));
-    }
-    commands
-}
-
-/// Whether two commands differ at most in the outputs of checks, which are synced on their own schedule.
-fn same_but_outputs(now: &AgentCommand, then: &AgentCommand) -> bool {
-    match (now, then) {
-        (AgentCommand::Register(now), AgentCommand::Register(then)) => {
-            let quiet = |check: &Check| Check { output: "".into(), ..check.clone() };
-            now.service == then.service
-                && now.node == then.node
-                && now.checks.iter().map(quiet).eq(then.checks.iter().map(quiet))
-        }
-        _ => now == then,
-    }
-}
-
-fn service_command(snapshot: &AgentSnapshot, node: &Node, id: &FoldedName) -> Option<AgentCommand> {
-    let Some(service) = snapshot.services.get(id) else {
-        let id = InstanceId::new(id.as_str()).ok()?;
-        return Some(deregister_command(node, AgentDeregistrationTarget::Instance(id)));
-    };
-    // Checks registered with another token must not gain this token's permissions.
-    let own = snapshot.checks_of(id.as_str()).filter(|check| check.has_token_of(service));
-    let checks = own.map(|check| check.to_check()).collect();
-    Some(reconcile::registration_command(node, true, Some(service.instance.clone()), checks))
-}
-
-fn deregister_command(node: &Node, target: AgentDeregistrationTarget) -> AgentCommand {
-    AgentCommand::Deregister { node: node.name.clone(), target }
-}
-
-/// Returns the keys of the registrations that a command changes.
-fn keys_of(command: &AgentCommand) -> BTreeSet<RegistryKey> {
-    match command {
-        AgentCommand::Register(put) => match &put.service {
-            Some(service) => BTreeSet::from([RegistryKey::Service(service.id.folded())]),
-            None => put.checks.iter().map(|check| RegistryKey::Check(check.id.folded())).collect(),
-        },
-        AgentCommand::Deregister { target, .. } => BTreeSet::from([match target {
-            AgentDeregistrationTarget::Instance(id) => RegistryKey::Service(id.folded()),
-            AgentDeregistrationTarget::Check(id) => RegistryKey::Check(id.folded()),
-        }]),
-        AgentCommand::PutCoordinates(_) => BTreeSet::new(),
-    }
-}
-
-/// Logs and counts an ACL denial, using Consul's messages. Only the error identifies the token, by its public name.
-fn report_denial(command: &AgentCommand, error: &CallError) {
-    let error = error.reason();
-    match command {
-        AgentCommand::Register(put) => match (&put.service, put.checks.as_slice()) {
-            (Some(service), _) => {
-                metrics::counter!("acl.blocked.service.registration").increment(1);
-                warn!(service = %service.id, error, "Service registration blocked by ACLs");
-            }
-            (None, []) => {
-                metrics::counter!("acl.blocked.node.registration").increment(1);
-                warn!(node = %put.node.name, error, "Node info update blocked by ACLs");
-            }
-            (None, checks) => {
-                metrics::counter!("acl.blocked.check.registration").increment(checks.len() as u64);
-                checks.iter().for_each(|check| warn!(check = %check.id, error, "Check registration blocked by ACLs"));
-            }
-        },
-        AgentCommand::Deregister { target: AgentDeregistrationTarget::Instance(id), .. } => {
-            metrics::counter!("acl.blocked.service.deregistration").increment(1);
-            warn!(service = %id, error, "Service deregistration blocked by ACLs");
-        }
-        AgentCommand::Deregister { target: AgentDeregistrationTarget::Check(id), .. } => {
-            metrics::counter!("acl.blocked.check.deregistration").increment(1);
-            warn!(check = %id, error, "Check deregistration blocked by ACLs");
-        }
-        AgentCommand::PutCoordinates(_) => {}
-    }
-}
-
-/// Logs a synced command, using the Consul messages that operators search for.
-fn log_command(command: &AgentCommand) {
-    match command {
-        AgentCommand::Register(put) => match &put.service {
-            Some(service) => info!(service = %service.id, "Synced service"),
-            None => put.checks.iter().for_each(|check| info!(check = %check.id, "Synced check")),
-        },
-        AgentCommand::Deregister { target: AgentDeregistrationTarget::Instance(id), .. } => {
-            info!(service = %id, "Deregistered service");
-        }
-        AgentCommand::Deregister { target: AgentDeregistrationTarget::Check(id), .. } => {
-            info!(check = %id, "Deregistered check");
-        }
-        AgentCommand::PutCoordinates(_) => {}
-    }
 }
