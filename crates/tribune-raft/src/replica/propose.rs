@@ -1,4 +1,9 @@
 //! Proposals: appended to this server's log if it is the leader, and forwarded to the leader otherwise.
+//!
+//! ```text
+//!   propose ─▶ outcome_without_log ─▶ write_entry ─┬──────────────────────┬─▶ propose_for ─▶ propose_locally
+//!              denied, or a no-op?    retries      ╰─ forward_to_leader ──╯   token valid?   commits and applies
+//! ```
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -10,6 +15,7 @@ use openraft::errors::{ClientWriteError, Fatal, RaftError};
 use openraft::raft::ClientWriteResponse;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
+use tracing::{debug, warn};
 use tribune_core::state::{TokenReference, TokenRevoked};
 use tribune_core::{
     Authority, CallError, ChangeAuthor, Command, CommandOutcome, CommandRefusal, ReadConsistency, SessionRefusal, State,
@@ -93,7 +99,7 @@ impl Replica {
             // Make the write visible even to stale reads on this server. It is already committed, so lagging beyond the
             // hold timeout is not a failure.
             if !self.catch_up(index).await {
-                tracing::warn!(index, "this server is lagging: a forwarded write has not been applied locally yet");
+                warn!(index, "this server is lagging: a forwarded write has not been applied locally yet");
             }
             match reply {
                 ApplyResult::Outcome(outcome) => Ok(outcome),
@@ -116,20 +122,35 @@ impl Replica {
         // A token's permission may depend on what the command replaces.
         let is_permitted_by_state = matches!(authority, Authority::Token(_)) && command.needs_state_to_authorize();
         let state = if is_permitted_by_state { self.read(ReadConsistency::Default).await? } else { self.state() };
-        let outcome = match preview_outcome(&state, authority, command) {
+        let mut outcome = match preview_outcome(&state, authority, command) {
             Ok(None) => return Ok(None),
-            Err(denied) if !is_permitted_by_state => return Err(denied),
+            // No newer state could lift this denial.
+            Err(denied) if !is_permitted_by_state => {
+                debug!(error = %denied, "rejecting a write because the caller lacks permission");
+                return Err(denied);
+            }
             outcome => outcome,
         };
 
-        let confirmed = match Fault::WriteDecidedByLease.is_planted() {
-            true => self.read(ReadConsistency::Default).await?,
-            false => self.confirmed_state().await?,
+        let confirmed = if Fault::WriteDecidedByLease.is_planted() {
+            self.read(ReadConsistency::Default).await?
+        } else {
+            self.confirmed_state().await?
         };
         if let Some(caller) = TokenReference::of(authority) {
-            confirmed.permit_again(&caller, command).map_err(revoked_error)?;
+            recheck_token(&confirmed, &caller, command)?;
         }
-        if Arc::ptr_eq(&state, &confirmed) { outcome } else { preview_outcome(&confirmed, authority, command) }
+        // The first preview stands if nothing was applied in the meantime.
+        if !Arc::ptr_eq(&state, &confirmed) {
+            outcome = preview_outcome(&confirmed, authority, command);
+        }
+        match &outcome {
+            Ok(None) => {}
+            Ok(Some(CommandOutcome::Refused(_))) => debug!("skipping the log because the state rejects the write"),
+            Ok(Some(_)) => debug!("skipping the log because the write changes nothing"),
+            Err(error) => debug!(%error, "rejecting a write because the caller lacks permission"),
+        }
+        outcome
     }
 
     /// Waits until a write is applied locally, and returns whether it was. Does not wait if the disk is full, because
@@ -138,9 +159,13 @@ impl Replica {
         if *self.0.applied.borrow() >= index {
             return true;
         }
-        let has_room = self.0.space.as_ref().is_none_or(|space| space.check_for_entries(0).is_ok());
+        if let Some(space) = &self.0.space
+            && space.check_for_entries(0).is_err()
+        {
+            return false;
+        }
         let deadline = Instant::now() + self.0.config.rpc_hold_timeout;
-        has_room && self.wait_applied(index, deadline).await.is_ok()
+        self.wait_applied(index, deadline).await.is_ok()
     }
 
     /// Writes through the local or remote leader's log, or only as the leader of `term` if given. Returns the entry's
@@ -153,19 +178,34 @@ impl Replica {
     ) -> Result<(u64, ApplyResult), Error> {
         let hold = self.0.config.rpc_hold_timeout;
         let deadline = Instant::now() + hold;
+        let mut is_held = false;
         loop {
             let attempt = match self.remote_leader() {
                 Some(leader) if term.is_none() => {
+                    debug!(leader = %leader.name, "forwarding a write because another server is the leader");
                     self.forward_to_leader(&leader, caller.clone(), proposal.clone()).await
                 }
+                // This server is the leader, knows of none, or must not forward. Its own log decides which.
                 _ => self.propose_for(caller.as_ref(), proposal.clone(), term, hold).await,
             };
-            match (attempt, term) {
-                (ProposeAttempt::Done { index, reply }, _) => return Ok((index, reply)),
-                (ProposeAttempt::Failed(error), _) => return Err(error),
-                (ProposeAttempt::NotLeader, Some(term)) if !self.leads_in(term) => return Err(Error::Deposed(term)),
-                (ProposeAttempt::NotLeader, _) => self.wait_to_retry(deadline).await?,
+            match attempt {
+                ProposeAttempt::Done { index, reply } => return Ok((index, reply)),
+                ProposeAttempt::Failed(error) => return Err(error),
+                ProposeAttempt::NotLeader => {}
             }
+
+            // A term that has ended never returns. Within it, a leader declines writes until a quorum responds.
+            if let Some(term) = term
+                && !self.leads_in(term)
+            {
+                return Err(Error::Deposed(term));
+            }
+            // Logged once, because an outage causes twenty attempts per second.
+            if !is_held {
+                debug!(timeout = ?hold, "holding a write because no leader has accepted it");
+                is_held = true;
+            }
+            self.wait_to_retry(deadline).await?;
         }
     }
 
@@ -185,8 +225,8 @@ impl Replica {
             if *self.0.applied_term.borrow() < current_term {
                 return ProposeAttempt::NotLeader;
             }
-            if let Err(revoked) = self.state().permit_again(caller, command) {
-                return ProposeAttempt::Failed(revoked_error(revoked));
+            if let Err(error) = recheck_token(&self.state(), caller, command) {
+                return ProposeAttempt::Failed(error);
             }
         }
         self.propose_locally(proposal, term, timeout).await
@@ -196,7 +236,10 @@ impl Replica {
     /// quorum. A proposal restricted to another term's leader is rejected here instead of in the state machine, because
     /// that does not know the term of an entry.
     async fn propose_locally(&self, proposal: LogProposal, term: Option<u64>, timeout: Duration) -> ProposeAttempt {
-        let permit = match self.check_running().and_then(|()| self.acquire_permit(&proposal)) {
+        if let Err(error) = self.check_running() {
+            return ProposeAttempt::Failed(error);
+        }
+        let permit = match self.acquire_permit(&proposal) {
             Ok(permit) => permit,
             Err(error) => return ProposeAttempt::Failed(error),
         };
@@ -204,6 +247,7 @@ impl Replica {
             return self.acknowledge_early(proposal).await;
         }
 
+        // A command above the datacenter's feature level is preceded by an entry that raises the level.
         let raise = match self.raise_for(&proposal) {
             Ok(raise) => raise,
             Err(attempt) => return attempt,
@@ -214,15 +258,15 @@ impl Replica {
             if let Some((raise, permit)) = raise {
                 self.write_to_log(raise, term, permit).await?;
             }
-            match self.write_to_log(proposal.clone(), claimed.or(term), permit).await {
-                // The write has not happened and never will, so it can be sent to the new leader.
-                Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(leader)))
-                    if Box::pin(self.is_discarded_for_good(&proposal)).await =>
-                {
-                    Err(RaftError::APIError(ClientWriteError::ForwardToLeader(leader)))
-                }
-                written => written,
+            let written = self.write_to_log(proposal.clone(), claimed.or(term), permit).await;
+            // A later leader has removed the entry. Sending it again is safe only if it can never be committed.
+            if let Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(leader))) = &written
+                && Box::pin(self.is_discarded_for_good(&proposal)).await
+            {
+                debug!("redirecting a write because the next leader has discarded its entry");
+                return Err(RaftError::APIError(ClientWriteError::ForwardToLeader(leader.clone())));
             }
+            written
         };
 
         match tokio::time::timeout(timeout, written).await {
@@ -233,13 +277,15 @@ impl Replica {
                 ProposeAttempt::Done { index: written.log_id.index, reply: written.data }
             }
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => match claimed {
+                // The command names a term, so no later leader would accept it either.
                 Some(term) if !self.leads_in(term) => ProposeAttempt::Done { index: 0, reply: superseded_result() },
                 _ => ProposeAttempt::NotLeader,
             },
             Ok(Err(error)) => {
-                tracing::warn!(%error, "the outcome of a write is unknown");
+                warn!(%error, "the outcome of a write is unknown");
                 ProposeAttempt::Failed(Error::Unknown(self.describe_failure(&unknown_outcome_reason(&error))))
             }
+            // The entry stays in the log, where a quorum may still commit it.
             Err(_) => ProposeAttempt::Failed(Error::Unknown(format!("no quorum acknowledged it within {timeout:?}"))),
         }
     }
@@ -247,12 +293,15 @@ impl Replica {
     /// Reserves memory and disk space for the proposal, or rejects it.
     pub(super) fn acquire_permit(&self, proposal: &LogProposal) -> Result<WritePermit, Error> {
         let length = encoded_length(proposal)?;
-        Ok(WritePermit {
-            _share: acquire_share(&self.0.proposals, length)?,
-            _reservation: self.0.space.as_ref().map(|space| space.reserve(length)).transpose()?,
-        })
+        let share = acquire_share(&self.0.proposals, length)?;
+        let reservation = match &self.0.space {
+            Some(space) => Some(space.reserve(length)?),
+            None => None,
+        };
+        Ok(WritePermit { _share: share, _reservation: reservation })
     }
 
+    /// Appends an entry, only in `term` if given, and waits until it is committed and applied.
     async fn write_to_log(
         &self,
         proposal: LogProposal,
@@ -261,11 +310,11 @@ impl Replica {
     ) -> Result<ClientWriteResponse<TypeConfig>, RaftError<TypeConfig, ClientWriteError<TypeConfig>>> {
         let (outcome, written) = oneshot::channel();
         let commit = self.0.write_metrics.start_entry();
-        let request = self.0.raft.write(proposal).responder(ProposalResponder { outcome, permit, commit });
-        let request = match term {
-            Some(term) => request.with_leader(CommittedLeaderId::new(term)),
-            None => request,
-        };
+        let mut request = self.0.raft.write(proposal).responder(ProposalResponder { outcome, permit, commit });
+        if let Some(term) = term {
+            request = request.with_leader(CommittedLeaderId::new(term));
+        }
+        // This only queues the proposal. The responder delivers the outcome, or is dropped if Raft stops.
         request.await.map_err(RaftError::Fatal)?;
         written.await.map_err(|_| RaftError::Fatal(Fatal::Stopped))?.map_err(RaftError::APIError)
     }
@@ -282,8 +331,13 @@ impl Replica {
             return false;
         }
         let is_replaced = self.read_raft_state(move |state| {
-            let is_purged = state.log_ids.purged().is_some_and(|purged| purged.index >= discarded.index);
-            !is_purged && state.log_ids.get(discarded.index) != Some(discarded)
+            // A purged entry cannot be compared, so it may have been this one.
+            if let Some(purged) = state.log_ids.purged()
+                && purged.index >= discarded.index
+            {
+                return false;
+            }
+            state.log_ids.get(discarded.index) != Some(discarded)
         });
         is_replaced.await.unwrap_or(false)
     }
@@ -295,11 +349,15 @@ impl Replica {
         caller: Option<TokenReference>,
         proposal: LogProposal,
     ) -> ProposeAttempt {
-        let _share =
-            match encoded_length(&proposal).and_then(|length| acquire_share(&self.0.forwarded_proposals, length)) {
-                Ok(share) => share,
-                Err(error) => return ProposeAttempt::Failed(error),
-            };
+        let length = match encoded_length(&proposal) {
+            Ok(length) => length,
+            Err(error) => return ProposeAttempt::Failed(error),
+        };
+        // Held until the response, to bound the memory of the writes that wait for a slow leader.
+        let _share = match acquire_share(&self.0.forwarded_proposals, length) {
+            Ok(share) => share,
+            Err(error) => return ProposeAttempt::Failed(error),
+        };
         let hold = self.0.config.rpc_hold_timeout;
         let hold_ms = u64::try_from(hold.as_millis()).unwrap_or(u64::MAX);
         let request = ProposeCall { proposal, hold_ms, caller };
@@ -339,12 +397,18 @@ impl Replica {
 
     /// Returns the log's failure reason if there is one, and otherwise the given error.
     pub(super) fn describe_failure(&self, error: &dyn Display) -> String {
-        self.0.log.failure().reason().map_or_else(|| error.to_string(), str::to_owned)
+        match self.0.log.failure().reason() {
+            Some(reason) => reason.to_owned(),
+            None => error.to_string(),
+        }
     }
 
     /// Fails if the disk is nearly full.
     pub(super) fn check_disk_space(&self) -> Result<(), Error> {
-        self.0.space.as_ref().map_or(Ok(()), |space| space.reserve(0).map(drop))
+        if let Some(space) = &self.0.space {
+            drop(space.reserve(0)?);
+        }
+        Ok(())
     }
 
     fn check_running(&self) -> Result<(), Error> {
@@ -359,10 +423,22 @@ fn preview_outcome(state: &State, authority: &Authority, command: &Command) -> R
     if let Some(refusal) = state.refuse_unseen(authority, command) {
         return Ok(Some(CommandOutcome::Refused(refusal)));
     }
+    // A preview costs as much as applying the command, so it is skipped where the answer is obvious.
     if state.is_certain_change(command) {
         return Ok(None);
     }
-    Ok(Some(state.preview(command)).filter(|outcome| !outcome.is_change()))
+    let outcome = state.preview(command);
+    if outcome.is_change() { Ok(None) } else { Ok(Some(outcome)) }
+}
+
+/// Fails if the caller's token was deleted, or has lost the permission for `command`, since it was resolved.
+fn recheck_token(state: &State, caller: &TokenReference, command: &Command) -> Result<(), Error> {
+    if let Err(revoked) = state.permit_again(caller, command) {
+        let error = revoked_error(revoked);
+        debug!(%error, "rejecting a write because the current ACLs do not permit it");
+        return Err(error);
+    }
+    Ok(())
 }
 
 fn revoked_error(revoked: TokenRevoked) -> Error {
