@@ -86,14 +86,19 @@ impl LocalAgent {
 
     /// Sets the provisional catalogs that this agent syncs its node with, in addition to the log.
     pub fn set_provisional_targets(&self, targets: ProvisionalTargets) {
-        if !self.state.provisional_targets.borrow().keys().eq(targets.keys()) {
-            let has_targets = !targets.is_empty();
-            self.state
-                .outage_since
-                .send_modify(|since| *since = has_targets.then(|| since.unwrap_or_else(Instant::now)));
-            self.state.provisional_targets.send_replace(targets);
-            self.state.sync_wanted.notify_one();
+        if self.state.provisional_targets.borrow().keys().eq(targets.keys()) {
+            return;
         }
+        // An outage lasts as long as any server has a provisional catalog.
+        self.state.outage_since.send_modify(|since| {
+            if targets.is_empty() {
+                *since = None;
+            } else if since.is_none() {
+                *since = Some(Instant::now());
+            }
+        });
+        self.state.provisional_targets.send_replace(targets);
+        self.state.sync_wanted.notify_one();
     }
 
     /// Returns a handle whose registrations are written to the catalog with `token`.
@@ -114,13 +119,18 @@ impl LocalAgent {
     ) -> Result<(), Error> {
         let existing = if replace_existing_checks { ExistingChecks::Remove } else { ExistingChecks::Keep };
         let mut checks = self.state.validate_checks(checks, RegistrationOrigin::Api)?;
+        // Wait for room in the store's queue first, because nothing may wait while the registry is locked.
         let permit = self.state.reserve_for_addition().await?;
         let key = RegistryKey::Service(instance.id.folded());
         let (changed, saving) = self.state.update_registry(|registry, now| {
             registry.assign_sidecar_port(&mut instance, &mut checks);
             let put = registry.put_service(&instance, &checks, &self.registrar, existing, now);
+            // Submitting under the lock makes concurrent changes reach the disk in the registry's order.
             (put.changed, permit.submit(put.ops))
         });
+        if !changed {
+            tracing::debug!(service = %instance.id, "skipping the catalog because the registration is unchanged");
+        }
         self.state.save_and_sync(key, changed, saving).await
     }
 
@@ -168,7 +178,9 @@ impl LocalAgent {
         let key = RegistryKey::Check(spec.id.folded());
         let owner = spec.service_id.clone();
         let (changed, saving) = self.state.update_registry(|registry, now| {
-            if let Some(owner) = owner.filter(|owner| registry.view().service(owner.as_str()).is_none()) {
+            if let Some(owner) = owner
+                && registry.view().service(owner.as_str()).is_none()
+            {
                 return Err(Error::UnknownService(owner));
             }
             let mut put = PutResult::default();
@@ -184,9 +196,11 @@ impl LocalAgent {
         let key = id.folded();
         let saving = self.state.update_registry(|registry, now| {
             let mut ops = Vec::new();
-            registry.remove_check(&key, &mut ops, now).then(|| permit.submit(ops))
-        });
-        let saving = saving.ok_or_else(|| Error::UnknownCheck(id.clone()))?;
+            if !registry.remove_check(&key, &mut ops, now) {
+                return Err(Error::UnknownCheck(id.clone()));
+            }
+            Ok(permit.submit(ops))
+        })?;
         self.state.save_and_sync(RegistryKey::Check(key), true, saving).await
     }
 
@@ -204,6 +218,7 @@ impl LocalAgent {
             Ok(registry.renew_ttl(&key, status, Arc::from(&*truncate_output(output, bytes_max)), now))
         })?;
 
+        // The state on disk already outlasts this renewal.
         if renewal == TtlRenewal::Covered {
             return Ok(());
         }
@@ -224,7 +239,9 @@ impl LocalAgent {
     /// Enables or disables maintenance mode for a service or the whole node. Maintenance excludes it from discovery.
     pub async fn set_maintenance(&self, service: Option<&InstanceId>, enable: bool, reason: &str) -> Result<(), Error> {
         let snapshot = self.snapshot();
-        if let Some(id) = service.filter(|id| snapshot.service(id.as_str()).is_none()) {
+        if let Some(id) = service
+            && snapshot.service(id.as_str()).is_none()
+        {
             return Err(Error::UnknownService(id.clone()));
         }
 
@@ -233,7 +250,9 @@ impl LocalAgent {
             None => unreachable!("the ID of the node's check is valid"),
         });
         let spec = request?.spec;
-        if snapshot.check(spec.id.as_str()).is_some() == enable {
+        // Maintenance mode is a critical check with a reserved ID.
+        let is_enabled = snapshot.check(spec.id.as_str()).is_some();
+        if is_enabled == enable {
             return Ok(());
         }
         if !enable {

@@ -321,7 +321,7 @@ impl AgentState {
     pub(crate) async fn remove_service(&self, id: &InstanceId) -> Result<(), Error> {
         let permit = self.store.reserve().await?;
         let key = id.folded();
-        let removed = self.update_registry(|registry, now| {
+        let saving = self.update_registry(|registry, now| {
             let sidecar = registry.sidecar_of(&key);
             let mut ops = Vec::new();
             let is_known = registry.remove_service(&key, &mut ops, now);
@@ -329,9 +329,11 @@ impl AgentState {
                 registry.remove_service(sidecar, &mut ops, now);
                 registry.mark_dirty([RegistryKey::Service(sidecar.clone())]);
             }
-            is_known.then(|| permit.submit(ops))
-        });
-        let saving = removed.ok_or_else(|| Error::UnknownService(id.clone()))?;
+            if !is_known {
+                return Err(Error::UnknownService(id.clone()));
+            }
+            Ok(permit.submit(ops))
+        })?;
         self.save_and_sync(RegistryKey::Service(key), true, saving).await
     }
 
@@ -344,13 +346,19 @@ impl AgentState {
         saving: PendingWrite,
     ) -> Result<(), Error> {
         let synced = async {
-            let keys = if changed { BTreeSet::from([key.clone()]) } else { BTreeSet::new() };
+            if !changed {
+                return;
+            }
+            let keys = BTreeSet::from([key.clone()]);
             tokio::select! {
                 biased;
                 pushed = self.push_changes(keys) => if let Err(error) = pushed {
                     tracing::warn!(%error, "failed to sync remote state");
                 },
-                () = self.wait_for_long_outage() => {}
+                // Cancelling the push marks the key as dirty, so the background sync sends it.
+                () = self.wait_for_long_outage() => {
+                    tracing::debug!("not waiting for the catalog write because the datacenter has no leader");
+                }
             }
         };
 
@@ -363,7 +371,11 @@ impl AgentState {
 
     /// Restarts the outage timer after a write has reached the log, which shows that there is a leader.
     pub(crate) fn restart_outage_timer(&self) {
-        self.outage_since.send_if_modified(|since| since.as_mut().map(|since| *since = Instant::now()).is_some());
+        self.outage_since.send_if_modified(|since| {
+            let Some(since) = since else { return false };
+            *since = Instant::now();
+            true
+        });
     }
 
     /// Returns once an outage is longer than [`SHORT_OUTAGE`], but not before [`LEADERLESS_WAIT`] has passed.

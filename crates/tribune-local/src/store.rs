@@ -107,11 +107,10 @@ impl RegistrationStore {
 impl StorePermit {
     /// Submits changes, which are written in call order. An empty submission completes after all earlier ones.
     pub(crate) fn submit(self, ops: Vec<StoreOperation>) -> PendingWrite {
-        PendingWrite(self.0.map(|permit| {
-            let (done, saved) = oneshot::channel();
-            permit.send(WriterMessage::Write(ops, done));
-            saved
-        }))
+        let Some(permit) = self.0 else { return PendingWrite(None) };
+        let (done, saved) = oneshot::channel();
+        permit.send(WriterMessage::Write(ops, done));
+        PendingWrite(Some(saved))
     }
 }
 
@@ -124,33 +123,36 @@ impl PendingWrite {
     }
 }
 
+/// Commits the queued writes in batches until the store is closed.
 fn run_writer(mut file: StoreFile, mut messages: mpsc::Receiver<WriterMessage>) {
+    let mut batch = Vec::new();
     let mut closing = false;
-    while !closing {
-        let Some(first) = messages.blocking_recv() else { return };
+    // Each batch consists of the writes that were queued during the previous commit, so none waits for a timer.
+    while !closing && messages.blocking_recv_many(&mut batch, GROUP_COMMIT_MAX) > 0 {
         let mut waiting = Vec::new();
         let mut ops = Vec::new();
-        let mut next = Some(first);
-        while let Some(message) = next {
+        for message in batch.drain(..) {
             match message {
                 WriterMessage::Write(more, done) => {
                     ops.extend(more);
                     waiting.push(done);
                 }
+                // Earlier writes are still committed. Later ones fail with `Error::Stopped`.
                 WriterMessage::Close => {
                     closing = true;
                     break;
                 }
             }
-            next = if waiting.len() < GROUP_COMMIT_MAX { messages.try_recv().ok() } else { None };
         }
 
+        // A repeated registration has no operations. It only had to wait for the writes before it.
         let result = if ops.is_empty() { Ok(()) } else { file.write(&ops) };
         if let Err(error) = &result {
             tracing::error!(%error, "failed to save the agent's registrations");
         }
 
         for done in waiting {
+            // The caller may have stopped waiting.
             let _ = done.send(result.clone());
         }
     }

@@ -51,11 +51,21 @@ const RETRY_MAX: Duration = Duration::from_secs(15);
 /// Datacenters up to this size run one full sync per interval. Each doubling in size adds one interval.
 const NODES_PER_SCALE: usize = 128;
 
+/// What a round of the sync covers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SyncScope {
+    /// The registrations that are known to have changed.
+    Changes,
+    /// Also every difference that a comparison with the catalog finds.
+    Full,
+}
+
 /// A guard for keys being synced. Keys that remain on drop, after cancellation or a failed catalog write, are marked
 /// dirty again.
 struct UnsyncedKeys<'a> {
     state: &'a AgentState,
     keys: BTreeSet<RegistryKey>,
+    /// Whether the remaining keys start a round at once.
     wake: bool,
 }
 
@@ -89,6 +99,8 @@ impl AgentState {
             }
             let mut unsynced = UnsyncedKeys { state: self, keys, wake: true };
             if self.is_paused() {
+                // Dropping the guard leaves the keys for the first round after the pause.
+                debug!(changes = unsynced.keys.len(), "deferring changes to the catalog because the sync is paused");
                 return Ok(());
             }
 
@@ -119,25 +131,27 @@ impl AgentState {
                             self.denied.note(&command, Some(&error));
                             report_denial(&command, &error);
                         }
+                        // Its keys stay unsynced. The other commands may still succeed.
                         Err(error) => failed = Some(error),
                     }
                 }
             }
 
-            // Retry failures after a backoff, not immediately.
-            unsynced.wake = failed.is_none();
-            match failed {
-                Some(error) => {
-                    self.syncs_failed.fetch_add(1, Ordering::Relaxed);
-                    metrics::counter!("agent.ae.sync_failed").increment(1);
-                    drop(unsynced);
-                    self.sync_failed.store(true, Ordering::Release);
-                    self.sync_wanted.notify_one();
-                    Err(error)
-                }
-                None => Ok(()),
-            }
+            let Some(error) = failed else { return Ok(()) };
+            self.syncs_failed.fetch_add(1, Ordering::Relaxed);
+            metrics::counter!("agent.ae.sync_failed").increment(1);
+            // The remaining keys become dirty again, to be retried after a backoff and not immediately.
+            unsynced.wake = false;
+            drop(unsynced);
+            self.schedule_sync_retry();
+            Err(error)
         })
+    }
+
+    /// Has [`run_sync`] start a full sync after a backoff.
+    fn schedule_sync_retry(&self) {
+        self.sync_failed.store(true, Ordering::Release);
+        self.sync_wanted.notify_one();
     }
 
     /// Proposes a command with the token that registered it. If that is denied, the agent's own token still removes
@@ -153,9 +167,16 @@ impl AgentState {
             response => return response,
         };
         match &sync.command {
+            // A service's token is often deleted together with the service.
             AgentCommand::Deregister { .. } if sync.token != SyncToken::Agent => {
+                debug!(
+                    error = denied.reason(),
+                    "deregistering with the agent's token because the original one was denied"
+                );
                 self.propose(target, &sync.command, &SyncToken::Agent).await
             }
+            // An instance that is already in the catalog must not look healthy forever. The registration itself remains
+            // denied, but a report that did not arrive is retried.
             AgentCommand::Register(put) => match Box::pin(self.report_failing_checks(target, reader, put)).await {
                 Err(error) if !error.is_denied() => Err(error),
                 _ => Err(denied),
@@ -213,9 +234,13 @@ impl AgentState {
             }
         });
 
-        let now = self.build_commands(node, keys);
-        let same = matches!(now.as_slice(), [now] if same_but_outputs(&now.command, command));
-        if !same {
+        // A registration may have changed while its command was in flight, and the catalog may have applied the newer
+        // command first. Sending the current state again corrects that.
+        let is_up_to_date = match self.build_commands(node, keys).as_slice() {
+            [current] => same_but_outputs(&current.command, command),
+            _ => false,
+        };
+        if !is_up_to_date {
             self.update_registry(|registry, _| registry.mark_dirty(keys.iter().cloned()));
         }
     }
@@ -254,11 +279,15 @@ impl AgentState {
             debug!("Node info in sync");
         }
 
+        // With `EnableTagOverride`, the catalog's tags replace the agent's.
         self.update_registry(|registry, _| {
-            plan.retagged.into_iter().for_each(|instance| registry.adopt_tags(instance))
+            for instance in plan.retagged {
+                registry.adopt_tags(instance);
+            }
         });
         for command in plan.commands {
             if !is_node_record(&command) {
+                // Only the keys are kept, because `push_changes` builds each command again, with its own token.
                 keys.extend(keys_of(&command));
                 keys.extend(self.checks_with_other_tokens(&snapshot, &command));
                 continue;
@@ -268,8 +297,7 @@ impl AgentState {
                 Ok(CommandOutcome::Refused(refusal)) => {
                     warn!(?refusal, "catalog rejected this node's record");
                     // The leader releases the name once it knows that the previous holder is gone.
-                    self.sync_failed.store(true, Ordering::Release);
-                    self.sync_wanted.notify_one();
+                    self.schedule_sync_retry();
                 }
                 Ok(_) => self.denied.note(&command, None),
                 Err(error) if error.is_denied() => {
@@ -288,12 +316,17 @@ impl AgentState {
     /// Returns the checks omitted from their service's registration because they use other tokens.
     fn checks_with_other_tokens(&self, snapshot: &AgentSnapshot, command: &AgentCommand) -> Vec<RegistryKey> {
         let AgentCommand::Register(put) = command else { return Vec::new() };
-        let Some(service) = put.service.as_ref().and_then(|service| snapshot.service(service.id.as_str())) else {
-            return Vec::new();
-        };
-        let checks = put.checks.iter().filter_map(|check| snapshot.check(check.id.as_str()));
-        let others = checks.filter(|check| !check.has_token_of(service));
-        others.map(|check| RegistryKey::Check(check.spec.id.folded())).collect()
+        let Some(instance) = &put.service else { return Vec::new() };
+        let Some(service) = snapshot.service(instance.id.as_str()) else { return Vec::new() };
+        let mut keys = Vec::new();
+        for check in &put.checks {
+            if let Some(registered) = snapshot.check(check.id.as_str())
+                && !registered.has_token_of(service)
+            {
+                keys.push(RegistryKey::Check(registered.spec.id.folded()));
+            }
+        }
+        keys
     }
 
     /// Builds the commands that sync these keys to the catalog.
@@ -330,9 +363,12 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
     // round, which that server held while it waited for a leader. A new leader therefore finds a round waiting.
     let mut early_retry_at = None;
     loop {
-        if !state.provisional_targets.borrow().is_empty() {
-            full_at = early_retry_at.map_or(full_at, |at| full_at.min(at));
+        if let Some(retry_at) = early_retry_at
+            && !state.provisional_targets.borrow().is_empty()
+        {
+            full_at = full_at.min(retry_at);
         }
+        // During a pause, a round that is overdue would make this loop spin.
         let next = if state.is_paused() { Instant::now() + RETRY_MIN } else { next_round(state, full_at) };
         tokio::select! {
             () = stop.cancelled() => return,
@@ -344,7 +380,9 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
             // A catalog write just failed. Schedule a full sync after a backoff.
             backoff.set_max(state.scale_interval(RETRY_MAX));
             full_at = full_at.min(Instant::now() + add_jitter(state, backoff.next_delay()));
-            early_retry_at.get_or_insert_with(|| Instant::now() + state.scale_interval(RETRY_MIN));
+            if early_retry_at.is_none() {
+                early_retry_at = Some(Instant::now() + state.scale_interval(RETRY_MIN));
+            }
             continue;
         }
         if state.is_paused() {
@@ -353,14 +391,17 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
 
         let is_wanted = state.full_sync_wanted.swap(false, Ordering::AcqRel);
         let started = Instant::now();
+        let scope = if is_wanted || full_at <= started { SyncScope::Full } else { SyncScope::Changes };
+        // Rounds are numbered, so that `wait_for_sync` can wait for one that started after its call.
         let number = state.round_started.fetch_add(1, Ordering::SeqCst) + 1;
-        let round = run_round(state, is_wanted || full_at <= started);
+        let round = run_round(state, scope);
         let Some(synced) = stop.run_until_cancelled(round).await else { return };
         state.round_ended.send_replace(number);
         match synced {
-            Ok(false) => {}
-            Ok(true) => {
+            Ok(()) if scope == SyncScope::Changes => {}
+            Ok(()) => {
                 early_retry_at = None;
+                // A round also succeeds if the node's record was rejected, and that retry must keep backing off.
                 if !state.sync_failed.load(Ordering::Acquire) {
                     backoff.reset();
                 }
@@ -379,24 +420,25 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
 /// Returns when the next full sync or deferred output is due.
 fn next_round(state: &AgentState, full_at: Instant) -> Instant {
     let output_due = state.update_registry(|registry, _| registry.next_output_due());
-    output_due.map_or(full_at, |due| state.clock.instant_of(due).min(full_at))
+    match output_due {
+        Some(due) => state.clock.instant_of(due).min(full_at),
+        None => full_at,
+    }
 }
 
-/// Runs a full sync if `everything` is set, otherwise syncs only changes. Returns `true` after a full sync.
-async fn run_round(state: &AgentState, everything: bool) -> Result<bool, CallError> {
-    let dirty = state.update_registry(|registry, now| {
+/// Sends the dirty keys to the catalog, after a full sync if `scope` asks for one.
+async fn run_round(state: &AgentState, scope: SyncScope) -> Result<(), CallError> {
+    let mut dirty = state.update_registry(|registry, now| {
         registry.release_outputs(now);
         registry.take_dirty()
     });
-    if !everything {
-        state.push_changes(dirty).await?;
-        return Ok(false);
+    if scope == SyncScope::Full {
+        // The guard keeps the keys dirty if the full sync fails or is cancelled.
+        let mut unsynced = UnsyncedKeys { state, keys: dirty, wake: false };
+        state.sync_all().await?;
+        dirty = std::mem::take(&mut unsynced.keys);
     }
-    let mut unsynced = UnsyncedKeys { state, keys: dirty, wake: false };
-    state.sync_all().await?;
-    let dirty = std::mem::take(&mut unsynced.keys);
-    state.push_changes(dirty).await?;
-    Ok(true)
+    state.push_changes(dirty).await
 }
 
 /// Adds up to 100% jitter, so that the agents of a datacenter do not all sync at once.

@@ -18,9 +18,14 @@ pub(super) struct SyncCommand {
 
 /// Splits commands into two batches, because a check with a different token than its service is written after it.
 pub(super) fn in_write_order(commands: Vec<SyncCommand>) -> [Vec<SyncCommand>; 2] {
-    let has_only_checks =
-        |it: &SyncCommand| matches!(&it.command, AgentCommand::Register(put) if put.service.is_none());
-    let (checks, others) = commands.into_iter().partition(has_only_checks);
+    let mut others = Vec::new();
+    let mut checks = Vec::new();
+    for sync in commands {
+        match &sync.command {
+            AgentCommand::Register(put) if put.service.is_none() => checks.push(sync),
+            _ => others.push(sync),
+        }
+    }
     [others, checks]
 }
 
@@ -37,26 +42,29 @@ pub(super) fn build_commands(
     let mut commands = Vec::new();
     let mut checks: BTreeMap<&SyncToken, Vec<Check>> = BTreeMap::new();
     for (key, token) in keys {
-        let command = match key {
-            RegistryKey::Service(id) => service_command(snapshot, node, id),
-            RegistryKey::Check(id) => match snapshot.checks.get(id) {
-                Some(check) => {
+        match key {
+            RegistryKey::Service(id) => {
+                if let Some(command) = service_command(snapshot, node, id) {
+                    commands.push(SyncCommand { command, token: token.clone() });
+                }
+            }
+            RegistryKey::Check(id) => {
+                if let Some(check) = snapshot.checks.get(id) {
                     checks.entry(token).or_default().push(check.to_check());
-                    None
+                } else if let Ok(removed) = CheckId::new(id.as_str()) {
+                    let command = deregister_command(node, AgentDeregistrationTarget::Check(removed));
+                    commands.push(SyncCommand { command, token: token.clone() });
                 }
-                None => {
-                    let gone = CheckId::new(id.as_str()).ok().map(AgentDeregistrationTarget::Check);
-                    gone.map(|gone| deregister_command(node, gone))
-                }
-            },
-        };
-        commands.extend(command.map(|command| SyncCommand { command, token: token.clone() }));
+            }
+        }
     }
 
+    // Checks with the same token share commands, so that many simultaneous results need few log entries.
     for (token, checks) in checks {
-        let puts = checks.chunks(CHECKS_PER_COMMAND);
-        let puts = puts.map(|checks| reconcile::registration_command(node, true, None, checks.to_vec()));
-        commands.extend(puts.map(|command| SyncCommand { command, token: token.clone() }));
+        for chunk in checks.chunks(CHECKS_PER_COMMAND) {
+            let command = reconcile::registration_command(node, true, None, chunk.to_vec());
+            commands.push(SyncCommand { command, token: token.clone() });
+        }
     }
     commands
 }
@@ -74,6 +82,7 @@ pub(super) fn same_but_outputs(now: &AgentCommand, then: &AgentCommand) -> bool 
     }
 }
 
+/// Returns the registration of a service, or its deregistration if the agent no longer has it.
 fn service_command(snapshot: &AgentSnapshot, node: &Node, id: &FoldedName) -> Option<AgentCommand> {
     let Some(service) = snapshot.services.get(id) else {
         let id = InstanceId::new(id.as_str()).ok()?;
@@ -119,7 +128,9 @@ pub(super) fn report_denial(command: &AgentCommand, error: &CallError) {
             }
             (None, checks) => {
                 metrics::counter!("acl.blocked.check.registration").increment(checks.len() as u64);
-                checks.iter().for_each(|check| warn!(check = %check.id, error, "Check registration blocked by ACLs"));
+                for check in checks {
+                    warn!(check = %check.id, error, "Check registration blocked by ACLs");
+                }
             }
         },
         AgentCommand::Deregister { target: AgentDeregistrationTarget::Instance(id), .. } => {
@@ -139,7 +150,11 @@ pub(super) fn log_command(command: &AgentCommand) {
     match command {
         AgentCommand::Register(put) => match &put.service {
             Some(service) => info!(service = %service.id, "Synced service"),
-            None => put.checks.iter().for_each(|check| info!(check = %check.id, "Synced check")),
+            None => {
+                for check in &put.checks {
+                    info!(check = %check.id, "Synced check");
+                }
+            }
         },
         AgentCommand::Deregister { target: AgentDeregistrationTarget::Instance(id), .. } => {
             info!(service = %id, "Deregistered service");

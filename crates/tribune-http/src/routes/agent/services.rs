@@ -59,6 +59,7 @@ async fn get_service(
     let mut found = agent.snapshot().service(id.as_str()).cloned().ok_or_else(unknown)?;
     context.authority.require(Resource::Service, found.instance.name.as_str(), Access::Read)?;
 
+    // Local registrations have no Raft index, so a blocking query names the hash of the content that it has seen.
     if let Some(seen) = query.get_non_empty("hash")
         && content_hash(&found.instance)? == seen
     {
@@ -66,7 +67,9 @@ async fn get_service(
         let wait = agent.wait_for_service_change(&id, Some(&found), until);
         let (changed, authority) =
             tribune_core::reauthorize_after(&*context.authorizer, &context.authority, wait).await?;
-        found = changed.unwrap_or_else(|| agent.snapshot().service(id.as_str()).cloned()).ok_or_else(unknown)?;
+        let current = changed.unwrap_or_else(|| agent.snapshot().service(id.as_str()).cloned());
+        found = current.ok_or_else(unknown)?;
+        // The token's permissions, or the name of the service with this ID, may have changed during the wait.
         authority.require(Resource::Service, found.instance.name.as_str(), Access::Read)?;
     }
 
@@ -86,18 +89,20 @@ async fn register_service(context: Authorized<AgentContext>, query: Query, body:
             .ok_or_else(|| ApiError::bad_request("Invalid value for replace-existing-checks"))?,
     };
 
+    // Authorize both before registering either, so that a denied sidecar leaves nothing behind.
     let access = context.registration_access();
     access.put_service(&service.instance, &service.checks)?;
     if let Some(sidecar) = &service.sidecar {
         access.put_service(&sidecar.instance, &sidecar.checks)?;
     }
 
+    // The agent keeps the caller's token, and uses it whenever it writes this service to the catalog.
     let registrar = context.registrar();
     registrar.register_service(service.instance, service.checks, replace).await?;
-    match service.sidecar {
-        Some(sidecar) => Ok(registrar.register_service(sidecar.instance, sidecar.checks, replace).await?),
-        None => Ok(()),
+    if let Some(sidecar) = service.sidecar {
+        registrar.register_service(sidecar.instance, sidecar.checks, replace).await?;
     }
+    Ok(())
 }
 
 async fn deregister_service(context: Authorized<AgentContext>, id: PathTail) -> Result<(), Error> {
