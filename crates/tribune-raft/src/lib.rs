@@ -34,7 +34,7 @@ mod disk_space;
 mod history_feed;
 mod log;
 mod network;
-mod runtime;
+mod random;
 mod snapshot;
 mod state_machine;
 mod telemetry;

@@ -16,7 +16,7 @@ use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 use redb::StorageBackend;
 
-pub use crate::runtime::seed_randomness;
+pub use crate::random::seed_randomness;
 
 /// A simulated disk, shared between clones. It outlives the replicas that use it.
 #[derive(Clone)]

@@ -118,7 +118,7 @@ impl LogWriterLoop {
             // Continue an unfinished purge without waiting for a job.
             let first = if self.purging.is_some() { None } else { queue.recv().await };
             self.start_batch();
-            tokio::time::sleep(crate::runtime::random_disk_delay()).await;
+            tokio::time::sleep(crate::random::random_disk_delay()).await;
             let is_closed = first.is_none() && self.purging.is_none();
             let jobs = take_batch(first, &mut queue);
             let latency = *self.disk.simulated_latency.lock();

@@ -36,8 +36,8 @@ use crate::codec::{LogIdRecord, VoteRecord};
 use crate::config::ServerInfo;
 use crate::faults::Fault;
 use crate::log::{LogStatus, LogStore};
+use crate::random::random_number;
 use crate::replica::{Replica, ReplicaInner};
-use crate::runtime::random_number;
 use crate::transport::RaftMethod;
 use crate::wire::{AppendEntriesReply, CurrentVoteCall, CurrentVoteReply, RefillMark};
 

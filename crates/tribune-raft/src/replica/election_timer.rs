@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::{Replica, ReplicaInner};
 use crate::config::Config;
-use crate::runtime::random_fraction;
+use crate::random::random_fraction;
 use crate::types::Vote;
 
 /// Sequential fsyncs from the start of an election to the first heartbeat: candidate, voter, and winner.

@@ -26,7 +26,7 @@ use tribune_core::{Authority, CallError, Command, Index, ReadConsistency, State,
 
 use super::Replica;
 use crate::cluster::LeaderStatus;
-use crate::runtime::random_number;
+use crate::random::random_number;
 use crate::transport::RaftMethod;
 use crate::wire::ProvisionalChangesCall;
 
