@@ -191,6 +191,8 @@ async fn wiped_voter_does_not_lead_from_old_single_voter_membership() {
     cluster.wipe(1).await;
     cluster.leader().await;
     cluster.network.limit_bandwidth(4 << 20);
+    // Longer than the polling below, so that the partition starts before the leader sends the rest of the log.
+    cluster.network.set_round_trip(Duration::from_millis(20));
     cluster.start(1).await;
     until("the start of the log", || cluster.get(1).cluster().servers.len() == 1).await;
     cluster.network.partition_network(&[&id(1)], &[&id(2), &id(3)]);

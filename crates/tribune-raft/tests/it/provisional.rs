@@ -19,6 +19,8 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 pub(crate) async fn start(count: usize, provisional_catalog: bool) -> (Cluster, JoinSet<()>) {
     let cluster = Cluster::bootstrap_with(count, move |config| Config { provisional_catalog, ..config }).await;
+    // A server that has never caught up has no state from which to start a provisional catalog.
+    until("a state on all servers", || cluster.running.values().all(|server| server.stale_state().is_some())).await;
     let maintain = |replica: Replica| async move {
         replica.maintain_provisional(Vec::new).await;
     };
