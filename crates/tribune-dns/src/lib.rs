@@ -1,16 +1,15 @@
 //! The DNS server: a hickory-server request handler around the resolution logic in `tribune_core::dns`.
 //!
-//! UDP uses one thread per socket, which reads, answers and sends in batches (one by one on wildcard sockets); TCP uses
-//! one task per connection. Local answers never block: their records are built from the newest cached state and kept
-//! until that state changes. Only lookups on recursors, other datacenters and, on client agents, the servers have to
-//! wait, and they run off the reader threads.
+//! UDP uses one thread per socket, and TCP one task per connection. Local answers never block: their records are built
+//! from the newest cached state and kept until that state changes. Only lookups on recursors, other datacenters and, on
+//! client agents, the servers have to wait, and they run off the reader threads.
 //!
 //! For TLS and HTTPS, the caller accepts, limits and decrypts the connections and passes the queries to the same
 //! handler.
 //!
 //! hickory parses every query and encodes every answer. Only responses of other servers are relayed as they are.
 //!
-//! Metrics: `dns.queries` (by transport), `dns.domain_query` (milliseconds per query, averaged over a batch),
+//! Metrics: `dns.queries` (by transport), `dns.domain_query` (milliseconds per query),
 //! `dns.ptr_query` (milliseconds per reverse lookup), `dns.truncated` (answers with dropped records),
 //! `dns.rate_limited`, `dns.refused`, `dns.recursion`, `dns.recursion_failed`, `dns.recursion_suppressed` (queries not
 //! forwarded because they have just failed or appear to loop), `dns.queries_unanswered` (prepared queries that no
@@ -42,10 +41,9 @@ mod recursors;
 
 mod proxy;
 
-mod batch;
+mod datagram;
 mod query_metrics;
 mod udp;
-mod wildcard;
 
 mod tcp;
 

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::wildcard;
+use crate::datagram;
 
 /// Sockets that all listen on one address.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ fn bind_udp(address: SocketAddr, only_v6: bool) -> io::Result<UdpSocket> {
     // The kernel caps the size at its own limit. A smaller buffer only drops a flood earlier.
     let _ = socket.set_recv_buffer_size(UDP_RECEIVE_BUFFER_BYTES);
     if address.ip().is_unspecified() {
-        wildcard::enable_packet_info(&socket, address.is_ipv4())?;
+        datagram::enable_packet_info(&socket, address.is_ipv4())?;
     }
     if address.is_ipv6() {
         socket.set_only_v6(only_v6)?;

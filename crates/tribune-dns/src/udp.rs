@@ -1,7 +1,7 @@
-//! UDP on one address: one thread per socket reads a batch, answers it, sends the answers.
+//! DNS over UDP: one thread per socket reads and answers queries, and moves those that must wait to tasks.
 
 use std::io;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::UdpSocket;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::batch::{DatagramInbox, DatagramOutbox, socket_addr};
+use crate::datagram::{DatagramBuffer, DatagramPath};
 use crate::handler::DnsHandler;
 use crate::query_metrics::QueryMetrics;
 
@@ -23,12 +23,12 @@ const FAILURE_PAUSE: Duration = Duration::from_millis(100);
 
 /// A worker that serves one UDP socket.
 pub(crate) struct UdpWorker {
-    pub(crate) socket: Arc<UdpSocket>,
+    socket: Arc<UdpSocket>,
     handler: Arc<DnsHandler>,
     /// Deferred queries, which end with the worker.
     deferred_queries: JoinSet<()>,
     runtime: Handle,
-    pub(crate) metrics: QueryMetrics,
+    metrics: QueryMetrics,
 }
 
 impl UdpWorker {
@@ -43,72 +43,39 @@ impl UdpWorker {
     }
 
     /// Runs until `shutdown`; needs a thread of its own. Deferred queries that are still waiting then are dropped.
-    pub(crate) fn run(self, shutdown: &CancellationToken) {
-        if self.socket.local_addr().is_ok_and(|address| address.ip().is_unspecified()) {
-            return self.run_on_all_addresses(shutdown);
-        }
-        let mut inbox = DatagramInbox::new();
-        let mut outbox = DatagramOutbox::new();
-        self.repeat(shutdown, |worker| worker.answer_batch(&mut inbox, &mut outbox));
-    }
-
-    /// Calls `answer` in a loop until shutdown, backing off after errors.
-    pub(crate) fn repeat(mut self, shutdown: &CancellationToken, mut answer: impl FnMut(&mut Self) -> io::Result<()>) {
+    pub(crate) fn run(mut self, shutdown: &CancellationToken) {
+        let mut buffer = DatagramBuffer::new();
         while !shutdown.is_cancelled() {
-            if let Err(error) = answer(&mut self) {
-                warn!(%error, "failed to read from DNS socket");
-                std::thread::sleep(FAILURE_PAUSE);
+            match buffer.receive(&self.socket) {
+                Ok(Some((packet, path))) => {
+                    let started = Instant::now();
+                    self.answer_packet(packet, path);
+                    self.metrics.record_query(started);
+                }
+                Ok(None) => {}
+                Err(error) => {
+                    warn!(%error, "failed to read from DNS socket");
+                    std::thread::sleep(FAILURE_PAUSE);
+                }
             }
         }
     }
 
-    fn answer_batch(&mut self, inbox: &mut DatagramInbox, outbox: &mut DatagramOutbox) -> io::Result<()> {
-        inbox.receive(&self.socket)?;
-        let questions = inbox.packets().len();
-        if questions == 0 {
-            return Ok(());
-        }
-
-        let started = Instant::now();
-        for (packet, sender) in inbox.packets() {
-            let Some((address, peer)) = sender.and_then(|address| Some((address, socket_addr(&address)?))) else {
-                continue;
-            };
-            // Send errors are ignored; the client will retry.
-            let reply_later = move |socket: &UdpSocket, answer: &[u8]| _ = socket.send_to(answer, peer);
-            if let Some(answer) = self.answer_packet(packet, peer, reply_later) {
-                outbox.push(answer, address);
-            }
-        }
-
-        outbox.send(&self.socket);
-        self.metrics.record_questions(questions, started);
-        Ok(())
-    }
-
-    /// Returns the answer to a packet if it is ready at once. Otherwise the query continues as a task, which passes its
-    /// answer to `reply_later`.
-    pub(crate) fn answer_packet(
-        &mut self,
-        packet: &[u8],
-        peer: SocketAddr,
-        reply_later: impl FnOnce(&UdpSocket, &[u8]) + Send + 'static,
-    ) -> Option<Vec<u8>> {
+    fn answer_packet(&mut self, packet: Vec<u8>, path: DatagramPath) {
         let handler = self.handler.clone();
-        let packet = packet.to_vec();
-        let mut answering = async move { handler.answer_packet(packet, peer, Protocol::Udp).await }.boxed();
-        if let Some(answer) = answering.as_mut().now_or_never() {
-            return answer;
+        let socket = self.socket.clone();
+        let mut answering = Box::pin(async move {
+            if let Some(answer) = handler.answer_packet(packet, path.peer, Protocol::Udp).await {
+                path.send_reply(&socket, &answer);
+            }
+        });
+        // An answer from local data is complete after one poll, so most queries never leave this thread.
+        if answering.as_mut().now_or_never().is_some() {
+            return;
         }
 
+        // The set keeps finished tasks until they are joined. The handler's permits limit the unfinished ones.
         while self.deferred_queries.try_join_next().is_some() {}
-        let socket = self.socket.clone();
-        let task = async move {
-            if let Some(answer) = answering.await {
-                reply_later(&socket, &answer);
-            }
-        };
-        self.deferred_queries.spawn_on(task, &self.runtime);
-        None
+        self.deferred_queries.spawn_on(answering, &self.runtime);
     }
 }
