@@ -9,11 +9,14 @@ mod throttle;
 mod writer;
 
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{self, Poll};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use futures::Stream;
 use jiff::Zoned;
 use tokio::sync::mpsc;
 use tracing::level_filters::LevelFilter;
@@ -70,6 +73,13 @@ struct LogMonitor {
     form: LogFormat,
 }
 
+/// The lines of one `agent/monitor` client. Dropping it frees its slot and restores the log level.
+#[derive(Debug)]
+pub struct LogStream {
+    lines: mpsc::Receiver<Bytes>,
+    log: LogHandle,
+}
+
 /// The limit on concurrent log monitors has been reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("too many log monitors (limit {MONITORS_MAX}); close one and try again")]
@@ -111,12 +121,12 @@ impl LogHandle {
         tracing::callsite::rebuild_interest_cache();
     }
 
-    /// Returns a stream of new lines, which ends when the receiver is dropped.
-    pub fn monitor(&self, level: Level, form: LogFormat) -> Result<mpsc::Receiver<Bytes>, TooManyMonitors> {
+    /// Returns a stream of new lines.
+    pub fn monitor(&self, level: Level, form: LogFormat) -> Result<LogStream, TooManyMonitors> {
         let (lines, receiver) = mpsc::channel(MONITOR_LINES_MAX);
         let mut is_full = false;
         self.0.monitors.rcu(|monitors| {
-            let mut open: Vec<_> = monitors.iter().filter(|it| !it.lines.is_closed()).cloned().collect();
+            let mut open = Vec::clone(monitors);
             is_full = open.len() >= MONITORS_MAX;
             if !is_full {
                 open.push(LogMonitor { lines: lines.clone(), level, form });
@@ -127,7 +137,7 @@ impl LogHandle {
             return Err(TooManyMonitors);
         }
         tracing::callsite::rebuild_interest_cache();
-        Ok(receiver)
+        Ok(LogStream { lines: receiver, log: self.clone() })
     }
 
     /// Closes all monitor streams, which would otherwise delay shutdown.
@@ -176,6 +186,27 @@ impl LogHandle {
     }
 }
 
+impl Stream for LogStream {
+    type Item = Bytes;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Option<Bytes>> {
+        self.lines.poll_recv(cx)
+    }
+}
+
+impl Drop for LogStream {
+    fn drop(&mut self) {
+        self.lines.close();
+        self.log.0.monitors.rcu(|monitors| {
+            let mut open = Vec::clone(monitors);
+            open.retain(|monitor| !monitor.lines.is_closed());
+            open
+        });
+        // Otherwise every request would go on rendering debug events that no output wants.
+        tracing::callsite::rebuild_interest_cache();
+    }
+}
+
 /// The log as a `tracing` layer.
 struct LogLayer(LogHandle);
 
@@ -212,20 +243,29 @@ mod tests {
             tracing::warn!(target: "tribune_dns", count = 1, "slow");
             tracing::info!(target: "hyper", "not ours");
         });
-        assert!(all.try_recv().unwrap().ends_with(b"[INFO]  agent.dns: asked\n"));
-        assert!(all.try_recv().unwrap().ends_with(b"[WARN]  agent.dns: slow: count=1\n"));
-        assert!(all.try_recv().is_err());
-        assert!(some.try_recv().unwrap().windows(9).any(|part| part == b"\"count\":1"));
-        assert!(some.try_recv().is_err());
+        assert!(all.lines.try_recv().unwrap().ends_with(b"[INFO]  agent.dns: asked\n"));
+        assert!(all.lines.try_recv().unwrap().ends_with(b"[WARN]  agent.dns: slow: count=1\n"));
+        assert!(all.lines.try_recv().is_err());
+        assert!(some.lines.try_recv().unwrap().windows(9).any(|part| part == b"\"count\":1"));
+        assert!(some.lines.try_recv().is_err());
+    }
+
+    #[test]
+    fn the_level_is_restored_when_a_monitor_ends() {
+        let log = LogHandle::silent(Level::INFO);
+        let monitor = log.monitor(Level::DEBUG, LogFormat::Text).unwrap();
+        assert_eq!(log.level_max(), Level::DEBUG);
+        drop(monitor);
+        assert_eq!(log.level_max(), Level::INFO);
     }
 
     #[test]
     fn ending_monitors_disconnects_readers() {
         let log = LogHandle::silent(Level::INFO);
         let mut reader = log.monitor(Level::INFO, LogFormat::Text).unwrap();
-        assert_eq!(reader.try_recv(), Err(mpsc::error::TryRecvError::Empty));
+        assert_eq!(reader.lines.try_recv(), Err(mpsc::error::TryRecvError::Empty));
         log.end_monitors();
-        assert_eq!(reader.try_recv(), Err(mpsc::error::TryRecvError::Disconnected));
+        assert_eq!(reader.lines.try_recv(), Err(mpsc::error::TryRecvError::Disconnected));
     }
 
     #[test]

@@ -29,10 +29,11 @@ use std::time::SystemTime;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use serde_json::Value;
-use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::Level;
 use tribune_api::agent::{AgentMetrics, AgentSelf, AgentVersion, MemberBody};
@@ -396,14 +397,12 @@ impl AgentOperations for RunningNode {
         telemetry::render_prometheus(telemetry::metrics(), &self.settings.load().telemetry)
     }
 
-    fn stream_logs(&self, level: Level, json: bool) -> mpsc::Receiver<Bytes> {
+    fn stream_logs(&self, level: Level, json: bool) -> BoxStream<'static, Bytes> {
         let form = if json { LogFormat::Json } else { LogFormat::Text };
-        self.parts.log.monitor(level, form).unwrap_or_else(|error| {
-            let (only, receiver) = mpsc::channel(1);
-            // The channel is new and has room for this one line.
-            let _ = only.try_send(format!("{error}\n").into());
-            receiver
-        })
+        match self.parts.log.monitor(level, form) {
+            Ok(lines) => Box::pin(lines),
+            Err(error) => Box::pin(stream::iter([Bytes::from(format!("{error}\n"))])),
+        }
     }
 
     fn reload_config(&self) -> BoxFuture<'_, Result<(), OperationError>> {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use serde_json::Value;
-use tokio::sync::mpsc;
+use futures::stream::BoxStream;
 use tokio::sync::watch;
 use tracing::Level;
 use tribune_api::agent::{AgentMetrics, AgentSelf, AgentVersion, MemberBody};
@@ -40,9 +40,9 @@ pub trait AgentOperations: Send + Sync + 'static {
     /// Returns the metrics in Prometheus text format, or `None` if that is disabled.
     fn prometheus_metrics(&self) -> Option<String>;
 
-    /// Streams newline-terminated log lines at `level` or above until the receiver is dropped. If the receiver falls
+    /// Streams newline-terminated log lines at `level` or above until the stream is dropped. If its reader falls
     /// behind, lines are dropped and counted; logging never blocks.
-    fn stream_logs(&self, level: Level, json: bool) -> mpsc::Receiver<Bytes>;
+    fn stream_logs(&self, level: Level, json: bool) -> BoxStream<'static, Bytes>;
 
     /// Reloads the configuration files and applies the settings that can change at run time.
     fn reload_config(&self) -> BoxFuture<'_, Result<(), OperationError>>;

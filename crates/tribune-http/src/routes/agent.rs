@@ -14,7 +14,7 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
 use bytes::Bytes;
-use futures::{StreamExt, stream};
+use futures::StreamExt;
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use tribune_api::agent::{AgentTokenUpdate, MemberBody};
@@ -126,8 +126,7 @@ async fn get_metrics(context: Authorized<AgentContext>, query: Query, headers: H
 async fn stream_logs(context: Authorized<AgentContext>, query: Query) -> Result<Response, Error> {
     let name = query.get_non_empty("loglevel").unwrap_or("info");
     let level = parse_log_level(name).ok_or_else(|| ApiError::bad_request(format!("Unknown log level: {name}")))?;
-    let mut lines = context.operations.stream_logs(level, query.has_flag("logjson"));
-    let lines = stream::poll_fn(move |cx| lines.poll_recv(cx)).map(Ok::<_, Infallible>);
+    let lines = context.operations.stream_logs(level, query.has_flag("logjson")).map(Ok::<_, Infallible>);
     let lines = lines.take_until(wait_for_lost_access(context));
     Ok(([(CONTENT_TYPE, TEXT)], Body::from_stream(lines)).into_response())
 }

@@ -93,15 +93,15 @@ impl AgentOperations for Process {
         None
     }
 
-    fn stream_logs(&self, level: tracing::Level, json: bool) -> mpsc::Receiver<Bytes> {
-        let (lines, receiver) = mpsc::channel(4);
+    fn stream_logs(&self, level: tracing::Level, json: bool) -> futures::stream::BoxStream<'static, Bytes> {
+        let (lines, mut receiver) = mpsc::channel(4);
         lines.try_send(Bytes::from(format!("{level} {json}\n"))).unwrap();
         lines.try_send(Bytes::from("second\n")).unwrap();
         if level == tracing::Level::TRACE {
             // The stream never ends.
             std::mem::forget(lines);
         }
-        receiver
+        Box::pin(futures::stream::poll_fn(move |cx| receiver.poll_recv(cx)))
     }
 
     fn reload_config(&self) -> BoxFuture<'_, Result<(), OperationError>> {
