@@ -300,6 +300,7 @@ impl Daemon {
             Acceptor::new(listener, limits.clone())
                 .with_limiter(&admission)
                 .with_long_polls(is_likely_blocking)
+                .with_request_ids()
                 .with_grace_end(disconnect.clone())
         };
         let frontend = self.node.parts.frontend.clone();

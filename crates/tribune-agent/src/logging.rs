@@ -1,6 +1,7 @@
 //! The agent's logging: levels, formats, the log file, and `agent/monitor` streams.
 //!
-//! Events come from `tracing`. A line is rendered only in the formats that are in use.
+//! Events come from `tracing`. A line is rendered only in the formats that are in use. It ends with the fields of its
+//! span, which exists only at debug level, and at every level with the ID of the request that is being served.
 
 mod file;
 mod record;
@@ -20,10 +21,12 @@ use futures::Stream;
 use jiff::Zoned;
 use tokio::sync::mpsc;
 use tracing::level_filters::LevelFilter;
+use tracing::span::{Attributes, Id};
 use tracing::subscriber::Interest;
-use tracing::{Event, Level, Metadata, Subscriber};
+use tracing::{Event, Level, Metadata};
 use tracing_subscriber::Registry;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
+use tribune_trace::RequestId;
 
 pub use file::LogFileSettings;
 pub use record::LogFormat;
@@ -159,6 +162,7 @@ impl LogHandle {
         let target = metadata.target();
         let worst_wanted = match target {
             _ if target.starts_with("tribune") => Level::TRACE,
+            _ if metadata.is_span() => return false,
             // It reports each call that arrives during a shutdown. The caller gets the same error.
             "openraft::raft::raft_inner" => return false,
             _ if target.starts_with("openraft") || target.starts_with("hickory_proto") => Level::ERROR,
@@ -167,10 +171,9 @@ impl LogHandle {
         level <= worst_wanted && level <= self.level_max()
     }
 
-    fn write_event(&self, event: &Event<'_>) {
+    fn write_event(&self, event: &Event<'_>, mut record: LogRecord) {
         let level = *event.metadata().level();
         let target = event.metadata().target();
-        let mut record = LogRecord::from_event(event);
         let now = Zoned::now();
         for monitor in self.0.monitors.load().iter().filter(|monitor| level <= monitor.level) {
             // If the queue is full, the monitor is too slow and misses the line.
@@ -210,30 +213,52 @@ impl Drop for LogStream {
 /// The log as a `tracing` layer.
 struct LogLayer(LogHandle);
 
-impl<S: Subscriber> Layer<S> for LogLayer {
+impl Layer<Registry> for LogLayer {
     fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
-        if metadata.is_event() && self.0.is_enabled(metadata) { Interest::always() } else { Interest::never() }
+        if self.0.is_enabled(metadata) { Interest::always() } else { Interest::never() }
     }
 
-    fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
-        metadata.is_event() && self.0.is_enabled(metadata)
+    fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, Registry>) -> bool {
+        self.0.is_enabled(metadata)
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
         Some(self.0.level_max().into())
     }
 
-    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        self.0.write_event(event);
+    fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, Registry>) {
+        let Some(span) = context.span(id) else { return };
+        let mut fields = LogRecord::default();
+        attributes.record(&mut fields);
+        span.extensions_mut().insert(fields);
+    }
+
+    fn on_event(&self, event: &Event<'_>, context: Context<'_, Registry>) {
+        let mut record = LogRecord::from_event(event);
+        if let Some(span) = context.event_span(event)
+            && let Some(fields) = span.extensions().get::<LogRecord>()
+        {
+            record.inherit_from(fields);
+        }
+        if let Some(id) = RequestId::current() {
+            record.inherit("request_id", id.to_string().into());
+        }
+        self.0.write_event(event, record);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use parking_lot::Mutex;
+
     use super::*;
+
+    /// tracing has one cache of enabled levels per process, which each monitor rebuilds for its own thread.
+    static LEVEL_CACHE: Mutex<()> = Mutex::new(());
 
     #[test]
     fn monitors_receive_their_requested_level_and_format() {
+        let _exclusive = LEVEL_CACHE.lock();
         let log = LogHandle::silent(Level::ERROR);
         let mut all = log.monitor(Level::TRACE, LogFormat::Text).unwrap();
         let mut some = log.monitor(Level::WARN, LogFormat::Json).unwrap();
@@ -251,7 +276,25 @@ mod tests {
     }
 
     #[test]
+    fn lines_have_their_request_id_at_every_level_and_their_span_at_debug_level() {
+        let _exclusive = LEVEL_CACHE.lock();
+        let id = RequestId::generate();
+        for (level, span_fields) in [(Level::WARN, ""), (Level::DEBUG, "name=web ")] {
+            let log = LogHandle::silent(Level::ERROR);
+            let mut monitor = log.monitor(level, LogFormat::Text).unwrap();
+            tracing::subscriber::with_default(Registry::default().with(LogLayer(log)), || {
+                let span = tracing::debug_span!("dns", name = "web", request_id = %id);
+                let request = async { tracing::warn!(count = 1, "slow") };
+                futures::executor::block_on(tribune_trace::in_request(Some(id), span, request));
+            });
+            let line = monitor.lines.try_recv().unwrap();
+            assert!(line.ends_with(format!("slow: count=1 {span_fields}request_id={id}\n").as_bytes()), "{line:?}");
+        }
+    }
+
+    #[test]
     fn the_level_is_restored_when_a_monitor_ends() {
+        let _exclusive = LEVEL_CACHE.lock();
         let log = LogHandle::silent(Level::INFO);
         let monitor = log.monitor(Level::DEBUG, LogFormat::Text).unwrap();
         assert_eq!(log.level_max(), Level::DEBUG);
@@ -261,6 +304,7 @@ mod tests {
 
     #[test]
     fn ending_monitors_disconnects_readers() {
+        let _exclusive = LEVEL_CACHE.lock();
         let log = LogHandle::silent(Level::INFO);
         let mut reader = log.monitor(Level::INFO, LogFormat::Text).unwrap();
         assert_eq!(reader.lines.try_recv(), Err(mpsc::error::TryRecvError::Empty));
@@ -270,6 +314,7 @@ mod tests {
 
     #[test]
     fn monitors_are_limited_and_free_their_slot_on_drop() {
+        let _exclusive = LEVEL_CACHE.lock();
         let log = LogHandle::silent(Level::INFO);
         let level = Level::INFO;
         let readers: Vec<_> = (0..MONITORS_MAX).map(|_| log.monitor(level, LogFormat::Text).unwrap()).collect();

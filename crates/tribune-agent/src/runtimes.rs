@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::task::AbortOnDropHandle;
+use tribune_trace::in_current_request;
 
 /// Minimum number of consensus threads, so that one can send heartbeats while another applies a long batch.
 const CONSENSUS_THREADS_MIN: usize = 2;
@@ -54,9 +55,9 @@ impl Runtimes {
     }
 }
 
-/// Runs `work` on another runtime and returns its result. It is cancelled when this is dropped.
+/// Runs `work` on another runtime, as a part of the current request. It is cancelled when this is dropped.
 pub(crate) async fn run_on<T: Send + 'static>(runtime: &Handle, work: impl Future<Output = T> + Send + 'static) -> T {
-    match AbortOnDropHandle::new(runtime.spawn(work)).await {
+    match AbortOnDropHandle::new(runtime.spawn(in_current_request(work))).await {
         Ok(done) => done,
         Err(error) => match error.try_into_panic() {
             Ok(panic) => resume_unwind(panic),

@@ -5,6 +5,7 @@
 
 use std::any::Any;
 use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::sync::Arc;
 
 use hickory_proto::ProtoError;
@@ -16,13 +17,14 @@ use hickory_server::net::xfer::Protocol;
 use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
 use hickory_server::zone_handler::MessageResponseBuilder;
 use parking_lot::Mutex;
-use tracing::debug;
+use tracing::{debug, debug_span};
 use tribune_core::dns::{PUBLIC_UDP_BYTES_MAX, ResponseCode, SelectedRecords};
+use tribune_trace::{RequestId, in_request};
 
 use crate::cache::DnsAnswerCache;
 use crate::convert::to_hickory_code;
 use crate::prepared_answer::PreparedAnswer;
-use crate::query::{DnsQuery, has_plain_question};
+use crate::query::{DnsQuery, describe_question, has_plain_question};
 use crate::rate_limit::RateVerdict;
 use crate::resolver::{DnsAnswer, DnsContext, DnsResolver};
 use crate::response::DnsResponse;
@@ -41,18 +43,12 @@ pub(crate) struct DnsHandler {
 #[async_trait::async_trait]
 impl RequestHandler for DnsHandler {
     async fn handle_request<R: ResponseHandler, T: Time>(&self, request: &Request, mut sender: R) -> ResponseInfo {
-        let unanswered = || ResponseInfo::from(error_header(&request.metadata, ResponseCode::ServFail));
-        let mut context = self.resolver.context();
-        let answer = match self.limit_rate(&context, request.src().ip(), request.protocol()) {
-            RateVerdict::Send => self.find_answer(request, &mut context).await,
-            RateVerdict::Slip => DnsAnswer::UseTcp,
-            RateVerdict::Drop => return unanswered(),
-        };
-        let sent = send_answer(request, &context, answer, &mut sender).await;
-        sent.unwrap_or_else(|error| {
-            debug!(peer = %request.src(), %error, "failed to send DNS response");
-            unanswered()
-        })
+        // Over HTTPS, the query already has the ID that its client will receive.
+        let id = RequestId::current().unwrap_or_else(RequestId::generate);
+        let span = debug_span!("dns", question = describe_question(request), request_id = %id);
+        // Pinned here, so that the wrapper does not copy the large future.
+        let responding = pin!(self.respond(request, &mut sender));
+        in_request(Some(id), span, responding).await
     }
 }
 
@@ -72,6 +68,28 @@ impl DnsHandler {
         let buffer = DnsResponseBuffer::default();
         self.handle_request::<_, TokioTime>(&request, buffer.clone()).await;
         buffer.take()
+    }
+
+    async fn respond<R: ResponseHandler>(&self, request: &Request, sender: &mut R) -> ResponseInfo {
+        let unanswered = || ResponseInfo::from(error_header(&request.metadata, ResponseCode::ServFail));
+        let client = request.src().ip();
+        let mut context = self.resolver.context();
+        let answer = match self.limit_rate(&context, client, request.protocol()) {
+            RateVerdict::Send => self.find_answer(request, &mut context).await,
+            // A real client repeats the query over TCP, which the sender of a spoofed one cannot.
+            RateVerdict::Slip => DnsAnswer::UseTcp,
+            RateVerdict::Drop => return unanswered(),
+        };
+        match send_answer(request, &context, answer, sender).await {
+            Ok(sent) => {
+                debug!(%client, code = ?sent.response_code, answers = sent.counts().answers, "sending DNS response");
+                sent
+            }
+            Err(error) => {
+                debug!(%client, %error, "failed to send DNS response");
+                unanswered()
+            }
+        }
     }
 
     fn reject_packet(&self, header: &Header, client: IpAddr, protocol: Protocol) -> Option<Vec<u8>> {

@@ -14,6 +14,9 @@ use crate::convert::name_bytes;
 /// The bytes of a question's type and class.
 const TYPE_AND_CLASS_BYTES: usize = 4;
 
+/// The number of digits between the hyphens of a UUID.
+const UUID_GROUP_LENGTHS: [usize; 5] = [8, 4, 4, 4, 12];
+
 /// A request that is a standard query with one question.
 #[derive(Clone, Copy)]
 pub(crate) struct DnsQuery<'r> {
@@ -67,6 +70,20 @@ impl<'r> DnsQuery<'r> {
 pub(crate) fn has_plain_question(request: &Request) -> bool {
     let [question] = request.queries.queries() else { return false };
     request.queries.as_bytes().len() == name_bytes(question.original().name()) + TYPE_AND_CLASS_BYTES
+}
+
+/// Returns a request's type and name for the log. The ID of a prepared query is hidden, because it grants the right to
+/// execute that query.
+pub(crate) fn describe_question(request: &Request) -> String {
+    let Some(question) = request.queries.queries().first() else { return String::new() };
+    let name = question.name().to_ascii();
+    let mut labels: Vec<&str> = name.split('.').collect();
+    for label in &mut labels {
+        if label.trim_start_matches('_').split('-').map(str::len).eq(UUID_GROUP_LENGTHS) {
+            *label = "<id>";
+        }
+    }
+    format!("{} {}", question.query_type(), labels.join("."))
 }
 
 /// Returns the client subnet option (RFC 7871).

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use serde_json::Value;
 use futures::stream::BoxStream;
+use serde_json::Value;
 use tokio::sync::watch;
 use tracing::Level;
 use tribune_api::agent::{AgentMetrics, AgentSelf, AgentVersion, MemberBody};

@@ -31,6 +31,7 @@ use crate::outgoing_body::{wait_for_stall, with_stall_detection};
 use crate::refusal;
 use crate::refusal_log::RefusalLog;
 use crate::request_body::RequestBody;
+use crate::request_id_header::RequestIdPolicy;
 use crate::runtime_handoff::{serve_on, take_consensus_prefix};
 use crate::tls::certificates::{TlsCredentials, TlsError};
 use crate::tls::handshake::{self, AcceptorTls, HandshakeError};
@@ -63,6 +64,7 @@ pub struct Acceptor {
     request_runtime: Option<Handle>,
     admits_client: Box<dyn Fn(IpAddr) -> bool + Send + Sync>,
     grace_ended: Option<CancellationToken>,
+    request_ids: RequestIdPolicy,
 }
 
 impl Acceptor {
@@ -82,6 +84,7 @@ impl Acceptor {
             request_runtime: None,
             admits_client: Box::new(|_| true),
             grace_ended: None,
+            request_ids: RequestIdPolicy::Inherit,
         }
     }
 
@@ -101,6 +104,13 @@ impl Acceptor {
     #[must_use]
     pub fn with_grace_end(self, grace_ended: CancellationToken) -> Self {
         Self { grace_ended: Some(grace_ended), ..self }
+    }
+
+    /// Gives every request an ID, from its `traceparent` header if it has one, and returns it in the response. This is
+    /// for ports that clients call. Otherwise a request has only the ID that the calling node passes on.
+    #[must_use]
+    pub fn with_request_ids(self) -> Self {
+        Self { request_ids: RequestIdPolicy::Assign, ..self }
     }
 
     /// Counts accepted connections.
@@ -191,6 +201,7 @@ impl Acceptor {
             reverse_transport: self.reverse_transport,
             stream_handler: self.stream_handler,
             request_runtime: self.request_runtime,
+            request_ids: self.request_ids,
             stopped,
             handshake_log: RefusalLog::default(),
         });
@@ -303,6 +314,7 @@ struct ConnectionServer {
     reverse_transport: Option<TwoWayTransport>,
     stream_handler: Option<StreamHandler>,
     request_runtime: Option<Handle>,
+    request_ids: RequestIdPolicy,
     stopped: watch::Receiver<bool>,
     /// Log of rejected handshakes.
     handshake_log: RefusalLog,
@@ -515,6 +527,7 @@ impl ConnectionServer {
             activity: Arc::clone(activity),
             memory,
             upload_interval: limits.upload_interval,
+            request_ids: self.request_ids,
         };
 
         let closing = CancellationToken::new();

@@ -1,5 +1,5 @@
-//! The per-connection HTTP service: tags each request with its sender and tracks it while in flight. A client over its
-//! memory budget gets a 429 response.
+//! The per-connection HTTP service: tags each request with its sender and its ID, and tracks it while in flight. A
+//! client over its memory budget gets a 429 response.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -14,12 +14,15 @@ use http::header::{CONTENT_LENGTH, CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
 use hyper::body::{Body, Incoming};
 use tower::Service;
+use tracing::{Span, debug, debug_span};
+use tribune_trace::{RequestId, in_request};
 
 use crate::connection_activity::ConnectionActivity;
 use crate::memory::MemoryShare;
 use crate::outgoing_body::OutgoingBody;
 use crate::request_body::RequestBody;
 use crate::request_counter::CountedRequest;
+use crate::request_id_header::{RequestIdPolicy, insert_request_id};
 use crate::tls::identity::PeerIdentity;
 
 /// Approximate memory cost of a pending request, excluding its headers.
@@ -92,6 +95,7 @@ pub(crate) struct ConnectionService {
     pub(crate) activity: Arc<ConnectionActivity>,
     pub(crate) memory: Arc<MemoryShare>,
     pub(crate) upload_interval: Duration,
+    pub(crate) request_ids: RequestIdPolicy,
 }
 
 impl hyper::service::Service<Request<Incoming>> for ConnectionService {
@@ -101,9 +105,17 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
 
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
         let in_flight = self.activity.start_request();
+        // The headers are counted before any is removed, because they share one buffer.
+        let bytes = REQUEST_BYTES + header_bytes(&request);
+        let id = self.request_ids.take_id(request.headers_mut());
+        let returns_id = self.request_ids == RequestIdPolicy::Assign;
+        let span = match id {
+            Some(id) => debug_span!("http", request_id = %id),
+            None => Span::none(),
+        };
+
         // For HTTP/1, hyper omits the body itself.
         let wants_header_only = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
-        let bytes = REQUEST_BYTES + header_bytes(&request);
         let memory = Arc::clone(&self.memory);
         let has_room = self.memory.has_room(bytes);
         let held = Arc::new(memory.reserve(bytes));
@@ -116,19 +128,39 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
             request.extensions_mut().insert(clear_text);
         }
         let body = |frames| RequestBody::new(frames, Arc::clone(&held), self.upload_interval);
-        let reply = has_room.then(|| (self.handler.0)(request.map(body)));
-        Box::pin(async move {
-            let Some(reply) = reply else { return Ok(memory_exceeded(memory, in_flight)) };
-            let response = reply.await;
-            drop(held);
-            let bytes = usize::try_from(response.body().size_hint().lower()).unwrap_or(usize::MAX);
-            let response = match memory.has_room(bytes) {
-                true => response.map(|body| OutgoingBody::new(body, memory, in_flight)),
-                false => memory_exceeded(memory, in_flight),
+        let reply = if has_room { Some((self.handler.0)(request.map(body))) } else { None };
+        let client = self.client.0;
+        Box::pin(in_request(id, span, async move {
+            let mut response = match reply {
+                Some(reply) => {
+                    let response = reply.await;
+                    drop(held);
+                    charge_response(response, memory, in_flight)
+                }
+                None => memory_exceeded(memory, in_flight),
             };
+            if returns_id {
+                insert_request_id(response.headers_mut());
+            }
+            if RequestId::current().is_some() {
+                debug!(%client, status = response.status().as_u16(), "sending HTTP response");
+            }
             Ok(if wants_header_only { without_body(response) } else { response })
-        })
+        }))
     }
+}
+
+/// Counts a response toward its client's memory until it has been sent, or replaces it if it does not fit.
+fn charge_response(
+    response: Response<ResponseBody>,
+    memory: Arc<MemoryShare>,
+    in_flight: CountedRequest,
+) -> OutgoingResponse {
+    let bytes = usize::try_from(response.body().size_hint().lower()).unwrap_or(usize::MAX);
+    if !memory.has_room(bytes) {
+        return memory_exceeded(memory, in_flight);
+    }
+    response.map(|body| OutgoingBody::new(body, memory, in_flight))
 }
 
 /// Strips a response's body and retains its `Content-Length`.
@@ -145,6 +177,7 @@ fn header_bytes(request: &Request<Incoming>) -> usize {
 }
 
 fn memory_exceeded<B>(memory: Arc<MemoryShare>, in_flight: CountedRequest) -> Response<OutgoingBody<B>> {
+    debug!("rejected a request because its client is over the memory limit");
     metrics::counter!("tribune.http.memory_refused").increment(1);
     let mut response = Response::new(OutgoingBody::from_text(MEMORY_EXCEEDED, memory, in_flight));
     *response.status_mut() = StatusCode::TOO_MANY_REQUESTS;

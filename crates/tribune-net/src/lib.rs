@@ -28,6 +28,7 @@ mod refusal;
 mod refusal_log;
 mod request_body;
 mod request_counter;
+mod request_id_header;
 mod request_line;
 mod runtime_handoff;
 mod socket;

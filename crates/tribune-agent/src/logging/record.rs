@@ -34,6 +34,20 @@ impl LogRecord {
         record
     }
 
+    /// Adds the fields of the event's span.
+    pub(super) fn inherit_from(&mut self, span: &Self) {
+        for (name, value) in &span.fields {
+            self.inherit(name, value.clone());
+        }
+    }
+
+    /// Adds a field, unless the event has its own of that name.
+    pub(super) fn inherit(&mut self, name: &'static str, value: Value) {
+        if self.fields.iter().all(|(own, _)| *own != name) {
+            self.fields.push((name, value));
+        }
+    }
+
     /// Adds the number of similar lines that were suppressed before this one.
     pub(super) fn add_left_out(&mut self, lines: u64) {
         if lines > 0 {

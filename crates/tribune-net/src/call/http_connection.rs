@@ -24,6 +24,7 @@ use super::remote_body::{RemoteBody, received_body};
 use super::response_markers::STOPPING_HEADER;
 use crate::monitored_stream::{MonitoredStream, NO_PING_TIMEOUT};
 use crate::request_counter::{CountedRequest, RequestCounter};
+use crate::request_id_header::insert_request_id;
 
 /// Flow-control windows per stream and per connection, in bytes. The connection window exceeds the budgets for
 /// responses that clients have not read, so that stalled readers cannot block other requests.
@@ -106,6 +107,7 @@ impl RequestPermit {
         let mut sent = Request::from_parts(parts.clone(), Full::new(body.clone()));
         *sent.uri_mut() = origin.absolute_uri(sent.uri());
         *sent.version_mut() = http::Version::HTTP_2;
+        insert_request_id(sent.headers_mut());
         match timeout_at(deadline, sender.try_send_request(sent)).await {
             Err(_) => Err(SendError::Failed(CallError::Unknown("timed out waiting for a response".to_owned()))),
             Ok(Ok(response)) if response.headers().contains_key(STOPPING_HEADER) => {

@@ -29,6 +29,7 @@ use crate::http_server::http2_builder;
 use crate::limits::AcceptorLimits;
 use crate::memory::MemoryShare;
 use crate::monitored_stream::{MonitoredStream, NO_PING_TIMEOUT};
+use crate::request_id_header::RequestIdPolicy;
 use crate::tls::handshake::wait_until_expired;
 use crate::tls::identity::{self, PeerIdentity};
 
@@ -139,6 +140,7 @@ impl ReverseTunnel {
             activity: ConnectionActivity::new(),
             memory: MemoryShare::new(limits.memory_bytes_max).part(0),
             upload_interval: limits.upload_interval,
+            request_ids: RequestIdPolicy::Inherit,
         };
 
         let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));

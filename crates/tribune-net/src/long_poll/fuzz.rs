@@ -16,6 +16,7 @@ use crate::connection_service::{ConnectionService, SharedHandler};
 use crate::fuzzer::fuzz_target;
 use crate::http_server::HttpServer;
 use crate::memory::MemoryShare;
+use crate::request_id_header::RequestIdPolicy;
 use crate::{AcceptorLimits, ClientAddress, LongPollPredicate, RequestBody};
 
 #[test]
@@ -45,6 +46,7 @@ async fn exchange(sent: &[u8], is_long_poll: LongPollPredicate) -> String {
         activity: ConnectionActivity::new(),
         memory: MemoryShare::new(1 << 20),
         upload_interval: Duration::from_secs(3600),
+        request_ids: RequestIdPolicy::Inherit,
     };
 
     let serve = async {
