@@ -1,6 +1,6 @@
 //! The identity and permissions under which every query and proposal runs.
 
-use std::fmt::Debug;
+use std::fmt::{self, Debug};
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
@@ -242,6 +242,21 @@ impl TokenAuthority {
             observer.note_allowed(resource, name, access);
         }
         is_allowed
+    }
+}
+
+/// Names the caller for the log, by its accessor ID and never by its secret.
+impl fmt::Display for Authority {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unrestricted => f.write_str("this node"),
+            Self::Token(token) if token.secret != TokenSecret::ANONYMOUS => match &token.accessor {
+                Some(accessor) => f.write_str(accessor.as_str()),
+                None => f.write_str("a token without an accessor ID"),
+            },
+            Self::Bearer(secret) if *secret != TokenSecret::ANONYMOUS => f.write_str("an unresolved token"),
+            Self::Anonymous | Self::Token(_) | Self::Bearer(_) => f.write_str("anonymous"),
+        }
     }
 }
 

@@ -60,8 +60,11 @@ impl DnsHandler {
 
     /// Parses and handles a packet. Returns the response, if it gets one.
     pub(crate) async fn answer_packet(&self, packet: Vec<u8>, peer: SocketAddr, protocol: Protocol) -> Option<Vec<u8>> {
+        let header = Header::from_bytes(&packet).ok()?;
         // Answering a response could start an endless loop.
-        let header = Header::from_bytes(&packet).ok().filter(|header| header.message_type == MessageType::Query)?;
+        if header.message_type != MessageType::Query {
+            return None;
+        }
         let Some(request) = parse_request(packet, header.counts, peer, protocol) else {
             return self.reject_packet(&header, peer.ip(), protocol);
         };
@@ -101,11 +104,13 @@ impl DnsHandler {
     }
 
     fn limit_rate(&self, context: &DnsContext, client: IpAddr, protocol: Protocol) -> RateVerdict {
+        // The limit prevents amplification attacks, which need a source address that can be spoofed.
         if protocol != Protocol::Udp {
             return RateVerdict::Send;
         }
         let verdict = self.resolver.rate_limiter.count_answer(&context.config.rate_limit, client, context.now);
         if verdict != RateVerdict::Send {
+            debug!(%client, ?verdict, "client exceeds the DNS response rate limit");
             metrics::counter!("dns.rate_limited").increment(1);
         }
         verdict
@@ -122,6 +127,7 @@ impl DnsHandler {
             Err(deferred) => {
                 // A waiting query must not keep an old state in memory.
                 context.state = None;
+                // This ends the first poll, so that the lookup runs in a task and not on the thread that reads UDP.
                 tokio::task::yield_now().await;
                 self.resolver.run_deferred(deferred, query).await
             }

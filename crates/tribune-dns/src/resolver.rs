@@ -17,6 +17,7 @@ use tribune_core::dns::{
     ResponseCode, Zone, needed_topic, resolve_from_slice, resolve_prepared_query, resolve_question, reverse_address,
 };
 use tribune_core::{FoldedName, ReadConsistency, State, Timestamp, Topic};
+use tribune_trace::log_hidden_instances;
 
 use self::aliases::{is_required, resolvable_names};
 use self::remote::RemoteDnsQuestion;
@@ -131,25 +132,33 @@ impl DnsResolver {
     pub(crate) fn context(&self) -> DnsContext {
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let config = self.config.load();
-        let state = match self.sources.has_whole_catalog && config.may_read_catalog() {
-            true => self.cached_state(&Topic::Catalog, &config),
-            false => None,
-        };
+        // A client agent has no state that answers every question. It looks for a slice once it knows the topic.
+        let has_catalog = self.sources.has_whole_catalog && config.may_read_catalog();
+        let state = if has_catalog { self.cached_state(&Topic::Catalog, &config) } else { None };
         DnsContext { config, state, now: since_1970.as_secs() as u32 }
     }
 
     /// Returns the cached state of a topic, unless it exceeds [`Config::max_stale`].
     fn cached_state(&self, topic: &Topic, config: &Config) -> Option<Arc<State>> {
-        self.sources.catalog.cached(topic, &config.authority).filter(|_| !self.is_too_stale(topic, config))
+        let state = self.sources.catalog.cached(topic, &config.authority)?;
+        if self.is_too_stale(topic, config) {
+            debug!("not using the cached catalog because it is older than dns_config.max_stale");
+            return None;
+        }
+        Some(state)
     }
 
     /// Reads a topic. As in Consul, a read that exceeds [`Config::max_stale`] is repeated with the leader.
     async fn read_state(&self, topic: &Topic, config: &Config) -> Option<Arc<State>> {
-        let state = self.sources.catalog.read(topic, ReadConsistency::Stale, &config.authority).await.ok()?;
-        if self.is_too_stale(topic, config) {
-            return self.sources.catalog.read(topic, ReadConsistency::Default, &config.authority).await.ok();
+        let mut read = self.sources.catalog.read(topic, ReadConsistency::Stale, &config.authority).await;
+        if read.is_ok() && self.is_too_stale(topic, config) {
+            debug!("reading from the leader because the server's catalog is older than dns_config.max_stale");
+            read = self.sources.catalog.read(topic, ReadConsistency::Default, &config.authority).await;
         }
-        Some(state)
+        if let Err(error) = &read {
+            debug!(%error, "failed to read the catalog of this datacenter");
+        }
+        read.ok()
     }
 
     fn is_too_stale(&self, topic: &Topic, config: &Config) -> bool {
@@ -164,7 +173,7 @@ impl DnsResolver {
         query: DnsQuery<'_>,
     ) -> Result<Arc<PreparedAnswer>, Box<DeferredQuery>> {
         let scope = DnsQueryScope { context, query };
-        let started = (query.record_type() == RecordType::PTR).then(Instant::now);
+        let started = if query.record_type() == RecordType::PTR { Some(Instant::now()) } else { None };
         let answer = self.answer_query(&scope, cache);
         if let Some(started) = started {
             self.reverse_time.record(started.elapsed().as_secs_f64() * 1e3);
@@ -175,14 +184,21 @@ impl DnsResolver {
     fn answer_query(&self, scope: &DnsQueryScope<'_>, cache: &mut DnsAnswerCache) -> AnswerOrLookup {
         let DnsQueryScope { context, query } = *scope;
         if let Some(target) = context.config.proxy_target {
+            debug!(%target, "passing the query to Consul, which is in charge");
             return Err(Box::new(DeferredLookup::Proxy(target)));
         }
 
+        // Answers depend on the zone and the DNS token, so a new configuration empties the cache.
         cache.use_config(&context.config);
         let key = DnsCacheKey::new(query.wire_name(), query.record_type());
         if let Some(state) = &context.state
             && let Some(cached) = cache.get(&key, state)
         {
+            debug!("found the answer in the DNS cache");
+            if let Some(service) = cached.service() {
+                log_hidden_instances(state.view(&context.config.authority), service);
+            }
+            // Cache hits are reported in batches, for the list of a service's clients.
             if let Some(questions) = cached.count_question(context.now)
                 && let Some(service) = cached.service()
             {
@@ -230,7 +246,7 @@ impl DnsResolver {
         question: DnsQuestion,
     ) -> AnswerOrLookup {
         let zone = &scope.context.config.zone;
-        let lookup = resolve_prepared_query(&question, zone);
+        let prepared_query = resolve_prepared_query(&question, zone);
         let topic = needed_topic(&question, zone);
         let note_questions = |count| {
             if let Some(Topic::Service(service)) = &topic {
@@ -238,14 +254,15 @@ impl DnsResolver {
             }
         };
 
-        let state = match (lookup, &topic) {
+        let state = match (prepared_query, &topic) {
+            // The name needs no local records. It is in another datacenter, for example, or outside the zone.
             (None, None) => self.empty_state.clone(),
             // The catalog may contain the name, but it is not loaded or too stale, or the DNS token is not authorized.
             _ if self.sources.has_whole_catalog || !scope.context.config.may_read_catalog() => {
-                return Ok(PreparedAnswer::from_code(ResponseCode::ServFail));
+                return Ok(catalog_unavailable(&scope.context.config));
             }
-            (Some(lookup), _) => {
-                return self.execute_plan(lookup, scope, slot, question, &self.empty_state);
+            (Some(plan), _) => {
+                return self.execute_plan(plan, scope, slot, question, &self.empty_state);
             }
             (None, Some(topic)) => match self.cached_state(topic, &scope.context.config) {
                 Some(state) => state,
@@ -257,6 +274,7 @@ impl DnsResolver {
         };
 
         if let Some(cached) = slot.cache.get(slot.key, &state) {
+            debug!("found the answer in the DNS cache");
             if let Some(questions) = cached.count_question(scope.context.now) {
                 note_questions(questions);
             }
@@ -274,9 +292,11 @@ impl DnsResolver {
         state: &State,
     ) -> AnswerOrLookup {
         let Config { zone, authority, .. } = &*scope.context.config;
-        let plan = match self.sources.has_whole_catalog {
-            true => resolve_question(&question, state.view(authority), zone),
-            false => resolve_from_slice(&question, state.view(authority), zone),
+        let view = state.view(authority);
+        let plan = if self.sources.has_whole_catalog {
+            resolve_question(&question, view, zone)
+        } else {
+            resolve_from_slice(&question, view, zone)
         };
         self.execute_plan(plan, scope, slot, question, state)
     }
@@ -293,7 +313,9 @@ impl DnsResolver {
         let recurses = scope.recurses();
         match plan {
             DnsResolution::Answer(mut draft) => {
+                debug!("answering from the catalog of this datacenter");
                 if let Some(service) = draft.dependencies.service() {
+                    log_hidden_instances(state.view(&scope.context.config.authority), service);
                     self.note_questions(service, scope, 1);
                 }
                 if !self.sources.has_whole_catalog {
@@ -316,6 +338,7 @@ impl DnsResolver {
             }
             DnsResolution::UnknownAddress(draft) => Ok(self.prepare(&draft, scope.query)),
             DnsResolution::OutsideZone => {
+                debug!("refusing a name outside the zone because recursion is not requested or not allowed");
                 metrics::counter!("dns.refused").increment(1);
                 Ok(PreparedAnswer::from_code(ResponseCode::Refused))
             }
@@ -347,7 +370,7 @@ impl DnsResolver {
     fn prepare(&self, draft: &AnswerDraft, query: DnsQuery<'_>) -> Arc<PreparedAnswer> {
         self.unusable.report(&draft.unusable);
         PreparedAnswer::new(draft, query.lowercase_name()).map(Arc::new).unwrap_or_else(|error| {
-            debug!(name = %query.lowercase_name(), %error, "failed to convert DNS records");
+            debug!(%error, "failed to convert DNS records");
             PreparedAnswer::from_code(ResponseCode::ServFail)
         })
     }
@@ -365,8 +388,17 @@ impl DnsResolver {
         let until = Instant::now() + DEFERRED_QUERY_TIMEOUT;
         loop {
             let outcome = tokio::select! {
-                outcome = timeout_at(until, self.run_lookup(&deferred)) => outcome.unwrap_or(DeferredOutcome::Failed),
-                () = deferred.permit.revoked() => DeferredOutcome::Failed,
+                outcome = timeout_at(until, self.run_lookup(&deferred)) => match outcome {
+                    Ok(outcome) => outcome,
+                    Err(_) => {
+                        debug!(timeout = ?DEFERRED_QUERY_TIMEOUT, "DNS lookup timed out");
+                        DeferredOutcome::Failed
+                    }
+                },
+                () = deferred.permit.revoked() => {
+                    debug!("canceled the DNS lookup because too many are in progress");
+                    DeferredOutcome::Failed
+                }
             };
             match outcome {
                 DeferredOutcome::Packet(packet) => return DnsAnswer::Relayed(packet),
@@ -376,6 +408,7 @@ impl DnsResolver {
                     return DnsAnswer::Prepared(self.prepare(&draft, query));
                 }
                 DeferredOutcome::Recurse(lookup) => {
+                    // Recursions have their own limit, so that slow recursors do not hold up lookups in the zone.
                     deferred.lookup = *lookup;
                     deferred.permit = self.recursions.acquire(deferred.peer.ip());
                 }
@@ -401,6 +434,7 @@ impl DnsResolver {
     }
 
     async fn forward_packet(&self, deferred: &DeferredQuery) -> DeferredOutcome {
+        debug!("forwarding the query to a recursor");
         metrics::counter!("dns.recursion").increment(1);
         match self
             .recursors
@@ -485,6 +519,16 @@ impl DeferredLookup {
             }
         }
     }
+}
+
+/// Returns SERVFAIL for a question that the catalog may be able to answer, but not now.
+fn catalog_unavailable(config: &Config) -> Arc<PreparedAnswer> {
+    if config.may_read_catalog() {
+        debug!("cannot answer because this server's catalog is not loaded or too stale");
+    } else {
+        debug!("cannot answer because the DNS token has not been resolved");
+    }
+    PreparedAnswer::from_code(ResponseCode::ServFail)
 }
 
 /// The answer, unless it contains names that have to be resolved first.

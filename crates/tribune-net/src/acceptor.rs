@@ -292,9 +292,9 @@ impl AcceptLoop {
         metrics::counter!("tribune.http.connections_refused").increment(1);
         self.refusal_log.log_refusal(client, exceeded);
         // An HTTP rejection needs a permit, and cannot be sent before a TLS handshake.
-        let refusal_permit =
-            Arc::clone(&self.refusal_permits).try_acquire_owned().ok().filter(|_| server.tls.is_none());
-        if let Some(refusal_permit) = refusal_permit {
+        if server.tls.is_none()
+            && let Ok(refusal_permit) = Arc::clone(&self.refusal_permits).try_acquire_owned()
+        {
             let text = server.limits.limit_exceeded_text;
             tasks.spawn(async move {
                 refusal::send_refusal(stream, exceeded, text).await;
@@ -452,10 +452,12 @@ impl ConnectionServer {
                 () = over => {}
             };
         }
-        let serving: BoxFuture<'_, ()> = match secured.is_reverse {
-            true => Box::pin(self.serve_reverse(*secured.stream, caller, permit)),
-            false => Box::pin(Arc::clone(&self).serve_requests(secured.stream, caller, handler, permit)),
+        let serving: BoxFuture<'_, ()> = if secured.is_reverse {
+            Box::pin(self.serve_reverse(*secured.stream, caller, permit))
+        } else {
+            Box::pin(Arc::clone(&self).serve_requests(secured.stream, caller, handler, permit))
         };
+        // A connection from another datacenter closes as soon as that datacenter's CA is no longer trusted.
         match secured.withdrawal {
             Some(withdrawal) => drop(Box::pin(withdrawal.run_until_cancelled(serving)).await),
             None => serving.await,

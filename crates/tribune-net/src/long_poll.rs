@@ -107,6 +107,7 @@ impl<'a> LongPollService<'a> {
             }
         };
         let http1::Parts { io, read_buf, .. } = connection.into_parts();
+        // hyper may have read the start of the next request.
         io.into_inner().put_back(&read_buf);
         is_parked
     }
@@ -171,6 +172,7 @@ impl Service<Request<Incoming>> for LongPollService<'_> {
 
     fn call(&self, mut request: Request<Incoming>) -> ResponseFuture {
         let mut phase = self.phase.lock();
+        // This is the stand-in, so the response of the parked request is ready.
         if let LongPollPhase::Responded(response) = std::mem::take(&mut *phase) {
             *phase = LongPollPhase::Sending;
             return Box::pin(ready(Ok(*response)));
@@ -186,6 +188,7 @@ impl Service<Request<Incoming>> for LongPollService<'_> {
         let version = request.version();
         let keeps_alive = keeps_alive(&request);
         *phase = LongPollPhase::Received(LongPoll { response: self.service.call(request), version, keeps_alive });
+        // hyper gets a future that never completes. `serve` drops it with hyper's state, and awaits the real one.
         Box::pin(pending())
     }
 }

@@ -15,6 +15,9 @@
 mod request_id;
 mod scope;
 
+mod hidden_instances;
+
+pub use hidden_instances::log_hidden_instances;
 pub use request_id::RequestId;
 pub use scope::{InRequest, in_current_request, in_request};
 

@@ -260,6 +260,7 @@ impl HttpFrontend {
     async fn handle(&self, request: &mut Request) -> Response {
         // 1. Attach the route's row, which all later decisions on this node read.
         let route = ApiRoute::classify(request);
+        debug!(method = %request.method(), route = route.pattern, "received HTTP request");
 
         // 2. Apply the access rules. The request keeps this configuration even if the agent reloads.
         let Some(active) = self.active.load_full() else {

@@ -140,6 +140,7 @@ pub(super) fn module_name(target: &str) -> &str {
         ("tribune_http", "agent.http"),
         ("tribune_dns", "agent.dns"),
         ("tribune_auth", "agent.acl"),
+        ("tribune_trace::hidden_instances", "agent.acl"),
         ("tribune_raft", "agent.server.raft"),
         ("openraft", "agent.server.raft"),
         ("tribune_local::sync", "agent.anti_entropy"),

@@ -177,7 +177,9 @@ impl LookupPlan {
         matches: RecordMatcher<'_>,
     ) -> bool {
         let is_current = found.as_ref().is_some_and(|found| found.age.is_none());
-        records.unreachable.extend((!is_current).then(|| datacenter.clone()));
+        if !is_current {
+            records.unreachable.push(datacenter.clone());
+        }
         let Some(found) = found.map(|found| FoundRecords { query: self.local.query.clone(), ..found }) else {
             return false;
         };
@@ -188,6 +190,7 @@ impl LookupPlan {
         if !matches(&found) {
             return false;
         }
+        // The first cached match is kept as a fallback, while the search for a reachable datacenter goes on.
         if is_current || records.parts.is_empty() {
             records.parts = vec![found];
         }

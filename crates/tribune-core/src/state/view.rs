@@ -9,7 +9,7 @@ use smol_str::SmolStr;
 
 use super::State;
 use super::tables::{InstanceRow, NodeRow, ServiceRow};
-use crate::acl::{Access, Resource};
+use crate::acl::{Access, Permission, Resource};
 use crate::authority::Authority;
 use crate::ids::{FoldedName, NodeName, ServiceName};
 use crate::model::{Check, HealthStatus, Node, ServiceInstance, Versioned};
@@ -185,6 +185,23 @@ impl<'a> View<'a> {
                 self.may_read_node(&view.node.value.name) && self.may_read_service(&view.service.value.name);
             is_visible.then_some(view)
         })
+    }
+
+    /// Returns the first permission whose lack hides an instance of a service, or `None` if none is hidden. It visits
+    /// every instance and names a hidden record, so it is meant only for the debug log.
+    pub fn missing_permission(self, service: &str) -> Option<Permission> {
+        // The rights are read directly, because `Authority::allows` would count as an access.
+        let Authority::Token(token) = self.authority else { return None };
+        for instance in self.state.view(&Authority::Unrestricted).instances(service) {
+            let service = instance.service.value.name.as_str();
+            let node = instance.node.value.name.as_str();
+            for (resource, name) in [(Resource::Service, service), (Resource::Node, node)] {
+                if !token.rights.allows(resource, name, Access::Read) {
+                    return Some(Permission::new(resource, name, Access::Read));
+                }
+            }
+        }
+        None
     }
 
     /// All checks, ordered by node and check id.

@@ -4,16 +4,16 @@
 use std::net::IpAddr;
 use std::time::SystemTime;
 
+use tracing::debug;
 use tribune_core::dns::{
     AnswerDraft, DnsQuestion, DnsSubject, DraftDependencies, RemoteDnsTarget, ResponseCode, Zone, draft_from_records,
 };
 use tribune_core::federation::FederatedRecords;
 use tribune_core::{CallError, FoldedName};
 
-use super::{AnswerOrLookup, DeferredLookup, DeferredQuery, DnsQueryScope, DnsResolver};
+use super::{AnswerOrLookup, DeferredLookup, DeferredQuery, DnsQueryScope, DnsResolver, catalog_unavailable};
 use crate::cache::DnsCacheSlot;
 use crate::config::Config;
-use crate::prepared_answer::PreparedAnswer;
 
 /// A question that the local state cannot answer.
 pub(super) struct RemoteDnsQuestion {
@@ -42,29 +42,31 @@ impl DnsResolver {
         // The authority may not be that of the DNS token, and a search also reads the local catalog.
         let lacks_catalog = is_search && self.sources.has_whole_catalog && scope.context.state.is_none();
         if !config.may_read_catalog() || lacks_catalog {
-            return Ok(PreparedAnswer::from_code(ResponseCode::ServFail));
+            return Ok(catalog_unavailable(config));
         }
-        if let Some(service) = lookup.unknown.dependencies.service().filter(|_| is_search) {
+        if is_search && let Some(service) = lookup.unknown.dependencies.service() {
             self.note_questions(service, scope, 1);
         }
 
+        // This runs on the thread that reads queries, so it may use only records that need no wait.
         let wanted = lookup.target.to_lookup(&config.zone, scope.source());
         let cached = wanted.and_then(|wanted| self.sources.remote.cached(&wanted, &config.authority));
         let Some(records) = cached else { return Err(Box::new(DeferredLookup::AskRemote(lookup))) };
-        let records = records.without_expired(config.max_stale);
+        let records = usable_records(records, config);
         self.note_prepared_query(&lookup, &records, &config.zone, scope.query.client());
         // A prepared query's result also depends on its definition and on the client, which no version covers.
         // Nor does one cover the local names below the queried one.
-        let is_kept = !lookup.is_prepared_query() && !lookup.unknown.is_empty_non_terminal;
+        let is_cacheable = !lookup.is_prepared_query() && !lookup.unknown.is_empty_non_terminal;
         let cache = slot.cache;
         let key = slot.key.for_other_datacenter();
-        if is_kept && let Some(prepared) = cache.get_remote(&key, &records) {
+        if is_cacheable && let Some(prepared) = cache.get_remote(&key, &records) {
+            debug!("found the answer in the DNS cache");
             return Ok(prepared);
         }
 
         let draft = draft_remote(config, &lookup, &records, scope.source());
         self.finish_draft(scope, draft, |prepared, _| {
-            if is_kept {
+            if is_cacheable {
                 cache.insert_remote(&key, prepared, &records);
             }
         })
@@ -74,6 +76,7 @@ impl DnsResolver {
     pub(super) async fn query_remote(&self, deferred: &DeferredQuery, lookup: &RemoteDnsQuestion) -> AnswerDraft {
         let config = &*deferred.config;
         if !config.may_read_catalog() {
+            debug!("cannot answer because the DNS token has not been resolved");
             return AnswerDraft::unreachable();
         }
         let Some(wanted) = lookup.target.to_lookup(&config.zone, deferred.source) else {
@@ -83,10 +86,15 @@ impl DnsResolver {
         match fetched {
             Ok(records) => {
                 self.note_prepared_query(lookup, &records, &config.zone, deferred.peer.ip());
-                draft_remote(config, lookup, &records.without_expired(config.max_stale), deferred.source)
+                draft_remote(config, lookup, &usable_records(records, config), deferred.source)
             }
-            Err(CallError::Refused(_) | CallError::Denied(_)) => lookup.unknown.clone(),
-            Err(CallError::NotSent(_) | CallError::Unknown(_)) => {
+            Err(error @ (CallError::Refused(_) | CallError::Denied(_))) => {
+                debug!(reason = error.reason(), "treating the name as unknown because the lookup was refused");
+                lookup.unknown.clone()
+            }
+            // The name may exist, and resolvers would cache an NXDOMAIN.
+            Err(error @ (CallError::NotSent(_) | CallError::Unknown(_))) => {
+                debug!(reason = error.reason(), "answering SERVFAIL because the lookup failed");
                 if lookup.is_prepared_query() {
                     metrics::counter!("dns.queries_unanswered").increment(1);
                 }
@@ -106,6 +114,27 @@ impl DnsResolver {
     }
 }
 
+/// Discards the records that are older than [`Config::max_stale`], and logs what the answer is based on.
+fn usable_records(records: FederatedRecords, config: &Config) -> FederatedRecords {
+    let age = records.age();
+    let records = records.without_expired(config.max_stale);
+    if records.age() != age {
+        debug!(age = ?age.unwrap_or_default(), "discarded cached records that are older than dns_config.max_stale");
+    }
+    for part in &records.parts {
+        match part.age {
+            Some(age) => debug!(dc = %part.datacenter, ?age, "using stale records because their source is unreachable"),
+            None => debug!(dc = %part.datacenter, "using current records"),
+        }
+    }
+    for dc in &records.unreachable {
+        if records.parts.iter().all(|part| part.datacenter != *dc) {
+            debug!(%dc, "the answer lacks the records of an unreachable datacenter");
+        }
+    }
+    records
+}
+
 fn draft_remote(
     config: &Config,
     lookup: &RemoteDnsQuestion,
@@ -113,6 +142,7 @@ fn draft_remote(
     client: IpAddr,
 ) -> AnswerDraft {
     match draft_from_records(&lookup.question, records, &config.zone, config.translate_wan_addrs, client) {
+        // NXDOMAIN would also deny the local names below this one (RFC 8020).
         Some(draft) if draft.code == ResponseCode::NxDomain && lookup.unknown.is_empty_non_terminal => {
             lookup.unknown.clone()
         }

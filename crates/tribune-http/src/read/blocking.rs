@@ -9,12 +9,14 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use metrics::{Counter, Gauge};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use tracing::debug;
 use tribune_api::ApiError;
 use tribune_api::headers;
 use tribune_api::query_parameters::WaitLimits;
 use tribune_core::state::View;
 use tribune_core::{Authority, Authorizer, Catalog, Index, ReadConsistency, State, Watch, WatchOutcome, WatchedTopics};
 use tribune_raft::{DiscoveryCatalog, LeaderStatus, Replica};
+use tribune_trace::log_hidden_instances;
 
 use crate::error::Error;
 use crate::limits::RENDERED_BYTES_MAX;
@@ -150,10 +152,11 @@ impl DatacenterContext {
     pub(crate) async fn read_state(&self, read_options: &EffectiveReadOptions) -> Result<Arc<State>, Error> {
         self.reads.increment(1);
         let consistency = self.required_consistency(read_options);
-        Ok(match read_options.is_discovery {
-            true => self.discovery.read_state(consistency).await?,
-            false => self.replica.read(consistency).await?,
-        })
+        // Only discovery may fall back to the provisional catalog. Keys and locks always come from the log.
+        if read_options.is_discovery {
+            return Ok(self.discovery.read_state(consistency).await?);
+        }
+        Ok(self.replica.read(consistency).await?)
     }
 
     /// Returns the caller's permissions as of `state`. Since the request was authorized, the read may have waited for a
@@ -251,16 +254,14 @@ impl DatacenterContext {
         }
 
         let has_new_data = shared.rendered.index > known && !shared.rendered.was_current_at(known);
-        if known == Index(0)
-            || has_new_data
-            || shared.is_signaled
-            || shared.is_renumbered
-            || shared.rights_index > known
-        {
+        let has_new_permissions = shared.rights_index > known;
+        let is_blocking = known != Index(0);
+        if !is_blocking || has_new_data || has_new_permissions || shared.is_signaled || shared.is_renumbered {
             return Ok(shared);
         }
         // A client whose index is ahead of this server's state has not seen this response.
-        let seen = has_reached.then(|| Arc::clone(&shared.rendered.json));
+        let seen = if has_reached { Some(Arc::clone(&shared.rendered.json)) } else { None };
+        debug!(index = known.0, wait = ?read_options.wait, "waiting for a change");
         let _waiting = self.count_waiting();
         Box::pin(self.wait_for_change(shared, seen, query, read_options, caller, render)).await
     }
@@ -302,9 +303,11 @@ impl DatacenterContext {
             let after = last.index.max(read_options.index);
             let WatchOutcome { state, authority } =
                 self.watch(&query.topics, read_options, &caller, after, until).await?;
+            // If neither the data nor the permissions have changed, the wait has ended by itself.
             let has_changed = query.topics.visible_index(state.view(&authority)) > after || authority != caller;
             caller = authority;
             last = self.find_or_render(last.entry, query, read_options, state, &mut caller, render).await?;
+            // A change to a wider topic can leave this response as it was, and the wait then goes on.
             let is_new = seen.as_ref().is_none_or(|seen| !seen.same_as(&last.rendered.json));
             if !has_changed || is_new || last.is_signaled || last.is_renumbered || Instant::now() >= until {
                 return Ok(CachedRendering { is_cache_hit, ..last });
@@ -368,6 +371,10 @@ impl DatacenterContext {
             }
         };
 
+        if let Some(service) = query.service() {
+            log_hidden_instances(state.view(caller), service);
+        }
+
         let rights_index = query.topics.rights_index(state.view(caller));
         let index = rendered.index.max(rights_index);
         let is_behind = index < read_options.index && !state.has_reached(read_options.index);
@@ -402,9 +409,10 @@ impl DatacenterContext {
         R: FnOnce(&AtomicBool) -> Result<Vec<u8>, ApiError> + Send + 'static,
     {
         let entry = Box::pin(self.response_cache.entry(key)).await;
-        let RenderingSource { entry: source, is_first_use } = match is_shared {
-            true => RenderingSource::shared(&self.response_cache, &entry, version).await,
-            false => RenderingSource::own(&entry),
+        let RenderingSource { entry: source, is_first_use } = if is_shared {
+            RenderingSource::shared(&self.response_cache, &entry, version).await
+        } else {
+            RenderingSource::own(&entry)
         };
         let rendering = source.rendering_for_version(version);
         let (rendered, is_cache_hit) = match rendering.completed() {
@@ -439,14 +447,27 @@ impl DatacenterContext {
         read_options: &EffectiveReadOptions,
         takes_gzip: bool,
     ) -> Response {
+        debug!(
+            index = shared.index.0,
+            cache_hit = shared.is_cache_hit,
+            caller = %read_options.authority,
+            filtered_by_acls = shared.rendered.is_filtered,
+            staleness = ?self.leader_contact(read_options).staleness(),
+            provisional = shared.entry.key().is_provisional,
+            "serving a read"
+        );
+
+        // A client agent that has an earlier body of this query receives only the changed bytes.
         let json = &shared.rendered.json;
         let history = json.history.as_ref().zip(read_options.delta_base);
-        let mut response = if let Some(delta) =
-            history.and_then(|(history, base)| history.delta_response(&json.plain, base, takes_gzip))
-        {
-            delta
-        } else {
-            self.response_cache.to_body(&shared.source, json, &read_options.client, takes_gzip).await.into_response()
+        let delta = history.and_then(|(history, base)| history.delta_response(&json.plain, base, takes_gzip));
+        let mut response = match delta {
+            Some(delta) => delta,
+            None => self
+                .response_cache
+                .to_body(&shared.source, json, &read_options.client, takes_gzip)
+                .await
+                .into_response(),
         };
         if let Some((history, _)) = history {
             response.headers_mut().insert(DIGEST, HeaderValue::from(history.digest));

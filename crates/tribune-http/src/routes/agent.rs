@@ -17,6 +17,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, StatusCode};
+use tracing::debug;
 use tribune_api::agent::{AgentTokenUpdate, MemberBody};
 use tribune_api::query_parameters::WaitLimits;
 use tribune_api::{ApiError, json};
@@ -98,7 +99,11 @@ async fn list_members(context: Authorized<AgentContext>, query: Query) -> Result
     }
 
     let mut members = context.operations.list_members(query.get_non_empty("wan").is_some());
+    let total = members.len();
     members.retain(|member| context.authority.allows(Resource::Node, &member.name, Access::Read));
+    if members.len() < total {
+        debug!(caller = %context.authority, needs = "node:read", "ACLs hide members from the caller");
+    }
     let layout = query.layout;
     respond_filtered(context.client.clone(), &query, move |filter| {
         let filter = CompiledFilter::new::<MemberBody>(filter)?;

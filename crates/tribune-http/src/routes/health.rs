@@ -42,11 +42,15 @@ fn respond_with_health(
     let addresses = read.query.addresses();
     let route = if in_mesh { "/v1/health/connect/" } else { "/v1/health/service/" };
     let mut query = selection.to_query(route, name.as_str(), selection.topic_of(&name));
-    if !in_mesh && let Some(scope) = FederatedScope::of(read)? {
-        return Ok(list_federated_instances(read, scope, InstanceForm::Health, name, selection, query));
+    if !in_mesh {
+        // A read that may need other datacenters, such as a failover, is served from the mirror.
+        if let Some(scope) = FederatedScope::of(read)? {
+            return Ok(list_federated_instances(read, scope, InstanceForm::Health, name, selection, query));
+        }
+        query.counters = Some(read.dc.lookup_labels.health_counters(&name));
     }
 
-    query.counters = (!in_mesh).then(|| read.dc.lookup_labels.health_counters(&name));
+    // The closure runs only if no cached response is current. Its view has just the records that the caller may read.
     let datacenter = read.dc.config.name.clone();
     Ok(read.respond_with_plan(query, move |view, layout| {
         let filter = selection.compile_filter::<HealthEntryJson<'_>>()?;
@@ -54,7 +58,10 @@ fn respond_with_health(
         let entries =
             selection.instances_of(view, &name).map(|instance| HealthEntryJson { instance, datacenter, addresses });
         let kept = entries.filter(|entry| filter.matches(entry));
-        json::list_to_vec(selection.sort_nearest_first(view, kept, |it| it.instance.node.value.name.folded()), layout)
+        json::list_to_vec(
+            selection.sort_nearest_first(view, kept, |entry| entry.instance.node.value.name.folded()),
+            layout,
+        )
     }))
 }
 

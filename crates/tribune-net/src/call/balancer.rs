@@ -35,6 +35,7 @@ use rand::RngExt;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
+use tracing::debug;
 use tribune_core::{CallError, DatacenterName};
 
 use super::discovery::{DiscoveredEndpoint, NodeEndpoint};
@@ -243,6 +244,7 @@ impl Balancer {
                 let salt = self.transport.rng.lock().random();
                 let mut order = self.transport.health.lock().rank(candidates, Instant::now(), salt);
                 if order.is_empty() {
+                    debug!(servers = candidates.len(), "not sending the request because every server has just failed");
                     metrics::counter!("tribune.wan.failed_fast").increment(1);
                     return Err(no_response());
                 }
@@ -297,6 +299,7 @@ impl Balancer {
             return None;
         }
 
+        debug!("repeating the read elsewhere because the server has no leader");
         // The timeout outlasts the pings that eject silent servers, so that they delay only the first read.
         let retry = Box::pin(HedgedRead::new(self, routed, &others).run());
         match timeout(routed.contact_timeout + HEDGE_AFTER, retry).await {
@@ -324,6 +327,7 @@ impl Balancer {
         if !is_behind(&response) || !routed.request.kind.blocks() {
             return Ok(response);
         }
+        debug!(server = %from, "moving the blocking query because the server has not reached its index");
         let others = order.iter().filter(|other| *other != from).cloned().collect();
         Box::pin(self.send_to_reached(others, routed, response)).await
     }
@@ -418,6 +422,7 @@ impl Balancer {
         request: &'a Request<Bytes>,
         routed: &'a RoutedRequest<'a>,
     ) -> SendAttempt<'a> {
+        debug!(server = %to, kind = ?routed.request.kind, "sending the request");
         let mut attempt = self.transport.attempt(to.clone(), request, routed.request.deadline());
         if routed.may_repeat_at(&to) {
             attempt = Box::pin(self.repeat_unless_sent(attempt, routed.request));

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use tracing::debug;
 use tribune_core::acl::{Access, PermissionDenied, Resource};
 use tribune_core::check::ReservedCheck;
 use tribune_core::{Authority, CheckSpec, InstanceId, NodeName, ServiceInstance};
@@ -27,12 +28,27 @@ impl RegistrationAccess {
 
     /// Returns the services that the caller may read.
     pub(super) fn services(&self) -> impl Iterator<Item = &Arc<RegisteredService>> {
-        self.snapshot.services().filter(|service| self.authority.may_read_service(&service.instance.name))
+        let mut visible = Vec::new();
+        for service in self.snapshot.services() {
+            if self.authority.may_read_service(&service.instance.name) {
+                visible.push(service);
+            } else {
+                debug!(service = %service.instance.name, caller = %self.authority, "ACLs hide a service from the caller");
+            }
+        }
+        visible.into_iter()
     }
 
     /// Returns the checks that the caller may read.
     pub(super) fn checks(&self) -> impl Iterator<Item = &Arc<RegisteredCheck>> {
-        self.snapshot.checks().filter(|check| self.on_owner(check.spec.service_id.as_ref(), Access::Read).is_ok())
+        let mut visible = Vec::new();
+        for check in self.snapshot.checks() {
+            match self.on_owner(check.spec.service_id.as_ref(), Access::Read) {
+                Ok(()) => visible.push(check),
+                Err(reason) => debug!(%reason, "ACLs hide a check from the caller"),
+            }
+        }
+        visible.into_iter()
     }
 
     /// Checks that the caller may register this service with these checks.
