@@ -9,5 +9,6 @@ mod interceptor;
 mod interruptions;
 pub(crate) mod machine;
 mod refusals;
+mod request_ids;
 mod signing_keys;
 pub(crate) mod tls_client;
