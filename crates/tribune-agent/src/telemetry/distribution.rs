@@ -29,9 +29,8 @@ impl ValueDistribution {
         Self((0..BUCKETS).map(|_| AtomicU32::new(0)).collect())
     }
 
-    /// Records `value` `count` times.
-    pub(super) fn add_value(&self, value: f64, count: u32) {
-        self.0[bucket_of(value)].fetch_add(count, Ordering::Relaxed);
+    pub(super) fn add_value(&self, value: f64) {
+        self.0[bucket_of(value)].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the counts, with values clamped to `min` and `max`. `read` may reset the counts.
@@ -74,7 +73,7 @@ mod tests {
 
     fn counts(values: impl IntoIterator<Item = f64>) -> ValueCounts {
         let distribution = ValueDistribution::new();
-        values.into_iter().for_each(|value| distribution.add_value(value, 1));
+        values.into_iter().for_each(|value| distribution.add_value(value));
         distribution.counts(f64::NEG_INFINITY, f64::INFINITY, |count| count.load(Ordering::Relaxed))
     }
 

@@ -110,12 +110,10 @@ impl MetricSeries {
         }
     }
 
-    /// Records `value` `count` times.
-    fn add_value(&self, value: f64, count: usize) {
-        let times = count as f64;
-        self.total.update(|total| total + value * times);
-        self.total_count.fetch_add(count as u64, Ordering::Relaxed);
-        self.squares.update(|squares| squares + value * value * times);
+    fn add_value(&self, value: f64) {
+        self.total.update(|total| total + value);
+        self.total_count.fetch_add(1, Ordering::Relaxed);
+        self.squares.update(|squares| squares + value * value);
         // Most values are not a new extreme, and a load is cheaper than a write.
         if value < self.min.get() {
             self.min.update(|min| min.min(value));
@@ -124,7 +122,7 @@ impl MetricSeries {
             self.max.update(|max| max.max(value));
         }
         if let Some(distribution) = &self.distribution {
-            distribution.add_value(value, u32::try_from(count).unwrap_or(u32::MAX));
+            distribution.add_value(value);
         }
     }
 
@@ -150,12 +148,12 @@ impl SeriesSummary {
 
 impl CounterFn for MetricSeries {
     fn increment(&self, value: u64) {
-        self.add_value(value as f64, 1);
+        self.add_value(value as f64);
     }
 
     fn absolute(&self, value: u64) {
         let before = self.total.get();
-        self.add_value((value as f64 - before).max(0.0), 1);
+        self.add_value((value as f64 - before).max(0.0));
     }
 }
 
@@ -175,11 +173,7 @@ impl GaugeFn for MetricSeries {
 
 impl HistogramFn for MetricSeries {
     fn record(&self, value: f64) {
-        self.add_value(value, 1);
-    }
-
-    fn record_many(&self, value: f64, count: usize) {
-        self.add_value(value, count);
+        self.add_value(value);
     }
 }
 
