@@ -20,7 +20,8 @@ use futures::future::{BoxFuture, Shared, WeakShared};
 use parking_lot::Mutex;
 use tokio::task::JoinError;
 use tokio_util::task::AbortOnDropHandle;
-use tracing::debug;
+use tracing::{debug, field};
+use tribune_trace::{RequestId, in_current_request};
 
 /// Maximum time that a gathering call waits for its predecessor before running concurrently with it.
 const GATHER_TIME_MAX: Duration = Duration::from_millis(200);
@@ -64,18 +65,21 @@ struct CallSlot<T: Clone> {
 struct WeakCall<T> {
     id: u64,
     result: WeakShared<BoxFuture<'static, T>>,
+    /// The request that started the call. Other nodes log it under this ID only.
+    started_by: Option<RequestId>,
 }
 
 impl<T: Clone> CallSlot<T> {
-    fn joinable_call(&self, join: JoinPolicy) -> Option<SharedCall<T>> {
+    /// Returns a call that a new caller may join, and the request that started it.
+fn joinable_call(&self, join: JoinPolicy) -> Option<(SharedCall<T>, Option<RequestId>)> {
         // Every caller prefers the call that has not started, because its result is newer.
         if let Some(gathering) = &self.gathering
             && let Some(result) = gathering.result.upgrade()
         {
-            return Some(result);
+            return Some((result, gathering.started_by));
         }
         match join {
-            JoinPolicy::Any => self.running_call(),
+            JoinPolicy::Any => Some((self.running_call()?, self.running.as_ref()?.started_by)),
             JoinPolicy::NotStarted => None,
         }
     }
@@ -116,9 +120,9 @@ where
         let empty = || CallSlot { gathering: None, running: None, callers: 0 };
         let slot = slots.entry(key.clone()).or_insert_with(empty);
         slot.callers += 1;
-        if let Some(result) = slot.joinable_call(join) {
+        if let Some((result, started_by)) = slot.joinable_call(join) {
             drop(slots);
-            debug!("joining the call of an identical request");
+            debug!(started_by = started_by.map(field::display), "joining the call of an identical request");
             return JoinedCall { result, is_new: false };
         }
 
@@ -126,9 +130,9 @@ where
         let ahead = slot.running_call();
         let entry = CallEntry { slots: self.slots.clone(), key: key.clone(), id };
         // The call has its own task, so that it does not depend on any one of its callers being polled.
-        let task = tokio::spawn(run_call(entry.clone(), ahead, call));
+        let task = tokio::spawn(in_current_request(run_call(entry.clone(), ahead, call)));
         let result = wait_for_call(CallGuard(entry), AbortOnDropHandle::new(task)).boxed().shared();
-        slot.gathering = result.downgrade().map(|result| WeakCall { id, result });
+        slot.gathering = result.downgrade().map(|result| WeakCall { id, result, started_by: RequestId::current() });
         JoinedCall { result, is_new: true }
     }
 }
