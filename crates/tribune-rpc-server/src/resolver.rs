@@ -17,6 +17,7 @@ use tribune_core::{
 };
 use tribune_rpc::calls;
 use tribune_rpc::forward::error::ForwardError;
+use tribune_trace::log_hidden_instances;
 
 pub(crate) use self::watch::LookupOutcome;
 use self::watch::LookupWatch;
@@ -124,6 +125,7 @@ impl ServerResolver {
 
     /// Returns the local records of a service, versioned like those of other datacenters.
     fn local_records(&self, state: Arc<State>, service: &FoldedName, authority: &Authority) -> FoundRecords {
+        log_hidden_instances(state.view(authority), service);
         let version = Some(state.cache_version(state.index_of(&Topic::Service(service.clone()))));
         FoundRecords { version, ..FoundRecords::new(self.own.clone(), state, authority.clone()) }
     }

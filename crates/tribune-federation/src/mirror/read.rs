@@ -16,6 +16,7 @@ use tribune_core::{Authority, AuthorizeError, CallError, DatacenterName, FoundRe
 use tribune_rpc::calls::leaderless_error;
 use tribune_rpc::catalog_cache::SliceKey;
 use tribune_rpc::forward::error::ForwardError;
+use tribune_trace::log_hidden_instances;
 
 use super::datacenter::{CONFIRM_AFTER, CURRENT_MAX, DatacenterMirror};
 use super::failure::MirrorReadError;
@@ -134,6 +135,9 @@ impl CatalogMirror {
         match cached {
             Ok(found) => {
                 self.log_hit(datacenter, topic, found.age);
+                if let Topic::Service(service) = topic {
+                    log_hidden_instances(found.state.view(&found.authority), service);
+                }
                 Ok(found)
             }
             Err(error) => {

@@ -10,6 +10,7 @@ use tribune_net::mark_behind;
 use tribune_rpc::calls::{CallErrorMessage, SliceRequest, SliceResponse, WAIT_MAX, encode_message, leaderless_error};
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::response_body::RemoteBody;
+use tribune_trace::log_hidden_instances;
 
 use super::RpcService;
 use crate::response::{bounded_response, refuse_caller, result_response};
@@ -43,6 +44,9 @@ impl RpcService {
             }));
         }
 
+        if let Topic::Service(service) = &request.topic {
+            log_hidden_instances(read.state.view(&read.authority), service);
+        }
         let is_behind = is_behind_caller(&request, &read);
         if is_behind {
             debug!(topic = ?request.topic, "marking a slice as behind because its caller is ahead");

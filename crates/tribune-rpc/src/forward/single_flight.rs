@@ -71,7 +71,7 @@ struct WeakCall<T> {
 
 impl<T: Clone> CallSlot<T> {
     /// Returns a call that a new caller may join, and the request that started it.
-fn joinable_call(&self, join: JoinPolicy) -> Option<(SharedCall<T>, Option<RequestId>)> {
+    fn joinable_call(&self, join: JoinPolicy) -> Option<(SharedCall<T>, Option<RequestId>)> {
         // Every caller prefers the call that has not started, because its result is newer.
         if let Some(gathering) = &self.gathering
             && let Some(result) = gathering.result.upgrade()
