@@ -178,7 +178,11 @@ impl DnsResolver {
         if let Some(started) = started {
             self.reverse_time.record(started.elapsed().as_secs_f64() * 1e3);
         }
-        answer.map_err(|lookup| self.defer(&scope, *lookup))
+        match answer {
+            Ok(prepared) => Ok(prepared),
+            // Not a failure: the query takes a permit and continues in `run_deferred`.
+            Err(lookup) => Err(self.defer(&scope, *lookup)),
+        }
     }
 
     fn answer_query(&self, scope: &DnsQueryScope<'_>, cache: &mut DnsAnswerCache) -> AnswerOrLookup {

@@ -148,7 +148,7 @@ impl Forwarder {
         self.transport.clone()
     }
 
-    /// Creates a cache of other datacenters' catalogs, for DNS.
+    /// Creates a cache of other datacenters' catalogs, for the reads that the mirror makes with a caller's token.
     pub fn catalog_cache(&self, config: CatalogCacheConfig) -> CatalogCache {
         CatalogCache::new(self.datacenter_transport(), config)
     }

@@ -312,11 +312,11 @@ fn log_error(response: &Response, method: &Method, route: &ApiRoute) {
     let Some(error) = response.extensions().get::<ApiError>() else { return };
     let route = route.pattern;
     let status = error.status;
-    let message = error.message.as_str();
+    let reason = error.message.as_str();
     let detail = error.detail.as_deref().unwrap_or_default();
     match status {
-        500.. => warn!(%method, route, status, message, detail, "HTTP request failed"),
-        _ => debug!(%method, route, status, message, detail, "HTTP request rejected"),
+        500.. => warn!(%method, route, status, reason, detail, "HTTP request failed"),
+        _ => debug!(%method, route, status, reason, detail, "HTTP request rejected"),
     }
 }
 

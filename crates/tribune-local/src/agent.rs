@@ -108,9 +108,9 @@ impl LocalAgent {
     }
 
     /// Registers a service and its checks, replacing any service with the same ID. Returns once the registration is on
-    /// disk and has been sent to the catalog; a failed catalog write is retried by the sync. Repeating a registration
-    /// is a no-op. Existing checks keep their status, and unlisted ones are retained unless `replace_existing_checks`
-    /// is set.
+    /// disk, and the catalog write has ended or been left to the sync, which also retries a failed one. Repeating a
+    /// registration is a no-op. Existing checks keep their status, and unlisted ones are retained unless
+    /// `replace_existing_checks` is set.
     pub async fn register_service(
         &self,
         mut instance: ServiceInstance,

@@ -192,6 +192,7 @@ impl AgentState {
         token: &SyncToken,
     ) -> Result<CommandOutcome, CallError> {
         let authority = self.authorizer.writer(token).await.map_err(CallError::from)?;
+        // For the log, this is `Catalog::propose`: of `RemoteCatalog` on a client agent, of `Replica` on a server.
         target.write(command.clone(), &authority).await
     }
 

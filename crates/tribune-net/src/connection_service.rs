@@ -128,6 +128,7 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
             request.extensions_mut().insert(clear_text);
         }
         let body = |frames| RequestBody::new(frames, Arc::clone(&held), self.upload_interval);
+        // Only the returned future runs with the ID, so a handler must not log or spawn before it is polled.
         let reply = if has_room { Some((self.handler.0)(request.map(body))) } else { None };
         let client = self.client.0;
         Box::pin(in_request(id, span, async move {

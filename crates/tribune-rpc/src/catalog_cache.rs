@@ -213,14 +213,15 @@ impl CatalogCacheInner {
 
         let mut followers = self.followers.lock();
         while followers.try_join_next().is_some() {}
-        let mut follow =
+        let mut spawn_follower =
             |timing| followers.spawn(follow(self.transport.clone(), self.table.clone(), key.clone(), timing));
         // The follower exits if it finds no entry, so hold the lock until the entry is inserted.
         let mut table = self.table.lock();
         match classify(&key, fetched) {
             Ok(content) => {
                 let records = content.records();
-                table.insert(key.clone(), content, follow(FetchTiming::OnChange), Instant::now());
+                let follower = spawn_follower(FetchTiming::OnChange);
+                table.insert(key.clone(), content, follower, Instant::now());
                 Ok(records)
             }
             Err(FetchFailure::Invalidating(error)) => {
@@ -228,7 +229,7 @@ impl CatalogCacheInner {
                 Err(error)
             }
             Err(FetchFailure::Transient(error)) => {
-                table.resume_as_lost(&key, &error, || follow(FetchTiming::Immediate));
+                table.resume_as_lost(&key, &error, || spawn_follower(FetchTiming::Immediate));
                 table.peek(&key, Instant::now()).map_err(|_| error)
             }
         }

@@ -1,5 +1,5 @@
-//! Remote access to a datacenter's catalog. Servers use it for other datacenters; client agents use it for all, through
-//! their servers.
+//! Remote access to a datacenter's catalog. Client agents use it for all datacenters, through their servers. Servers
+//! use it only where the mirror cannot answer. Its `Resolver` is in `remote_resolver.rs`.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -9,6 +9,9 @@
 //! [`RequestId::current`], so the code in between passes nothing along. Only code that moves a request's work to
 //! another task must act, with [`in_current_request`].
 //!
+//! An ID ends at the work that requests share: the mirror's feed, cache refreshes, Raft replication and the background
+//! sync. The caches therefore remember why such work failed, and log that reason for each request that it affects.
+//!
 //! The ID is not kept in the `tracing` span alone, because spans exist only while debug logging is on. A node must pass
 //! the ID on whatever its own log level.
 

@@ -307,6 +307,7 @@ impl CatalogMirror {
             return MirrorSelection::Cached { value, outdated_at: None };
         }
 
+        // The follower's task fetches the slice (`follow_feed`), and then wakes the readers in `wait_for`.
         mirror.request(topic);
         if is_lookup {
             mirror.note_waiting_lookup(topic);

@@ -76,13 +76,16 @@ impl Catalog for Replica {
                 }
                 _ => None,
             };
-            match (self.propose_by(registration_author(&command, authority), authority, command.into()).await, failing)
+            let author = registration_author(&command, authority);
+            let outcome = self.propose_by(author, authority, command.into()).await;
+            // An agent that may not write a service may still report that it fails, so that it leaves DNS.
+            if let Err(Error::Denied(_)) = &outcome
+                && let Some(failing) = failing
+                && may_degrade(&self.state(), authority, &failing)
             {
-                (Err(Error::Denied(_)), Some(failing)) if may_degrade(&self.state(), authority, &failing) => {
-                    Ok(self.propose(authority, Command::Degrade(failing)).await?)
-                }
-                (outcome, _) => Ok(outcome?),
+                return Ok(self.propose(authority, Command::Degrade(failing)).await?);
             }
+            Ok(outcome?)
         })
     }
 }

@@ -274,6 +274,7 @@ impl Replica {
                 if let Some(timed) = timed {
                     timed.record();
                 }
+                debug!(index = written.log_id.index, "committed and applied a write");
                 ProposeAttempt::Done { index: written.log_id.index, reply: written.data }
             }
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => match claimed {
