@@ -69,7 +69,13 @@ impl QueryParameters {
                 )));
             }
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
-            pairs.push((decode_query_text(name)?, decode_query_text(value)?));
+            let name = decode_query_text(name)?;
+            match decode_query_text(value) {
+                Ok(value) => pairs.push((name, value)),
+                // Errors are logged, so this one must not quote the value.
+                Err(_) if name == "token" => return Err(invalid_query_text("<token>")),
+                Err(error) => return Err(error),
+            }
         }
         Ok(Self(pairs))
     }
@@ -269,9 +275,11 @@ fn decode_query_text(text: &str) -> Result<SmolStr, ApiError> {
     if !text.bytes().any(|byte| matches!(byte, b'%' | b'+')) {
         return Ok(text.into());
     }
-    percent_decode(&text.replace('+', " ")).map(SmolStr::from).ok_or_else(|| {
-        ApiError::bad_request(format!("Invalid query string: invalid percent escape or UTF-8 in {text:?}"))
-    })
+    percent_decode(&text.replace('+', " ")).map(SmolStr::from).ok_or_else(|| invalid_query_text(text))
+}
+
+fn invalid_query_text(text: &str) -> ApiError {
+    ApiError::bad_request(format!("Invalid query string: invalid percent escape or UTF-8 in {text:?}"))
 }
 
 /// Returns `None` for invalid UTF-8 and, as Go does, for a malformed escape, which `percent_decode_str` would keep.

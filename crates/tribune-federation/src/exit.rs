@@ -42,7 +42,8 @@ pub(crate) use link_channel::{LinkChannel, LinkChannels};
 
 /// Replaces the name of the agent at which a request entered.
 const ANONYMOUS_NODE: &str = "unknown";
-/// The request headers that are passed on to a datacenter that is not trusted.
+/// The request headers that are passed on to a datacenter that is not trusted. The connection adds the request
+/// ID, which grants nothing and lets the operators of both sites find the same request.
 static UNTRUSTED_HEADERS: [HeaderName; 5] =
     [header::ACCEPT, header::CACHE_CONTROL, VIA_HEADER, TO_CLUSTER_HEADER, RESTRICTED_HEADER];
 

@@ -45,9 +45,9 @@ fn the_log_lines_of_one_request_id_state_the_cause_of_its_answer() {
     let query_id = query["ID"].as_str().unwrap();
     step("execute it", || application.get(&format!("/v1/query/{query_id}/execute")));
     step("resolve it", || client.agent().denies_name(&format!("{query_id}.query")));
-    for path in ["/v1/acl/info", "/v1/acl/token", "/v1/unknown"] {
-        let target = format!("{path}/{}", reader.secret);
-        step("put a secret into a path", || server.operator().send("GET", &target, &json!(null)));
+    for start in ["/v1/acl/info/", "/v1/acl/token/", "/v1/unknown/", "/v1/kv/a?token=%zz"] {
+        let target = format!("{start}{}", reader.secret);
+        step("put a secret into a URL", || server.operator().send("GET", &target, &json!(null)));
     }
 
     // Nothing has been cached yet, so a lookup has nothing to fall back on.
