@@ -19,6 +19,8 @@ pub struct Config {
     pub zone: Zone,
     /// The authority of DNS clients. Answers cached under another authority are never served.
     pub authority: Authority,
+    /// On a client agent, the rules of the token that `authority` only names. They explain answers in the debug log.
+    pub resolved_authority: Option<Authority>,
     /// Whether the authority has been resolved. Until then, queries that depend on the catalog fail.
     pub is_authorized: bool,
     /// The server that answers all queries instead of this one, during a migration.
@@ -90,6 +92,7 @@ impl Config {
         Self {
             zone,
             authority,
+            resolved_authority: None,
             is_authorized: true,
             proxy_target: None,
             is_suspended: false,
@@ -162,6 +165,7 @@ impl LiveDnsConfig {
     pub fn replace(&self, config: Config) {
         self.0.rcu(|old| Config {
             authority: old.authority.clone(),
+            resolved_authority: old.resolved_authority.clone(),
             is_authorized: old.is_authorized,
             proxy_target: old.proxy_target,
             is_suspended: old.is_suspended,
@@ -195,6 +199,16 @@ impl LiveDnsConfig {
     /// Fails the queries that depend on the catalog until [`Self::set_proxy_target`] is called.
     pub fn suspend(&self) {
         self.0.rcu(|old| Config { proxy_target: None, is_suspended: true, ..Config::clone(old) });
+    }
+
+    /// Sets [`Config::resolved_authority`].
+    pub fn set_resolved_authority(&self, resolved: Option<&Authority>) {
+        let current = self.0.load();
+        let known = current.resolved_authority.as_ref();
+        // Replacing the configuration invalidates the cached answers.
+        if known != resolved || known.and_then(Authority::secret) != resolved.and_then(Authority::secret) {
+            self.0.rcu(|old| Config { resolved_authority: resolved.cloned(), ..Config::clone(old) });
+        }
     }
 
     /// Invalidates all cached answers, so that subsequent queries are authorized again.

@@ -2,6 +2,7 @@
 //! a [`DeferredQuery`] for the caller to run outside its read loop.
 
 mod aliases;
+mod missing_rights;
 mod remote;
 
 use std::net::{IpAddr, SocketAddr};
@@ -11,7 +12,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures::future::BoxFuture;
 use metrics::Histogram;
 use tokio::time::{Instant, timeout, timeout_at};
-use tracing::debug;
+use tracing::{Level, debug, enabled};
 use tribune_core::dns::{
     AnswerDraft, DnsQuestion, DnsResolution, DnsTransport, DomainName, DraftDependencies, ExtendedDnsError, RecordType,
     ResponseCode, Zone, needed_topic, resolve_from_slice, resolve_prepared_query, resolve_question, reverse_address,
@@ -173,6 +174,9 @@ impl DnsResolver {
         query: DnsQuery<'_>,
     ) -> Result<Arc<PreparedAnswer>, Box<DeferredQuery>> {
         let scope = DnsQueryScope { context, query };
+        if enabled!(Level::DEBUG) {
+            self.log_missing_rights(&scope);
+        }
         let started = if query.record_type() == RecordType::PTR { Some(Instant::now()) } else { None };
         let answer = self.answer_query(&scope, cache);
         if let Some(started) = started {

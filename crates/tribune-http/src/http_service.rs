@@ -17,6 +17,7 @@ use http::header::{ALLOW, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, LOCATI
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use tower::Service;
 use tracing::{debug, warn};
+use tribune_api::query_parameters::routed_path;
 use tribune_api::routes::BodyClass;
 use tribune_api::{ApiError, ApiRoute, OriginAgent, headers};
 use tribune_core::Authorizer;
@@ -33,6 +34,9 @@ use crate::read::plan_cache::{PlanCache, allows_plan};
 use crate::read::rendering_pool::RenderingClient;
 use crate::response::{ARCHIVE, GZIP, compress_gzip, takes_gzip};
 use crate::service_context::ServiceContext;
+
+/// Length of a UUID without its hyphens, which is the shortest secret that Tribune generates.
+const SECRET_BYTES_MIN: usize = 32;
 
 /// Response header with the default ACL policy.
 const DEFAULT_ACL_POLICY: HeaderName = HeaderName::from_static(headers::DEFAULT_ACL_POLICY);
@@ -81,7 +85,7 @@ impl HttpService {
             Some(planned) => {
                 debug!("skipping the router because this caller's plan for the URL is cached");
                 let response = planned.await;
-                log_error(&response, request.method(), route);
+                log_error(&response, request.method(), request.uri(), route);
                 response
             }
             None => {
@@ -91,7 +95,7 @@ impl HttpService {
                 let keeps_plan = allows_plan(request.headers());
                 // Boxed to keep the future of a planned read small.
                 let mut response = Box::pin(self.call_router(route, &method, request)).await;
-                log_error(&response, &method, route);
+                log_error(&response, &method, &uri, route);
                 if keeps_plan {
                     self.plans.take_from(&mut response, &uri, settings);
                 }
@@ -308,16 +312,28 @@ fn redirect_response(method: &Method, path: &str, query: Option<&str>) -> Result
 }
 
 /// Logs the error attached to a response, if any.
-fn log_error(response: &Response, method: &Method, route: &ApiRoute) {
+fn log_error(response: &Response, method: &Method, uri: &Uri, route: &ApiRoute) {
     let Some(error) = response.extensions().get::<ApiError>() else { return };
     let route = route.pattern;
     let status = error.status;
-    let reason = error.message.as_str();
-    let detail = error.detail.as_deref().unwrap_or_default();
+    let reason = || hide_path_secrets(&error.message, uri);
+    let detail = || error.detail.as_deref().map(|detail| hide_path_secrets(detail, uri));
     match status {
-        500.. => warn!(%method, route, status, reason, detail, "HTTP request failed"),
-        _ => debug!(%method, route, status, reason, detail, "HTTP request rejected"),
+        500.. => warn!(%method, route, status, reason = reason(), detail = detail(), "HTTP request failed"),
+        _ => debug!(%method, route, status, reason = reason(), detail = detail(), "HTTP request rejected"),
     }
+}
+
+/// Hides the long segments of a request's path where an error quotes them. A prepared query's ID is a secret, and
+/// users send a token's secret where its accessor ID belongs.
+fn hide_path_secrets(text: &str, uri: &Uri) -> String {
+    let mut text = text.to_owned();
+    for segment in routed_path(uri.path()).split('/') {
+        if segment.len() >= SECRET_BYTES_MIN {
+            text = text.replace(segment, "<hidden>");
+        }
+    }
+    text
 }
 
 /// Returns whether a response is long enough for gzip, and is not a stream, a delta or already compressed.

@@ -230,6 +230,7 @@ impl RpcService {
                 let response = text_response(StatusCode::OK, String::new());
                 return Ok(if self.has_leader() { response } else { mark_leaderless(response) });
             }
+            debug!(?call, "serving a call from another node");
             let authorized = self.authorizer.authorize(&forwarded.token()).await;
             // For this call, an unknown token is an answer and not a reason to refuse.
             if call == NodeCall::Authorize {

@@ -10,6 +10,9 @@ use tracing::{Event, Level};
 /// Maximum length of a message or field, in bytes.
 const VALUE_BYTES_MAX: usize = 1024;
 
+/// The texts that precede a secret. A user can type one where a name or an address belongs, which is then logged.
+const SECRET_PREFIXES: [&str; 2] = ["tribune-invite-", "token="];
+
 /// The format of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
@@ -102,11 +105,11 @@ impl LogRecord {
 
 impl Visit for LogRecord {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        self.add_field(field, truncate_text(&format!("{value:?}")).into());
+        self.add_field(field, hide_secrets(truncate_text(&format!("{value:?}"))).into());
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.add_field(field, truncate_text(value).into());
+        self.add_field(field, hide_secrets(truncate_text(value)).into());
     }
 
     fn record_i64(&mut self, field: &Field, value: i64) {
@@ -134,6 +137,22 @@ fn truncate_text(text: &str) -> String {
     }
 }
 
+/// Replaces the word after each of [`SECRET_PREFIXES`].
+fn hide_secrets(mut text: String) -> String {
+    let is_of_secret = |c: char| c.is_ascii_alphanumeric() || "-_%".contains(c);
+    for prefix in SECRET_PREFIXES {
+        let mut at = 0;
+        while let Some(offset) = text[at..].find(prefix) {
+            at += offset + prefix.len();
+            let end = text.len() - text[at..].trim_start_matches(is_of_secret).len();
+            if end > at {
+                text.replace_range(at..end, "<hidden>");
+            }
+        }
+    }
+    text
+}
+
 /// Maps a Rust module path to the module name that Consul operators search for.
 pub(super) fn module_name(target: &str) -> &str {
     const NAMES: &[(&str, &str)] = &[
@@ -145,7 +164,7 @@ pub(super) fn module_name(target: &str) -> &str {
         ("openraft", "agent.server.raft"),
         ("tribune_local::sync", "agent.anti_entropy"),
         ("tribune_local", "agent"),
-        ("tribune_rpc", "agent.server.wan"),
+        ("tribune_rpc", "agent.rpc"),
         ("tribune_rpc_server", "agent.server.rpc"),
         ("tribune_federation", "agent.server.wan"),
         ("tribune_gossip", "agent.gossip"),
@@ -202,6 +221,17 @@ mod tests {
                 .format_text(&with_offset, Level::ERROR, "x")
                 .starts_with("2021-03-01T12:00:00.123+0200 [ERROR] x: ")
         );
+    }
+
+    #[test]
+    fn secrets_in_the_wrong_place_are_hidden() {
+        for (text, logged) in [
+            ("\"tribune-invite-a_B-9\" does not resolve", "\"tribune-invite-<hidden>\" does not resolve"),
+            ("dc1?token=ab-cd&token=ef", "dc1?token=<hidden>&token=<hidden>"),
+            ("token=é token=", "token=é token="),
+        ] {
+            assert_eq!(hide_secrets(text.to_owned()), logged);
+        }
     }
 
     #[test]

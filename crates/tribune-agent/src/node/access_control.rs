@@ -77,6 +77,7 @@ impl RunningNode {
                 // The servers filter the slices by the token.
                 (_, RunningRole::Client(_)) => {
                     self.parts.dns_config.authorize(usable.map(|_| Authority::Bearer(secret)).as_ref());
+                    self.parts.dns_config.set_resolved_authority(usable);
                 }
             }
 

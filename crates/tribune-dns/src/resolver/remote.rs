@@ -123,7 +123,7 @@ fn usable_records(records: FederatedRecords, config: &Config) -> FederatedRecord
     }
     for part in &records.parts {
         match part.age {
-            Some(age) => debug!(dc = %part.datacenter, ?age, "using stale records because their source is unreachable"),
+            Some(age) => debug!(dc = %part.datacenter, ?age, "using stale records because they could not be refreshed"),
             None => debug!(dc = %part.datacenter, "using current records"),
         }
     }

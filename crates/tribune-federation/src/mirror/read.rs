@@ -323,7 +323,6 @@ impl CatalogMirror {
         self.0.unshared.send_if_modified(|names| {
             // The queue is sent in one call, whose receiver ignores any further names. A later read tries again.
             if names.len() >= WANTED_SLICES_MAX {
-                debug!(%datacenter, "not telling the other servers about a slice in use because the queue is full");
                 return false;
             }
             names.push((datacenter.clone(), topic.clone()));

@@ -452,7 +452,7 @@ impl DatacenterContext {
             cache_hit = shared.is_cache_hit,
             caller = %read_options.authority,
             filtered_by_acls = shared.rendered.is_filtered,
-            staleness = ?self.leader_contact(read_options).staleness(),
+            leader_contact = ?self.leader_contact(read_options).staleness(),
             provisional = shared.entry.key().is_provisional,
             "serving a read"
         );

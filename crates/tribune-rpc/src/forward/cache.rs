@@ -140,6 +140,20 @@ impl ForwardCache {
         Some(self.entries.get(key)?.age(now, last_contact))
     }
 
+    /// Explains why an entry has an age.
+    pub(crate) fn stale_reason(&self, key: &ForwardCacheKey) -> Option<&'static str> {
+        let entry = self.entries.get(key)?;
+        Some(if !entry.response.age.is_zero() {
+            "the server that sent it had only stale data"
+        } else if entry.is_live {
+            "the servers have stopped responding"
+        } else if entry.has_refresher {
+            "the query that refreshes it has failed or is incomplete"
+        } else {
+            "it is not refreshed in the background"
+        })
+    }
+
     /// Returns the most recent response under these keys that can be the base of a delta, whatever its age.
     pub(crate) fn delta_base(&self, keys: &[&ForwardCacheKey]) -> Option<Arc<ForwardedResponse>> {
         let entries = keys.iter().filter_map(|key| self.entries.get(*key));

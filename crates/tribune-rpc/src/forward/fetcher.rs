@@ -257,8 +257,18 @@ impl ResponseFetcher {
         let control = self.fresh_within(*control);
         let (response, age) = self.cache.lock().get_fresh(key, &control, Instant::now(), last_contact)?;
         metrics::counter!("tribune.wan.cache_hits").increment(1);
-        debug!(%datacenter, ?age, "serving a cached response because it is fresh enough for the client");
+        debug!(
+            %datacenter,
+            ?age,
+            stale_reason = self.stale_reason(key, age),
+            filtered_by_acls = response.headers.get(headers::RESULTS_FILTERED).map(|_| true),
+            "serving a cached response because the client accepts its age"
+        );
         Some(cache_hit(&response, age))
+    }
+
+    fn stale_reason(&self, key: &ForwardCacheKey, age: Duration) -> Option<&'static str> {
+        if age.is_zero() { None } else { self.cache.lock().stale_reason(key) }
     }
 
     /// Limits the age that a client accepts to `token_ttl`, because its permissions may have changed.

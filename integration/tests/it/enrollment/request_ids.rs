@@ -37,7 +37,8 @@ fn the_log_lines_of_one_request_id_state_the_cause_of_its_answer() {
     logs(&remote, TRACE_ID, &["serving a read", "status=200"]);
 
     let id = step("ACLs empty a list", || id_of(&client.with_token(&limited.secret).finds(REMOTE_READ, &[])?));
-    logs(&remote, &id, &["ACLs hide instances", &limited.accessor, "needs=node:read on=web-10-2-0-1"]);
+    let accessor = limited.path.rsplit('/').next().unwrap();
+    logs(&remote, &id, &["ACLs hide instances", accessor, "needs=node:read on=web-10-2-0-1"]);
 
     // Paths and names can be secrets too.
     let definition = json!({"Name": "web", "Service": {"Service": "web"}});
@@ -45,17 +46,21 @@ fn the_log_lines_of_one_request_id_state_the_cause_of_its_answer() {
     let query_id = query["ID"].as_str().unwrap();
     step("execute it", || application.get(&format!("/v1/query/{query_id}/execute")));
     step("resolve it", || client.agent().denies_name(&format!("{query_id}.query")));
-    for start in ["/v1/acl/info/", "/v1/acl/token/", "/v1/unknown/", "/v1/kv/a?token=%zz"] {
+    for start in ["/v1/acl/info/", "/v1/acl/token/", "/v1/unknown/", "/v1/kv/a?token=%zz", "/v1/kv/a?dc=dc1?token="] {
         let target = format!("{start}{}", reader.secret);
         step("put a secret into a URL", || server.operator().send("GET", &target, &json!(null)));
+        step("write to it", || server.operator().send("PUT", &target, &json!({})));
     }
+    step("mistake an invitation", || {
+        server.operator().send("PUT", &format!("/v1/agent/token/{invitation}"), &json!({}))
+    });
 
     // Nothing has been cached yet, so a lookup has nothing to fall back on.
     remote.kill();
     wait("the lookup fails", || client.agent().cannot_resolve("web.service.dc2"));
     let id = id_of_line(&client, &["web.service.dc2.consul.", "code=ServFail"]);
     logs(&client, &id, &["answering SERVFAIL because the lookup failed"]);
-    logs(&server, &id, &["dc=dc2", "unreachable"]);
+    logs(&server, &id, &["the mirror cannot answer: datacenter=dc2"]);
 
     remote.start();
     wait("the lookup works", || client.agent().resolves("web.service.dc2", &["10.2.0.1"]));
@@ -63,17 +68,25 @@ fn the_log_lines_of_one_request_id_state_the_cause_of_its_answer() {
     remote.kill();
     wait("the answer is stale", || client.agent().resolves_stale("web.service.dc2", &["10.2.0.1"]));
     let id = id_of_line(&client, &["web.service.dc2.consul.", "using stale records"]);
-    logs(&client, &id, &["unreachable: dc=dc2 age=", "code=NoError answers=1"]);
+    logs(&client, &id, &["dc=dc2 age=", "stale_reason=", "code=NoError answers=1"]);
 
     wait("the response is stale", || has_age(&application.get(CACHED_READ)?));
     let id = step("read it again", || id_of(&application.get(CACHED_READ)?));
     assert_ne!(step("and again", || id_of(&application.get(CACHED_READ)?)), id, "the ID must not be cached");
-    logs(&client, &id, &["stale", "age="]);
+    logs(&server, &id, &["serving stale records from the mirror: datacenter=dc2", "age=", "reason="]);
+
+    // The servers filter the records, but a client agent must also explain an answer from its own cache.
+    let operator = client.with_token(&server.management_token());
+    step("limit DNS", || operator.ok("PUT", "/v1/agent/token/dns", &json!({"Token": limited.secret})));
+    wait("a node is hidden", || client.agent().denies_name("quiet.node"));
+    step("repeat the query", || client.agent().denies_name("quiet.node"));
+    let id = id_of_line(&client, &["ACLs hide this name", accessor, "needs=node:read on=quiet"]);
+    logs(&client, &id, &["code=NXDomain"]);
 
     let tokens = [server.management_token(), remote.management_token(), client.node_token(), reader.secret];
     for machine in [&client, &server, &remote] {
         let log = machine.read("log");
-        for secret in tokens.iter().map(String::as_str).chain([query_id, &secret_of(&invitation)]) {
+        for secret in tokens.iter().map(String::as_str).chain([query_id, &invitation, &secret_of(&invitation)]) {
             assert_eq!(log.lines().find(|line| line.contains(secret)), None, "{} logs a secret", machine.name);
         }
     }
