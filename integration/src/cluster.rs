@@ -118,7 +118,23 @@ impl TestCluster {
         let extra = vec![json!({}); locations.len()];
         let mut cluster = Self::launch(settings, locations, &extra)?;
         cluster.wait_formed()?;
+        cluster.wait_for_followers()?;
         Ok(cluster)
+    }
+
+    /// Waits until all servers have caught up. A follower knows the leader before that, but answers DNS with SERVFAIL.
+    fn wait_for_followers(&self) -> Result<()> {
+        const BEHIND: [&str; 4] = ["starting", "has no leader", "has not caught up", "does not serve discovery"];
+        if self.settings.servers == 1 {
+            return Ok(());
+        }
+        for server in self.servers() {
+            eventually("the server has caught up", FORM_LIMIT, || {
+                let readiness = self.get(server, "/v1/tribune/ready")?.text();
+                Ok(!BEHIND.iter().any(|reason| readiness.starts_with(reason)))
+            })?;
+        }
+        Ok(())
     }
 
     /// Starts all agents without waiting. Each entry of `extra` is merged into the corresponding agent's configuration.
