@@ -6,7 +6,8 @@
 //!                            │         retries, hedged requests, pings
 //!  one node               NodeTransport ─── TwoWayTransport: through a reverse tunnel, or directly
 //!                            │
-//!                         NodeClient ─── ConnectionPool: one HTTP/2 connection per node
+//!                         NodeClient ─── ConnectionPool: HTTP/2 for concurrent requests, and HTTP/1.1 for
+//!                                        sequential requests
 //! ```
 //!
 //! reqwest is not used, because it has no reverse tunnels, which a datacenter that can only dial out needs.

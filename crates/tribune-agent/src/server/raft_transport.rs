@@ -37,20 +37,25 @@ impl RaftTransport for HttpRaftTransport {
             let address = self.server_addresses.next_address(server);
             let to = NodeEndpoint { address, datacenter: self.datacenter.clone() };
             let path = format!("/raft/{}", method.as_str());
-            let client = match method {
-                RaftMethod::AppendEntries
-                | RaftMethod::TransferLeader
-                | RaftMethod::StateHashes
-                | RaftMethod::Vitals => &self.log_client,
-                RaftMethod::Vote | RaftMethod::PreVote | RaftMethod::Heartbeat => &self.heartbeat_client,
-                RaftMethod::SnapshotChunk | RaftMethod::ProvisionalChanges => &self.snapshot_client,
-                RaftMethod::Propose
-                | RaftMethod::ReadIndex
-                | RaftMethod::CurrentVote
-                | RaftMethod::LeaderService
-                | RaftMethod::Admin => &self.request_client,
+            let result = match method {
+                // Only one of each is in flight at a time, and writes and reads wait for them.
+                RaftMethod::AppendEntries => self.log_client.post_sequential(&to, &path, body, deadline).await,
+                RaftMethod::ReadIndex | RaftMethod::CurrentVote => {
+                    self.request_client.post_sequential(&to, &path, body, deadline).await
+                }
+                RaftMethod::Vote | RaftMethod::PreVote | RaftMethod::Heartbeat => {
+                    self.heartbeat_client.post(&to, &path, body, deadline).await
+                }
+                RaftMethod::SnapshotChunk | RaftMethod::ProvisionalChanges => {
+                    self.snapshot_client.post(&to, &path, body, deadline).await
+                }
+                RaftMethod::TransferLeader | RaftMethod::StateHashes | RaftMethod::Vitals => {
+                    self.log_client.post(&to, &path, body, deadline).await
+                }
+                RaftMethod::Propose | RaftMethod::LeaderService | RaftMethod::Admin => {
+                    self.request_client.post(&to, &path, body, deadline).await
+                }
             };
-            let result = client.post(&to, &path, body, deadline).await;
             self.server_addresses.record_call(server, address, result.is_ok());
             result
         })

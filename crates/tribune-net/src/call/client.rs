@@ -14,13 +14,13 @@ use tokio::time::{Instant, timeout};
 use tribune_core::{CallError, DatacenterName};
 
 use super::connection_pool::{ConnectionPool, connect_timed_out};
-use super::connector::{NodeConnector, NodeTls};
+use super::connector::{HttpVersion, NodeConnector, NodeTls};
 use super::discovery::NodeEndpoint;
 use super::http_connection::{KeepAlive, SendError};
 use super::read_clock::ReadClock;
 use super::remote_body::RemoteBody;
 use super::reverse_tunnel::ReverseTunnel;
-use super::transport::NodeTransport;
+use super::transport::{NodeTransport, post_request, read_response};
 use crate::limits::{DATACENTER_TCP_KEEPALIVE, TCP_KEEPALIVE};
 use crate::peer_refusals::PeerRefusals;
 use crate::tls::certificates::TlsCredentials;
@@ -28,6 +28,10 @@ use crate::tls::handshake::ALPN_REVERSE;
 
 /// Maximum number of attempts for a request that is known not to have been processed. Retries use fresh connections.
 const SEND_ATTEMPTS_MAX: usize = 3;
+
+/// Maximum message size for the dedicated HTTP/1.1 connection. A larger message could time out, which closes that
+/// connection.
+const SEQUENTIAL_BYTES_MAX: usize = 64 * 1024;
 
 /// Timeouts, limits and the source address of a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,7 +48,7 @@ pub struct NodeClientConfig {
     pub tcp_keep_alive: Duration,
     /// Time after which an unused connection is closed.
     pub idle_timeout: Duration,
-    /// Maximum number of open connections.
+    /// Maximum number of open connections. [`NodeClient::post_sequential`] has a separate pool with the same limit.
     pub connections_max: usize,
     /// Source address for outgoing connections. `None` lets the OS choose.
     pub source_address: Option<IpAddr>,
@@ -92,7 +96,8 @@ pub struct NodeClient(Arc<NodeClientInner>);
 struct NodeClientInner {
     connector: NodeConnector,
     runtime: Option<Handle>,
-    pool: ConnectionPool,
+    http2: ConnectionPool,
+    http1: ConnectionPool,
 }
 
 impl NodeClient {
@@ -171,8 +176,24 @@ impl NodeClient {
     }
 
     fn new(connector: NodeConnector, runtime: Option<Handle>) -> Self {
-        let pool = ConnectionPool::new(connector.clone(), runtime.clone());
-        Self(Arc::new(NodeClientInner { connector, runtime, pool }))
+        let pool = |version| ConnectionPool::new(connector.clone(), version, runtime.clone());
+        let http1 = pool(HttpVersion::Http1);
+        let http2 = pool(HttpVersion::Http2);
+        Self(Arc::new(NodeClientInner { connector, runtime, http2, http1 }))
+    }
+
+    /// Like [`NodeTransport::post`], for callers that send one request at a time. A short message uses a dedicated
+    /// HTTP/1.1 connection, which halves its cost. While that is busy, it uses the shared HTTP/2 connection.
+    pub async fn post_sequential(
+        &self,
+        to: &NodeEndpoint,
+        path: &str,
+        body: Bytes,
+        deadline: Instant,
+    ) -> Result<Bytes, CallError> {
+        let is_short = body.len() <= SEQUENTIAL_BYTES_MAX;
+        let response = self.send_over(is_short, to, post_request(path, body)?, deadline).await?;
+        read_response(response, deadline).await
     }
 
     /// Posts a MessagePack request and decodes the response.
@@ -190,14 +211,17 @@ impl NodeClient {
     }
 
     /// Sends a request. Retries on a new connection if the previous one closed without processing it.
-    async fn send_with_retries(
+    async fn send_over(
         &self,
+        is_sequential: bool,
         to: &NodeEndpoint,
         mut request: Request<Bytes>,
         deadline: Instant,
     ) -> Result<Response<RemoteBody>, CallError> {
+        let NodeClientInner { http1, http2, .. } = &*self.0;
         for _ in 0..SEND_ATTEMPTS_MAX {
-            match self.0.pool.connection(to)?.send(request, deadline).await {
+            let pool = if is_sequential && !http1.is_busy(to) { http1 } else { http2 };
+            match pool.connection(to)?.send(request, deadline).await {
                 Ok(response) => return Ok(response),
                 Err(SendError::Failed(error)) => return Err(error.with_peer(to)),
                 Err(SendError::NotProcessed(back, _)) => request = *back,
@@ -221,7 +245,7 @@ impl NodeClient {
 
     /// Fails the requests that wait for a connection to a datacenter, as not sent.
     pub(crate) fn cancel_attempts(&self, datacenter: &DatacenterName) {
-        self.0.pool.cancel_attempts(datacenter);
+        self.0.http2.cancel_attempts(datacenter);
     }
 
     /// Returns whether the client uses TLS.
@@ -229,9 +253,9 @@ impl NodeClient {
         self.0.connector.tls.is_some()
     }
 
-    /// Returns the number of connections that are open or connecting.
+    /// Returns the number of shared HTTP/2 connections that are open or connecting.
     pub fn connection_count(&self) -> usize {
-        self.0.pool.open_count()
+        self.0.http2.open_count()
     }
 }
 
@@ -242,14 +266,14 @@ impl NodeTransport for NodeClient {
         request: Request<Bytes>,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Response<RemoteBody>, CallError>> {
-        Box::pin(self.send_with_retries(to, request, deadline))
+        Box::pin(async move { self.send_over(false, to, request, deadline).await })
     }
 
     fn last_received(&self, to: &NodeEndpoint) -> Option<Instant> {
-        self.0.pool.last_received(to)
+        self.0.http2.last_received(to)
     }
 
     fn disconnect(&self, to: &NodeEndpoint) {
-        self.0.pool.disconnect(to);
+        self.0.http2.disconnect(to);
     }
 }

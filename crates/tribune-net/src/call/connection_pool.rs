@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tribune_core::{CallError, DatacenterName};
 
-use super::connector::NodeConnector;
+use super::connector::{HttpVersion, NodeConnector};
 use super::discovery::NodeEndpoint;
 use super::http_connection::{HttpConnection, RequestPermit, SendError};
 use super::read_clock::ReadClock;
@@ -35,9 +35,10 @@ use crate::tls::handshake;
 /// Time for which a failed attempt's error is reused, so that a burst of callers causes only one attempt.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 
-/// A pool of HTTP/2 connections. Dropping it closes them.
+/// A pool of connections for one HTTP version. Dropping it closes them.
 pub(crate) struct ConnectionPool {
     connector: NodeConnector,
+    version: HttpVersion,
     connections: Mutex<HashMap<NodeEndpoint, Arc<PooledConnection>>>,
     tasks: Mutex<JoinSet<()>>,
     /// The runtime for connection tasks. `None` uses the runtime of the first caller.
@@ -45,13 +46,18 @@ pub(crate) struct ConnectionPool {
 }
 
 impl ConnectionPool {
-    pub(crate) fn new(connector: NodeConnector, runtime: Option<Handle>) -> Self {
-        Self { connector, connections: Mutex::default(), tasks: Mutex::default(), runtime }
+    pub(crate) fn new(connector: NodeConnector, version: HttpVersion, runtime: Option<Handle>) -> Self {
+        Self { connector, version, connections: Mutex::default(), tasks: Mutex::default(), runtime }
     }
 
     /// Returns the number of connections that are open or connecting.
     pub(crate) fn open_count(&self) -> usize {
         self.connections.lock().values().filter(|pooled| pooled.is_open()).count()
+    }
+
+    /// Returns whether a request to this endpoint is in flight.
+    pub(crate) fn is_busy(&self, to: &NodeEndpoint) -> bool {
+        self.connections.lock().get(to).is_some_and(|pooled| pooled.is_busy())
     }
 
     /// Returns when a byte last arrived from this endpoint.
@@ -103,7 +109,7 @@ impl ConnectionPool {
         connections.insert(to.clone(), Arc::clone(&pooled));
         drop(connections);
 
-        let running = Box::pin(run_connection(self.connector.clone(), Arc::clone(&pooled), to.clone()));
+        let running = Box::pin(run_connection(self.connector.clone(), self.version, Arc::clone(&pooled), to.clone()));
         self.spawn(pooled.until_aborted(running));
         Ok(pooled)
     }
@@ -131,9 +137,14 @@ fn evict_idle(connections: &mut HashMap<NodeEndpoint, Arc<PooledConnection>>) ->
 }
 
 /// Opens a connection and drives it until it closes.
-async fn run_connection(connector: NodeConnector, pooled: Arc<PooledConnection>, to: NodeEndpoint) {
+async fn run_connection(
+    connector: NodeConnector,
+    version: HttpVersion,
+    pooled: Arc<PooledConnection>,
+    to: NodeEndpoint,
+) {
     let _closing = CloseGuard(Arc::clone(&pooled));
-    let connected = timeout(connector.config.connect_timeout, connector.connect(&to, &pooled.clock)).await;
+    let connected = timeout(connector.config.connect_timeout, connector.connect(&to, version, &pooled.clock)).await;
     match connected.unwrap_or_else(|_| Err(connect_timed_out().into())) {
         Err(error) => {
             connector.refusals.note(to.address, Err(&error));
@@ -255,6 +266,10 @@ impl PooledConnection {
 
     fn is_recent_attempt(&self) -> bool {
         self.is_connecting() && self.created_at.elapsed() < WAN_SILENCE_MAX
+    }
+
+    fn is_busy(&self) -> bool {
+        matches!(&*self.state.borrow(), ConnectionState::Connected(connection) if connection.idle_since().is_none())
     }
 
     fn idle_since(&self) -> Option<Instant> {

@@ -16,7 +16,7 @@ use crate::peer_refusals::PeerRefusals;
 use crate::runtime_handoff::CONSENSUS_PREFIX;
 use crate::socket;
 use crate::tls::certificates::{CertificateMaterial, TlsCredentials};
-use crate::tls::handshake::{self, ALPN_H2, ALPN_REVERSE};
+use crate::tls::handshake::{self, ALPN_H2, ALPN_HTTP1, ALPN_REVERSE};
 use crate::tls::identity::{self, PeerIdentity, PeerRole};
 
 /// Maximum time that sent data may remain unacknowledged before the connection is considered dead.
@@ -48,6 +48,13 @@ pub(crate) struct NodeTls {
     pub(crate) is_optional: bool,
 }
 
+/// The HTTP version of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HttpVersion {
+    Http1,
+    Http2,
+}
+
 /// A byte stream, with or without TLS.
 pub(crate) trait IoStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
@@ -69,17 +76,28 @@ impl NodeConnector {
         }
     }
 
-    /// Opens an HTTP/2 connection. Also returns the peer's identity. `clock` records all reads,
+    /// Opens a connection with the given HTTP version. Also returns the peer's identity. `clock` records all reads,
     /// including those of the handshake.
     pub(crate) async fn connect(
         &self,
         to: &NodeEndpoint,
+        version: HttpVersion,
         clock: &ReadClock,
     ) -> Result<(HttpConnection, ConnectionDriver, Option<PeerIdentity>), ConnectError> {
-        let (stream, identity, origin) = self.open_stream(to, ALPN_H2, clock).await?;
-        let (connection, mut driver, protocol) = http_connection::open_http2(stream, origin, self.keep_alive()).await?;
-        driver.wait_for_preface(protocol).await?;
-        Ok((connection, driver, identity))
+        match version {
+            HttpVersion::Http1 => {
+                let (stream, identity, origin) = self.open_stream(to, ALPN_HTTP1, clock).await?;
+                let (connection, driver) = http_connection::open_http1(stream, origin).await?;
+                Ok((connection, driver, identity))
+            }
+            HttpVersion::Http2 => {
+                let (stream, identity, origin) = self.open_stream(to, ALPN_H2, clock).await?;
+                let (connection, mut driver, protocol) =
+                    http_connection::open_http2(stream, origin, self.keep_alive()).await?;
+                driver.wait_for_preface(protocol).await?;
+                Ok((connection, driver, identity))
+            }
+        }
     }
 
     /// Opens a stream for this ALPN protocol, using TLS if configured.

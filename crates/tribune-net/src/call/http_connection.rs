@@ -1,5 +1,8 @@
 //! The client side of one HTTP connection, regardless of which side opened it: sending requests, detecting a dead peer,
 //! and closing gracefully.
+//!
+//! HTTP/2 multiplexes requests. HTTP/1.1 carries one at a time at half the cost: one packet each way, whereas HTTP/2
+//! writes headers and body separately and passes both between tasks.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -8,11 +11,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::uri::{Authority, Scheme};
-use http::{Request, Response, Uri};
+use http::{HeaderValue, Request, Response, Uri, header};
 use http_body_util::Full;
-use hyper::client::conn::http2;
+use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout_at};
 use tribune_core::CallError;
 
@@ -65,9 +68,16 @@ impl KeepAlive {
 /// The client side of a connection. Clones share it.
 #[derive(Clone)]
 pub(crate) struct HttpConnection {
-    sender: http2::SendRequest<Full<Bytes>>,
+    sender: HttpSender,
     sent_requests: Arc<RequestCounter>,
     origin: RequestOrigin,
+}
+
+#[derive(Clone)]
+enum HttpSender {
+    Http2(http2::SendRequest<Full<Bytes>>),
+    /// Locked until the current request has a response.
+    Http1(Arc<Mutex<http1::SendRequest<Full<Bytes>>>>),
 }
 
 /// The scheme and authority of outgoing requests.
@@ -97,7 +107,7 @@ impl RequestPermit {
         request: Request<Bytes>,
         deadline: Instant,
     ) -> Result<Response<RemoteBody>, SendError> {
-        let Self { connection: HttpConnection { mut sender, origin, .. }, in_flight } = self;
+        let Self { connection: HttpConnection { sender, origin, .. }, in_flight } = self;
         let (parts, body) = request.into_parts();
         let unprocessed = |is_over| {
             let request = Request::from_parts(parts.clone(), body.clone());
@@ -105,10 +115,26 @@ impl RequestPermit {
         };
 
         let mut sent = Request::from_parts(parts.clone(), Full::new(body.clone()));
-        *sent.uri_mut() = origin.absolute_uri(sent.uri());
-        *sent.version_mut() = http::Version::HTTP_2;
         insert_request_id(sent.headers_mut());
-        match timeout_at(deadline, sender.try_send_request(sent)).await {
+        let result = match sender {
+            HttpSender::Http2(mut http) => {
+                *sent.uri_mut() = origin.absolute_uri(sent.uri());
+                *sent.version_mut() = http::Version::HTTP_2;
+                timeout_at(deadline, http.try_send_request(sent)).await
+            }
+            HttpSender::Http1(http) => {
+                let Ok(mut http) = http.try_lock() else { return Err(unprocessed(false)) };
+                sent.headers_mut().extend(origin.host().map(|host| (header::HOST, host)));
+                let sending = async {
+                    // A closed connection returns the request.
+                    let _is_ready = http.ready().await;
+                    http.try_send_request(sent).await
+                };
+                timeout_at(deadline, sending).await
+            }
+        };
+
+        match result {
             Err(_) => Err(SendError::Failed(CallError::Unknown("timed out waiting for a response".to_owned()))),
             Ok(Ok(response)) if response.headers().contains_key(STOPPING_HEADER) => {
                 Err(SendError::Failed(CallError::NotSent("the node is stopping".to_owned())))
@@ -132,7 +158,10 @@ impl HttpConnection {
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.sender.is_closed()
+        match &self.sender {
+            HttpSender::Http2(http) => http.is_closed(),
+            HttpSender::Http1(http) => http.try_lock().is_ok_and(|http| http.is_closed()),
+        }
     }
 
     /// Returns the time since which the connection has been idle, or `None` if a request is in flight.
@@ -169,6 +198,10 @@ impl RequestOrigin {
         parts.path_and_query.get_or_insert_with(|| http::uri::PathAndQuery::from_static("/"));
         Uri::from_parts(parts).unwrap_or_else(|_| written.clone())
     }
+
+    fn host(&self) -> Option<HeaderValue> {
+        HeaderValue::from_str(self.authority.as_str()).ok()
+    }
 }
 
 /// Drives a connection's I/O and must be run. Dropping it closes the connection and aborts its requests.
@@ -201,13 +234,34 @@ pub(crate) async fn open_http2(
     let pinged_requests = (!keep_alive.while_idle).then(|| Arc::clone(&sent_requests));
     let stream = MonitoredStream::new(stream, keep_alive).pinging_only_during(pinged_requests);
     let started = builder.handshake(TokioIo::new(stream)).await;
-    let (sender, connection) = started.map_err(|error| match &*protocol.borrow() {
+    let (http, connection) = started.map_err(|error| match &*protocol.borrow() {
         PeerProtocol::Refused(reason) => reason.clone(),
         _ => ConnectError::Other(CallError::NotSent(describe_error(&error))),
     })?;
-    let driver =
-        ConnectionDriver { connection: Box::pin(connection), sent_requests: Arc::clone(&sent_requests), tasks };
-    Ok((HttpConnection { sender, sent_requests, origin }, driver, protocol))
+    let (connection, driver) = both_ends(HttpSender::Http2(http), origin, Box::pin(connection), tasks, sent_requests);
+    Ok((connection, driver, protocol))
+}
+
+/// Starts an HTTP/1.1 client connection.
+pub(crate) async fn open_http1(
+    stream: impl IoStream + 'static,
+    origin: RequestOrigin,
+) -> Result<(HttpConnection, ConnectionDriver), CallError> {
+    let started = http1::handshake(TokioIo::new(stream)).await;
+    let (http, connection) = started.map_err(|error| CallError::NotSent(describe_error(&error)))?;
+    let sender = HttpSender::Http1(Arc::new(Mutex::new(http)));
+    Ok(both_ends(sender, origin, Box::pin(connection), ConnectionTasks::default(), Arc::new(RequestCounter::new())))
+}
+
+fn both_ends(
+    sender: HttpSender,
+    origin: RequestOrigin,
+    connection: Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>,
+    tasks: ConnectionTasks,
+    sent_requests: Arc<RequestCounter>,
+) -> (HttpConnection, ConnectionDriver) {
+    let driver = ConnectionDriver { connection, sent_requests: Arc::clone(&sent_requests), tasks };
+    (HttpConnection { sender, sent_requests, origin }, driver)
 }
 
 impl ConnectionDriver {

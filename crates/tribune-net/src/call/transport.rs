@@ -66,12 +66,12 @@ pub trait NodeTransport: Send + Sync + 'static {
     }
 }
 
-fn post_request(path: &str, body: Bytes) -> Result<Request<Bytes>, CallError> {
+pub(crate) fn post_request(path: &str, body: Bytes) -> Result<Request<Bytes>, CallError> {
     Request::post(path).body(body).map_err(|error| CallError::Refused(format!("{path}: {error}")))
 }
 
 /// Reads a response body. For a status other than 200, returns the body as the rejection reason.
-async fn read_response(response: Response<RemoteBody>, deadline: Instant) -> Result<Bytes, CallError> {
+pub(crate) async fn read_response(response: Response<RemoteBody>, deadline: Instant) -> Result<Bytes, CallError> {
     let status = response.status();
     let time_left = deadline.saturating_duration_since(Instant::now());
     let body = collect_body(response.into_body(), RESPONSE_BYTES_MAX, time_left).await;

@@ -30,7 +30,7 @@ const ALPN_HTTP: [&[u8]; 2] = [ALPN_H2, ALPN_HTTP1];
 /// The ALPN protocol for multiplexed connections.
 pub(crate) const ALPN_H2: &[u8] = b"h2";
 /// The ALPN protocol for connections that carry one request at a time.
-const ALPN_HTTP1: &[u8] = b"http/1.1";
+pub(crate) const ALPN_HTTP1: &[u8] = b"http/1.1";
 /// A reverse tunnel: the side that accepted the connection sends the requests.
 pub(crate) const ALPN_REVERSE: &[u8] = b"tribune-reverse";
 
