@@ -394,7 +394,8 @@ impl FeedView {
     fn pages(&self, request: &FeedRequest) -> Result<EncodedPages, ForwardError> {
         let allows = |service: &FoldedName| self.is_visible(service);
         let exports = self.cursor.exports.map(|index| SliceExports { index, allows: &allows });
-        let nothing = State::default();
+        let nothing = State::without_services(Index(0));
+        let log = self.cursor.lineage.cluster.as_ref();
         let mut pages = Vec::new();
         let mut room = request.page_bytes.min(PAGE_BYTES_MAX);
         let mut served = BTreeSet::new();
@@ -408,7 +409,7 @@ impl FeedView {
                 Topic::Nodes => &*self.state,
                 _ => &nothing,
             };
-            let query = SliceQuery { topic, cursor, bytes_max: room, exports };
+            let query = SliceQuery { topic, cursor, bytes_max: room, exports, log };
             let page = encode_message(&state.view(&Authority::Unrestricted).slice_changes(query))?;
             room = room.saturating_sub(page.len());
             if page.len() <= SLICE_BYTES_MAX {

@@ -18,6 +18,7 @@ use super::size_estimate::record_bytes;
 use super::tables::{InstanceRow, NodeRow, ServiceRow};
 use super::{SnapshotRecord, Topic, View};
 use crate::authority::Authority;
+use crate::federation::ClusterId;
 use crate::ids::{FoldedName, Index};
 use crate::watch::WatchedTopics;
 
@@ -36,12 +37,14 @@ pub struct SliceCursor {
 /// A position in the changes of one slice. It is valid on every server of the datacenter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlicePosition {
-    /// Identifies a sequence of states and the subscriber's permissions. Indexes are comparable only within one.
+    /// Identifies a sequence of states, the topic, and every filter on the way. Indexes are comparable only within one.
     pub(super) lineage: u64,
     /// No record of the subscriber is older than the state with this index.
     pub(super) index: Index,
     /// The index of the topic in that state.
     topic_index: Index,
+    /// The index of the topic when the last page was sent. No record of the subscriber is newer.
+    page_index: Index,
     /// The unfinished pass that began in that state.
     pass: Option<SlicePass>,
 }
@@ -65,6 +68,8 @@ pub struct SliceQuery<'a> {
     pub bytes_max: usize,
     /// For a restricted datacenter, its exports.
     pub exports: Option<SliceExports<'a>>,
+    /// The ID of the log, if known. It tells a rebuilt cluster from its predecessor before either has an identity.
+    pub log: Option<&'a ClusterId>,
 }
 
 /// The services that a restricted datacenter may see. It sees only the nodes that run them.
@@ -97,6 +102,7 @@ struct SliceScope<'a> {
     view: View<'a>,
     topic: &'a Topic,
     exports: Option<SliceExports<'a>>,
+    log: Option<&'a ClusterId>,
 }
 
 type FoundRecord<'a> = (&'a NodeRow, Option<&'a InstanceRow>);
@@ -115,7 +121,7 @@ impl SliceCursor {
 impl<'a> SliceQuery<'a> {
     /// Returns a query for all changes at once, without exports.
     pub fn new(topic: &'a Topic, cursor: &'a SliceCursor) -> Self {
-        Self { topic, cursor, bytes_max: usize::MAX, exports: None }
+        Self { topic, cursor, bytes_max: usize::MAX, exports: None, log: None }
     }
 }
 
@@ -152,7 +158,8 @@ impl View<'_> {
             let last = scope.fill_page(&mut changes, &pass, next_pass, query.bytes_max);
             position.pass = last.map(|last| SlicePass { after: Some(last), ..pass });
         }
-        changes.records.push(SnapshotRecord::Topic(query.topic.clone(), now.topic_index));
+        position.page_index = now.topic_index;
+        changes.records.push(SnapshotRecord::Topic(query.topic.clone(), scope.visible_index(now.topic_index)));
 
         changes.is_complete = position.pass.is_none() && position.topic_index == now.topic_index;
         changes.checksum = (query.cursor.wants_checksum && changes.is_complete && !is_reset).then(|| scope.checksum());
@@ -167,13 +174,13 @@ impl View<'_> {
     }
 
     pub(super) fn slice_checksum(self, topic: &Topic) -> u64 {
-        SliceScope { view: self, topic, exports: None }.checksum()
+        SliceScope { view: self, topic, exports: None, log: None }.checksum()
     }
 }
 
 impl<'a> SliceScope<'a> {
-    fn new(view: View<'a>, SliceQuery { topic, exports, .. }: SliceQuery<'a>) -> Option<Self> {
-        is_sent_in_part(topic).then_some(Self { view, topic, exports })
+    fn new(view: View<'a>, SliceQuery { topic, exports, log, .. }: SliceQuery<'a>) -> Option<Self> {
+        is_sent_in_part(topic).then_some(Self { view, topic, exports, log })
     }
 
     /// Returns the position of a subscriber that has the current slice.
@@ -182,19 +189,30 @@ impl<'a> SliceScope<'a> {
         let node_exports = self.exports.filter(|_| *self.topic == Topic::Nodes);
         // An instance can make its node visible without changing it.
         let watched = if node_exports.is_some() { Topic::Catalog } else { self.topic.clone() };
-        let visible_index = WatchedTopics::new(watched).visible_index(self.view);
-        let topic_index = visible_index.max(self.exports.map_or(Index(0), |exports| exports.index));
+        // The index of the subscriber's rights is left out. It may be from another log, and would then mask a change.
+        let data_index = WatchedTopics::new(watched).data_index(self.view);
+        let topic_index = data_index.max(self.exports.map_or(Index(0), |exports| exports.index));
 
         let (mut lineage, index) = state.journal.source.unwrap_or_else(|| {
-            let (provisional, index) = state.provisional_position(topic_index);
+            let (provisional, index) = state.provisional_position(self.visible_index(topic_index));
             let cluster = state.federation.identity.as_ref().map(|identity| &identity.cluster);
-            (hash_of((cluster, state.restored.at, provisional)), index)
+            // Clusters that are rebuilt from one snapshot share its identity, and restore it at the same index.
+            let restore = (state.restored.at, state.restored.seconds);
+            (hash_of((self.log, cluster, restore, provisional, self.topic)), index)
         });
+        // Without a filter, a replica keeps the lineage of its source, so that a copy of it can continue there.
         if let Authority::Token(token) = self.view.authority() {
-            lineage ^= token.rights.digest();
+            lineage = hash_of((lineage, token.rights.digest()));
         }
-        lineage ^= node_exports.map_or(0, |exports| hash_of(exports.index));
-        SlicePosition { lineage, index, topic_index, pass: None }
+        if let Some(exports) = node_exports {
+            lineage = hash_of((lineage, exports.index));
+        }
+        SlicePosition { lineage, index, topic_index, page_index: topic_index, pass: None }
+    }
+
+    /// Returns the index that the subscriber's blocking queries see, which also rises when its rights change.
+    fn visible_index(&self, topic_index: Index) -> Index {
+        topic_index.max(self.view.authority().rights_index(self.view.state()))
     }
 
     /// Returns the position from which a subscriber continues, or `None` if it must start over.
@@ -203,6 +221,10 @@ impl<'a> SliceScope<'a> {
         let journal = &self.view.state().journal;
         // Earlier changes would reveal what was removed before it was exported.
         if self.exports.is_some_and(|exports| cursor.predates(exports.index)) {
+            return None;
+        }
+        // The journal cannot name the records that a server with a newer state has sent.
+        if known.page_index > now.topic_index {
             return None;
         }
         match &known.pass {

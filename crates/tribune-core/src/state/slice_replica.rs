@@ -15,6 +15,9 @@ use crate::authority::Authority;
 use crate::ids::{FoldedName, Index};
 use crate::model::{Check, Versioned};
 
+/// The lineage of [`State::without_services`]. Any other is a hash.
+const EMPTY_LINEAGE: u64 = 0;
+
 /// One version of a replicated slice. Cloning is O(1). The default has no records and is incomplete.
 #[derive(Debug, Clone, Default)]
 pub struct SliceReplica {
@@ -109,6 +112,15 @@ fn is_foreign(record: &SnapshotRecord, topic: &Topic) -> bool {
 }
 
 impl State {
+    /// Returns the stand-in for absent or hidden services, each of which has `index` in it. It is not a state of any
+    /// log, so a subscriber that moves between it and a real state starts over.
+    pub fn without_services(index: Index) -> Self {
+        let mut state = Self { index, journal: ChangeJournal::starting_at(index), ..Self::default() };
+        state.topics.service_tombstones.floor = index;
+        state.journal.source = Some((EMPTY_LINEAGE, index));
+        state
+    }
+
     fn merge_replicated(&mut self, topic: &Topic, index: Index, received: State) {
         for (key, node) in &received.nodes {
             self.put_replicated_node(index, key, node);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use tribune_core::state::{SliceError, SlicePosition, SnapshotRecord};
+use tribune_core::state::{SliceError, SlicePosition};
 use tribune_core::{Index, State, Topic};
 use tribune_rpc::FollowedSlice;
 use tribune_rpc::calls::decode_message;
@@ -95,6 +95,8 @@ impl CachedSlice {
     /// Drops the records.
     pub(super) fn clear(&mut self) {
         self.content = None;
+        // The saved copy may be replaced by one without this slice, to which no changes could be appended.
+        self.saved = None;
         self.pending = None;
         self.transfer = None;
         self.outdated_at = None;
@@ -113,6 +115,25 @@ pub(super) fn apply_page(topic: &Topic, base: &FollowedSlice, page: Option<Bytes
 
 /// Returns a state without services, in which each of them has the given index.
 pub(super) fn state_without_services(index: Index) -> Arc<State> {
-    let header = SnapshotRecord::Header { index, node_floor: Index(0), service_floor: index };
-    Arc::new(State::from_records([header]).unwrap_or_default())
+    Arc::new(State::without_services(index))
+}
+
+#[cfg(test)]
+mod tests {
+    use tribune_core::Authority;
+    use tribune_core::state::{SliceCursor, SliceQuery};
+
+    use super::*;
+
+    #[test]
+    fn a_dropped_slice_is_next_saved_whole() {
+        let source = State::default();
+        let cursor = SliceCursor::default();
+        let changes = source.view(&Authority::Unrestricted).slice_changes(SliceQuery::new(&Topic::Nodes, &cursor));
+        let content = FollowedSlice::default().apply(&Topic::Nodes, changes).unwrap();
+        let mut slice = CachedSlice { saved: content.cursor().position, content: Some(content), ..Default::default() };
+        assert!(slice.saved.is_some());
+        slice.clear();
+        assert_eq!(slice.saved, None);
+    }
 }

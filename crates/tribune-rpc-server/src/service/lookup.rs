@@ -138,6 +138,8 @@ impl LookupDelivery {
     fn changes_of(&self, part: &FoundRecords) -> SliceChanges {
         let view = part.state.view(&part.authority);
         match (self.topic(), self.cursor(part), &part.query) {
+            // Records without a history get no position, or a real state might later continue from it.
+            (Some(topic), Some(_), _) if part.version.is_none() => SliceChanges::whole(view.slice(&topic)),
             (Some(topic), Some(cursor), _) => view.slice_changes(SliceQuery::new(&topic, &cursor)),
             // The caller may not follow the whole service, so it gets only what the query selects.
             (_, _, Some(query)) => SliceChanges::whole(view.prepared_query_slice(&query.service, &self.origin())),

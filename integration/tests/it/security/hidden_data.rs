@@ -87,21 +87,33 @@ fn only_a_reader_of_a_query_without_a_token_receives_its_criteria() {
 #[test]
 fn a_slice_does_not_reveal_when_a_hidden_name_changed() {
     let (cluster, server) = start();
-    register(&cluster, "hidden", "hidden", "a");
-    register(&cluster, "later", "later", "a");
-    cluster.node(0).put("/v1/kv/hidden", &json!(1)).unwrap();
     let slice = |kind: &str, name: &str| {
         let request =
             json!({"topic": {kind: name}, "index": 0, "wait_ms": 0, "fresh": false, "with_failover_group": false});
         call(server, "/rpc/slice", &request)
     };
+    // The lineage of a cursor is a hash that covers the name. It must stay what it was while the name was unused.
+    let lineage_of = |name| {
+        let body = slice("Service", name).body.escape_ascii().to_string();
+        let (_, rest) = body.split_once("lineage").expect("the slice has a cursor");
+        rest.split_once("index").expect("the index follows the lineage").0.to_owned()
+    };
+    let unused_lineages = ["hidden", "absent"].map(lineage_of);
+    register(&cluster, "hidden", "hidden", "a");
+    register(&cluster, "later", "later", "a");
+    cluster.node(0).put("/v1/kv/hidden", &json!(1)).unwrap();
+
     for kind in ["Service", "Node"] {
         // The names have the same length, so the bodies are equal once the name is masked, unless the leader has
         // written something in between.
         let masked = |name| {
             let response = slice(kind, name);
             assert_eq!(response.status, 200, "{}", response.text());
-            response.body.escape_ascii().to_string().replace(name, "*")
+            let mut body = response.body.escape_ascii().to_string();
+            for lineage in &unused_lineages {
+                body = body.replace(lineage, "*");
+            }
+            body.replace(name, "*")
         };
         eventually("hidden and absent look alike", LIMIT, || Ok(masked("hidden") == masked("absent"))).unwrap();
     }

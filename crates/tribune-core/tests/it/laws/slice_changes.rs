@@ -6,12 +6,15 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 use tribune_core::acl::{AccessLevel, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
+use tribune_core::federation::ClusterId;
 use tribune_core::state::{
-    ProvisionalCatalog, SliceChanges, SliceCursor, SliceError, SliceExports, SliceQuery, SliceReplica,
+    AccessScope, ProvisionalCatalog, RestoreMark, SliceChanges, SliceCursor, SliceError, SliceExports, SliceQuery,
+    SliceReplica,
 };
 use tribune_core::{
-    Authority, Check, CheckId, Command, Deregistration, DeregistrationTarget, FoldedName, HealthStatus, Index,
-    InstanceId, Node, NodeName, Registration, ServiceInstance, ServiceName, State, TokenAuthority, Topic,
+    Authority, Check, CheckId, Command, DatacenterName, Deregistration, DeregistrationTarget, FoldedName, HealthStatus,
+    Index, InstanceId, Node, NodeName, Registration, ServiceInstance, ServiceName, State, TokenAuthority, TokenSource,
+    Topic,
 };
 
 use crate::laws::state::log;
@@ -21,16 +24,18 @@ struct Subscriber {
     topic: Topic,
     authority: Authority,
     replica: SliceReplica,
+    /// The ID of its source's log.
+    log: Option<ClusterId>,
 }
 
 impl Subscriber {
     fn new(topic: &Topic, authority: &Authority) -> Self {
-        Self { topic: topic.clone(), authority: authority.clone(), replica: SliceReplica::default() }
+        Self { topic: topic.clone(), authority: authority.clone(), replica: SliceReplica::default(), log: None }
     }
 
     fn request(&self, source: &State, bytes_max: usize, exports: Option<SliceExports<'_>>) -> SliceChanges {
         let cursor = SliceCursor { position: self.replica.position().cloned(), wants_checksum: true };
-        let query = SliceQuery { topic: &self.topic, cursor: &cursor, bytes_max, exports };
+        let query = SliceQuery { topic: &self.topic, cursor: &cursor, bytes_max, exports, log: self.log.as_ref() };
         let bytes = rmp_serde::to_vec_named(&source.view(&self.authority).slice_changes(query)).unwrap();
         rmp_serde::from_slice(&bytes).unwrap()
     }
@@ -77,13 +82,13 @@ fn polls() -> impl Strategy<Value = Vec<Option<usize>>> {
     vec(proptest::option::of(select(vec![1, 2000, usize::MAX])), 60)
 }
 
-fn register(node: &str, service: &str, port: u16) -> Command {
+pub(crate) fn register(node: &str, service: &str, port: u16) -> Command {
     let instance = ServiceInstance::new(InstanceId::new(service).unwrap(), ServiceName::new(service).unwrap());
     let node = Node::new(NodeName::new(node).unwrap(), "10.0.0.1");
     Registration { service: Some(ServiceInstance { port, ..instance }), ..Registration::new(node) }.into()
 }
 
-fn apply(state: &mut State, command: &Command) {
+pub(crate) fn apply(state: &mut State, command: &Command) {
     state.apply(Index(state.index().0 + 1), command);
 }
 
@@ -211,9 +216,92 @@ fn a_restore_restarts_the_replica() {
 
     let at = Index(state.index().0 + 1);
     let mut restored = State::from_records(backup.records().map(|record| record.rebased_to(at))).unwrap();
-    restored.take_over_from(&state, tribune_core::state::RestoreMark { at, ..Default::default() });
+    restored.take_over_from(&state, RestoreMark { at, ..Default::default() });
     assert!(subscriber.poll(&restored, usize::MAX).is_reset());
     assert!(subscriber.replica.is_complete());
+}
+
+#[test]
+fn each_rebuild_from_one_snapshot_restarts_the_replica() {
+    let (backup, mut subscriber) = followed(3);
+    let at = Index(backup.index().0 + Index::RESTORE_MARGIN);
+    for (seconds, node) in [(1, "first"), (2, "second")] {
+        let mut rebuilt = State::from_records(backup.records().map(|record| record.rebased_to(at))).unwrap();
+        rebuilt.take_over_from(&State::default(), RestoreMark { at, seconds, ..Default::default() });
+        apply(&mut rebuilt, &register(node, "web", 80));
+        assert!(subscriber.poll(&rebuilt, usize::MAX).is_reset());
+    }
+}
+
+#[test]
+fn another_log_without_an_identity_restarts_the_replica() {
+    let mut subscriber = Subscriber::new(&web(), &Authority::Unrestricted);
+    for name in ["first", "second"] {
+        let mut state = State::default();
+        apply(&mut state, &register(name, "web", 80));
+        subscriber.log = Some(ClusterId(name.into()));
+        assert!(subscriber.poll(&state, usize::MAX).is_reset());
+    }
+}
+
+/// A prepared query can move to another service, and a gateway replaces the name of one that is not exported.
+#[test]
+fn another_topic_restarts_the_replica() {
+    let (state, mut subscriber) = followed(3);
+    for topic in [Topic::Service(FoldedName::new("absent")), web()] {
+        subscriber.topic = topic;
+        assert!(subscriber.poll(&state, usize::MAX).is_reset());
+    }
+}
+
+#[test]
+fn the_stand_in_for_an_absent_service_continues_no_real_state() {
+    let (state, mut subscriber) = followed(3);
+    assert!(subscriber.poll(&State::without_services(state.index()), usize::MAX).is_reset());
+    assert!(subscriber.poll(&state, usize::MAX).is_reset());
+}
+
+#[test]
+fn permissions_that_change_on_two_hops_restart_the_replica() {
+    let (state, mut agent) = followed(3);
+    for node in ["n0", "n1"] {
+        agent.authority = reader(&[node]);
+        let mut server = Subscriber::new(&web(), &agent.authority);
+        server.poll(&state, usize::MAX);
+        assert!(agent.poll(server.replica.state(), usize::MAX).is_reset());
+    }
+}
+
+#[test]
+fn rights_index_of_another_datacenter_masks_no_change() {
+    let scope = AccessScope { datacenter: DatacenterName::new("dc2").unwrap(), default: DefaultPolicy::Allow };
+    let source = TokenSource::State { scope, acl_index: Index(100), changed_at: Index(100) };
+    let rules: Vec<Rule> = Vec::new();
+    let rights = Arc::new(Rights::new(DefaultPolicy::Allow, &rules));
+    let token = TokenAuthority { source, ..TokenAuthority::configured(TokenSecret::new("secret"), rights) };
+    let mut agent = Subscriber::new(&web(), &Authority::Token(Arc::new(token)));
+
+    // Both states have the same index, but only the log has changed the service.
+    let (mut log, mut server) = followed(3);
+    let mut provisional = ProvisionalCatalog::new(&log, 7);
+    provisional.apply(&register("other", "db", 80));
+    apply(&mut log, &register("n1", "web", 81));
+    for state in [provisional.state(), &log] {
+        server.poll(state, usize::MAX);
+        agent.poll(server.replica.state(), usize::MAX);
+        assert!(agent.replica.is_complete());
+    }
+}
+
+#[test]
+fn a_server_that_is_behind_the_last_page_restarts_the_transfer() {
+    let (mut state, _) = followed(3);
+    let behind = state.clone();
+    let mut subscriber = Subscriber::new(&web(), &Authority::Unrestricted);
+    subscriber.poll(&state, 1);
+    apply(&mut state, &register("n1", "web", 81));
+    subscriber.poll(&state, 1);
+    assert!(subscriber.poll(&behind, usize::MAX).is_reset());
 }
 
 #[test]
