@@ -58,6 +58,9 @@ pub(crate) struct FeedRequest {
     /// Whether to return all summaries, because those of the caller have diverged.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) starts_over: bool,
+    /// Whether the caller wants to verify its summaries, which takes time in proportion to the number of services.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) wants_checksum: bool,
     /// The slices to return, each with what the caller has of it.
     pub(crate) wanted: Vec<(Topic, SliceCursor)>,
     /// The size after which no further record is added, before compression. The caller requests the rest immediately.
@@ -114,8 +117,8 @@ pub(crate) struct FeedChanges {
     /// The ACLs that the caller must have before it serves these changes.
     pub(crate) acls: Option<AclStamp>,
     pub(crate) summaries: SummaryChanges,
-    /// The checksum of all summaries, once these have been applied.
-    pub(crate) checksum: u64,
+    /// The checksum of all summaries once these have been applied, if the caller wants it and they are not complete.
+    pub(crate) checksum: Option<u64>,
     /// The index of the list of services.
     pub(crate) services_index: Index,
     /// The index of the nodes, if the visible ones may have changed.
@@ -185,7 +188,7 @@ impl FeedSource<'_> {
         caller: &RemoteCaller,
         peer: Option<ClientAddress>,
     ) -> Result<Response<RemoteBody>, ForwardError> {
-        let request: FeedRequest = decode_message(body)?;
+        let mut request: FeedRequest = decode_message(body)?;
         if let Some(peer) = peer {
             self.report_reads(&request, caller, peer);
         }
@@ -199,7 +202,11 @@ impl FeedSource<'_> {
                 Ok(view) if wait.is_zero() || view.has_updates(request.cursor.as_ref()) => {
                     return bounded_response(view.encode(request, held, self.acls.acl_stamp().await?).await?);
                 }
-                Ok(view) => view.state.index(),
+                Ok(view) => {
+                    // The caller lacks nothing of this state, so the next round examines only later changes.
+                    request.cursor = Some(view.cursor);
+                    view.state.index()
+                }
                 // The caller knows that it is denied, and waits for access. No change of the catalog ends this round.
                 Err(FeedRefusal::Denied(_)) if request.was_denied && !wait.is_zero() => Index(u64::MAX),
                 Err(refusal) => return refusal.into_response(caller),
@@ -316,16 +323,15 @@ impl FeedView {
         exports.allows(consumer, service.as_str())
     }
 
+    /// Returns the index of a cursor, or `None` if it is from another history or for other exports.
+    fn known_index(&self, known: Option<&FeedCursor>) -> Option<Index> {
+        let known = known?;
+        (known.lineage == self.cursor.lineage && known.exports == self.cursor.exports).then_some(known.index)
+    }
+
     /// Returns the summaries that changed after a cursor, or `None` if the caller has to start over.
     fn summaries_after(&self, known: Option<&FeedCursor>) -> Option<SummaryChanges> {
-        let known = known?;
-        if known.lineage != self.cursor.lineage || known.exports != self.cursor.exports {
-            return None;
-        }
-        if self.state.index_of(&Topic::Catalog) <= known.index {
-            return Some(SummaryChanges::default());
-        }
-        self.state.summaries_after(known.index, |service| self.is_visible(service))
+        self.state.summaries_after(self.known_index(known)?, |service| self.is_visible(service))
     }
 
     /// Returns the index of the nodes, if those that the caller sees may have changed after `known`.
@@ -340,10 +346,11 @@ impl FeedView {
 
     /// Returns whether a call ends its wait. Without a leader it does, because silence would mean "nothing changed".
     fn has_updates(&self, known: Option<&FeedCursor>) -> bool {
-        let (Some(summaries), Some(known)) = (self.summaries_after(known), known) else { return true };
+        let Some(known) = self.known_index(known) else { return true };
+        let Some(changed) = self.state.services_changed_after(known) else { return true };
         self.is_leaderless
-            || summaries != SummaryChanges::default()
-            || self.nodes_index(known.index, &summaries).is_some()
+            || changed.iter().any(|service| self.is_visible(service))
+            || self.nodes_index(known, &SummaryChanges::default()).is_some()
     }
 
     async fn encode(self, request: FeedRequest, held: Duration, acls: Option<AclStamp>) -> Result<Bytes, ForwardError> {
@@ -375,6 +382,7 @@ impl FeedView {
         for summary in &mut summaries.changed {
             summary.index = summary.index.max(exports);
         }
+        let has_checksum = request.wants_checksum && !is_full;
         Ok(FeedChanges {
             held_ms: wait_ms(held),
             is_full,
@@ -384,7 +392,7 @@ impl FeedView {
             services_index: self.state.index_of(&Topic::Services).max(exports),
             nodes_index: if is_full { Some(self.cursor.index) } else { self.nodes_index(known, &summaries) },
             summaries,
-            checksum: self.state.summary_checksum(exports, |service| self.is_visible(service)),
+            checksum: has_checksum.then(|| self.state.summary_checksum(exports, |service| self.is_visible(service))),
             pages: SlicePages::new(&self.pages(request)?, request.is_compressed)?,
             cursor: self.cursor,
         })

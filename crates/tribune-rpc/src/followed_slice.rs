@@ -9,7 +9,7 @@ use tribune_core::state::{SliceChanges, SliceCursor, SliceError, SliceReplica};
 use tribune_core::{State, Topic};
 
 /// Interval between verifications. It is shorter than an idle blocking call, so each of those verifies.
-const VERIFY_INTERVAL: Duration = Duration::from_secs(20);
+pub const VERIFY_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Changes count as growth until they amount to this fraction of the slice. Then it is measured again.
 const MEASURE_DIVISOR: usize = 4;

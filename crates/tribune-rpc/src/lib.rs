@@ -16,7 +16,7 @@ mod uplink;
 
 pub use calls::{CallRequest, CallSpec, NodeCall, NodeCaller, RemoteProvisionalCatalog, RetryClass};
 pub use catalog_cache::{CatalogCache, CatalogCacheConfig};
-pub use followed_slice::FollowedSlice;
+pub use followed_slice::{FollowedSlice, VERIFY_INTERVAL};
 pub use forward::error::ForwardError;
 pub use forward::fetcher::ForwardingConfig;
 pub use forward::origin_header::{accept_origin, accept_reported_origin, write_origin};

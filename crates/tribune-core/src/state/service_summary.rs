@@ -1,5 +1,7 @@
 //! The changes that one datacenter streams to others: a summary of each service. The records follow as slices.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
@@ -118,25 +120,70 @@ impl State {
     /// Returns the changes to the visible services since `after`, or all their summaries if it is zero. Returns `None`
     /// if the tombstones no longer reach back that far, in which case the caller must restart from zero.
     pub fn summaries_after(&self, after: Index, is_visible: impl Fn(&FoldedName) -> bool) -> Option<SummaryChanges> {
-        if after > Index(0) && after < self.topics.service_tombstones.floor {
+        let mut changes = SummaryChanges::default();
+        for key in self.services_changed_after(after)?.into_iter().filter(is_visible) {
+            match self.outline(&key) {
+                Some(outline) => changes.changed.push(outline),
+                None => changes.removed.push(key),
+            }
+        }
+        Some(changes)
+    }
+
+    /// Returns the names in [`State::summaries_after`], visible or not. While the journal reaches back to `after`, this
+    /// takes time in proportion to the changes since then, and not to the number of services.
+    pub fn services_changed_after(&self, after: Index) -> Option<BTreeSet<FoldedName>> {
+        if after == Index(0) {
+            return Some(self.services.keys().cloned().collect());
+        }
+        if self.topics.catalog <= after {
+            return Some(BTreeSet::new());
+        }
+        // An index shift changes every service without a journal entry, but it also raises this floor.
+        let tombstones = &self.topics.service_tombstones;
+        if after < tombstones.floor {
             return None;
         }
-        let changed = self.services.iter().filter(|(key, service)| service.index > after && is_visible(key));
-        let changed = changed.filter_map(|(_, service)| {
-            let name = service.name()?.clone();
-            let tags = service.tags().cloned().collect();
-            let counts = self.outline_counts(&name);
-            Some(ServiceOutline { name, index: service.index, tags, counts })
-        });
-        let removed = self.topics.service_tombstones.indexes.iter();
-        let removed = removed.filter(|(key, index)| after > Index(0) && **index > after && is_visible(key));
-        Some(SummaryChanges { changed: changed.collect(), removed: removed.map(|(key, _)| key.clone()).collect() })
+        // A provisional catalog raises the index of a service that the log has changed even if it changes no record.
+        if self.journal.covers(after) && self.provisional_origin().is_none() {
+            return Some(self.journaled_services(after));
+        }
+
+        let existing = self.services.iter().map(|(key, service)| (key, &service.index));
+        let changed = existing.chain(tombstones.indexes.iter()).filter(|(_, index)| **index > after);
+        Some(changed.map(|(key, _)| key.clone()).collect())
     }
 
     /// Returns the wrapping sum of the checksums of the visible services, whose indexes are raised to `index_min`.
+    /// It visits every service.
     pub fn summary_checksum(&self, index_min: Index, is_visible: impl Fn(&FoldedName) -> bool) -> u64 {
         let visible = self.services.iter().filter(|(key, _)| is_visible(key));
         visible.map(|(key, service)| service_checksum(key, service.index.max(index_min))).fold(0, u64::wrapping_add)
+    }
+
+    /// Returns the services that the journal's entries after an index have changed.
+    fn journaled_services(&self, after: Index) -> BTreeSet<FoldedName> {
+        let mut services = BTreeSet::new();
+        let mut nodes = BTreeSet::new();
+        for name in self.journal.after(after) {
+            match &name.instance {
+                Some((_, service)) => services.insert(service.folded()),
+                None => nodes.insert(name.node.folded()),
+            };
+        }
+        // A node changes all services on it. One that has come or gone since then has an entry of its own.
+        for node in nodes.iter().filter_map(|key| self.nodes.get(key)) {
+            services.extend(node.service_keys());
+        }
+        services
+    }
+
+    fn outline(&self, key: &FoldedName) -> Option<ServiceOutline> {
+        let service = self.services.get(key)?;
+        let name = service.name()?.clone();
+        let tags = service.tags().cloned().collect();
+        let counts = self.outline_counts(&name);
+        Some(ServiceOutline { name, index: service.index, tags, counts })
     }
 
     fn outline_counts(&self, service: &ServiceName) -> OutlineCounts {

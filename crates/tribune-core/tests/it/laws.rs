@@ -7,5 +7,6 @@ mod filter;
 mod follower;
 mod kv;
 mod node;
+mod service_summary;
 mod slice_changes;
 mod state;

@@ -378,7 +378,7 @@ impl DatacenterMirror {
         self.is_list_too_large = false;
         self.is_held = false;
         self.failing_since = None;
-        self.has_diverged = !is_full && self.checksum != changes.checksum;
+        self.has_diverged = !is_full && changes.checksum.is_some_and(|expected| expected != self.checksum);
         if self.has_diverged {
             self.loss = Some(FeedLoss::Diverged);
         } else if is_leaderless {

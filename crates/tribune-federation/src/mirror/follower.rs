@@ -9,7 +9,7 @@ use tracing::{debug, warn};
 use tribune_core::federation::ClusterId;
 use tribune_core::{Authority, DatacenterName, Topic};
 use tribune_rpc::forward::error::ForwardError;
-use tribune_rpc::{FollowedSlice, calls};
+use tribune_rpc::{FollowedSlice, VERIFY_INTERVAL, calls};
 
 use super::CatalogMirror;
 use super::datacenter::{DatacenterMirror, FollowerSignals};
@@ -88,8 +88,12 @@ impl CatalogMirror {
     async fn follow_feed(&self, datacenter: &DatacenterName, signals: &FollowerSignals) {
         let mut may_block = false;
         let mut page_bytes = PAGE_BYTES_FIRST;
+        let mut verified_at: Option<Instant> = None;
         loop {
-            let Some((request, bases)) = self.next_request(datacenter, may_block, page_bytes) else { return };
+            let wants_checksum = verified_at.is_none_or(|at| at.elapsed() >= VERIFY_INTERVAL);
+            let Some((request, bases)) = self.next_request(datacenter, may_block, page_bytes, wants_checksum) else {
+                return;
+            };
             let started = Instant::now();
             let blocks = request.wait_ms > 0;
             let response = tokio::select! {
@@ -105,6 +109,12 @@ impl CatalogMirror {
             let received_before = self.received_bytes(datacenter);
             let next = self.apply_response(datacenter, &request, response, bases, started).await;
             self.edit(datacenter, DatacenterMirror::finish_call);
+            if matches!(next, NextCall::After(_)) {
+                // The source may return from a failure with other data.
+                verified_at = None;
+            } else if wants_checksum {
+                verified_at = Some(Instant::now());
+            }
 
             // A slow page with more to come suggests a thin line, which only one server should use.
             let is_unfinished = matches!(next, NextCall::Continue);
@@ -160,6 +170,7 @@ impl CatalogMirror {
         datacenter: &DatacenterName,
         may_block: bool,
         page_bytes: usize,
+        wants_checksum: bool,
     ) -> Option<(FeedRequest, SliceBases)> {
         let topology = self.0.forwarder.topology();
         // The heartbeats of a relay say nothing about the datacenter behind it.
@@ -181,6 +192,7 @@ impl CatalogMirror {
             let request = FeedRequest {
                 cursor: mirror.cursor.clone(),
                 starts_over: mirror.has_diverged,
+                wants_checksum,
                 wanted: bases.iter().map(|(topic, base)| (topic.clone(), base.cursor())).collect(),
                 page_bytes,
                 is_compressed: is_compressed && !bases.is_empty(),

@@ -17,7 +17,7 @@ use tribune_core::{
     NodeName, ReadConsistency, State, Topic,
 };
 use tribune_federation::MirrorConfig;
-use tribune_rpc::{CatalogCacheConfig, Uplink};
+use tribune_rpc::{CatalogCacheConfig, Uplink, VERIFY_INTERVAL};
 use tribune_rpc_server::{RpcService, ServerResolver};
 
 use crate::mirror::{MemoryMirrorStore, RunningMirror, config, is_unknown, partition, start, world};
@@ -172,18 +172,27 @@ fn sameness_group(member: &str) -> Command {
 
 #[tokio::test(start_paused = true)]
 async fn a_source_that_returns_to_an_older_disk_is_fetched_again() {
-    let (world, hub) = world();
-    let older = hub.newest().as_ref().clone();
-    let shop = start(&world, config());
-    hub.register("web", "lost");
-    assert_eq!(shop.count("web").await, Ok((2, None)));
-    sleep(SECOND).await;
+    for has_failed_call in [true, false] {
+        let (world, hub) = world();
+        let older = hub.newest().as_ref().clone();
+        let shop = start(&world, config());
+        hub.register("web", "lost");
+        assert_eq!(shop.count("web").await, Ok((2, None)));
+        sleep(SECOND).await;
 
-    hub.replace(older);
-    hub.register("db", "n3");
-    hub.register("db", "n4");
-    sleep(5 * SECOND).await;
-    assert_eq!([shop.count("web").await, shop.count("db").await], [Ok((1, None)), Ok((3, None))]);
+        hub.replace(older);
+        if has_failed_call {
+            sleep(2 * SECOND).await;
+        }
+        hub.register("db", "n3");
+        hub.register("db", "n4");
+        if !has_failed_call {
+            sleep(VERIFY_INTERVAL).await;
+            hub.register("other", "n5");
+        }
+        sleep(5 * SECOND).await;
+        assert_eq!([shop.count("web").await, shop.count("db").await], [Ok((1, None)), Ok((3, None))]);
+    }
 }
 
 #[tokio::test(start_paused = true)]
