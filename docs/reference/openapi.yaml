@@ -602,6 +602,34 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
 
+  /v1/tribune/datacenters/{name}/drain:
+    parameters:
+      - {name: name, in: path, required: true, description: The datacenter name., schema: {type: string}}
+    put:
+      tags: [Federation]
+      operationId: drainDatacenter
+      summary: Make a datacenter the last resort of failover
+      description: Forwarded to the named datacenter. Requires `operator:write`, with `?dc` only in that datacenter.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+      responses:
+        "200": {$ref: "#/components/responses/Done"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+    delete:
+      tags: [Federation]
+      operationId: undrainDatacenter
+      summary: End the drain of a datacenter
+      description: Forwarded to the named datacenter. Requires `operator:write`, with `?dc` only in that datacenter.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+      responses:
+        "200": {$ref: "#/components/responses/Done"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
   /v1/tribune/datacenters/{name}/primary:
     parameters:
       - {name: name, in: path, required: true, description: The datacenter name., schema: {type: string}}
@@ -1166,7 +1194,7 @@ components:
     DatacenterState:
       type: object
       description: The fields from `Reason` on require `operator:read`.
-      required: [Name, State, Since, Servers, ServersAlive, RoundTrip]
+      required: [Name, State, Drained, Since, Servers, ServersAlive, RoundTrip]
       properties:
         Name: {type: string}
         State:
@@ -1174,6 +1202,7 @@ components:
           description: "`local`, `direct`, `relayed via NAME`, `inbound only`, `unreachable` or `rejected`."
         Trust: {type: string, enum: [trusted, unadmitted, restricted], description: Absent if it was removed.}
         Removed: {type: boolean, description: Present if it is rejected because an operator removed it.}
+        Drained: {type: boolean, description: Whether an operator has drained it for maintenance.}
         Since: {type: string, format: date-time, description: When it entered that state or the server started.}
         Servers: {type: integer, description: Servers that have not left.}
         ServersAlive: {type: integer, description: Zero while it is unreachable or rejected.}

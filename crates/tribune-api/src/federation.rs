@@ -69,6 +69,8 @@ pub struct DatacenterBody {
     /// Whether it is rejected because an operator removed it, which is not a problem.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
+    /// Whether an operator has drained it, so that failover and `_all` use it only as a last resort.
+    pub drained: bool,
     /// The time at which it entered that state, in RFC 3339 format.
     pub since: String,
     /// Number of servers that have not left.
@@ -156,6 +158,7 @@ fn summarize(datacenter: &DatacenterStatus) -> DatacenterBody {
         state: state.to_string(),
         trust: (!entry.is_removed).then_some(datacenter.trust),
         removed: entry.is_removed,
+        drained: entry.drain.is_drained(),
         since: format_rfc3339(datacenter.since),
         servers: entry.current_servers().count(),
         servers_alive: if state.is_reachable() { alive.count() } else { 0 },

@@ -93,6 +93,11 @@ impl<T> ApiQuery<T> {
         self.with_parameter("passing", "1")
     }
 
+    /// Makes a read of the datacenter `_all` include the instances of drained and unreachable datacenters.
+    pub fn fallbacks(self) -> Self {
+        self.with_parameter("fallbacks", "")
+    }
+
     /// Selects the members of the WAN pool instead of the LAN pool.
     pub fn wan(self) -> Self {
         self.with_parameter("wan", "1")

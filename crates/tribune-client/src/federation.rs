@@ -27,6 +27,18 @@ impl Client {
         self.send_change_and_decode(&request.with_optional("replace-acls", replaces_acls.then_some(""))).await
     }
 
+    /// Drains the datacenter `name`, so that failover and `_all` use it only as a last resort. It must be reachable,
+    /// and the token must have `operator:write` there.
+    pub async fn drain_datacenter(&self, name: &str) -> Result<(), Error> {
+        self.send_change(&ApiRequest::put(&["tribune", "datacenters", name, "drain"]).in_datacenter(Some(name))).await
+    }
+
+    /// Undoes [`Client::drain_datacenter`].
+    pub async fn undrain_datacenter(&self, name: &str) -> Result<(), Error> {
+        let request = ApiRequest::new(Method::DELETE, &["tribune", "datacenters", name, "drain"]);
+        self.send_change(&request.in_datacenter(Some(name))).await
+    }
+
     /// Stops sending ACLs and tokens to the datacenter `name`. It is not an error if it is not admitted.
     pub async fn withdraw_admission(&self, name: &str) -> Result<(), Error> {
         self.send_change(&ApiRequest::new(Method::DELETE, &["tribune", "acl", "datacenters", name])).await

@@ -40,7 +40,7 @@ pub(crate) use subject::parse_subject;
 
 use crate::authority::Authority;
 use crate::config_entry::SERVER_SERVICE;
-use crate::federation::{SearchScope, ServiceSearch};
+use crate::federation::ServiceSearch;
 use crate::ids::{DatacenterName, FoldedName};
 use crate::lookup::{FailoverCriteria, Lookup, LookupScope, LookupSubject};
 use crate::prepared_query::{PreparedQueryDefinition, QueryOrigin};
@@ -113,10 +113,7 @@ impl RemoteDnsTarget {
 
 fn search_lookup(search: &ServiceSearch) -> Lookup {
     let ServiceSearch { scope, service, tag, port, connect, only_passing } = search.clone();
-    let criteria = match scope {
-        SearchScope::Group(_) => FailoverCriteria { tag, port, connect, only_passing },
-        SearchScope::All => FailoverCriteria::default(),
-    };
+    let criteria = FailoverCriteria { tag, port, connect, only_passing };
     Lookup { criteria, ..Lookup::new(LookupSubject::Service(service), LookupScope::Search(scope)) }
 }
 

@@ -140,9 +140,7 @@ impl EndpointRequest {
             EndpointSubject::Service { criteria, .. } => Some(&**criteria),
             EndpointSubject::Query(..) | EndpointSubject::ServiceNames => update.query().map(|query| &query.service),
         };
-        // As in DNS, the cached records of an unreachable datacenter are the last resort.
-        let mut parts: Vec<_> = update.records.parts.iter().collect();
-        parts.sort_by_key(|found| found.age.is_some());
+        let parts = &update.records.parts;
         let datacenters: Vec<_> = parts.iter().filter_map(|found| Some(self.select(found, criteria?))).collect();
 
         let is_missing = |name: &DatacenterName| parts.iter().all(|found| found.datacenter != *name);

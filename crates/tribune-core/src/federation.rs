@@ -4,6 +4,7 @@
 //! in any order with the same result. Each datacenter also records them in its log, so that a datacenter is known until
 //! an operator removes it.
 
+mod drain;
 mod entry;
 mod promotion;
 mod records;
@@ -18,6 +19,7 @@ use smol_str::SmolStr;
 use crate::ids::DatacenterName;
 use crate::time::Timestamp;
 
+pub use drain::DrainStatement;
 pub use entry::{ClaimRejection, DATACENTERS_MAX, DatacenterEntry, WanServer, WanServerStatus};
 pub use promotion::{AclVersion, Promotion};
 pub use records::{FederatedRecords, RemoteCatalogs, RemoteServiceList, SearchScope, ServiceSearch};
@@ -85,6 +87,13 @@ pub enum FederationChange {
     },
     /// Merges the restrictions that trusted datacenters have reported.
     MergeRestrictions(Restrictions),
+    /// Drains this datacenter, or ends its drain.
+    Drain {
+        /// The name of this datacenter.
+        datacenter: DatacenterName,
+        /// `false` ends the drain.
+        is_drained: bool,
+    },
 }
 
 impl fmt::Display for ClusterId {

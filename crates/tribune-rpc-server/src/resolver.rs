@@ -159,6 +159,7 @@ impl ServerResolver {
         if plan.reads_others() {
             debug!(
                 service = plan.service.as_str(),
+                order = ?plan.order,
                 found_in = ?records.parts.iter().map(|part| part.datacenter.as_str()).collect::<Vec<_>>(),
                 unreachable = ?records.unreachable,
                 "resolved a lookup that can span datacenters"

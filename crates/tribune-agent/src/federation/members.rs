@@ -97,10 +97,10 @@ impl Federation {
             }
         };
         let all = self.status().datacenters;
-        all.iter().filter(|it| it.state != LinkState::Local && it.entry.is_member()).map(statistics).collect()
+        all.iter().filter(|it| it.state != LinkState::Local && it.entry.exists()).map(statistics).collect()
     }
 
-    /// Updates the gauges of each other datacenter.
+    /// Updates the gauges of each datacenter.
     pub(crate) fn record_gauges(&self) {
         let seconds = |time: Option<Duration>| time.map_or(f64::NAN, |time| time.as_secs_f64());
         for link in self.link_statistics() {
@@ -112,6 +112,10 @@ impl Federation {
             metrics::gauge!("tribune.wan.silent_seconds", &labels).set(seconds(silent));
             metrics::gauge!("tribune.wan.certificate_expiry_seconds", &labels).set(seconds(link.certificate_expiry));
             metrics::gauge!("tribune.wan.cache_age_seconds", &labels).set(seconds(link.cache_age));
+        }
+        for DatacenterStatus { entry, .. } in self.links.status().datacenters {
+            let labels = [("datacenter", entry.name.to_string())];
+            metrics::gauge!("tribune.wan.drained", &labels).set(f64::from(entry.drain.is_drained()));
         }
     }
 }

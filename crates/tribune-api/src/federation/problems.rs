@@ -61,11 +61,12 @@ pub(super) fn find(
 ) -> Vec<FederationProblem> {
     let members = || status.datacenters.iter().filter(|it| !it.entry.is_removed);
     let others = members().filter(|it| it.state != LinkState::Local).count();
-    let cut_off: Vec<_> = members().filter(|it| !it.state.is_reachable()).collect();
+    let cut_off: Vec<_> = members().filter(|it| !it.state.is_reachable() && !it.entry.is_awaited).collect();
     let mut problems: Vec<String> = match cut_off.len() == others && has_common_cause(&cut_off) {
         true => vec![describe_isolation(&cut_off, disclosure)],
         false => cut_off.iter().map(|it| describe_cut_off(it, disclosure)).collect(),
     };
+    problems.extend(describe_awaited(status));
     let conflicts = status.conflicts.iter().filter(|it| !cut_off.iter().any(|row| is_reason_of(it, row)));
     problems.extend(conflicts.map(|conflict| describe_conflict(conflict, disclosure)));
     problems.extend(status.join_failure.as_deref().map(|error| describe_join_failure(error, disclosure)));
@@ -83,7 +84,31 @@ pub(super) fn find(
         let text = describe_old_certificate(datacenter, now, disclosure)?;
         Some(FederationProblem { certificate_of: Some(datacenter.entry.name.to_string()), ..plain(&text) })
     });
-    problems.iter().map(plain).chain(caches).chain(certificates).collect()
+    let drained = members().filter(|datacenter| datacenter.entry.drain.is_drained());
+    let drains = drained.map(|datacenter| describe_drain(&datacenter.entry.name));
+    problems.iter().map(plain).chain(caches).chain(certificates).chain(drains).collect()
+}
+
+/// Describes the datacenters that are known only from a restored snapshot.
+fn describe_awaited(status: &FederationStatus) -> Option<String> {
+    let awaited = status.datacenters.iter().filter(|it| it.entry.is_awaited);
+    let names: Vec<&str> = awaited.map(|it| it.entry.name.as_str()).collect();
+    let first = names.first()?;
+    Some(format!(
+        "These datacenters have been unreachable since this one was rebuilt from a snapshot: {}. Reconnect each one \
+         with `tribune invite -datacenter={first}` and `tribune join -wan` (with an external PKI, set retry_join_wan), \
+         or, if it is gone for good, run `tribune federation remove {first}`.",
+        names.join(", ")
+    ))
+}
+
+/// A drain is an operator's decision, but one that must not be forgotten.
+fn describe_drain(name: &DatacenterName) -> FederationProblem {
+    let text = format!(
+        "Datacenter {name} is drained, so failover and _all use it only as a last resort. After the maintenance, run \
+         `tribune federation undrain {name}`."
+    );
+    FederationProblem { text, certificate_of: None, is_warning: true }
 }
 
 /// Returns whether there are several datacenters, and all are unreachable or all are rejected for the same reason.

@@ -87,7 +87,7 @@ fn a_row_has_all_fields_and_can_be_read_back() {
     edge.cache_age = Some(Duration::from_secs(2));
     let status = federation([edge]);
     let expected = json!({"Name": "edge", "State": "relayed via hub", "Since": "2027-01-15T08:00:00Z",
-        "Trust": "trusted",
+        "Trust": "trusted", "Drained": false,
         "Reason": "connection refused", "Servers": 1, "ServersAlive": 1, "RoundTrip": 0.25, "Primary": "dc1",
         "Version": "0.1.0", "CertificateExpires": "2027-01-29T08:00:00Z", "CacheAge": 2.0, "ClusterID": "id-edge"});
     assert_eq!(json!(describe(&status, FederationDisclosure::Full))["Datacenters"][1], expected);
@@ -183,4 +183,22 @@ fn a_summary_has_the_same_problems_without_addresses_ids_or_versions() {
     assert_eq!(summary.problems.len(), 3);
     let text = json!(summary).to_string();
     assert!(["10.0.0", "id-", "0.1.0", "Reason"].iter().all(|secret| !text.contains(secret)), "{text}");
+}
+
+#[test]
+fn a_drain_is_only_a_warning() {
+    let mut state = State::default();
+    state.apply(Index(1), &Command::from(FederationChange::Drain { datacenter: name("dc1"), is_drained: true }));
+    let mut status = federation([]);
+    status.compare_with(&state, &name("dc1"), false);
+    check(&status, &["tribune federation undrain dc1"]);
+    let body = describe(&status, FederationDisclosure::Summary);
+    assert!(body.datacenters[0].drained && body.problems[0].is_warning);
+}
+
+#[test]
+fn the_status_of_a_rebuilt_datacenter_advises_new_invitations() {
+    let mut awaited = datacenter("dc2", LinkState::Unreachable, "");
+    awaited.entry = DatacenterEntry { is_awaited: true, ..DatacenterEntry::new(name("dc2")) };
+    check(&federation([awaited]), &["tribune invite -datacenter=dc2"]);
 }

@@ -174,6 +174,7 @@ pub static ROUTES: &[ApiRoute] = rows! {
     // Sharing or replacing ACL data, promoting and lifting a restriction also need `acl:write`, which handlers check.
     "/v1/tribune/datacenters/{name}"            CACHED  [OPERATOR_WRITE];
     "/v1/tribune/datacenters/{name}/admit"      CACHED  [OPERATOR_WRITE];
+    "/v1/tribune/datacenters/{name}/drain"      CACHED  [OPERATOR_WRITE];
     "/v1/tribune/datacenters/{name}/primary"    CACHED  [OPERATOR_WRITE];
     "/v1/tribune/restrictions/{pattern}"        CACHED  [OPERATOR_WRITE];
     // The leader checks the token with the registry in charge.

@@ -30,10 +30,15 @@ impl DnsLookup<'_> {
             // If the group is deleted before the search, the local instances apply, and they have not been read.
             Some(_) | None => AnswerDraft::empty(ResponseCode::ServFail, DraftDependencies::Everything),
         };
-        if unknown.code == ResponseCode::NoError && !unknown.is_empty_non_terminal {
+        if unknown.code == ResponseCode::NoError && !unknown.is_empty_non_terminal && !self.is_drained() {
             return DnsResolution::Answer(unknown);
         }
         self.resolve_by_search(subject, SearchScope::Group(FoldedName::new(&entry.value.name)), unknown)
+    }
+
+    /// Returns whether this datacenter is drained, so that its healthy instances do not end a failover.
+    pub(super) fn is_drained(self) -> bool {
+        self.view.state().federation().is_drained(&self.zone.datacenter)
     }
 
     /// Resolves a service by searching `scope`. Other subjects cannot be searched for, and get the answer `unknown`.

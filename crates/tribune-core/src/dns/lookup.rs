@@ -159,10 +159,12 @@ impl<'a> DnsLookup<'a> {
     }
 
     /// Returns whether a query cannot be answered by a shared draft of this view, because it uses its own token,
-    /// sorts by the client's address, or names a sameness group, which may exclude this datacenter.
+    /// sorts by the client's address, or may prefer another datacenter: through a sameness group, or during a drain.
     fn is_always_executed(self, query: &PreparedQueryDefinition) -> bool {
         let has_own_token = !query.token.is_empty() && matches!(self.view.authority(), Authority::Token(_));
-        has_own_token || query.service.near == NEAR_CLIENT || !query.service.sameness_group.is_empty()
+        let may_prefer_others =
+            !query.service.sameness_group.is_empty() || (query.service.fails_over() && self.is_drained());
+        has_own_token || query.service.near == NEAR_CLIENT || may_prefer_others
     }
 
     /// Answers with the instances that a prepared query selects. The query's TTL overrides the service's.
@@ -172,6 +174,10 @@ impl<'a> DnsLookup<'a> {
         let origin = QueryOrigin { node: self.zone.node.clone(), client };
         let near = NearNode::resolve(self.view, &query.service.near, &origin);
         topics.extend(near.as_ref().map(|_| Topic::Coordinates));
+        if query.service.fails_over() {
+            // A drain must invalidate the answer.
+            topics.push(Topic::Config);
+        }
         let depends = DraftDependencies::on_topics(state, topics);
 
         // Without a reference node, the order is shuffled per client when the answer is rendered.

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use super::ClusterId;
+use super::{ClusterId, DrainStatement};
 use crate::ids::DatacenterName;
 use crate::time::Timestamp;
 
@@ -38,6 +38,13 @@ pub struct DatacenterEntry {
     pub open_until: Option<Timestamp>,
     /// The servers by node name, including those that have left.
     pub servers: BTreeMap<SmolStr, WanServer>,
+    /// The owner's latest statement on whether it is drained.
+    #[serde(default)]
+    pub drain: DrainStatement,
+    /// Whether the datacenter is known only by name, from a restored snapshot. It is unreachable until its servers are
+    /// learned or it is removed. This is local knowledge, which a merge never adopts.
+    #[serde(default)]
+    pub is_awaited: bool,
 }
 
 /// A server as other datacenters know it. Of two versions, the greater one wins.
@@ -84,13 +91,27 @@ pub enum ClaimRejection {
 impl DatacenterEntry {
     /// Creates the entry of a name that no cluster has used.
     pub fn new(name: DatacenterName) -> Self {
-        Self { name, epoch: 0, cluster: None, is_removed: false, open_until: None, servers: BTreeMap::new() }
+        Self {
+            name,
+            epoch: 0,
+            cluster: None,
+            is_removed: false,
+            open_until: None,
+            servers: BTreeMap::new(),
+            drain: DrainStatement::default(),
+            is_awaited: false,
+        }
     }
 
     /// Returns whether the datacenter belongs to the federation, reachable or not. It does even if all its servers have
     /// left, because they may be restarting, or a datacenter that was cut off may have forced them to.
     pub fn is_member(&self) -> bool {
         !self.servers.is_empty()
+    }
+
+    /// Returns whether the datacenter may have services, so that its name must not be reported as unknown.
+    pub fn exists(&self) -> bool {
+        self.is_member() || self.is_awaited
     }
 
     /// Returns the servers that have not left.
@@ -146,7 +167,7 @@ impl DatacenterEntry {
     pub fn merge(&mut self, other: &Self) {
         match other.epoch.cmp(&self.epoch) {
             Ordering::Less => return,
-            Ordering::Greater if self.cluster != other.cluster => (self.cluster, self.servers) = Default::default(),
+            Ordering::Greater if self.cluster != other.cluster => self.forget_owner(),
             Ordering::Greater | Ordering::Equal => {}
         }
         if other.epoch > self.epoch {
@@ -158,9 +179,10 @@ impl DatacenterEntry {
         self.is_removed |= other.is_removed;
         self.open_until = self.open_until.max(other.open_until);
         if self.is_removed {
-            (self.cluster, self.servers) = Default::default();
+            self.forget_owner();
+            self.is_awaited = false;
         } else if self.may_be_same_cluster(other) {
-            self.merge_servers(other);
+            self.merge_owner(other);
         }
     }
 
@@ -179,7 +201,7 @@ impl DatacenterEntry {
             }
             *self = self.next_epoch();
         }
-        self.merge_servers(claimed);
+        self.merge_owner(claimed);
         Ok(())
     }
 
@@ -217,7 +239,16 @@ impl DatacenterEntry {
         Self { epoch: self.epoch.saturating_add(1), ..Self::new(self.name.clone()) }
     }
 
-    fn merge_servers(&mut self, other: &Self) {
+    fn forget_owner(&mut self) {
+        self.cluster = None;
+        self.servers.clear();
+        self.drain = DrainStatement::default();
+    }
+
+    /// Merges what describes the cluster that owns the name.
+    fn merge_owner(&mut self, other: &Self) {
+        self.is_awaited &= !other.is_member();
+        self.drain = self.drain.max(other.drain);
         self.cluster = self.cluster.take().or_else(|| other.cluster.clone());
         for (name, server) in &other.servers {
             if self.servers.get(name).is_none_or(|known| server > known) {

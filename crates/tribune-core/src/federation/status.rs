@@ -43,8 +43,12 @@ pub enum CacheProblem {
 
 impl FederationStatus {
     /// Finds the admissions and sameness groups in `state` that do not match the known datacenters. `is_primary` is
-    /// whether `own` is the primary and has ACLs enabled.
+    /// whether `own` is the primary and has ACLs enabled. Also takes the drains from `state`, because lookups do.
     pub fn compare_with(&mut self, state: &State, own: &DatacenterName, is_primary: bool) {
+        for DatacenterStatus { entry, .. } in &mut self.datacenters {
+            entry.drain = state.federation().datacenter(&entry.name).map(|recorded| recorded.drain).unwrap_or_default();
+        }
+
         let others = self.datacenters.iter().map(|it| &it.entry).filter(|it| it.name != *own && !it.is_removed);
         let is_unadmitted = |entry: &&DatacenterEntry| {
             let is_secondary = entry.servers.values().any(|server| server.primary.as_ref() == Some(own));

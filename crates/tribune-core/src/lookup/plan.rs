@@ -1,4 +1,7 @@
 //! The one failover planner: which datacenters a lookup reads, in which order, and how their records combine.
+//!
+//! A datacenter is used only if none of a better rank has a matching instance. Reachable ones rank first, then drained
+//! ones, whose instances are at least known to be healthy, and then the cached records of unreachable ones.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -14,6 +17,7 @@ use crate::config_entry::{SERVER_SERVICE, SamenessGroup};
 use crate::federation::{FederatedRecords, RemoteCatalogs, SearchScope};
 use crate::ids::{DatacenterName, FoldedName};
 use crate::prepared_query::{ServiceQuery, failover_datacenters, has_match, has_match_with_port};
+use crate::state::State;
 
 /// Decides whether the records of a datacenter end a failover.
 type RecordMatcher<'a> = &'a (dyn for<'r> Fn(&'r FoundRecords) -> bool + Sync);
@@ -27,11 +31,28 @@ pub struct LookupPlan {
     pub order: Vec<DatacenterName>,
     /// The service.
     pub service: FoldedName,
-    /// Whether all datacenters are read, instead of the first that has a matching instance.
-    is_union: bool,
+    selection: DatacenterSelection,
     /// What an instance must meet, unless the prepared query defines that.
     criteria: ServiceQuery,
     port: Option<SmolStr>,
+}
+
+/// The datacenters of the order that a result contains.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum DatacenterSelection {
+    /// The best one that has a matching instance.
+    First,
+    /// All, except those that rank below one with a matching instance.
+    Union,
+    /// All, best first.
+    WithFallbacks,
+}
+
+/// How much a datacenter is preferred. Lower is better.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct DatacenterRank {
+    is_unreachable: bool,
+    is_drained: bool,
 }
 
 /// The error for a sameness group that does not exist.
@@ -66,11 +87,16 @@ impl LookupPlan {
                 order_of(Some(group.ok_or_else(|| UnknownGroup::new(name.as_str(), own))?))
             }
         };
+        let selection = match scope {
+            LookupScope::Default | LookupScope::Search(SearchScope::Group(_)) => DatacenterSelection::First,
+            LookupScope::Datacenter(_) | LookupScope::Search(SearchScope::All) => DatacenterSelection::Union,
+        };
+        let order = drained_last(order, state);
         Ok(Self {
             local,
             order,
             service: service.clone(),
-            is_union: matches!(scope, LookupScope::Datacenter(_) | LookupScope::Search(SearchScope::All)),
+            selection,
             criteria: ServiceQuery { service: service.as_str().to_owned(), ..ServiceQuery::default() },
             port: None,
         })
@@ -85,7 +111,15 @@ impl LookupPlan {
             None => vec![own.clone()],
         };
         let service = FoldedName::new(local.query.as_ref().map_or("", |query| &query.service.service));
-        Ok(Self { local, order, service, is_union: false, criteria: ServiceQuery::default(), port: None })
+        let order = drained_last(order, &local.state);
+        Ok(Self {
+            local,
+            order,
+            service,
+            selection: DatacenterSelection::First,
+            criteria: ServiceQuery::default(),
+            port: None,
+        })
     }
 
     /// Narrows the instances that end the failover of a service.
@@ -101,7 +135,7 @@ impl LookupPlan {
     /// Makes the plan read every datacenter in its order, for a client that fails over itself.
     #[must_use]
     pub fn with_fallbacks(self) -> Self {
-        Self { is_union: true, ..self }
+        Self { selection: DatacenterSelection::WithFallbacks, ..self }
     }
 
     /// Returns whether this is the only datacenter in the order.
@@ -112,7 +146,8 @@ impl LookupPlan {
     /// Returns whether a change in another datacenter can affect the result.
     pub fn reads_others(&self) -> bool {
         let starts_here = self.order.first() == Some(&self.local.datacenter);
-        !(self.stays_local() || (starts_here && !self.is_union && self.matches(&self.local)))
+        let is_failover = self.selection == DatacenterSelection::First;
+        !(self.stays_local() || (starts_here && is_failover && self.matches(&self.local)))
     }
 
     /// Returns whether the records have an instance that ends a failover.
@@ -138,6 +173,7 @@ impl LookupPlan {
                 break;
             }
         }
+        self.apply_ranks(&mut records.parts, matches);
         Some(records)
     }
 
@@ -165,7 +201,26 @@ impl LookupPlan {
                 break;
             }
         }
+        self.apply_ranks(&mut records.parts, matches);
         records
+    }
+
+    /// Sorts the parts of a result by rank, and drops those that a union does not need.
+    fn apply_ranks(&self, parts: &mut Vec<FoundRecords>, matches: RecordMatcher<'_>) {
+        let rank = |part: &FoundRecords| DatacenterRank {
+            is_unreachable: part.age.is_some(),
+            is_drained: self.local.state.federation().is_drained(&part.datacenter),
+        };
+        // Usually all ranks are equal, and no instance has to be looked at.
+        if parts.windows(2).all(|pair| rank(&pair[0]) == rank(&pair[1])) {
+            return;
+        }
+        parts.sort_by_key(rank);
+        if self.selection == DatacenterSelection::Union
+            && let Some(best) = parts.iter().find(|part| matches(part)).map(rank)
+        {
+            parts.retain(|part| rank(part) <= best);
+        }
     }
 
     /// Adds the next datacenter to a result, and returns whether that is complete.
@@ -183,7 +238,7 @@ impl LookupPlan {
         let Some(found) = found.map(|found| FoundRecords { query: self.local.query.clone(), ..found }) else {
             return false;
         };
-        if self.is_union {
+        if self.selection != DatacenterSelection::First {
             records.parts.push(found);
             return false;
         }
@@ -234,6 +289,11 @@ impl UnknownGroup {
     fn new(group: &str, datacenter: &DatacenterName) -> Self {
         Self { group: group.to_owned(), datacenter: datacenter.clone() }
     }
+}
+
+fn drained_last(mut order: Vec<DatacenterName>, state: &State) -> Vec<DatacenterName> {
+    order.sort_by_key(|name| state.federation().is_drained(name));
+    order
 }
 
 fn trusted_datacenters(remote: Option<&dyn RemoteCatalogs>) -> Vec<DatacenterName> {

@@ -105,12 +105,23 @@ pub fn failover_datacenters(
         return Some(state.sameness_group(&query.sameness_group)?.failover_order(state, own, others));
     }
 
-    let nearest = others.iter().take(usize::try_from(query.nearest_n).unwrap_or(usize::MAX));
+    let mut order = vec![own.clone()];
+    let mut wanted = query.nearest_n;
+    for name in others {
+        if wanted == 0 {
+            break;
+        }
+        order.push(name.clone());
+        // A drained datacenter is only a last resort, so the next one takes its place.
+        if !state.federation().is_drained(name) {
+            wanted -= 1;
+        }
+    }
+
     let targets = query.targets.iter().flat_map(|target| [&target.peer, &target.datacenter]);
     let named = query.datacenters.iter().chain(targets);
     let named = named.filter_map(|named| state.federation().failover_target(named));
-    let mut order = vec![own.clone()];
-    for name in nearest.cloned().chain(named) {
+    for name in named {
         if !order.contains(&name) {
             order.push(name);
         }

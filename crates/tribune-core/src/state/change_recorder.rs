@@ -6,7 +6,7 @@ use crate::acl::AclObject;
 use crate::change::{CHANGE_NAME_BYTES_MAX, Change, ChangedValue, KeyChange, RecordChange, SessionEnd};
 use crate::check::is_maintenance_check;
 use crate::config_entry::ConfigEntry;
-use crate::federation::Restrictions;
+use crate::federation::{DatacenterEntry, Restrictions};
 use crate::ids::InstanceId;
 use crate::kv::{KvEntry, KvKey, KvValue};
 use crate::model::{Check, HealthStatus, Node, ServiceInstance};
@@ -174,6 +174,13 @@ impl ChangeRecorder {
                 });
             }
         }
+    }
+
+    /// Records that the drain of a datacenter has started or ended.
+    pub(super) fn record_drain(&mut self, entry: &DatacenterEntry) {
+        let what = if entry.drain.is_drained() { RecordChange::Added } else { RecordChange::Removed };
+        let name = entry.name.as_str().into();
+        self.record(|| Change::Config { object: "drain".into(), name, what, value: None, previous: None });
     }
 
     /// Discards the changes of a key that was never visible.

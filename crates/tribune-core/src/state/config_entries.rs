@@ -8,7 +8,7 @@ use crate::config_entry::{
     CONFIG_ENTRIES_MAX, ConfigChange, ConfigContent, ConfigEntry, ConfigKind, ConfigRefusal, ExportedServices,
     SamenessGroup,
 };
-use crate::ids::{FoldedName, Index};
+use crate::ids::{DatacenterName, FoldedName, Index};
 use crate::model::Versioned;
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -32,6 +32,17 @@ impl State {
     /// Returns one configuration entry.
     pub fn config_entry(&self, kind: ConfigKind, name: &str) -> Option<&Versioned<ConfigEntry>> {
         self.config.entries.get(&(kind, FoldedName::new(name)))
+    }
+
+    /// Returns the default failover group for a client agent of the datacenter `own`. The agent only decides with it
+    /// whether local instances end a lookup. During a drain they do not, so it gets the group without members.
+    pub fn failover_group_for_agents(&self, own: &DatacenterName) -> Option<Versioned<ConfigEntry>> {
+        let mut entry = self.default_failover_group()?.clone();
+        if self.federation().is_drained(own) {
+            let group = SamenessGroup { is_default_for_failover: true, ..SamenessGroup::default() };
+            entry.value.content = ConfigContent::SamenessGroup(group);
+        }
+        Some(entry)
     }
 
     /// Returns the sameness group with this name.
@@ -187,6 +198,21 @@ mod tests {
             let effect = state.apply(Index(state.index().0 + 1), &Command::Config(Box::new(change)));
             assert_eq!(actions(effect.changes), expected);
             assert_eq!(actions(state.changes_since(&before)), expected);
+        }
+    }
+
+    #[test]
+    fn client_agents_do_not_answer_locally_during_a_drain() {
+        let own = DatacenterName::new("dc1").unwrap();
+        let mut state = State::default();
+        assert_eq!(apply(&mut state, put("a", true, None)), None);
+        for is_drained in [true, false] {
+            let change = crate::federation::FederationChange::Drain { datacenter: own.clone(), is_drained };
+            state.apply(Index(state.index().0 + 1), &change.into());
+            let entry = state.failover_group_for_agents(&own).unwrap().value;
+            let group = entry.as_sameness_group().unwrap();
+            assert!(group.is_default_for_failover);
+            assert_eq!(group.starts_with_local(&own), !is_drained);
         }
     }
 }

@@ -50,6 +50,11 @@ impl FederationTable {
         self.datacenter(&name).is_none_or(|entry| !entry.is_removed).then_some(name)
     }
 
+    /// Returns whether an operator has drained a datacenter. A change of that touches [`Topic::Config`].
+    pub fn is_drained(&self, name: &DatacenterName) -> bool {
+        self.datacenter(name).is_some_and(|entry| entry.drain.is_drained())
+    }
+
     /// Returns the restrictions. [`State::trust`] applies them.
     pub fn restrictions(&self) -> &Restrictions {
         &self.restrictions
@@ -76,7 +81,8 @@ impl FederationTable {
     }
 
     /// Completes the restore of a snapshot. The directory stays that of the running datacenter, so that a backup that is
-    /// restored into a test cluster does not connect to production, and no removal, restriction or promotion is undone.
+    /// restored into a test cluster does not connect to production, and no removal, restriction, drain or promotion is
+    /// undone.
     pub(super) fn take_over_from(&mut self, old: &Self, index: Index) {
         let archived = std::mem::replace(&mut self.datacenters, old.datacenters.clone());
         // Bans have no addresses. Without them, a datacenter that is rebuilt from its backup would admit everybody.
@@ -88,7 +94,16 @@ impl FederationTable {
 
         let is_same_name =
             |new: &DatacenterIdentity| old.identity.as_ref().is_none_or(|it| it.datacenter == new.datacenter);
-        self.identity = self.identity.take().filter(is_same_name).or_else(|| old.identity.clone());
+        let restored_identity = self.identity.take().filter(is_same_name);
+        if let Some(own) = &restored_identity {
+            // A rebuilt datacenter must not deny that the others exist. It gets their names, but nothing to connect to.
+            for entry in archived.values() {
+                if entry.exists() && entry.name != own.datacenter && old.datacenter(&entry.name).is_none() {
+                    self.edit_entry(&entry.name, |unknown| unknown.is_awaited = true);
+                }
+            }
+        }
+        self.identity = restored_identity.or_else(|| old.identity.clone());
         self.acl_origin = self.acl_origin.take().or_else(|| old.acl_origin.clone());
         if let Some(running) = old.promotion.as_ref().filter(|it| Some(&it.origin) == self.acl_origin.as_ref()) {
             self.promote(running);
@@ -108,6 +123,28 @@ impl FederationTable {
             .chain(self.promotion.iter().map(|promotion| SnapshotRecord::Promotion(Box::new(promotion.clone()))))
             .chain(self.acl_origin.iter().cloned().map(SnapshotRecord::AclOrigin))
             .chain(self.acl_version.iter().map(|version| SnapshotRecord::AclVersion(Box::new(version.clone()))))
+    }
+
+    fn identify(&mut self, identity: &DatacenterIdentity) {
+        self.identity = Some(identity.clone());
+        // These come from the snapshot of a datacenter with another name, whose federation may not be this one's.
+        let awaited = self.datacenters().filter(|entry| entry.is_awaited);
+        let names: Vec<DatacenterName> = awaited.map(|entry| entry.name.clone()).collect();
+        for name in &names {
+            self.edit_entry(name, |entry| entry.is_awaited = false);
+        }
+    }
+
+    fn merge_entry(&mut self, other: &DatacenterEntry) {
+        let is_own = self.identity(&other.name).is_some();
+        self.edit_entry(&other.name, |entry| {
+            let decided = entry.drain;
+            entry.merge(other);
+            if is_own {
+                // Only this log decides on the drain. A server that refuted reports itself could be behind the log.
+                entry.drain = decided.defend_against(entry.drain);
+            }
+        });
     }
 
     fn promote(&mut self, promotion: &Promotion) {
@@ -158,10 +195,8 @@ impl StateChange<'_> {
         let table = &mut self.state.federation;
         match change {
             FederationChange::Identify(identity) if table.identity(&identity.datacenter).is_some() => {}
-            FederationChange::Identify(identity) => table.identity = Some(identity.clone()),
-            FederationChange::Merge(entries) => {
-                entries.iter().for_each(|other| table.edit_entry(&other.name, |entry| entry.merge(other)));
-            }
+            FederationChange::Identify(identity) => table.identify(identity),
+            FederationChange::Merge(entries) => entries.iter().for_each(|other| table.merge_entry(other)),
             FederationChange::Remove(datacenter) => table.edit_entry(datacenter, DatacenterEntry::remove),
             FederationChange::Admit { datacenter, until } => table.edit_entry(datacenter, |entry| entry.admit(*until)),
             FederationChange::Promote(promotion) => table.promote(promotion),
@@ -174,6 +209,16 @@ impl StateChange<'_> {
                 Arc::make_mut(&mut table.restrictions).set(pattern, *is_restricted);
             }
             FederationChange::MergeRestrictions(other) => Arc::make_mut(&mut table.restrictions).merge(other),
+            FederationChange::Drain { datacenter, is_drained } => {
+                table.edit_entry(datacenter, |entry| entry.drain = entry.drain.decide(*is_drained, self.index));
+            }
+        }
+        for entry in table.datacenters() {
+            if entry.drain.is_drained() != old.is_drained(&entry.name) {
+                self.recorder.record_drain(entry);
+                // Like a sameness group, a drain orders failovers, so the same readers and caches must notice it.
+                self.touched.insert(Topic::Config);
+            }
         }
         self.recorder.record_restrictions(&old.restrictions, &table.restrictions);
         if table.acl_origin != old.acl_origin {
@@ -192,7 +237,7 @@ mod tests {
     use super::*;
     use crate::change::{Change, RecordChange};
     use crate::command::Command;
-    use crate::federation::DatacenterTrust;
+    use crate::federation::{DatacenterTrust, WanServer, WanServerStatus};
 
     fn restricting(pattern: &str) -> FederationTable {
         let mut restrictions = Restrictions::default();
@@ -252,6 +297,96 @@ mod tests {
             let expected =
                 Change::Config { object: "restriction".into(), name: "edge".into(), what, value: None, previous: None };
             assert_eq!(state.apply(Index(state.index().0 + 1), &command).changes, [expected]);
+        }
+    }
+
+    fn identity(name: &str) -> DatacenterIdentity {
+        DatacenterIdentity { datacenter: DatacenterName::new(name).unwrap(), cluster: ClusterId(name.into()) }
+    }
+
+    fn member(name: &str) -> DatacenterEntry {
+        let server = WanServer {
+            version: 1,
+            status: WanServerStatus::Alive,
+            address: ([10, 0, 0, 1], 8302).into(),
+            tags: Default::default(),
+            via: Vec::new(),
+            primary: None,
+            is_primary_by_default: false,
+            log_id: None,
+        };
+        let DatacenterIdentity { datacenter, cluster } = identity(name);
+        DatacenterEntry {
+            cluster: Some(cluster),
+            servers: [("s1".into(), server)].into(),
+            ..DatacenterEntry::new(datacenter)
+        }
+    }
+
+    /// Returns the table of the first of these datacenters.
+    fn federated(names: &[&str]) -> FederationTable {
+        let mut table = FederationTable::default();
+        table.identify(&identity(names[0]));
+        for name in names {
+            table.merge_entry(&member(name));
+        }
+        table
+    }
+
+    fn restore(mut archive: FederationTable, running: &FederationTable) -> FederationTable {
+        archive.take_over_from(running, Index(9));
+        archive
+    }
+
+    fn awaited(table: &FederationTable) -> Vec<&str> {
+        table.datacenters().filter(|entry| entry.is_awaited).map(|entry| entry.name.as_str()).collect()
+    }
+
+    #[test]
+    fn a_rebuilt_datacenter_awaits_the_others_until_they_join_or_are_removed() {
+        let mut rebuilt = restore(federated(&["own", "a", "b"]), &FederationTable::default());
+        assert_eq!(awaited(&rebuilt), ["a", "b"]);
+        assert!(rebuilt.datacenters().all(|entry| entry.addresses().is_empty()));
+        assert_eq!(awaited(&restore(rebuilt.clone(), &FederationTable::default())), ["a", "b"]);
+
+        rebuilt.merge_entry(&member("a"));
+        assert_eq!(awaited(&rebuilt), ["b"]);
+        let mut removed = member("b");
+        removed.remove();
+        rebuilt.merge_entry(&removed);
+        assert!(awaited(&rebuilt).is_empty());
+        assert_eq!(restore(federated(&["own", "a", "b"]), &rebuilt).datacenters, rebuilt.datacenters);
+    }
+
+    #[test]
+    fn a_datacenter_with_another_name_awaits_no_others() {
+        assert!(awaited(&restore(federated(&["own", "a"]), &federated(&["test"]))).is_empty());
+        let mut renamed = restore(federated(&["own", "a"]), &FederationTable::default());
+        renamed.identify(&identity("test"));
+        assert!(awaited(&renamed).is_empty());
+    }
+
+    #[test]
+    fn a_drain_is_in_the_history_and_outlasts_restores_and_reports() {
+        let own = identity("own").datacenter;
+        let mut state = State { federation: federated(&["own"]), ..State::default() };
+        for (index, is_drained, what) in
+            [(Index(1), true, RecordChange::Added), (Index(2), false, RecordChange::Removed)]
+        {
+            let archive = state.federation.clone();
+            let command = Command::from(FederationChange::Drain { datacenter: own.clone(), is_drained });
+            let expected =
+                Change::Config { object: "drain".into(), name: "own".into(), what, value: None, previous: None };
+            assert_eq!(state.apply(index, &command).changes, [expected]);
+            assert_eq!(state.index_of(&Topic::Config), index);
+            assert_eq!(restore(archive, &state.federation).is_drained(&own), is_drained);
+
+            let mut forged = state.federation.datacenter(&own).unwrap().clone();
+            forged.drain = forged.drain.decide(!is_drained, Index(100));
+            state.federation.merge_entry(&forged);
+            assert_eq!(state.federation.is_drained(&own), is_drained);
+            forged.merge(state.federation.datacenter(&own).unwrap());
+            assert_eq!(forged.drain.is_drained(), is_drained, "the report is refuted");
         }
     }
 }

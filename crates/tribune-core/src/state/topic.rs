@@ -58,7 +58,7 @@ pub enum Topic {
     Leases,
     /// The identity of this datacenter, the directory of the others, and the primary.
     Federation,
-    /// All configuration entries.
+    /// All configuration entries, and which datacenters are drained.
     Config,
 }
 

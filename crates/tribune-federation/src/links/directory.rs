@@ -144,8 +144,10 @@ impl DatacenterDirectory {
 
     /// Merges what the log has recorded. The log decides if servers have accepted different clusters under one name.
     pub(super) fn load(&mut self, recorded: &FederationTable, identity: &ClusterId) {
+        // A snapshot that was restored under another name says nothing about this datacenter's peers.
+        let is_of_other_name = recorded.identity(&self.own).is_none();
         for other in recorded.datacenters() {
-            if self.get(&other.name) == Some(other) {
+            if self.get(&other.name) == Some(other) || (other.is_awaited && is_of_other_name) {
                 continue;
             }
             self.edit(&other.name, |entry| {
@@ -219,7 +221,7 @@ impl DatacenterDirectory {
     /// Merges an entry from a peer's directory. A trusted peer is believed in everything, including removals, an
     /// unadmitted one only about datacenters that are unknown so far, and a restricted one not at all.
     pub(super) fn learn(&mut self, other: &DatacenterEntry, trust: DatacenterTrust, now: Instant) {
-        let known = self.get(&other.name);
+        let known = self.get(&other.name).filter(|known| !known.is_awaited);
         if other.name == self.own {
             // Other datacenters may remove servers, which refute that, but cannot remove or replace this datacenter.
             if !other.is_removed && other.cluster.as_ref() == self.identity() {
@@ -239,6 +241,7 @@ impl DatacenterDirectory {
             (DatacenterTrust::Unadmitted, None) if other.is_member() => self.edit(&other.name, |entry| {
                 entry.cluster = other.cluster.clone();
                 entry.servers = other.servers.clone();
+                entry.is_awaited = false;
             }),
             (DatacenterTrust::Unadmitted | DatacenterTrust::Restricted, _) => {}
         }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::RwLockReadGuard;
-use tokio::time::sleep;
-use tribune_core::federation::{ClusterId, DatacenterIdentity, FederationChange};
+use tokio::time::{Instant, sleep, timeout_at};
+use tribune_core::federation::{ClusterId, DatacenterEntry, DatacenterIdentity, DatacenterTrust, FederationChange};
 use tribune_core::{Authority, CallError, State, Topic};
 
 use super::Links;
@@ -22,6 +22,8 @@ const LEADER_DELAY: Duration = Duration::from_millis(50);
 const FOLLOWER_DELAY: Duration = Duration::from_millis(400);
 /// Delay after a failed proposal, for example without a quorum.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Minimum time between recording the drains of untrusted datacenters. Each one wakes all lookups that can fail over.
+const UNTRUSTED_DRAIN_PAUSE: Duration = Duration::from_secs(10);
 /// Maximum number of entries in one proposal, which keeps it far below the size limit of the log.
 const ENTRIES_MAX: usize = 16;
 
@@ -90,10 +92,13 @@ impl Links {
     /// Proposes what the log lacks.
     pub(super) async fn record_changes(&self) {
         let mut changes = self.changes();
+        let mut drains_due = Instant::now();
         loop {
             sleep(if self.0.log.is_leader() { LEADER_DELAY } else { FOLLOWER_DELAY }).await;
             changes.mark_unchanged();
-            match self.next_change() {
+            let now = Instant::now();
+            match self.next_change(now, &mut drains_due) {
+                None if now < drains_due => drop(timeout_at(drains_due, changes.changed()).await),
                 None => drop(changes.changed().await),
                 Some(change) => {
                     if let Err(error) = self.0.log.record(change).await {
@@ -105,7 +110,8 @@ impl Links {
         }
     }
 
-    fn next_change(&self) -> Option<FederationChange> {
+    /// `drains_due` is the time until which the drains of untrusted datacenters are held back.
+    fn next_change(&self, now: Instant, drains_due: &mut Instant) -> Option<FederationChange> {
         let state = self.state()?;
         let own = &self.0.config.datacenter;
         let table = self.0.table.read();
@@ -123,7 +129,17 @@ impl Links {
         if let Some(promotion) = table.offered_promotion.as_ref().filter(|it| state.follows_promotion(own, it)) {
             return Some(FederationChange::Promote(promotion.clone()));
         }
-        let entries: Vec<_> = table.directory.unrecorded(state.federation()).take(ENTRIES_MAX).cloned().collect();
+        let is_untrusted_drain = |entry: &DatacenterEntry| {
+            !entry.is_removed
+                && entry.drain.is_drained() != state.federation().is_drained(&entry.name)
+                && self.judge(Some(&*state), &table.restrictions, &entry.name) != DatacenterTrust::Trusted
+        };
+        let is_due = now >= *drains_due;
+        let ready = table.directory.unrecorded(state.federation()).filter(|entry| is_due || !is_untrusted_drain(entry));
+        let entries: Vec<_> = ready.take(ENTRIES_MAX).cloned().collect();
+        if entries.iter().any(is_untrusted_drain) {
+            *drains_due = now + UNTRUSTED_DRAIN_PAUSE;
+        }
         (!entries.is_empty()).then_some(FederationChange::Merge(entries))
     }
 }

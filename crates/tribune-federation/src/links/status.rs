@@ -38,7 +38,7 @@ impl Links {
         let table = self.current_table();
         let own = table.directory.own_entry();
         let others = table.directory.entries_after(0).filter(|entry| entry.name != table.directory.own);
-        let entries = own.into_iter().chain(others.filter(|entry| entry.is_member() || entry.is_removed));
+        let entries = own.into_iter().chain(others.filter(|entry| entry.exists() || entry.is_removed));
         FederationStatus {
             datacenters: entries.filter_map(|it| table.entry(&it.name)).map(|it| self.status_of(&table, &it)).collect(),
             conflicts: table.directory.conflicts(Instant::now()),
@@ -63,6 +63,7 @@ impl Links {
     fn status_of(&self, table: &LinkTable, entry: &DatacenterEntry) -> DatacenterStatus {
         let link = table.links.get(&entry.name);
         let (state, reason) = match link {
+            _ if entry.is_awaited => (LinkState::Unreachable, "it has not connected since the restore".to_owned()),
             Some(link) => (link.state.0.clone().unwrap_or(LinkState::Unreachable), reason_of(link)),
             None if entry.is_removed => (LinkState::Rejected, removal_reason(&entry.name)),
             None => (LinkState::Local, String::new()),

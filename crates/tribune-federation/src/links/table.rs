@@ -54,7 +54,7 @@ pub(super) struct LinkTable {
 #[derive(Debug)]
 pub(super) struct DatacenterLink {
     pub(super) health: LinkHealth,
-    /// Whether `federation.via` allows a direct link on both sides.
+    /// Whether `federation.via` allows a direct link on both sides, and there are servers to connect to.
     pub(super) may_dial: bool,
     pub(super) trust: DatacenterTrust,
     pub(super) was_up: bool,
@@ -222,13 +222,14 @@ impl LinkTable {
 
     fn follow_entry(&mut self, name: &DatacenterName, via: &[DatacenterName], now: Instant) {
         let own = &self.directory.own;
-        let Some(entry) = self.directory.get(name).filter(|entry| entry.is_member() && name != own) else {
+        let Some(entry) = self.directory.get(name).filter(|entry| entry.exists() && name != own) else {
             self.links.remove(name);
             return;
         };
 
         // An entry in `via` is enough, so that two datacenters that both set it can be linked from one side.
-        let may_dial = via.contains(name) || (entry.links_with(own) && (via.is_empty() || lists(entry, own)));
+        let is_allowed = via.contains(name) || (entry.links_with(own) && (via.is_empty() || lists(entry, own)));
+        let may_dial = is_allowed && !entry.is_awaited;
         let link = self.links.entry(name.clone()).or_insert_with(|| DatacenterLink::new(now));
         if link.endpoint().is_none_or(|endpoint| !entry.addresses().contains(&endpoint.address)) {
             link.wake.notify_one();
@@ -340,6 +341,9 @@ impl LinkTable {
         if let LinkHealth::Up { is_tunnel, .. } = link.health {
             return Some(if is_tunnel { LinkState::InboundOnly } else { LinkState::Direct });
         }
+        if self.directory.get(name).is_some_and(|entry| entry.is_awaited) {
+            return Some(LinkState::Unreachable);
+        }
         let relays = relays.iter().filter_map(|(relay, neighbor)| Some((self.through(name, neighbor)?, *relay)));
         let is_new = |relay| !matches!(&link.state.0, Some(LinkState::Relayed(current)) if current == relay);
         if let Some((_, relay)) = relays.min_by_key(|(distance, relay)| (is_new(*relay), *distance)) {
@@ -443,5 +447,16 @@ mod tests {
             let link = &table.links[&from.datacenter];
             assert_eq!((link.reports.len(), link.reported_names.len()), (expected, expected), "{count} {id_bytes}");
         }
+    }
+
+    #[test]
+    fn an_awaited_datacenter_is_unreachable_and_is_not_dialed() {
+        let [own, other] = ["dc1", "dc2"].map(|name| DatacenterName::new(name).unwrap());
+        let mut table = LinkTable::new(own, None);
+        table.directory.edit(&other, |entry| entry.is_awaited = true);
+        table.refresh(&[], |_, _| DatacenterTrust::Trusted, Instant::now());
+        assert!(!table.route(&other).unwrap().exists());
+        assert!(!table.links[&other].may_dial);
+        assert_eq!(table.links[&other].state.0, Some(LinkState::Unreachable));
     }
 }

@@ -120,7 +120,7 @@ pub(crate) fn is_unknown<T>(result: Result<T, CallError>) -> bool {
 pub(crate) async fn read_union(mirror: &CatalogMirror, local: FoundRecords, service: &str) -> FederatedRecords {
     let scope = LookupScope::Search(SearchScope::All);
     let plan = LookupPlan::for_service(local, &FoldedName::new(service), &scope, Some(mirror)).unwrap();
-    plan.run(Some(mirror), &|_| true).await
+    plan.with_fallbacks().run(Some(mirror), &|_| true).await
 }
 
 /// Returns the lookup of a prepared query of a datacenter.

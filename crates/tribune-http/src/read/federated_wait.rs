@@ -92,7 +92,7 @@ impl LocalDependency {
     /// Waits for a change here or in another datacenter. Returns `false` if the wait ended without one, at `until` or
     /// because the server is stopping.
     async fn wait(&self, read: &DatacenterRead, generation: u64, until: Instant) -> Result<bool, Error> {
-        // A failover must notice a partition within seconds. A union only marks its response.
+        // A failover must notice a partition within seconds. A union of many datacenters relies on the heartbeats.
         let is_union = matches!(FederatedScope::of(read), Ok(Some(FederatedScope::All)));
         let remote = async {
             match read.server.remote_catalogs() {

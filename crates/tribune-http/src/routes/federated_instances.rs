@@ -25,6 +25,9 @@ use crate::read::federated::{
 use crate::read::federated_wait::{FederatedEvaluation, LocalDependency, respond_from_remote_cache, wait_for_content};
 use crate::read::selection::{CompiledFilter, ListSelection};
 
+/// Makes `?dc=_all` list drained and unreachable datacenters even if others have healthy instances.
+const FALLBACKS: &str = "fallbacks";
+
 /// The JSON form of an instance.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum InstanceForm {
@@ -44,9 +47,9 @@ struct InstanceListing {
     layout: Layout,
 }
 
-/// The sameness group of a request, and the filter that an instance must pass to end the failover.
-struct GroupFailover {
-    group: FoldedName,
+/// The datacenters that a request searches, and the filter that a healthy instance must pass to end the search.
+struct InstanceSearch {
+    scope: SearchScope,
     filter: Arc<CompiledFilter>,
 }
 
@@ -60,16 +63,20 @@ pub(super) fn list_federated_instances(
     mut query: CacheableQuery,
 ) -> BoxFuture<'_, Result<Response, Error>> {
     scope.complete_query(read, &mut query);
-    if matches!(scope, FederatedScope::Group(_)) {
+    if matches!(scope, FederatedScope::Group(_) | FederatedScope::All) {
+        // It covers the sameness groups and the drains.
         query.topics.add_topic(Topic::Config);
+    }
+    if read.query.has_flag(FALLBACKS) {
+        query.add_parameter(FALLBACKS, "");
     }
     let addresses = AddressPolicy::of(read);
     let layout = read.query.layout;
     let listing = Arc::new(InstanceListing { form, service, selection, query, addresses, layout });
     match scope {
         FederatedScope::Cached(datacenter) => Box::pin(listing.respond_cached(read, datacenter)),
-        FederatedScope::Group(group) => Box::pin(listing.respond_combined(read, Some(group))),
-        FederatedScope::All => Box::pin(listing.respond_combined(read, None)),
+        FederatedScope::Group(group) => Box::pin(listing.respond_combined(read, SearchScope::Group(group))),
+        FederatedScope::All => Box::pin(listing.respond_combined(read, SearchScope::All)),
     }
 }
 
@@ -100,41 +107,40 @@ impl InstanceListing {
     }
 
     /// Responds for a sameness group, or else for all datacenters.
-    async fn respond_combined(
-        self: Arc<Self>,
-        read: &DatacenterRead,
-        group: Option<FoldedName>,
-    ) -> Result<Response, Error> {
-        let failover = match group {
-            Some(group) => Some(GroupFailover { group, filter: self.compile_health_filter(read).await? }),
-            None => None,
-        };
+    async fn respond_combined(self: Arc<Self>, read: &DatacenterRead, scope: SearchScope) -> Result<Response, Error> {
+        let search = InstanceSearch { scope, filter: self.compile_filter(read).await? };
         let _waiting = read.note_service_client(&self.service);
-        let evaluate = |state, caller| self.evaluate(read, failover.as_ref(), state, caller);
+        let evaluate = |state, caller| self.evaluate(read, &search, state, caller);
         let (response, index) = wait_for_content(read, read.read_state().await?, evaluate).await?;
         Ok(response.into_response_at(read, index).await)
     }
 
-    async fn compile_health_filter(self: &Arc<Self>, read: &DatacenterRead) -> Result<Arc<CompiledFilter>, ApiError> {
+    async fn compile_filter(self: &Arc<Self>, read: &DatacenterRead) -> Result<Arc<CompiledFilter>, ApiError> {
         let listing = Arc::clone(self);
-        let compile = move || listing.selection.compile_filter::<HealthEntryJson<'_>>().map(Arc::new);
+        let compile = move || match listing.form {
+            InstanceForm::Health => listing.selection.compile_filter::<HealthEntryJson<'_>>().map(Arc::new),
+            InstanceForm::Catalog => listing.selection.compile_filter::<CatalogServiceJson<'_>>().map(Arc::new),
+        };
         if self.query.is_slow { read.options.client.run_in_pool(compile).await? } else { compile() }
     }
 
     async fn evaluate(
         self: &Arc<Self>,
         read: &DatacenterRead,
-        failover: Option<&GroupFailover>,
+        search: &InstanceSearch,
         state: Arc<State>,
         caller: Authority,
     ) -> Result<FederatedEvaluation<FederatedResponse>, Error> {
         self.query.note_cached_access(&caller);
         let (own, local) = LocalDependency::on_records(read, self.query.topics.clone(), state, caller);
-        let scope = failover.map_or(SearchScope::All, |failover| SearchScope::Group(failover.group.clone()));
+        let scope = search.scope.clone();
         let remote = read.remote_instances();
         let plan = LookupPlan::for_service(own, &self.service, &LookupScope::Search(scope), remote.as_deref());
-        let plan = plan.map_err(unknown_group_error)?;
-        let matches = |part: &FoundRecords| failover.is_some_and(|it| self.has_healthy_instance(part, &it.filter));
+        let mut plan = plan.map_err(unknown_group_error)?;
+        if search.scope == SearchScope::All && read.query.has_flag(FALLBACKS) {
+            plan = plan.with_fallbacks();
+        }
+        let matches = |part: &FoundRecords| self.has_healthy_instance(part, &search.filter);
         let mut records = plan.run(remote.as_deref(), &matches).await;
         // Without a healthy instance anywhere, a member of the group lists its own.
         if records.parts.is_empty() && plan.order.contains(&plan.local.datacenter) {
@@ -149,8 +155,13 @@ impl InstanceListing {
         let datacenter = part.datacenter.as_str();
         let addresses = self.addresses.translation_for(&part.datacenter);
         self.selection.instances_of(part.state.view(&part.authority), &self.service).any(|instance| {
-            instance.status() != HealthStatus::Critical
-                && filter.matches(&HealthEntryJson { instance, datacenter, addresses })
+            if instance.status() == HealthStatus::Critical {
+                return false;
+            }
+            match self.form {
+                InstanceForm::Health => filter.matches(&HealthEntryJson { instance, datacenter, addresses }),
+                InstanceForm::Catalog => filter.matches(&CatalogServiceJson { instance, datacenter, addresses }),
+            }
         })
     }
 

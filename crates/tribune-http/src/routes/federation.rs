@@ -1,4 +1,4 @@
-//! Handlers for the writes below `/v1/tribune/datacenters/`: admitting, removing and promoting a datacenter.
+//! Handlers for the writes below `/v1/tribune/datacenters/`: admitting, removing, draining and promoting a datacenter.
 //!
 //! Each one writes only to this datacenter's log. The links spread the decision to the other datacenters.
 
@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use axum::Router;
 use axum::routing::{delete, put};
+use http::Method;
 use tribune_api::federation::AdmitOutcomeBody;
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, AclChange, AclKey, DatacenterAdmission, Resource};
@@ -40,6 +41,7 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new()
         .route("/v1/tribune/datacenters/{name}", delete(remove_datacenter))
         .route("/v1/tribune/datacenters/{name}/admit", put(admit_datacenter))
+        .route("/v1/tribune/datacenters/{name}/drain", put(change_drain).delete(change_drain))
         .route("/v1/tribune/datacenters/{name}/primary", put(promote_datacenter))
         .merge(restrictions::routes())
 }
@@ -124,6 +126,26 @@ async fn remove_datacenter(
         // This follows from the removal, so it needs no permission of its own.
         let withdrawal = Command::Acl(Box::new(AclChange::Remove(vec![AclKey::Admission(datacenter)])));
         context.propose_unrestricted(withdrawal).await?;
+    }
+    Ok(json::to_vec(&true, query.layout)?.into())
+}
+
+/// Drains a datacenter for `PUT`, and ends its drain for `DELETE`.
+async fn change_drain(
+    context: Authorized<ServerContext>,
+    name: PathTail,
+    query: Query,
+    mut call: ForwardedCall,
+) -> Result<JsonBody, Error> {
+    let datacenter = parse_datacenter(&name)?;
+    let is_drained = call.method == Method::PUT;
+    // A drain is the datacenter's own statement, so its ACLs decide.
+    call.show_token(&context.authority);
+    context.forward_unless_local(datacenter.as_str(), call).await?;
+
+    context.change_federation(FederationChange::Drain { datacenter: datacenter.clone(), is_drained }).await?;
+    if context.dc.replica.confirmed_state().await?.federation().is_drained(&datacenter) != is_drained {
+        return Err(ApiError::new(409, "another change overrides this one: check `tribune federation`").into());
     }
     Ok(json::to_vec(&true, query.layout)?.into())
 }

@@ -187,6 +187,8 @@ const OPERATORS: &[Row] = &[
     ("DELETE /v1/tribune/restrictions/dc9", "", "operator: w, acl: w", Refused),
     ("PUT /v1/tribune/datacenters/dc9/admit", "", "operator: w, acl: w", Refused),
     ("DELETE /v1/tribune/datacenters/dc9", "", "operator: w", Refused),
+    ("PUT /v1/tribune/datacenters/dc1/drain", "", "operator: w", Refused),
+    ("DELETE /v1/tribune/datacenters/dc1/drain", "", "operator: w", Refused),
     ("PUT /v1/tribune/datacenters/dc1/primary", "", "operator: w, acl: w", Refused),
     ("GET /v1/operator/usage", "", "operator: r", Refused),
     ("GET /v1/operator/keyring", "", "keyring: r", Refused),

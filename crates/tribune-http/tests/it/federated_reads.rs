@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tribune_api::EntrySettings;
 use tribune_core::config_entry::{ConfigChange, ConfigContent, ConfigEntry, SamenessGroup};
-use tribune_core::federation::{RemoteCatalogs, RemoteServiceList};
+use tribune_core::federation::{FederationChange, RemoteCatalogs, RemoteServiceList};
 use tribune_core::state::OutlineCounts;
 use tribune_core::{
     Authority, CallError, Command, DatacenterName, FoldedName, FoundRecords, ReadConsistency, SmallMap, Topic,
@@ -231,7 +231,9 @@ async fn the_union_covers_all_datacenters_and_names_the_missing() {
     let catalog = node.get("/v1/catalog/service/web?dc=_all").await.json();
     assert_eq!([&catalog[0]["Address"], &catalog[1]["Address"]], ["10.0.0.1", "198.51.100.1"]);
     let response = after_change(&node, uri, async { catalogs.store("dc2", &far, Some(0)) }).await;
-    assert_eq!(marks(&response), ["", "1", "dc2,dc3"]);
+    assert_eq!((locations(&response.json()).as_str(), marks(&response)), ("near@dc1", ["", "", "dc2,dc3"]));
+    let response = after_change(&node, uri, register(&node, "near", "critical")).await;
+    assert_eq!((locations(&response.json()).as_str(), marks(&response)), ("near@dc1 far@dc2", ["", "1", "dc2,dc3"]));
     let services = node.get("/v1/catalog/services?dc=_all").await;
     assert_eq!((&services.json()["web"], marks(&services)), (&json!(["far", "near"]), ["", "1", "dc2,dc3"]));
     assert_eq!(node.get("/v1/catalog/services?dc=_all&node-meta=a:b").await.status, 400);
@@ -289,4 +291,46 @@ async fn a_prepared_query_fails_over_to_cached_instances() {
     for _ in 0..8 {
         assert_eq!(node.get(&format!("{uri}&index={index}&wait=1ms")).await.index(), index);
     }
+}
+
+#[tokio::test]
+async fn a_drained_datacenter_ranks_between_the_reachable_and_the_unreachable() {
+    let (node, far, catalogs) = start(EntrySettings::default()).await;
+    write_group(&node, true).await;
+    register(&node, "near", "passing").await;
+    let set_drain = async |method: &str| {
+        let request = Request::builder().method(method).uri("/v1/tribune/datacenters/dc1/drain");
+        assert_eq!(node.request(request, "").await.status_and_text(), (200, "true"));
+    };
+    let find = async |query: &str| locations(&node.get(&format!("/v1/health/service/web?{query}")).await.json());
+
+    for (scope, usual) in [("sg=eu", "near@dc1"), ("dc=_all", "near@dc1 far@dc2")] {
+        let uri = format!("/v1/health/service/web?{scope}");
+        assert_eq!(locations(&after_change(&node, &uri, set_drain("PUT")).await.json()), "far@dc2");
+        assert_eq!(find("dc=dc1").await, "near@dc1");
+        assert_eq!(find("dc=_all&fallbacks").await, "far@dc2 near@dc1");
+        assert_eq!(find(&format!("{scope}&tag=near")).await, "near@dc1");
+        assert_eq!(node.get("/v1/catalog/service/web?dc=_all&filter=Node==near").await.json()[0]["Node"], "near");
+
+        catalogs.store("dc2", &far, Some(30));
+        assert_eq!(find(scope).await, "near@dc1");
+        catalogs.store("dc2", &far, None);
+        assert_eq!(locations(&after_change(&node, &uri, set_drain("DELETE")).await.json()), usual);
+    }
+}
+
+#[tokio::test]
+async fn a_drained_datacenter_does_not_count_among_the_nearest() {
+    let (node, far, catalogs) = start(EntrySettings::default()).await;
+    catalogs.store("dc3", &far, None);
+    let query = json!({"Name": "q", "Service": {"Service": "web", "Failover": {"NearestN": 1}}});
+    node.request(Request::post("/v1/query"), query.to_string()).await.json();
+    let drain = async {
+        let change = FederationChange::Drain { datacenter: DatacenterName::new("dc2").unwrap(), is_drained: true };
+        node.replica.propose(&Authority::Unrestricted, Command::from(change)).await.unwrap();
+    };
+    let uri = "/v1/query/q/execute?limit=1";
+    assert_eq!(after_change(&node, uri, drain).await.json()["Datacenter"], "dc3");
+    catalogs.store("dc3", &far, Some(30));
+    assert_eq!(node.get(uri).await.json()["Datacenter"], "dc2");
 }

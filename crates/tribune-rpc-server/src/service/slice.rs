@@ -94,14 +94,15 @@ impl RpcService {
         let is_large = !state.view(&authority).reads_only_changes(SliceQuery::new(&request.topic, &request.cursor))
             && state.estimated_bytes(&request.topic, LARGE_SLICE_BYTES_MIN) >= LARGE_SLICE_BYTES_MIN;
 
+        let own = self.own.clone();
         let response = move || {
             let view = state.view(&authority);
             let mut changes = view.slice_changes(SliceQuery::new(&request.topic, &request.cursor));
             if includes_group(&request)
-                && let Some(group) = state.default_failover_group()
+                && let Some(group) = state.failover_group_for_agents(&own)
             {
                 // With it, the agent can tell whether a service without healthy instances fails over.
-                changes.records.push(SnapshotRecord::ConfigEntry(Box::new(group.clone())));
+                changes.records.push(SnapshotRecord::ConfigEntry(Box::new(group)));
             }
             SliceResponse {
                 index: slice_topics(&request, view).visible_index(view),

@@ -1,4 +1,4 @@
-//! `tribune federation`: shows the datacenters, and removes, admits, withdraws, restricts or promotes one.
+//! `tribune federation`: shows the datacenters, and removes, admits, withdraws, restricts, drains or promotes one.
 
 pub(super) mod table;
 
@@ -34,6 +34,10 @@ enum FederationCommand {
     /// It need not have joined yet. If it has joined and is not running, a rebuilt cluster may take over its name for
     /// one hour. In a datacenter with tokens of its own, admitting the primary replaces them with the primary's.
     Admit(FederationAdmitArguments),
+    /// Drains a datacenter for maintenance: failover and `_all` use it only if no other has a healthy instance.
+    ///
+    /// Names that include the datacenter keep working. It must be reachable, and the token needs operator:write there.
+    Drain(FederationMemberArguments),
     /// Promotes a datacenter to primary, using its replica of the ACL data. Run it against an agent of that datacenter.
     /// The promotion overrides primary_datacenter, and needs no restart.
     Primary(FederationPrimaryArguments),
@@ -43,6 +47,8 @@ enum FederationCommand {
     /// Restricts datacenters in the whole federation, including those that join later. They can read only the services
     /// that are exported to them, and receive no tokens.
     Restrict(FederationPatternArguments),
+    /// Ends the drain of a datacenter.
+    Undrain(FederationMemberArguments),
     /// Lifts a restriction in the whole federation.
     Unrestrict(FederationPatternArguments),
     /// Stops sending ACLs and tokens to a datacenter, without banning its name.
@@ -92,9 +98,11 @@ pub(super) fn run(arguments: &FederationArguments) -> CommandResult {
     match &arguments.command {
         None => show(arguments),
         Some(FederationCommand::Admit(arguments)) => admit(arguments),
+        Some(FederationCommand::Drain(arguments)) => drain(arguments),
         Some(FederationCommand::Primary(arguments)) => promote(arguments),
         Some(FederationCommand::Remove(arguments)) => remove(arguments),
         Some(FederationCommand::Restrict(arguments)) => restrict(arguments),
+        Some(FederationCommand::Undrain(arguments)) => undrain(arguments),
         Some(FederationCommand::Unrestrict(arguments)) => unrestrict(arguments),
         Some(FederationCommand::Withdraw(arguments)) => withdraw(arguments),
     }
@@ -168,6 +176,21 @@ fn describe_acls(name: &str, outcome: &AdmitOutcomeBody, replaces_acls: bool) ->
     }
 }
 
+fn drain(FederationMemberArguments { name, connection }: &FederationMemberArguments) -> CommandResult {
+    let failure = format!("Failed to drain datacenter {name}");
+    connection.send(&failure, async |client| client.drain_datacenter(name).await)?;
+    succeed_with(format!(
+        "Datacenter {name} is drained. The others follow as soon as they hear of it; check with tribune federation.\n\
+         To undo this, run: tribune federation undrain {name}\n"
+    ))
+}
+
+fn undrain(FederationMemberArguments { name, connection }: &FederationMemberArguments) -> CommandResult {
+    let failure = format!("Failed to end the drain of datacenter {name}");
+    connection.send(&failure, async |client| client.undrain_datacenter(name).await)?;
+    succeed_with(format!("Datacenter {name} is no longer drained.\n"))
+}
+
 fn withdraw(FederationMemberArguments { name, connection }: &FederationMemberArguments) -> CommandResult {
     let failure = format!("Failed to withdraw the admission of datacenter {name}");
     connection.send(&failure, async |client| client.withdraw_admission(name).await)?;
@@ -233,13 +256,13 @@ mod tests {
         let body = json!({"Problems": [{"Text": "Datacenter edge is gone. Look for it."}], "Datacenters": [
             {"Name": "hub", "State": "direct", "Since": "2027-01-15T07:00:00Z", "Servers": 3, "ServersAlive": 2,
              "RoundTrip": 0.018, "Reason": "", "Primary": "hub", "Version": "0.1.0", "ClusterID": "x",
-             "CertificateExpires": "2027-06-01T00:00:00Z", "CacheAge": 1.5, "Trust": "trusted"},
+             "CertificateExpires": "2027-06-01T00:00:00Z", "CacheAge": 1.5, "Trust": "trusted", "Drained": true},
             {"Name": "edge", "State": "unreachable", "Since": "2027-01-15T07:59:50Z", "Servers": 1,
              "Reason": "timed out", "Primary": "", "Version": "", "ClusterID": "y", "Trust": "restricted"},
         ]});
         let expected = "\
 Datacenter  State                     Since  Servers  RTT    Primary  Version  TLS until   Cache age  Reason
-hub         direct                    1 h    2 of 3   18 ms  hub      0.1.0    2027-06-01  1 s        -
+hub         direct (drained)          1 h    2 of 3   18 ms  hub      0.1.0    2027-06-01  1 s        -
 edge        unreachable (restricted)  10 s   0 of 1   -      -        -        -           -          timed out
 
 ! Datacenter edge is gone. Look for it.

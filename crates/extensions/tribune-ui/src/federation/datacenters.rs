@@ -79,6 +79,7 @@ fn line(request: &PageRequest, datacenter: &DatacenterHealth<'_>) -> Markup {
                 (Condition::optional_sign(datacenter.condition()))
                 a.row-link href=(request.link_in(&link.name, &[])) { (link.name) }
                 @if is_primary(link) { " " span.tag { "primary" } }
+                @if link.drained { " " span.tag { "drained" } }
             }
             td.one-piece {
                 @if let Some(age) = datacenter.cache_age() { span.muted { "cached " (duration_text(age)) " ago" } }

@@ -212,6 +212,7 @@ impl ChangeEntry {
             "admission" => ("Admission of", None),
             "sameness-group" => ("Sameness group", None),
             "exported-services" => ("Export list", None),
+            "drain" => ("Drain of", None),
             "restriction" => ("Restriction of", None),
             other => (other, None),
         };

@@ -94,8 +94,13 @@ fn of_federation(request: &PageRequest, overview: &OverviewData<'_>) -> Vec<Head
     }
 
     let cut_off: Vec<_> = federation.members().filter(|it| it.is_cut_off()).collect();
+    let drained: Vec<_> = federation.members().filter(|it| it.drained).map(|it| it.name.as_str()).collect();
+    if !drained.is_empty() {
+        problems.push((Condition::Maintenance, html! { (drained.join(", ")) " drained for maintenance" }));
+    }
     let links = match cut_off[..] {
-        [] if federation.body.problems.is_empty() => None,
+        // Each drain comes with one warning.
+        [] if federation.body.problems.len() <= drained.len() => None,
         [] => Some(html! { "The federation needs attention" }),
         [one] => Some(html! { (one.name) " " (link_state(one, request.now)) }),
         _ => Some(html! { (cut_off.len()) " datacenters cannot be reached" }),

@@ -3,7 +3,7 @@
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tribune_core::config_entry::{ConfigChange, ConfigContent, ConfigEntry, ConfigKind, SamenessGroup};
-use tribune_core::federation::SearchScope;
+use tribune_core::federation::{FederationChange, SearchScope};
 use tribune_core::prepared_query::{PreparedQueryDefinition, ServiceQuery};
 use tribune_core::{
     Command, FoldedName, InstanceId, Node, NodeName, Registration, ServiceAddress, ServiceInstance, ServiceName,
@@ -326,6 +326,27 @@ async fn remote_names_are_not_denied_before_the_token_is_resolved() {
         server.config.authorize(None);
         for name in ["web.service.dc2", "n1.node.dc2", "web.query"] {
             server.check(name, SERVFAIL, &[], None).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_drain_replaces_the_cached_local_answers_of_names_that_fail_over() {
+    let service = ServiceQuery { service: "web".into(), nearest_n: 1, ..ServiceQuery::default() };
+    let query = PreparedQueryDefinition { id: "1".into(), name: "q".into(), service, ..Default::default() };
+    for mut server in FederatedServer::both() {
+        server.apply(&default_group(true));
+        server.apply(&register(instance("web", "10.1.0.1")));
+        server.apply(&Command::PutQuery { query: Box::new(query.clone()), is_new: true });
+        for (is_drained, expected) in [(false, "10.1.0.1"), (true, "10.2.0.1"), (false, "10.1.0.1")] {
+            let datacenter = DatacenterName::new("dc1").unwrap();
+            server.apply(&FederationChange::Drain { datacenter, is_drained }.into());
+            server.script(vec![part("fra", &["10.2.0.1"])], &[]);
+            server.check("web.service", 0, &[expected], None).await;
+            server.check("web.service.dc1", 0, &["10.1.0.1"], None).await;
+            server
+                .script(vec![FoundRecords { query: Some(Arc::new(query.clone())), ..part("fra", &["10.2.0.1"]) }], &[]);
+            server.check("q.query", 0, &[expected], None).await;
         }
     }
 }

@@ -374,3 +374,17 @@ fn a_working_link_outranks_a_report_that_its_peer_has_left() {
         }
     });
 }
+
+#[test]
+fn a_drain_reaches_the_log_of_another_spoke_and_a_forged_one_is_refuted() {
+    let build = |world: &mut World| add_star(world, 2, true);
+    check(build, async |world| {
+        world.federate(&[0, 1, 2]).await;
+        let name = &world.sites[1].name;
+        let drained_in = || world.sites.iter().filter(|site| site.newest().federation().is_drained(name)).count();
+        for (author, is_drained, expected) in [(1, true, 3), (1, false, 0), (0, true, 0)] {
+            world.sites[author].record(FederationChange::Drain { datacenter: name.clone(), is_drained });
+            world.within(RECOVERY_MAX, "drain", async || drained_in() == expected).await;
+        }
+    });
+}

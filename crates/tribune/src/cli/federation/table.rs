@@ -16,9 +16,10 @@ pub(in crate::cli) fn cells(datacenter: &DatacenterBody, now: Timestamp) -> Vec<
     let details = datacenter.details.clone().unwrap_or_default();
     let certificate_end = details.certificate_expires.and_then(|end| end.parse::<Timestamp>().ok());
     let trust = datacenter.limited_trust().map(|trust| format!(" ({trust})")).unwrap_or_default();
+    let drain = if datacenter.drained { " (drained)" } else { "" };
     let cells = [
         Some(datacenter.name.clone()),
-        Some(format!("{}{trust}", datacenter.state)),
+        Some(format!("{}{trust}{drain}", datacenter.state)),
         datacenter.since.parse().ok().map(|since| format_age(since, now)),
         (datacenter.servers > 0).then(|| format!("{} of {}", datacenter.servers_alive, datacenter.servers)),
         datacenter.round_trip.filter(|_| !datacenter.is_local()).map(|seconds| format!("{:.0} ms", seconds * 1000.0)),

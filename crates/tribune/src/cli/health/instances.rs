@@ -62,7 +62,8 @@ pub(super) fn show(
     scope: &ScopeArguments,
 ) -> anyhow::Result<ServiceVerdict> {
     let failure = format!("Error listing the instances of {service}");
-    let response = scope.query_response(&failure, health::service(service))?;
+    let query = if is_federated { health::service(service).fallbacks() } else { health::service(service) };
+    let response = scope.query_response(&failure, query)?;
     let entries = response.value;
     let unreachable = response.unreachable;
     for name in &unreachable {

@@ -296,6 +296,7 @@ mod tests {
             state,
             trust: None,
             removed: false,
+            drained: false,
             since,
             servers: 3,
             servers_alive,
