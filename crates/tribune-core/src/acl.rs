@@ -8,6 +8,7 @@
 //! Policy text is parsed before it is stored, so all servers that apply the same log have the same rules.
 
 mod auth_method;
+mod batch;
 mod bind_name;
 mod change;
 mod grants;
@@ -24,6 +25,7 @@ mod rule;
 mod stored_secret;
 
 pub use auth_method::{AuthMethod, BindType, BindingRule, TokenLocality};
+pub use batch::{AclBatch, AclCheckpoint, AclCursor, AclJournalEntry};
 pub use bind_name::{BindName, InvalidBindName};
 pub use change::{AclChange, AclRefusal};
 pub use grants::{

@@ -48,8 +48,8 @@ use crate::model::Versioned;
 use crate::takeover::TakeoverState;
 
 pub use acl::{
-    AccessExplanation, AccessScope, AclTable, ChangedAccess, GrantSource, GrantedRules, RightsChange, RuleRemedy,
-    TokenReference, TokenRevoked,
+    AccessExplanation, AccessScope, AclCopier, AclDelta, AclDeltaQuery, AclLag, AclLagEffect, AclStamp, AclTable,
+    ChangedAccess, GrantSource, GrantedRules, InvalidAclDelta, RightsChange, RuleRemedy, TokenReference, TokenRevoked,
 };
 pub use catalog::LIVENESS_CHECK;
 pub use departed_nodes::DepartedNode;

@@ -202,6 +202,7 @@ fn visible_topic<'a>(topic: &'a Topic, view: View<'_>) -> &'a Topic {
         | Topic::Coordinates
         | Topic::Queries
         | Topic::Acl
+        | Topic::GlobalAcl
         | Topic::Sessions
         | Topic::Leases
         | Topic::Federation

@@ -1,8 +1,6 @@
 //! ACL replication from the primary datacenter to admitted secondaries. Secrets are always sent as hashes, regardless
 //! of what the caller claims. Only the inter-datacenter gateway serves this call: see [`NodeCall::AclCopy`].
 
-pub(crate) mod acl_digests;
-pub(crate) mod acl_stamp;
 mod acl_version;
 mod admission;
 
@@ -12,12 +10,10 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use http::{Response, StatusCode};
 use serde::{Deserialize, Serialize};
-use tribune_core::acl::{AclChange, GLOBAL_MANAGEMENT};
-use tribune_core::federation::{AclVersion, ClusterId};
-use tribune_core::state::AclTable;
-use tribune_core::{
-    Authority, Authorizer, CallError, Catalog, DatacenterName, Index, ReadConsistency, State, Timestamp, Topic,
-};
+use tribune_core::acl::GLOBAL_MANAGEMENT;
+use tribune_core::federation::ClusterId;
+use tribune_core::state::{AclDelta, AclDeltaQuery, AclStamp};
+use tribune_core::{Authority, Authorizer, CallError, Catalog, DatacenterName, ReadConsistency, State, Topic};
 use tribune_rpc::NodeCall;
 use tribune_rpc::calls::{CallErrorMessage, CallRequest, WAIT_MAX, call_server, decode_message};
 use tribune_rpc::forward::error::ForwardError;
@@ -25,42 +21,25 @@ use tribune_rpc::forward::request::ForwardedRequest;
 use tribune_rpc::forward::response_body::RemoteBody;
 use tribune_rpc_server::result_response;
 
-use self::acl_digests::{AclBucket, AclDigests};
-use self::acl_stamp::{AclStamp, AclStampCache};
 pub use self::admission::AdmissionWriter;
 use self::admission::forbidden;
 use crate::forwarder::Forwarder;
 
-/// Encoded size after which no further bucket is added to a response. The caller requests the rest immediately.
+/// Size after which no further object is added to a response. The caller requests the rest immediately.
 const OBJECT_BYTES_MAX: usize = 4 << 20;
 
-/// A first bucket beyond the last one. The primary then compares nothing, and reports only its index.
-const NO_BUCKET: u16 = u16::MAX;
-
-/// A request to the primary datacenter for the objects that differ from a replica.
+/// A request of a secondary datacenter to the primary.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct AclCopyRequest {
-    /// The primary's index at which the replica last matched. The call blocks until there is a newer one; zero compares
-    /// everything immediately.
-    pub known: Index,
-    /// The first bucket to compare: zero, or the previous response's `next`.
-    pub first: u16,
-    /// The replica's bucket digests.
-    pub digests: AclDigests,
-    /// Maximum time to wait for a change, in milliseconds.
-    pub wait_ms: u64,
-}
-
-impl AclCopyRequest {
-    /// Creates a request that waits for an index other than `known`. It carries no digests and returns no objects.
-    pub fn index_only(known: Index, wait: Duration) -> Self {
-        let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
-        Self { known, first: NO_BUCKET, digests: AclDigests::default(), wait_ms }
-    }
-
-    fn may_wait(&self) -> bool {
-        self.known > Index(0) && self.wait_ms > 0
-    }
+pub enum AclCopyRequest {
+    /// Waits for a change to a global object, and returns no objects.
+    Wait {
+        /// The stamp at which the replica last matched the primary.
+        known: AclStamp,
+        /// Maximum time to wait, in milliseconds.
+        wait_ms: u64,
+    },
+    /// Fetches objects without waiting.
+    Fetch(AclDeltaQuery),
 }
 
 impl CallRequest for AclCopyRequest {
@@ -68,27 +47,22 @@ impl CallRequest for AclCopyRequest {
     type Reply = Result<AclUpdate, CallErrorMessage>;
 
     fn wait(&self) -> Option<Duration> {
-        self.may_wait().then(|| Duration::from_millis(self.wait_ms).min(WAIT_MAX))
+        match self {
+            Self::Wait { wait_ms, .. } => Some(Duration::from_millis(*wait_ms).min(WAIT_MAX)),
+            Self::Fetch(_) => None,
+        }
     }
 }
 
 /// The differences between the primary datacenter and a replica.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct AclUpdate {
-    /// The version of the primary datacenter's objects.
-    pub version: AclVersion,
-    /// The bucket to continue from, if the update is incomplete.
-    pub next: Option<u16>,
+    /// The stamp of the primary datacenter.
+    pub stamp: AclStamp,
     /// The cluster that first created the objects.
     pub origin: ClusterId,
-    differing: Vec<AclBucket>,
-}
-
-impl AclUpdate {
-    /// Returns the changes to apply locally, one proposal each, in order.
-    pub fn changes(&self, local: &AclTable, now: Timestamp) -> Vec<AclChange> {
-        acl_digests::changes_to_copy(&self.differing, local, now)
-    }
+    /// The objects, in response to [`AclCopyRequest::Fetch`].
+    pub delta: Option<AclDelta>,
 }
 
 impl Forwarder {
@@ -116,36 +90,23 @@ pub(crate) struct AclSource {
     pub(crate) admission_writer: Option<Arc<dyn AdmissionWriter>>,
     authorizer: Arc<dyn Authorizer>,
     catalog: Arc<dyn Catalog>,
-    acl_stamps: AclStampCache,
 }
 
 impl AclSource {
     /// Creates the source of a datacenter that is its own primary.
     pub(crate) fn new(own: DatacenterName, authorizer: Arc<dyn Authorizer>, catalog: Arc<dyn Catalog>) -> Self {
         let configured_primary = own.clone();
-        Self {
-            own,
-            configured_primary,
-            admission_writer: None,
-            authorizer,
-            catalog,
-            acl_stamps: AclStampCache::default(),
-        }
+        Self { own, configured_primary, admission_writer: None, authorizer, catalog }
     }
 
     fn has_access_control(&self) -> bool {
         self.authorizer.default_policy().is_some()
     }
 
-    /// Returns the stamp of the current ACLs, or `None` if they are disabled or have not been replicated yet.
-    pub(crate) async fn acl_stamp(&self) -> Result<Option<AclStamp>, ForwardError> {
+    /// Returns the stamp of the current ACLs, or `None` if they are disabled.
+    pub(crate) fn acl_stamp(&self) -> Result<Option<AclStamp>, ForwardError> {
         let log = self.catalog.cached(&Topic::Acl, &Authority::Unrestricted).ok_or(ForwardError::Unreachable)?;
-        let version = match *log.federation().primary(&self.configured_primary) == self.own {
-            true => Some(log.acl_version_as_primary(&self.own)),
-            false => log.federation().acl_version().cloned(),
-        };
-        let Some(version) = version.filter(|_| self.has_access_control()) else { return Ok(None) };
-        self.acl_stamps.stamp(log, version).await.map(Some).ok_or(ForwardError::Unreachable)
+        Ok(self.has_access_control().then(|| log.acl_stamp(&self.own, &self.configured_primary)))
     }
 
     /// Serves a server of another datacenter, if that datacenter is admitted or presents a replication token.
@@ -173,9 +134,14 @@ impl AclSource {
         });
         match read? {
             Ok((state, origin)) => {
-                let version = state.acl_version_as_primary(own);
-                let comparing = tokio::task::spawn_blocking(move || compare(&request, state.acl(), origin, version));
-                result_response(Ok(comparing.await.map_err(|_| ForwardError::Unreachable)?))
+                let mut update =
+                    AclUpdate { stamp: state.acl_stamp(own, &self.configured_primary), origin, delta: None };
+                if let AclCopyRequest::Fetch(query) = request {
+                    let own = own.clone();
+                    let reading = tokio::task::spawn_blocking(move || state.acl_delta(&own, &query, OBJECT_BYTES_MAX));
+                    update.delta = Some(reading.await.map_err(|_| ForwardError::Unreachable)?);
+                }
+                result_response(Ok(update))
             }
             Err(error) => result_response(Err::<(), _>(error)),
         }
@@ -189,10 +155,10 @@ impl AclSource {
         forwarded: &ForwardedRequest,
         request: &AclCopyRequest,
     ) -> Result<Result<(Arc<State>, ClusterId), CallError>, ForwardError> {
-        let topic = Topic::Acl;
+        let topic = Topic::GlobalAcl;
         let everything = Authority::unrestricted();
         let mut read = self.catalog.read(&topic, ReadConsistency::Default, &everything).await;
-        let mut may_wait = request.may_wait();
+        let mut remaining_wait = request.wait();
 
         // Runs twice if the call waits, so that the caller is authorized again afterwards.
         loop {
@@ -206,12 +172,11 @@ impl AclSource {
                 Err(error) => return Ok(Err(error)),
             }
 
-            if !std::mem::take(&mut may_wait) || state.index_of(&topic) > request.known {
-                return Ok(Ok((state, origin)));
-            }
+            let stamp = state.acl_stamp(&self.own, &self.configured_primary);
+            let is_known = matches!(request, AclCopyRequest::Wait { known, .. } if *known == stamp);
+            let Some(wait) = remaining_wait.take().filter(|_| is_known) else { return Ok(Ok((state, origin))) };
             drop(state);
-            let wait = Duration::from_millis(request.wait_ms).min(WAIT_MAX);
-            read = self.catalog.wait_for_current(&topic, request.known, wait, &everything).await;
+            read = self.catalog.wait_for_current(&topic, stamp.index(), wait, &everything).await;
         }
     }
 
@@ -231,13 +196,4 @@ impl AclSource {
             ForwardError::refused(StatusCode::SERVICE_UNAVAILABLE, text)
         })
     }
-}
-
-fn compare(request: &AclCopyRequest, acl: &AclTable, origin: ClusterId, version: AclVersion) -> AclUpdate {
-    if version.index == request.known || request.first == NO_BUCKET {
-        return AclUpdate { version, next: None, origin, differing: Vec::new() };
-    }
-    let (differing, next) =
-        AclDigests::new(acl).differing_buckets(&request.digests, request.first, acl, OBJECT_BYTES_MAX);
-    AclUpdate { version, next, origin, differing }
 }

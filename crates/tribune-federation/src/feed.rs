@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use tracing::debug;
 use tribune_core::acl::DefaultPolicy;
 use tribune_core::federation::ClusterId;
-use tribune_core::state::{ProvisionalOrigin, SliceCursor, SliceExports, SliceQuery, SummaryChanges};
+use tribune_core::state::{AclStamp, ProvisionalOrigin, SliceCursor, SliceExports, SliceQuery, SummaryChanges};
 use tribune_core::{Authority, DatacenterName, FoldedName, Index, State, Topic};
 use tribune_net::ClientAddress;
 use tribune_rpc::calls::{decode_message, encode_message, wait_ms};
@@ -31,7 +31,6 @@ use tribune_rpc_server::{RpcService, bounded_response};
 
 use self::slice_pages::{EncodedPages, SlicePages};
 use crate::acl_replication::AclSource;
-use crate::acl_replication::acl_stamp::AclStamp;
 use crate::remote_caller::RemoteCaller;
 use crate::topology::WanTopology;
 
@@ -200,7 +199,7 @@ impl FeedSource<'_> {
             let wait = request.wait().unwrap_or_default().saturating_sub(held).min(RECHECK_INTERVAL);
             let seen = match self.feed_view(&request, caller) {
                 Ok(view) if wait.is_zero() || view.has_updates(request.cursor.as_ref()) => {
-                    return bounded_response(view.encode(request, held, self.acls.acl_stamp().await?).await?);
+                    return bounded_response(view.encode(request, held, self.acls.acl_stamp()?).await?);
                 }
                 Ok(view) => {
                     // The caller lacks nothing of this state, so the next round examines only later changes.

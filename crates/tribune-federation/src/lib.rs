@@ -27,7 +27,6 @@ mod mirror;
 mod remote_caller;
 mod topology;
 
-pub use acl_replication::acl_digests::AclDigests;
 pub use acl_replication::{AclCopyRequest, AclUpdate, AdmissionWriter};
 pub use dc_layer::DcLayer;
 pub use exit::{ConsulExit, InboundTunnels, LinkTransports, forward_to_consul};

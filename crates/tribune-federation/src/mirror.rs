@@ -42,7 +42,6 @@ use tribune_core::federation::{CacheProblem, DatacenterTrust, RemoteCatalogs};
 use tribune_core::prepared_query::failover_datacenters;
 use tribune_core::{Authority, Authorizer, Catalog, DatacenterName, NoAccessControl, State, Topic};
 
-use crate::acl_replication::acl_stamp::AclStampCache;
 use crate::feed::WANTED_SLICES_MAX;
 use crate::forwarder::Forwarder;
 use datacenter::{DatacenterMirror, FollowerSignals};
@@ -100,7 +99,6 @@ struct MirrorShared {
     forwarder: Forwarder,
     per_token: CatalogCache,
     datacenters: Mutex<BTreeMap<DatacenterName, DatacenterMirror>>,
-    acl_stamps: AclStampCache,
     generation: watch::Sender<u64>,
     /// Notified when a datacenter is added.
     added: Notify,
@@ -146,7 +144,6 @@ impl CatalogMirror {
             catalog,
             forwarder,
             datacenters: Mutex::new(datacenters),
-            acl_stamps: AclStampCache::default(),
             generation: watch::Sender::new(0),
             added: Notify::new(),
             unshared: watch::Sender::default(),

@@ -122,6 +122,7 @@ fn record_kind(record: &SnapshotRecord) -> &'static str {
         SnapshotRecord::Session(_) => "Session",
         SnapshotRecord::LockDelay(..) => "LockDelay",
         SnapshotRecord::Acl(_) => "Acl",
+        SnapshotRecord::AclJournal(_) => "AclJournal",
         SnapshotRecord::AclBootstrapped(_) => "AclBootstrapped",
         SnapshotRecord::AclSecretsHashed(_) => "AclSecretsHashed",
         SnapshotRecord::CutLink(_) => "CutLink",
@@ -130,6 +131,7 @@ fn record_kind(record: &SnapshotRecord) -> &'static str {
         | SnapshotRecord::Datacenter(_)
         | SnapshotRecord::Promotion(_)
         | SnapshotRecord::AclVersion(_)
+        | SnapshotRecord::AclPartialVersion(_)
         | SnapshotRecord::Restrictions(_)
         | SnapshotRecord::AclOrigin(_) => "Federation",
         SnapshotRecord::ConfigEntry(_) => "ConfigEntry",

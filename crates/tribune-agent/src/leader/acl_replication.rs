@@ -2,7 +2,7 @@
 //! storing secrets as hashes.
 //!
 //! ```text
-//!  leader ─▶ compare digests ─▶ check origin ─▶ write ─▶ wait for a change or a request ─▶ compare digests ─▶ …
+//!  leader ─▶ fetch a delta ───▶ check origin ─▶ write ─▶ wait for a change or a request ─▶ fetch a delta ─▶ …
 //!                  ▲                 │ refused                  │ no response
 //!                  └──── backoff ◀───┴──────────────────────────┘
 //! ```
@@ -19,13 +19,14 @@ use anyhow::{anyhow, bail};
 use futures::future::BoxFuture;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
-use tribune_core::acl::{AclChange, AclReplicationStatus, TokenSecret};
+use tracing::{debug, info, warn};
+use tribune_core::acl::{AclBatch, AclChange, AclReplicationStatus, TokenSecret};
 use tribune_core::federation::{ClusterId, FederationChange};
-use tribune_core::state::AclTable;
-use tribune_core::{Authority, Backoff, CallError, Command, CommandOutcome, DatacenterName, Index, State, Topic};
-use tribune_federation::{AclCopyRequest, AclDigests, AclUpdate, AdmissionWriter, Forwarder, WanTopology};
+use tribune_core::state::{AclCopier, AclStamp, AclTable, InvalidAclDelta};
+use tribune_core::{Authority, Backoff, CallError, Command, CommandOutcome, DatacenterName, Index, State};
+use tribune_federation::{AclCopyRequest, AclUpdate, AdmissionWriter, Forwarder, WanTopology};
 use tribune_raft::{RaftRole, Replica};
+use tribune_rpc::CallRequest as _;
 
 use super::acl_primary::run_for_each_primary;
 use super::current_timestamp;
@@ -78,15 +79,6 @@ impl AdmissionWriter for ReplicaAdmissionWriter {
     }
 }
 
-/// A point at which the local ACLs matched the primary's.
-struct SyncPoint {
-    /// The index in the primary datacenter.
-    index: Index,
-    /// The local index at that point, followed by the digests of the local ACLs.
-    own_index: Index,
-    digests: AclDigests,
-}
-
 /// Replication from one primary during one term of leadership.
 struct ReplicationRun<'a> {
     replicator: &'a AclReplicator,
@@ -121,16 +113,16 @@ impl ReplicationRun<'_> {
     /// Never returns.
     async fn follow_primary(&self) {
         let status = &self.replicator.status;
-        let mut synced = None;
+        let mut copier = AclCopier::default();
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
             let request = status.latest_request();
-            let error = match self.copy_changes(synced.as_ref()).await {
-                Ok(point) => {
-                    self.note_success(point.index);
+            let error = match self.copy_changes(&mut copier).await {
+                Ok(synced) => {
+                    self.note_success(synced.index());
                     status.serve_requests_up_to(request);
                     backoff.reset();
-                    match self.wait_until_due(synced.insert(point), request).await {
+                    match self.wait_until_due(&synced, request).await {
                         Ok(()) => continue,
                         Err(error) => error,
                     }
@@ -144,7 +136,6 @@ impl ReplicationRun<'_> {
                 status.serve_requests_up_to(request);
             }
 
-            synced = None;
             sleep(UPDATE_INTERVAL_MIN).await;
             let rest = backoff.next_delay().saturating_sub(UPDATE_INTERVAL_MIN);
             let _ = tokio::time::timeout(rest, status.wait_for_request_after(request)).await;
@@ -152,71 +143,63 @@ impl ReplicationRun<'_> {
     }
 
     /// Waits until either side has changed since `synced`, or a comparison is requested after `request`.
-    async fn wait_until_due(&self, synced: &SyncPoint, request: u64) -> anyhow::Result<()> {
+    async fn wait_until_due(&self, synced: &AclStamp, request: u64) -> anyhow::Result<()> {
         tokio::select! {
             () = self.replicator.status.wait_for_request_after(request) => Ok(()),
-            changed = self.wait_for_primary(synced.index) => changed,
-            diverged = self.wait_for_divergence(synced) => diverged,
+            changed = self.wait_for_primary(synced) => changed,
+            () = self.wait_for_divergence(synced) => Ok(()),
         }
     }
 
-    async fn wait_for_primary(&self, known: Index) -> anyhow::Result<()> {
+    async fn wait_for_primary(&self, known: &AclStamp) -> anyhow::Result<()> {
         loop {
             sleep(UPDATE_INTERVAL_MIN).await;
             let wait = self.replicator.topology.heartbeat_interval().max(QUERY_WAIT_MIN);
-            if self.fetch_from_primary(&AclCopyRequest::index_only(known, wait)).await?.version.index != known {
+            let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
+            let request = AclCopyRequest::Wait { known: known.clone(), wait_ms };
+            if self.fetch_from_primary(&request).await?.stamp != *known {
                 return Ok(());
             }
-            self.note_success(known);
+            self.note_success(known.index());
         }
     }
 
-    async fn wait_for_divergence(&self, synced: &SyncPoint) -> anyhow::Result<()> {
-        let mut checked = synced.own_index;
+    async fn wait_for_divergence(&self, synced: &AclStamp) {
         loop {
             sleep(DIVERGENCE_CHECK_INTERVAL).await;
-            if is_former_primary(self.replica.state().acl()) {
-                return Ok(());
-            }
-            if self.replica.state().index_of(&Topic::Acl) != checked {
-                let (index, digests) = self.own_digests(None).await?;
-                if digests != synced.digests {
-                    return Ok(());
-                }
-                checked = index;
+            let state = self.replica.state();
+            if is_former_primary(state.acl()) || state.acl_stamp_as_secondary() != *synced {
+                return;
             }
         }
     }
 
-    /// Fetches the differences from the primary without blocking, and writes them.
-    async fn copy_changes(&self, synced: Option<&SyncPoint>) -> anyhow::Result<SyncPoint> {
-        let (_, digests) = self.own_digests(synced).await?;
-        // Unless the local ACLs have diverged, a primary that has not changed need not compare anything.
-        let known = synced.filter(|point| point.digests == digests).map_or(Index(0), |point| point.index);
-        let mut request = AclCopyRequest { known, first: 0, digests, wait_ms: 0 };
-        let mut update = self.fetch_from_primary(&request).await?;
-        // Any change made while the remaining pages are fetched has a higher index.
-        let version = update.version.clone();
-        loop {
-            let changes = update.changes(self.replica.state().acl(), current_timestamp());
-            for change in changes {
-                self.write_change(change).await?;
+    /// Fetches the differences from the primary without blocking, writes them, and returns the stamp of both sides.
+    /// After a failed call, `copier` resumes a full pass, so that it ends even over a link that keeps breaking.
+    async fn copy_changes(&self, copier: &mut AclCopier) -> anyhow::Result<AclStamp> {
+        let stamp = loop {
+            let request = AclCopyRequest::Fetch(copier.query(&self.replica.state()));
+            let AclUpdate { stamp, delta, .. } = self.fetch_from_primary(&request).await?;
+            let batches = copier.accept(delta.ok_or(InvalidAclDelta)?, &self.replica.state())?;
+            for batch in batches {
+                if let Err(error) = self.write_batch(batch).await {
+                    *copier = AclCopier::default();
+                    return Err(error);
+                }
             }
-            let Some(next) = update.next else { break };
-            request.known = Index(0);
-            request.first = next;
-            update = self.fetch_from_primary(&request).await?;
-        }
+            if !copier.is_in_pass() {
+                break stamp;
+            }
+            debug!(from = %self.primary, "continuing a full pass over the ACLs of the primary datacenter");
+        };
 
-        let index = version.index;
-        if self.replica.state().federation().acl_version() != Some(&version) {
-            self.propose(FederationChange::SetAclVersion(version).into()).await?;
+        if self.replica.state().acl_stamp_as_secondary() != stamp {
+            bail!("the replicated ACLs do not match the checksum of {}; comparing all of them again", self.primary);
         }
         if is_former_primary(self.replica.state().acl()) {
             self.propose(Command::Acl(Box::new(AclChange::HashGlobalSecrets))).await?;
         }
-        let (own_index, digests) = self.own_digests(synced).await?;
-        Ok(SyncPoint { index, own_index, digests })
+        Ok(stamp)
     }
 
     /// Returns a response of the primary if its origin is acceptable, after recording that origin.
@@ -225,12 +208,9 @@ impl ReplicationRun<'_> {
         let authority = token().map_or(Authority::Unrestricted, Authority::Bearer);
         let call = forwarder.fetch_acl_update(&self.primary, request, &authority);
         let report = || self.note_failure("stalled: the response of the primary datacenter is overdue");
-        let response = report_if_late(call, Duration::from_millis(request.wait_ms) + STALL_AFTER, report).await;
+        let response = report_if_late(call, request.wait().unwrap_or_default() + STALL_AFTER, report).await;
         status.update(|status| status.source_origin = response.as_ref().ok().map(|it| it.origin.clone()));
         let update = response.map_err(|error| self.explain_call_error(error))?;
-        if update.version.index > Index::MAX {
-            bail!("{} sent an invalid index", self.primary);
-        }
         self.adopt_origin(&update.origin).await?;
         Ok(update)
     }
@@ -278,24 +258,14 @@ impl ReplicationRun<'_> {
         Ok(self.replica.propose_as_leader(self.term, &Authority::unrestricted(), command).await?)
     }
 
-    /// Returns the index and digests of the local ACLs, recomputing the digests only after a change.
-    async fn own_digests(&self, synced: Option<&SyncPoint>) -> anyhow::Result<(Index, AclDigests)> {
-        let state = self.replica.state();
-        let index = state.index_of(&Topic::Acl);
-        if let Some(point) = synced.filter(|point| point.own_index == index) {
-            return Ok((index, point.digests.clone()));
-        }
-        Ok((index, tokio::task::spawn_blocking(move || AclDigests::new(state.acl())).await?))
-    }
-
-    async fn write_change(&self, change: AclChange) -> anyhow::Result<()> {
-        let AclChange::Copy { put, removed } = change else { bail!("unexpected change: {change:?}") };
-        let counts = (put.len(), removed.len());
-        let command = Command::Acl(Box::new(AclChange::Copy { put, removed }));
+    async fn write_batch(&self, batch: AclBatch) -> anyhow::Result<()> {
+        let changed = batch.put.len();
+        let removed = batch.removed.len();
+        let command = Command::Acl(Box::new(AclChange::Replicate(Box::new(batch))));
         if let CommandOutcome::Refused(refusal) = self.propose(command).await? {
             bail!("local state rejected the replicated ACLs: {refusal:?}");
         }
-        info!(from = %self.primary, changed = counts.0, removed = counts.1, "replicated ACL changes");
+        info!(from = %self.primary, changed, removed, "replicated ACL changes");
         Ok(())
     }
 

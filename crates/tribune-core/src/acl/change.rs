@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use super::batch::AclBatch;
 use super::invitation::{Enrollment, EnrollmentRefusal};
 use super::object::{AclId, AclKey, AclObject, AclToken, DatacenterAdmission};
 use crate::ids::{DatacenterName, Index};
@@ -27,7 +28,7 @@ pub enum AclChange {
         /// write to the leader's disk.
         reset: Option<Index>,
     },
-    /// Applies changes replicated from the primary datacenter.
+    /// Writes and removes objects unconditionally, replacing those that have the same name or secret.
     Copy {
         /// New or modified objects.
         put: Vec<AclObject>,
@@ -49,6 +50,8 @@ pub enum AclChange {
     Enroll(Box<Enrollment>),
     /// Revokes an invitation. Those who have used it stay enrolled.
     RevokeInvitation(AclId),
+    /// Applies changes replicated from the primary datacenter.
+    Replicate(Box<AclBatch>),
 }
 
 /// The reason an ACL change was rejected.

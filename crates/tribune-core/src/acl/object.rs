@@ -35,6 +35,9 @@ pub struct InvalidAclId;
 pub struct AclId(SmolStr);
 
 impl AclId {
+    /// The ID that sorts before all others.
+    pub(crate) const MIN: Self = Self(SmolStr::new_static("00000000-0000-0000-0000-000000000000"));
+
     /// Parses an ID, ignoring case.
     pub fn new(text: &str) -> Result<Self, InvalidAclId> {
         if !is_uuid(text) {

@@ -61,6 +61,10 @@ impl SecretHash {
     pub fn of(secret: &TokenSecret) -> Self {
         Self { sha256: Sha256::digest(secret.expose_secret()).into() }
     }
+
+    pub(crate) fn as_bytes(&self) -> &[u8] {
+        &self.sha256
+    }
 }
 
 impl fmt::Debug for SecretHash {

@@ -27,7 +27,7 @@ pub struct AclVersion {
     pub generation: u64,
     /// The primary.
     pub primary: DatacenterName,
-    /// The index of the primary's ACLs.
+    /// The index of the last change to a global object in the primary.
     pub index: Index,
 }
 

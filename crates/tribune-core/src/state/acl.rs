@@ -1,32 +1,41 @@
 //! The ACL tables of the state and the rules that they grant to a token.
 
 mod audit;
+mod content;
 mod enrollment;
 mod explanation;
 mod federation;
+mod journal;
+mod lag;
 mod origin;
+mod replication;
 mod resolution;
 
 use std::borrow::Cow;
+use std::mem::discriminant;
 use std::sync::Arc;
 
+use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use super::State;
 use super::catalog::StateChange;
 use super::tables::{PersistentMap, PersistentSet};
-use super::topic::Topic;
 use crate::acl::{
-    ANONYMOUS_TOKEN, AccessLevel, AclChange, AclId, AclKey, AclObject, AclPolicy, AclRefusal, AclRole, AclToken,
-    AuthMethod, BindingRule, DefaultPolicy, Grants, PolicyTemplate, Rights, Rule, SecretHash, TokenSecret,
+    ANONYMOUS_TOKEN, AccessLevel, AclChange, AclId, AclJournalEntry, AclKey, AclObject, AclPolicy, AclRefusal, AclRole,
+    AclToken, AuthMethod, BindingRule, DefaultPolicy, Grants, PolicyTemplate, Rights, Rule, SecretHash, TokenSecret,
 };
 use crate::authority::TokenAuthority;
+use crate::federation::AclVersion;
 use crate::ids::{DatacenterName, FoldedName, Index};
 use crate::model::Versioned;
 use crate::time::Timestamp;
 
 pub use explanation::{AccessExplanation, ChangedAccess, RightsChange, RuleRemedy};
+pub use journal::AclStamp;
+pub use lag::{AclLag, AclLagEffect};
+pub use replication::{AclCopier, AclDelta, AclDeltaQuery, InvalidAclDelta};
 pub use resolution::{TokenReference, TokenRevoked};
 
 /// The table of all ACL objects.
@@ -46,6 +55,14 @@ pub struct AclTable {
     pub(super) secrets_hashed: Index,
     /// The index of the last ACL change.
     pub(super) index: Index,
+    /// The index of the last change to a global object, or of the last replicated batch.
+    pub(super) global_index: Index,
+    /// The wrapping sum of the checksums of the global objects.
+    checksum: u64,
+    /// The latest changes to global objects, oldest first.
+    pub(super) journal: imbl::Vector<AclJournalEntry>,
+    /// The version of which replication has written only a part so far.
+    pub(super) partial_version: Option<AclVersion>,
 }
 
 /// The object kinds that have a unique name in addition to an ID.
@@ -88,6 +105,41 @@ impl AclTable {
     /// All objects, by kind and id.
     pub fn objects(&self) -> impl Iterator<Item = &Versioned<AclObject>> {
         self.objects.values().map(Arc::as_ref)
+    }
+
+    /// Returns all policies, without visiting other objects.
+    pub fn policies(&self) -> impl Iterator<Item = &Versioned<AclObject>> {
+        self.kind_from(AclKey::Policy(AclId::MIN))
+    }
+
+    /// Returns all roles, without visiting other objects.
+    pub fn roles(&self) -> impl Iterator<Item = &Versioned<AclObject>> {
+        self.kind_from(AclKey::Role(AclId::MIN))
+    }
+
+    /// Returns all auth methods, without visiting other objects.
+    pub fn auth_methods(&self) -> impl Iterator<Item = &Versioned<AclObject>> {
+        self.kind_from(AclKey::AuthMethod(FoldedName::new("")))
+    }
+
+    /// Returns all binding rules, without visiting other objects.
+    pub fn binding_rules(&self) -> impl Iterator<Item = &Versioned<AclObject>> {
+        self.kind_from(AclKey::BindingRule(AclId::MIN))
+    }
+
+    /// Returns the objects of the same kind as `first`, from that key on.
+    fn kind_from(&self, first: AclKey) -> impl Iterator<Item = &Versioned<AclObject>> {
+        let kind = discriminant(&first);
+        self.objects.range(first..).take_while(move |(key, _)| discriminant(*key) == kind).map(|(_, object)| &**object)
+    }
+
+    /// Returns the keys of the objects that were added, rewritten or removed since `old`. It skips the parts that the
+    /// tables share, so the cost follows the changes.
+    pub fn keys_changed_since(&self, old: &Self) -> Vec<AclKey> {
+        let keys = old.objects.diff(&self.objects).map(|item| match item {
+            DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. } => key.clone(),
+        });
+        keys.collect()
     }
 
     /// One object.
@@ -152,7 +204,7 @@ impl AclTable {
 
     /// The binding rules of an auth method.
     pub fn binding_rules_of(&self, method: &str) -> impl Iterator<Item = &BindingRule> {
-        self.objects().filter_map(move |object| match &object.value {
+        self.binding_rules().filter_map(move |object| match &object.value {
             AclObject::BindingRule(rule) if rule.auth_method.eq_ignore_ascii_case(method) => Some(rule),
             _ => None,
         })
@@ -225,11 +277,13 @@ impl AclTable {
             | AclObject::Invitation(_)
             | AclObject::Admission(_) => {}
         }
+        self.checksum = self.checksum.wrapping_add(content::checksum_of(&object.value));
         self.objects.insert(key, Arc::new(object));
     }
 
     fn remove_object(&mut self, key: &AclKey) -> bool {
         let Some(old) = self.objects.remove(key) else { return false };
+        self.checksum = self.checksum.wrapping_sub(content::checksum_of(&old.value));
         match &old.value {
             AclObject::Policy(policy) => drop(self.names.remove(&(NamedKind::Policy, FoldedName::new(&policy.name)))),
             AclObject::Role(role) => drop(self.names.remove(&(NamedKind::Role, FoldedName::new(&role.name)))),
@@ -331,11 +385,8 @@ impl StateChange<'_> {
                 self.put_acl_object(&object);
                 self.state.acl.bootstrapped = self.index;
             }
-            AclChange::Copy { put, removed } => {
-                removed.iter().for_each(|key| self.remove_acl_object(key));
-                // A conflicting object was created locally before replication caught up. The primary's object wins.
-                put.iter().for_each(|object| self.put_acl_copy(object));
-            }
+            AclChange::Copy { put, removed } => self.copy_acl_objects(put, removed),
+            AclChange::Replicate(batch) => self.write_acl_batch(batch),
             AclChange::Admit { primary, admission } => return self.admit_datacenter(primary, admission),
             AclChange::HashGlobalSecrets => self.hash_global_secrets(),
             AclChange::Enroll(enrollment) => return self.enroll(enrollment),
@@ -349,13 +400,21 @@ impl StateChange<'_> {
         if old.is_some_and(|old| old.value == *object) {
             return;
         }
+        let before = self.state.acl.cursor();
+        let is_creation = old.is_none();
         let created = old.map_or(self.index, |old| old.created);
         self.recorder.record_acl(&self.state.acl, old.map(|old| &old.value), Some(object));
         self.state.acl.insert_object(Versioned { value: object.clone(), created, modified: self.index });
         if object.has_global_secret() {
             self.state.acl.secrets_hashed = Index(0);
         }
-        self.touched.insert(Topic::Acl);
+        self.note_acl_change(before, object.key(), is_creation);
+    }
+
+    fn copy_acl_objects(&mut self, put: &[AclObject], removed: &[AclKey]) {
+        removed.iter().for_each(|key| self.remove_acl_object(key));
+        // A conflicting object was created locally before replication caught up. The primary's object wins.
+        put.iter().for_each(|object| self.put_acl_copy(object));
     }
 
     fn put_acl_copy(&mut self, object: &AclObject) {
@@ -386,8 +445,9 @@ impl StateChange<'_> {
             self.remove_admissions_by(accessor);
         }
         self.recorder.record_acl(&self.state.acl, self.state.acl.object(key).map(|old| &old.value), None);
+        let before = self.state.acl.cursor();
         if self.state.acl.remove_object(key) {
-            self.touched.insert(Topic::Acl);
+            self.note_acl_change(before, key.clone(), false);
         }
     }
 }
@@ -437,5 +497,7 @@ impl State {
 
 mod login;
 
+#[cfg(test)]
+mod test_site;
 #[cfg(test)]
 mod tests;

@@ -429,6 +429,7 @@ impl State {
             Topic::Coordinates => self.topics.coordinates = index,
             Topic::Queries => self.queries.index = index,
             Topic::Acl => self.acl.index = index,
+            Topic::GlobalAcl => self.acl.global_index = index,
             Topic::Node(key) => match self.nodes.get_mut(key) {
                 Some(node) => {
                     Arc::make_mut(node).index = index;

@@ -14,7 +14,11 @@ impl StableChecksum {
     }
 
     pub(super) fn text(&mut self, text: &str) -> &mut Self {
-        self.number(text.len() as u64).0.update(text);
+        self.bytes(text.as_bytes())
+    }
+
+    pub(super) fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
+        self.number(bytes.len() as u64).0.update(bytes);
         self
     }
 

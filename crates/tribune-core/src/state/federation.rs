@@ -170,7 +170,7 @@ impl State {
     /// Returns the version of the ACLs in this state, which must be that of the primary.
     pub fn acl_version_as_primary(&self, own: &DatacenterName) -> AclVersion {
         let generation = self.federation.promotion().map_or(0, |promotion| promotion.generation);
-        AclVersion { generation, primary: own.clone(), index: self.index_of(&Topic::Acl) }
+        AclVersion { generation, primary: own.clone(), index: self.index_of(&Topic::GlobalAcl) }
     }
 
     /// Returns whether the datacenter `own` follows a promotion that it learns from another one: the promotion must be
@@ -223,6 +223,7 @@ impl StateChange<'_> {
         self.recorder.record_restrictions(&old.restrictions, &table.restrictions);
         if table.acl_origin != old.acl_origin {
             table.acl_version = None;
+            self.state.acl.partial_version = None;
         }
 
         if *table != old {

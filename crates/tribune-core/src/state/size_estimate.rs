@@ -45,7 +45,7 @@ impl State {
             }
             Topic::Sessions => sum_until(view.sessions().map(session_bytes), enough),
             Topic::NodeSessions(node) => sum_until(view.sessions_on(node.as_str()).map(session_bytes), enough),
-            Topic::Acl => sum_until(self.acl().objects().map(|_| 2 * RECORD_BYTES), enough),
+            Topic::Acl | Topic::GlobalAcl => sum_until(self.acl().objects().map(|_| 2 * RECORD_BYTES), enough),
             Topic::Autopilot | Topic::Session(_) | Topic::Leases | Topic::Federation | Topic::Config => RECORD_BYTES,
         }
     }

@@ -139,7 +139,8 @@ impl State {
             | Topic::Config
             | Topic::Coordinates
             | Topic::Queries
-            | Topic::Acl => {}
+            | Topic::Acl
+            | Topic::GlobalAcl => {}
         }
         records
     }

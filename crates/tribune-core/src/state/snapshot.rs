@@ -12,7 +12,7 @@ use super::kv::KvTable;
 use super::session::SessionTable;
 use super::tables::{InstanceRow, NodeRow, ServiceRow};
 use super::topic::Topic;
-use crate::acl::AclObject;
+use crate::acl::{AclJournalEntry, AclObject};
 use crate::autopilot;
 use crate::config_entry::ConfigEntry;
 use crate::coordinate::NodeCoordinate;
@@ -99,6 +99,10 @@ pub enum SnapshotRecord {
     AclVersion(Box<AclVersion>),
     /// The restrictions of the federation.
     Restrictions(Restrictions),
+    /// The latest changes to global ACL objects, oldest first. Omitted if there are none.
+    AclJournal(Vec<AclJournalEntry>),
+    /// The version of which ACL replication has written only a part.
+    AclPartialVersion(Box<AclVersion>),
 }
 
 /// The record of a restore, which lets clients and agents of the restored datacenter resynchronize.
@@ -161,6 +165,8 @@ impl SnapshotRecord {
             | Self::Promotion(_)
             | Self::AclOrigin(_)
             | Self::AclVersion(_)
+            | Self::AclJournal(_)
+            | Self::AclPartialVersion(_)
             | Self::Restrictions(_)
             | Self::Coordinate(_)
             | Self::Leasing { .. }
@@ -205,6 +211,7 @@ impl State {
         if self.acl.index.max(old.acl.index) > Index(0) {
             self.acl.index = index;
         }
+        self.acl.restart_journal(index);
 
         self.keys.tombstones.floor = index;
         let sessions = &mut self.sessions;
@@ -243,8 +250,8 @@ impl State {
             .chain(self.topic_records())
     }
 
-    /// Returns the records without tombstones and floors. Versions may retain different numbers of them, and only
-    /// indexes depend on them.
+    /// Returns the records without tombstones, floors and the ACL journal. Versions may retain different numbers of
+    /// them, and no stored value depends on them.
     pub fn records_without_tombstones(&self) -> impl Iterator<Item = SnapshotRecord> + '_ {
         let floor = Index::default();
         self.records().filter_map(move |record| match record {
@@ -255,6 +262,7 @@ impl State {
                 Some(SnapshotRecord::Leasing { key_floor: floor, session_floor: floor, node_floor: floor, term })
             }
             SnapshotRecord::Topic(topic, _) if self.is_absent(&topic) => None,
+            SnapshotRecord::AclJournal(_) => None,
             other => Some(other),
         })
     }
@@ -297,7 +305,11 @@ impl State {
         let done = self.acl.bootstrapped;
         let objects = self.acl.objects().map(|object| SnapshotRecord::Acl(Box::new(object.clone())));
         let hashed = self.acl.secrets_hashed().map(SnapshotRecord::AclSecretsHashed);
-        objects.chain((done > Index(0)).then_some(SnapshotRecord::AclBootstrapped(done))).chain(hashed)
+        let bootstrapped = (done > Index(0)).then_some(SnapshotRecord::AclBootstrapped(done));
+        let entries = &self.acl.journal;
+        let journal = (!entries.is_empty()).then(|| SnapshotRecord::AclJournal(entries.iter().cloned().collect()));
+        let partial = self.acl.partial_version.clone().map(Box::new).map(SnapshotRecord::AclPartialVersion);
+        objects.chain(bootstrapped).chain(hashed).chain(journal).chain(partial)
     }
 
     fn leasing_topics(&self) -> impl Iterator<Item = (Topic, Index)> + '_ {
@@ -305,6 +317,7 @@ impl State {
             (Topic::Sessions, self.sessions.index),
             (Topic::Leases, self.sessions.leases_index),
             (Topic::Acl, self.acl.index),
+            (Topic::GlobalAcl, self.acl.global_index),
             (Topic::Federation, self.federation.index),
             (Topic::Config, self.config.index),
         ];
@@ -400,6 +413,8 @@ impl State {
                 }
                 SnapshotRecord::Session(session) => state.sessions.insert_session(*session),
                 SnapshotRecord::Acl(object) => state.acl.insert_object(*object),
+                SnapshotRecord::AclJournal(entries) => state.acl.append_to_journal(entries),
+                SnapshotRecord::AclPartialVersion(version) => state.acl.partial_version = Some(*version),
                 SnapshotRecord::AclBootstrapped(index) => state.acl.bootstrapped = index,
                 SnapshotRecord::AclSecretsHashed(index) => state.acl.secrets_hashed = index,
                 SnapshotRecord::DepartedNode(name, node) => drop(state.departed_nodes.insert(name, node)),

@@ -60,6 +60,8 @@ pub enum Topic {
     Federation,
     /// All configuration entries, and which datacenters are drained.
     Config,
+    /// The ACL objects that are replicated between datacenters, and the progress of their replication.
+    GlobalAcl,
 }
 
 impl Topic {
@@ -157,6 +159,7 @@ impl State {
             | Topic::Coordinates
             | Topic::Queries
             | Topic::Acl
+            | Topic::GlobalAcl
             | Topic::Prefix(_)
             | Topic::Sessions
             | Topic::Leases
@@ -176,6 +179,7 @@ impl State {
             Topic::Coordinates => self.topics.coordinates,
             Topic::Queries => self.queries.index,
             Topic::Acl => self.acl.index,
+            Topic::GlobalAcl => self.acl.global_index,
             Topic::Node(key) => {
                 self.nodes.get(key).map_or_else(|| self.topics.node_tombstones.index_of(key), |node| node.index)
             }

@@ -1,14 +1,14 @@
 //! The check before a promotion: whether another datacenter has newer policies, roles or global tokens. All replicas
 //! come to match the new primary, so promoting an outdated one brings deleted tokens back.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use http::Response;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
-use tribune_core::federation::{AclVersion, ClusterId, DatacenterTrust};
+use tribune_core::federation::{ClusterId, DatacenterTrust};
+use tribune_core::state::AclStamp;
 use tribune_core::{Authority, CallError, Catalog, DatacenterName, ReadConsistency, State, Topic};
 use tribune_rpc::NodeCall;
 use tribune_rpc::calls::{CallRequest, call_server};
@@ -17,7 +17,6 @@ use tribune_rpc::forward::response_body::RemoteBody;
 use tribune_rpc_server::encoded_response;
 
 use super::AclSource;
-use crate::acl_replication::acl_digests::AclDigests;
 use crate::forwarder::Forwarder;
 
 /// Maximum wait for the responder's leader. Without one, it reports the state that it has.
@@ -39,27 +38,17 @@ impl CallRequest for AclFingerprintRequest {
 #[derive(Debug, Serialize, Deserialize)]
 struct AclFingerprint {
     origin: Option<ClusterId>,
-    version: Option<AclVersion>,
-    /// The version also rises with the primary's local tokens, so different versions can have the same content.
-    digest: u64,
+    stamp: AclStamp,
 }
 
 impl AclFingerprint {
-    async fn of(state: Arc<State>, own: &DatacenterName, configured: &DatacenterName) -> Result<Self, ForwardError> {
-        let federation = state.federation();
-        let origin = federation.acl_origin().cloned();
-        let version = match federation.primary(configured) == own {
-            true => Some(state.acl_version_as_primary(own)),
-            false => federation.acl_version().cloned(),
-        };
-        let digest = tokio::task::spawn_blocking(move || AclDigests::new(state.acl()).total()).await;
-        Ok(Self { origin, version, digest: digest.map_err(|_| ForwardError::Unreachable)? })
+    fn of(state: &State, own: &DatacenterName, configured: &DatacenterName) -> Self {
+        Self { origin: state.federation().acl_origin().cloned(), stamp: state.acl_stamp(own, configured) }
     }
 
     /// A datacenter of another origin ignores the promotion, and so loses nothing.
     fn lacks_changes_of(&self, other: &Self) -> bool {
-        let is_newer = |theirs| self.version.as_ref().is_none_or(|own| !own.covers(theirs));
-        self.origin == other.origin && self.digest != other.digest && other.version.as_ref().is_some_and(is_newer)
+        self.origin == other.origin && !self.stamp.covers(&other.stamp)
     }
 }
 
@@ -69,11 +58,8 @@ impl AclSource {
         let everything = Authority::Unrestricted;
         let read =
             timeout(LEADER_WAIT_MAX, self.catalog.read(&Topic::Acl, ReadConsistency::Default, &everything)).await;
-        let fingerprint = match read.ok().and_then(Result::ok).or_else(|| self.catalog.cached(&Topic::Acl, &everything))
-        {
-            Some(state) => Some(AclFingerprint::of(state, &self.own, &self.configured_primary).await?),
-            None => None,
-        };
+        let state = read.ok().and_then(Result::ok).or_else(|| self.catalog.cached(&Topic::Acl, &everything));
+        let fingerprint = state.map(|state| AclFingerprint::of(&state, &self.own, &self.configured_primary));
         encoded_response(fingerprint)
     }
 }
@@ -98,7 +84,7 @@ impl Forwarder {
             let mut state = catalog.read(&Topic::Acl, ReadConsistency::Default, &everything).await?;
             loop {
                 let seen = state.index_of(&Topic::Federation);
-                let local = AclFingerprint::of(state, own, &primary).await?;
+                let local = AclFingerprint::of(&state, own, &primary);
                 let mut findings = Vec::new();
                 for (other, response) in others.iter().zip(&responses) {
                     match response {

@@ -46,12 +46,12 @@ impl Links {
             if let Some((federation, acl)) = self
                 .state()
                 .filter(|state| self.load(state))
-                .map(|state| (state.index_of(&Topic::Federation), state.index_of(&Topic::Acl)))
+                .map(|state| (state.index_of(&Topic::Federation), state.index_of(&Topic::GlobalAcl)))
             {
                 tokio::select! {
                     biased;
                     _ = catalog.wait_for_change(&Topic::Federation, federation, STATE_WAIT, authority) => {}
-                    _ = async { tokio::join!(catalog.wait_for_change(&Topic::Acl, acl, STATE_WAIT, authority), sleep(RETRY_PAUSE)) } => {}
+                    _ = async { tokio::join!(catalog.wait_for_change(&Topic::GlobalAcl, acl, STATE_WAIT, authority), sleep(RETRY_PAUSE)) } => {}
                 }
             }
             sleep(STATE_POLL_INTERVAL).await;

@@ -287,7 +287,7 @@ impl CatalogMirror {
         loop {
             let seen = state.index_of(&Topic::Federation);
             let is_primary = *state.federation().primary(&configured) == self.0.config.datacenter;
-            if is_primary || self.0.acl_stamps.covers(state, required).await {
+            if is_primary || state.acl_stamp_as_secondary().covers(required) {
                 return true;
             }
             let wait = deadline.saturating_duration_since(Instant::now());

@@ -40,8 +40,7 @@ impl AclTable {
 
     /// Returns all invitations, ordered by ID.
     pub fn invitations(&self) -> impl Iterator<Item = &Invitation> {
-        let first = AclKey::Invitation(AclId::from_bytes([0; 16]));
-        self.objects.range(first..).map_while(|(_, object)| as_invitation(&object.value))
+        self.kind_from(AclKey::Invitation(AclId::MIN)).filter_map(|object| as_invitation(&object.value))
     }
 
     /// Returns the invitations that are due for deletion.

@@ -84,7 +84,9 @@ impl ProvisionalCatalog {
             }
         }
 
-        touched.extend((old.acl.index != log.acl.index).then_some(Topic::Acl));
+        touched.extend(
+            [Topic::Acl, Topic::GlobalAcl].into_iter().filter(|topic| old.index_of(topic) != log.index_of(topic)),
+        );
         touched.extend(self.observe_members(members));
         let services = services_among(&touched).collect();
         touched.extend(self.update_marks(&services));
