@@ -6,7 +6,6 @@
 //! The task skips tables, so it cannot see an object that was created and deleted between two comparisons. A token
 //! that was resolved in between is therefore also woken if one of its objects is missing.
 
-use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +16,9 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tribune_core::acl::{AclId, AclKey, Grants};
 use tribune_core::state::AclTable;
-use tribune_core::{Authority, Catalog, Index, Topic};
+use tribune_core::{Authority, Catalog, Index, State, Topic};
 
-/// Minimum time between two comparisons. Every login changes the ACLs, and a comparison visits each object's address.
+/// Minimum time between two comparisons. After a change to a policy or role, one visits every waiting token.
 const COMPARISON_PAUSE: Duration = Duration::from_millis(100);
 
 /// Maximum time between two comparisons.
@@ -114,49 +113,32 @@ async fn compare_tables(catalog: Arc<dyn Catalog>, mut table: AclTable, tokens: 
         let compared = tokens.lock().compared;
         let change = catalog.wait_for_change(&Topic::Acl, compared, COMPARISON_INTERVAL_MAX, &Authority::Unrestricted);
         if let Ok(state) = change.await {
-            wake_affected(&tokens, &table, state.acl(), state.index_of(&Topic::Acl));
+            wake_affected(&tokens, &table, compared, &state);
             table = state.acl().clone();
         }
         sleep(COMPARISON_PAUSE).await;
     }
 }
 
-/// Wakes the requests whose token is affected by the step from `old` to `new`, which has the index `index`.
-fn wake_affected(tokens: &Mutex<WatchedTokens>, old: &AclTable, new: &AclTable, index: Index) {
-    let changed = changed_keys(old, new);
+/// Wakes the requests whose token is affected by the step from `old`, which has the index `compared`, to `state`.
+fn wake_affected(tokens: &Mutex<WatchedTokens>, old: &AclTable, compared: Index, state: &State) {
+    let new = state.acl();
+    let index = state.index_of(&Topic::Acl);
+    let changed: HashSet<AclKey> = new.keys_changed_since(old).into_iter().collect();
+    // A restore can undo a skipped change without leaving a trace in the object.
+    let is_restored = state.restored().at > compared;
     let (candidates, ahead) = {
         let mut tokens = tokens.lock();
         (tokens.advance(index, &changed), std::mem::take(&mut tokens.ahead))
     };
     for (accessor, channel) in candidates {
         let is_ahead = ahead.contains(&accessor);
-        let may_differ = |key: &AclKey| changed.contains(key) || (is_ahead && new.object(key).is_none());
+        let may_differ =
+            |key: &AclKey| changed.contains(key) || (is_ahead && (is_restored || new.object(key).is_none()));
         if sources_of(new, accessor).iter().any(may_differ) {
             channel.send_replace(());
         }
     }
-}
-
-/// Returns the keys of the objects that were added, replaced or removed. Tables share their unchanged objects, so it
-/// compares addresses. Unlike indexes, those also differ after a restore.
-fn changed_keys(old: &AclTable, new: &AclTable) -> HashSet<AclKey> {
-    let mut old = old.objects().peekable();
-    let mut new = new.objects().peekable();
-    let mut changed = HashSet::new();
-    while let (Some(&before), Some(&after)) = (old.peek(), new.peek()) {
-        if std::ptr::eq(before, after) {
-            old.next();
-            new.next();
-            continue;
-        }
-        let passed = match before.value.key().cmp(&after.value.key()) {
-            Ordering::Less | Ordering::Equal => old.next(),
-            Ordering::Greater => new.next(),
-        };
-        changed.extend(passed.map(|object| object.value.key()));
-    }
-    changed.extend(old.chain(new).map(|object| object.value.key()));
-    changed
 }
 
 /// Returns the keys of a token and of the roles and policies that it links to, whether or not they exist.

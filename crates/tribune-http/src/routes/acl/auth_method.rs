@@ -32,7 +32,7 @@ pub(super) fn routes() -> Router<Guarded<ServerContext>> {
 
 async fn list_methods(read: DatacenterRead) -> Result<Response, Error> {
     let list = |view: View<'_>, layout| {
-        let objects = view.state().acl().objects();
+        let objects = view.state().acl().auth_methods();
         let mut methods: Vec<_> = objects.filter_map(|stored| AuthMethodJson::from_stored(stored, false)).collect();
         methods.sort_by_key(AuthMethodJson::name);
         json::list_to_vec(methods, layout)

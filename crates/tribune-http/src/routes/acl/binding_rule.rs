@@ -30,7 +30,7 @@ async fn list_rules(read: DatacenterRead) -> Result<Response, Error> {
     let query = acl_query("/v1/acl/binding-rules", method.as_deref().unwrap_or_default());
     let list = move |view: View<'_>, layout| {
         let is_listed = |rule: &BindingRuleJson<'_>| method.as_deref().is_none_or(|name| rule.is_of_method(name));
-        let rules = view.state().acl().objects().filter_map(BindingRuleJson::from_stored);
+        let rules = view.state().acl().binding_rules().filter_map(BindingRuleJson::from_stored);
         json::list_to_vec(rules.filter(is_listed), layout)
     };
     read.respond_without_consistency(query, list).await

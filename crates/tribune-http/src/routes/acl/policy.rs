@@ -37,7 +37,7 @@ pub(super) fn routes() -> Router<Guarded<ServerContext>> {
 
 async fn list_policies(read: DatacenterRead) -> Result<Response, Error> {
     let list = |view: View<'_>, layout| {
-        let objects = view.state().acl().objects();
+        let objects = view.state().acl().policies();
         let mut policies: Vec<_> = objects.filter_map(PolicyListEntryJson::from_stored).collect();
         policies.sort_by_key(PolicyListEntryJson::name);
         json::list_to_vec(policies, layout)

@@ -31,7 +31,7 @@ async fn list_roles(read: DatacenterRead) -> Result<Response, Error> {
     let list = move |view: View<'_>, layout| {
         let acl = view.state().acl();
         let is_linked = |role: &RoleJson<'_>| policy.as_deref().is_none_or(|id| role.has_policy(id));
-        let roles = acl.objects().filter_map(|stored| RoleJson::from_stored(stored, acl));
+        let roles = acl.roles().filter_map(|stored| RoleJson::from_stored(stored, acl));
         let mut roles: Vec<_> = roles.filter(is_linked).collect();
         roles.sort_by_key(RoleJson::name);
         json::list_to_vec(roles, layout)
