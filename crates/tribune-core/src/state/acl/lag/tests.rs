@@ -86,7 +86,7 @@ proptest! {
 }
 
 #[test]
-fn new_tokens_take_no_room_and_affect_nobody() {
+fn new_tokens_take_no_room_and_change_no_rights() {
     let mut primary = AclTestSite::with([policy(1, "web"), global_token(1, 1)]);
     let reader = replica_of(&primary);
     primary.put((2..10).map(|number| global_token(number, 1)));
@@ -98,7 +98,7 @@ fn new_tokens_take_no_room_and_affect_nobody() {
 }
 
 #[test]
-fn a_source_in_a_full_pass_reports_what_it_has_so_far() {
+fn a_source_in_a_full_pass_reports_its_partial_changes() {
     let mut primary = AclTestSite::with([global_token(1, 1)]);
     let reader = replica_of(&primary);
     let mut source = reader.clone();
