@@ -6,7 +6,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use tribune_core::ReadConsistency;
+use http::HeaderMap;
+use tribune_core::{Index, ReadConsistency};
 
 use crate::error::ApiError;
 
@@ -51,6 +52,11 @@ pub const DIGEST: &str = "x-tribune-digest";
 /// Between nodes: marks a body as a [delta](crate::delta), which is empty if nothing has changed. The value is the
 /// encoding for the client: `gzip` or `identity`.
 pub const DELTA: &str = "x-tribune-delta";
+
+/// Returns the [`INDEX`] of a response, if it has a valid one.
+pub fn read_index(headers: &HeaderMap) -> Option<Index> {
+    headers.get(INDEX)?.to_str().ok()?.parse().ok().map(Index)
+}
 
 /// Returns the client's address from the value of [`FORWARDED_FOR`].
 pub fn parse_forwarded_for(value: &[u8]) -> Option<IpAddr> {

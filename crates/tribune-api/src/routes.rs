@@ -44,6 +44,8 @@ pub struct ApiRoute {
     pub body: BodyClass,
     /// What its responses describe.
     pub subject: RouteSubject,
+    /// Which rules silently omit records from the response to a `GET`.
+    pub filter: ResponseFilter,
     /// Identifies it to code outside its handler that treats it specially.
     pub kind: RouteKind,
 }
@@ -98,7 +100,7 @@ pub enum WanExposure {
     Closed,
     /// As `Unrestricted`, but even a read is sent only to a trusted datacenter, because its path can hold a secret.
     Confidential,
-    /// Any datacenter that is not restricted may call it. One that is not trusted is sent only anonymous reads.
+    /// Any datacenter that is not restricted may call it. One that is not trusted is sent reads without a token.
     Unrestricted,
     /// As `Unrestricted`, but it needs no token, so not even a trusted datacenter is sent one.
     Tokenless,
@@ -146,6 +148,22 @@ pub enum RouteSubject {
     Identity,
     /// Anything else.
     Other,
+}
+
+/// The rules that omit records from a response instead of failing the request. They decide what a caller gets whose token
+/// stays in another datacenter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ResponseFilter {
+    /// None that could make the response look empty.
+    Unfiltered,
+    /// Those for nodes and services. This is discovery, for which such a caller's rules are sent along.
+    Discovery,
+    /// Those for one resource.
+    ByResource(Resource),
+    /// With `?keys` or `?recurse`, those for the keys below the rest of the path.
+    KeyPrefix,
+    /// The one that guards the kind of configuration entry in the path.
+    ConfigKind,
 }
 
 /// The routes that need special treatment before or outside their handlers.

@@ -198,7 +198,7 @@ impl Authorizer for CatalogAuthorizer {
             return token.expires.is_none_or(|expires| now < expires).then_some(Authority::Token(token));
         }
 
-        let found = state.authorize_remote(secret, scope, now)?;
+        let found = state.authorize(secret, scope, now)?;
         let token = Arc::new(TokenAuthority { rights: self.share_rights(found.rights), ..found });
         self.cache_token(key, index, &token);
         Some(Authority::Token(token))

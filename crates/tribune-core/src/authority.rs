@@ -4,7 +4,9 @@ use std::fmt::{self, Debug};
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use crate::acl::{Access, AclId, DefaultPolicy, Permission, PermissionDenied, Resource, Rights, TokenSecret};
+use crate::acl::{
+    Access, AclId, DefaultPolicy, DelegatedRules, Permission, PermissionDenied, Resource, Rights, TokenSecret,
+};
 use crate::ids::{FoldedName, Index, NodeName, ServiceName};
 use crate::kv::KvKey;
 use crate::state::{AccessScope, State, Topic};
@@ -63,6 +65,8 @@ pub enum TokenSource {
     Configuration,
     /// `acl.down_policy`, because no server could resolve the token.
     DownPolicy,
+    /// The rules that another datacenter has sent in place of a token. Only that datacenter can tell when they change.
+    Delegated(Arc<DelegatedRules>),
 }
 
 /// Observes the access decisions for one token. Called on every request path, so it must be fast.
@@ -104,6 +108,17 @@ impl Authority {
         (*secret != TokenSecret::ANONYMOUS).then_some(secret)
     }
 
+    /// Returns whether the caller's token stayed in another datacenter, which has sent its rules instead.
+    pub fn is_delegated(&self) -> bool {
+        matches!(self.source(), Some(TokenSource::Delegated(_)))
+    }
+
+    /// Returns whether the caller may read every node and service. It reports nothing to the observer.
+    pub fn may_read_whole_catalog(&self) -> bool {
+        let Self::Token(token) = self else { return true };
+        token.rights.reads_all_below(Resource::Node, "") && token.rights.reads_all_below(Resource::Service, "")
+    }
+
     /// Returns the index at which the caller's rights last changed, as far as `state` reaches; zero if unknown.
     ///
     /// A response that was read from `state` must not report a higher index, or its client would skip the changes
@@ -111,7 +126,10 @@ impl Authority {
     pub fn rights_index(&self, state: &State) -> Index {
         match self.source() {
             Some(TokenSource::State { changed_at, .. }) => state.index().min(*changed_at),
-            Some(TokenSource::Server | TokenSource::Configuration | TokenSource::DownPolicy) | None => Index(0),
+            Some(
+                TokenSource::Server | TokenSource::Configuration | TokenSource::DownPolicy | TokenSource::Delegated(_),
+            )
+            | None => Index(0),
         }
     }
 
@@ -250,6 +268,7 @@ impl fmt::Display for Authority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unrestricted => f.write_str("this node"),
+            Self::Token(_) if self.is_delegated() => f.write_str("a token of another datacenter"),
             Self::Token(token) if token.secret != TokenSecret::ANONYMOUS => match &token.accessor {
                 Some(accessor) => f.write_str(accessor.as_str()),
                 None => f.write_str("a token without an accessor ID"),

@@ -136,7 +136,7 @@ pub trait Authorizer: Send + Sync + 'static {
     /// caller without a token. Waits use it through [`reauthorize_after`](crate::reauthorize_after).
     fn wait_for_change<'a>(&'a self, authority: &'a Authority) -> BoxFuture<'a, ()>;
 
-    /// Returns the result of [`State::authorize_remote`] for the whole state of a server, cached if possible.
+    /// Returns the result of [`State::authorize`] for the scope of another datacenter, cached if possible.
     fn resolve_remote(
         &self,
         state: &State,
@@ -144,7 +144,7 @@ pub trait Authorizer: Send + Sync + 'static {
         scope: &AccessScope,
         now: Timestamp,
     ) -> Option<Authority> {
-        state.authorize_remote(secret, scope, now).map(|token| Authority::Token(Arc::new(token)))
+        state.authorize(secret, scope, now).map(|token| Authority::Token(Arc::new(token)))
     }
 
     /// Returns whether any token is known to exist. A token presented before bootstrap gets a distinct error.
@@ -161,7 +161,7 @@ pub trait Authorizer: Send + Sync + 'static {
     fn renew<'a>(&'a self, authority: &'a Authority) -> BoxFuture<'a, Result<Authority, AuthorizeError>> {
         Box::pin(async move {
             match authority {
-                Authority::Token(token) => match self.cached(&token.secret) {
+                Authority::Token(token) if !authority.is_delegated() => match self.cached(&token.secret) {
                     Some(authority) => Ok(authority),
                     None => self.authorize(&token.secret).await,
                 },

@@ -6,6 +6,7 @@
 
 mod drain;
 mod entry;
+mod index_offset;
 mod promotion;
 mod records;
 mod status;
@@ -21,6 +22,7 @@ use crate::time::Timestamp;
 
 pub use drain::DrainStatement;
 pub use entry::{ClaimRejection, DATACENTERS_MAX, DatacenterEntry, WanServer, WanServerStatus};
+pub use index_offset::IndexOffset;
 pub use promotion::{AclVersion, Promotion};
 pub use records::{FederatedRecords, RemoteCatalogs, RemoteServiceList, SearchScope, ServiceSearch};
 pub use status::{CacheProblem, DatacenterStatus, FederationStatus, LinkState, NameConflict};

@@ -4,14 +4,14 @@
 //! | Destination | Receives | Relays |
 //! |---|---|---|
 //! | Trusted | Any request, with any token except a local one | Yes |
-//! | Unadmitted or restricted | Anonymous reads, with listed headers | No |
+//! | Unadmitted or restricted | Reads without a token, with listed headers | No |
 //!
-//! Every response passes [`sanitize_response`].
+//! A [`WithheldToken`] replaces a token that may not leave. Every response passes [`sanitize_response`].
 
 mod consul;
 mod link_channel;
 mod query_result;
-pub(crate) mod tokens;
+mod tokens;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,8 +34,10 @@ use tribune_rpc::forward::request::{
 };
 use tribune_rpc::{ForwardError, NodeCall};
 
+use crate::recheck::wait_while;
 use crate::remote_caller::RESTRICTED_HEADER;
 use crate::topology::{WanRoute, WanTopology};
+use crate::withheld_token::{WITHHELD_HEADER, WithheldToken};
 pub use consul::{ConsulExit, forward_to_consul};
 pub use link_channel::{InboundTunnels, LinkTransports};
 pub(crate) use link_channel::{LinkChannel, LinkChannels};
@@ -44,8 +46,8 @@ pub(crate) use link_channel::{LinkChannel, LinkChannels};
 const ANONYMOUS_NODE: &str = "unknown";
 /// The request headers that are passed on to a datacenter that is not trusted. The connection adds the request
 /// ID, which grants nothing and lets the operators of both sites find the same request.
-static UNTRUSTED_HEADERS: [HeaderName; 5] =
-    [header::ACCEPT, header::CACHE_CONTROL, VIA_HEADER, TO_CLUSTER_HEADER, RESTRICTED_HEADER];
+static UNTRUSTED_HEADERS: [HeaderName; 6] =
+    [header::ACCEPT, header::CACHE_CONTROL, VIA_HEADER, TO_CLUSTER_HEADER, RESTRICTED_HEADER, WITHHELD_HEADER];
 
 /// Applies the trust in each datacenter to what is sent there and to what comes back.
 pub(crate) struct WanExit {
@@ -107,7 +109,7 @@ impl WanExit {
         };
         debug!(dc = %to, reason, "refusing a request that only a trusted datacenter may receive");
         ForwardError::Denied(format!(
-            "Permission denied: datacenter {to} is {reason}, and receives only anonymous reads outside /v1/acl/; \
+            "Permission denied: datacenter {to} is {reason}, and receives no tokens, writes or ACL requests; \
              send this request to one of its own agents, or trust it with `tribune {command}`"
         ))
     }
@@ -129,9 +131,11 @@ impl WanExit {
 
         let was_trusted = self.trusts(to);
         if !was_trusted {
-            self.make_anonymous(to, &mut request)?;
-        } else if !tokens::may_leave(&*self.catalog, &request.token()).await? {
-            request.headers.remove(TOKEN_HEADER);
+            self.check_untrusted(to, &request)?;
+        }
+        self.withhold_token(to, was_trusted, &mut request).await?;
+        if !was_trusted {
+            make_anonymous(&mut request);
         }
 
         for (name, cluster) in [(CLUSTER_HEADER, &self.topology.identity()), (TO_CLUSTER_HEADER, &route.cluster)] {
@@ -144,36 +148,25 @@ impl WanExit {
         Ok(ClearedRequest { balanced: request.via(&self.own).to_balanced()?, destination: to.clone(), was_trusted })
     }
 
-    /// Reduces a request to what a datacenter that is not trusted may see.
-    fn make_anonymous(&self, to: &DatacenterName, request: &mut ForwardedRequest) -> Result<(), ForwardError> {
+    /// Refuses a request that a datacenter that is not trusted may not receive.
+    fn check_untrusted(&self, to: &DatacenterName, request: &ForwardedRequest) -> Result<(), ForwardError> {
         let is_allowed = match request.target.node_call() {
             Some(call) => matches!(call, NodeCall::Ping | NodeCall::Slice | NodeCall::Lookup | NodeCall::Feed),
             None => request.body.is_empty() && request.target.route().may_reach_untrusted(&request.method),
         };
         let has_token = request.token() != TokenSecret::ANONYMOUS;
+        let discloses_rules = match request.headers.get(WITHHELD_HEADER) {
+            Some(header) if !self.admits(to) => WithheldToken::from_header(header)?.rules.is_some(),
+            _ => false,
+        };
         // The origin of a relayed request trusts the destination, and would mistake a narrower response for its own.
-        if request.headers.contains_key(VIA_HEADER) && (has_token || !is_allowed) {
+        if request.headers.contains_key(VIA_HEADER) && (has_token || discloses_rules || !is_allowed) {
             debug!(dc = %to, has_token, "refusing to relay because this datacenter does not trust the destination");
             return Err(ForwardError::Unreachable);
         }
         if !is_allowed {
             return Err(self.refusal(to));
         }
-        if has_token {
-            // Without a state, the destination only appears to be untrusted.
-            tokens::acl_state(&*self.catalog)?;
-            debug!(dc = %to, "dropping the token because the datacenter is not trusted; the request is anonymous");
-        }
-
-        // Any other header could hold a credential, such as that of a proxy.
-        request.headers = copy_headers(&request.headers, &UNTRUSTED_HEADERS);
-        // A client agent has replaced `near=_agent` with its name.
-        if let Some(origin) = &request.origin
-            && request.query.get_non_empty("near") == Some(origin.node.as_str())
-        {
-            request.query.remove("near");
-        }
-        request.origin = request.origin.as_deref().and_then(anonymous_origin).map(Arc::new);
         Ok(())
     }
 
@@ -186,7 +179,12 @@ impl WanExit {
     ) -> Result<Response<RemoteBody>, CallError> {
         let may_carry = || via.iter().all(|hop| self.may_carry(&hop.endpoint, request));
         self.check_departure(request, may_carry())?;
-        let response = self.balancer.send(via, &request.balanced, silence).await?;
+        let is_relayed = via.iter().any(|hop| hop.endpoint.datacenter != request.destination);
+        let response = tokio::select! {
+            biased;
+            sent = self.balancer.send(via, &request.balanced, silence) => sent?,
+            () = wait_while(may_carry), if is_relayed => return Err(distrusted_relay()),
+        };
         self.accept(request, response, may_carry()).await
     }
 
@@ -222,7 +220,7 @@ impl WanExit {
         may_carry: bool,
     ) -> Result<Response<RemoteBody>, CallError> {
         if !may_carry {
-            return Err(CallError::Unknown("the relay is no longer trusted".to_owned()));
+            return Err(distrusted_relay());
         }
         let uri = request.balanced.request.uri();
         let trust = self.topology.trust(&request.destination);
@@ -274,6 +272,23 @@ pub(crate) fn copy_headers(headers: &HeaderMap, names: &[HeaderName]) -> HeaderM
         }
     }
     copied
+}
+
+fn distrusted_relay() -> CallError {
+    CallError::Unknown("the relay is no longer trusted".to_owned())
+}
+
+/// Reduces a request to what a datacenter that is not trusted may see.
+fn make_anonymous(request: &mut ForwardedRequest) {
+    // Any other header could hold a credential, such as that of a proxy.
+    request.headers = copy_headers(&request.headers, &UNTRUSTED_HEADERS);
+    // A client agent has replaced `near=_agent` with its name.
+    if let Some(origin) = &request.origin
+        && request.query.get_non_empty("near") == Some(origin.node.as_str())
+    {
+        request.query.remove("near");
+    }
+    request.origin = request.origin.as_deref().and_then(anonymous_origin).map(Arc::new);
 }
 
 /// Returns as much of an origin as the response to a read in another datacenter depends on.

@@ -5,7 +5,7 @@
 //! An idle call is therefore small however much is cached, a large service delays no other for longer than a page,
 //! and this server keeps no state between calls.
 //!
-//! The caller applies the permissions of its clients itself, so it must enforce the same ACLs as this datacenter.
+//! The caller applies the permissions of its clients itself, so [`CatalogAccess`] decides who may call.
 
 mod slice_pages;
 
@@ -31,7 +31,8 @@ use tribune_rpc_server::{RpcService, bounded_response};
 
 use self::slice_pages::{EncodedPages, SlicePages};
 use crate::acl_replication::AclSource;
-use crate::remote_caller::RemoteCaller;
+use crate::recheck::RECHECK_INTERVAL;
+use crate::remote_caller::{CatalogAccess, RemoteCaller};
 use crate::topology::WanTopology;
 
 /// Maximum wait of a call. The heartbeats of the link show that its connection is alive.
@@ -39,9 +40,6 @@ pub(crate) const FEED_WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// Maximum number of slices that one call may request.
 pub(crate) const WANTED_SLICES_MAX: usize = 4096;
-
-/// Interval at which a waiting call checks the caller's access and this server's leader.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum size that a caller may request for the pages of one response.
 pub(crate) const PAGE_BYTES_MAX: usize = 2 << 20;
@@ -81,9 +79,18 @@ pub(crate) struct FeedRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FeedCursor {
     lineage: FeedLineage,
-    /// For a restricted caller, the index of the configuration entries that define its exports.
+    #[serde(default)]
+    audience: FeedAudience,
+    /// For a caller that is or was restricted, the index of the configuration entries that define its exports.
     exports: Option<Index>,
     pub(crate) index: Index,
+}
+
+/// The terms on which a caller follows the feed. It starts over when they change.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct FeedAudience {
+    is_restricted: bool,
+    has_acls: bool,
 }
 
 /// A sequence of states. Indexes are comparable only within one.
@@ -111,7 +118,7 @@ pub(crate) struct FeedChanges {
     /// Whether the summaries are complete, and any of the caller's slices may have changed.
     pub(crate) is_full: bool,
     pub(crate) is_leaderless: bool,
-    /// `None` if ACLs are disabled.
+    /// `None` if the catalog is [public](CatalogAccess::Public).
     pub(crate) default_policy: Option<DefaultPolicy>,
     /// The ACLs that the caller must have before it serves these changes.
     pub(crate) acls: Option<AclStamp>,
@@ -199,7 +206,8 @@ impl FeedSource<'_> {
             let wait = request.wait().unwrap_or_default().saturating_sub(held).min(RECHECK_INTERVAL);
             let seen = match self.feed_view(&request, caller) {
                 Ok(view) if wait.is_zero() || view.has_updates(request.cursor.as_ref()) => {
-                    return bounded_response(view.encode(request, held, self.acls.acl_stamp()?).await?);
+                    let acls = if view.default_policy.is_some() { self.acls.acl_stamp()? } else { None };
+                    return bounded_response(view.encode(request, held, acls).await?);
                 }
                 Ok(view) => {
                     // The caller lacks nothing of this state, so the next round examines only later changes.
@@ -262,14 +270,18 @@ impl FeedSource<'_> {
             }
         }
 
-        let default_policy = self.rpc.authorizer().default_policy();
-        if default_policy.is_some() {
-            self.require_shared_acls(&log, request, caller)?;
-        }
+        let authorizer = &**self.rpc.authorizer();
+        let primary = &self.acls.configured_primary;
+        let default_policy = match caller.catalog_access(request.acl_origin.as_ref(), &log, authorizer, primary) {
+            CatalogAccess::SharedAcls => authorizer.default_policy(),
+            CatalogAccess::Public => None,
+            CatalogAccess::Denied(reason) => return Err(FeedRefusal::Denied(reason)),
+        };
 
-        let mut cursor = FeedCursor { lineage, exports: None, index: state.index() };
+        let audience = FeedAudience { is_restricted: caller.is_restricted(), has_acls: default_policy.is_some() };
+        let mut cursor = FeedCursor { lineage, audience, exports: None, index: state.index() };
         let mut consumer = None;
-        if caller.is_restricted() {
+        if audience.is_restricted {
             let exports = state.index_of(&Topic::Config);
             if state.is_provisional() && exports < log.index_of(&Topic::Config) {
                 // The provisional catalog may still export a service that the log no longer does.
@@ -277,30 +289,11 @@ impl FeedSource<'_> {
             }
             cursor.exports = Some(exports);
             consumer = Some(caller.origin().clone());
+        } else if log.federation().restrictions().has_ever_covered(caller.origin()) {
+            // Its indexes would otherwise fall when its restriction is lifted.
+            cursor.exports = Some(state.index_of(&Topic::Config));
         }
         Ok(FeedView { state, cursor, consumer, is_leaderless, default_policy })
-    }
-
-    /// Checks that the caller enforces this datacenter's ACLs, because no token filters the feed.
-    fn require_shared_acls(
-        &self,
-        log: &State,
-        request: &FeedRequest,
-        caller: &RemoteCaller,
-    ) -> Result<(), FeedRefusal> {
-        let Some(origin) = log.federation().acl_origin() else {
-            return Err(FeedRefusal::Denied("this datacenter has no ACLs yet"));
-        };
-        if request.acl_origin.as_ref() != Some(origin) {
-            return Err(FeedRefusal::Denied("the caller does not enforce the same ACLs"));
-        }
-        // A relay sees the whole feed too.
-        for datacenter in &caller.via {
-            if !self.acls.is_admitted(log, datacenter) {
-                return Err(FeedRefusal::Denied("the caller or its relay is not admitted"));
-            }
-        }
-        Ok(())
     }
 }
 
@@ -325,7 +318,8 @@ impl FeedView {
     /// Returns the index of a cursor, or `None` if it is from another history or for other exports.
     fn known_index(&self, known: Option<&FeedCursor>) -> Option<Index> {
         let known = known?;
-        (known.lineage == self.cursor.lineage && known.exports == self.cursor.exports).then_some(known.index)
+        let has_same_terms = known.audience == self.cursor.audience && known.exports == self.cursor.exports;
+        (known.lineage == self.cursor.lineage && has_same_terms).then_some(known.index)
     }
 
     /// Returns the summaries that changed after a cursor, or `None` if the caller has to start over.
@@ -416,6 +410,8 @@ impl FeedView {
                 Topic::Nodes => &*self.state,
                 _ => &nothing,
             };
+            // Exports hide the nodes without a service, which only a restriction that is in force may do.
+            let exports = if *topic == Topic::Nodes && self.consumer.is_none() { None } else { exports };
             let query = SliceQuery { topic, cursor, bytes_max: room, exports, log };
             let page = encode_message(&state.view(&Authority::Unrestricted).slice_changes(query))?;
             room = room.saturating_sub(page.len());
@@ -445,7 +441,7 @@ mod tests {
     #[test]
     fn excessive_indexes_are_invalid() {
         let lineage = FeedLineage { cluster: None, restored_at: Index(0), provisional: None };
-        let cursor = FeedCursor { lineage, exports: None, index: Index(1) };
+        let cursor = FeedCursor { lineage, audience: FeedAudience::default(), exports: None, index: Index(1) };
         let view =
             FeedView { state: Arc::default(), cursor, consumer: None, is_leaderless: false, default_policy: None };
         let mut changes = view.into_changes(&FeedRequest::default(), Duration::ZERO, None).unwrap();

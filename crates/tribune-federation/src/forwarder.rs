@@ -1,6 +1,8 @@
 //! Forwards requests to other datacenters: directly to a gateway there or, when none can be reached, by relay through
 //! one third datacenter.
 
+mod read;
+
 use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::Arc;
@@ -26,7 +28,7 @@ use tribune_rpc::forward::fetcher::{DatacenterTransport, ForwardingConfig, Respo
 use tribune_rpc::forward::request::{self, ForwardedRequest, RequestKind};
 use tribune_rpc::{CatalogCache, CatalogCacheConfig, NodeCall};
 
-use crate::exit::{ClearedRequest, WanExit, tokens};
+use crate::exit::{ClearedRequest, WanExit};
 use crate::topology::{WanRoute, WanTopology};
 
 /// Time after which an unanswered read has the link checked, so that the route is up to date soon after the read fails.
@@ -174,27 +176,10 @@ impl DatacenterTransport for FederationTransport {
             if matches!(forwarded.target.node_call(), Some(NodeCall::Feed | NodeCall::AclCopy)) {
                 return Box::pin(self.send_stream_call(datacenter, forwarded)).await;
             }
-            let route = self.usable_route(datacenter)?;
-            let request = self.exit.clear(datacenter, &route, forwarded.with_datacenter(datacenter)).await?;
-            if !route.is_direct {
-                debug!(dc = %datacenter, relays = ?route.relays, "sending by relay because there is no direct link");
-                let relayed = Box::pin(self.send_by_relay(datacenter, route.relays, &request)).await;
-                if relayed.is_err() {
-                    self.topology.suspect(datacenter);
-                }
-                return relayed;
+            if forwarded.is_blocking() || forwarded.is_discovery_read() {
+                return self.send_read(datacenter, forwarded).await;
             }
-
-            debug!(dc = %datacenter, kind = ?request.kind(), "sending over the direct link");
-            let mut direct = pin!(self.send_directly(datacenter, &request));
-            // Only a plain read is hedged: a write must not be sent twice, and a blocking query is slow by design.
-            if request.kind() == RequestKind::Read {
-                return match timeout(SUSPECT_AFTER, &mut direct).await {
-                    Ok(sent) => self.finish_or_relay(datacenter, sent, &request).await,
-                    Err(_) => Box::pin(self.hedge_by_relay(datacenter, direct, &request)).await,
-                };
-            }
-            self.finish_or_relay(datacenter, direct.await, &request).await
+            Box::pin(self.send_once(datacenter, forwarded)).await
         })
     }
 
@@ -204,14 +189,40 @@ impl DatacenterTransport for FederationTransport {
     }
 
     fn token_version(&self, datacenter: &DatacenterName, secret: &TokenSecret) -> Option<u64> {
-        // The response depends on the token that the exit lets through, not on the one that the client has.
-        let anonymous = TokenSecret::ANONYMOUS;
-        let shown = if self.exit.trusts(datacenter) { secret } else { &anonymous };
-        Some(tokens::token_version(&*self.catalog, datacenter, shown))
+        Some(self.exit.token_version(datacenter, secret))
     }
 }
 
 impl FederationTransport {
+    /// Clears a request and sends it over the best route.
+    async fn send_once(
+        &self,
+        datacenter: &DatacenterName,
+        forwarded: ForwardedRequest,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        let route = self.usable_route(datacenter)?;
+        let request = self.exit.clear(datacenter, &route, forwarded.with_datacenter(datacenter)).await?;
+        if !route.is_direct {
+            debug!(dc = %datacenter, relays = ?route.relays, "sending by relay because there is no direct link");
+            let relayed = Box::pin(self.send_by_relay(datacenter, route.relays, &request)).await;
+            if relayed.is_err() {
+                self.topology.suspect(datacenter);
+            }
+            return relayed;
+        }
+
+        debug!(dc = %datacenter, kind = ?request.kind(), "sending over the direct link");
+        let mut direct = pin!(self.send_directly(datacenter, &request));
+        // Only a plain read is hedged: a write must not be sent twice, and a blocking query is slow by design.
+        if request.kind() == RequestKind::Read {
+            return match timeout(SUSPECT_AFTER, &mut direct).await {
+                Ok(sent) => self.finish_or_relay(datacenter, sent, &request).await,
+                Err(_) => Box::pin(self.hedge_by_relay(datacenter, direct, &request)).await,
+            };
+        }
+        self.finish_or_relay(datacenter, direct.await, &request).await
+    }
+
     /// Returns the route to a datacenter. Fails at once if the links show none, so that clients do not wait for a
     /// timeout during a partition.
     fn usable_route(&self, datacenter: &DatacenterName) -> Result<WanRoute, ForwardError> {
@@ -384,10 +395,18 @@ impl FederationTransport {
         let relays = self.usable_relays(candidates, datacenter);
         let mut left: Vec<DiscoveredEndpoint> = relays.iter().flat_map(|dc| self.topology.gateways(dc)).collect();
         let silence = self.exit.silence_limit(&left);
-        let ends = Instant::now() + silence;
+        let mut ends = Instant::now() + silence;
         while !left.is_empty() && Instant::now() < ends {
-            let response = match self.exit.send(&left, request, silence).await {
+            let sent = self.exit.send(&left, request, silence).await;
+            let is_trusted = |relay: &DiscoveredEndpoint| self.exit.trusts(&relay.endpoint.datacenter);
+            let response = match sent {
                 Ok(response) => response,
+                Err(_) if request.kind() != RequestKind::Write && !left.iter().all(is_trusted) => {
+                    debug!(dc = %datacenter, "moving a read off a relay that is no longer trusted");
+                    left.retain(is_trusted);
+                    ends = Instant::now() + silence;
+                    continue;
+                }
                 Err(error) => {
                     debug!(dc = %datacenter, ?relays, %error, "no relay responded");
                     return Err(request.failure(error));

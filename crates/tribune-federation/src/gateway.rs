@@ -6,10 +6,13 @@
 //! ```
 //!
 //! Link calls are how a datacenter becomes a member, so they need only the certificate. A restricted datacenter is
-//! served through `restriction`.
+//! served through `restriction`. If the token has stayed in the calling datacenter, discovery runs with its rules
+//! (`standing`), and anything else with the anonymous token (`anonymous_fallback`).
 
+mod anonymous_fallback;
 mod request_limits;
 mod restriction;
+mod standing;
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -43,7 +46,9 @@ use crate::feed::{FeedRequest, FeedSource};
 use crate::forwarder::Forwarder;
 use crate::gateway::request_limits::GatewayLimits;
 use crate::gateway::restriction::{ExportFilter, RestrictedAccess};
+use crate::gateway::standing::RequestSender;
 use crate::remote_caller::{RESTRICTED_HEADER, RemoteCaller};
+use crate::withheld_token::WITHHELD_HEADER;
 
 /// The entry point for requests from other datacenters, in front of the local HTTP service.
 pub struct Gateway {
@@ -119,16 +124,8 @@ impl Gateway {
         let claims = PeerClaims::read(request.headers());
         self.check_via(from, &claims.via)?;
         let caller = RemoteCaller::new(&claims.via, self.forwarder.topology().clone())?;
-        if caller.is_restricted()
-            && let Some(response) = self.refuse_without_state(call)?
-        {
-            debug!(%from, "refusing a request because this server has no state to decide the trust with");
+        if let Some(response) = self.divert(from, &caller, &claims, call)? {
             return Ok(response);
-        }
-        if let Some(failure) = self.reject_relayed(from, &caller, &claims) {
-            debug!(relay = %from, error = %failure, "telling a relayed request to take another route");
-            // The request was not processed, and the relay's own requests are unaffected.
-            return Ok(failure.to_peer_as_unreachable().into_response());
         }
 
         let is_allowed = |target: &RequestTarget| match target {
@@ -314,11 +311,16 @@ impl Gateway {
             self.authorize_restore(request.headers()).await?;
         }
 
+        let withheld = request.headers_mut().remove(WITHHELD_HEADER);
         let mut forwarded = tokio::select! {
             biased;
             collected = request::collect_request(target, request) => collected?.restore_via(&claims.via),
             refusal = permit.evicted(&payer) => return Err(refusal),
         };
+        // Collecting strips the internal headers, but a relay passes this one on, and it counts against the budget.
+        if let Some(withheld) = withheld {
+            forwarded.headers.insert(WITHHELD_HEADER, withheld);
+        }
         if let Some(call) = call {
             forwarded.kind = wan_call_kind(call, &forwarded.body);
         }
@@ -330,41 +332,29 @@ impl Gateway {
         let kind = forwarded.kind;
         tokio::select! {
             biased;
-            result = self.relay_or_serve(from, caller, claims, forwarded, client) => result,
+            result = self.relay_or_serve(RequestSender { from, caller, claims, client }, forwarded) => result,
             refusal = permit.evicted(&payer) => Err(interruption(kind, refusal)),
         }
     }
 
-    /// Relays a request for a third datacenter, and serves any other as far as the trust in its caller allows.
-    async fn relay_or_serve(
+    /// Returns the response that sends a request to another server or over another route, if it must take one.
+    fn divert(
         &self,
         from: &DatacenterName,
         caller: &RemoteCaller,
         claims: &PeerClaims,
-        forwarded: ForwardedRequest,
-        client: Option<ClientAddress>,
-    ) -> Result<Response, ForwardError> {
-        if let Some(datacenter) = self.choose_route(caller, &forwarded)? {
-            return Box::pin(self.relay(&datacenter, forwarded, caller, claims, client)).await;
-        }
-        if let Some(to) = &claims.to_cluster
-            && self.forwarder.topology().identity().is_none_or(|own| own.0 != *to)
+        call: Option<NodeCall>,
+    ) -> Result<Option<Response>, ForwardError> {
+        if caller.is_restricted()
+            && let Some(response) = self.refuse_without_state(call)?
         {
-            debug!(%from, "refusing a request that is meant for another cluster with the name of this datacenter");
-            return Err(self.not_federated(from));
+            debug!(%from, "refusing a request because this server has no state to decide the trust with");
+            return Ok(Some(response));
         }
-        debug!(from = %caller.origin(), trust = ?caller.trust(), "serving a request from another datacenter");
-        if caller.is_restricted() {
-            let serve = |forwarded| self.serve(forwarded, caller, client);
-            return Box::pin(self.exports.handle(caller.origin(), &self.own, forwarded, serve)).await;
-        }
-
-        let is_internal = forwarded.target.node_call().is_some_and(|call| call.spec().is_internal);
-        match self.serve(forwarded, caller, client).await {
-            // The caller was restricted during its wait.
-            _ if !is_internal && caller.is_restricted() => Err(RestrictedAccess::denial(caller.origin())),
-            result => result,
-        }
+        let Some(failure) = self.reject_relayed(from, caller, claims) else { return Ok(None) };
+        debug!(relay = %from, error = %failure, "telling a relayed request to take another route");
+        // The request was not processed, and the relay's own requests are unaffected.
+        Ok(Some(failure.to_peer_as_unreachable().into_response()))
     }
 
     /// Returns why a relayed request must take another route. If only the relay restricts the origin, a narrower
@@ -436,23 +426,20 @@ impl Gateway {
         }
         debug!(from = %caller.origin(), dc = %datacenter, "relaying a request because it names a third datacenter");
         let response = self.forwarder.relay(datacenter, forwarded).await?;
-        // The destination has not filtered its response for a caller that was restricted during the wait.
-        if !was_restricted && caller.is_restricted() {
-            return Err(RestrictedAccess::denial(caller.origin()));
-        }
         let charged = self.limits.charge_relayed(caller.origin(), holder, call, response);
         Ok(charged.map_err(|refusal| interruption(kind, refusal))?.into_response())
     }
 
-    /// Serves a request for this datacenter.
+    /// Passes a request to its handler. `delegated` replaces a token that was withheld.
     async fn serve(
         &self,
         forwarded: ForwardedRequest,
         caller: &RemoteCaller,
         client: Option<ClientAddress>,
+        delegated: Option<Authority>,
     ) -> Result<Response, ForwardError> {
         if let Some(call) = forwarded.target.node_call() {
-            return Box::pin(self.serve_call(call, &forwarded, caller, client)).await;
+            return Box::pin(self.serve_call(call, &forwarded, caller, client, delegated)).await;
         }
         // The query keeps `dc`, which names this datacenter: a redirect must lead here again.
         let mut request = forwarded.to_request()?.map(Body::from);
@@ -461,6 +448,9 @@ impl Gateway {
         // Keep the address, so that each datacenter counts as a separate client.
         if let Some(client) = client {
             request.extensions_mut().insert(client);
+        }
+        if let Some(delegated) = delegated {
+            request.extensions_mut().insert(delegated);
         }
         let Ok(response) = self.api.clone().oneshot(request).await;
         Ok(response)
@@ -473,6 +463,7 @@ impl Gateway {
         forwarded: &ForwardedRequest,
         caller: &RemoteCaller,
         client: Option<ClientAddress>,
+        delegated: Option<Authority>,
     ) -> Result<Response, ForwardError> {
         let response = match call {
             NodeCall::AclCopy => self.acls.handle_acl_copy(forwarded, &caller.via).await?,
@@ -481,7 +472,7 @@ impl Gateway {
                 let feed = FeedSource { rpc: &self.rpc, acls: &self.acls, topology: &**self.forwarder.topology() };
                 feed.handle_feed(&forwarded.body, caller, client).await?
             }
-            call => self.rpc.handle_datacenter(call, forwarded).await?,
+            call => self.rpc.handle_datacenter(call, forwarded, delegated).await?,
         };
         Ok(response.into_response())
     }

@@ -24,8 +24,10 @@ mod forwarder;
 mod gateway;
 mod links;
 mod mirror;
+mod recheck;
 mod remote_caller;
 mod topology;
+mod withheld_token;
 
 pub use acl_replication::{AclCopyRequest, AclUpdate, AdmissionWriter};
 pub use dc_layer::DcLayer;

@@ -217,7 +217,17 @@ impl Links {
         let primary = self.0.config.acl_primary.as_ref();
         match state {
             _ if *name == self.0.config.datacenter => DatacenterTrust::Trusted,
-            Some(state) => state.trust(name, primary).min(state.trust_under(restrictions, name, primary)),
+            Some(state) => {
+                let recorded = state.trust(name, primary);
+                if recorded <= state.trust_under(restrictions, name, primary) {
+                    return recorded;
+                }
+                // The table has either a newer restriction or one that the log has just lifted. The latter must end
+                // with the entry that raises the indexes, or blocking queries would miss the change.
+                let mut merged = restrictions.clone();
+                merged.merge(state.federation().restrictions());
+                state.trust_under(&merged, name, primary)
+            }
             None => DatacenterTrust::Restricted,
         }
     }

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use http::{HeaderName, StatusCode};
-use tribune_core::DatacenterName;
-use tribune_core::federation::DatacenterTrust;
+use tribune_core::acl::TokenSecret;
+use tribune_core::federation::{ClusterId, DatacenterTrust};
+use tribune_core::{Authorizer, DatacenterName, State};
 use tribune_rpc::ForwardError;
 
 use crate::topology::WanTopology;
@@ -17,6 +18,17 @@ pub(crate) struct RemoteCaller {
     /// The datacenters that the request has passed, origin first. Never empty; the last is verified by its certificate.
     pub(crate) via: Vec<DatacenterName>,
     topology: Arc<dyn WanTopology>,
+}
+
+/// Whether a datacenter may receive the catalog without a token. A restriction still limits it to its exports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CatalogAccess {
+    /// It may, because it enforces the same ACLs on its clients.
+    SharedAcls,
+    /// It may, because anyone may. Its own ACLs mean nothing here, so all its clients may read all that it receives.
+    Public,
+    /// It may not. Holds the reason and the remedy.
+    Denied(&'static str),
 }
 
 impl RemoteCaller {
@@ -41,6 +53,33 @@ impl RemoteCaller {
     /// Returns the current trust in the least trusted datacenter that the request has passed.
     pub(crate) fn trust(&self) -> DatacenterTrust {
         self.via.iter().map(|name| self.topology.trust(name)).min().unwrap_or_default()
+    }
+
+    /// Decides whether the caller, whose ACLs have `acl_origin`, may follow the feed and read with delegated rules.
+    /// `primary` is the configured primary datacenter.
+    pub(crate) fn catalog_access(
+        &self,
+        acl_origin: Option<&ClusterId>,
+        log: &State,
+        authorizer: &dyn Authorizer,
+        primary: &DatacenterName,
+    ) -> CatalogAccess {
+        if authorizer.default_policy().is_none() {
+            return CatalogAccess::Public;
+        }
+        // A relay sees everything too.
+        let reason = if !self.via.iter().all(|datacenter| log.is_admitted(datacenter, Some(primary))) {
+            "it or its relay is not admitted; run `tribune federation admit` in the primary datacenter"
+        } else if acl_origin.is_none() || acl_origin != log.federation().acl_origin() {
+            "their ACLs do not have the same origin; run `tribune status` in both to see how to resume ACL replication"
+        } else {
+            return CatalogAccess::SharedAcls;
+        };
+        // This lets a federation enable ACLs one datacenter at a time.
+        match authorizer.cached(&TokenSecret::ANONYMOUS) {
+            Some(anonymous) if anonymous.may_read_whole_catalog() => CatalogAccess::Public,
+            _ => CatalogAccess::Denied(reason),
+        }
     }
 
     /// Returns whether the caller is restricted now.

@@ -172,10 +172,12 @@ impl RpcService {
     }
 
     /// Serves a call from a server of another datacenter. The gateway has checked that it may make the call.
+    /// `delegated` is the authority of a lookup whose token has stayed in that datacenter.
     pub async fn handle_datacenter(
         &self,
         call: NodeCall,
         forwarded: &ForwardedRequest,
+        delegated: Option<Authority>,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         match call {
             NodeCall::Slice => {
@@ -184,13 +186,17 @@ impl RpcService {
                 self.handle_locally(call, &ForwardedRequest { body: encode_message(&request)?, ..forwarded.clone() })
                     .await
             }
-            NodeCall::Lookup => match self.authorizer.authorize(&forwarded.token()).await {
-                Ok(authority) => {
-                    let request = decode_message(&forwarded.body)?;
-                    Box::pin(self.handle_lookup(request, authority, LookupSender::OtherDatacenter)).await
-                }
-                Err(error) => refuse_caller(error),
-            },
+            NodeCall::Lookup => {
+                let authority = match delegated {
+                    Some(authority) => authority,
+                    None => match self.authorizer.authorize(&forwarded.token()).await {
+                        Ok(authority) => authority,
+                        Err(error) => return refuse_caller(error),
+                    },
+                };
+                let request = decode_message(&forwarded.body)?;
+                Box::pin(self.handle_lookup(request, authority, LookupSender::OtherDatacenter)).await
+            }
             call => self.handle_locally(call, forwarded).await,
         }
     }

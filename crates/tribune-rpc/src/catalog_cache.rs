@@ -270,6 +270,10 @@ fn classify(key: &SliceKey, fetched: Fetched<CachedContent>) -> Result<CachedCon
         Err(error @ (ForwardError::UnknownToken(_) | ForwardError::Refused(StatusCode::PAYLOAD_TOO_LARGE, _))) => {
             FetchFailure::Invalidating(unavailable(&error))
         }
+        // This datacenter may no longer read the result of another's query.
+        Err(error @ ForwardError::Denied(_)) if matches!(key.subject, SliceSubject::Lookup(_)) => {
+            FetchFailure::Invalidating(unavailable(&error))
+        }
         Err(error) => FetchFailure::Transient(unavailable(&error)),
     };
     Err(failure)

@@ -88,9 +88,11 @@ const AGENT_MODULES: [&str; 25] = [
     "banner",
 ];
 /// The top-level modules of `tribune-federation`. Each may use only those before it.
-const FEDERATION_MODULES: [&str; 10] = [
+const FEDERATION_MODULES: [&str; 12] = [
     "topology",
+    "recheck",
     "remote_caller",
+    "withheld_token",
     "exit",
     "forwarder",
     "acl_replication",

@@ -78,7 +78,13 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         if !is_known(&signals) {
             break;
         }
-        history::wait_for_change(&request.api, &signals.cursor, &[], "1s").await?;
+        match history::wait_for_change(&request.api, &signals.cursor, &[], "1s").await {
+            // A local token reads the services of another datacenter, but not its history.
+            Err(failure) if failure.status == 403 && signals.cursor.is_empty() && signals.federation.is_federated() => {
+                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            }
+            waited => waited?,
+        }
         signals = ChangeSignals::read(request).await;
     }
 

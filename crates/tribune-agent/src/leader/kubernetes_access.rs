@@ -56,7 +56,6 @@ pub(super) fn due_changes(
     missing.extend(dns_token.map(|secret| token_for_dns(secret, is_primary, now)));
     missing.extend(lacks_method.then(auth_method));
     let rules = [
-        // Unlike a policy with the same rules, this lets a local token resolve the names of other datacenters.
         (&settings.agent_account, BindType::TemplatedPolicy, PolicyTemplate::Dns.as_str()),
         (&settings.sync_account, BindType::Policy, SYNC_POLICY),
         (&settings.sync_account, BindType::Node, settings.sync_node.as_str()),

@@ -2,11 +2,12 @@
 //! from its class. `[A, GET => B]` means that `GET` needs permission B, and every other method A.
 
 use tribune_core::acl::Access::{Read, Write};
-use tribune_core::acl::Resource::{Acl, Agent, Keyring, Mesh, Node, Operator, Peering};
+use tribune_core::acl::Resource::{Acl, Agent, Key, Keyring, Mesh, Node, Operator, Peering, Query, Service, Session};
 
 use super::ApiRoute;
 use super::BodyClass::{Archive, KvValue, Standard, Transaction};
 use super::RateClass::{Exempt, Limited};
+use super::ResponseFilter::{ByResource, ConfigKind, Discovery, KeyPrefix, Unfiltered};
 use super::ResponseReuse::{Cached, Never, Shared};
 use super::RouteAccess::{self, AclWriteOrFirst, ByName, Needs, Open, OwnNode};
 use super::RouteKind::{
@@ -25,7 +26,10 @@ const OPERATOR_READ: RouteAccess = Needs(Operator, Read);
 const OPERATOR_WRITE: RouteAccess = Needs(Operator, Write);
 
 macro_rules! classes {
-    ($($name:ident: $served_by:ident, $reuse:ident, $wan:ident, $rate:ident, $body:ident, $subject:ident;)+) => {
+    ($(
+        $name:ident:
+        $served_by:ident, $reuse:ident, $wan:ident, $rate:ident, $body:ident, $subject:ident, $filter:ident;
+    )+) => {
         $(const $name: ApiRoute = ApiRoute {
             pattern: "",
             access: ACL_WRITE,
@@ -36,6 +40,7 @@ macro_rules! classes {
             rate: $rate,
             body: $body,
             subject: $subject,
+            filter: $filter,
             kind: Ordinary,
         };)+
     };
@@ -44,7 +49,7 @@ macro_rules! classes {
 macro_rules! rows {
     ($(
         $pattern:literal $class:ident [$access:expr $(, $method:ident => $exception:expr)*]
-        $($property:ident: $value:ident),*;
+        $($property:ident: $value:expr),*;
     )+) => {
         &[$(ApiRoute {
             pattern: $pattern,
@@ -57,14 +62,14 @@ macro_rules! rows {
 }
 
 classes! {
-    //       served_by reuse   wan           rate     body      subject
-    AGENT:   OwnAgent, Never,  Closed,       Exempt,  Standard, Other;
-    NODE:    Receiver, Shared, Unrestricted, Limited, Standard, Other;
-    STATUS:  Server,   Shared, Tokenless,    Exempt,  Standard, Identity;
-    SERVER:  Server,   Shared, Unrestricted, Limited, Standard, Other;
-    ACL:     Server,   Shared, Confidential, Limited, Standard, Other;
-    CACHED:  Server,   Cached, Unrestricted, Limited, Standard, Other;
-    CATALOG: Server,   Cached, Unrestricted, Limited, Standard, Catalog;
+    //       served_by reuse   wan           rate     body      subject   filter
+    AGENT:   OwnAgent, Never,  Closed,       Exempt,  Standard, Other,    Unfiltered;
+    NODE:    Receiver, Shared, Unrestricted, Limited, Standard, Other,    Unfiltered;
+    STATUS:  Server,   Shared, Tokenless,    Exempt,  Standard, Identity, Unfiltered;
+    SERVER:  Server,   Shared, Unrestricted, Limited, Standard, Other,    Unfiltered;
+    ACL:     Server,   Shared, Confidential, Limited, Standard, Other,    Unfiltered;
+    CACHED:  Server,   Cached, Unrestricted, Limited, Standard, Other,    Unfiltered;
+    CATALOG: Server,   Cached, Unrestricted, Limited, Standard, Catalog,  Discovery;
 }
 
 /// Every route that has a handler. The most specific pattern wins, whatever the order.
@@ -126,38 +131,39 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/health/node/{*name}"                   CATALOG [ByName];
     "/v1/health/state/{*status}"                CATALOG [ByName];
     "/v1/coordinate/datacenters"                SERVER  [Open] served_by: LocalServer;
-    "/v1/coordinate/nodes"                      SERVER  [ByName];
-    "/v1/coordinate/node/{*name}"               SERVER  [ByName];
+    "/v1/coordinate/nodes"                      SERVER  [ByName] filter: Discovery;
+    "/v1/coordinate/node/{*name}"               SERVER  [ByName] filter: Discovery;
     "/v1/coordinate/update"                     SERVER  [ByName];
-    "/v1/tribune/services"                      CACHED  [ByName] subject: Summary, kind: ServiceOverview;
+    "/v1/tribune/services"                      CACHED  [ByName]
+                                                        subject: Summary, kind: ServiceOverview, filter: Discovery;
     "/v1/tribune/services/{name}/datacenters"   CACHED  [ByName] subject: Summary, served_by: LocalServer;
-    "/v1/tribune/nodes"                         CACHED  [ByName] subject: Summary;
-    "/v1/tribune/instances"                     CACHED  [ByName];
-    "/v1/tribune/search"                        CACHED  [ByName];
-    "/v1/tribune/locks"                         CACHED  [ByName];
+    "/v1/tribune/nodes"                         CACHED  [ByName] subject: Summary, filter: Discovery;
+    "/v1/tribune/instances"                     CACHED  [ByName] filter: Discovery;
+    "/v1/tribune/search"                        CACHED  [ByName] filter: Discovery;
+    "/v1/tribune/locks"                         CACHED  [ByName] filter: ByResource(Key);
     // Client addresses are as sensitive as node addresses.
     "/v1/tribune/clients"                       CACHED  [Needs(Node, Read)];
     "/v1/tribune/maintenance"                   CACHED  [ByName];
     "/v1/tribune/lease/{*node}"                 CACHED  [ByName];
-    "/v1/tribune/leases"                        CACHED  [ByName];
+    "/v1/tribune/leases"                        CACHED  [ByName] filter: ByResource(Node);
     "/v1/tribune/servers"                       CACHED  [ByName];
-    "/v1/tribune/history"                       CACHED  [ByName] kind: History;
-    "/v1/tribune/since"                         CACHED  [ByName];
+    "/v1/tribune/history"                       CACHED  [ByName] kind: History, filter: ByResource(Service);
+    "/v1/tribune/since"                         CACHED  [ByName] filter: Discovery;
     // The handler shows details only to callers with `operator:read`.
     "/v1/tribune/datacenters"                   CACHED  [ByName];
 
     // Keys, sessions, events, queries.
-    "/v1/kv/{*key}"                             SERVER  [ByName] body: KvValue;
+    "/v1/kv/{*key}"                             SERVER  [ByName] body: KvValue, filter: KeyPrefix;
     "/v1/txn"                                   SERVER  [ByName] body: Transaction;
     "/v1/session/create"                        SERVER  [ByName] kind: SessionCreate;
     "/v1/session/destroy/{*id}"                 SERVER  [ByName];
     "/v1/session/renew/{*id}"                   SERVER  [ByName];
-    "/v1/session/info/{*id}"                    SERVER  [ByName];
-    "/v1/session/node/{*name}"                  SERVER  [ByName];
-    "/v1/session/list"                          SERVER  [ByName];
+    "/v1/session/info/{*id}"                    SERVER  [ByName] filter: ByResource(Session);
+    "/v1/session/node/{*name}"                  SERVER  [ByName] filter: ByResource(Session);
+    "/v1/session/list"                          SERVER  [ByName] filter: ByResource(Session);
     "/v1/event/fire/{*name}"                    SERVER  [ByName] served_by: AnyNode;
     "/v1/event/list"                            NODE    [ByName];
-    "/v1/query"                                 SERVER  [ByName];
+    "/v1/query"                                 SERVER  [ByName] filter: ByResource(Query);
     "/v1/query/{*id}"                           CACHED  [ByName] subject: PreparedQuery;
 
     // Operators.
@@ -187,7 +193,7 @@ pub static ROUTES: &[ApiRoute] = rows! {
 
     // Configuration entries.
     "/v1/config"                                SERVER  [OPERATOR_WRITE];
-    "/v1/config/{*rest}"                        SERVER  [OPERATOR_WRITE, GET => ByName];
+    "/v1/config/{*rest}"                        SERVER  [OPERATOR_WRITE, GET => ByName] filter: ConfigKind;
     "/v1/exported-services"                     SERVER  [Needs(Mesh, Read)];
 
     // The service mesh, which has no data.

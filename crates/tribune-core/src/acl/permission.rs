@@ -64,6 +64,11 @@ pub struct PermissionDenied {
     pub permission: Permission,
 }
 
+impl PermissionDenied {
+    /// The start of the message for a request without a token.
+    pub const OF_ANONYMOUS: &'static str = "Permission denied: anonymous token lacks permission";
+}
+
 impl fmt::Display for PermissionDenied {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let permission = &self.permission;
@@ -73,8 +78,8 @@ impl fmt::Display for PermissionDenied {
             }
             None => write!(
                 f,
-                "Permission denied: anonymous token lacks permission {permission}. The anonymous token is used \
-                 implicitly when a request does not specify a token."
+                "{} {permission}. The anonymous token is used implicitly when a request does not specify a token.",
+                Self::OF_ANONYMOUS
             ),
         }
     }

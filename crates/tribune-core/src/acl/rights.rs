@@ -113,6 +113,26 @@ impl Rights {
         rules.prefixes.contains_key("") && rules.levels().all(|level| level.includes(Access::Read))
     }
 
+    /// Whether every name that starts with `prefix` may be read, by a rule or by the default policy.
+    pub fn reads_all_below(&self, resource: Resource, prefix: &str) -> bool {
+        self.reads_prefix(resource, prefix)
+            && self.rules[resource as usize].below(prefix).all(|level| level.includes(Access::Read))
+    }
+
+    /// Whether some name that starts with `prefix` may be read.
+    pub fn reads_any_below(&self, resource: Resource, prefix: &str) -> bool {
+        self.reads_prefix(resource, prefix)
+            || self.rules[resource as usize].below(prefix).any(|level| level.includes(Access::Read))
+    }
+
+    /// Whether the names that start with `prefix` and have no rule of their own may be read.
+    fn reads_prefix(&self, resource: Resource, prefix: &str) -> bool {
+        match self.rules[resource as usize].longest_prefix(prefix) {
+            Some((_, level)) => level.includes(Access::Read),
+            None => self.default == DefaultPolicy::Allow,
+        }
+    }
+
     /// Whether the rule for a name in exactly this letter case allows `access`.
     fn allows_spelling(&self, resource: Resource, name: &str, access: Access) -> bool {
         match self.rules[resource as usize].level_of(name) {

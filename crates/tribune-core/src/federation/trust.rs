@@ -59,6 +59,12 @@ impl Restrictions {
         self.patterns().any(|pattern| matches_cased_pattern(pattern, &name))
     }
 
+    /// Returns whether a pattern that is or was in force matches a name.
+    pub fn has_ever_covered(&self, name: &DatacenterName) -> bool {
+        let name = name.as_str().to_ascii_lowercase_smolstr();
+        self.0.keys().any(|pattern| matches_cased_pattern(pattern, &name))
+    }
+
     /// Puts a pattern in force or lifts it. Does nothing if it is invalid or there is no room for it.
     pub fn set(&mut self, pattern: &SmolStr, is_restricted: bool) {
         if self.contains(pattern) != is_restricted {

@@ -23,8 +23,8 @@ use super::State;
 use super::catalog::StateChange;
 use super::tables::{PersistentMap, PersistentSet};
 use crate::acl::{
-    ANONYMOUS_TOKEN, AccessLevel, AclChange, AclId, AclJournalEntry, AclKey, AclObject, AclPolicy, AclRefusal, AclRole,
-    AclToken, AuthMethod, BindingRule, DefaultPolicy, Grants, PolicyTemplate, Rights, Rule, SecretHash, TokenSecret,
+    ANONYMOUS_TOKEN, AclChange, AclId, AclJournalEntry, AclKey, AclObject, AclPolicy, AclRefusal, AclRole, AclToken,
+    AuthMethod, BindingRule, DefaultPolicy, Grants, PolicyTemplate, Rule, SecretHash, TokenSecret,
 };
 use crate::authority::TokenAuthority;
 use crate::federation::AclVersion;
@@ -458,7 +458,7 @@ impl State {
         &self.acl
     }
 
-    /// Resolves a token for this datacenter at `now`, or returns `None` if it is unknown or expired. Callers without a
+    /// Resolves a token for a datacenter at `now`, or returns `None` if it is unknown or expired. Callers without a
     /// token get the rights of the anonymous token, which need not exist.
     pub fn authorize(&self, secret: &TokenSecret, scope: &AccessScope, now: Timestamp) -> Option<TokenAuthority> {
         let token = self.acl.token_by_secret(secret).filter(|token| token.expires.is_none_or(|expires| now < expires));
@@ -467,31 +467,6 @@ impl State {
             return None;
         }
         Some(self.acl.resolve(token, secret.clone(), scope))
-    }
-
-    /// Resolves a token for the cached records of another datacenter, which has the same global tokens and treats a
-    /// local one as anonymous. A local token keeps only its own `builtin/dns` policy, less what it is denied, so that
-    /// DNS needs no global secret.
-    pub fn authorize_remote(
-        &self,
-        secret: &TokenSecret,
-        scope: &AccessScope,
-        now: Timestamp,
-    ) -> Option<TokenAuthority> {
-        let Some(local) = self.acl.token_by_secret(secret).filter(|token| token.is_local) else {
-            return self.authorize(secret, scope, now);
-        };
-        let mut anonymous = self.authorize(&TokenSecret::ANONYMOUS, scope, now)?;
-        let mut templates = local.grants.identities_in(scope.datacenter.as_str());
-        if templates.any(|(template, _)| template == PolicyTemplate::Dns) && local.expires.is_none_or(|end| now < end) {
-            let granted = self.acl.rules_of(local, scope.datacenter.as_str());
-            let denials = granted.iter().flat_map(|it| it.rules.iter()).filter(|rule| rule.level == AccessLevel::Deny);
-            let rules = anonymous.rights.rules().chain(PolicyTemplate::Dns.rules("")).chain(denials.cloned());
-            let rules: Vec<_> = rules.collect();
-            anonymous.rights = Arc::new(Rights::new(scope.default, &rules));
-            anonymous.expires = local.expires;
-        }
-        Some(anonymous)
     }
 }
 

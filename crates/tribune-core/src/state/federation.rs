@@ -226,6 +226,10 @@ impl StateChange<'_> {
             self.state.acl.partial_version = None;
         }
 
+        // A restriction changes what is exported, so it must raise the index that the blocking queries of its site see.
+        if table.restrictions != old.restrictions {
+            self.touched.insert(Topic::Config);
+        }
         if *table != old {
             self.touched.insert(Topic::Federation);
         }

@@ -1,4 +1,4 @@
-//! Decides what another datacenter may read on its own behalf: the ACL objects and the catalog.
+//! Decides whether another datacenter may replicate the ACL objects.
 //!
 //! A certificate only proves a datacenter's name. Permission comes from the primary, which admits a datacenter by that
 //! name or because it presents a replication token.
@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use http::StatusCode;
 use tribune_core::acl::{Access, AclChange, DatacenterAdmission, Resource};
 use tribune_core::state::AclTable;
-use tribune_core::{Authority, AuthorizeError, CallError, DatacenterName, State};
+use tribune_core::{Authority, AuthorizeError, CallError, DatacenterName};
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::request::ForwardedRequest;
 
@@ -64,11 +64,6 @@ impl AclSource {
         {
             tracing::debug!(error = error.reason(), "failed to record the admission of a datacenter");
         }
-    }
-
-    /// Returns whether a datacenter is the primary or has been admitted by it.
-    pub(crate) fn is_admitted(&self, state: &State, datacenter: &DatacenterName) -> bool {
-        state.is_admitted(datacenter, Some(&self.configured_primary))
     }
 }
 

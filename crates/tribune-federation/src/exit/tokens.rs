@@ -1,78 +1,195 @@
-//! Decides which tokens may leave this datacenter, and estimates their permissions elsewhere from local ACL data.
+//! Decides which tokens may leave this datacenter, and what is sent in place of the others.
 
+use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use http::StatusCode;
+use foldhash::quality::FixedState;
+use http::{HeaderValue, StatusCode};
 use tokio::time::timeout;
 use tracing::debug;
 use tribune_api::error::NO_CLUSTER_LEADER;
-use tribune_core::acl::{AclToken, DefaultPolicy, TokenSecret};
-use tribune_core::state::AccessScope;
-use tribune_core::{Authority, AuthorizeError, Catalog, DatacenterName, ReadConsistency, State, Timestamp, Topic};
+use tribune_api::routes::RouteAccess;
+use tribune_core::acl::{AclId, AclToken, TokenSecret};
+use tribune_core::federation::{DatacenterTrust, IndexOffset};
+use tribune_core::{
+    Authority, AuthorizeError, Catalog, DatacenterName, Index, ReadConsistency, State, Timestamp, Topic,
+};
 use tribune_rpc::ForwardError;
+use tribune_rpc::forward::request::{ForwardedRequest, TOKEN_HEADER, VIA_HEADER};
+use tribune_rpc::forward::target::RequestTarget;
+
+use super::WanExit;
+use crate::withheld_token::{WITHHELD_HEADER, WithheldToken};
 
 /// Time that a follower takes to catch up when it does not know a token. It then decides with the state that it has,
 /// because requests for other datacenters must work without a local leader.
 const CATCH_UP_MAX: Duration = Duration::from_millis(500);
-/// The version of every token while this server has no ACL data.
-const VERSION_WITHOUT_ACLS: u64 = 0;
-/// The version of a token that does not exist here, or has expired.
-const VERSION_OF_UNKNOWN_TOKEN: u64 = 1;
 
-/// Returns whether a token is sent to trusted datacenters. A request with a local token is anonymous there. Fails if
-/// that token has expired, or if this server has no state to decide with.
-pub(crate) async fn may_leave(catalog: &dyn Catalog, secret: &TokenSecret) -> Result<bool, ForwardError> {
-    if *secret == TokenSecret::ANONYMOUS {
-        return Ok(false);
-    }
-    let mut state = acl_state(catalog)?;
-    if state.acl().token_by_secret(secret).is_none() && has_acls(&state) {
-        // It may be a local token that was created a moment ago, and that this server has not applied yet.
-        let topic = Topic::Acl;
-        let authority = Authority::Unrestricted;
-        if let Ok(Ok(current)) = timeout(CATCH_UP_MAX, catalog.read(&topic, ReadConsistency::Default, &authority)).await
+/// What decides how a request leaves for a datacenter. A read is sent again if this changes before its response.
+#[derive(PartialEq, Eq)]
+pub(crate) struct DepartureTerms {
+    trust: DatacenterTrust,
+    is_admitted: bool,
+    /// `None` unless the token is valid and withheld. The destination watches a token that it receives.
+    withheld: Option<TokenRevision>,
+}
+
+/// Identifies a token and its rights in all datacenters, without resolving them.
+#[derive(PartialEq, Eq, Hash)]
+struct TokenRevision {
+    accessor: AclId,
+    changed_at: Option<Index>,
+    restored_at: Index,
+}
+
+impl WanExit {
+    /// Returns the current terms for a request with this token.
+    pub(crate) fn terms(&self, to: &DatacenterName, secret: &TokenSecret) -> DepartureTerms {
+        let mut terms = DepartureTerms { trust: self.topology.trust(to), is_admitted: self.admits(to), withheld: None };
+        if *secret != TokenSecret::ANONYMOUS
+            && let Ok(state) = acl_state(&*self.catalog)
+            && let Some(token) = valid_token(&state, secret)
+            && (token.is_local || terms.trust != DatacenterTrust::Trusted)
         {
-            state = current;
+            terms.withheld = Some(TokenRevision::of(&state, token));
+        }
+        terms
+    }
+
+    /// Fails if a token that was withheld under `terms` has been deleted or has expired. It would otherwise be sent as
+    /// one that only the destination may know.
+    pub(crate) fn reject_revoked(&self, terms: &DepartureTerms, secret: &TokenSecret) -> Result<(), ForwardError> {
+        if terms.withheld.is_some() && valid_token(&*acl_state(&*self.catalog)?, secret).is_none() {
+            return Err(unknown_token());
+        }
+        Ok(())
+    }
+
+    /// Returns a number that changes with a token, its rights or the trust in `to`, which invalidates cached responses.
+    pub(crate) fn token_version(&self, to: &DatacenterName, secret: &TokenSecret) -> u64 {
+        let Ok(state) = acl_state(&*self.catalog) else { return 0 };
+        let revision = |secret: &TokenSecret| valid_token(&state, secret).map(|token| TokenRevision::of(&state, token));
+        let DepartureTerms { trust, is_admitted, withheld } = self.terms(to, secret);
+        // Outside discovery, the destination applies the anonymous token in place of one that is withheld.
+        let applied = if withheld.is_some() { revision(&TokenSecret::ANONYMOUS) } else { revision(secret) };
+        FixedState::default().hash_one((trust, is_admitted, withheld, applied))
+    }
+
+    /// Returns the offset of the indexes in the discovery reads of a token.
+    pub(crate) fn index_offset(&self, secret: &TokenSecret) -> IndexOffset {
+        let Ok(state) = acl_state(&*self.catalog) else { return IndexOffset::default() };
+        let changed_at = valid_token(&state, secret).and_then(|token| state.acl().changed_at(token));
+        IndexOffset(changed_at.unwrap_or_default())
+    }
+
+    /// Returns whether a datacenter may know the policies. A restricted one can be admitted or not.
+    pub(super) fn admits(&self, to: &DatacenterName) -> bool {
+        match self.topology.trust(to) {
+            DatacenterTrust::Trusted => true,
+            DatacenterTrust::Unadmitted => false,
+            DatacenterTrust::Restricted => {
+                acl_state(&*self.catalog).is_ok_and(|state| state.is_admitted(to, self.topology.acl_primary().as_ref()))
+            }
         }
     }
 
-    let Some(token) = state.acl().token_by_secret(secret) else {
-        // It may be a local token of the destination, or a global one that has not been replicated yet.
-        debug!("passing the token on because it is unknown in this datacenter");
-        return Ok(true);
-    };
-    if !token.is_local {
-        return Ok(true);
+    /// Replaces a token that may not leave for `to` with a [`WithheldToken`].
+    pub(super) async fn withhold_token(
+        &self,
+        to: &DatacenterName,
+        is_trusted: bool,
+        request: &mut ForwardedRequest,
+    ) -> Result<(), ForwardError> {
+        let secret = request.token();
+        if secret == TokenSecret::ANONYMOUS {
+            request.headers.remove(TOKEN_HEADER);
+            return Ok(());
+        }
+        let state = state_for(&*self.catalog, &secret).await?;
+        let token = state.acl().token_by_secret(&secret);
+        // An unknown token may be local to the destination, or a global one that has not been replicated yet.
+        if is_trusted && token.is_none_or(|token| !token.is_local) {
+            debug!(dc = %to, is_known = token.is_some(), "passing the token on because it is not a local one");
+            return Ok(());
+        }
+
+        request.headers.remove(TOKEN_HEADER);
+        let is_open = request.target.route().access(&request.method) == RouteAccess::Open;
+        if is_open || (token.is_none() && self.topology.acl_primary().is_none()) {
+            debug!(dc = %to, "dropping the token because the route is open or ACLs are disabled");
+            return Ok(());
+        }
+        // No other datacenter gets the chance to reject it. A relay's own tokens mean nothing at either end.
+        let is_relayed = request.headers.contains_key(VIA_HEADER);
+        let Some(token) = token.filter(|token| !has_expired(token) && !is_relayed) else {
+            debug!(dc = %to, "refusing the request because its token is invalid and may not leave");
+            return Err(unknown_token());
+        };
+
+        let withheld = WithheldToken { is_distrusted: !is_trusted, ..WithheldToken::default() };
+        let has_rules = request.is_discovery_read() && self.admits(to);
+        debug!(dc = %to, is_trusted, has_rules, "withholding the token because it is local or the peer is not trusted");
+        let header =
+            if has_rules { with_rules(withheld, &state, token, to, &request.target)? } else { withheld.to_header()? };
+        request.headers.insert(WITHHELD_HEADER, header);
+        Ok(())
     }
-    if has_expired(token) {
-        // No other datacenter gets the chance to reject it.
+}
+
+impl TokenRevision {
+    fn of(state: &State, token: &AclToken) -> Self {
+        let changed_at = state.acl().changed_at(token);
+        Self { accessor: token.accessor.clone(), changed_at, restored_at: state.restored().at }
+    }
+}
+
+/// Encodes `withheld` with the rules that a read of `target` needs.
+fn with_rules(
+    mut withheld: WithheldToken,
+    state: &State,
+    token: &AclToken,
+    to: &DatacenterName,
+    target: &RequestTarget,
+) -> Result<HeaderValue, ForwardError> {
+    withheld.acl_origin = state.federation().acl_origin().cloned();
+    withheld.rules = Some(state.acl().delegate(token, target.only_service().as_ref()));
+    if let Ok(header) = withheld.to_header() {
+        return Ok(header);
+    }
+    // Only a failover needs the rules for other datacenters. Without them, it reports those as unreachable.
+    withheld.rules = withheld.rules.map(|rules| rules.only_for(to));
+    withheld.to_header()
+}
+
+/// Returns whether a token is sent to a datacenter that runs Consul. A request with a local token is anonymous there.
+/// Fails if that token has expired, or if this server has no state to decide with.
+pub(super) async fn may_leave(catalog: &dyn Catalog, secret: &TokenSecret) -> Result<bool, ForwardError> {
+    if *secret == TokenSecret::ANONYMOUS {
+        return Ok(false);
+    }
+    let state = state_for(catalog, secret).await?;
+    let Some(local) = state.acl().token_by_secret(secret).filter(|token| token.is_local) else { return Ok(true) };
+    if has_expired(local) {
         debug!("refusing the request because its local token has expired");
-        return Err(ForwardError::UnknownToken(AuthorizeError::UnknownToken.to_string()));
+        return Err(unknown_token());
     }
     debug!("dropping the token because it is local; the request is anonymous in the other datacenter");
     Ok(false)
 }
 
-/// Returns a number that changes with a token or its permissions in `datacenter`, which invalidates cached responses.
-///
-/// [`State::authorize_remote`] does not fit: it adds the DNS policy of a local token, which a forwarded request does
-/// not get and which could hide a change of the anonymous token. It also accepts a local token that has expired.
-pub(crate) fn token_version(catalog: &dyn Catalog, datacenter: &DatacenterName, secret: &TokenSecret) -> u64 {
-    let state = match acl_state(catalog) {
-        Ok(state) if has_acls(&state) => state,
-        _ => return VERSION_WITHOUT_ACLS,
-    };
-    let anonymous = TokenSecret::ANONYMOUS;
-    let shown = match state.acl().token_by_secret(secret) {
-        Some(token) if token.is_local && !has_expired(token) => &anonymous,
-        _ => secret,
-    };
-    // Any default policy will do, because only a change of the digest matters.
-    let scope = AccessScope { datacenter: datacenter.clone(), default: DefaultPolicy::Deny };
-    match state.authorize(shown, &scope, Timestamp::from(SystemTime::now())) {
-        Some(token) => token.rights.digest(),
-        None => VERSION_OF_UNKNOWN_TOKEN,
+/// Returns the state to judge a token by.
+async fn state_for(catalog: &dyn Catalog, secret: &TokenSecret) -> Result<Arc<State>, ForwardError> {
+    let state = acl_state(catalog)?;
+    if state.acl().token_by_secret(secret).is_some() || state.acl().objects().next().is_none() {
+        return Ok(state);
+    }
+    // It may be a local token that was created a moment ago, and that this server has not applied yet.
+    let topic = Topic::Acl;
+    let authority = Authority::Unrestricted;
+    match timeout(CATCH_UP_MAX, catalog.read(&topic, ReadConsistency::Default, &authority)).await {
+        Ok(Ok(current)) => Ok(current),
+        _ => Ok(state),
     }
 }
 
@@ -81,10 +198,14 @@ pub(super) fn acl_state(catalog: &dyn Catalog) -> Result<Arc<State>, ForwardErro
     state.ok_or_else(|| ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, NO_CLUSTER_LEADER))
 }
 
-fn has_acls(state: &State) -> bool {
-    state.acl().objects().next().is_some()
+fn valid_token<'a>(state: &'a State, secret: &TokenSecret) -> Option<&'a AclToken> {
+    state.acl().token_by_secret(secret).filter(|token| !has_expired(token))
 }
 
 fn has_expired(token: &AclToken) -> bool {
     token.expires.is_some_and(|expires| expires <= Timestamp::from(SystemTime::now()))
+}
+
+fn unknown_token() -> ForwardError {
+    ForwardError::UnknownToken(AuthorizeError::UnknownToken.to_string())
 }

@@ -2,7 +2,7 @@
 //!
 //! A read of a service that is not exported is served as a read of a name that does not exist, so that it has the
 //! status, headers and blocking behavior of one. Indexes include that of the exports, so that a blocking query returns
-//! when they change.
+//! when they change. A prepared query is denied unless its result is an exported service of this datacenter.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,18 +11,22 @@ use std::time::Duration;
 use axum::body::{Body, to_bytes};
 use axum::response::Response;
 use bytes::Bytes;
-use http::{HeaderValue, Method, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use serde::Deserialize;
 use tracing::debug;
 use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_api::query_parameters::PercentEncoded;
 use tribune_api::routes::WanExposure;
 use tribune_api::{Layout, headers, json};
 use tribune_core::config_entry::ExportedServices;
+use tribune_core::lookup::LookupSubject;
+use tribune_core::prepared_query::QueryOrigin;
 use tribune_core::state::{SliceCursor, SnapshotRecord};
 use tribune_core::{Authority, Catalog, DatacenterName, FoldedName, Index, State, Topic};
 use tribune_rpc::NodeCall;
 use tribune_rpc::calls::{
-    CallErrorMessage, RESPONSE_BYTES_MAX, SliceRequest, SliceResponse, decode_message, encode_message,
+    CallErrorMessage, LookupRequest, LookupResponse, RESPONSE_BYTES_MAX, SliceRequest, SliceResponse, decode_message,
+    encode_message,
 };
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::request::{ForwardedRequest, RequestKind, TOKEN_HEADER, VIA_HEADER};
@@ -46,6 +50,8 @@ pub(crate) enum RestrictedAccess {
     Slice(FoldedName, SliceRequest),
     /// The list of services.
     ServiceList,
+    /// The execution of the prepared query with this name or ID, over HTTP or as a lookup.
+    Query(String),
     /// Not at all.
     Denied,
 }
@@ -70,12 +76,21 @@ impl RestrictedAccess {
                 },
                 Err(_) => Self::Denied,
             },
+            RequestTarget::Call(NodeCall::Lookup) => {
+                match decode_message::<LookupRequest>(&forwarded.body).map(|request| request.lookup.subject) {
+                    Ok(LookupSubject::Query(name, _)) => Self::Query(name.as_str().to_owned()),
+                    _ => Self::Denied,
+                }
+            }
             RequestTarget::Api(path) if forwarded.method == Method::GET => Self::of_route(path),
             RequestTarget::Api(_) | RequestTarget::Call(_) => Self::Denied,
         }
     }
 
     fn of_route(path: &ApiPath) -> Self {
+        if let Some(name) = path.executed_query() {
+            return Self::Query(name);
+        }
         match path.route().wan {
             WanExposure::ExportedList => Self::ServiceList,
             WanExposure::ExportedService => {
@@ -107,14 +122,38 @@ pub(crate) struct ExportFilter {
 
 /// The exports to one datacenter, as of one state.
 struct ConsumerExports<'a> {
+    own: &'a DatacenterName,
     consumer: &'a DatacenterName,
     exports: Option<ExportedServices>,
     index: Index,
 }
 
+/// The fields of an executed query's JSON that say whose instances it has.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct QueryResultSource {
+    service: String,
+    datacenter: String,
+}
+
 impl ConsumerExports<'_> {
     fn allows(&self, service: &str) -> bool {
         self.exports.as_ref().is_some_and(|exports| exports.allows(self.consumer, service))
+    }
+
+    /// Denies the result of a query that has failed over, or that was changed to a service that is not exported. Only
+    /// a third datacenter can decide what it exports.
+    fn check_query_result(&self, target: &RequestTarget, body: &[u8]) -> Result<(), ForwardError> {
+        let is_exported = if target.node_call().is_some() {
+            let Ok(result) = decode_message::<Result<LookupResponse, CallErrorMessage>>(body)? else { return Ok(()) };
+            let query = result.changes.and_then(|changes| changes.query);
+            result.parts.iter().all(|(datacenter, _)| datacenter == self.own)
+                && query.is_none_or(|query| self.allows(&query.service.service))
+        } else {
+            let source: QueryResultSource = serde_json::from_slice(body).map_err(|error| unfilterable(&error))?;
+            source.datacenter == self.own.as_str() && self.allows(&source.service)
+        };
+        if is_exported { Ok(()) } else { Err(RestrictedAccess::denial(self.consumer)) }
     }
 
     fn log_hidden(&self, service: &str) {
@@ -144,7 +183,12 @@ impl ExportFilter {
         for attempt in 0..ATTEMPTS_MAX {
             let exports = {
                 let state = self.state()?;
-                ConsumerExports { consumer, exports: state.exported_services().cloned(), index: exports_index(&state) }
+                ConsumerExports {
+                    own,
+                    consumer,
+                    exports: state.exported_services().cloned(),
+                    index: exports_index(&state),
+                }
             };
             // Only the first attempt may block: a change of the exports is itself what the caller waits for.
             let request = self.rewrite(&access, forwarded.clone(), &exports, attempt == 0)?;
@@ -160,6 +204,26 @@ impl ExportFilter {
             }
         }
         Err(ForwardError::refused(StatusCode::SERVICE_UNAVAILABLE, "the exported services are changing; retry shortly"))
+    }
+
+    /// Serves a discovery read of a datacenter that is not restricted. If it once was, its indexes still include that
+    /// of the exports, so that they rise instead of falling when the restriction is lifted.
+    pub(crate) async fn handle_unrestricted<F: Future<Output = Result<Response, ForwardError>>>(
+        &self,
+        consumer: &DatacenterName,
+        mut forwarded: ForwardedRequest,
+        serve: impl FnOnce(ForwardedRequest) -> F,
+    ) -> Result<Response, ForwardError> {
+        let floor = match self.state() {
+            Ok(state) if state.federation().restrictions().has_ever_covered(consumer) => exports_index(&state),
+            _ => Index(0),
+        };
+        if forwarded.query.seen_index().is_some_and(|seen| seen < floor) {
+            forwarded.stop_blocking();
+        }
+        let mut response = serve(forwarded).await?;
+        raise_index(response.headers_mut(), floor);
+        Ok(response)
     }
 
     fn state(&self) -> Result<Arc<State>, ForwardError> {
@@ -207,9 +271,18 @@ impl ExportFilter {
             return Ok(forwarded);
         }
 
-        let seen = forwarded.query.get_non_empty("index").and_then(|index| index.parse().ok());
-        if !may_block || seen.is_some_and(|seen| Index(seen) < exports.index) {
-            forwarded.query.remove("index");
+        if !may_block || forwarded.query.seen_index().is_some_and(|seen| seen < exports.index) {
+            forwarded.stop_blocking();
+        }
+        // The result is checked too, but the end of a wait for it would reveal when a hidden service changes.
+        if let RestrictedAccess::Query(name) = access
+            && let Ok(Some(query)) = self.state()?.find_prepared_query(name)
+            && !exports.allows(&query.value.service.service)
+        {
+            return Err(RestrictedAccess::denial(exports.consumer));
+        }
+        if forwarded.target.node_call() == Some(NodeCall::Lookup) {
+            forwarded.body = confine_lookup(&forwarded.body)?;
         }
 
         // The order of the result would reveal whether a node exists.
@@ -245,12 +318,7 @@ impl ExportFilter {
             return Ok(Response::from_parts(head, body));
         }
 
-        let index = head.headers.get(headers::INDEX).and_then(|index| index.to_str().ok()?.parse::<u64>().ok());
-        if let Some(index) = index
-            && index < exports.index.0
-        {
-            head.headers.insert(headers::INDEX, HeaderValue::from(exports.index.0));
-        }
+        raise_index(&mut head.headers, exports.index);
 
         let filtered = match access {
             RestrictedAccess::Slice(name, _) => self.filter_slice(name, exports, &collect(body).await?)?,
@@ -262,6 +330,11 @@ impl ExportFilter {
                     head.headers.remove(name);
                 }
                 filter_list(exports, &collect(body).await?, layout)?
+            }
+            RestrictedAccess::Query(_) => {
+                let result = collect(body).await?;
+                exports.check_query_result(&forwarded.target, &result)?;
+                result
             }
             _ => return Ok(Response::from_parts(head, body)),
         };
@@ -298,6 +371,23 @@ fn exports_index(state: &State) -> Index {
     state.index_of(&Topic::Config)
 }
 
+fn raise_index(response: &mut HeaderMap, floor: Index) {
+    if headers::read_index(response).is_some_and(|index| index < floor) {
+        response.insert(headers::INDEX, HeaderValue::from(floor.0));
+    }
+}
+
+/// Removes from a lookup what could probe for more than its result: the origin would reveal whether a node exists, and
+/// an old cursor what was removed before the service was exported.
+fn confine_lookup(body: &[u8]) -> Result<Bytes, ForwardError> {
+    let mut request: LookupRequest = decode_message(body)?;
+    request.cursors.clear();
+    if let LookupSubject::Query(_, origin) = &mut request.lookup.subject {
+        *origin = QueryOrigin::default();
+    }
+    encode_message(&request)
+}
+
 async fn collect(body: Body) -> Result<Bytes, ForwardError> {
     to_bytes(body, RESPONSE_BYTES_MAX).await.map_err(|error| unfilterable(&error))
 }
@@ -320,7 +410,7 @@ fn unfilterable(error: &dyn std::error::Error) -> ForwardError {
 
 #[cfg(test)]
 mod tests {
-    use super::RestrictedAccess::{Denied, Service, ServiceList, Slice, Unfiltered};
+    use super::RestrictedAccess::{Denied, Query, Service, ServiceList, Slice, Unfiltered};
     use super::*;
     use tribune_rpc::forward::request::from_client_request;
 
@@ -344,6 +434,10 @@ mod tests {
             ("GET", "/v1/health/connect/web", Denied),
             ("GET", "/v1/catalog/nodes", Denied),
             ("GET", "/v1/status/leader", Denied),
+            ("GET", "/v1/query/a%2Fb/execute", Query("a/b".into())),
+            ("GET", "/v1/query/execute", Denied),
+            ("GET", "/v1/query/a/explain", Denied),
+            ("PUT", "/v1/query/a/execute", Denied),
             ("GET", "/v1/kv/a", Denied),
             ("PUT", "/v1/catalog/services", Denied),
         ] {

@@ -12,7 +12,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tracing::{debug, field};
 use tribune_core::acl::{DefaultPolicy, PermissionDenied, Resource, TokenSecret};
 use tribune_core::state::AccessScope;
-use tribune_core::{Authority, AuthorizeError, CallError, DatacenterName, FoundRecords, State, Timestamp, Topic};
+use tribune_core::{
+    Authority, AuthorizeError, CallError, DatacenterName, FoundRecords, State, Timestamp, TokenSource, Topic,
+};
 use tribune_rpc::calls::leaderless_error;
 use tribune_rpc::catalog_cache::SliceKey;
 use tribune_rpc::forward::error::ForwardError;
@@ -199,12 +201,13 @@ impl CatalogMirror {
         topic: &Topic,
         caller: &Authority,
     ) -> bool {
-        let as_sent = match self.authority_for(datacenter, mirror, caller) {
-            // The source does not receive a local token, whatever that may read in the cache.
-            Ok(own) if own.secret().is_none() => self.authority_for(datacenter, mirror, &Authority::Anonymous),
-            resolved => resolved,
-        };
-        let Ok(authority) = as_sent else { return false };
+        // The source receives neither a local token nor, with this call, its rules.
+        let Some(state) = self.local_state() else { return false };
+        let token = caller.secret().and_then(|secret| state.acl().token_by_secret(secret));
+        if caller.is_delegated() || token.is_some_and(|token| token.is_local) {
+            return false;
+        }
+        let Ok(authority) = self.authority_for(datacenter, mirror, caller) else { return false };
         require_read(&authority, topic).is_ok()
     }
 
@@ -422,8 +425,8 @@ impl CatalogMirror {
         self.authority_in(datacenter, default, caller)
     }
 
-    /// Returns the permissions that a caller has in a datacenter with this default policy. That datacenter has the same
-    /// global tokens, and treats a request with a local token as anonymous.
+    /// Returns the permissions that a caller has in a datacenter with this default policy. A token of this
+    /// datacenter, local or global, has what its rules allow there.
     fn authority_in(
         &self,
         datacenter: &DatacenterName,
@@ -436,7 +439,18 @@ impl CatalogMirror {
         let secret = caller.secret().unwrap_or(&anonymous);
         let scope = AccessScope { datacenter: datacenter.clone(), default };
         let now = Timestamp::from(SystemTime::now());
-        Ok(self.0.config.authorizer.resolve_remote(&state, secret, &scope, now).ok_or(AuthorizeError::UnknownToken)?)
+        if let Some(TokenSource::Delegated(rules)) = caller.source()
+            && let Some(authority) = rules.authority_in(&scope)
+        {
+            return Ok(authority);
+        }
+        let resolved = self.0.config.authorizer.resolve_remote(&state, secret, &scope, now);
+        let authority = resolved.ok_or(AuthorizeError::UnknownToken)?;
+        // The caller's rules for that datacenter are unknown, and the anonymous token's could make it look empty.
+        if caller.is_delegated() && !authority.may_read_whole_catalog() {
+            return Err(ForwardError::Unreachable.into());
+        }
+        Ok(authority)
     }
 }
 

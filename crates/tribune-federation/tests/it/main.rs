@@ -24,4 +24,5 @@ mod sockets;
 mod tokens;
 mod topology;
 mod uplink;
+mod withheld_tokens;
 mod world;

@@ -166,7 +166,22 @@ async fn a_reload_applies_to_a_waiting_query() {
         world.topology("hub").restrict("shop-1");
         hub.register("secret", "n3");
     };
-    assert_eq!(tokio::join!(fetch(&shop, "hub", "/v1/health/service/secret?index=3"), restrict).0.0, 403);
+    let ((status, _, body), ()) = tokio::join!(fetch(&shop, "hub", "/v1/health/service/secret?index=3"), restrict);
+    assert_eq!((status, body.as_str()), (200, "0"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_query_shows_a_restricted_datacenter_only_local_exports() {
+    for (service, datacenter, status) in [("billing", "hub", 200), ("billing", "bank", 403), ("secret", "hub", 403)] {
+        let world = World::default();
+        let hub = Arc::new(FakeStore::default());
+        export(&hub, &["billing"]);
+        let result = move || async move { format!(r#"{{"Service":"{service}","Datacenter":"{datacenter}"}}"#) };
+        world.put_server("hub", "hub", hub, Router::new().fallback(result));
+        world.put_echo("shop-1", "shop-1", Duration::ZERO);
+        world.topology("hub").restrict("shop-1");
+        assert_eq!(fetch(&world.forwarder("shop-1"), "hub", "/v1/query/any/execute").await.0, status);
+    }
 }
 
 #[tokio::test(start_paused = true)]

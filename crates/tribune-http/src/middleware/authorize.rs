@@ -31,6 +31,11 @@ pub(crate) fn authorize_cached(
         return Some(Ok(Authority::Anonymous));
     }
     let authority = match request_token(request.uri(), request.headers()) {
+        // The gateway attaches the rules that another datacenter has sent in place of a token.
+        Ok(token) if token == TokenSecret::ANONYMOUS => match request.extensions().get::<Authority>() {
+            Some(delegated) if delegated.is_delegated() => delegated.clone(),
+            _ => authorizer.cached(&token)?,
+        },
         Ok(token) => authorizer.cached(&token)?,
         Err(error) => return Some(Err(error.into())),
     };

@@ -142,6 +142,7 @@ fn log_authorized(required: RouteAccess, authority: &Authority) {
     match authority {
         Authority::Token(token) => match &token.accessor {
             Some(accessor) => debug!(?required, %accessor, "authorized the request with its token"),
+            None if authority.is_delegated() => debug!(?required, "authorized the request with its token's rules"),
             None => debug!(?required, "authorized the request as anonymous"),
         },
         Authority::Bearer(_) => debug!(?required, "passing the request to its handler with an unresolved token"),

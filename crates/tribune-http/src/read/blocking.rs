@@ -480,7 +480,8 @@ impl DatacenterContext {
         mark_provisional(headers, shared.entry.key().is_provisional);
 
         // Do not reveal to anonymous callers that results were filtered.
-        if shared.rendered.is_filtered && read_options.authority.secret().is_some() {
+        let caller = &read_options.authority;
+        if shared.rendered.is_filtered && (caller.secret().is_some() || caller.is_delegated()) {
             headers.insert(RESULTS_FILTERED, HeaderValue::from_static("true"));
         }
         if read_options.cached && shared.is_cache_hit {

@@ -17,7 +17,6 @@ const MIB: usize = 1 << 20;
 const SERVERS: &[NodeCaller] = &[Server];
 const NODES: &[NodeCaller] = &[Agent, Server];
 const NODES_AND_UNCERTIFIED: &[NodeCaller] = &[Uncertified, Agent, Server];
-const NODES_AND_UNRESTRICTED: &[NodeCaller] = &[Agent, Server, Datacenter(Unadmitted), Datacenter(Trusted)];
 const NODES_AND_DATACENTERS: &[NodeCaller] =
     &[Agent, Server, Datacenter(Restricted), Datacenter(Unadmitted), Datacenter(Trusted)];
 const DATACENTERS: &[NodeCaller] = &[Datacenter(Restricted), Datacenter(Unadmitted), Datacenter(Trusted)];
@@ -158,7 +157,7 @@ node_calls! {
     /// Reads or watches the records of a topic.
     Slice: "/rpc/slice", NODES_AND_DATACENTERS, Wait, 64 * KIB, relayed;
     /// Reads or watches the result of a lookup. The cursors of the largest federation fit.
-    Lookup: "/rpc/lookup", NODES_AND_UNRESTRICTED, Wait, MIB, relayed;
+    Lookup: "/rpc/lookup", NODES_AND_DATACENTERS, Wait, MIB, relayed;
 
     /// Waits for changes to the directory of datacenters, and for a heartbeat. It is how a datacenter joins.
     Link: "/rpc/link", WAN_PEERS, Watch, 8 * MIB, internal;

@@ -4,6 +4,7 @@ use std::ops::Deref;
 
 use tribune_api::query_parameters::PercentEncoded;
 use tribune_api::{ApiError, QueryParameters};
+use tribune_core::Index;
 use tribune_core::federation::ALL_DATACENTERS;
 
 /// A query string and its parameters. Edits keep both in step, and leave the escaping of other parameters unchanged.
@@ -40,6 +41,11 @@ impl ForwardedQuery {
     /// Returns whether the query asks for the union of all datacenters.
     pub fn names_all_datacenters(&self) -> bool {
         self.datacenter().is_some_and(|name| name.eq_ignore_ascii_case(ALL_DATACENTERS))
+    }
+
+    /// Returns the index that a blocking query waits on. The destination rejects an invalid one.
+    pub fn seen_index(&self) -> Option<Index> {
+        self.get_non_empty("index")?.parse().ok().map(Index)
     }
 
     /// Removes every occurrence of a parameter, however it is escaped.

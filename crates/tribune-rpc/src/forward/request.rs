@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tribune_api::address_translation::{ADDRESSES_PARAMETER, WAN_ADDRESSES};
 use tribune_api::query_parameters::WaitLimits;
 use tribune_api::request_token::{TOKEN_PARAMETER, bearer_token, find_token, token_header_value};
-use tribune_api::routes::{ApiRoute, RouteKind};
+use tribune_api::routes::{ApiRoute, ResponseFilter, RouteKind};
 use tribune_api::session::SessionCreateRequest;
 use tribune_api::{ApiError, EntrySettings, OriginAgent, QueryParameters, headers};
 use tribune_core::acl::TokenSecret;
@@ -169,10 +169,41 @@ impl ForwardedRequest {
         read_token(&self.headers)
     }
 
+    /// Returns whether this reads nodes and services, or executes a prepared query.
+    pub fn is_discovery_read(&self) -> bool {
+        match &self.target {
+            RequestTarget::Call(call) => *call == NodeCall::Lookup,
+            RequestTarget::Api(path) => {
+                self.method == Method::GET
+                    && (path.route().filter == ResponseFilter::Discovery || path.executed_query().is_some())
+            }
+        }
+    }
+
+    /// Returns whether this is a blocking query. A snapshot is only slow.
+    pub fn is_blocking(&self) -> bool {
+        matches!(self.kind, RequestKind::Wait(_) | RequestKind::Watch(_))
+            && self.target.route().kind != RouteKind::Snapshot
+    }
+
+    /// Turns a blocking query into a read that returns at once. The calls that maintain the federation keep their wait.
+    pub fn stop_blocking(&mut self) {
+        if !self.is_blocking() {
+            return;
+        }
+        if let Some(call) = self.target.node_call() {
+            let Some(body) = body_with_wait(call, &self.body, Duration::ZERO) else { return };
+            self.body = body;
+        }
+        for name in ["index", "hash", "wait"] {
+            self.query.remove(name);
+        }
+        self.kind = RequestKind::Read;
+    }
+
     /// Returns the size of the URL, headers and body if this is a blocking query, which holds them while it waits.
     pub fn blocking_bytes(&self) -> Option<usize> {
-        let blocks = matches!(self.kind, RequestKind::Wait(_) | RequestKind::Watch(_));
-        (blocks && self.target.route().kind != RouteKind::Snapshot).then(|| {
+        self.is_blocking().then(|| {
             let headers: usize = self.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
             self.target.path().len() + self.query.as_str().len() + headers + self.body.len()
         })

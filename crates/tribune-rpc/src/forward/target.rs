@@ -5,8 +5,8 @@ use http::Request;
 use tribune_api::QueryParameters;
 use tribune_api::query_parameters::{decode_path_segment, may_name, routed_path};
 use tribune_api::read_scope::DATACENTER_PARAMETERS;
-use tribune_api::routes::{ApiRoute, BodyClass, OUTSIDE_API};
-use tribune_core::DatacenterName;
+use tribune_api::routes::{ApiRoute, BodyClass, OUTSIDE_API, RouteSubject, WanExposure};
+use tribune_core::{DatacenterName, FoldedName};
 
 use crate::calls::NodeCall;
 
@@ -56,6 +56,14 @@ impl RequestTarget {
         }
     }
 
+    /// Returns the service that the path names, if the response contains no other.
+    pub fn only_service(&self) -> Option<FoldedName> {
+        match self {
+            Self::Api(path) if path.route.wan == WanExposure::ExportedService => Some(FoldedName::new(&path.rest())),
+            _ => None,
+        }
+    }
+
     /// Returns the request path.
     pub fn path(&self) -> &str {
         match self {
@@ -80,6 +88,14 @@ impl ApiPath {
     /// Returns its row in the table of routes.
     pub fn route(&self) -> &'static ApiRoute {
         self.route
+    }
+
+    /// Returns the name or ID of the prepared query that a `GET` of this path executes, if any.
+    pub fn executed_query(&self) -> Option<String> {
+        if self.route.subject != RouteSubject::PreparedQuery {
+            return None;
+        }
+        self.rest().strip_suffix("/execute").map(str::to_owned)
     }
 
     /// Returns the decoded rest of the path after its route's prefix, such as the name of a service.

@@ -76,7 +76,7 @@ fn primary_acls_apply_in_all_datacenters() {
     assert_eq!(read(primary, "/v1/kv/a", secret(&local)).text(), "ACL not found");
     let elsewhere = read(other, "/v1/kv/a?dc=dc1", secret(&local));
     assert_eq!(elsewhere.status, 403);
-    assert!(elsewhere.text().contains("anonymous token lacks permission 'key:read'"), "{}", elsewhere.text());
+    assert!(elsewhere.text().contains("the token is local to dc2"), "{}", elsewhere.text());
 
     let accessor = global["AccessorID"].as_str().unwrap();
     assert_eq!(read(other, "/v1/kv/a?dc=dc1&cached", secret(&global)).status, 200);

@@ -6,10 +6,10 @@ use serde_json::Value;
 use tribune_api::conversion_report::ConversionReport;
 use tribune_api::takeover::FindingSeverity::{self, Error, Note, Warning};
 use tribune_api::takeover::TakeoverFinding;
-use tribune_core::acl::DefaultPolicy;
+use tribune_core::acl::{AclObject, DefaultPolicy};
 use tribune_core::reconcile::SERVER_INSTANCE;
 use tribune_core::state::{LIVENESS_CHECK, SnapshotRecord};
-use tribune_core::{DatacenterName, FoldedName};
+use tribune_core::{DatacenterName, FoldedName, State};
 use tribune_snapshot::consul::ConsulOrigin;
 
 use super::attempt::AgentReports;
@@ -159,6 +159,17 @@ pub(super) fn of_registrations(
     let advice = "Check takeover.data_dir, and start them with an empty data_dir.";
     let renamed = about(Error, "Agents whose node ID differs from Consul's", &renamed, advice);
     renamed.into_iter().chain(changes.warnings().map(|text| finding(Warning, text))).collect()
+}
+
+/// Notes that local tokens gain access to the `others`, if there are any of both.
+pub(super) fn of_local_tokens(others: &[String], archived: &State) -> Option<TakeoverFinding> {
+    let is_local = |object: &AclObject| matches!(object, AclObject::Token(token) if token.is_local);
+    if !archived.acl().objects().any(|object| is_local(&object.value)) {
+        return None;
+    }
+    let advice = "Consul treats a local token as anonymous there. Once they run Tribune, it reads the nodes and \
+                  services that its own rules allow. To prevent that, limit its policies to this datacenter.";
+    about(Note, "Datacenters in which local tokens will discover services", others, advice)
 }
 
 /// Explains the effect on the other datacenters of Consul's federation. `listed` are those in `takeover.datacenter`.

@@ -119,6 +119,7 @@ impl TakeoverAttempt<'_> {
         let joined = state.federation().datacenters().filter(|entry| !entry.is_removed).map(|entry| entry.name.clone());
         let reachable: Vec<_> = joined.chain(config.consul_datacenters.iter().cloned()).collect();
         self.note(findings::of_federation(&others, &reachable, &copy.records));
+        self.note(findings::of_local_tokens(&others, &archived));
         Ok(copy)
     }
 

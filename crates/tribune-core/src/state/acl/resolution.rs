@@ -1,14 +1,19 @@
 //! Resolves a stored token to its rights, and again when a write that it has authorized reaches the leader.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use smol_str::{SmolStr, StrExt as _};
 
 use super::{AccessScope, AclTable};
-use crate::acl::{ANONYMOUS_TOKEN, AclId, AclKey, AclToken, Grants, PermissionDenied, Rights, TokenSecret};
+use crate::acl::{
+    ANONYMOUS_TOKEN, AclId, AclKey, AclToken, CatalogRules, DelegatedRules, Grants, PermissionDenied, Rights,
+    TokenSecret,
+};
 use crate::authority::{Authority, TokenAuthority, TokenSource};
 use crate::command::Command;
-use crate::ids::Index;
+use crate::ids::{FoldedName, Index};
 use crate::state::State;
 
 /// Identifies the token that a server has authorized a write with. Holds no secret.
@@ -77,8 +82,40 @@ impl AclTable {
         }
     }
 
+    /// Returns the rules that stand in for `token` in other datacenters, for any read or for that of one `service`.
+    pub fn delegate(&self, token: &AclToken, service: Option<&FoldedName>) -> DelegatedRules {
+        let rules_in = |datacenter: &str| {
+            let granted = self.rules_of(token, datacenter);
+            CatalogRules::new(granted.iter().flat_map(|granted| granted.rules.iter()), service)
+        };
+        // No datacenter has this name, so it selects the grants that count everywhere.
+        let others = rules_in("\0");
+        let mut named = BTreeMap::new();
+        for datacenter in self.datacenters_named_by(token) {
+            let rules = rules_in(datacenter.as_str());
+            if rules != others {
+                named.insert(datacenter, rules);
+            }
+        }
+        DelegatedRules { named, others: Some(others) }
+    }
+
+    /// Returns the datacenters to which some grant of a token is limited, in lowercase.
+    fn datacenters_named_by(&self, token: &AclToken) -> BTreeSet<SmolStr> {
+        let of_roles = token.roles.iter().filter_map(|id| self.role(id)).map(|role| &role.grants);
+        let mut names: Vec<&SmolStr> = Vec::new();
+        for grants in of_roles.chain([&token.grants]) {
+            let policies = grants.policies.iter().filter_map(|id| self.policy(id));
+            names.extend(policies.flat_map(|policy| &policy.datacenters));
+            names.extend(grants.service_identities.iter().flat_map(|identity| &identity.datacenters));
+            names.extend(grants.node_identities.iter().map(|identity| &identity.datacenter));
+            names.extend(grants.templated_policies.iter().flat_map(|policy| &policy.datacenters));
+        }
+        names.into_iter().map(|name| name.as_str().to_ascii_lowercase_smolstr()).collect()
+    }
+
     /// Returns when a token or one of its roles or policies last changed, if that was after the token was created.
-    fn changed_at(&self, token: &AclToken) -> Option<Index> {
+    pub fn changed_at(&self, token: &AclToken) -> Option<Index> {
         // A deleted role or policy leaves no index of its own.
         let modified = |key: AclKey| self.object(&key).map_or(self.index, |object| object.modified);
         let of_policies = |grants: &Grants| grants.policies.iter().map(|id| modified(AclKey::Policy(id.clone()))).max();

@@ -237,11 +237,10 @@ fn a_node_token_keeps_only_its_dns_policy_for_another_datacenter() {
     inviter.enroll(&host(1, applicant("web1", "one")));
 
     let scope = AccessScope { datacenter: dc("dc2"), default: DefaultPolicy::Deny };
-    let remote = inviter.0.authorize_remote(&TokenSecret::new("one"), &scope, Timestamp(1)).unwrap();
+    let remote = inviter.0.authorize(&TokenSecret::new("one"), &scope, Timestamp(1)).unwrap();
     assert!(remote.rights.allows(Resource::Service, "web", Access::Read));
     assert!(remote.rights.allows(Resource::Node, "web1", Access::Read));
     assert!(!remote.rights.allows(Resource::Node, "web1", Access::Write));
-    assert_eq!(remote.secret, TokenSecret::ANONYMOUS);
 
     let rules = vec![Rule::exact(Resource::Service, "web", AccessLevel::Deny)];
     let text = String::new();
@@ -249,6 +248,6 @@ fn a_node_token_keeps_only_its_dns_policy_for_another_datacenter() {
     let mut token = inviter.0.acl.token_by_secret(&TokenSecret::new("one")).unwrap().clone();
     token.grants.policies.push(id(9));
     inviter.change(AclChange::Copy { put: vec![AclObject::Policy(policy), AclObject::Token(token)], removed: vec![] });
-    let remote = inviter.0.authorize_remote(&TokenSecret::new("one"), &scope, Timestamp(1)).unwrap();
+    let remote = inviter.0.authorize(&TokenSecret::new("one"), &scope, Timestamp(1)).unwrap();
     assert!(!remote.rights.allows(Resource::Service, "web", Access::Read));
 }

@@ -1,0 +1,127 @@
+//! Serves a request other than discovery whose token was withheld. It can do what the anonymous token can. Where that
+//! falls short, the client is told why its token did not count, instead of getting an empty result.
+//!
+//! The decision depends only on the anonymous token's rules and on what it sees, so it reveals nothing that is hidden.
+
+use std::collections::BTreeMap;
+
+use axum::body::{Body, HttpBody, to_bytes};
+use axum::response::Response;
+use http::{Method, StatusCode};
+use serde::de::IgnoredAny;
+use tribune_api::routes::{BodyClass, ResponseFilter};
+use tribune_core::DatacenterName;
+use tribune_core::acl::{Access, PermissionDenied, Resource, Rights};
+use tribune_rpc::ForwardError;
+use tribune_rpc::forward::request::ForwardedRequest;
+use tribune_rpc::forward::target::RequestTarget;
+
+use crate::withheld_token::WithheldToken;
+
+/// Maximum size of a body that is examined. Denials and empty lists are shorter.
+const EXAMINED_BYTES_MAX: usize = 64 << 10;
+
+/// One request that is served as anonymous although its client has a token.
+pub(super) struct AnonymousFallback<'a> {
+    /// The rights of the anonymous token.
+    pub(super) rights: &'a Rights,
+    pub(super) withheld: &'a WithheldToken,
+    pub(super) origin: &'a DatacenterName,
+    pub(super) own: &'a DatacenterName,
+}
+
+/// How much of what a request lists the anonymous token may read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum VisibleShare {
+    Nothing,
+    Part,
+    All,
+}
+
+impl AnonymousFallback<'_> {
+    pub(super) async fn handle<F: Future<Output = Result<Response, ForwardError>>>(
+        &self,
+        forwarded: ForwardedRequest,
+        serve: impl FnOnce(ForwardedRequest) -> F,
+    ) -> Result<Response, ForwardError> {
+        let share = self.visible_share(&forwarded);
+        if share == VisibleShare::Nothing {
+            return Err(self.denial());
+        }
+        let is_partial_list = share == VisibleShare::Part && forwarded.method == Method::GET;
+        let response = serve(forwarded).await?;
+        let status = response.status();
+        // A transaction reports a denial as a conflict.
+        let may_be_denial = matches!(status, StatusCode::FORBIDDEN | StatusCode::CONFLICT);
+        let is_short = response.body().size_hint().exact().is_some_and(|bytes| bytes <= EXAMINED_BYTES_MAX as u64);
+        if !(is_short && (may_be_denial || is_partial_list)) {
+            return Ok(response);
+        }
+
+        let (head, body) = response.into_parts();
+        // A body of known length is already in memory, so this cannot fail.
+        let body = to_bytes(body, EXAMINED_BYTES_MAX).await.unwrap_or_default();
+        let is_misleading = if may_be_denial {
+            // The denial may come from the leader or the primary, so only its text identifies it.
+            String::from_utf8_lossy(&body).contains(PermissionDenied::OF_ANONYMOUS)
+        } else {
+            status == StatusCode::NOT_FOUND || matches!(body.trim_ascii(), b"[]" | b"null")
+        };
+        if is_misleading {
+            return Err(self.denial());
+        }
+        Ok(Response::from_parts(head, Body::from(body)))
+    }
+
+    fn visible_share(&self, forwarded: &ForwardedRequest) -> VisibleShare {
+        let RequestTarget::Api(path) = &forwarded.target else { return VisibleShare::All };
+        if path.route().body == BodyClass::Transaction && has_key_operation(&forwarded.body) {
+            return self.share_below(Resource::Key, "");
+        }
+        if forwarded.method != Method::GET {
+            return VisibleShare::All;
+        }
+        match path.route().filter {
+            ResponseFilter::ByResource(resource) => self.share_below(resource, ""),
+            ResponseFilter::KeyPrefix if forwarded.query.has_flag("keys") || forwarded.query.has_flag("recurse") => {
+                self.share_below(Resource::Key, &path.rest())
+            }
+            ResponseFilter::ConfigKind
+                if path.rest().starts_with("exported-services")
+                    && !self.rights.allows(Resource::Mesh, "", Access::Read) =>
+            {
+                VisibleShare::Nothing
+            }
+            _ => VisibleShare::All,
+        }
+    }
+
+    fn share_below(&self, resource: Resource, prefix: &str) -> VisibleShare {
+        if self.rights.reads_all_below(resource, prefix) {
+            VisibleShare::All
+        } else if self.rights.reads_any_below(resource, prefix) {
+            VisibleShare::Part
+        } else {
+            VisibleShare::Nothing
+        }
+    }
+
+    fn denial(&self) -> ForwardError {
+        let Self { origin, own, .. } = self;
+        let reason = if self.withheld.is_distrusted {
+            format!("the token was not sent to {own}, which {origin} does not trust; use one of the agents of {own}")
+        } else {
+            format!(
+                "the token is local to {origin}, and can only discover services in {own}; use a global token for this \
+                 request"
+            )
+        };
+        ForwardError::Denied(format!("Permission denied: {reason}"))
+    }
+}
+
+/// Returns whether a transaction involves keys. Its handler rejects one that is malformed.
+fn has_key_operation(body: &[u8]) -> bool {
+    let operations: Vec<BTreeMap<String, Option<IgnoredAny>>> = serde_json::from_slice(body).unwrap_or_default();
+    operations.iter().flatten().any(|(kind, operation)| kind.eq_ignore_ascii_case("kv") && operation.is_some())
+}

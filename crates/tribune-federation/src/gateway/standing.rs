@@ -1,0 +1,209 @@
+//! Serves a request as far as its caller is trusted, and a read again if that changes before it is answered.
+
+use std::sync::Arc;
+
+use axum::response::Response;
+use tracing::debug;
+use tribune_api::headers;
+use tribune_core::acl::{DelegatedRules, TokenSecret};
+use tribune_core::federation::DatacenterTrust;
+use tribune_core::state::AccessScope;
+use tribune_core::{Authority, DatacenterName, Topic};
+use tribune_net::ClientAddress;
+use tribune_rpc::ForwardError;
+use tribune_rpc::forward::request::{ForwardedRequest, RequestKind};
+
+use super::anonymous_fallback::AnonymousFallback;
+use super::restriction::RestrictedAccess;
+use super::{Gateway, PeerClaims};
+use crate::recheck::wait_while;
+use crate::remote_caller::{CatalogAccess, RemoteCaller};
+use crate::withheld_token::{WITHHELD_HEADER, WithheldToken};
+
+/// Who has sent a request.
+#[derive(Clone, Copy)]
+pub(super) struct RequestSender<'a> {
+    /// The peer: the origin or its relay.
+    pub(super) from: &'a DatacenterName,
+    pub(super) caller: &'a RemoteCaller,
+    pub(super) claims: &'a PeerClaims,
+    pub(super) client: Option<ClientAddress>,
+}
+
+/// What decides how a request is served, besides a token that this datacenter can watch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct CallerStanding {
+    trust: DatacenterTrust,
+    /// The trust in the destination of a request that is relayed.
+    onward_trust: Option<DatacenterTrust>,
+    /// For a discovery read whose token was withheld, whether the caller may receive the catalog.
+    access: Option<CatalogAccess>,
+}
+
+impl Gateway {
+    /// Relays a request for a third datacenter, and serves any other.
+    pub(super) async fn relay_or_serve(
+        &self,
+        sender: RequestSender<'_>,
+        mut forwarded: ForwardedRequest,
+    ) -> Result<Response, ForwardError> {
+        let RequestSender { from, caller, claims, client } = sender;
+        let onward = self.choose_route(caller, &forwarded)?;
+        let mut withheld = None;
+        if onward.is_none() {
+            self.require_own_cluster(from, claims)?;
+            if let Some(header) = forwarded.headers.remove(WITHHELD_HEADER) {
+                withheld = Some(WithheldToken::from_header(&header)?);
+            }
+        }
+        let onward = onward.as_ref();
+        let withheld = withheld.as_ref();
+        let reader = if forwarded.is_discovery_read() { withheld } else { None };
+        let current_standing = || CallerStanding {
+            trust: caller.trust(),
+            onward_trust: onward.map(|datacenter| self.forwarder.topology().trust(datacenter)),
+            access: reader.and_then(|withheld| self.catalog_access(caller, withheld)),
+        };
+        let attempt = move |forwarded: ForwardedRequest, standing: CallerStanding| async move {
+            match onward {
+                Some(datacenter) => Box::pin(self.relay(datacenter, forwarded, caller, claims, client)).await,
+                None => Box::pin(self.serve_with(standing, sender, withheld, forwarded)).await,
+            }
+        };
+
+        // A write must not be repeated, and the handler of an internal call follows the trust itself.
+        let is_internal = forwarded.target.node_call().is_some_and(|call| call.spec().is_internal);
+        if forwarded.kind == RequestKind::Write || (is_internal && onward.is_none()) {
+            let result = attempt(forwarded, current_standing()).await;
+            if !is_internal && caller.is_restricted() {
+                return Err(RestrictedAccess::denial(caller.origin()));
+            }
+            return result;
+        }
+        loop {
+            let standing = current_standing();
+            let is_unchanged = || current_standing() == standing;
+            tokio::select! {
+                biased;
+                result = attempt(forwarded.clone(), standing) => {
+                    if is_unchanged() {
+                        return result;
+                    }
+                }
+                () = wait_while(is_unchanged) => {}
+            }
+            debug!(from = %caller.origin(), "serving a read again because the trust has changed");
+            if let Some(response) = self.divert(from, caller, claims, forwarded.target.node_call())? {
+                return Ok(response);
+            }
+            forwarded.stop_blocking();
+        }
+    }
+
+    fn require_own_cluster(&self, from: &DatacenterName, claims: &PeerClaims) -> Result<(), ForwardError> {
+        if let Some(to) = &claims.to_cluster
+            && self.forwarder.topology().identity().is_none_or(|own| own.0 != *to)
+        {
+            debug!(%from, "refusing a request that is meant for another cluster with the name of this datacenter");
+            return Err(self.not_federated(from));
+        }
+        Ok(())
+    }
+
+    /// Returns `None` while this server has no state.
+    fn catalog_access(&self, caller: &RemoteCaller, withheld: &WithheldToken) -> Option<CatalogAccess> {
+        let log = self.rpc.catalog().cached(&Topic::Acl, &Authority::Unrestricted)?;
+        let primary = &self.acls.configured_primary;
+        Some(caller.catalog_access(withheld.acl_origin.as_ref(), &log, &**self.rpc.authorizer(), primary))
+    }
+
+    /// Serves a request for this datacenter once.
+    async fn serve_with(
+        &self,
+        standing: CallerStanding,
+        sender: RequestSender<'_>,
+        withheld: Option<&WithheldToken>,
+        forwarded: ForwardedRequest,
+    ) -> Result<Response, ForwardError> {
+        let origin = sender.caller.origin();
+        debug!(from = %origin, trust = ?standing.trust, "serving a request from another datacenter");
+        if forwarded.is_discovery_read() {
+            let delegated = match withheld {
+                Some(withheld) => self.delegated_authority(origin, withheld, standing.access)?,
+                None => None,
+            };
+            // The index of a service falls when it becomes hidden, so a client that has an earlier one would wait on.
+            if forwarded.is_blocking() && is_hidden_from(delegated.as_ref(), &forwarded) {
+                let mut immediate = forwarded.clone();
+                immediate.stop_blocking();
+                let response = self.serve_discovery(standing.trust, sender, delegated.as_ref(), immediate).await?;
+                if headers::read_index(response.headers()) != forwarded.query.seen_index() {
+                    return Ok(response);
+                }
+            }
+            return self.serve_discovery(standing.trust, sender, delegated.as_ref(), forwarded).await;
+        }
+
+        let serve = |forwarded| self.serve(forwarded, sender.caller, sender.client, None);
+        if standing.trust == DatacenterTrust::Restricted {
+            return Box::pin(self.exports.handle(origin, &self.own, forwarded, serve)).await;
+        }
+        if let Some(withheld) = withheld
+            && let Some(Authority::Token(anonymous)) = self.rpc.authorizer().cached(&TokenSecret::ANONYMOUS)
+        {
+            let fallback = AnonymousFallback { rights: &anonymous.rights, withheld, origin, own: &self.own };
+            return Box::pin(fallback.handle(forwarded, serve)).await;
+        }
+        serve(forwarded).await
+    }
+
+    async fn serve_discovery(
+        &self,
+        trust: DatacenterTrust,
+        sender: RequestSender<'_>,
+        delegated: Option<&Authority>,
+        forwarded: ForwardedRequest,
+    ) -> Result<Response, ForwardError> {
+        let origin = sender.caller.origin();
+        let serve = |forwarded| self.serve(forwarded, sender.caller, sender.client, delegated.cloned());
+        if trust == DatacenterTrust::Restricted {
+            return Box::pin(self.exports.handle(origin, &self.own, forwarded, serve)).await;
+        }
+        self.exports.handle_unrestricted(origin, forwarded, serve).await
+    }
+
+    /// Returns the authority of a discovery read whose token was withheld, or `None` if ACLs are disabled.
+    fn delegated_authority(
+        &self,
+        origin: &DatacenterName,
+        withheld: &WithheldToken,
+        access: Option<CatalogAccess>,
+    ) -> Result<Option<Authority>, ForwardError> {
+        let Some(default) = self.rpc.authorizer().default_policy() else { return Ok(None) };
+        let own = &self.own;
+        let denial = |reason: &str| {
+            ForwardError::Denied(format!(
+                "Permission denied: datacenter {origin} may not read the catalog of {own}, because {reason}"
+            ))
+        };
+        let rules = match (access.ok_or(ForwardError::Unreachable)?, &withheld.rules) {
+            (CatalogAccess::Public, _) => DelegatedRules::everything_in(own),
+            (CatalogAccess::SharedAcls, Some(rules)) => rules.clone(),
+            (CatalogAccess::Denied(reason), Some(_)) => return Err(denial(reason)),
+            (_, None) => {
+                return Err(denial(&format!(
+                    "it has not admitted {own}, and sends it neither tokens nor their rules; run \
+                     `tribune federation admit {own}` in its primary datacenter"
+                )));
+            }
+        };
+        let authority = Arc::new(rules).authority_in(&AccessScope { datacenter: own.clone(), default });
+        authority.map(Some).ok_or_else(|| denial("it has sent no rules for this datacenter"))
+    }
+}
+
+/// Returns whether a request names a service that its delegated rules do not allow.
+fn is_hidden_from(delegated: Option<&Authority>, forwarded: &ForwardedRequest) -> bool {
+    let Some(reader) = delegated else { return false };
+    forwarded.target.only_service().is_some_and(|service| reader.require_service_read(&service).is_err())
+}

@@ -1,0 +1,56 @@
+//! What a request carries in place of a token that may not leave its datacenter. Only the exit writes the header and
+//! only the gateway reads it: like every internal header, it is stripped from the requests of clients and agents.
+
+use http::{HeaderName, HeaderValue, StatusCode};
+use serde::{Deserialize, Serialize};
+use tribune_core::acl::DelegatedRules;
+use tribune_core::federation::ClusterId;
+use tribune_rpc::ForwardError;
+
+/// Holds a [`WithheldToken`] as JSON.
+pub(crate) const WITHHELD_HEADER: HeaderName = HeaderName::from_static("x-tribune-withheld");
+
+/// Maximum size of the header: half of what servers accept for all headers, and about 1,500 rules.
+const WITHHELD_BYTES_MAX: usize = 32 << 10;
+
+/// The statement that the caller has a valid token, which its datacenter has not sent.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct WithheldToken {
+    /// Whether the sender distrusts the destination. Otherwise the token is local.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_distrusted: bool,
+    /// The origin of the ACLs that the rules come from.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) acl_origin: Option<ClusterId>,
+    /// Only for a discovery read of a datacenter that is admitted, and so has the policies anyway.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) rules: Option<DelegatedRules>,
+}
+
+impl WithheldToken {
+    /// Encodes the header. Fails if the rules are too large.
+    pub(crate) fn to_header(&self) -> Result<HeaderValue, ForwardError> {
+        // DEL is the only character that JSON allows and a header does not.
+        let text = serde_json::to_string(self).map_err(|_| invalid_header())?.replace('\u{7f}', "\\u007f");
+        if text.len() > WITHHELD_BYTES_MAX {
+            return Err(ForwardError::Denied(format!(
+                "Permission denied: the token's node and service rules exceed the {WITHHELD_BYTES_MAX} bytes that are \
+                 sent to another datacenter; read one service by name, use prefix rules, or use a global token"
+            )));
+        }
+        HeaderValue::from_bytes(text.as_bytes()).map_err(|_| invalid_header())
+    }
+
+    /// Decodes the header of another datacenter.
+    pub(crate) fn from_header(value: &HeaderValue) -> Result<Self, ForwardError> {
+        if value.len() > WITHHELD_BYTES_MAX {
+            return Err(invalid_header());
+        }
+        serde_json::from_slice(value.as_bytes()).map_err(|_| invalid_header())
+    }
+}
+
+fn invalid_header() -> ForwardError {
+    ForwardError::refused(StatusCode::BAD_REQUEST, "the rules that replace the request's token are invalid")
+}

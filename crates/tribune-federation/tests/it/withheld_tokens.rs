@@ -1,0 +1,271 @@
+//! Tests for requests whose token may not leave its datacenter.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::response::{IntoResponse, Response};
+use http::StatusCode;
+use tokio::time::{sleep, timeout};
+use tribune_api::QueryParameters;
+use tribune_core::acl::{
+    Access, AccessLevel, AclKey, AclObject, AclPolicy, DefaultPolicy, Resource, Rule, TokenSecret,
+};
+use tribune_core::federation::{DatacenterTrust, FederationChange};
+use tribune_core::prepared_query::{PreparedQueryDefinition, ServiceQuery};
+use tribune_core::state::AccessScope;
+use tribune_core::{Authority, Authorizer, Catalog, Command, FoldedName, Index, Topic, WatchedTopics};
+use tribune_federation::Forwarder;
+use tribune_rpc_server::ServerResolver;
+
+use crate::mirror::{RunningMirror, execute};
+use crate::restriction::export;
+use crate::tokens::{Guard, admit, change, id, put_reader, share_acl_origin, start_mirror, with_token};
+use crate::topology::cluster_of;
+use crate::world::{FakeStore, World, dc, get, read};
+
+const SECOND: Duration = Duration::from_secs(1);
+const WEB: &str = "/v1/health/service/web";
+
+/// The primary `dc1`, which has `web` and `db`, and `shop-1`, whose token `local` may read every service.
+struct ReadingSite {
+    world: World,
+    home: Arc<FakeStore>,
+    source: Arc<FakeStore>,
+    forwarder: Forwarder,
+}
+
+/// Serves the number of visible instances of a service with blocking queries, and an empty key/value store.
+async fn api(store: Arc<FakeStore>, request: Request) -> Response {
+    let anonymous = Guard("dc1", store.clone()).cached(&TokenSecret::ANONYMOUS).unwrap();
+    let caller = request.extensions().get::<Authority>().cloned().unwrap_or(anonymous);
+    let uri = request.uri().clone();
+    let query = QueryParameters::parse(uri.query().unwrap_or_default()).unwrap();
+    if let Some(key) = uri.path().strip_prefix("/v1/kv/") {
+        return match caller.require(Resource::Key, key, Access::Read) {
+            Err(denied) if !query.has_flag("recurse") => (StatusCode::FORBIDDEN, denied.to_string()).into_response(),
+            _ => StatusCode::NOT_FOUND.into_response(),
+        };
+    }
+    let Some(name) = uri.path().strip_prefix("/v1/health/service/") else { return "[]".into_response() };
+    let topic = Topic::Service(FoldedName::new(name));
+    let topics = WatchedTopics::new(topic.clone());
+    let index = || topics.visible_index(store.newest().view(&caller)).max(Index(1));
+    if query.get("index").is_some_and(|seen| Index(seen.parse().unwrap()) >= index()) {
+        let latest = store.newest().index();
+        store.wait_for_change(&topic, latest, 60 * SECOND, &caller).await.unwrap();
+    }
+    let count = store.newest().view(&caller).instances(name).count();
+    ([("x-consul-index", index().0)], count.to_string()).into_response()
+}
+
+fn set_rules(store: &FakeStore, number: u32, rules: Vec<Rule>) {
+    let policy = AclPolicy { rules, ..store.newest().acl().policy(&id(number)).unwrap().clone() };
+    change(store, vec![AclObject::Policy(policy)], Vec::new());
+}
+
+impl ReadingSite {
+    fn new() -> Self {
+        let world = World::default();
+        let home = Arc::new(FakeStore::default());
+        let source = Arc::new(FakeStore::default());
+        share_acl_origin(&[&home, &source]);
+        put_reader(&home, 1, "local", &[], true);
+        admit(&source, "shop-1");
+        admit(&source, "relay");
+        source.register("db", "n1");
+        source.register("web", "n2");
+
+        let store = source.clone();
+        let routes = Router::new().fallback(move |request| api(store.clone(), request));
+        world.put_guarded_server("dc1", "dc1", source.clone(), routes, Arc::new(Guard("dc1", source.clone())));
+        world.put_server("relay", "relay", Arc::default(), Router::new());
+        world.put_echo("shop-1", "home", Duration::ZERO);
+        let topology = world.topology("shop-1");
+        *topology.acl_primary.lock().unwrap() = Some(dc("dc1"));
+        let transport = world.transport("shop-1");
+        let forwarder = Forwarder::new(dc("shop-1"), home.clone(), transport, topology, Default::default());
+        Self { world, home, source, forwarder }
+    }
+
+    /// Returns the status, the body and the index of a read of `dc1`.
+    async fn fetch(&self, uri: &str, secret: &str) -> (u16, String, Index) {
+        let (status, headers, body) = read(self.forwarder.handle(&dc("dc1"), with_token(uri, secret)).await).await;
+        (status, body, tribune_api::headers::read_index(&headers).unwrap_or_default())
+    }
+
+    async fn assert_denied(&self, uri: &str, secret: &str, reason: &str) {
+        let (status, body, _) = self.fetch(uri, secret).await;
+        assert!(status == 403 && body.contains(reason), "{uri}: {status} {body}");
+    }
+
+    /// Makes a change while a blocking query waits. Returns the new body, and whether the index has risen.
+    async fn watch_during(&self, make_change: impl FnOnce()) -> (String, bool) {
+        let before = self.fetch(WEB, "local").await.2;
+        let uri = format!("{WEB}?index={}", before.0);
+        let mut watch = Box::pin(self.fetch(&uri, "local"));
+        assert!(timeout(5 * SECOND, &mut watch).await.is_err(), "the query did not block");
+        make_change();
+        let (_, body, after) = timeout(2 * SECOND, watch).await.unwrap();
+        (body, after > before)
+    }
+
+    fn set_restricted(&self, is_restricted: bool) {
+        self.source.apply(&FederationChange::Restrict { pattern: "shop-*".into(), is_restricted }.into());
+        let trust = if is_restricted { DatacenterTrust::Restricted } else { DatacenterTrust::Trusted };
+        self.world.topology("dc1").set_trust("shop-1", trust);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_local_token_reads_with_its_rules_for_the_destination() {
+    let site = ReadingSite::new();
+    put_reader(&site.home, 2, "only there", &["DC1"], true);
+    put_reader(&site.home, 3, "only here", &["shop-1"], true);
+    for is_relayed in [false, true] {
+        if is_relayed {
+            site.world.topology("shop-1").set_relays("dc1", &["relay"]);
+        }
+        for (secret, expected) in [("local", "1"), ("only there", "1"), ("only here", "0")] {
+            assert_eq!(site.fetch(WEB, secret).await.1, expected, "{secret} {is_relayed}");
+        }
+    }
+    assert!(site.world.sent().iter().all(|sent| !sent.headers.contains_key("x-consul-token")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_cannot_send_rules_of_its_own() {
+    let site = ReadingSite::new();
+    assert_eq!(site.fetch(WEB, "local").await.1, "1");
+    let rules = site.world.sent().pop().unwrap().headers["x-tribune-withheld"].clone();
+    let mut request = get(WEB);
+    request.headers_mut().insert("x-tribune-withheld", rules);
+    assert_eq!(read(site.forwarder.handle(&dc("dc1"), request).await).await.2, "0");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_with_thousands_of_rules_reads_services_by_name() {
+    let site = ReadingSite::new();
+    let mut rules = vec![
+        Rule::for_all(Resource::Node, AccessLevel::Read),
+        Rule::exact(Resource::Service, "web", AccessLevel::Read),
+    ];
+    rules
+        .extend((0..3000).map(|number| Rule::exact(Resource::Service, format!("service-{number}"), AccessLevel::Read)));
+    set_rules(&site.home, 1, rules);
+    assert_eq!(site.fetch(WEB, "local").await.1, "1");
+    site.assert_denied("/v1/catalog/services", "local", "prefix rules").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn rules_count_only_from_a_site_that_may_receive_the_catalog() {
+    let site = ReadingSite::new();
+    site.home.apply(&FederationChange::SetAclOrigin(cluster_of("other")).into());
+    site.assert_denied(WEB, "local", "same origin").await;
+    share_acl_origin(&[&site.home]);
+    let withdraw = || change(&site.source, Vec::new(), vec![AclKey::Admission(dc("shop-1"))]);
+    assert!(site.watch_during(withdraw).await.0.contains("federation admit"));
+
+    put_reader(&site.source, 9, "anonymous", &[], false);
+    assert_eq!(site.fetch(WEB, "local").await.1, "1", "a public catalog needs no admission");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_untrusted_destination_gets_rules_only_if_it_is_admitted() {
+    let site = ReadingSite::new();
+    put_reader(&site.home, 2, "global", &[], false);
+    site.world.topology("shop-1").restrict("dc1");
+    assert_eq!(site.fetch(WEB, "global").await.1, "1");
+    site.assert_denied("/v1/kv/a", "global", "does not trust").await;
+    site.assert_denied(WEB, "made up", "ACL not found").await;
+
+    site.world.topology("shop-1").set_trust("dc1", DatacenterTrust::Unadmitted);
+    site.assert_denied(WEB, "global", "federation admit dc1").await;
+    assert_eq!(site.world.sent().pop().unwrap().headers["x-tribune-withheld"], r#"{"is_distrusted":true}"#);
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_requests_name_the_local_token_unless_the_anonymous_one_suffices() {
+    let site = ReadingSite::new();
+    put_reader(&site.source, 9, "anonymous", &[], false);
+    set_rules(&site.source, 9, vec![Rule::prefix(Resource::Key, "public/", AccessLevel::Read)]);
+    for uri in ["/v1/kv/a?recurse", "/v1/kv/?recurse", "/v1/session/list", "/v1/query"] {
+        site.assert_denied(uri, "local", "local to shop-1").await;
+    }
+    assert_eq!(site.fetch("/v1/kv/public/?recurse", "local").await.0, 404);
+    assert_eq!(site.fetch("/v1/acl/replication", "local").await.0, 200);
+    ReadingSite::new().assert_denied("/v1/kv/a", "local", "global token").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blocking_query_follows_a_token_that_is_withheld() {
+    let site = ReadingSite::new();
+    // Without this write, the offset would rise by exactly as much as the index of the hidden service falls.
+    put_reader(&site.home, 2, "other", &[], true);
+    let before = site.fetch(WEB, "local").await.2;
+    assert_eq!(site.watch_during(|| put_reader(&site.home, 1, "local", &["shop-1"], true)).await.0, "0");
+    let outdated = format!("{WEB}?index={}", before.0);
+    assert_eq!(timeout(SECOND, site.fetch(&outdated, "local")).await.unwrap().1, "0");
+
+    assert_eq!(site.watch_during(|| put_reader(&site.home, 1, "local", &[], true)).await, ("1".to_owned(), true));
+    assert_eq!(site.watch_during(|| site.source.register("web", "n3")).await, ("2".to_owned(), true));
+    let delete = || change(&site.home, Vec::new(), vec![AclKey::Token(id(1))]);
+    assert_eq!(site.watch_during(delete).await.0, "ACL not found");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blocking_query_follows_a_restriction_with_a_rising_index() {
+    let site = ReadingSite::new();
+    assert_eq!(site.watch_during(|| site.set_restricted(true)).await, ("0".to_owned(), true));
+    assert_eq!(site.watch_during(|| site.set_restricted(false)).await, ("1".to_owned(), true));
+    assert_eq!(site.watch_during(|| site.source.register("web", "n3")).await, ("2".to_owned(), true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_local_token_executes_remote_queries_within_the_exports() {
+    let site = ReadingSite::new();
+    for name in ["web", "db"] {
+        let service = ServiceQuery { service: name.into(), ..ServiceQuery::default() };
+        let id = format!("id-{name}").into();
+        let query = PreparedQueryDefinition { id, name: name.into(), service, ..PreparedQueryDefinition::default() };
+        site.source.apply(&Command::PutQuery { query: Box::new(query), is_new: true });
+    }
+    let config = tribune_federation::MirrorConfig::new(dc("shop-1"));
+    let running = RunningMirror::start(config, site.home.clone(), site.forwarder.clone());
+    let guard = Arc::new(Guard("shop-1", site.home.clone()));
+    let caller = guard.cached(&TokenSecret::new("local")).unwrap();
+    let resolver = ServerResolver::new(dc("shop-1"), site.home.clone(), guard).with_mirror(running.mirror.clone());
+    let count = async |name: &str| {
+        let found = execute(&resolver, "dc1", name, &caller).await.ok()?;
+        Some(found.state.view(&found.authority).instances(name).count())
+    };
+    assert_eq!([count("web").await, count("db").await], [Some(1), Some(1)]);
+
+    export(&site.source, &["web"]);
+    site.set_restricted(true);
+    sleep(2 * SECOND).await;
+    assert_eq!([count("web").await, count("db").await], [Some(1), None]);
+    assert_eq!(site.fetch(WEB, "local").await.1, "1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failover_applies_the_delegated_rules_for_the_third_datacenter() {
+    let site = ReadingSite::new();
+    let third = Arc::new(FakeStore::default());
+    share_acl_origin(&[&third]);
+    admit(&third, "dc3");
+    third.register("web", "t1");
+    site.world.put_guarded_server("dc3", "dc3", third.clone(), Router::new(), Arc::new(Guard("dc3", third)));
+    put_reader(&site.home, 2, "only in dc1", &["dc1"], true);
+
+    let running = start_mirror(&site.world, &site.source);
+    let state = site.home.newest();
+    let rules_of = |number| state.acl().delegate(state.acl().token(&id(number)).unwrap(), None);
+    let scope = AccessScope { datacenter: dc("dc1"), default: DefaultPolicy::Deny };
+    for (rules, expected) in [(rules_of(1), Some(1)), (rules_of(2), Some(0)), (rules_of(1).only_for(&dc("dc1")), None)]
+    {
+        let caller = Arc::new(rules).authority_in(&scope).unwrap();
+        assert_eq!(running.count_as("dc3", "web", &caller).await.ok().map(|(count, _)| count), expected);
+    }
+}
