@@ -150,8 +150,8 @@ pub enum RouteSubject {
     Other,
 }
 
-/// The rules that omit records from a response instead of failing the request. They decide what a caller gets whose token
-/// stays in another datacenter.
+/// The rules that omit records from a response instead of failing the request. They decide what a caller gets whose
+/// token stays in another datacenter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResponseFilter {
     /// None that could make the response look empty.
