@@ -1,5 +1,7 @@
 //! A datacenter of servers and client agents, run as real processes on separate addresses.
 
+mod enrollment;
+
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Range;
 use std::path::PathBuf;
@@ -58,6 +60,8 @@ pub struct TestCluster {
     locations: Vec<NodeLocation>,
     /// The addresses that the servers advertise, if they are behind links.
     pub(crate) advertised: Vec<Ipv4Addr>,
+    /// The primary's management token, if the datacenter was set up by invitation.
+    pub(crate) global_token: Option<String>,
 }
 
 /// The host and ports on which an agent listens.
@@ -154,7 +158,7 @@ impl TestCluster {
                 ..NodeSettings::default()
             })?);
         }
-        Ok(Self { settings, nodes, locations, advertised: Vec::new() })
+        Ok(Self { settings, nodes, locations, advertised: Vec::new(), global_token: None })
     }
 
     /// Returns the datacenter's name.
@@ -378,9 +382,17 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Sends a GET to one agent.
+    /// Sends a GET to one agent, with the global management token if the datacenter was set up by invitation.
     pub fn get(&self, number: usize, target: &str) -> Result<Response> {
-        Request::new("GET", target).send_within(self.http(number), REQUEST_LIMIT)
+        self.request("GET", target).send_within(self.http(number), REQUEST_LIMIT)
+    }
+
+    fn request(&self, method: &str, target: &str) -> Request {
+        let request = Request::new(method, target);
+        match &self.global_token {
+            Some(token) => request.header("X-Consul-Token", token),
+            None => request,
+        }
     }
 
     /// Sends an idempotent request to one agent until it succeeds. Retries on status 500, which in-flight requests get

@@ -1,4 +1,8 @@
-//! Several federated datacenters with certificates from one CA, connected by links that can inject faults.
+//! Several federated datacenters, connected by links that can inject faults.
+//!
+//! The constructors here use an external PKI with one CA. Those in `enrollment` use invitations.
+
+mod enrollment;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -37,6 +41,8 @@ pub struct Member {
     pub configuration: Value,
     /// The numbers of the datacenters in its servers' `retry_join_wan`. `None` means all.
     pub joins: Option<Vec<usize>>,
+    /// Whether its invitation restricts it to exported services.
+    pub is_restricted: bool,
 }
 
 /// The settings of a test federation.
@@ -56,7 +62,7 @@ pub struct FederationSettings {
 pub struct Federation {
     clusters: Vec<TestCluster>,
     /// Keeps the certificate files alive as long as the agents that use them.
-    authority: CertificateAuthority,
+    authority: Option<CertificateAuthority>,
     /// Links to the servers of each datacenter. Empty if they are reached directly.
     links: Vec<Vec<Link>>,
     join_addresses: Vec<String>,
@@ -75,6 +81,7 @@ impl Member {
             data_dirs: Vec::new(),
             configuration: json!({}),
             joins: None,
+            is_restricted: false,
         }
     }
 
@@ -137,12 +144,12 @@ impl Federation {
                 .collect::<Result<Vec<_>>>()?;
             running.push(TestCluster::launch(cluster, locations, &node_configuration)?);
         }
-        Ok(Self { authority, clusters: running, links, join_addresses })
+        Ok(Self { authority: Some(authority), clusters: running, links, join_addresses })
     }
 
-    /// Returns the CA that issued all certificates.
+    /// Returns the CA that issued all certificates. Panics if the datacenters were set up by invitation.
     pub fn authority(&self) -> &CertificateAuthority {
-        &self.authority
+        self.authority.as_ref().expect("invited datacenters have no external CA")
     }
 
     /// All datacenters.

@@ -25,6 +25,12 @@ const READY_LIMIT: Duration = Duration::from_secs(60);
 const END_LIMIT: Duration = Duration::from_secs(30);
 /// Timeout for one readiness probe of a starting node.
 const REQUEST_LIMIT: Duration = Duration::from_secs(5);
+/// Time allowed for a lost host or datacenter to be listed as failed, which frees its name.
+const NAME_LIMIT: Duration = Duration::from_secs(120);
+/// The pause before `join` is repeated.
+const JOIN_PAUSE: Duration = Duration::from_secs(1);
+/// The configuration directory of an enrolled node, below its temporary directory.
+const CONFIG_DIR: &str = "tribune.d";
 
 /// The settings of a test node.
 #[derive(Debug, Clone)]
@@ -43,6 +49,8 @@ pub struct NodeSettings {
     pub wrapper: Vec<String>,
     /// The data directory. Defaults to one in the node's temporary directory.
     pub data_dir: Option<PathBuf>,
+    /// Whether `init` or `join` writes the node's configuration, which `configuration` then overrides.
+    pub is_enrolled: bool,
 }
 
 /// The condition under which a node counts as started.
@@ -74,6 +82,7 @@ impl Default for NodeSettings {
             configuration: json!({}),
             wrapper: Vec::new(),
             data_dir: None,
+            is_enrolled: false,
         }
     }
 }
@@ -105,7 +114,29 @@ impl TestNode {
 
     /// Starts a node without waiting for it.
     pub fn launch(settings: NodeSettings) -> Result<Self> {
+        Self::launch_in(settings, TempDir::with_prefix("tribune-test-")?)
+    }
+
+    /// Runs `init` or `join` with its space-separated flags on a new host, and starts the node without waiting for it.
+    pub(crate) fn enroll(settings: NodeSettings, command: &str, invitation: Option<&str>) -> Result<Self> {
         let dir = TempDir::with_prefix("tribune-test-")?;
+        fs::create_dir(dir.path().join(CONFIG_DIR))?;
+        write_configuration(&settings, dir.path())?;
+        run_setup(&settings, dir.path(), command, invitation)?;
+        Self::launch_in(settings, dir)
+    }
+
+    /// Runs `join -wan` on the host of an enrolled server.
+    pub(crate) fn join_wan(&self, invitation: &str) -> Result<()> {
+        run_setup(&self.settings, self.dir.path(), "join -wan", Some(invitation))
+    }
+
+    /// Returns the configuration directory of an enrolled node.
+    pub(crate) fn config_dir(&self) -> PathBuf {
+        self.dir.path().join(CONFIG_DIR)
+    }
+
+    fn launch_in(settings: NodeSettings, dir: TempDir) -> Result<Self> {
         let child = spawn(&settings, dir.path())?;
         let nowhere = SocketAddr::from((settings.host.address, 0));
         Ok(Self { settings, dir, child, running: true, http: nowhere, dns: nowhere })
@@ -306,20 +337,51 @@ fn spawn(settings: &NodeSettings, dir: &Path) -> Result<Child> {
     write_configuration(settings, dir)?;
     let program = settings.program.path()?;
     let log = File::create(dir.join("log"))?;
-    let wrappers = settings.host.wrapper.iter().chain(&settings.wrapper).map(OsString::from);
-    let words: Vec<_> = wrappers.chain([program.clone().into()]).collect();
-    let (first, rest) = words.split_first().context("nothing to start")?;
-    let child = Command::new(first)
-        .args(rest)
-        .arg("agent")
-        .args(&settings.arguments)
-        .arg(format!("-data-dir={}", data_dir(settings, dir).display()))
-        .arg(format!("-config-file={}", dir.join("agent.json").display()))
-        .stdin(Stdio::null())
-        .stdout(log.try_clone()?)
-        .stderr(log)
-        .spawn();
+    let mut command = host_command(settings)?;
+    command.arg("agent").args(&settings.arguments).args(path_flags(settings, dir));
+    let child = command.stdout(log.try_clone()?).stderr(log).spawn();
     child.with_context(|| format!("failed to start {}", program.display()))
+}
+
+/// Runs `init` or `join`. As the manual advises, it is repeated while a lost predecessor still holds the name.
+fn run_setup(settings: &NodeSettings, dir: &Path, arguments: &str, invitation: Option<&str>) -> Result<()> {
+    let name = settings.configuration["node_name"].as_str().context("the node has no name")?;
+    let mut command = host_command(settings)?;
+    command.args(arguments.split_whitespace()).args(path_flags(settings, dir)).arg("-no-start");
+    command.args([format!("-node={name}"), format!("-advertise={}", settings.host.address)]);
+    command.envs(invitation.map(|invitation| ("TRIBUNE_INVITATION", invitation)));
+    eventually(&format!("the name for `{arguments}` on {name} is free"), NAME_LIMIT, || {
+        let output = command.output()?;
+        if output.status.success() {
+            return Ok(true);
+        }
+        let error = String::from_utf8_lossy(&output.stderr);
+        if !error.contains("is in use") {
+            bail!("`{arguments}` failed on {name}: {error}");
+        }
+        std::thread::sleep(JOIN_PAUSE);
+        Ok(false)
+    })
+}
+
+/// Returns the command that runs the binary on the node's host.
+fn host_command(settings: &NodeSettings) -> Result<Command> {
+    let wrappers = settings.host.wrapper.iter().chain(&settings.wrapper).map(OsString::from);
+    let words: Vec<_> = wrappers.chain([settings.program.path()?.into()]).collect();
+    let (first, rest) = words.split_first().context("nothing to start")?;
+    let mut command = Command::new(first);
+    command.args(rest).stdin(Stdio::null());
+    Ok(command)
+}
+
+/// Returns the flags that locate the node's data and configuration.
+fn path_flags(settings: &NodeSettings, dir: &Path) -> [String; 2] {
+    let configuration = if settings.is_enrolled {
+        format!("-config-dir={}", dir.join(CONFIG_DIR).display())
+    } else {
+        format!("-config-file={}", dir.join("agent.json").display())
+    };
+    [format!("-data-dir={}", data_dir(settings, dir).display()), configuration]
 }
 
 fn data_dir(settings: &NodeSettings, dir: &Path) -> PathBuf {
@@ -334,7 +396,9 @@ fn write_configuration(settings: &NodeSettings, dir: &Path) -> Result<()> {
         "ports": ports(&settings.program)?,
     });
     merge_json(&mut configuration, &settings.configuration);
-    fs::write(dir.join("agent.json"), configuration.to_string())?;
+    // The name sorts after that of the generated file, so these settings override it.
+    let parent = if settings.is_enrolled { dir.join(CONFIG_DIR) } else { dir.to_owned() };
+    fs::write(parent.join("agent.json"), configuration.to_string())?;
     Ok(())
 }
 

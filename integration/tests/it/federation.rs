@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use tribune_integration::{
-    Federation, LinkCondition, Member, Program, Request, Response, TestCluster, eventually, skip,
+    Federation, FederationSettings, LinkCondition, Member, Program, Request, Response, TestCluster, eventually, skip,
 };
 
 use crate::LIMIT;
@@ -32,6 +32,11 @@ const PEER_LIMIT: Duration = Duration::from_secs(90);
 /// Equal requests at once, and how many are under way at once.
 const EQUAL_REQUESTS: usize = 1000;
 const REQUESTS_AT_ONCE: usize = 100;
+
+/// Sets up datacenters by invitation. HTTP requests without a token use the global management token.
+fn start(members: Vec<Member>) -> Federation {
+    Federation::start_invited(FederationSettings::linked(members)).unwrap()
+}
 
 /// Returns the time limit that Tribune guarantees. Consul guarantees none but gets there eventually.
 fn promised(limit: Duration) -> Duration {
@@ -134,7 +139,7 @@ fn assert_events_are_forwarded(from: &TestCluster, agent: usize, to: &TestCluste
 
 #[test]
 fn two_datacenters_reach_each_other() {
-    let federation = Federation::start(vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 0)]).unwrap();
+    let federation = start(vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 0)]);
     register_marker_service(&federation);
     for (local, remote) in [(0, 1), (1, 0)] {
         let from = federation.dc(local);
@@ -159,7 +164,7 @@ fn two_datacenters_reach_each_other() {
 #[test]
 #[ignore = "slow; run .ci/run"]
 fn identical_remote_queries_are_coalesced() {
-    let federation = Federation::start(vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 0)]).unwrap();
+    let federation = start(vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 0)]);
     let local = federation.dc(0);
     let remote = federation.dc(1);
     for number in 0..300 {
@@ -193,7 +198,7 @@ fn identical_remote_queries_are_coalesced() {
 #[test]
 #[ignore = "slow; run .ci/run"]
 fn remote_queries_work_without_a_local_leader() {
-    let mut federation = Federation::start(vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 0)]).unwrap();
+    let mut federation = start(vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 0)]);
     register_marker_service(&federation);
     let left = federation.dc_mut(0).kill_all_but_one().unwrap();
     let local = federation.dc(0);
@@ -209,7 +214,7 @@ fn dial_only_datacenter_is_queried_over_a_reverse_tunnel() {
     if Program::under_test().is_consul() {
         return skip("Consul needs every server to reach every other one");
     }
-    let federation = Federation::start(vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 0)]).unwrap();
+    let federation = start(vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 0)]);
     register_marker_service(&federation);
     federation.set(1, LinkCondition::Refused).unwrap();
     federation.lose_connections().unwrap();

@@ -13,18 +13,15 @@ use tribune_integration::{
 
 use crate::LIMIT;
 
-const MANAGEMENT: &str = "4e911ca5-bbbb-4000-8000-000000000001";
-
-/// Starts datacenters with TLS and default-deny ACLs. Requests without a token use the management token, and no reader
-/// can converge by waiting for `token_ttl`.
+/// Sets up datacenters by invitation. Requests without a token use the global management token, and no reader can
+/// converge by waiting for `token_ttl`.
 fn start(members: Vec<Member>) -> Federation {
-    let tokens = json!({"initial_management": MANAGEMENT, "default": MANAGEMENT, "replication": MANAGEMENT});
     let mut configuration = long_election_timeout();
-    configuration["acl"] = json!({"enabled": true, "default_policy": "deny", "token_ttl": "1h", "tokens": tokens});
-    configuration["primary_datacenter"] = json!("dc1");
+    configuration["acl"] = json!({"token_ttl": "1h"});
+    configuration["telemetry"] = json!({"prometheus_retention_time": "24h"});
     configuration["ports"] = json!({"xds": XDS_PORT});
-    let settings = FederationSettings { configuration, linked: false, ..FederationSettings::linked(members) };
-    Federation::start_with(settings).unwrap()
+    let settings = FederationSettings { configuration, ..FederationSettings::linked(members) };
+    Federation::start_invited(settings).unwrap()
 }
 
 /// Creates a token with a policy of its own, and returns its secret once every server has it.

@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tribune_integration::{
-    Federation, FederationSettings, LinkCondition, Member, Program, Request, Response, TestCluster, eventually, skip,
+    Federation, LinkCondition, Member, Program, Request, Response, TestCluster, eventually, skip,
 };
 
-use super::REFUSAL_LIMIT;
+use super::{REFUSAL_LIMIT, start};
 use crate::LIMIT;
 
-/// The secret of the token for everything, which requests without one have too.
+/// The secret of a global management token.
 const MANAGEMENT: &str = "5a7a0c1e-8b0c-4f0e-9d2e-0d4c3b2a1f00";
 /// A secret that belongs to no token.
 const UNKNOWN: &str = "5a7a0c1e-8b0c-4f0e-9d2e-0d4c3b2a1fff";
@@ -18,12 +18,11 @@ const UNKNOWN: &str = "5a7a0c1e-8b0c-4f0e-9d2e-0d4c3b2a1fff";
 const COPIED_WITHIN: Duration = Duration::from_secs(15);
 
 fn federation() -> Federation {
-    let tokens = json!({"initial_management": MANAGEMENT, "default": MANAGEMENT, "agent": MANAGEMENT, "replication": MANAGEMENT});
-    let acl = json!({"enabled": true, "default_policy": "deny", "tokens": tokens});
-    let mut settings = FederationSettings::linked(vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 1)]);
-    settings.configuration["primary_datacenter"] = json!("dc1");
-    settings.configuration["acl"] = acl;
-    Federation::start_with(settings).unwrap()
+    let federation = start(vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 1)]);
+    // A write through the secondary returns once it is replicated there.
+    let token = json!({"SecretID": MANAGEMENT, "Policies": [{"Name": "global-management"}]});
+    federation.dc(1).node(0).put("/v1/acl/token", &token).unwrap();
+    federation
 }
 
 fn send_request(cluster: &TestCluster, method: &str, target: &str, token: &str, body: &Value) -> Response {

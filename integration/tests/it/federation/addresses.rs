@@ -12,7 +12,7 @@ const HEADER: &str = "x-consul-translate-addresses";
 fn federation() -> Federation {
     let mut settings = FederationSettings::linked(vec![Member::new("dc1", 1, 1), Member::new("dc2", 1, 0)]);
     settings.configuration["translate_wan_addrs"] = json!(true);
-    Federation::start_with(settings).unwrap()
+    Federation::start_invited(settings).unwrap()
 }
 
 /// Returns the node address, service address and port of the only instance in a response.

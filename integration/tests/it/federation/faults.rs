@@ -7,7 +7,7 @@ use tribune_integration::{DnsProbe, Federation, LinkCondition, Member, Program, 
 
 use super::{
     HEALED_LIMIT, REFUSAL_LIMIT, assert_undisturbed, is_quick, promised, query_marker_service, query_succeeds,
-    register_marker_service, wait_healed,
+    register_marker_service, start, wait_healed,
 };
 use crate::LIMIT;
 
@@ -18,7 +18,7 @@ const DEATHS: usize = 5;
 const MARKER_PORT: u16 = 1001;
 
 fn federation() -> Federation {
-    let federation = Federation::start(vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 1)]).unwrap();
+    let federation = start(vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 1)]);
     register_marker_service(&federation);
     federation
 }
@@ -151,7 +151,7 @@ fn slow_link_only_adds_latency() {
 #[ignore = "slow; run .ci/run"]
 fn a_dead_gateway_is_replaced_by_another() {
     let members = vec![Member::new("dc1", 1, 1), Member::new("dc2", 3, 0)];
-    let mut federation = Federation::start(members).unwrap();
+    let mut federation = start(members);
     register_marker_service(&federation);
     // A query in flight when the gateway died may fail; later ones use another gateway. A stalled machine also causes
     // failures, but not after every kill.

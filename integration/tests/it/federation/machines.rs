@@ -21,7 +21,7 @@ fn start(network: &Network) -> Federation {
         Member { hosts, ..Member::new(&format!("dc{}", number + 1), SERVERS, 0) }
     };
     let settings = FederationSettings { linked: false, ..FederationSettings::linked((0..3).map(member).collect()) };
-    let federation = Federation::start_with(settings).unwrap();
+    let federation = Federation::start_invited(settings).unwrap();
     register_marker_service(&federation);
     federation
 }

@@ -7,7 +7,7 @@ use hickory_proto::rr::{RData, RecordType};
 use serde_json::json;
 use tribune_integration::{DnsProbe, Federation, Member, Program, Request, eventually};
 
-use super::{HEALED_LIMIT, is_quick, promised, register_marker_service};
+use super::{HEALED_LIMIT, is_quick, promised, register_marker_service, start};
 use crate::LIMIT;
 
 /// A DNS client gives up after five seconds; the rest is for a busy machine.
@@ -52,7 +52,7 @@ fn wait_found(federation: &Federation, name: &str, datacenter: usize, limit: Dur
 #[test]
 fn prepared_query_over_dns_fails_over_to_a_reachable_datacenter() {
     let members = vec![Member::new("dc1", 1, 1), Member::new("dc2", 1, 0), Member::new("dc3", 1, 0)];
-    let mut federation = Federation::start(members).unwrap();
+    let mut federation = start(members);
     register_marker_service(&federation);
     let server = federation.dc(0).servers().start;
     let client = federation.dc(0).clients().start;

@@ -12,7 +12,7 @@ use crate::wan_acceptance::step::{hold, report_measurement, step, wait};
 #[test]
 #[ignore = "slow; run .ci/federation"]
 fn a_promoted_secondary_replaces_the_primary_everywhere() {
-    let mut lab = Lab::start([single("dc1"), Member::new("dc2", 3, 1), single("dc3")], &acls(Some("dc1")));
+    let mut lab = Lab::start([single("dc1"), Member::new("dc2", 3, 1), single("dc3")], &defaults());
     let [dc1, dc2, dc3] = lab.servers();
     let agents = lab.agents(1);
 
@@ -54,7 +54,7 @@ fn a_promoted_secondary_replaces_the_primary_everywhere() {
 #[test]
 #[ignore = "slow; run .ci/federation"]
 fn neither_a_first_join_nor_an_empty_primary_erases_tokens() {
-    let mut lab = Lab::launch([single("dc1"), single("dc2")], &acls(None));
+    let mut lab = Lab::launch_with_pki([single("dc1"), single("dc2")], &acls(None));
     let [dc1, dc2] = lab.servers();
     for (number, agent) in [&dc1, &dc2].into_iter().enumerate() {
         wait("status reports the missing setting", || agent.reports(&["primary_datacenter"]));
@@ -86,7 +86,7 @@ fn neither_a_first_join_nor_an_empty_primary_erases_tokens() {
 #[test]
 #[ignore = "slow; run .ci/federation"]
 fn an_outdated_secondary_is_not_promoted() {
-    let mut lab = Lab::start([single("dc1"), single("dc2"), single("dc3")], &acls(Some("dc1")));
+    let mut lab = Lab::start([single("dc1"), single("dc2"), single("dc3")], &defaults());
     let [dc1, dc2, dc3] = lab.servers();
     let revoked = step("create a token", || dc1.create_token("revoked", READ_ALL));
     wait("it is replicated", || dc2.accepts(&revoked).and_then(|()| dc3.accepts(&revoked)));
@@ -113,7 +113,7 @@ fn an_outdated_secondary_is_not_promoted() {
 fn behind_a_relay_only_valid_tokens_read_new_instances() {
     const WEB: &str = "/v1/health/service/web?dc=dc1&cached";
     const BOTH: &[&str] = &["10.1.0.1", "10.1.0.2"];
-    let lab = Lab::start([single("dc1"), single("dc2"), single("dc3")], &acls(Some("dc1")));
+    let lab = Lab::start([single("dc1"), single("dc2"), single("dc3")], &defaults());
     let [dc1, dc2] = lab.servers();
     let kept = step("create a token", || dc1.create_token("kept", READ_ALL));
     let revoked = step("create another", || dc1.create_token("revoked", READ_ALL));

@@ -62,7 +62,12 @@ impl Agent {
 
     /// Returns a client that sends this token over HTTP instead of relying on the agent's default token.
     pub(crate) fn using(&self, token: &Token) -> Self {
-        Self { token: Some(token.secret.clone()), ..self.clone() }
+        self.with_secret(&token.secret)
+    }
+
+    /// Like `using`, for a token of which only the secret is known.
+    pub(crate) fn with_secret(&self, secret: &str) -> Self {
+        Self { token: Some(secret.to_owned()), ..self.clone() }
     }
 
     /// Sends a request with a JSON body, or with none for null.

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tribune_integration::Member;
 
 use crate::wan_acceptance::agent::{Agent, NO_SERVER, READ_ALL, contains, has_age};
-use crate::wan_acceptance::lab::{Lab, acls, defaults, single};
+use crate::wan_acceptance::lab::{Lab, defaults, single};
 use crate::wan_acceptance::step::{hold, report_measurement, step, timing, wait};
 
 /// The addresses of the nodes that each run an instance of every service.
@@ -38,7 +38,7 @@ fn register_instances(hub: &Agent) -> Result<()> {
 fn replicated_services_survive_a_restart_during_a_partition() {
     const CACHED: &str = "/v1/health/service/web-5?dc=hub&cached";
     let edge = Member::new("edge", 1, 1).configured(&json!({"federation": {"replicate_from": ["hub"]}}));
-    let mut lab = Lab::start([single("hub"), edge], &acls(Some("hub")));
+    let mut lab = Lab::start([single("hub"), edge], &defaults());
     let [hub, edge] = lab.servers();
     let agents = lab.agents(1);
     let file = lab.dc(1).node(0).data_dir().join("federation/hub.cache");
@@ -98,7 +98,7 @@ fn replicated_services_survive_a_restart_during_a_partition() {
     step("heal", || lab.heal());
     wait("the replica is rebuilt", || edge.resolves("web-778.service.hub", &NODES));
 
-    step("rebuild the hub with an empty disk", || lab.dc_mut(0).rebuild());
+    step("rebuild the hub with an empty disk", || lab.rebuild(0, None));
     wait("the cached data is marked", || edge.resolves_stale("web-778.service.hub", &NODES));
     hold("another cluster never clears it", 5, || edge.resolves_stale("web-778.service.hub", &NODES));
 }
@@ -112,7 +112,7 @@ fn queried_services_are_marked_as_stale_until_max_stale() {
         |member: Member, seconds: u64| member.configured(&json!({"federation": {"max_stale": format!("{seconds}s")}}));
     let members =
         [single("hub"), limited(Member::new("edge", 1, 1), MAX_STALE.as_secs()), limited(single("uncached"), 0)];
-    let lab = Lab::start(members, &acls(Some("hub")));
+    let lab = Lab::start(members, &defaults());
     let [hub, edge, uncached] = lab.servers();
     let agents = lab.agents(1);
     step("register services", || hub.register("web", WEB[0]).and_then(|()| hub.register("unqueried", WEB[0])));

@@ -6,7 +6,7 @@ use tribune_integration::Member;
 
 use crate::wan_acceptance::agent::{Agent, READ_ALL, contains};
 use crate::wan_acceptance::identity::restore;
-use crate::wan_acceptance::lab::{Lab, acls, defaults, single};
+use crate::wan_acceptance::lab::{Lab, defaults, single};
 use crate::wan_acceptance::step::{hold, step, timing, wait};
 
 const BILLING: &[&str] = &["10.1.0.1"];
@@ -59,7 +59,7 @@ fn is_forbidden(agent: &Agent, datacenter: &str) -> Result<()> {
 fn a_restricted_datacenter_reads_only_exports_whatever_its_token() {
     const HEALTH: &str = "/v1/health/service/billing?dc=hub";
     let shop = Member::new("shop-1", 1, 1).configured(&json!({"federation": {"replicate_from": ["hub"]}}));
-    let lab = Lab::start([Member::new("hub", 3, 0), shop, single("office")], &acls(Some("hub")));
+    let lab = Lab::start([Member::new("hub", 3, 0), shop, single("office")], &defaults());
     let [hub, shop, office] = lab.servers();
     let agents = lab.agents(1);
     step("register services", || register_services(&hub));
@@ -106,7 +106,8 @@ fn a_restricted_datacenter_reads_only_exports_whatever_its_token() {
 #[ignore = "slow; run .ci/federation"]
 fn a_restricted_datacenter_gains_nothing_through_a_relay_and_is_never_one() {
     let bootstrap = json!({"config_entries": {"bootstrap": [exports("billing", "shop-*")]}});
-    let lab = Lab::launch([single("hub"), single("bank").configured(&bootstrap), single("shop-1")], &defaults());
+    let lab =
+        Lab::launch_with_pki([single("hub"), single("bank").configured(&bootstrap), single("shop-1")], &defaults());
     let [hub, bank, shop] = lab.servers();
     step("restrict the shops once", || hub.run("federation restrict shop-*"));
     wait("the bank follows", || bank.shows("shop-1", "Trust", "restricted"));

@@ -26,7 +26,7 @@ pub(crate) fn restore(agent: &Agent, target: &str, snapshot: Vec<u8>) -> Result<
 #[ignore = "slow; run .ci/federation"]
 fn another_cluster_gets_a_name_only_by_admission_or_from_its_snapshot() {
     let second = Member { label: "second".to_owned(), ..single("twin") }.joining(&[]);
-    let mut lab = Lab::launch([single("hub"), single("twin"), second], &defaults());
+    let mut lab = Lab::launch_with_pki([single("hub"), single("twin"), second], &defaults());
     let [hub, owner, claimant] = lab.servers();
     step("register in both", || owner.register("web", "10.1.0.1").and_then(|()| claimant.register("web", "10.2.0.1")));
     wait("the first cluster joins", || hub.finds(WEB, &["10.1.0.1"]).map(drop));
@@ -69,7 +69,7 @@ fn another_cluster_gets_a_name_only_by_admission_or_from_its_snapshot() {
 #[test]
 #[ignore = "slow; run .ci/federation"]
 fn three_servers_rebuilt_with_their_node_ids_are_another_cluster() {
-    let mut lab = Lab::start([single("hub"), Member::new("twin", 3, 0)], &defaults());
+    let mut lab = Lab::start_with_pki([single("hub"), Member::new("twin", 3, 0)], &defaults());
     let [hub, twin] = lab.servers();
     let old_id = step("read the ID", || own_id(&twin));
     for server in lab.dc(1).servers() {
@@ -88,7 +88,7 @@ fn three_servers_rebuilt_with_their_node_ids_are_another_cluster() {
 #[test]
 #[ignore = "slow; run .ci/federation"]
 fn a_datacenter_is_renamed_through_its_snapshot() {
-    let mut lab = Lab::start([single("hub"), single("old"), Member::new("new", 3, 1)], &acls(Some("hub")));
+    let mut lab = Lab::start_with_pki([single("hub"), single("old"), Member::new("new", 3, 1)], &acls(Some("hub")));
     let [hub, old, new] = lab.servers();
     step("write data", || old.register("web", "10.1.0.1").and_then(|()| old.ok("PUT", "/v1/kv/a", &json!(1))));
     let snapshot = step("save a snapshot", || old.get("/v1/snapshot")).body;
@@ -108,7 +108,7 @@ fn a_datacenter_is_renamed_through_its_snapshot() {
 #[test]
 #[ignore = "slow; run .ci/federation"]
 fn no_conflict_is_reported_after_a_restore_or_an_admission() {
-    let mut lab = Lab::start([single("hub"), Member::new("twin", 3, 0)], &defaults());
+    let mut lab = Lab::start_with_pki([single("hub"), Member::new("twin", 3, 0)], &defaults());
     let [hub, twin] = lab.servers();
     let agents = [lab.agents(0), lab.agents(1)].concat();
     hold("the datacenter records its identity", 2, || twin.reaches("hub"));

@@ -11,7 +11,7 @@ use serde_json::json;
 use tribune_integration::{CertificateAuthority, LinkCondition, Program, Response};
 
 use crate::wan_acceptance::agent::{Agent, NO_SERVER, contains, index_of};
-use crate::wan_acceptance::lab::{Lab, acls, defaults, single};
+use crate::wan_acceptance::lab::{Lab, defaults, single};
 use crate::wan_acceptance::step::{LIMIT, hold, report_measurement, step, timing, wait};
 
 const HISTORY: &str = "/v1/tribune/history?kind=datacenter";
@@ -127,7 +127,7 @@ fn blocking_queries_starve_no_other_request() {
     });
 
     let edge = single("edge").configured(&json!({"limits": {"http_max_conns_per_client": 2 * QUERIES}}));
-    let lab = Lab::start([single("hub"), edge], &acls(Some("hub")));
+    let lab = Lab::start([single("hub"), edge], &defaults());
     let [hub, edge] = lab.servers();
     step("register a service", || hub.register("watched", "10.1.0.1"));
     let index = step("read its index", || index_of(&edge.get(WATCHED)?));
@@ -175,7 +175,7 @@ fn is_rejected(agent: &Agent, datacenter: &str, words: &[&str]) -> Result<()> {
 #[ignore = "slow; run .ci/federation"]
 fn status_reports_the_cause_of_a_link_failure() {
     let lonely = single("lonely").configured(&json!({"retry_join_wan": ["127.0.0.1:1"]}));
-    let mut lab = Lab::launch([single("hub"), single("edge"), lonely], &defaults());
+    let mut lab = Lab::launch_with_pki([single("hub"), single("edge"), lonely], &defaults());
     let [hub, edge, lonely] = lab.servers();
     wait("status reports that retry_join_wan has joined nothing", || lonely.reports(&["retry_join_wan"]));
     wait("a healthy row is complete", || {

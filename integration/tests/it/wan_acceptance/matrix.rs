@@ -47,7 +47,7 @@ fn the_matrix_of_fifty_datacenters_is_small_and_waits_for_none() {
     let spokes = (1..DATACENTERS)
         .map(|number| single(&format!("site-{number}")).configured(&json!({"federation": {"via": ["hub"]}})));
     let hub = single("hub").configured(&json!({"ui_config": {"enabled": true}}));
-    let lab = Lab::launch([hub].into_iter().chain(spokes).collect::<Vec<_>>(), &acls(Some("hub")));
+    let lab = Lab::launch_with_pki([hub].into_iter().chain(spokes).collect::<Vec<_>>(), &acls(Some("hub")));
     let agents: [Agent; DATACENTERS] = lab.servers();
     let hub = &agents[0];
     for agent in &agents {

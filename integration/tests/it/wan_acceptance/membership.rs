@@ -61,7 +61,7 @@ fn an_unreachable_datacenter_is_remembered_across_a_restart_and_a_long_partition
 #[ignore = "slow; run .ci/federation"]
 fn a_removed_datacenter_is_banned_and_one_that_was_forced_to_leave_stays() {
     const ALL: &[&str] = &["hub", "shop", "witness"];
-    let mut lab = Lab::start([single("hub"), single("witness"), single("shop")], &defaults());
+    let mut lab = Lab::start_with_pki([single("hub"), single("witness"), single("shop")], &defaults());
     let [hub, witness, shop] = lab.servers();
     let both_list = |names: &[&str]| hub.lists(names).and_then(|()| witness.lists(names));
 
@@ -116,7 +116,7 @@ fn servers_that_leave_on_terminate_are_treated_as_after_a_crash() {
 #[test]
 #[ignore = "slow; run .ci/federation"]
 fn first_join_at_a_follower_reaches_a_leader_without_inbound_links() {
-    let lab = Lab::launch([Member::new("hub", 3, 0), single("edge").joining(&[])], &long_election_timeout());
+    let lab = Lab::launch_with_pki([Member::new("hub", 3, 0), single("edge").joining(&[])], &long_election_timeout());
     let (leader, followers) = step("find the leader", || lab.dc(0).roles());
     step("block calls to it", || lab.set_server(0, leader, LinkCondition::Refused));
     let join = format!("join -wan {}", lab.join_address(1));

@@ -8,13 +8,12 @@ use crate::wan_acceptance::agent::contains;
 use crate::wan_acceptance::lab::{Lab, defaults, single};
 use crate::wan_acceptance::step::{step, wait};
 
-const GOSSIP_KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 const NEW_GOSSIP_KEY: &str = "ICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj8=";
 
 #[test]
 #[ignore = "slow; run .ci/federation"]
 fn parameters_addresses_and_keys_apply_to_the_right_datacenter() {
-    let shared = json!({"translate_wan_addrs": true, "encrypt": GOSSIP_KEY});
+    let shared = json!({"translate_wan_addrs": true});
     let mut lab = Lab::start([single("hub"), Member::new("edge", 1, 1)], &shared);
     let [hub, edge] = lab.servers();
     let agents = lab.agents(1);

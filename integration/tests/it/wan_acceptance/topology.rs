@@ -30,13 +30,12 @@ fn spokes_with_via_dial_only_the_hub() {
     let spoke = |name| single(name).configured(&json!({"federation": {"via": ["hub"]}}));
     let started = Instant::now();
     let mut lab =
-        Lab::launch([Member::new("hub", 3, 0), spoke("a"), spoke("b"), spoke("c"), single("plain")], &defaults());
+        Lab::start([Member::new("hub", 3, 0), spoke("a"), spoke("b"), spoke("c"), single("plain")], &defaults());
     let agents: [Agent; 5] = lab.servers();
     let [_, a, b, _, plain] = &agents;
     wait("all discover each other", || agents.iter().try_for_each(|agent| agent.lists(ALL)));
 
     timing("discovery of five datacenters, including their start", started.elapsed(), "15 s");
-    step("all reach each other", || lab.wait_joined());
     for (from, to) in [(a, "b"), (b, "plain"), (plain, "a")] {
         wait("the hub relays", || from.shows(to, "State", "relayed via hub"));
     }
