@@ -1,6 +1,6 @@
 //! Federations that are set up by invitation, and the procedures that add, replace and rebuild their hosts.
 //!
-//! Each datacenter has its own CA and default-deny ACLs, and its agents have only local tokens. The first is the primary.
+//! Each datacenter has its own CA and default-deny ACLs, and its agents have local tokens. The first is the primary.
 
 use std::net::Ipv4Addr;
 
@@ -13,7 +13,7 @@ use crate::link::Link;
 use crate::node::merge_json;
 
 impl Federation {
-    /// Sets up the datacenters with `init`, `invite` and `join`, and waits until each has formed and has the global ACLs.
+    /// Sets up the datacenters with `init`, `invite` and `join`, and waits until each has formed and has the ACLs.
     pub fn invite(settings: &FederationSettings) -> Result<Self> {
         let mut federation =
             Self { clusters: Vec::new(), authority: None, links: Vec::new(), join_addresses: Vec::new() };
@@ -73,7 +73,7 @@ impl Federation {
         self.clusters[number].wait_enrolled()
     }
 
-    /// Destroys all hosts of a datacenter and sets them up again at their addresses, empty or from a snapshot. A rebuilt
+    /// Destroys all hosts of a datacenter and recreates them at their addresses, empty or from a snapshot. A rebuilt
     /// primary is alone until it [invites the others again](Self::invite_again).
     pub fn rebuild(&mut self, number: usize, snapshot: Option<&[u8]>) -> Result<()> {
         let management_token = self.clusters[number].management_token()?;

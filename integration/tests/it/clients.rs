@@ -6,7 +6,7 @@ mod haproxy;
 mod monitoring;
 mod nacos;
 mod patroni;
-mod prometheus;
+pub(crate) mod prometheus;
 mod python;
 mod resolvers;
 mod unbound;

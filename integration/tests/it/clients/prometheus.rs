@@ -21,22 +21,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 fn prometheus_follows_100_instances_that_its_token_may_read() {
     let program = find_prometheus();
     let mut fleet = Fleet::start(&json!({}));
-    let prometheus = Prometheus::start(&program, &fleet);
+    let prometheus = Prometheus::start(&program, fleet.entry_points()[0].0.dir(), &configuration(&fleet));
     fleet.churn(|fleet| prometheus.assert_follows(fleet));
 }
 
-struct Prometheus {
+pub(crate) struct Prometheus {
     _program: Client,
     port: u16,
     log: PathBuf,
 }
 
 impl Prometheus {
-    fn start(program: &Path, fleet: &Fleet) -> Self {
-        let dir = fleet.entry_points()[0].0.dir();
+    pub(crate) fn start(program: &Path, dir: &Path, configuration: &Value) -> Self {
         let port = free_port().unwrap();
         let file = dir.join("prometheus.yml");
-        fs::write(&file, configuration(fleet).to_string()).unwrap();
+        fs::write(&file, configuration.to_string()).unwrap();
         let arguments = [
             format!("--config.file={}", file.display()),
             format!("--storage.tsdb.path={}", dir.join("prometheus").display()),
@@ -65,7 +64,7 @@ impl Prometheus {
     }
 
     /// Returns `None` while Prometheus is starting.
-    fn targets(&self) -> Option<BTreeSet<String>> {
+    pub(crate) fn targets(&self) -> Option<BTreeSet<String>> {
         let response = Request::new("GET", "/api/v1/targets").send(([127, 0, 0, 1], self.port).into()).ok()?;
         let body = response.json().ok()?;
         Some(body["data"]["activeTargets"].as_array()?.iter().map(describe_target).collect())
@@ -102,7 +101,7 @@ fn configuration(fleet: &Fleet) -> Value {
 }
 
 /// A Prometheus that has this discovery.
-fn find_prometheus() -> PathBuf {
+pub(crate) fn find_prometheus() -> PathBuf {
     let found = Client::find("prometheus").unwrap();
     assert!(supports_consul_discovery(&found), "this Prometheus has no consul_sd_configs: install that of Debian 11");
     found

@@ -1,53 +1,51 @@
-//! Compares every kind of reader with a consistent read at the source, after faults, a restore and permission changes.
+//! Compares the whole answer of every kind of reader with a consistent read at the source, after random writes,
+//! permission changes, partitions, restarts, restores and rebuilds.
 //!
-//! ```text
-//!   dc1: three servers, two client agents     dc2: three servers, one client agent     each reads both datacenters
-//! ```
+//! `TRIBUNE_TEST_SEED` repeats the choices of a run, though not its timing. `TRIBUNE_TEST_STEPS` sets the number of
+//! steps of the random test.
 
-use std::collections::BTreeMap;
+mod changes;
+mod views;
 
-use rand::RngExt;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 use tokio::runtime::Runtime;
-use tribune_integration::{Federation, Member, Request, eventually};
+use tribune_integration::{Federation, Member, Request, TestCluster, eventually};
 
-use super::readers::{self, Ports, Reader, ports_in};
-use super::{create_token, get, put, register, send, start};
+use self::views::{Replica, Views};
+use super::{create_token, put, send, start};
 use crate::LIMIT;
 
-const DATACENTERS: [&str; 2] = ["dc1", "dc2"];
-/// The last two exist in one datacenter each, so their lookups in the other one fail over.
-const SERVICES: [&str; 4] = ["web", "api", "only-dc1", "only-dc2"];
-/// The nodes that change at random.
-const NODES: [&str; 6] = ["a-1", "a-2", "a-3", "b-1", "b-2", "b-3"];
-/// The nodes that always have a healthy instance of each service of their datacenter.
-const STABLE_NODES: [&str; 2] = ["a-stable", "b-stable"];
-/// Number of random changes per datacenter and step.
-const CHANGES: usize = 25;
+/// `web` always has healthy instances. `api` has few, so its lookups often fail over.
+const SERVICES: [&str; 2] = ["web", "api"];
+/// The policies that change. Each reader's token has one of them at a time.
+const POLICIES: [&str; 2] = ["first", "second"];
+/// The datacenter that is sometimes restricted.
+const RESTRICTED: usize = 2;
 
-/// The initial rules of the first token, and the wider and narrower ones that replace them.
-const INITIAL: &str = r#"node_prefix "a-" { policy = "read" } service_prefix "" { policy = "read" }
-                         service "api" { policy = "deny" }"#;
-const WIDE: &str = r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
-const NARROW: &str = r#"node_prefix "b-" { policy = "read" } service_prefix "" { policy = "read" }
-                        service "web" { policy = "deny" }"#;
-/// The rules of the second token, which never change.
-const FIXED: &str = r#"node_prefix "b-" { policy = "read" } service "api" { policy = "read" }
-                       service_prefix "only-" { policy = "read" }"#;
+/// The token of a reader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum ReaderToken {
+    Global,
+    /// A local token of the reader's datacenter. Client agents also use it for DNS.
+    Local,
+    /// The token that `init` or `join` gave a server for DNS.
+    Host,
+}
 
-/// The results of consistent reads, by the number of the datacenter, the number of the token, and the service.
-type Views = BTreeMap<(usize, usize, &'static str), Ports>;
-
-/// A reader and the view that it must equal.
-struct Replica {
-    description: String,
-    /// The numbers of its datacenter and agent.
-    at: (usize, usize),
-    /// The datacenters that it reads, in failover order.
-    sources: Vec<usize>,
-    token: usize,
-    service: &'static str,
-    read: Reader,
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    Write,
+    ChangePolicies,
+    ChangeTokens,
+    /// Restricts a datacenter, changes the exports, and may lift the restriction again.
+    Restrict,
+    Partition,
+    RestartLeader,
+    Restore,
+    Rebuild,
 }
 
 struct Lab {
@@ -55,201 +53,273 @@ struct Lab {
     /// Runs the xDS clients.
     runtime: Runtime,
     federation: Federation,
-    tokens: [String; 2],
-    /// The views after the previous step.
-    views: Views,
+    rng: StdRng,
+    /// For each policy, a global token that always has it, and reads the expected answers at the source.
+    reference_tokens: [String; 2],
+    /// The first snapshot of each datacenter's current cluster.
+    snapshots: Vec<Vec<u8>>,
+    is_restricted: bool,
+    /// The two datacenters that cannot reach each other.
+    cut: Option<[usize; 2]>,
     last_port: u16,
 }
 
 #[test]
 #[ignore = "slow; run .ci/run"]
 fn every_replica_equals_the_view_of_its_token() {
-    let mut lab = Lab::start();
-    lab.change_both();
-    lab.expect_convergence("the first changes");
-    let snapshot = send(lab.federation.dc(0), &Request::new("GET", "/v1/snapshot")).body;
-    lab.change_both();
-    lab.expect_convergence("random changes");
+    let mut lab = Lab::start(vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 1)], 1);
+    lab.run(&[Step::Write, Step::RestartLeader, Step::Restore, Step::ChangePolicies, Step::ChangeTokens, Step::Write]);
+}
 
-    let leader = lab.federation.dc(0).wait_leader().unwrap();
-    lab.federation.dc_mut(0).kill(leader).unwrap();
-    lab.change_both();
-    lab.expect_convergence("a killed leader");
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn random_histories_keep_every_replica_equal_to_its_source() {
+    let members = vec![Member::new("dc1", 1, 1), Member::new("dc2", 3, 1), Member::new("dc3", 1, 1)];
+    let mut lab = Lab::start(members, rand::rng().random());
 
-    // Both servers miss changes of both datacenters.
-    let follower = lab.federation.dc(1).followers().unwrap()[0];
-    lab.federation.dc_mut(1).kill(follower).unwrap();
-    lab.change_both();
-    lab.federation.dc_mut(0).restart(leader).unwrap();
-    lab.federation.dc_mut(1).restart(follower).unwrap();
-    lab.expect_convergence("restarted servers");
+    // Shuffled rounds give even a short run every kind of step.
+    let mut round = [
+        Step::Write,
+        Step::ChangePolicies,
+        Step::ChangeTokens,
+        Step::Restrict,
+        Step::Partition,
+        Step::RestartLeader,
+        Step::Restore,
+        Step::Rebuild,
+    ];
+    let count = std::env::var("TRIBUNE_TEST_STEPS").map_or(round.len(), |count| count.parse().unwrap());
+    let mut steps = Vec::new();
+    while steps.len() < count {
+        round.shuffle(&mut lab.rng);
+        steps.extend(round);
+    }
+    lab.run(&steps[..count]);
+}
 
-    send(lab.federation.dc(0), &Request::new("PUT", "/v1/snapshot").body(snapshot));
-    lab.expect_convergence("a restore");
-    lab.set_rules(WIDE);
-    lab.expect_convergence("a widened policy");
-    lab.set_rules(NARROW);
-    lab.expect_convergence("a narrowed policy");
-    lab.change_both();
-    lab.expect_convergence("the last changes");
+impl ReaderToken {
+    /// Returns the secret at a datacenter. It is fixed, so that running readers outlast a rebuild.
+    fn secret(self, site: usize) -> String {
+        format!("5ec4e700-0000-4000-8000-{:012}", self.number(site))
+    }
+
+    fn accessor(self, site: usize) -> String {
+        format!("acce5500-0000-4000-8000-{:012}", self.number(site))
+    }
+
+    fn number(self, site: usize) -> usize {
+        match self {
+            Self::Global => 0,
+            Self::Local => 1 + site,
+            Self::Host => unreachable!("only its agent presents the token of a host"),
+        }
+    }
 }
 
 impl Lab {
-    fn start() -> Self {
-        let federation = start(vec![Member::new("dc1", 3, 2), Member::new("dc2", 3, 1)]);
-        let tokens = [create_token(&federation, "changing", INITIAL), create_token(&federation, "fixed", FIXED)];
-        let runtime = Runtime::new().unwrap();
-        let mut lab = Self { replicas: Vec::new(), runtime, federation, tokens, views: Views::new(), last_port: 0 };
-        for local in 0..DATACENTERS.len() {
-            let cluster = lab.federation.dc(local);
-            let members = json!([{"Peer": DATACENTERS[1 - local]}]);
-            let group = json!({"Kind": "sameness-group", "Name": "both", "IncludeLocal": true, "Members": members});
-            send(cluster, &put("/v1/config", &group));
-            for (token, agent) in cluster.clients().enumerate() {
-                cluster.node(agent).put("/v1/agent/token/dns", &json!({"Token": lab.tokens[token]})).unwrap();
-                lab.replicas
-                    .extend(SERVICES.map(|it| lab.dns_readers((local, agent), token, it)).into_iter().flatten());
-            }
-            for agent in cluster.servers().chain(cluster.clients()) {
-                for token in 0..lab.tokens.len() {
-                    let replicas = SERVICES.map(|service| lab.readers_with_token((local, agent), token, service));
-                    lab.replicas.extend(replicas.into_iter().flatten());
-                }
-            }
+    fn start(members: Vec<Member>, default_seed: u64) -> Self {
+        let seed = std::env::var("TRIBUNE_TEST_SEED").map_or(default_seed, |seed| seed.parse().unwrap());
+        println!("TRIBUNE_TEST_SEED={seed}");
+        let federation = start(members);
+        let reference_tokens = [0, 1].map(|number| create_token(&federation, POLICIES[number], changes::RULES[number]));
+        let mut lab = Self {
+            replicas: Vec::new(),
+            runtime: Runtime::new().unwrap(),
+            federation,
+            rng: StdRng::seed_from_u64(seed),
+            reference_tokens,
+            snapshots: Vec::new(),
+            is_restricted: false,
+            cut: None,
+            last_port: 0,
+        };
+
+        lab.write_token(ReaderToken::Global, 0, POLICIES[0]);
+        lab.wait_for_acls();
+        lab.write_everywhere();
+        for site in lab.sites() {
+            lab.prepare(site);
+            lab.snapshots.push(lab.save(site));
+            lab.replicas.extend(views::replicas_at(&lab.federation, &lab.runtime, site));
         }
+        lab.expect_convergence();
+        // Every restore now has something to undo.
+        lab.write_everywhere();
         lab
     }
 
-    /// Returns the DNS readers of a client agent whose DNS token is `token`.
-    fn dns_readers(&self, at: (usize, usize), token: usize, service: &'static str) -> Vec<Replica> {
-        let (local, agent) = at;
-        let remote = 1 - local;
-        let address = self.federation.dc(local).node(agent).dns();
-        let replica = |name: String, sources| {
-            let read = readers::dns(address, &name);
-            Replica { description: format!("DNS {name}"), at, sources, token, service, read }
-        };
-        vec![
-            replica(format!("{service}.service"), vec![local]),
-            replica(format!("{service}.service.{}", DATACENTERS[remote]), vec![remote]),
-            replica(format!("{service}.service.both.sg"), vec![local, remote]),
-        ]
-    }
-
-    /// Returns the readers that present a token: of the cache of the other datacenter, and at a client agent, watchers.
-    fn readers_with_token(&self, at: (usize, usize), token: usize, service: &'static str) -> Vec<Replica> {
-        let (local, agent) = at;
-        let remote = 1 - local;
-        let cluster = self.federation.dc(local);
-        let address = cluster.http(agent);
-        let secret = &self.tokens[token];
-        let replica = |description: &str, source, read: Reader| Replica {
-            description: description.to_owned(),
-            at,
-            sources: vec![source],
-            token,
-            service,
-            read,
-        };
-
-        let cached = format!("/v1/health/service/{service}?passing&dc={}&cached", DATACENTERS[remote]);
-        let mut replicas = vec![replica(&cached, remote, readers::polling(address, get(&cached, secret)))];
-        if cluster.clients().contains(&agent) {
-            let remote_name = format!("{service}.service.{}", DATACENTERS[remote]);
-            replicas.extend([
-                replica("blocking query", local, readers::blocking(address, service, secret)),
-                replica("local xDS name", local, readers::xds(&self.runtime, address, service, secret)),
-                replica("remote xDS name", remote, readers::xds(&self.runtime, address, &remote_name, secret)),
-            ]);
-        }
-        replicas
-    }
-
-    /// Makes random changes in each datacenter, and updates every instance on its stable nodes.
-    fn change_both(&mut self) {
-        for source in 0..DATACENTERS.len() {
-            let services = [SERVICES[0], SERVICES[1], SERVICES[2 + source]];
-            let mut requests: Vec<_> = (0..CHANGES).map(|_| random_change(&services, self.next_port())).collect();
-            for node in STABLE_NODES {
-                requests.extend(services.map(|service| register(node, service, self.next_port())));
+    fn run(&mut self, steps: &[Step]) {
+        for (number, step) in steps.iter().enumerate() {
+            println!("step {number}: {step:?}");
+            match step {
+                Step::Write => self.write_everywhere(),
+                Step::ChangePolicies => self.change_policies(),
+                Step::ChangeTokens => self.change_tokens(),
+                Step::Restrict => self.restrict(),
+                Step::Partition => self.partition(),
+                Step::RestartLeader => self.restart_leader(),
+                Step::Restore => self.restore(),
+                Step::Rebuild => self.rebuild(),
             }
-            for request in requests {
-                send(self.federation.dc(source), &request);
-            }
+            self.expect_convergence();
         }
     }
 
-    fn next_port(&mut self) -> u16 {
-        self.last_port += 1;
-        self.last_port
+    fn sites(&self) -> std::ops::Range<usize> {
+        0..self.federation.dcs().len()
     }
 
-    /// Replaces the rules of the first token, and waits until the secondary datacenter has them.
-    fn set_rules(&self, rules: &str) {
-        let read = Request::new("GET", "/v1/acl/policy/name/changing");
-        let policy = send(self.federation.dc(0), &read).json().unwrap();
-        let target = format!("/v1/acl/policy/{}", policy["ID"].as_str().unwrap());
-        send(self.federation.dc(0), &put(&target, &json!({"Name": "changing", "Rules": rules})));
-        let is_replicated = || Ok(send(self.federation.dc(1), &read).json()?["Rules"] == rules);
-        eventually("the policy is replicated", LIMIT, is_replicated).unwrap();
+    fn random_site(&mut self) -> usize {
+        let sites = self.sites();
+        self.rng.random_range(sites)
     }
 
-    /// Waits until all replicas on running agents equal their views, which `step` must have changed.
-    fn expect_convergence(&mut self, step: &str) {
-        let previous = std::mem::take(&mut self.views);
+    /// Gives a new cluster its local token, its exports, and a sameness group that fails over to the next datacenter.
+    fn prepare(&mut self, site: usize) {
+        self.write_token(ReaderToken::Local, site, POLICIES[1]);
+        self.change_exports(site);
+        let cluster = self.federation.dc(site);
+        let members = json!([{"Peer": self.federation.dc(next_site(&self.federation, site)).datacenter()}]);
+        let group = json!({"Kind": "sameness-group", "Name": "next", "IncludeLocal": true, "Members": members});
+        send(cluster, &put("/v1/config", &group));
+        for agent in cluster.clients() {
+            cluster.node(agent).put("/v1/agent/token/dns", &json!({"Token": ReaderToken::Local.secret(site)})).unwrap();
+        }
+    }
+
+    fn restrict(&mut self) {
+        self.set_restricted(true);
+        self.expect_convergence();
+        for site in self.sites() {
+            self.change_exports(site);
+        }
+        if self.rng.random_bool(0.5) {
+            self.expect_convergence();
+            self.set_restricted(false);
+        }
+    }
+
+    fn partition(&mut self) {
+        let one = self.random_site();
+        let other = next_site(&self.federation, one);
+        println!("  cut sites {one} and {other}");
+        self.federation.cut(one, other).unwrap();
+        self.cut = Some([one, other]);
+        // A site that is cut off from the primary now lags, and must still follow the third.
+        send(self.federation.dc(0), &put("/v1/acl/token", &json!({"Description": "unrelated"})));
+        self.write_everywhere();
+        self.expect_convergence();
+
+        self.change_policies();
+        self.federation.heal().unwrap();
+        self.cut = None;
+    }
+
+    /// Kills the leader of the datacenter that has three servers, and starts it once it has missed changes.
+    fn restart_leader(&mut self) {
+        let site = self.sites().find(|site| self.federation.dc(*site).servers().len() > 1).unwrap();
+        let leader = self.federation.dc(site).wait_leader().unwrap();
+        assert_no_mismatches(self.federation.dc(site));
+        self.federation.dc_mut(site).kill(leader).unwrap();
+        self.write_everywhere();
+        self.expect_convergence();
+        self.federation.dc_mut(site).restart(leader).unwrap();
+        self.federation.wait_enrolled(site).unwrap();
+    }
+
+    fn save(&self, site: usize) -> Vec<u8> {
+        send(self.federation.dc(site), &Request::new("GET", "/v1/snapshot")).body
+    }
+
+    fn restore(&mut self) {
+        let site = self.random_site();
+        println!("  restore site {site}");
+        send(self.federation.dc(site), &Request::new("PUT", "/v1/snapshot").body(self.snapshots[site].clone()));
+        self.expect_convergence();
+        self.write_everywhere();
+    }
+
+    fn rebuild(&mut self) {
+        // The new invitations are not restricted.
+        self.set_restricted(false);
+        let site = self.random_site();
+        // An empty primary would start a new federation, with other tokens.
+        let is_restored = site == 0 || self.rng.random_bool(0.5);
+        println!("  rebuild site {site}, from a snapshot: {is_restored}");
+        let snapshot = is_restored.then(|| self.save(site));
+        // The copies get changes that the new cluster never had.
+        self.write_everywhere();
+        self.expect_convergence();
+
+        self.federation.rebuild(site, snapshot.as_deref()).unwrap();
+        if site == 0 {
+            for secondary in self.sites().skip(1) {
+                self.federation.invite_again(secondary).unwrap();
+            }
+        }
+        self.federation.set_default_tokens().unwrap();
+        self.wait_for_acls();
+        self.prepare(site);
+        self.expect_convergence();
+        // Older snapshots describe the lost hosts and their CA.
+        self.snapshots = self.sites().map(|site| self.save(site)).collect();
+        self.write_everywhere();
+    }
+
+    /// Waits until every datacenter has the primary's policies and global token, so that the views are final.
+    fn wait_for_acls(&self) {
+        let token = format!("/v1/acl/token/{}", ReaderToken::Global.accessor(0));
+        for target in POLICIES.map(|name| format!("/v1/acl/policy/name/{name}")).into_iter().chain([token]) {
+            let expected = send(self.federation.dc(0), &Request::new("GET", &target)).json().unwrap();
+            for cluster in self.federation.dcs() {
+                let server = running_agents(cluster)[0];
+                eventually(&format!("{} has {expected}", cluster.datacenter()), LIMIT, || {
+                    let found = cluster.node(server).json(&target).unwrap_or_default();
+                    Ok(["Rules", "Datacenters", "Policies"].into_iter().all(|field| found[field] == expected[field]))
+                })
+                .unwrap();
+            }
+        }
+    }
+
+    /// Waits until each replica that can reach its sources equals their view, without a repair after a mismatch.
+    fn expect_convergence(&self) {
+        self.wait_for_acls();
+        let views = Views::read(self);
+        let mut pending: Vec<_> = self.replicas.iter().filter(|replica| replica.can_converge(self)).collect();
         let mut differences = Vec::new();
-        let converged = eventually(&format!("all replicas converge after {step}"), LIMIT, || {
-            self.views = self.read_views();
-            let is_running = |it: &&Replica| self.federation.dc(it.at.0).node(it.at.1).running();
-            differences = self.replicas.iter().filter(is_running).filter_map(|it| it.difference(&self.views)).collect();
-            Ok(differences.is_empty())
+        let converged = eventually("all replicas converge", LIMIT, || {
+            differences.clear();
+            pending.retain(|replica| {
+                let Some(difference) = replica.difference(&views) else { return false };
+                differences.push(difference);
+                true
+            });
+            Ok(pending.is_empty())
         });
-        assert!(converged.is_ok(), "{converged:?}\n{}", differences.join("\n"));
-        assert_ne!(self.views, previous, "{step} changed no view");
-    }
-
-    fn read_views(&self) -> Views {
-        let mut views = Views::new();
-        for (source, cluster) in self.federation.dcs().iter().enumerate() {
-            for (token, secret) in self.tokens.iter().enumerate() {
-                for service in SERVICES {
-                    let read = get(&format!("/v1/health/service/{service}?passing&consistent"), secret);
-                    views.insert((source, token, service), ports_in(&send(cluster, &read)).unwrap());
-                }
-            }
-        }
-        views
+        differences.truncate(10);
+        let names: Vec<_> = pending.iter().map(ToString::to_string).collect();
+        assert!(converged.is_ok(), "these replicas differ: {names:#?}\n{}", differences.join("\n"));
+        self.federation.dcs().iter().for_each(assert_no_mismatches);
     }
 }
 
-impl Replica {
-    /// Describes how this replica differs from the first of its sources that has an instance, if it does.
-    fn difference(&self, views: &Views) -> Option<String> {
-        let Self { description, at, token, service, .. } = self;
-        let mut candidates = self.sources.iter().map(|source| &views[&(*source, *token, *service)]);
-        let expected = candidates.find(|ports| !ports.is_empty()).cloned().unwrap_or_default();
-        let actual = (self.read)().map_err(|error| format!("{error:#}"));
-        (actual.as_ref() != Ok(&expected))
-            .then(|| format!("agent {at:?}, token {token}, {service}, {description}: {actual:?}, not {expected:?}"))
-    }
+fn next_site(federation: &Federation, site: usize) -> usize {
+    (site + 1) % federation.dcs().len()
 }
 
-/// Returns an idempotent change of an instance, a check or a node.
-fn random_change(services: &[&str], port: u16) -> Request {
-    let mut rng = rand::rng();
-    let node = NODES[rng.random_range(0..NODES.len())];
-    let service = services[rng.random_range(0..services.len())];
-    let status = if rng.random_bool(0.5) { "passing" } else { "critical" };
-    let mut registration = json!({"Node": node, "Address": "10.0.0.1"});
-    match rng.random_range(0..10) {
-        0 => return put("/v1/catalog/deregister", &json!({"Node": node})),
-        1 => return put("/v1/catalog/deregister", &json!({"Node": node, "ServiceID": service})),
-        2 => registration["Check"] = json!({"Name": "node", "Status": status}),
-        3..6 => {
-            registration["Service"] = json!({"Service": service, "Port": port});
-            registration["Check"] = json!({"Name": service, "ServiceID": service, "Status": status});
+fn running_agents(cluster: &TestCluster) -> Vec<usize> {
+    cluster.servers().chain(cluster.clients()).filter(|agent| cluster.node(*agent).running()).collect()
+}
+
+fn assert_no_mismatches(cluster: &TestCluster) {
+    for agent in running_agents(cluster) {
+        let request = Request::new("GET", "/v1/agent/metrics?format=prometheus");
+        let metrics = cluster.send_until_ok(agent, &request).unwrap().text();
+        assert!(metrics.contains("\nconsul_"), "{metrics}");
+        // The counter is absent until its first increment.
+        for line in metrics.lines().filter(|line| line.starts_with("consul_tribune_stream_mismatches")) {
+            assert!(line.ends_with(" 0"), "{}: {line}\n{}", cluster.name(agent), cluster.node(agent).log_tail());
         }
-        _ => return register(node, service, port),
     }
-    put("/v1/catalog/register", &registration)
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use hickory_proto::op::ResponseCode;
+use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{RData, RecordType};
 use tokio::runtime::Runtime;
 use tribune_integration::{DnsProbe, Request, Response, XdsSubscription};
@@ -19,31 +19,44 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 const WATCH_LIMIT: Duration = Duration::from_secs(900);
 
 /// The ports of the healthy instances.
-pub(super) type Ports = BTreeSet<u16>;
+pub(crate) type Ports = BTreeSet<u16>;
 
 /// Returns what a client sees now.
-pub(super) type Reader = Box<dyn Fn() -> Result<Ports>>;
+pub(crate) type Reader<T = Ports> = Box<dyn Fn() -> Result<T>>;
 
 /// Queries `NAME.consul` over TCP, with the agent's DNS token.
+pub(super) fn query_srv(agent: SocketAddr, name: &str) -> Result<Message> {
+    let response = DnsProbe::new(agent).query_tcp(&format!("{name}.consul."), RecordType::SRV)?;
+    let code = response.metadata.response_code;
+    ensure!(matches!(code, ResponseCode::NoError | ResponseCode::NXDomain), "{code}");
+    Ok(response)
+}
+
+/// Sends an SRV query for each read.
 pub(super) fn dns(agent: SocketAddr, name: &str) -> Reader {
-    let name = format!("{name}.consul.");
+    let name = name.to_owned();
     Box::new(move || {
-        let response = DnsProbe::new(agent).query_tcp(&name, RecordType::SRV)?;
-        let code = response.metadata.response_code;
-        ensure!(matches!(code, ResponseCode::NoError | ResponseCode::NXDomain), "{code}");
+        let response = query_srv(agent, &name)?;
         let records = response.answers.iter();
         Ok(records.filter_map(|it| if let RData::SRV(srv) = &it.data { Some(srv.port) } else { None }).collect())
     })
 }
 
-/// Sends a health request for each read.
-pub(super) fn polling(agent: SocketAddr, request: Request) -> Reader {
-    Box::new(move || ports_in(&request.send(agent)?))
+/// Sends a request for each read.
+pub(super) fn polling(agent: SocketAddr, request: Request) -> Reader<Response> {
+    Box::new(move || request.send(agent))
 }
 
-/// Follows a service with blocking queries, on a thread that ends when the reader is dropped and the agent stops.
+/// Follows a service with blocking queries.
 pub(super) fn blocking(agent: SocketAddr, service: &str, token: &str) -> Reader {
-    let request = get(&format!("/v1/health/service/{service}?passing&wait=10m"), token);
+    let latest = watch(agent, &format!("/v1/health/service/{service}?passing"), token);
+    Box::new(move || ports_in(&latest()?))
+}
+
+/// Follows a target that has a query string, on a thread that ends when the reader is dropped and the agent stops. The
+/// reader returns the last response, whatever its status.
+pub(crate) fn watch(agent: SocketAddr, target: &str, token: &str) -> Reader<Response> {
+    let request = get(&format!("{target}&wait=10m"), token);
     let latest = Arc::new(Mutex::new(None));
     let shared = Arc::downgrade(&latest);
     std::thread::spawn(move || {
@@ -71,25 +84,25 @@ pub(super) fn xds(runtime: &Runtime, agent: SocketAddr, name: &str, token: &str)
 }
 
 /// Returns the ports in a health response.
-pub(super) fn ports_in(response: &Response) -> Result<Ports> {
+fn ports_in(response: &Response) -> Result<Ports> {
     ensure!(response.status == 200, "{} {}", response.status, response.text());
     let instances = response.json()?;
     let instances = instances.as_array().context("health response is not a list")?;
     Ok(instances.iter().map(|it| u16::try_from(it["Service"]["Port"].as_u64().unwrap()).unwrap()).collect())
 }
 
-fn read_latest(latest: Arc<Mutex<Option<Ports>>>) -> Reader {
+fn read_latest<T: Clone + 'static>(latest: Arc<Mutex<Option<T>>>) -> Reader<T> {
     Box::new(move || latest.lock().unwrap().clone().context("no response"))
 }
 
-fn follow_http(agent: SocketAddr, first: &Request, latest: &Weak<Mutex<Option<Ports>>>) -> Result<()> {
+fn follow_http(agent: SocketAddr, first: &Request, latest: &Weak<Mutex<Option<Response>>>) -> Result<()> {
     let mut request = first.clone();
     loop {
         let response = request.send_within(agent, WATCH_LIMIT)?;
-        let ports = ports_in(&response)?;
+        let index = response.header("X-Consul-Index").filter(|_| response.status == 200).map(str::to_owned);
         let Some(latest) = latest.upgrade() else { return Ok(()) };
-        *latest.lock().unwrap() = Some(ports);
-        let index = response.header("X-Consul-Index").context("response has no index")?;
+        *latest.lock().unwrap() = Some(response);
+        let index = index.context("the query has failed")?;
         request.target = format!("{}&index={index}", first.target);
     }
 }

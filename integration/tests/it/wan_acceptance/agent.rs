@@ -17,6 +17,8 @@ pub(crate) const UNREACHABLE: &str = "x-tribune-unreachable";
 pub(crate) const NO_SERVER: &str = "Remote DC has no server currently reachable";
 /// The rules of a token that can discover all services.
 pub(crate) const READ_ALL: &str = r#"service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }"#;
+/// The query parameters of a default, a stale and a cached read.
+pub(crate) const READ_MODES: [&str; 3] = ["", "&stale", "&cached"];
 
 /// The EDNS option and the codes of Extended DNS Errors (RFC 8914).
 const EXTENDED_ERROR: u16 = 15;
@@ -111,6 +113,14 @@ impl Agent {
         Ok(response)
     }
 
+    /// Like `finds`, in each of the `READ_MODES`. The target must have a query string.
+    pub(crate) fn finds_in_all_modes(&self, target: &str, expected: &[&str]) -> Result<()> {
+        for mode in READ_MODES {
+            self.finds(&format!("{target}{mode}"), expected)?;
+        }
+        Ok(())
+    }
+
     /// Checks that a plain `?dc=` read succeeds.
     pub(crate) fn reaches(&self, datacenter: &str) -> Result<()> {
         self.get(&format!("/v1/catalog/services?dc={datacenter}")).map(drop)
@@ -146,11 +156,16 @@ impl Agent {
     /// Registers an instance on a node of its own, with a check that has this status.
     pub(crate) fn set_health(&self, service: &str, address: &str, status: &str) -> Result<()> {
         let body = json!({
-            "Node": format!("{service}-{}", address.replace('.', "-")), "Address": address,
+            "Node": node_name(service, address), "Address": address,
             "Service": {"ID": service, "Service": service, "Port": 80},
             "Check": {"CheckID": service, "Name": service, "ServiceID": service, "Status": status},
         });
         self.ok("PUT", "/v1/catalog/register", &body).map(drop)
+    }
+
+    /// Removes an instance with its node.
+    pub(crate) fn deregister(&self, service: &str, address: &str) -> Result<()> {
+        self.ok("PUT", "/v1/catalog/deregister", &json!({"Node": node_name(service, address)})).map(drop)
     }
 
     /// Creates a prepared query for the service of the same name.
@@ -188,6 +203,19 @@ impl Agent {
     /// Checks for SERVFAIL with the error that blames an unreachable datacenter.
     pub(crate) fn cannot_resolve(&self, name: &str) -> Result<()> {
         self.check_dns(name, ResponseCode::ServFail, Some(NO_REACHABLE_AUTHORITY), &[])
+    }
+
+    /// Checks for these sorted addresses or SERVFAIL, whatever the marks.
+    pub(crate) fn resolves_or_fails(&self, name: &str, expected: &[&str]) -> Result<()> {
+        let response = self.query(name, RecordType::A)?;
+        let code = response.metadata.response_code;
+        let found = a_records(&response);
+        ensure!(
+            code == ResponseCode::ServFail || found == expected,
+            "{}: {name} returned {code:?} {found:?}",
+            self.name
+        );
+        Ok(())
     }
 
     /// Checks for NXDOMAIN.
@@ -272,6 +300,10 @@ pub(crate) fn node_addresses(response: &Response) -> Result<Vec<String>> {
     let body = response.json()?;
     let entries = body.get("Nodes").unwrap_or(&body).as_array().into_iter().flatten();
     entries.map(|entry| Ok(entry["Node"]["Address"].as_str().context("node has no address")?.to_owned())).collect()
+}
+
+fn node_name(service: &str, address: &str) -> String {
+    format!("{service}-{}", address.replace('.', "-"))
 }
 
 fn a_records(response: &Message) -> Vec<String> {

@@ -14,7 +14,8 @@ const PAYROLL: &[&str] = &["10.1.0.2"];
 /// The reason that a 403 must give.
 const REASON: &str = "restricted";
 
-fn exports(service: &str, consumer: &str) -> Value {
+/// Returns the configuration entry that exports one service.
+pub(crate) fn exports(service: &str, consumer: &str) -> Value {
     let export = json!({"Name": service, "Consumers": [{"Peer": consumer}]});
     json!({"Kind": "exported-services", "Name": "default", "Services": [export]})
 }

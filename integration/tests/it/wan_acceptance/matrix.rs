@@ -44,8 +44,9 @@ fn measure(hub: &Agent, path: &str, loads: usize) -> Result<(Duration, Duration)
 #[test]
 #[ignore = "slow; run .ci/federation"]
 fn the_matrix_of_fifty_datacenters_is_small_and_waits_for_none() {
-    let spokes = (1..DATACENTERS)
-        .map(|number| single(&format!("site-{number}")).configured(&json!({"federation": {"via": ["hub"]}})));
+    // One machine cannot hold a copy of every datacenter in every other.
+    let spoke = json!({"federation": {"via": ["hub"], "replicate_from": []}});
+    let spokes = (1..DATACENTERS).map(|number| single(&format!("site-{number}")).configured(&spoke));
     let hub = single("hub").configured(&json!({"ui_config": {"enabled": true}}));
     let lab = Lab::launch_with_pki([hub].into_iter().chain(spokes).collect::<Vec<_>>(), &acls(Some("hub")));
     let agents: [Agent; DATACENTERS] = lab.servers();
