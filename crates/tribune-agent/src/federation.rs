@@ -254,6 +254,7 @@ async fn load_mirror(
         siblings: Some(server.siblings()),
         authorizer: server.authorizer.clone(),
         replicate_from: settings.federation.replicate_from.clone(),
+        replicates_trusted: settings.federation.replicates_trusted,
         max_stale: settings.federation.max_stale,
         store: dir.map(|dir| Arc::new(CacheFiles { dir, bytes_max }) as Arc<dyn MirrorStore>),
         ..defaults

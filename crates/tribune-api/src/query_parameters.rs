@@ -204,7 +204,7 @@ impl QueryParameters {
         Ok(span.to_positive_duration().unwrap_or(limits.default).min(limits.max))
     }
 
-    fn parse_max_stale(&self) -> Result<Option<Duration>, ApiError> {
+    pub(crate) fn parse_max_stale(&self) -> Result<Option<Duration>, ApiError> {
         let Some(text) = self.get_non_empty("max_stale") else { return Ok(None) };
         let span: Result<GoDuration, _> = text.parse();
         span.map(GoDuration::to_positive_duration)

@@ -22,12 +22,24 @@ impl QueryParameters {
     }
 }
 
-/// Returns whether a read of another datacenter can be answered from a server's cache of remote services. That cache
-/// has no coordinates and no configuration entries, and its list of services has only names and tags.
+/// Returns whether a `?cached` read of another datacenter is answered from a server's cache of remote services.
 pub fn is_served_from_remote_cache(route: &ApiRoute, query: &QueryParameters) -> bool {
+    query.has_flag("cached") && fits_remote_cache(route, query)
+}
+
+/// Returns whether a read of another datacenter accepts stale data, and so tries that cache before it is forwarded.
+/// `is_stale_by_default` is whether `discovery_max_stale` is set.
+pub fn is_stale_remote_read(route: &ApiRoute, query: &QueryParameters, is_stale_by_default: bool) -> bool {
+    let is_stale = query.has_flag("stale")
+        || matches!(query.parse_max_stale(), Ok(Some(_)))
+        || (is_stale_by_default && !query.has_flag("leader"));
+    is_stale && !query.has_flag("cached") && fits_remote_cache(route, query)
+}
+
+/// The cache has no coordinates and no configuration entries, and its list of services has only names and tags.
+fn fits_remote_cache(route: &ApiRoute, query: &QueryParameters) -> bool {
     let selects_instances = || query.get_non_empty("filter").is_some() || query.has_flag("node-meta");
-    query.has_flag("cached")
-        && !query.has_flag("consistent")
+    !query.has_flag("consistent")
         && route.supports_all_datacenters()
         && !(route.kind == RouteKind::ServiceList && selects_instances())
         && query.get_non_empty("near").is_none_or(|near| near == NEAR_AGENT)
@@ -58,6 +70,23 @@ mod tests {
         }
         assert_eq!(parse("sg=b&sameness-group=a").sameness_group(), Some("a"));
         assert_eq!(parse("sg=b").sameness_group(), Some("b"));
+    }
+
+    #[test]
+    fn only_reads_that_accept_stale_data_try_the_remote_cache() {
+        let route = ApiRoute::of_path("/v1/health/service/web");
+        for (raw, expected) in [
+            ("stale=&passing=1&near=_agent&wait=120000ms&tag=a", [true, true]),
+            ("max_stale=5s", [true, true]),
+            ("max_stale=0s", [false, true]),
+            ("", [false, true]),
+            ("leader", [false, false]),
+            ("consistent", [false, false]),
+            ("stale&near=n1", [false, false]),
+        ] {
+            let found = [false, true].map(|by_default| is_stale_remote_read(route, &parse(raw), by_default));
+            assert_eq!(found, expected, "{raw}");
+        }
     }
 
     #[test]

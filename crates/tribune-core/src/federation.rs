@@ -24,7 +24,10 @@ pub use drain::DrainStatement;
 pub use entry::{ClaimRejection, DATACENTERS_MAX, DatacenterEntry, WanServer, WanServerStatus};
 pub use index_offset::IndexOffset;
 pub use promotion::{AclVersion, Promotion};
-pub use records::{FederatedRecords, RemoteCatalogs, RemoteServiceList, SearchScope, ServiceSearch};
+pub use records::{
+    CopyPosition, FederatedRecords, RemoteCatalogs, RemoteServiceList, RemoteWatch, SearchScope, ServiceSearch,
+    StaleCopyRead,
+};
 pub use status::{CacheProblem, DatacenterStatus, FederationStatus, LinkState, NameConflict};
 pub use trust::{DatacenterTrust, RESTRICTIONS_MAX, Restrictions};
 

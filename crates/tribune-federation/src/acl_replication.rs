@@ -83,7 +83,7 @@ impl Forwarder {
 
 /// What a server tells other datacenters about its ACLs: the objects, their version and their stamp.
 pub(crate) struct AclSource {
-    own: DatacenterName,
+    pub(crate) own: DatacenterName,
     /// The primary datacenter, until a promotion overrides it.
     pub(crate) configured_primary: DatacenterName,
     /// Records the admission of datacenters that present a replication token.
@@ -101,12 +101,6 @@ impl AclSource {
 
     fn has_access_control(&self) -> bool {
         self.authorizer.default_policy().is_some()
-    }
-
-    /// Returns the stamp of the current ACLs, or `None` if they are disabled.
-    pub(crate) fn acl_stamp(&self) -> Result<Option<AclStamp>, ForwardError> {
-        let log = self.catalog.cached(&Topic::Acl, &Authority::Unrestricted).ok_or(ForwardError::Unreachable)?;
-        Ok(self.has_access_control().then(|| log.acl_stamp(&self.own, &self.configured_primary)))
     }
 
     /// Serves a server of another datacenter, if that datacenter is admitted or presents a replication token.

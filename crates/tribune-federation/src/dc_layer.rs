@@ -7,9 +7,9 @@ use axum::extract::Request;
 use axum::response::IntoResponse;
 use http::{Method, StatusCode};
 use tracing::debug;
-use tribune_api::read_scope::{is_remote_overview, is_served_from_remote_cache};
+use tribune_api::read_scope::{is_remote_overview, is_served_from_remote_cache, is_stale_remote_read};
 use tribune_api::request_token::token_or_anonymous;
-use tribune_api::{ApiRoute, OriginAgent, QueryParameters};
+use tribune_api::{ApiRoute, EntrySettings, OriginAgent, QueryParameters};
 use tribune_core::federation::ALL_DATACENTERS;
 use tribune_core::{Authorizer, DatacenterName};
 use tribune_rpc::forward::error::ForwardError;
@@ -58,6 +58,15 @@ impl DcLayer {
         !(is_served_from_remote_cache(route, &query) && self.may_use_cache(name, &query, request))
     }
 
+    /// Returns whether a [remote](Self::is_remote) request first goes to the local routes, which serve stale reads from
+    /// the cache of remote services if they can. `settings` are those of the agent at which it entered.
+    pub fn tries_cache_first(&self, request: &Request, settings: &EntrySettings) -> bool {
+        let Some(query) = remote_query(&self.own, request) else { return false };
+        request.method() == Method::GET
+            && is_stale_remote_read(ApiRoute::of(request), &query, settings.discovery_max_stale.is_some())
+            && self.may_use_cache(query.datacenter().unwrap_or_default(), &query, request)
+    }
+
     /// Handles a request that concerns other datacenters.
     pub async fn handle(&self, request: Request) -> axum::response::Response {
         let named = remote_datacenter(&self.own, &request).map(|name| name.to_lowercase());
@@ -86,7 +95,7 @@ impl DcLayer {
             Some(origin) => origin.settings.use_cache,
             None => self.use_cache,
         };
-        if !use_cache {
+        if !use_cache && query.has_flag("cached") {
             debug!(dc = %datacenter, "bypassing the mirror because http_config.use_cache is off");
             return false;
         }

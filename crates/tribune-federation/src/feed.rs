@@ -20,7 +20,9 @@ use tokio::time::Instant;
 use tracing::debug;
 use tribune_core::acl::DefaultPolicy;
 use tribune_core::federation::ClusterId;
-use tribune_core::state::{AclStamp, ProvisionalOrigin, SliceCursor, SliceExports, SliceQuery, SummaryChanges};
+use tribune_core::state::{
+    AclLag, AclStamp, ProvisionalOrigin, ServiceOutline, SliceCursor, SliceExports, SliceQuery, SummaryChanges,
+};
 use tribune_core::{Authority, DatacenterName, FoldedName, Index, State, Topic};
 use tribune_net::ClientAddress;
 use tribune_rpc::calls::{decode_message, encode_message, wait_ms};
@@ -29,7 +31,8 @@ use tribune_rpc::forward::response_body::RemoteBody;
 use tribune_rpc::{CallRequest, NodeCall};
 use tribune_rpc_server::{RpcService, bounded_response};
 
-use self::slice_pages::{EncodedPages, SlicePages};
+use self::slice_pages::EncodedPages;
+pub(crate) use self::slice_pages::SlicePages;
 use crate::acl_replication::AclSource;
 use crate::recheck::RECHECK_INTERVAL;
 use crate::remote_caller::{CatalogAccess, RemoteCaller};
@@ -70,6 +73,12 @@ pub(crate) struct FeedRequest {
     pub(crate) read: Vec<FoldedName>,
     /// The origin of the ACLs that the caller enforces, if any.
     pub(crate) acl_origin: Option<ClusterId>,
+    /// How far those ACLs have been replicated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) acl_stamp: Option<AclStamp>,
+    /// The stamp of the lag that the caller has, if that says what has changed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) known_lag: Option<AclStamp>,
     /// Whether the last call was denied. This one then waits for access.
     pub(crate) was_denied: bool,
     pub(crate) wait_ms: u64,
@@ -104,8 +113,10 @@ struct FeedLineage {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum FeedResponse {
     Changes(Box<FeedChanges>),
-    /// The caller does not enforce this datacenter's ACLs, so it must read with the token of each client.
-    Denied,
+    /// The caller does not enforce this datacenter's ACLs. It keeps its copy unless that may exceed its exports.
+    Denied {
+        may_keep_copy: bool,
+    },
     /// This server has no state that is at least as recent as the caller's.
     Behind,
 }
@@ -120,9 +131,18 @@ pub(crate) struct FeedChanges {
     pub(crate) is_leaderless: bool,
     /// `None` if the catalog is [public](CatalogAccess::Public).
     pub(crate) default_policy: Option<DefaultPolicy>,
-    /// The ACLs that the caller must have before it serves these changes.
-    pub(crate) acls: Option<AclStamp>,
-    pub(crate) summaries: SummaryChanges,
+    /// The ACL changes that the caller lacks, and must apply to the readers of its copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) lag: Option<FeedLag>,
+    /// The index of the last change to a global ACL object, if the caller shares those.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) acl_index: Option<Index>,
+    /// The summaries of the services that have changed.
+    pub(crate) changed: Vec<ServiceOutline>,
+    /// The services without any instance left, each with its index.
+    pub(crate) removed: Vec<(FoldedName, Index)>,
+    /// The index of all other names.
+    pub(crate) absent_index: Index,
     /// The checksum of all summaries once these have been applied, if the caller wants it and they are not complete.
     pub(crate) checksum: Option<u64>,
     /// The index of the list of services.
@@ -130,6 +150,14 @@ pub(crate) struct FeedChanges {
     /// The index of the nodes, if the visible ones may have changed.
     pub(crate) nodes_index: Option<Index>,
     pub(crate) pages: SlicePages,
+}
+
+/// The [`AclLag`] of a caller.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum FeedLag {
+    /// The one that it has.
+    Unchanged,
+    Changed(Arc<AclLag>),
 }
 
 /// The parts of a server that its feed is computed from.
@@ -142,13 +170,15 @@ pub(crate) struct FeedSource<'a> {
 /// Why a call gets [`FeedResponse::Denied`] or [`FeedResponse::Behind`]. The reason is logged, not sent.
 #[derive(Clone, Copy)]
 enum FeedRefusal {
-    Denied(&'static str),
+    Denied { reason: &'static str, may_keep_copy: bool },
     Behind(&'static str),
 }
 
 /// What one caller may read of a state.
 struct FeedView {
     state: Arc<State>,
+    /// The state of the log, whose ACLs are at least as new as the services.
+    log: Arc<State>,
     cursor: FeedCursor,
     /// The caller, if it is restricted.
     consumer: Option<DatacenterName>,
@@ -170,19 +200,27 @@ impl CallRequest for FeedRequest {
     }
 }
 
-impl FeedChanges {
-    /// Returns whether the response only confirms what the caller has.
-    pub(crate) fn is_empty(&self) -> bool {
-        !self.is_full
-            && self.summaries == SummaryChanges::default()
-            && self.nodes_index.is_none()
-            && self.pages.is_empty()
+impl FeedCursor {
+    /// Returns whether both are from one history, and for the same part of it.
+    pub(crate) fn is_comparable_to(&self, other: &Self) -> bool {
+        self.lineage == other.lineage && self.audience == other.audience && self.exports == other.exports
     }
 
+    pub(crate) fn is_ahead_of(&self, other: &Self) -> bool {
+        self.is_comparable_to(other) && self.index > other.index
+    }
+}
+
+impl FeedChanges {
     /// Returns whether an honest source can have sent this.
     pub(crate) fn is_valid(&self) -> bool {
-        let of_services = self.summaries.changed.iter().map(|summary| summary.index);
-        let mut indexes = of_services.chain([self.cursor.index, self.services_index]).chain(self.nodes_index);
+        if matches!(&self.lag, Some(FeedLag::Changed(lag)) if !lag.is_valid()) {
+            return false;
+        }
+        let of_changed = self.changed.iter().map(|summary| summary.index);
+        let of_removed = self.removed.iter().map(|(_, index)| *index);
+        let others = [self.cursor.index, self.services_index, self.absent_index];
+        let mut indexes = of_changed.chain(of_removed).chain(others).chain(self.nodes_index).chain(self.acl_index);
         indexes.all(|index| index <= Index::MAX)
     }
 }
@@ -206,8 +244,8 @@ impl FeedSource<'_> {
             let wait = request.wait().unwrap_or_default().saturating_sub(held).min(RECHECK_INTERVAL);
             let seen = match self.feed_view(&request, caller) {
                 Ok(view) if wait.is_zero() || view.has_updates(request.cursor.as_ref()) => {
-                    let acls = if view.default_policy.is_some() { self.acls.acl_stamp()? } else { None };
-                    return bounded_response(view.encode(request, held, acls).await?);
+                    let lag = self.lag_of(&request, &view);
+                    return bounded_response(view.encode(request, held, lag).await?);
                 }
                 Ok(view) => {
                     // The caller lacks nothing of this state, so the next round examines only later changes.
@@ -215,7 +253,9 @@ impl FeedSource<'_> {
                     view.state.index()
                 }
                 // The caller knows that it is denied, and waits for access. No change of the catalog ends this round.
-                Err(FeedRefusal::Denied(_)) if request.was_denied && !wait.is_zero() => Index(u64::MAX),
+                Err(FeedRefusal::Denied { may_keep_copy: true, .. }) if request.was_denied && !wait.is_zero() => {
+                    Index(u64::MAX)
+                }
                 Err(refusal) => return refusal.into_response(caller),
             };
 
@@ -230,6 +270,17 @@ impl FeedSource<'_> {
                 Err(_) => return FeedRefusal::Behind("the catalog is unavailable").into_response(caller),
             }
         }
+    }
+
+    /// Returns the ACL changes that a caller lacks. Only one that shares the ACLs may see them, or needs them.
+    fn lag_of(&self, request: &FeedRequest, view: &FeedView) -> Option<FeedLag> {
+        let reader = request.acl_stamp.as_ref().filter(|_| view.default_policy.is_some())?;
+        let AclSource { own, configured_primary, .. } = self.acls;
+        let stamp = view.log.acl_stamp(own, configured_primary);
+        if !reader.covers(&stamp) && request.known_lag.as_ref() == Some(&stamp) {
+            return Some(FeedLag::Unchanged);
+        }
+        view.log.acl_lag(own, configured_primary, reader).map(|lag| FeedLag::Changed(Arc::new(lag)))
     }
 
     /// Counts the calling datacenter as a client of the services that it has served from its cache.
@@ -275,7 +326,12 @@ impl FeedSource<'_> {
         let default_policy = match caller.catalog_access(request.acl_origin.as_ref(), &log, authorizer, primary) {
             CatalogAccess::SharedAcls => authorizer.default_policy(),
             CatalogAccess::Public => None,
-            CatalogAccess::Denied(reason) => return Err(FeedRefusal::Denied(reason)),
+            CatalogAccess::Denied(reason) => {
+                let exports = Some(log.index_of(&Topic::Config));
+                let has_only_exports = |known: &FeedCursor| known.audience.is_restricted && known.exports == exports;
+                let may_keep_copy = !caller.is_restricted() || request.cursor.as_ref().is_none_or(has_only_exports);
+                return Err(FeedRefusal::Denied { reason, may_keep_copy });
+            }
         };
 
         let audience = FeedAudience { is_restricted: caller.is_restricted(), has_acls: default_policy.is_some() };
@@ -293,14 +349,14 @@ impl FeedSource<'_> {
             // Its indexes would otherwise fall when its restriction is lifted.
             cursor.exports = Some(state.index_of(&Topic::Config));
         }
-        Ok(FeedView { state, cursor, consumer, is_leaderless, default_policy })
+        Ok(FeedView { state, log, cursor, consumer, is_leaderless, default_policy })
     }
 }
 
 impl FeedRefusal {
     fn into_response(self, caller: &RemoteCaller) -> Result<Response<RemoteBody>, ForwardError> {
         let (response, reason) = match self {
-            Self::Denied(reason) => (FeedResponse::Denied, reason),
+            Self::Denied { reason, may_keep_copy } => (FeedResponse::Denied { may_keep_copy }, reason),
             Self::Behind(reason) => (FeedResponse::Behind, reason),
         };
         debug!(from = %caller.origin(), reason, "refusing a feed call");
@@ -318,8 +374,7 @@ impl FeedView {
     /// Returns the index of a cursor, or `None` if it is from another history or for other exports.
     fn known_index(&self, known: Option<&FeedCursor>) -> Option<Index> {
         let known = known?;
-        let has_same_terms = known.audience == self.cursor.audience && known.exports == self.cursor.exports;
-        (known.lineage == self.cursor.lineage && has_same_terms).then_some(known.index)
+        known.is_comparable_to(&self.cursor).then_some(known.index)
     }
 
     /// Returns the summaries that changed after a cursor, or `None` if the caller has to start over.
@@ -346,9 +401,9 @@ impl FeedView {
             || self.nodes_index(known, &SummaryChanges::default()).is_some()
     }
 
-    async fn encode(self, request: FeedRequest, held: Duration, acls: Option<AclStamp>) -> Result<Bytes, ForwardError> {
+    async fn encode(self, request: FeedRequest, held: Duration, lag: Option<FeedLag>) -> Result<Bytes, ForwardError> {
         let is_small = request.wanted.is_empty() && request.cursor.is_some() && !request.starts_over;
-        let encode = move || encode_message(&FeedResponse::Changes(Box::new(self.into_changes(&request, held, acls)?)));
+        let encode = move || encode_message(&FeedResponse::Changes(Box::new(self.into_changes(&request, held, lag)?)));
         if is_small {
             return encode();
         }
@@ -360,7 +415,7 @@ impl FeedView {
         self,
         request: &FeedRequest,
         held: Duration,
-        acls: Option<AclStamp>,
+        lag: Option<FeedLag>,
     ) -> Result<FeedChanges, ForwardError> {
         let changes = if request.starts_over { None } else { self.summaries_after(request.cursor.as_ref()) };
         let is_full = changes.is_none();
@@ -375,16 +430,29 @@ impl FeedView {
         for summary in &mut summaries.changed {
             summary.index = summary.index.max(exports);
         }
+        // No service has the empty name.
+        let index_of = |name: &FoldedName| self.state.index_of(&Topic::Service(name.clone())).max(exports);
+        let absent_index = index_of(&FoldedName::new(""));
+        if is_full {
+            // Older tombstones would reveal what was removed before it was exported.
+            let is_needed = |name: &&FoldedName| self.is_visible(name) && index_of(name) > absent_index;
+            summaries.removed = self.state.removed_services().filter(is_needed).cloned().collect();
+        }
+        let removed = summaries.removed.iter().map(|name| (name.clone(), index_of(name))).collect();
+
         let has_checksum = request.wants_checksum && !is_full;
         Ok(FeedChanges {
             held_ms: wait_ms(held),
             is_full,
             is_leaderless: self.is_leaderless,
             default_policy: self.default_policy,
-            acls,
+            lag,
+            acl_index: self.default_policy.map(|_| self.log.index_of(&Topic::GlobalAcl)),
             services_index: self.state.index_of(&Topic::Services).max(exports),
             nodes_index: if is_full { Some(self.cursor.index) } else { self.nodes_index(known, &summaries) },
-            summaries,
+            changed: summaries.changed,
+            removed,
+            absent_index,
             checksum: has_checksum.then(|| self.state.summary_checksum(exports, |service| self.is_visible(service))),
             pages: SlicePages::new(&self.pages(request)?, request.is_compressed)?,
             cursor: self.cursor,
@@ -438,12 +506,24 @@ impl FeedView {
 mod tests {
     use super::*;
 
+    impl FeedCursor {
+        pub(crate) fn at(index: u64) -> Self {
+            let lineage = FeedLineage { cluster: None, restored_at: Index(0), provisional: None };
+            Self { lineage, audience: FeedAudience::default(), exports: None, index: Index(index) }
+        }
+    }
+
     #[test]
     fn excessive_indexes_are_invalid() {
-        let lineage = FeedLineage { cluster: None, restored_at: Index(0), provisional: None };
-        let cursor = FeedCursor { lineage, audience: FeedAudience::default(), exports: None, index: Index(1) };
-        let view =
-            FeedView { state: Arc::default(), cursor, consumer: None, is_leaderless: false, default_policy: None };
+        let cursor = FeedCursor::at(1);
+        let view = FeedView {
+            state: Arc::default(),
+            log: Arc::default(),
+            cursor,
+            consumer: None,
+            is_leaderless: false,
+            default_policy: None,
+        };
         let mut changes = view.into_changes(&FeedRequest::default(), Duration::ZERO, None).unwrap();
         assert!(changes.is_valid());
         changes.services_index = Index(u64::MAX);

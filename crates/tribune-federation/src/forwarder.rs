@@ -150,7 +150,7 @@ impl Forwarder {
         self.transport.clone()
     }
 
-    /// Creates a cache of other datacenters' catalogs, for the reads that the mirror makes with a caller's token.
+    /// Creates a cache for the results of other datacenters' prepared queries.
     pub fn catalog_cache(&self, config: CatalogCacheConfig) -> CatalogCache {
         CatalogCache::new(self.datacenter_transport(), config)
     }

@@ -1,67 +1,59 @@
 //! A server's cache of the services of other datacenters.
 //!
 //! ```text
-//!  feed of the source ─▶ follower ─▶ DatacenterMirror ─▶ read, search ─▶ DNS, ?cached, failover
-//!                                        │  ▲
-//!                                        ▼  │ at startup
-//!                                     MirrorStore
+//!  feed of the source ─▶ follower ─╮  events                   ╭─▶ read ─▶ DNS, failover, ?stale, ?cached
+//!  the other servers ──▶ siblings ─┼────────▶ DatacenterMirror ┼─▶ watchers
+//!  time, links, ACLs ▶ supervisor ─╯◀────────                  ╰─▶ MirrorStore
+//!                                     actions
 //! ```
 //!
-//! A datacenter is followed whole, within its share of the memory, from the first read of one of its services or nodes,
-//! and always if it is replicated or the target of a failover. The cache holds each service once for
-//! all tokens, and applies the reader's permissions to each read. A source that has no feed for this datacenter is
-//! read through a [`CatalogCache`] instead, per token and in memory only.
-//!
-//! Changes are held back while the source has ACL changes that this datacenter lacks, because a revoked token could read
-//! them. Reads then go through the [`CatalogCache`] too, so that the source authorizes them, and else get the old data.
+//! A datacenter is followed whole, within its share of the memory, if it is replicated or the target of a failover, and
+//! otherwise from its first read. The cache holds each service once for all tokens, and applies the reader's
+//! permissions to each read. [`DatacenterMirror`] makes all decisions about one datacenter.
 //!
 //! The mirror is outside the log: remote changes must not cost local writes, and it must work without a leader.
 
+mod catalog_copy;
 mod datacenter;
 mod eviction;
 mod failure;
 mod follower;
 mod mirrored_catalogs;
+mod permissions;
 mod read;
-mod search;
+mod remote_catalogs;
 mod siblings;
 mod slice;
 mod store;
+mod supervisor;
+mod watchers;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, timeout};
-use tokio_util::task::AbortOnDropHandle;
-use tribune_core::config_entry::ConfigKind;
-use tribune_core::federation::{CacheProblem, DatacenterTrust, RemoteCatalogs};
-use tribune_core::prepared_query::failover_datacenters;
+use tokio::time::Instant;
+use tracing::warn;
+use tribune_core::federation::{CacheProblem, DatacenterTrust};
 use tribune_core::{Authority, Authorizer, Catalog, DatacenterName, NoAccessControl, State, Topic};
-
-use crate::feed::WANTED_SLICES_MAX;
-use crate::forwarder::Forwarder;
-use datacenter::{DatacenterMirror, FollowerSignals};
-use siblings::PrefetchRequest;
-pub use siblings::SiblingServers;
-pub use store::MirrorStore;
 use tribune_rpc::catalog_cache::{CatalogCache, CatalogCacheConfig};
 use tribune_rpc::forward::error::ForwardError;
+
+use self::datacenter::{DatacenterMirror, MirrorAction, MirrorEvent, MirrorLimits, MirrorReadPurpose};
+use self::follower::FollowerSignals;
+pub use self::siblings::SiblingServers;
+pub use self::store::MirrorStore;
+use self::watchers::{MirrorChange, MirrorWatchers};
+use crate::forwarder::Forwarder;
 
 /// Minimum time for which an unused datacenter stays cached, however short `max_stale` is.
 const RETENTION_MIN: Duration = Duration::from_secs(600);
 
-/// Interval at which the datacenters to follow are looked for and unused ones are forgotten.
-const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Time for which newly used services are collected before the other servers are told.
-const SHARE_DELAY: Duration = Duration::from_millis(200);
-
-/// Interval at which the other servers are told again which datacenters are in use. One of them may have been down.
-const REMINDER_INTERVAL: Duration = Duration::from_secs(15);
+/// The list of one datacenter's services may take this fraction of the cache.
+const LIST_SHARE_DIVISOR: usize = 4;
 
 /// The settings of the cache of remote services.
 #[derive(Clone)]
@@ -74,6 +66,8 @@ pub struct MirrorConfig {
     pub authorizer: Arc<dyn Authorizer>,
     /// The datacenters that are cached even if they are never read.
     pub replicate_from: Vec<DatacenterName>,
+    /// Whether all trusted datacenters are, too.
+    pub replicates_trusted: bool,
     /// Maximum age of data that cannot be confirmed (default 24 hours). With zero, only current data is served.
     pub max_stale: Duration,
     /// Memory limit in bytes (default 256 MiB).
@@ -86,20 +80,14 @@ pub struct MirrorConfig {
 #[derive(Clone)]
 pub struct CatalogMirror(Arc<MirrorShared>, MirrorReadPurpose);
 
-/// Why a handle reads. Only lookups are reported to the source as uses of its services.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum MirrorReadPurpose {
-    Lookup,
-    Inspection,
-}
-
 struct MirrorShared {
     config: MirrorConfig,
     catalog: Arc<dyn Catalog>,
     forwarder: Forwarder,
-    per_token: CatalogCache,
-    datacenters: Mutex<BTreeMap<DatacenterName, DatacenterMirror>>,
-    generation: watch::Sender<u64>,
+    /// The results of other datacenters' prepared queries, which only those can compute.
+    queries: CatalogCache,
+    datacenters: Mutex<BTreeMap<DatacenterName, FollowedDatacenter>>,
+    watchers: MirrorWatchers,
     /// Notified when a datacenter is added.
     added: Notify,
     /// The slices in use that the other servers have yet to be told about.
@@ -108,24 +96,39 @@ struct MirrorShared {
     stored: Arc<tokio::sync::Mutex<Vec<DatacenterName>>>,
 }
 
-/// The task that follows one datacenter. Dropping it stops the task.
-struct FollowerTask {
+/// The mirror of one datacenter, and the way to its task.
+struct FollowedDatacenter {
+    mirror: DatacenterMirror,
     signals: Arc<FollowerSignals>,
-    _task: AbortOnDropHandle<()>,
+}
+
+impl FollowedDatacenter {
+    fn new(mirror: DatacenterMirror) -> Self {
+        Self { mirror, signals: Arc::default() }
+    }
+
+    fn bytes(&self) -> usize {
+        self.mirror.copy().bytes()
+    }
 }
 
 impl MirrorConfig {
-    /// Returns the default settings for a server of `datacenter`.
+    /// Returns the settings for a server of `datacenter` that caches others from their first use.
     pub fn new(datacenter: DatacenterName) -> Self {
         Self {
             datacenter,
             siblings: None,
             authorizer: Arc::new(NoAccessControl),
             replicate_from: Vec::new(),
+            replicates_trusted: false,
             max_stale: Duration::from_secs(24 * 3600),
             bytes_max: 256 << 20,
             store: None,
         }
+    }
+
+    fn limits(&self) -> MirrorLimits {
+        MirrorLimits { max_stale: self.max_stale, list_bytes_max: self.bytes_max / LIST_SHARE_DIVISOR }
     }
 
     fn retention(&self) -> Duration {
@@ -136,15 +139,16 @@ impl MirrorConfig {
 impl CatalogMirror {
     /// Creates the cache and loads its store, which blocks. It is updated only while [`CatalogMirror::run`] runs.
     pub fn new(config: MirrorConfig, catalog: Arc<dyn Catalog>, forwarder: Forwarder) -> Self {
-        let (datacenters, stored) = store::load(&config);
-        let per_token = CatalogCacheConfig { stale_max: config.max_stale, ..CatalogCacheConfig::default() };
+        let datacenters = store::load(&config);
+        let stored = datacenters.keys().cloned().collect();
+        let queries = CatalogCacheConfig { stale_max: config.max_stale, ..CatalogCacheConfig::default() };
         let shared = MirrorShared {
-            per_token: forwarder.catalog_cache(per_token),
+            queries: forwarder.catalog_cache(queries),
             config,
             catalog,
             forwarder,
             datacenters: Mutex::new(datacenters),
-            generation: watch::Sender::new(0),
+            watchers: MirrorWatchers::default(),
             added: Notify::new(),
             unshared: watch::Sender::default(),
             stored: Arc::new(tokio::sync::Mutex::new(stored)),
@@ -161,133 +165,18 @@ impl CatalogMirror {
     /// Follows the datacenters in use and saves the cache. Never returns; dropping the future stops its tasks.
     pub fn run(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            tokio::join!(self.run_followers(), self.save_changes(), self.share_names(), self.remind_servers());
+            tokio::join!(self.supervise(), self.save_changes(), self.share_names());
         })
     }
 
     /// Returns the time since the cached services of a datacenter were last confirmed, if there are any.
     pub fn cache_age(&self, datacenter: &DatacenterName) -> Option<Duration> {
-        self.edit(
-            datacenter,
-            |mirror| if mirror.cursor.is_some() { Some(mirror.confirmed_at.elapsed()) } else { None },
-        )?
+        self.inspect(datacenter, |mirror| mirror.age(Instant::now()))?
     }
 
-    /// Returns why a partition would find the cached services of a datacenter incomplete or outdated.
+    /// Returns why the cached services of a datacenter are incomplete, outdated or unavailable to some callers.
     pub fn cache_problem(&self, datacenter: &DatacenterName) -> Option<CacheProblem> {
-        let share = self.share_of(datacenter);
-        if share == 0 {
-            // The cache is disabled.
-            return None;
-        }
-        self.edit(datacenter, |mirror| mirror.problem(share, Instant::now())).flatten()
-    }
-
-    /// Returns the cache for reads that the feed does not cover.
-    pub(crate) fn per_token(&self) -> &CatalogCache {
-        &self.0.per_token
-    }
-
-    /// Caches slices that another server of this datacenter is using, so that any server can answer in a partition.
-    pub(crate) fn prefetch(&self, wanted: &[(DatacenterName, Topic)]) {
-        let now = Instant::now();
-        for (datacenter, topic) in wanted.iter().take(WANTED_SLICES_MAX) {
-            if self.0.forwarder.topology().route(datacenter).is_err() {
-                continue;
-            }
-            self.follow_whole(datacenter);
-            self.edit(datacenter, |mirror| mirror.prefetch(topic, now));
-        }
-    }
-
-    async fn run_followers(&self) {
-        let mut followers = HashMap::new();
-        loop {
-            for name in self.needed_datacenters() {
-                self.follow_whole(&name);
-            }
-            self.reconcile_followers(&mut followers);
-            for name in followers.keys() {
-                let share = self.share_of(name);
-                self.edit(name, |mirror| mirror.forget_missing(share, Instant::now()));
-            }
-            let _ = timeout(MAINTENANCE_INTERVAL, self.0.added.notified()).await;
-        }
-    }
-
-    /// Forgets the unused datacenters, and leaves each of the others with one follower.
-    fn reconcile_followers(&self, followers: &mut HashMap<DatacenterName, FollowerTask>) {
-        let now = Instant::now();
-        let mut datacenters = self.0.datacenters.lock();
-        datacenters.retain(|_, mirror| now - mirror.last_use <= self.0.config.retention());
-        followers.retain(|name, follower| match datacenters.get(name) {
-            // A datacenter that was forgotten and added again has other signals, and needs another task.
-            Some(mirror) => Arc::ptr_eq(&mirror.signals, &follower.signals),
-            None => false,
-        });
-        for (name, mirror) in datacenters.iter() {
-            if followers.contains_key(name) {
-                continue;
-            }
-            let signals = mirror.signals.clone();
-            let task = tokio::spawn(self.clone().follow(name.clone(), signals.clone()));
-            followers.insert(name.clone(), FollowerTask { signals, _task: AbortOnDropHandle::new(task) });
-        }
-    }
-
-    /// Returns the datacenters that are replicated, or that a sameness group or a prepared query may fail over to.
-    fn needed_datacenters(&self) -> BTreeSet<DatacenterName> {
-        let own = &self.0.config.datacenter;
-        let mut needed: BTreeSet<_> = self.0.config.replicate_from.iter().cloned().collect();
-        if let Some(state) = self.local_state() {
-            let others = self.nearest();
-            for entry in state.config_entries(ConfigKind::SamenessGroup) {
-                if let Some(group) = entry.value.as_sameness_group() {
-                    needed.extend(group.failover_order(&state, own, &others));
-                }
-            }
-            for query in state.prepared_queries() {
-                let query = &query.value.service;
-                if query.fails_over()
-                    && let Some(targets) = failover_datacenters(query, &state, own, &others)
-                {
-                    needed.extend(targets);
-                }
-            }
-        }
-        let has_cache = !self.0.config.max_stale.is_zero();
-        needed.retain(|name| has_cache && name != own && self.0.forwarder.topology().route(name).is_ok());
-        needed
-    }
-
-    fn follow_whole(&self, datacenter: &DatacenterName) {
-        let now = Instant::now();
-        self.add(datacenter);
-        self.edit(datacenter, |mirror| mirror.follow_whole(now));
-    }
-
-    async fn remind_servers(&self) {
-        loop {
-            sleep(REMINDER_INTERVAL).await;
-            let datacenters = self.0.datacenters.lock();
-            for (name, mirror) in datacenters.iter() {
-                // Only this server's own readers count, or the servers would keep reminding each other forever.
-                if let Some(read_at) = mirror.read_at
-                    && read_at.elapsed() <= self.0.config.retention()
-                {
-                    self.share(name, &Topic::Nodes);
-                }
-            }
-        }
-    }
-
-    async fn share_names(&self) {
-        let mut unshared = self.0.unshared.subscribe();
-        while unshared.wait_for(|names| !names.is_empty()).await.is_ok() {
-            sleep(SHARE_DELAY).await;
-            let names = self.0.unshared.send_replace(Vec::new());
-            self.notify_siblings(&PrefetchRequest(names)).await;
-        }
+        self.inspect(datacenter, |mirror| mirror.problem(Instant::now()))?
     }
 
     fn add(&self, datacenter: &DatacenterName) {
@@ -295,24 +184,72 @@ impl CatalogMirror {
         if datacenters.contains_key(datacenter) {
             return;
         }
-        datacenters.insert(datacenter.clone(), DatacenterMirror::new(Instant::now()));
+        let mirror = DatacenterMirror::new(self.0.config.limits(), rand::random(), Instant::now());
+        datacenters.insert(datacenter.clone(), FollowedDatacenter::new(mirror));
         self.0.added.notify_one();
     }
 
     /// Drops a datacenter that was removed from the federation.
     fn forget(&self, datacenter: &DatacenterName) {
         self.0.datacenters.lock().remove(datacenter);
-        self.note_change();
+        self.0.watchers.wake(MirrorChange::Datacenter(datacenter.clone()));
     }
 
-    /// Returns whether a datacenter is cached and meets a condition.
-    fn holds_for(&self, datacenter: &DatacenterName, condition: impl FnOnce(&DatacenterMirror) -> bool) -> bool {
-        self.0.datacenters.lock().get(datacenter).is_some_and(condition)
+    /// Reads a mirror. Returns `None` if the datacenter is not followed.
+    fn inspect<T>(&self, datacenter: &DatacenterName, read: impl FnOnce(&DatacenterMirror) -> T) -> Option<T> {
+        self.0.datacenters.lock().get(datacenter).map(|followed| read(&followed.mirror))
     }
 
-    /// Runs `edit` under the lock of all datacenters. Returns `None` if this one is not cached.
-    fn edit<T>(&self, datacenter: &DatacenterName, edit: impl FnOnce(&mut DatacenterMirror) -> T) -> Option<T> {
-        self.0.datacenters.lock().get_mut(datacenter).map(edit)
+    /// Sends an event to a mirror, if there is one. Returns whether that has taken data from it.
+    fn send(&self, datacenter: &DatacenterName, event: MirrorEvent<'_>) -> bool {
+        let mut datacenters = self.0.datacenters.lock();
+        let Some(followed) = datacenters.get_mut(datacenter) else { return false };
+        let before = followed.mirror.copy().revision();
+        self.drive(datacenter, followed, event, Instant::now());
+        followed.mirror.copy().revision() != before
+    }
+
+    /// Like [`Self::send`], for an event whose data may exceed the memory limit.
+    fn deliver(&self, datacenter: &DatacenterName, event: MirrorEvent<'_>) -> bool {
+        let has_taken_data = self.send(datacenter, event);
+        if has_taken_data {
+            self.make_room();
+        }
+        has_taken_data
+    }
+
+    /// Applies an event and performs its actions, none of which blocks.
+    fn drive(
+        &self,
+        datacenter: &DatacenterName,
+        followed: &mut FollowedDatacenter,
+        event: MirrorEvent<'_>,
+        now: Instant,
+    ) {
+        let FollowedDatacenter { mirror, signals } = followed;
+        for action in mirror.handle(event, now) {
+            match action {
+                MirrorAction::CallSource => signals.call.notify_one(),
+                MirrorAction::SearchSiblings => signals.search.notify_one(),
+                MirrorAction::CopyBulk => signals.bulk.notify_one(),
+                MirrorAction::Share(topic) => self.share(datacenter, topic),
+                MirrorAction::WakeReaders { ends_round } => {
+                    signals.rounds.send_modify(|rounds| *rounds += usize::from(ends_round));
+                }
+                MirrorAction::WakeTopic(topic) => self.0.watchers.wake(MirrorChange::Topic(datacenter.clone(), topic)),
+                MirrorAction::WakeAll => {
+                    signals.rounds.send_modify(|_| {});
+                    self.0.watchers.wake(MirrorChange::Datacenter(datacenter.clone()));
+                }
+                MirrorAction::ReportMismatch => {
+                    warn!(%datacenter, "the cached services of a remote datacenter differ from their source; starting over");
+                    metrics::counter!("tribune.stream.mismatches").increment(1);
+                }
+                MirrorAction::ReportOversized => {
+                    warn!(%datacenter, "the service list of a remote datacenter is too large to cache");
+                }
+            }
+        }
     }
 
     fn is_unknown(&self, datacenter: &DatacenterName) -> bool {
@@ -321,10 +258,6 @@ impl CatalogMirror {
 
     fn local_state(&self) -> Option<Arc<State>> {
         self.0.catalog.cached(&Topic::Acl, &Authority::Unrestricted)
-    }
-
-    fn note_change(&self) {
-        self.0.generation.send_modify(|generation| *generation += 1);
     }
 
     fn is_trusted(&self, datacenter: &DatacenterName) -> bool {

@@ -19,7 +19,7 @@ use tower::Service;
 use tracing::{debug, warn};
 use tribune_api::query_parameters::routed_path;
 use tribune_api::routes::BodyClass;
-use tribune_api::{ApiError, ApiRoute, OriginAgent, headers};
+use tribune_api::{ApiError, ApiRoute, EntrySettings, OriginAgent, headers};
 use tribune_core::Authorizer;
 use tribune_core::acl::TokenSecret;
 
@@ -68,6 +68,11 @@ impl HttpService {
     #[must_use]
     pub fn with_access_control(self, authorizer: Arc<dyn Authorizer>, agent_authorizer: Arc<dyn Authorizer>) -> Self {
         Self { context: ServiceContext::new(Arc::clone(&self.context.own), authorizer, agent_authorizer), ..self }
+    }
+
+    /// Returns the settings of the agent at which a request entered.
+    pub fn entry_settings(&self, request: &Request) -> EntrySettings {
+        self.context.origin_of(request.extensions()).settings
     }
 
     /// Handles a request. May take it and leave an empty one in its place.

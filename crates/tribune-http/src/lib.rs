@@ -46,6 +46,7 @@ pub use middleware::cross_site::{CrossSiteGuard, is_addressed_by_ip};
 pub use middleware::metrics::ForwardedRequestMetrics;
 pub use middleware::request_token::{move_token_to_header, restore_in_redirect};
 pub use read::blocking::{BehindResponse, DatacenterApiConfig};
+pub use read::stale_copy::UnansweredStaleRead;
 pub use routes::agent::AgentApiConfig;
 pub use routes::ca_roots::AGENT_CA_PENDING;
 pub use routes::event::{ReceivedEvents, UserEvents};

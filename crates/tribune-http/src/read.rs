@@ -19,3 +19,4 @@ pub(crate) mod response_cache;
 pub(crate) mod selection;
 pub(crate) mod service_summary;
 pub(crate) mod shared_rendering;
+pub(crate) mod stale_copy;

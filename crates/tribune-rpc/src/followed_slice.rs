@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 use tokio::time::Instant;
-use tribune_core::state::{SliceChanges, SliceCursor, SliceError, SliceReplica};
-use tribune_core::{State, Topic};
+use tribune_core::state::{SliceChanges, SliceCursor, SliceError, SlicePosition, SliceReplica};
+use tribune_core::{Index, State, Topic};
 
 /// Interval between verifications. It is shorter than an idle blocking call, so each of those verifies.
 pub const VERIFY_INTERVAL: Duration = Duration::from_secs(20);
@@ -41,6 +41,17 @@ impl FollowedSlice {
     /// Returns the encoded size in bytes, overestimated by at most a quarter.
     pub fn bytes(&self) -> usize {
         self.measured_bytes + self.added_bytes
+    }
+
+    /// Returns the position from which to continue.
+    pub fn position(&self) -> Option<&SlicePosition> {
+        self.replica.position()
+    }
+
+    /// Returns whether the slice is being sent whole, instead of as changes to an earlier version.
+    pub fn is_starting_over(&self) -> bool {
+        let cursor = SliceCursor { position: self.position().cloned(), wants_checksum: false };
+        !self.is_complete() && !cursor.predates(Index::MAX)
     }
 
     /// Returns the cursor for the next request.

@@ -108,8 +108,10 @@ impl Uplink {
         B::Error: std::error::Error + 'static,
     {
         let named = remote_datacenter(&self.transport.own, &request);
+        // Another datacenter does not know this node, and a server's copy of it could not sort by a name.
+        let is_known_there = named.as_ref().is_none_or(|name| name.eq_ignore_ascii_case(ALL_DATACENTERS));
         let forwarded = match request::from_client_request(request).await {
-            Ok(forwarded) => forwarded.resolve_near_agent(Some(self.node.as_str())),
+            Ok(forwarded) => forwarded.resolve_near_agent(is_known_there.then_some(self.node.as_str())),
             Err(failure) => return failure.to_response(),
         };
 

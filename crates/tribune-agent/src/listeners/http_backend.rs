@@ -2,15 +2,16 @@
 
 use std::mem::take;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use tracing::debug;
 use tribune_api::routes::{ApiRoute, RouteKind};
 use tribune_core::{Catalog, DatacenterName, ForeignCatalogs as _};
 use tribune_federation::{DcLayer, forward_to_consul};
-use tribune_http::{ForwardedRequestMetrics, HttpService};
+use tribune_http::{ForwardedRequestMetrics, HttpService, UnansweredStaleRead};
 use tribune_rpc::{Uplink, remote_datacenter};
 use tribune_takeover::ConsulDatacenters;
 
@@ -39,6 +40,8 @@ pub(super) enum RequestDestination<'a> {
     Local,
     /// In another datacenter of the federation.
     Datacenter(&'a DcLayer),
+    /// From this server's copy of such a datacenter, or else there.
+    CopyOrDatacenter(&'a DcLayer),
     /// In a datacenter that still runs Consul.
     Consul(&'a ConsulForwarding, DatacenterName),
     /// By this client agent's servers, or wherever they forward it.
@@ -54,7 +57,7 @@ impl Backend {
     /// Chooses where a request is served, by its route and its `?dc`.
     pub(super) fn choose_destination(&self, request: &mut Request) -> RequestDestination<'_> {
         match self {
-            Self::Server(datacenters, _, consul) => {
+            Self::Server(datacenters, service, consul) => {
                 if let Some(consul) = consul
                     && let Some(dc) = consul.datacenter_of(request)
                 {
@@ -62,6 +65,9 @@ impl Backend {
                     return RequestDestination::Consul(consul, dc);
                 }
                 if datacenters.is_remote(request) {
+                    if datacenters.tries_cache_first(request, &service.entry_settings(request)) {
+                        return RequestDestination::CopyOrDatacenter(datacenters);
+                    }
                     return RequestDestination::Datacenter(datacenters);
                 }
             }
@@ -97,6 +103,9 @@ impl Backend {
                 let forward = async |request| datacenters.handle(request).await;
                 Box::pin(service.handle_by_forwarding(take(request), forward)).await
             }
+            RequestDestination::CopyOrDatacenter(datacenters) => {
+                Box::pin(read_stale(service, datacenters, take(request))).await
+            }
             RequestDestination::Servers(uplink, metrics) => {
                 let method = request.method().clone();
                 let route = ApiRoute::of(request);
@@ -117,6 +126,31 @@ impl ConsulForwarding {
         let name = remote_datacenter(&self.own, request)?;
         let name = DatacenterName::new(name.to_lowercase()).ok()?;
         if self.on_consul.contains(&name) { Some(name) } else { None }
+    }
+}
+
+/// Serves a stale read of another datacenter from its copy, and forwards it if that cannot answer.
+async fn read_stale(service: &HttpService, datacenters: &DcLayer, request: Request) -> Response {
+    let (head, body) = request.into_parts();
+    let mut local = Request::from_parts(head.clone(), Body::empty());
+    let response = service.handle(&mut local).await;
+    let Some(unanswered) = response.extensions().get::<UnansweredStaleRead>().copied() else { return response };
+
+    let mut request = Request::from_parts(head, body);
+    if let Some(wait) = unanswered.wait_left {
+        set_wait(&mut request, wait);
+    }
+    let forward = async |request| datacenters.handle(request).await;
+    Box::pin(service.handle_by_forwarding(request, forward)).await
+}
+
+fn set_wait(request: &mut Request, wait: Duration) {
+    let pairs = request.uri().query().unwrap_or_default().split('&');
+    let others: Vec<&str> = pairs.filter(|pair| !pair.starts_with("wait=")).collect();
+    // Zero would mean the default wait.
+    let target = format!("{}?wait={}ms&{}", request.uri().path(), wait.as_millis().max(1), others.join("&"));
+    if let Ok(uri) = target.parse() {
+        *request.uri_mut() = uri;
     }
 }
 

@@ -76,8 +76,8 @@ pub(super) fn find(
 
     let plain = |text: &String| FederationProblem { text: printable(text), ..FederationProblem::default() };
     let caches = status.cache_problems.iter().map(|(name, problem)| FederationProblem {
-        // It lasts as long as the datacenter is that large, so a rolling restart must not wait for its end.
-        is_warning: *problem == CacheProblem::TooLarge,
+        // These last as long as their cause in another datacenter, so a rolling restart must not wait for their end.
+        is_warning: matches!(problem, CacheProblem::TooLarge | CacheProblem::ListTooLarge | CacheProblem::AclsBehind),
         ..plain(&describe_cache(name, *problem))
     });
     let certificates = members().filter_map(|datacenter| {
@@ -183,11 +183,28 @@ fn describe_cache(datacenter: &DatacenterName, problem: CacheProblem) -> String 
     match problem {
         CacheProblem::Stalled => format!(
             "The cached services of datacenter {datacenter} have not been updated for 30 seconds, although it is \
-             reachable. Check that it has a leader, and that ACL replication works here."
+             reachable. Check that it has a leader."
         ),
         CacheProblem::TooLarge => format!(
             "The services of datacenter {datacenter} do not all fit into this server's cache. During a partition, \
              only those that were looked up most recently resolve."
+        ),
+        CacheProblem::ListTooLarge => format!(
+            "Datacenter {datacenter} has too many service names and tags to cache, so DNS and failover cannot use it. \
+             Reduce them, or read it over HTTP without `?cached`."
+        ),
+        CacheProblem::Denied => format!(
+            "Datacenter {datacenter} does not share its services with this one, so lookups get cached instances or \
+             fail. Check that the primary has admitted this datacenter and its relay, and that ACL replication works \
+             in both."
+        ),
+        CacheProblem::AclsBehind => format!(
+            "Datacenter {datacenter} has ACL changes that this one lacks. They already apply to reads of its \
+             services. Check that ACL replication works here."
+        ),
+        CacheProblem::AclsUnknown => format!(
+            "Datacenter {datacenter} has ACL changes that this one lacks and that it cannot send, so most tokens \
+             cannot look up its services. Restore ACL replication here."
         ),
         CacheProblem::Unsaved => format!(
             "This server cannot save the cached services of datacenter {datacenter}, so a restart during a partition \

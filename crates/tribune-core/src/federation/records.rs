@@ -10,7 +10,7 @@ use crate::authority::Authority;
 use crate::call_error::CallError;
 use crate::catalog::FoundRecords;
 use crate::ids::{DatacenterName, FoldedName, Index, ServiceName};
-use crate::state::OutlineCounts;
+use crate::state::{OutlineCounts, Topic};
 
 /// A server's access to the services of other datacenters, through its cache.
 ///
@@ -36,8 +36,8 @@ pub trait RemoteCatalogs: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// [`CallError::Refused`] if the datacenter is unknown. Any other error means that it is unreachable and nothing
-    /// recent enough is cached.
+    /// [`CallError::Refused`] if the datacenter is unknown. [`CallError::Denied`] if it rejects the token or this
+    /// datacenter. Any other error means that it is unreachable and nothing recent enough is cached.
     fn read_service<'a>(
         &'a self,
         datacenter: &'a DatacenterName,
@@ -60,18 +60,63 @@ pub trait RemoteCatalogs: Send + Sync + 'static {
         caller: &'a Authority,
     ) -> BoxFuture<'a, Result<RemoteServiceList<OutlineCounts>, CallError>>;
 
-    /// Returns a number that increases whenever the result of another method may have changed.
+    /// Like [`RemoteCatalogs::read_service`], for a `?stale` read. After an error, that read has to be forwarded.
+    fn read_stale_service<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        service: &'a FoldedName,
+        caller: &'a Authority,
+    ) -> BoxFuture<'a, Result<StaleCopyRead<FoundRecords>, CallError>>;
+
+    /// Like [`RemoteCatalogs::list_services`], for a `?stale` read. After an error, that read has to be forwarded.
+    fn list_stale_services<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        caller: &'a Authority,
+    ) -> BoxFuture<'a, Result<StaleCopyRead<RemoteServiceList>, CallError>>;
+
+    /// Returns the number of changes so far. A blocking query takes it before it reads.
     fn generation(&self) -> u64;
 
-    /// Returns once the generation exceeds `seen`, and after two seconds at the latest. A blocking query must then read
-    /// again, because only reads detect a silent partition promptly.
-    fn wait_for_change(&self, seen: u64) -> BoxFuture<'_, ()>;
+    /// Returns once the result of a read may have changed since the generation `seen`: its records, whether they are
+    /// stale or expired, the caller's rights for them, or the members of the federation.
+    fn wait_for_change<'a>(&'a self, watch: &'a RemoteWatch, seen: u64) -> BoxFuture<'a, ()>;
+}
 
-    /// Like [`RemoteCatalogs::wait_for_change`], but relies on the heartbeats of the links to detect a partition, so
-    /// that an idle query of many datacenters causes no traffic.
-    fn wait_without_polling(&self, seen: u64) -> BoxFuture<'_, ()> {
-        self.wait_for_change(seen)
-    }
+/// What a blocking query has read of other datacenters.
+#[derive(Debug, Clone)]
+pub struct RemoteWatch {
+    /// The datacenters that can change its result.
+    pub datacenters: Vec<DatacenterName>,
+    /// A service, a node, or the list of services.
+    pub topic: Topic,
+    /// The authority that it reads with.
+    pub caller: Authority,
+    /// Whether it must notice a silent partition within seconds, and a new order of the datacenters. Otherwise it
+    /// relies on the heartbeats of the links, and causes no traffic while idle.
+    pub is_prompt: bool,
+}
+
+/// The result of a `?stale` read of another datacenter's copy.
+#[derive(Debug, Clone)]
+pub struct StaleCopyRead<T> {
+    /// The data.
+    pub value: T,
+    /// Its index and age.
+    pub position: CopyPosition,
+}
+
+/// How the data of a read relates to its source.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CopyPosition {
+    /// The index that the source reports for the data, as far as the caller may know.
+    pub index: Index,
+    /// The source raises that index to the last change of a global token's rights, which is at most this.
+    pub rights_index_max: Index,
+    /// The time since the source last confirmed the data, however short.
+    pub age: Duration,
+    /// Whether the copy has no such service.
+    pub is_absent: bool,
 }
 
 /// The records of a service in several datacenters.
@@ -89,10 +134,12 @@ pub struct FederatedRecords {
 pub struct RemoteServiceList<T = Vec<SmolStr>> {
     /// The names with their sorted tags or their counts, ordered by folded name.
     pub services: Vec<(ServiceName, T)>,
-    /// The index of [`Topic::Services`](crate::Topic::Services) in that datacenter.
+    /// The index of [`Topic::Services`] in that datacenter.
     pub index: Index,
     /// See [`FoundRecords::age`].
     pub age: Option<Duration>,
+    /// Whether ACLs hide further services.
+    pub is_filtered: bool,
 }
 
 /// A DNS lookup of a service across datacenters.

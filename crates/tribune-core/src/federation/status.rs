@@ -39,6 +39,14 @@ pub enum CacheProblem {
     TooLarge,
     /// The last attempt to save them failed.
     Unsaved,
+    /// The list of services alone exceeds its limit, so nothing is cached.
+    ListTooLarge,
+    /// The datacenter does not let this one follow its changes.
+    Denied,
+    /// It has ACL changes that this one lacks, and sends them with its services.
+    AclsBehind,
+    /// It has such changes and cannot send them, so most tokens are refused.
+    AclsUnknown,
 }
 
 impl FederationStatus {

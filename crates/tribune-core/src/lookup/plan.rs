@@ -14,10 +14,10 @@ use crate::authority::Authority;
 use crate::call_error::CallError;
 use crate::catalog::FoundRecords;
 use crate::config_entry::{SERVER_SERVICE, SamenessGroup};
-use crate::federation::{FederatedRecords, RemoteCatalogs, SearchScope};
+use crate::federation::{FederatedRecords, RemoteCatalogs, RemoteWatch, SearchScope};
 use crate::ids::{DatacenterName, FoldedName};
 use crate::prepared_query::{ServiceQuery, failover_datacenters, has_match, has_match_with_port};
-use crate::state::State;
+use crate::state::{State, Topic};
 
 /// Decides whether the records of a datacenter end a failover.
 type RecordMatcher<'a> = &'a (dyn for<'r> Fn(&'r FoundRecords) -> bool + Sync);
@@ -148,6 +148,24 @@ impl LookupPlan {
         let starts_here = self.order.first() == Some(&self.local.datacenter);
         let is_failover = self.selection == DatacenterSelection::First;
         !(self.stays_local() || (starts_here && is_failover && self.matches(&self.local)))
+    }
+
+    /// Returns what can change `records`, the result of this plan, in other datacenters.
+    pub fn remote_watch(&self, records: &FederatedRecords) -> RemoteWatch {
+        let chosen =
+            records.parts.first().filter(|part| self.selection == DatacenterSelection::First && part.age.is_none());
+        let mut datacenters = Vec::new();
+        for name in &self.order {
+            if *name != self.local.datacenter {
+                datacenters.push(name.clone());
+            }
+            // A failover does not look beyond a reachable match.
+            if chosen.is_some_and(|part| part.datacenter == *name) {
+                break;
+            }
+        }
+        let topic = Topic::Service(self.service.clone());
+        RemoteWatch { datacenters, topic, caller: self.local.authority.clone(), is_prompt: true }
     }
 
     /// Returns whether the records have an instance that ends a failover.

@@ -154,6 +154,11 @@ impl State {
         Some(changed.map(|(key, _)| key.clone()).collect())
     }
 
+    /// Returns the services that have a tombstone.
+    pub fn removed_services(&self) -> impl Iterator<Item = &FoldedName> {
+        self.topics.service_tombstones.indexes.keys().filter(|key| !self.services.contains_key(*key))
+    }
+
     /// Returns the wrapping sum of the checksums of the visible services, whose indexes are raised to `index_min`.
     /// It visits every service.
     pub fn summary_checksum(&self, index_min: Index, is_visible: impl Fn(&FoldedName) -> bool) -> u64 {

@@ -31,10 +31,6 @@ impl SlicePages {
         compressed.map(|bytes| Self(bytes.into())).map_err(|_| ForwardError::Unreachable)
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// Returns `None` if the pages are invalid, more than `wanted`, or larger than a response may be.
     pub(crate) fn unpack(&self, is_compressed: bool, wanted: usize) -> Option<EncodedPages> {
         let mut plain = &self.0[..];

@@ -1,583 +1,446 @@
-//! What a server has cached of one other datacenter, and how current it is. Time is an argument.
+//! The state machine that mirrors one other datacenter: [events](MirrorEvent) in, [actions](MirrorAction) out. It makes
+//! no calls and reads no clock.
+//!
+//! ```text
+//!                                    ╭─ confirms the copy ──────────▶ Live
+//!                                    ├─ responds without confirming ▶ Unconfirmed
+//!  Starting*, or any ─▶ a feed call ─┼─ fails ──────────────────────▶ Failing*
+//!  ▲    other state                  ├─ has too long a list ────────▶ Oversized
+//!  │                                 ╰─ is denied ──────────────────▶ Denied* ─╮
+//!  ╰──────────────────────── the local ACL origin changes ─────────────────────╯
+//! ```
+//!
+//! Only in `Live` is the copy current. In the other states it is served with its age, up to `max_stale`. In those with
+//! an asterisk, the server takes a newer copy from a sibling.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+mod bulk;
+mod calls;
+mod reads;
+mod saving;
+mod sibling_copy;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
-use tribune_core::acl::DefaultPolicy;
-use tribune_core::federation::CacheProblem;
-use tribune_core::state::ServiceOutline;
-use tribune_core::{FoldedName, Index, State, Topic};
+use tribune_core::Topic;
+use tribune_core::federation::{CacheProblem, ClusterId};
+use tribune_core::state::{AclLag, AclStamp};
 use tribune_rpc::FollowedSlice;
 
+use self::bulk::BulkSource;
+use self::calls::CallSchedule;
+pub(super) use self::calls::{AppliedPage, FeedCall, FeedCallOutcome, FeedCallPause, PAGE_BYTES_MIN, ReceivedChanges};
+use self::reads::ReaderDemand;
+pub(super) use self::reads::{CopyAge, MirrorLookup, MirrorReadMode, MirrorReadPurpose};
+use self::saving::SaveProgress;
+pub(super) use self::saving::{MirrorTimes, UnsavedChanges};
+use self::sibling_copy::SiblingSearch;
+pub(super) use self::sibling_copy::{HeldCopy, SiblingCopy};
+use super::catalog_copy::{CatalogCopy, ServiceListUpdate};
 use super::failure::FeedLoss;
-use super::siblings::BulkSource;
-use super::slice::{CachedSlice, state_without_services};
-use super::store::SaveProgress;
-use crate::feed::{FeedChanges, FeedCursor, WANTED_SLICES_MAX};
 use crate::topology::FeedHeartbeat;
 
-/// Age at which a read requests a confirmation, so that a steady reader never has to wait for one.
-pub(super) const CONFIRM_AFTER: Duration = Duration::from_secs(1);
+/// Age at which a reader requests a confirmation, so that a steady one never has to wait for it.
+const CONFIRM_AFTER: Duration = Duration::from_secs(1);
+
+/// Maximum wait for a confirmation of cached data, shared by all its readers.
+const CONFIRMATION_WAIT: Duration = Duration::from_secs(1);
 
 /// Age up to which data counts as current. A link is unreachable after the same time.
 pub(super) const CURRENT_MAX: Duration = Duration::from_secs(3);
 
-/// Time after which an idle feed is called again if heartbeats show changes that it has not delivered. They are usually
-/// changes that this datacenter may not see.
+/// Time after which an idle feed is called again if heartbeats show changes that it has not delivered, or if its ACL
+/// stamp is outdated. Neither usually affects the copy.
 const UNCONFIRMED_MAX: Duration = Duration::from_secs(30);
-
-/// Minimum interval between calls that list the cached services that were read, which keeps all other calls small.
-const READ_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Time for which a reachable feed may fail, or a transfer go in circles, before that is reported.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// Maximum number of requested names that are not known to exist.
-const UNKNOWN_NAMES_MAX: usize = 1024;
+/// Time for which a denial or an ACL lag is not reported. Both are normal until replication delivers a change.
+const REPLICATION_GRACE: Duration = Duration::from_secs(5);
 
-/// The memory for a summary without its name and tags, and for each tag, in bytes.
-const SUMMARY_BYTES: usize = 192;
-const TAG_BYTES: usize = 24;
-
-/// The cache of one datacenter.
+/// The mirror of one datacenter.
 #[derive(Debug)]
 pub(super) struct DatacenterMirror {
-    /// `None` until the first response.
-    pub(super) cursor: Option<FeedCursor>,
-    /// Whether the source has no feed for this datacenter, so that it must be read with each caller's token.
-    pub(super) is_per_token: bool,
-    /// Whether all services are fetched while they fit, because one was read or a failover may need them.
-    pub(super) is_followed_whole: bool,
-    /// Whether the list of services alone exceeds its limit.
-    pub(super) is_list_too_large: bool,
-    pub(super) default_policy: Option<DefaultPolicy>,
-    pub(super) services: BTreeMap<FoldedName, ServiceOutline>,
-    pub(super) services_index: Index,
-    pub(super) nodes_index: Index,
-    /// The state that readers of a nonexistent service get.
-    pub(super) empty: Arc<State>,
-    pub(super) slices: HashMap<Topic, CachedSlice>,
-    /// The topics that readers wait for.
-    requested: BTreeSet<Topic>,
-    /// Those of `requested` that a lookup on this server waits for.
-    looked_up: BTreeSet<Topic>,
-    pub(super) bulk_source: BulkSource,
-    /// The size of all pages from the source, before compression. It shows siblings that this server makes progress.
-    pub(super) received_bytes: u64,
-    pub(super) confirmed_at: Instant,
-    /// Why the last call did not confirm the cache, if it did not.
-    pub(super) loss: Option<FeedLoss>,
-    /// Whether changes are held back until the local ACLs catch up with those of the source. Implies a `loss`.
-    pub(super) is_held: bool,
-    /// Whether the summaries differ from those of the source, so that the next call starts over.
-    pub(super) has_diverged: bool,
-    /// Since when calls have failed although there is a route.
-    pub(super) failing_since: Option<Instant>,
-    /// Whether a call has returned since this server started.
-    pub(super) has_been_called: bool,
-    /// When a reader first asked for the call that has yet to return.
-    pub(super) refresh_requested_at: Option<Instant>,
-    pub(super) last_use: Instant,
-    /// When a client of this server last read a slice.
-    pub(super) read_at: Option<Instant>,
-    /// When the source was last told which cached services were read.
-    reads_reported_at: Instant,
-    /// The memory for the summaries, in bytes.
-    pub(super) summary_bytes: usize,
-    /// The sum of the checksums of the summaries.
-    checksum: u64,
-    pub(super) saved: SaveProgress,
-    pub(super) signals: Arc<FollowerSignals>,
+    limits: MirrorLimits,
+    /// The memory in bytes up to which services are fetched without being read.
+    share: usize,
+    state: FeedState,
+    copy: CatalogCopy,
+    /// When the source last showed that the list is current.
+    confirmed_at: Instant,
+    /// When the source last decided what the copy holds, even without a leader or by having it discarded.
+    decided_at: Option<Instant>,
+    acls: LocalAclTerms,
+    /// Since when the copy has had a lag of its present kind, known or unknown.
+    lag_since: Instant,
+    /// What the watchers were last told.
+    announced: CopyFreshness,
+    demand: ReaderDemand,
+    calls: CallSchedule,
+    bulk_source: BulkSource,
+    search: SiblingSearch,
+    saved: SaveProgress,
+    /// The actions of the event that is being handled.
+    actions: Vec<MirrorAction>,
 }
 
-/// Connects the readers of a datacenter with the task that follows it.
-#[derive(Debug, Default)]
-pub(super) struct FollowerSignals {
-    /// Makes the task call now.
-    pub(super) wake: Notify,
-    /// Notified when bulk data are left to the siblings.
-    pub(super) bulk: Notify,
-    /// Notified after each call. Counts those that did not leave further pages to fetch.
-    pub(super) rounds: watch::Sender<usize>,
+/// The configured limits of one mirror.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct MirrorLimits {
+    pub(super) max_stale: Duration,
+    pub(super) list_bytes_max: usize,
+}
+
+/// What the last call says about the feed.
+#[derive(Debug)]
+enum FeedState {
+    /// No call has ended since the start, or since the reason for a denial may have gone.
+    Starting,
+    /// The source has confirmed the copy, and reports its changes.
+    Live,
+    /// The source responds, but does not vouch for the copy.
+    Unconfirmed(FeedLoss),
+    /// Calls fail. `since` is when they began to do so although there is a route.
+    Failing { loss: FeedLoss, since: Option<Instant> },
+    /// The source does not let this datacenter follow it. A call waits for that to change.
+    Denied { since: Instant },
+    /// The list of services exceeds its limit, so nothing is kept.
+    Oversized,
+}
+
+/// How the age of the copy affects all its readers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CopyFreshness {
+    Current,
+    Stale,
+    Expired,
+}
+
+/// The ACLs that this server enforces. Both fields are `None` if they are disabled.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct LocalAclTerms {
+    pub(super) origin: Option<ClusterId>,
+    pub(super) stamp: Option<AclStamp>,
+}
+
+/// What happens to a mirror.
+pub(super) enum MirrorEvent<'a> {
+    /// A client reads a topic. One that may not see it counts as a reader of [`Topic::Services`].
+    Read(&'a Topic, MirrorReadPurpose),
+    /// A client is still waiting for changes of a topic.
+    Watched(&'a Topic, MirrorReadPurpose),
+    /// A sibling has readers of a topic.
+    UsedBySibling(&'a Topic),
+    /// The configuration or a failover needs the whole datacenter.
+    Needed,
+    /// Time has passed.
+    Tick { share: usize, heartbeat: Option<FeedHeartbeat>, has_prompt_watcher: bool },
+    /// The local ACLs are these now.
+    LocalAcls(&'a LocalAclTerms),
+    /// The local ACLs have all changes in the copy's lag.
+    AclsCaughtUp,
+    /// The call from [`DatacenterMirror::start_call`] has ended.
+    CallEnded(FeedCallOutcome),
+    /// A sibling has responded to a request that was sent at this time.
+    SiblingResponded(Box<SiblingCopy<FollowedSlice>>, Instant),
+    /// No sibling has anything more.
+    SiblingSearchEnded,
+    /// A sibling has sent bulk data.
+    BulkCopied(Vec<(Topic, FollowedSlice)>),
+    /// No sibling will deliver more bulk data in time.
+    BulkEnded,
+    /// A slice has to make room.
+    Evicted(&'a Topic),
+    /// A frame of this size was written, or with `None` could not be.
+    Saved { is_first: bool, bytes: Option<usize> },
+}
+
+/// What a mirror asks of its tasks.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum MirrorAction {
+    /// Calls the feed now, in place of a call that is waiting.
+    CallSource,
+    /// Asks the siblings for a newer copy.
+    SearchSiblings,
+    /// Takes bulk data from the siblings.
+    CopyBulk,
+    /// Tells the siblings that a topic is in use.
+    Share(Topic),
+    /// Makes waiting reads look again. They give up after a few rounds: calls that have left nothing to fetch.
+    WakeReaders { ends_round: bool },
+    /// Wakes the watchers of one topic.
+    WakeTopic(Topic),
+    /// Wakes all watchers of the datacenter.
+    WakeAll,
+    /// Reports that the list differs from the source's.
+    ReportMismatch,
+    /// Reports that the list is too large.
+    ReportOversized,
 }
 
 impl DatacenterMirror {
-    pub(super) fn new(now: Instant) -> Self {
+    /// Creates a mirror without data. `seed` is a random number.
+    pub(super) fn new(limits: MirrorLimits, seed: u64, now: Instant) -> Self {
         Self {
-            cursor: None,
-            is_per_token: false,
-            is_followed_whole: false,
-            is_list_too_large: false,
-            default_policy: None,
-            services: BTreeMap::new(),
-            services_index: Index(0),
-            nodes_index: Index(0),
-            empty: state_without_services(Index(0)),
-            slices: HashMap::new(),
-            requested: BTreeSet::new(),
-            looked_up: BTreeSet::new(),
-            bulk_source: BulkSource::Undecided,
-            received_bytes: 0,
+            limits,
+            share: 0,
+            state: FeedState::Starting,
+            copy: CatalogCopy::new(seed),
             confirmed_at: now,
-            loss: None,
-            is_held: false,
-            has_diverged: false,
-            failing_since: None,
-            has_been_called: false,
-            refresh_requested_at: None,
-            last_use: now,
-            read_at: None,
-            reads_reported_at: now,
-            summary_bytes: 0,
-            checksum: 0,
+            decided_at: None,
+            acls: LocalAclTerms::default(),
+            lag_since: now,
+            announced: CopyFreshness::Stale,
+            demand: ReaderDemand::new(now),
+            calls: CallSchedule::new(),
+            bulk_source: BulkSource::Undecided,
+            search: SiblingSearch::NotStarted { since: now },
             saved: SaveProgress::default(),
-            signals: Arc::default(),
+            actions: Vec::new(),
         }
     }
 
-    /// Returns the index of a topic at the source, or `None` if it is not known to exist.
-    pub(super) fn index_of(&self, topic: &Topic) -> Option<Index> {
-        match topic {
-            Topic::Service(name) => self.services.get(name).map(|summary| summary.index),
-            Topic::Nodes => Some(self.nodes_index),
-            _ => None,
-        }
-    }
-
-    /// Returns the time of the last confirmation or read.
-    pub(super) fn last_activity(&self) -> Instant {
-        self.confirmed_at.max(self.last_use)
-    }
-
-    /// Returns whether the cached data is stale, however recently it was confirmed.
-    pub(super) fn is_lost(&self) -> bool {
-        self.loss.is_some()
-    }
-
-    /// Records a call that did not confirm the cache. Returns whether that makes the data stale for readers.
-    pub(super) fn mark_lost(&mut self, loss: FeedLoss, has_route: bool, now: Instant) -> bool {
-        // Failures during a partition are expected, and do not count as a stall.
-        if !has_route {
-            self.failing_since = None;
-        } else if self.failing_since.is_none() {
-            self.failing_since = Some(now);
-        }
-        let was_current = !self.is_lost();
-        if was_current {
-            self.saved.note_change(None);
-        }
-        self.loss = Some(loss);
-        was_current
-    }
-
-    /// Holds back changes until the local ACLs catch up. Returns `false` if they were already held back.
-    pub(super) fn start_holding_back(&mut self) -> bool {
-        let is_new = !self.is_held;
-        self.is_held = true;
-        is_new
-    }
-
-    /// Records that a call has returned, so that the next reader of old data asks for another.
-    pub(super) fn finish_call(&mut self) {
-        self.refresh_requested_at = None;
-        self.has_been_called = true;
-    }
-
-    /// Keeps the datacenter in use, and fetches all its services while they fit.
-    pub(super) fn follow_whole(&mut self, now: Instant) {
-        self.last_use = now;
-        // The follower may be in a blocking call that wants no services.
-        if !self.is_followed_whole && self.has_been_called {
-            self.request_refresh(now);
-        }
-        self.is_followed_whole = true;
-    }
-
-    /// Keeps or fetches a topic that another server of this datacenter is using.
-    pub(super) fn prefetch(&mut self, topic: &Topic, now: Instant) {
-        match self.slices.get_mut(topic) {
-            Some(slice) if slice.is_followed => {
-                slice.last_use = Some(now);
-                // The sender has told all other servers.
-                slice.shared_at = Some(now);
+    /// Applies an event, and returns what has to be done.
+    pub(super) fn handle(&mut self, event: MirrorEvent<'_>, now: Instant) -> Vec<MirrorAction> {
+        match event {
+            MirrorEvent::Read(topic, purpose) => self.note_read(topic, purpose, now),
+            MirrorEvent::Watched(topic, purpose) => self.note_watcher(topic, purpose, now),
+            MirrorEvent::UsedBySibling(topic) => self.note_sibling_use(topic, now),
+            MirrorEvent::Needed => self.follow_whole(now),
+            MirrorEvent::Tick { share, heartbeat, has_prompt_watcher } => {
+                self.share = share;
+                self.tick(heartbeat, has_prompt_watcher, now);
             }
-            // A reminder names the nodes. It must not fetch them again if they were evicted.
-            _ if *topic == Topic::Nodes => {}
-            _ => {
-                self.request(topic);
-                self.request_refresh(now);
+            MirrorEvent::LocalAcls(acls) => self.set_acls(acls, now),
+            MirrorEvent::AclsCaughtUp => self.drop_lag(),
+            MirrorEvent::CallEnded(outcome) => self.end_call(outcome, now),
+            MirrorEvent::SiblingResponded(copy, sent) => self.adopt(*copy, sent, now),
+            MirrorEvent::SiblingSearchEnded => self.end_search(now),
+            MirrorEvent::BulkCopied(slices) => self.store_bulk(slices, now),
+            MirrorEvent::BulkEnded => self.end_bulk(now),
+            MirrorEvent::Evicted(topic) => {
+                self.copy.evict(topic);
+                self.saved.note_change(Some(topic));
             }
+            MirrorEvent::Saved { is_first, bytes } => self.saved.note_write(is_first, bytes),
+        }
+
+        let freshness = self.freshness(now);
+        if freshness != self.announced {
+            self.announced = freshness;
+            self.wake_all();
+        }
+        std::mem::take(&mut self.actions)
+    }
+
+    pub(super) fn copy(&self) -> &CatalogCopy {
+        &self.copy
+    }
+
+    /// Returns the time since the copy was last confirmed, if there is one.
+    pub(super) fn age(&self, now: Instant) -> Option<Duration> {
+        self.copy.header().map(|_| now - self.confirmed_at)
+    }
+
+    pub(super) fn is_denied(&self) -> bool {
+        matches!(self.state, FeedState::Denied { .. })
+    }
+
+    pub(super) fn lag_since(&self) -> Instant {
+        self.lag_since
+    }
+
+    /// Returns why the feed does not confirm the copy.
+    pub(super) fn loss(&self) -> Option<FeedLoss> {
+        match &self.state {
+            FeedState::Starting => Some(FeedLoss::NoResponseYet),
+            FeedState::Live => None,
+            FeedState::Unconfirmed(loss) | FeedState::Failing { loss, .. } => Some(loss.clone()),
+            FeedState::Denied { .. } => Some(FeedLoss::Denied),
+            FeedState::Oversized => Some(FeedLoss::Oversized),
         }
     }
 
-    /// Adds a topic to the next call.
-    pub(super) fn request(&mut self, topic: &Topic) {
-        if self.requested.len() < UNKNOWN_NAMES_MAX || self.index_of(topic).is_some() {
-            self.requested.insert(topic.clone());
-        }
-    }
-
-    /// Reports a requested topic to the source as being in use.
-    pub(super) fn note_waiting_lookup(&mut self, topic: &Topic) {
-        if self.requested.contains(topic) {
-            self.looked_up.insert(topic.clone());
-        }
-    }
-
-    /// Asks the follower for a call that does not block, and returns since when readers have been waiting for one.
-    pub(super) fn request_refresh(&mut self, now: Instant) -> Instant {
-        if let Some(since) = self.refresh_requested_at {
-            return since;
-        }
-        self.refresh_requested_at = Some(now);
-        self.signals.wake.notify_one();
-        now
-    }
-
-    /// Returns the topics to fetch: those that readers wait for, other changes, those that take several pages, and
-    /// last, while the datacenter takes less than `share` bytes, those that nobody has read. Omits the last two kinds
-    /// while they are left to the siblings.
-    pub(super) fn wanted(&self, share: usize) -> impl Iterator<Item = Topic> {
-        let mut due: Vec<&Topic> = self.requested.iter().collect();
-        for (topic, slice) in &self.slices {
-            let is_behind = slice.outdated_at.is_some() || slice.content.is_none();
-            if slice.is_followed && is_behind && self.index_of(topic).is_some() && !self.requested.contains(topic) {
-                due.push(topic);
+    /// Returns what an operator should know about this mirror.
+    pub(super) fn problem(&self, now: Instant) -> Option<CacheProblem> {
+        match self.state {
+            FeedState::Denied { since } if now - since > REPLICATION_GRACE => return Some(CacheProblem::Denied),
+            FeedState::Oversized => return Some(CacheProblem::ListTooLarge),
+            // Nothing is kept for a partition.
+            _ if self.limits.max_stale.is_zero() => return None,
+            FeedState::Failing { since: Some(since), .. } if now - since > STALL_MAX => {
+                return Some(CacheProblem::Stalled);
             }
+            _ => {}
         }
-        if self.defers_bulk() {
-            due.retain(|topic| !self.slices.get(*topic).is_some_and(CachedSlice::is_unfinished));
-        }
-        due.sort_by_cached_key(|topic| {
-            let slice = self.slices.get(topic);
-            let is_long = slice.is_some_and(|slice| slice.pending.is_some());
-            (is_long, !self.requested.contains(topic), slice.and_then(|slice| slice.outdated_at), *topic)
-        });
 
-        let unread = if self.defers_bulk() { None } else { Some(self.unread(share)) };
-        due.into_iter().cloned().chain(unread.into_iter().flatten())
-    }
-
-    /// Returns whether bulk data are left to the siblings.
-    pub(super) fn defers_bulk(&self) -> bool {
-        matches!(self.bulk_source, BulkSource::Siblings(_))
-    }
-
-    /// Returns the topics that are worth copying from a sibling, each with the index that a copy must have reached.
-    pub(super) fn bulk(&self, share: usize) -> impl Iterator<Item = (Topic, Index)> {
-        let unfinished = self.slices.iter().filter(|(_, slice)| slice.is_unfinished());
-        let unfinished = unfinished.map(|(topic, slice)| (topic.clone(), slice.base().state().index_of(topic)));
-        unfinished.chain(self.unread(share).map(|topic| (topic, Index(0))))
-    }
-
-    pub(super) fn has_bulk(&self, share: usize) -> bool {
-        self.bulk(share).next().is_some()
-    }
-
-    /// Returns the topics that are fetched only because the datacenter takes less than `share` bytes.
-    fn unread(&self, share: usize) -> impl Iterator<Item = Topic> {
-        let has_room = self.is_followed_whole && self.cursor.is_some() && self.bytes() < share;
-        let missing = if has_room { Some(self.missing()) } else { None };
-        missing.into_iter().flatten().filter(|topic| !self.requested.contains(topic))
-    }
-
-    /// Returns the topics that have never been fetched.
-    fn missing(&self) -> impl Iterator<Item = Topic> {
-        let all = [Topic::Nodes].into_iter().chain(self.services.keys().cloned().map(Topic::Service));
-        all.filter(|topic| !self.slices.contains_key(topic))
-    }
-
-    /// Returns why a partition would find this cache incomplete or outdated, given its share in bytes.
-    pub(super) fn problem(&self, share: usize, now: Instant) -> Option<CacheProblem> {
-        let is_dropped = |(topic, slice): (&Topic, &CachedSlice)| !slice.is_followed && self.index_of(topic).is_some();
-        let is_full = || self.bytes() >= share && self.missing().next().is_some();
-        let mut stalls = self.slices.values().filter_map(CachedSlice::looping_since).chain(self.failing_since);
-        if stalls.any(|since| now - since > STALL_MAX) {
+        let mut loops = self.copy.due().filter_map(|(_, slice)| slice.looping_since());
+        let is_full = self.copy.bytes() >= self.share && self.copy.missing().next().is_some();
+        if loops.any(|since| now - since > STALL_MAX) {
             Some(CacheProblem::Stalled)
-        } else if self.saved.has_failed {
+        } else if self.saved.has_failed() {
             Some(CacheProblem::Unsaved)
-        } else if self.is_list_too_large
-            || (self.is_followed_whole && (is_full() || self.slices.iter().any(is_dropped)))
+        } else if let Some(lag) = self.copy.lag()
+            && now - self.lag_since > REPLICATION_GRACE
         {
+            Some(if lag.is_known() { CacheProblem::AclsBehind } else { CacheProblem::AclsUnknown })
+        } else if self.is_followed_whole() && (is_full || self.copy.has_dropped_slices()) {
             Some(CacheProblem::TooLarge)
         } else {
             None
         }
     }
 
-    /// Returns the services that lookups wait for and, if a report is due, those looked up since the last one.
-    pub(super) fn take_read_services(&mut self, now: Instant) -> Vec<FoldedName> {
-        let mut topics: BTreeSet<&Topic> = self.looked_up.iter().collect();
-        if now >= self.reads_reported_at + READ_REPORT_INTERVAL {
-            let since = Some(self.reads_reported_at);
-            self.reads_reported_at = now;
-            topics.extend(self.slices.iter().filter(|(_, slice)| slice.last_lookup > since).map(|(topic, _)| topic));
-        }
-        let service = |topic: &Topic| if let Topic::Service(name) = topic { Some(name.clone()) } else { None };
-        topics.into_iter().filter_map(service).take(WANTED_SLICES_MAX).collect()
+    fn is_live(&self) -> bool {
+        matches!(self.state, FeedState::Live)
     }
 
-    /// Applies a heartbeat of the link, which confirms the cache if the feed has delivered the source's last change.
-    /// Returns `false` if only another call can confirm it, and one is due.
-    pub(super) fn confirm(&mut self, heartbeat: FeedHeartbeat) -> bool {
-        if self.cursor.as_ref().is_none_or(|cursor| cursor.index >= heartbeat.index) {
+    /// An idle copy is old without being stale. It turns stale once a confirmation is overdue.
+    fn freshness(&self, now: Instant) -> CopyFreshness {
+        let age = now - self.confirmed_at;
+        let is_overdue = self.calls.requested_at().is_some_and(|since| now - since >= CONFIRMATION_WAIT);
+        let is_idle = !is_overdue && self.announced == CopyFreshness::Current;
+        if self.is_live() && (age <= CURRENT_MAX || is_idle) {
+            CopyFreshness::Current
+        } else if age < self.limits.max_stale {
+            CopyFreshness::Stale
+        } else {
+            CopyFreshness::Expired
+        }
+    }
+
+    fn tick(&mut self, heartbeat: Option<FeedHeartbeat>, has_prompt_watcher: bool, now: Instant) {
+        // Only slices that fit well return, or they would soon be evicted again.
+        self.copy.readmit((self.share / 4 * 3).saturating_sub(self.copy.bytes()));
+        if self.is_live() && self.calls.is_waiting() {
+            if let Some(heartbeat) = heartbeat {
+                self.apply_heartbeat(heartbeat, now);
+            }
+            if !self.defers_bulk() && self.unread().next().is_some() {
+                self.request_call(now);
+            }
+        }
+        // One confirmation shows all watchers that there is no silent partition.
+        if has_prompt_watcher && now - self.confirmed_at > CONFIRM_AFTER {
+            self.request_call(now);
+        }
+        self.search_if_due(now);
+    }
+
+    /// A heartbeat of the link confirms the copy if the feed has delivered the source's last change.
+    fn apply_heartbeat(&mut self, heartbeat: FeedHeartbeat, now: Instant) {
+        if self.copy.cursor().is_some_and(|cursor| cursor.index >= heartbeat.index) {
             self.confirmed_at = self.confirmed_at.max(heartbeat.at);
         }
-        heartbeat.at < self.confirmed_at + UNCONFIRMED_MAX
-    }
-
-    /// Applies the summaries of a response that was current at `as_of`, and returns whether readers may see a
-    /// difference.
-    pub(super) fn apply_summaries(&mut self, changes: FeedChanges, as_of: Instant) -> bool {
-        let FeedChanges { cursor, is_full, is_leaderless, default_policy, summaries, nodes_index, .. } = changes;
-        let has_changed = is_full
-            || !(summaries.changed.is_empty() && summaries.removed.is_empty() && nodes_index.is_none())
-            || self.is_lost() != is_leaderless
-            || self.default_policy != default_policy;
-
-        let mut changed = Vec::new();
-        if nodes_index.is_some() {
-            changed.push(Topic::Nodes);
-        }
-        if is_full {
-            self.services.clear();
-            self.summary_bytes = 0;
-            self.checksum = 0;
-            self.saved.start_over();
-            changed.extend(self.slices.keys().cloned());
-        }
-
-        for name in summaries.removed {
-            self.set_summary(&name, None);
-            changed.push(Topic::Service(name));
-        }
-
-        for summary in summaries.changed {
-            let name = summary.name.folded();
-            self.set_summary(&name, Some(summary));
-            changed.push(Topic::Service(name));
-        }
-
-        for topic in changed {
-            self.mark_outdated(&topic);
-            self.saved.note_change(Some(&topic));
-        }
-
-        if self.services_index != changes.services_index {
-            self.services_index = changes.services_index;
-            self.empty = state_without_services(changes.services_index);
-        }
-
-        self.nodes_index = nodes_index.unwrap_or(self.nodes_index);
-        self.cursor = Some(cursor);
-        self.default_policy = default_policy;
-        self.is_per_token = false;
-        self.is_list_too_large = false;
-        self.is_held = false;
-        self.failing_since = None;
-        self.has_diverged = !is_full && changes.checksum.is_some_and(|expected| expected != self.checksum);
-        if self.has_diverged {
-            self.loss = Some(FeedLoss::Diverged);
-        } else if is_leaderless {
-            self.loss = Some(FeedLoss::SourceLeaderless);
-        } else {
-            self.loss = None;
-            self.confirmed_at = as_of;
-        }
-        if has_changed {
-            self.saved.note_change(None);
-        }
-        has_changed || self.has_diverged
-    }
-
-    /// Marks the slice of a topic that has changed as outdated, or drops it if the topic is gone.
-    fn mark_outdated(&mut self, topic: &Topic) {
-        let exists = self.index_of(topic).is_some();
-        let Some(slice) = self.slices.get_mut(topic) else { return };
-        if !exists {
-            slice.clear();
-        } else if self.has_diverged {
-            // The summaries were wrong, so the slice may be too.
-            slice.pending = None;
-            slice.transfer = None;
-            slice.content = slice.content.take().map(FollowedSlice::unverified);
-        }
-        if slice.content.is_none() {
-            slice.outdated_at = None;
-        } else if slice.outdated_at.is_none() {
-            // The change can be as old as the last confirmation.
-            slice.outdated_at = Some(self.confirmed_at);
+        if heartbeat.at >= self.confirmed_at + UNCONFIRMED_MAX {
+            self.request_call(now);
         }
     }
 
-    /// Replaces the summary of a service, or removes it.
-    pub(super) fn set_summary(&mut self, name: &FoldedName, summary: Option<ServiceOutline>) {
-        if let Some(old) = self.services.remove(name) {
-            self.summary_bytes -= summary_bytes(&old);
-            self.checksum = self.checksum.wrapping_sub(old.checksum());
+    fn set_acls(&mut self, acls: &LocalAclTerms, now: Instant) {
+        if acls.origin != self.acls.origin {
+            self.wake_all();
         }
-        if let Some(new) = summary {
-            self.summary_bytes += summary_bytes(&new);
-            self.checksum = self.checksum.wrapping_add(new.checksum());
-            self.services.insert(name.clone(), new);
-        }
-    }
+        self.acls.clone_from(acls);
 
-    /// Stores a slice after a page of the response whose summaries were applied last, or `None` if it is too large or
-    /// invalid. Returns whether readers may see a difference.
-    pub(super) fn store(&mut self, topic: Topic, next: Option<FollowedSlice>, now: Instant) -> bool {
-        let was_requested = self.requested.remove(&topic);
-        self.looked_up.remove(&topic);
-        if self.index_of(&topic).is_none() {
-            return false;
-        }
-        let is_complete = next.as_ref().is_some_and(FollowedSlice::is_complete);
-        if is_complete || next.is_none() {
-            self.saved.note_change(Some(&topic));
-        }
-
-        let slice = self.slices.entry(topic).or_default();
-        if was_requested {
-            slice.last_use = Some(now);
-        }
-        let was_copy = slice.pending.as_ref().is_some_and(FollowedSlice::is_complete);
-        let starts_over = next.as_ref().is_some_and(|next| !is_complete && !next.cursor().predates(Index::MAX));
-        if was_copy && starts_over {
-            // The source has rejected a sibling's copy, and would reject the next one too.
-            self.bulk_source = BulkSource::Datacenter;
-        }
-        slice.store(next);
-        is_complete
-    }
-
-    /// Counts a page from the source, after it has been stored.
-    pub(super) fn count_page(&mut self, topic: &Topic, bytes: usize, now: Instant) {
-        self.received_bytes += bytes as u64;
-        if let Some(slice) = self.slices.get_mut(topic)
-            && slice.is_unfinished()
-        {
-            let (_, received) = slice.transfer.get_or_insert((now, 0));
-            *received += bytes;
-        }
-    }
-
-    /// Stores a sibling's copy of a slice for the source to confirm. Returns `false` if it is of no use.
-    pub(super) fn store_copy(&mut self, topic: Topic, copy: FollowedSlice, now: Instant) -> bool {
-        let is_bulk = self.index_of(&topic).is_some() && self.slices.get(&topic).is_none_or(CachedSlice::is_unfinished);
-        if !(is_bulk && self.defers_bulk() && copy.is_complete()) {
-            return false;
-        }
-        let slice = self.slices.entry(topic).or_default();
-        slice.is_followed = true;
-        slice.pending = Some(copy.unverified());
-        self.request_refresh(now);
-        true
-    }
-
-    /// Discards everything, because the source must be read with each caller's token.
-    pub(super) fn switch_to_per_token(&mut self) {
-        let signals = Arc::clone(&self.signals);
-        let last_use = self.last_use;
-        let is_followed_whole = self.is_followed_whole;
-        *self = Self { is_per_token: true, is_followed_whole, signals, last_use, ..Self::new(self.confirmed_at) };
-    }
-
-    /// Returns the approximate memory in bytes.
-    pub(super) fn bytes(&self) -> usize {
-        self.summary_bytes + self.slices.values().map(CachedSlice::bytes).sum::<usize>()
-    }
-
-    /// Forgets the services that no longer exist, and the evicted ones that fit well into `share` again. Both are
-    /// fetched like new ones.
-    pub(super) fn forget_missing(&mut self, share: usize, now: Instant) {
-        let mut room = (share / 4 * 3).saturating_sub(self.bytes());
-        let mut has_evicted = false;
-        let services = &self.services;
-        self.slices.retain(|topic, slice| {
-            if let Some(bytes) = slice.evicted_bytes
-                && bytes <= room
-            {
-                room -= bytes;
-                has_evicted = true;
-                return false;
+        let Some((sent, started)) = self.calls.sent_acls() else { return };
+        // The source grants its feed by the origin, and computes the lag from the stamp.
+        if sent.origin != acls.origin {
+            if self.is_denied() {
+                self.state = FeedState::Starting;
             }
-            match topic {
-                Topic::Service(name) => services.contains_key(name),
-                _ => true,
+            self.request_call(now);
+        } else if sent.stamp != acls.stamp && (self.copy.lag().is_some() || now - started >= UNCONFIRMED_MAX) {
+            self.request_call(now);
+        }
+    }
+
+    fn drop_lag(&mut self) {
+        if !AclLag::have_same_effect(self.copy.lag().map(|lag| &**lag), None) {
+            self.wake_all();
+        }
+        self.copy.drop_lag();
+    }
+
+    /// Applies a change to the list, and wakes those whom it concerns.
+    fn apply_list(&mut self, update: ServiceListUpdate, now: Instant) {
+        let new = &update.header;
+        let is_known = |lag: &Arc<AclLag>| lag.is_known();
+        if self.copy.lag().map(is_known) != new.lag.as_ref().map(is_known) {
+            self.lag_since = now;
+            if new.lag.as_ref().is_some_and(|lag| !lag.is_known()) {
+                // The stamp of a call that has waited is old. The source may be able to tell from the current one.
+                self.request_call(now);
             }
+        }
+
+        let old = self.copy.header();
+        let has_same_list = old.is_some_and(|old| old.services_index == new.services_index);
+        let has_same_terms = old.is_some_and(|old| {
+            old.default_policy == new.default_policy
+                && old.acl_origin == new.acl_origin
+                && AclLag::have_same_effect(old.lag.as_deref(), new.lag.as_deref())
         });
-        if has_evicted {
-            self.request_refresh(now);
+        let is_full = update.is_full;
+        let changed = self.copy.apply_list(update, self.confirmed_at);
+        if is_full {
+            self.saved.start_over();
+            self.wake_all();
+            return;
+        }
+        if !has_same_terms {
+            self.saved.note_change(None);
+            self.wake_all();
+        }
+        if !has_same_list {
+            self.actions.push(MirrorAction::WakeTopic(Topic::Services));
+        }
+        for topic in changed {
+            self.note_change(topic);
         }
     }
-}
 
-fn summary_bytes(summary: &ServiceOutline) -> usize {
-    let tags = summary.tags.iter().map(|tag| TAG_BYTES + tag.len());
-    SUMMARY_BYTES + 2 * summary.name.as_str().len() + tags.sum::<usize>()
+    fn note_change(&mut self, topic: Topic) {
+        self.saved.note_change(Some(&topic));
+        self.actions.push(MirrorAction::WakeTopic(topic));
+    }
+
+    fn discard_copy(&mut self, now: Instant) {
+        self.copy = CatalogCopy::new(self.copy.revision());
+        // No sibling may bring it back.
+        self.decided_at = Some(now);
+        self.saved = SaveProgress::default();
+        self.wake_all();
+    }
+
+    fn wake_all(&mut self) {
+        if !self.actions.contains(&MirrorAction::WakeAll) {
+            self.actions.push(MirrorAction::WakeAll);
+        }
+    }
+
+    /// Returns the topics that readers wait for, then other changes, and then those that take several pages.
+    fn due(&self) -> Vec<&Topic> {
+        let requested = self.demand.requested();
+        let mut due: Vec<&Topic> = requested.iter().collect();
+        due.extend(self.copy.due().map(|(topic, _)| topic).filter(|topic| !requested.contains(*topic)));
+        due.sort_by_cached_key(|topic| {
+            let slice = self.copy.slice(topic);
+            let is_long = slice.is_some_and(|slice| slice.pending.is_some());
+            (is_long, !requested.contains(*topic), slice.and_then(|slice| slice.outdated_at))
+        });
+        due
+    }
+
+    /// Returns the topics that are fetched only because the datacenter takes less than its share.
+    fn unread(&self) -> impl Iterator<Item = &Topic> {
+        let has_room = self.is_followed_whole() && self.copy.bytes() < self.share;
+        let missing = if has_room { Some(self.copy.missing()) } else { None };
+        missing.into_iter().flatten().filter(|topic| !self.demand.requested().contains(*topic))
+    }
 }
 
 #[cfg(test)]
-mod tests {
-    use tribune_core::state::{SliceChanges, SnapshotRecord};
-
-    use super::*;
-    use crate::mirror::siblings::PageTransfer;
-
-    fn complete_slice() -> FollowedSlice {
-        let header = SnapshotRecord::Header { index: Index(1), node_floor: Index(0), service_floor: Index(0) };
-        FollowedSlice::default().apply(&Topic::Nodes, SliceChanges::whole(vec![header])).unwrap()
-    }
-
-    #[test]
-    fn a_copy_is_not_served_and_its_rejection_ends_the_copying() {
-        let now = Instant::now();
-        let mut mirror = DatacenterMirror::new(now);
-        mirror.bulk_source = BulkSource::Siblings(PageTransfer { bytes: 1, took: CONFIRM_AFTER });
-        mirror.store(Topic::Nodes, Some(FollowedSlice::default()), now);
-        assert_eq!(mirror.wanted(0).count(), 0);
-
-        assert!(mirror.store_copy(Topic::Nodes, complete_slice(), now));
-        let slice = &mirror.slices[&Topic::Nodes];
-        assert!(slice.content.is_none() && slice.base().cursor().wants_checksum);
-        assert_eq!(mirror.wanted(0).count(), 1);
-
-        mirror.store(Topic::Nodes, Some(FollowedSlice::default()), now);
-        assert_eq!(mirror.bulk_source, BulkSource::Datacenter);
-        assert_eq!(mirror.wanted(0).count(), 1);
-    }
-
-    #[test]
-    fn endless_pages_are_a_stall_but_a_slow_transfer_is_not() {
-        let start = Instant::now();
-        let late = start + 2 * STALL_MAX;
-        let mut mirror = DatacenterMirror::new(start);
-        mirror.store(Topic::Nodes, Some(FollowedSlice::default()), start);
-        mirror.count_page(&Topic::Nodes, 1000, start);
-        assert_eq!(mirror.problem(usize::MAX, late), None);
-
-        (0..100).for_each(|_| mirror.count_page(&Topic::Nodes, 1000, start));
-        assert_eq!(mirror.problem(usize::MAX, start), None);
-        assert_eq!(mirror.problem(usize::MAX, late), Some(CacheProblem::Stalled));
-
-        mirror.store(Topic::Nodes, Some(complete_slice()), late);
-        assert_eq!(mirror.problem(usize::MAX, late), None);
-    }
-
-    #[test]
-    fn a_cached_service_is_reported_once_per_interval_in_which_it_was_read() {
-        let start = Instant::now();
-        let web = FoldedName::new("web");
-        let mut mirror = DatacenterMirror::new(start);
-        let last_use = Some(start + CONFIRM_AFTER);
-        let inspected = CachedSlice { is_followed: true, last_use, ..CachedSlice::default() };
-
-        mirror.slices.insert(Topic::Service(web.clone()), CachedSlice { last_lookup: last_use, ..inspected.clone() });
-        mirror.slices.insert(Topic::Service(FoldedName::new("inspected")), inspected);
-        let reports = [1, 2, 4].map(|halves| mirror.take_read_services(start + READ_REPORT_INTERVAL / 2 * halves));
-        assert_eq!(reports, [vec![], vec![web], vec![]]);
-    }
-}
+mod tests;

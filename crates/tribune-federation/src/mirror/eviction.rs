@@ -1,75 +1,83 @@
 //! Divides the memory of the cache among datacenters.
 
+use std::cmp::Reverse;
+
+use tokio::time::Instant;
 use tribune_core::{DatacenterName, Topic};
 
-use super::CatalogMirror;
-use super::datacenter::DatacenterMirror;
-use super::slice::CachedSlice;
-use super::store::SaveProgress;
+use super::datacenter::MirrorEvent;
+use super::{CatalogMirror, FollowedDatacenter};
 
 /// The datacenters that are not trusted can together claim this fraction of a full cache.
 const UNTRUSTED_SHARE_DIVISOR: usize = 8;
 
-/// The memory of one datacenter, and its slices with the least recently used one last.
+/// An eviction sorts all slices, so it frees this fraction of the cache for the changes that follow.
+const HEADROOM_DIVISOR: usize = 32;
+
+/// A datacenter, and its slices with the least recently used one last.
 struct EvictionQueue<'a> {
-    bytes: usize,
-    slices: Vec<(&'a Topic, &'a mut CachedSlice)>,
-    saved: &'a mut SaveProgress,
+    name: &'a DatacenterName,
+    followed: &'a mut FollowedDatacenter,
+    topics: Vec<Topic>,
 }
 
 impl<'a> EvictionQueue<'a> {
-    fn new(mirror: &'a mut DatacenterMirror) -> Self {
-        let bytes = mirror.bytes();
-        let mut slices: Vec<_> = mirror.slices.iter_mut().filter(|(_, slice)| slice.bytes() > 0).collect();
-        slices.sort_by_key(|(_, slice)| std::cmp::Reverse(slice.last_use));
-        Self { bytes, slices, saved: &mut mirror.saved }
+    fn new(name: &'a DatacenterName, followed: &'a mut FollowedDatacenter) -> Self {
+        let mut slices: Vec<_> = followed.mirror.copy().slices().filter(|(_, slice)| slice.bytes() > 0).collect();
+        slices.sort_by_key(|(_, slice)| Reverse(slice.usage.last_use));
+        let topics = slices.into_iter().map(|(topic, _)| topic.clone()).collect();
+        Self { name, followed, topics }
     }
 }
 
 impl CatalogMirror {
-    /// Returns the memory up to which services of a datacenter are fetched without being read. Zero without a cache.
-    pub(super) fn share_of(&self, datacenter: &DatacenterName) -> usize {
+    /// Returns the memory up to which services of a datacenter are fetched without being read, while `followed`
+    /// datacenters are cached whole and the others take `bytes_of_others`. Zero without a cache.
+    pub(super) fn share_of(&self, datacenter: &DatacenterName, followed: usize, bytes_of_others: usize) -> usize {
         let config = &self.0.config;
-        let followed = self.0.datacenters.lock().values().filter(|mirror| mirror.is_followed_whole).count();
-        let divisor = if self.is_trusted(datacenter) { 1 } else { UNTRUSTED_SHARE_DIVISOR };
-        if config.max_stale.is_zero() { 0 } else { config.bytes_max / divisor / followed.max(1) }
+        let equal = config.bytes_max / followed.max(1);
+        if config.max_stale.is_zero() {
+            0
+        } else if self.is_trusted(datacenter) {
+            // One large datacenter among many small ones may use most of what they leave.
+            equal.max((config.bytes_max / 8 * 7).saturating_sub(bytes_of_others))
+        } else {
+            equal / UNTRUSTED_SHARE_DIVISOR
+        }
     }
 
     /// Evicts slices until the memory limit holds.
     pub(super) fn make_room(&self) {
         let bytes_max = self.0.config.bytes_max;
         let mut datacenters = self.0.datacenters.lock();
-        if datacenters.values().map(DatacenterMirror::bytes).sum::<usize>() <= bytes_max {
+        if datacenters.values().map(FollowedDatacenter::bytes).sum::<usize>() <= bytes_max {
             return;
         }
 
         let mut trusted = Vec::new();
         let mut untrusted = Vec::new();
-        for (name, mirror) in datacenters.iter_mut() {
+        for (name, followed) in datacenters.iter_mut() {
             let group = if self.is_trusted(name) { &mut trusted } else { &mut untrusted };
-            group.push(EvictionQueue::new(mirror));
+            group.push(EvictionQueue::new(name, followed));
         }
+        let target = bytes_max - bytes_max / HEADROOM_DIVISOR;
         let claimed = total_bytes(&untrusted).min(bytes_max / UNTRUSTED_SHARE_DIVISOR);
-        shrink(&mut trusted, bytes_max - claimed);
-        shrink(&mut untrusted, bytes_max.saturating_sub(total_bytes(&trusted)));
+        self.shrink(&mut trusted, target - claimed);
+        self.shrink(&mut untrusted, target.saturating_sub(total_bytes(&trusted)));
+    }
+
+    /// Evicts from whichever datacenter is the largest, until all fit or only their lists are left.
+    fn shrink(&self, queues: &mut [EvictionQueue<'_>], bytes_max: usize) {
+        while total_bytes(queues) > bytes_max {
+            let candidates = queues.iter_mut().filter(|queue| !queue.topics.is_empty());
+            let Some(largest) = candidates.max_by_key(|queue| queue.followed.bytes()) else { return };
+            let Some(topic) = largest.topics.pop() else { return };
+            self.drive(largest.name, largest.followed, MirrorEvent::Evicted(&topic), Instant::now());
+            metrics::counter!("tribune.wan.cache_evictions").increment(1);
+        }
     }
 }
 
 fn total_bytes(queues: &[EvictionQueue<'_>]) -> usize {
-    queues.iter().map(|queue| queue.bytes).sum()
-}
-
-/// Evicts from whichever datacenter is the largest, until all fit or only their summaries are left.
-fn shrink(queues: &mut [EvictionQueue<'_>], bytes_max: usize) {
-    while total_bytes(queues) > bytes_max
-        && let Some(largest) = queues.iter_mut().filter(|queue| !queue.slices.is_empty()).max_by_key(|it| it.bytes)
-        && let Some((topic, slice)) = largest.slices.pop()
-    {
-        let bytes = slice.bytes();
-        largest.bytes -= bytes;
-        largest.saved.note_change(Some(topic));
-        slice.store(None);
-        slice.evicted_bytes = Some(bytes);
-        metrics::counter!("tribune.wan.cache_evictions").increment(1);
-    }
+    queues.iter().map(|queue| queue.followed.bytes()).sum()
 }

@@ -1,5 +1,5 @@
-//! Why the cache of a datacenter is not current, and why a read of it fails. Clients learn only that the datacenter is
-//! unreachable; the debug log has these reasons.
+//! Why the cache of a datacenter is not current, and why a read of it fails. Unless there is a remedy, clients
+//! learn only that the datacenter is unreachable; the debug log has these reasons.
 
 use tribune_core::CallError;
 use tribune_rpc::forward::error::ForwardError;
@@ -10,8 +10,8 @@ const ERROR_CHARS_MAX: usize = 256;
 /// The reason why the feed does not confirm the cache.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(super) enum FeedLoss {
-    #[error("the cache was loaded from disk and its source has not responded since")]
-    Restored,
+    #[error("the source has not responded yet")]
+    NoResponseYet,
     #[error("the last call to the feed failed: {0}")]
     CallFailed(String),
     #[error("the responding server is behind the cache")]
@@ -22,8 +22,12 @@ pub(super) enum FeedLoss {
     InvalidData,
     #[error("the cache differs from its source and is starting over")]
     Diverged,
-    #[error("ACL replication has not caught up with the source")]
-    AclsBehind,
+    #[error("the copy of another server has overtaken the last response")]
+    Superseded,
+    #[error("the source denies its feed to this datacenter")]
+    Denied,
+    #[error("the list of services is too large")]
+    Oversized,
 }
 
 /// The reason why the cache cannot answer a read.
@@ -35,8 +39,17 @@ pub(super) enum MirrorReadError {
     NoRoute,
     #[error("the source did not deliver in time, and the data is not cached or older than max_stale")]
     NoResponse,
-    #[error("changes are held back, and the data is not cached or older than max_stale")]
-    HeldBack,
+    #[error(
+        "Permission denied: the other datacenter does not share its services with this one, which is not admitted or \
+         has ACLs of another origin; run `tribune status` in both"
+    )]
+    Denied,
+    #[error("the other datacenter has too many services and tags to cache; read it over HTTP without ?cached")]
+    Oversized,
+    #[error("the token may have lost rights that ACL replication has not delivered yet; run `tribune status`")]
+    UnknownLag,
+    #[error("the cache is disabled, or the source responds without confirming it")]
+    LeftToSource,
     #[error("the name is not in the cache, and stale data does not prove that it is absent")]
     UnconfirmedAbsence,
     #[error("the caller's token could not be resolved: {0}")]
@@ -53,10 +66,12 @@ impl From<MirrorReadError> for CallError {
     fn from(error: MirrorReadError) -> Self {
         match error {
             MirrorReadError::Token(error) => error,
+            MirrorReadError::Denied => Self::Denied(error.to_string()),
+            MirrorReadError::Oversized | MirrorReadError::UnknownLag => Self::NotSent(error.to_string()),
             MirrorReadError::UnknownDatacenter => ForwardError::UnknownDatacenter.into(),
             MirrorReadError::NoRoute
             | MirrorReadError::NoResponse
-            | MirrorReadError::HeldBack
+            | MirrorReadError::LeftToSource
             | MirrorReadError::UnconfirmedAbsence => ForwardError::Unreachable.into(),
         }
     }

@@ -30,7 +30,7 @@ impl MirroredCatalogs for CatalogMirror {
     }
 
     fn resolver_in(&self, datacenter: DatacenterName) -> RemoteCatalog {
-        self.per_token().catalog(datacenter)
+        self.0.queries.catalog(datacenter)
     }
 
     fn handle_prefetch(&self, request: &[u8]) -> Result<(), ForwardError> {

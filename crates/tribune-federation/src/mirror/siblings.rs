@@ -1,17 +1,8 @@
-//! Copies bulk data from the other servers of this datacenter, so that it crosses a thin line once.
+//! The calls between the mirrors of one datacenter's servers: which slices are in use, bulk data that should cross a thin
+//! line once, and the whole copy for a server that gets none from the source.
 //!
-//! ```text
-//!            a slow page leaves bulk data              no sibling delivers it in time
-//!  Undecided ────────────────────────────▶ Siblings ─────────────────────────────────▶ Datacenter
-//!      ▲                                      │                                            │
-//!      ╰──────────────────────────────────────┴──────────── no bulk data is left ──────────╯
-//! ```
-//!
-//! Bulk data are the slices that take further pages, and those that have been neither fetched nor read. A server takes
-//! them from any sibling that has them, but waits only for those whose names sort before its own. The first server that
-//! makes progress therefore fetches for all.
-//!
-//! A copy is never served. It is only the base to which the follower applies the source's next page and checksum.
+//! A server takes bulk data from any sibling that has them, but waits only for those whose names sort before its own.
+//! The first server that makes progress therefore fetches for all.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,10 +20,13 @@ use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::{CallRequest, FollowedSlice, NodeCall};
 
 use super::CatalogMirror;
-use super::datacenter::{DatacenterMirror, FollowerSignals};
-use super::follower::PAGE_BYTES_MIN;
+use super::datacenter::{DatacenterMirror, HeldCopy, MirrorEvent, PAGE_BYTES_MIN, SiblingCopy};
+use super::follower::FollowerSignals;
 use super::slice::apply_page;
-use crate::feed::{PAGE_BYTES_MAX, SLICE_BYTES_MAX, WANTED_SLICES_MAX};
+use crate::feed::{SLICE_BYTES_MAX, WANTED_SLICES_MAX};
+
+/// Time for which newly used services are collected before the other servers are told.
+const SHARE_DELAY: Duration = Duration::from_millis(200);
 
 /// Interval at which a sibling that is still fetching is asked again.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -63,24 +57,6 @@ impl CallRequest for PrefetchRequest {
     type Reply = ();
 }
 
-/// Where the bulk data of a datacenter come from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum BulkSource {
-    /// From the datacenter, until a page is slow.
-    Undecided,
-    /// From the other servers. Holds the last page that this server has fetched itself.
-    Siblings(PageTransfer),
-    /// From the datacenter, because the other servers have failed to deliver them.
-    Datacenter,
-}
-
-/// The size and the duration of a call that has fetched pages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct PageTransfer {
-    pub(super) bytes: u64,
-    pub(super) took: Duration,
-}
-
 /// The last time at which a sibling had received another page, and its total then.
 struct SiblingProgress {
     received_bytes: u64,
@@ -91,8 +67,10 @@ struct SiblingProgress {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SliceCopyRequest {
     datacenter: DatacenterName,
-    /// Each slice with the lowest index that is of use.
+    /// The bulk data, each slice with the lowest index that is of use.
     wanted: Vec<(Topic, Index)>,
+    /// What the caller has, if it wants a copy to serve.
+    held: Option<HeldCopy>,
 }
 
 /// Those of the wanted slices that a server has, up to the size of a page.
@@ -101,6 +79,7 @@ pub(crate) struct SliceCopyResponse {
     slices: Vec<(Topic, Bytes)>,
     /// The bytes that the server has received from the datacenter, or `None` if it will fetch none of the slices.
     received_bytes: Option<u64>,
+    copy: Option<SiblingCopy<Bytes>>,
 }
 
 impl CallRequest for SliceCopyRequest {
@@ -112,53 +91,93 @@ impl CatalogMirror {
     /// Returns the encoded response for another server of this datacenter.
     pub(crate) async fn serve_copies(&self, request: SliceCopyRequest) -> Result<Bytes, ForwardError> {
         let wanted = &request.wanted[..request.wanted.len().min(WANTED_SLICES_MAX)];
-        let share = self.share_of(&request.datacenter);
-        let offer = self.edit(&request.datacenter, |mirror| {
-            let has_room = mirror.bytes() < share;
-            let will_fetch = |topic: &Topic| mirror.slices.get(topic).map_or(has_room, |slice| slice.is_followed);
-            let has_live_feed = !mirror.is_lost() && !mirror.is_per_token;
-            let is_fetching = has_live_feed && wanted.iter().any(|(topic, _)| will_fetch(topic));
-            let received_bytes = if is_fetching { Some(mirror.received_bytes) } else { None };
-            (complete_slices(mirror, wanted), received_bytes)
+        // An offer is checked against the ACLs that this server has now.
+        let held = request.held.as_ref().filter(|_| self.local_acls().is_some());
+        self.send_local_acls(&request.datacenter);
+        let offer = self.inspect(&request.datacenter, |mirror| {
+            let copy = held.and_then(|held| mirror.offer_copy(held, Instant::now()));
+            (mirror.offer_bulk(wanted), mirror.bulk_progress(wanted), copy)
         });
-        // The caller has announced the datacenter, so this server is about to follow it.
-        let (slices, received_bytes) = offer.unwrap_or((Vec::new(), Some(0)));
-        let encode = move || encode_message(&SliceCopyResponse { slices: encode_slices(slices)?, received_bytes });
+        // A caller that wants bulk data has announced the datacenter, so this server is about to follow it.
+        let (slices, received_bytes, copy) = offer.unwrap_or((Vec::new(), Some(0), None));
+        let encode = move || {
+            let slices = convert_slices(slices, encode_slice);
+            let copy = copy.map(|copy| copy.convert(encode_slice));
+            encode_message(&SliceCopyResponse { slices, received_bytes, copy })
+        };
         tokio::task::spawn_blocking(encode).await.unwrap_or(Err(ForwardError::Unreachable))
     }
 
-    /// Chooses the source of bulk data after a call. `slow_page` is set if that call suggests a thin line.
-    pub(super) fn choose_bulk_source(&self, datacenter: &DatacenterName, slow_page: Option<PageTransfer>) {
-        let share = self.share_of(datacenter);
-        let may_defer = slow_page.is_some() && !self.siblings().is_empty();
-        self.edit(datacenter, |mirror| match (mirror.bulk_source, slow_page) {
-            (BulkSource::Undecided, Some(page)) if may_defer && mirror.has_bulk(share) => {
-                debug!(%datacenter, took = ?page.took, "leaving bulk data to the other servers after a slow page");
-                mirror.bulk_source = BulkSource::Siblings(page);
-                mirror.signals.bulk.notify_one();
+    /// Caches slices that another server of this datacenter is using, so that any server can answer in a partition.
+    pub(super) fn prefetch(&self, wanted: &[(DatacenterName, Topic)]) {
+        for (datacenter, topic) in wanted.iter().take(WANTED_SLICES_MAX) {
+            if self.0.forwarder.topology().route(datacenter).is_ok() {
+                self.add(datacenter);
+                self.send(datacenter, MirrorEvent::UsedBySibling(topic));
             }
-            (BulkSource::Datacenter, _) if !mirror.has_bulk(share) => mirror.bulk_source = BulkSource::Undecided,
-            _ => {}
+        }
+    }
+
+    /// Queues a slice for the other servers.
+    pub(super) fn share(&self, datacenter: &DatacenterName, topic: Topic) {
+        self.0.unshared.send_modify(|names| {
+            // The queue is sent in one call, whose receiver ignores any further names. A later read tries again.
+            if names.len() < WANTED_SLICES_MAX {
+                names.push((datacenter.clone(), topic));
+            }
         });
     }
 
-    /// Asks the siblings whenever the follower leaves bulk data to them. Never returns.
+    /// Sends that queue. Never returns.
+    pub(super) async fn share_names(&self) {
+        let mut unshared = self.0.unshared.subscribe();
+        while unshared.wait_for(|names| !names.is_empty()).await.is_ok() {
+            sleep(SHARE_DELAY).await;
+            let names = self.0.unshared.send_replace(Vec::new());
+            self.notify_siblings(&PrefetchRequest(names)).await;
+        }
+    }
+
+    /// Asks the siblings whenever the mirror leaves bulk data to them. Never returns.
     pub(super) async fn copy_bulk(&self, datacenter: &DatacenterName, signals: &FollowerSignals) {
         loop {
             signals.bulk.notified().await;
-            self.announce_bulk(datacenter);
             for sibling in self.siblings() {
+                debug!(%datacenter, server = sibling.name, "leaving bulk data to another server after a slow page");
                 self.copy_from(datacenter, &sibling).await;
             }
+            self.send(datacenter, MirrorEvent::BulkEnded);
+        }
+    }
 
-            let share = self.share_of(datacenter);
-            self.edit(datacenter, |mirror| {
-                if mirror.defers_bulk() {
-                    let is_left = mirror.has_bulk(share);
-                    mirror.bulk_source = if is_left { BulkSource::Datacenter } else { BulkSource::Undecided };
-                }
-                mirror.request_refresh(Instant::now());
-            });
+    /// Asks the siblings whenever the mirror looks for a newer copy. Never returns.
+    pub(super) async fn search_siblings(&self, datacenter: &DatacenterName, signals: &FollowerSignals) {
+        loop {
+            signals.search.notified().await;
+            // All at once, so that one that is down does not delay the copy.
+            let siblings = self.siblings();
+            let calls: Vec<_> = siblings.iter().map(|sibling| self.adopt_from(datacenter, sibling)).collect();
+            join_all(calls).await;
+            self.send(datacenter, MirrorEvent::SiblingSearchEnded);
+        }
+    }
+
+    /// Returns when a sibling has nothing more that this server lacks.
+    async fn adopt_from(&self, datacenter: &DatacenterName, sibling: &DiscoveredEndpoint) {
+        self.send_local_acls(datacenter);
+        loop {
+            let sent = Instant::now();
+            let Some(held) = self.inspect(datacenter, |mirror| mirror.held_copy(sent)).flatten() else { return };
+            let request = SliceCopyRequest { datacenter: datacenter.clone(), wanted: Vec::new(), held: Some(held) };
+            let Some(copy) = self.call_sibling(sibling, &request).await.and_then(|response| response.copy) else {
+                return;
+            };
+            let Ok(copy) = tokio::task::spawn_blocking(move || copy.convert(decode_slice)).await else { return };
+            let has_taken_data = self.deliver(datacenter, MirrorEvent::SiblingResponded(Box::new(copy), sent));
+            if !has_taken_data {
+                return;
+            }
+            debug!(%datacenter, server = sibling.name, "took newer cached services from another local server");
         }
     }
 
@@ -172,7 +191,7 @@ impl CatalogMirror {
     }
 
     /// Tells every sibling which slices are in use. The reminders make up for a failure.
-    pub(super) async fn notify_siblings(&self, request: &PrefetchRequest) {
+    async fn notify_siblings(&self, request: &PrefetchRequest) {
         let siblings = self.siblings();
         let calls: Vec<_> = siblings.iter().map(|sibling| self.call_sibling(sibling, request)).collect();
         join_all(calls).await;
@@ -190,24 +209,13 @@ impl CatalogMirror {
         }
     }
 
-    /// Makes the siblings follow a datacenter, starting with the unfinished slices that have readers here.
-    fn announce_bulk(&self, datacenter: &DatacenterName) {
-        self.share(datacenter, &Topic::Nodes);
-        self.edit(datacenter, |mirror| {
-            for (topic, slice) in &mirror.slices {
-                if slice.is_unfinished() && slice.last_use.is_some() {
-                    self.share(datacenter, topic);
-                }
-            }
-        });
-    }
-
     /// Returns when no bulk data are left, or when this sibling will not deliver them in time.
     async fn copy_from(&self, datacenter: &DatacenterName, sibling: &DiscoveredEndpoint) {
         // Waiting in only one direction keeps two servers from waiting for each other.
         let may_wait = self.0.config.siblings.as_ref().is_some_and(|siblings| sibling.name < siblings.own_name);
         let mut progress: Option<SiblingProgress> = None;
-        while let Some((request, page)) = self.copy_request(datacenter) {
+        while let Some((wanted, page)) = self.inspect(datacenter, DatacenterMirror::bulk_request).flatten() {
+            let request = SliceCopyRequest { datacenter: datacenter.clone(), wanted, held: None };
             let Some(response) = self.call_sibling(sibling, &request).await else { return };
             if self.store_copies(datacenter, response.slices).await {
                 progress = None;
@@ -233,70 +241,28 @@ impl CatalogMirror {
         }
     }
 
-    /// Returns `None` if nothing is left to the siblings.
-    fn copy_request(&self, datacenter: &DatacenterName) -> Option<(SliceCopyRequest, PageTransfer)> {
-        let share = self.share_of(datacenter);
-        self.edit(datacenter, |mirror| {
-            let BulkSource::Siblings(page) = mirror.bulk_source else { return None };
-            let wanted: Vec<_> = mirror.bulk(share).take(WANTED_SLICES_MAX).collect();
-            if wanted.is_empty() {
-                return None;
-            }
-            Some((SliceCopyRequest { datacenter: datacenter.clone(), wanted }, page))
-        })?
-    }
-
     /// Returns whether any of the copies was of use.
     async fn store_copies(&self, datacenter: &DatacenterName, slices: Vec<(Topic, Bytes)>) -> bool {
         if slices.is_empty() {
             return false;
         }
-        let decode = |(topic, page): (Topic, Bytes)| {
-            let copy = apply_page(&topic, &FollowedSlice::default(), Some(page))?;
-            Some((topic, copy))
-        };
-        let decoding = tokio::task::spawn_blocking(move || slices.into_iter().filter_map(decode).collect::<Vec<_>>());
-        let copies = decoding.await.unwrap_or_default();
-        let stored = self.edit(datacenter, |mirror| {
-            let mut has_stored = false;
-            for (topic, copy) in copies {
-                has_stored |= mirror.store_copy(topic, copy, Instant::now());
-            }
-            has_stored
-        });
-        self.make_room();
-        stored.unwrap_or(false)
+        let decoding = tokio::task::spawn_blocking(move || convert_slices(slices, decode_slice));
+        let slices = decoding.await.unwrap_or_default();
+        self.deliver(datacenter, MirrorEvent::BulkCopied(slices))
     }
 }
 
-/// Returns the wanted slices that are recent enough, until they fill a page.
-fn complete_slices(mirror: &DatacenterMirror, wanted: &[(Topic, Index)]) -> Vec<(Topic, FollowedSlice)> {
-    let mut slices = Vec::new();
-    let mut bytes = 0;
-    for (topic, index) in wanted {
-        let Some(slice) = mirror.slices.get(topic) else { continue };
-        let Some(content) = &slice.content else { continue };
-        if content.state().index_of(topic) < *index {
-            continue;
-        }
-        slices.push((topic.clone(), content.clone()));
-        bytes += content.bytes();
-        if bytes >= PAGE_BYTES_MAX {
-            break;
-        }
-    }
-    slices
+/// Encodes or decodes slices, and leaves out those for which that fails.
+fn convert_slices<T, U>(slices: Vec<(Topic, T)>, convert: impl Fn(&Topic, T) -> Option<U>) -> Vec<(Topic, U)> {
+    slices.into_iter().filter_map(|(topic, slice)| convert(&topic, slice).map(|slice| (topic, slice))).collect()
 }
 
-fn encode_slices(slices: Vec<(Topic, FollowedSlice)>) -> Result<Vec<(Topic, Bytes)>, ForwardError> {
+fn encode_slice(topic: &Topic, slice: FollowedSlice) -> Option<Bytes> {
     let nothing = SliceCursor::default();
-    let mut encoded = Vec::new();
-    for (topic, slice) in slices {
-        let changes = slice.state().view(&Authority::Unrestricted).slice_changes(SliceQuery::new(&topic, &nothing));
-        let page = encode_message(&changes)?;
-        if page.len() <= SLICE_BYTES_MAX {
-            encoded.push((topic, page));
-        }
-    }
-    Ok(encoded)
+    let changes = slice.state().view(&Authority::Unrestricted).slice_changes(SliceQuery::new(topic, &nothing));
+    encode_message(&changes).ok().filter(|page| page.len() <= SLICE_BYTES_MAX)
+}
+
+fn decode_slice(topic: &Topic, page: Bytes) -> Option<FollowedSlice> {
+    apply_page(topic, &FollowedSlice::default(), Some(page)).filter(FollowedSlice::is_complete)
 }

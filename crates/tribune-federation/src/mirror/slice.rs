@@ -1,11 +1,9 @@
 //! The cached records of one remote service, or of a datacenter's nodes.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use tokio::time::Instant;
+use tribune_core::Topic;
 use tribune_core::state::{SliceError, SlicePosition};
-use tribune_core::{Index, State, Topic};
 use tribune_rpc::FollowedSlice;
 use tribune_rpc::calls::decode_message;
 
@@ -24,9 +22,9 @@ const TRANSFER_FACTOR_MAX: usize = 4;
 /// A slice that is cached, or that was.
 #[derive(Debug, Clone, Default)]
 pub(super) struct CachedSlice {
-    /// The last complete version. `None` while the service does not exist, and after an eviction.
+    /// The last complete version. `None` during the first transfer, and after an eviction.
     pub(super) content: Option<FollowedSlice>,
-    /// A random number that identifies the content.
+    /// A number that identifies the content.
     pub(super) version: u64,
     /// The next version, while it takes several pages. It is complete only if it is an unconfirmed copy from a sibling.
     pub(super) pending: Option<FollowedSlice>,
@@ -38,14 +36,20 @@ pub(super) struct CachedSlice {
     pub(super) evicted_bytes: Option<usize>,
     /// The last time at which the content was current, if the source has reported a change since.
     pub(super) outdated_at: Option<Instant>,
+    pub(super) usage: SliceUsage,
+    /// The position of the content in the saved copy.
+    pub(super) saved: Option<SlicePosition>,
+}
+
+/// When a slice was last needed.
+#[derive(Debug, Clone, Default)]
+pub(super) struct SliceUsage {
     /// `None` if nobody has read it.
     pub(super) last_use: Option<Instant>,
     /// When a client of this server last looked it up, as opposed to inspecting it.
     pub(super) last_lookup: Option<Instant>,
     /// When the other servers were last told that it is in use.
     pub(super) shared_at: Option<Instant>,
-    /// The position of the content in the saved copy.
-    pub(super) saved: Option<SlicePosition>,
 }
 
 impl CachedSlice {
@@ -73,13 +77,13 @@ impl CachedSlice {
     }
 
     /// Stores the result of [`apply_page`].
-    pub(super) fn store(&mut self, next: Option<FollowedSlice>) {
+    pub(super) fn store(&mut self, next: Option<FollowedSlice>, version: u64) {
         self.is_followed = true;
         self.evicted_bytes = None;
         match next {
             Some(next) if next.is_complete() => {
                 self.content = Some(next);
-                self.version = rand::random();
+                self.version = version;
                 self.pending = None;
                 self.transfer = None;
                 self.outdated_at = None;
@@ -113,15 +117,15 @@ pub(super) fn apply_page(topic: &Topic, base: &FollowedSlice, page: Option<Bytes
     }
 }
 
-/// Returns a state without services, in which each of them has the given index.
-pub(super) fn state_without_services(index: Index) -> Arc<State> {
-    Arc::new(State::without_services(index))
+/// Returns the topic under which another is cached. Nodes can be named by a prefix of their ID, so they share one.
+pub(super) fn cached_topic(topic: &Topic) -> &Topic {
+    if matches!(topic, Topic::Node(_)) { &Topic::Nodes } else { topic }
 }
 
 #[cfg(test)]
 mod tests {
-    use tribune_core::Authority;
     use tribune_core::state::{SliceCursor, SliceQuery};
+    use tribune_core::{Authority, State};
 
     use super::*;
 

@@ -4,7 +4,7 @@
 //! everything, and each later one what has changed since. Once those outweigh the first, the copy is replaced. A last
 //! frame that a crash has torn is ignored, which leaves an older copy with its own age. Other damage discards the copy.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::time::{Duration, SystemTime};
 
@@ -12,15 +12,12 @@ use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
-use tribune_core::acl::DefaultPolicy;
-use tribune_core::state::{ServiceOutline, SliceChanges, SliceCursor, SliceQuery};
-use tribune_core::{Authority, DatacenterName, Index, Topic};
+use tribune_core::state::{SliceChanges, SliceCursor, SliceQuery};
+use tribune_core::{Authority, DatacenterName, Topic};
 
-use super::datacenter::{CURRENT_MAX, DatacenterMirror};
-use super::failure::FeedLoss;
-use super::slice::{CachedSlice, state_without_services};
-use super::{CatalogMirror, MirrorConfig};
-use crate::feed::FeedCursor;
+use super::catalog_copy::{CatalogCopy, ServiceListUpdate};
+use super::datacenter::{CURRENT_MAX, DatacenterMirror, MirrorEvent, MirrorLimits, MirrorTimes, UnsavedChanges};
+use super::{CatalogMirror, FollowedDatacenter, MirrorConfig};
 
 /// Interval at which changes are saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -45,18 +42,6 @@ pub trait MirrorStore: Send + Sync + 'static {
     fn remove(&self, datacenter: &DatacenterName);
 }
 
-/// What the saved copy of a datacenter lacks.
-#[derive(Debug, Default)]
-pub(super) struct SaveProgress {
-    /// The last activity in the copy. `None` if more than that has changed since.
-    activity: Option<Instant>,
-    /// The topics whose summary or slice has changed.
-    topics: BTreeSet<Topic>,
-    /// The bytes that may still be appended. With zero, the copy is replaced.
-    room: usize,
-    pub(super) has_failed: bool,
-}
-
 /// One frame. The durations are the times that had elapsed at `saved_at`.
 #[derive(Serialize, Deserialize)]
 struct SavedMirror {
@@ -64,42 +49,18 @@ struct SavedMirror {
     saved_at: SystemTime,
     confirmed: Duration,
     last_use: Duration,
-    cursor: FeedCursor,
-    default_policy: Option<DefaultPolicy>,
     is_followed_whole: bool,
-    services_index: Index,
-    nodes_index: Index,
+    list: ServiceListUpdate,
     topics: Vec<SavedTopic>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct SavedTopic {
     topic: Topic,
-    summary: Option<ServiceOutline>,
     /// The changes since the last frame with this topic, or `None` if it is not cached.
     changes: Option<SliceChanges>,
     outdated: Option<Duration>,
     last_use: Option<Duration>,
-}
-
-/// A frame that is about to be written. Its changes are computed from `slices` outside the lock of the cache.
-struct PendingFrame {
-    saved: SavedMirror,
-    slices: Vec<CachedSlice>,
-    is_first: bool,
-}
-
-impl SaveProgress {
-    /// Notes a change of a topic, or with `None` of anything else.
-    pub(super) fn note_change(&mut self, topic: Option<&Topic>) {
-        self.activity = None;
-        self.topics.extend(topic.filter(|_| self.room > 0).cloned());
-    }
-
-    /// Makes the next save replace the copy.
-    pub(super) fn start_over(&mut self) {
-        *self = Self { has_failed: self.has_failed, ..Self::default() };
-    }
 }
 
 impl CatalogMirror {
@@ -124,13 +85,14 @@ impl CatalogMirror {
         let mut stored = self.0.stored.clone().lock_owned().await;
         let mut current = Vec::new();
         let mut frames = Vec::new();
-        for (name, mirror) in self.0.datacenters.lock().iter_mut().filter(|(_, mirror)| mirror.cursor.is_some()) {
-            current.push(name.clone());
-            if mirror.saved.activity.is_none_or(|saved| mirror.last_activity() - saved > lag_max) {
-                frames.extend(PendingFrame::take(name, mirror));
+        for (name, FollowedDatacenter { mirror, .. }) in self.0.datacenters.lock().iter_mut() {
+            if mirror.copy().header().is_some() {
+                current.push(name.clone());
+            }
+            if let Some(changes) = mirror.take_unsaved(lag_max) {
+                frames.push((name.clone(), changes));
             }
         }
-
         let gone: Vec<_> = stored.iter().filter(|name| !current.contains(name)).cloned().collect();
         *stored = current;
         if frames.is_empty() && gone.is_empty() {
@@ -141,17 +103,18 @@ impl CatalogMirror {
         let mirror = self.clone();
         let write = move || {
             gone.iter().for_each(|name| store.remove(name));
-            frames.into_iter().for_each(|frame| mirror.write_frame(&*store, frame));
+            for (name, changes) in frames {
+                mirror.write_frame(&*store, name, changes);
+            }
             drop(stored);
         };
         // A panic has already been logged.
         let _ = tokio::task::spawn_blocking(write).await;
     }
 
-    fn write_frame(&self, store: &dyn MirrorStore, frame: PendingFrame) {
-        let datacenter = frame.saved.datacenter.clone();
-        let is_first = frame.is_first;
-        let written = frame.encode().and_then(|bytes| {
+    fn write_frame(&self, store: &dyn MirrorStore, datacenter: DatacenterName, changes: UnsavedChanges) {
+        let is_first = changes.list.is_full;
+        let written = encode_frame(&datacenter, changes).and_then(|bytes| {
             let result = if is_first { store.save(&datacenter, &bytes) } else { store.append(&datacenter, &bytes) };
             result.map(|()| bytes.len())
         });
@@ -159,41 +122,32 @@ impl CatalogMirror {
             warn!(%datacenter, %error, "failed to save the cached services of a remote datacenter; retrying");
         }
 
-        self.edit(&datacenter, |mirror| {
-            let saved = &mut mirror.saved;
-            saved.has_failed = written.is_err();
-            match written {
-                Ok(bytes) if is_first => saved.room = saved.room.min(bytes),
-                Ok(bytes) => saved.room = saved.room.saturating_sub(bytes),
-                Err(_) => saved.start_over(),
-            }
-        });
+        self.send(&datacenter, MirrorEvent::Saved { is_first, bytes: written.ok() });
     }
 }
 
-/// Returns the usable copies in the store and their names, and removes the others.
-pub(super) fn load(config: &MirrorConfig) -> (BTreeMap<DatacenterName, DatacenterMirror>, Vec<DatacenterName>) {
+/// Returns the usable copies in the store, and removes the others.
+pub(super) fn load(config: &MirrorConfig) -> BTreeMap<DatacenterName, FollowedDatacenter> {
     let mut datacenters = BTreeMap::new();
-    for (store, (datacenter, bytes)) in
-        config.store.iter().flat_map(|it| it.load().into_iter().map(move |copy| (it, copy)))
-    {
-        match restore(&datacenter, &bytes) {
-            _ if config.max_stale.is_zero() => store.remove(&datacenter),
-            Some(mirror) => drop(datacenters.insert(datacenter, mirror)),
-            None => {
-                warn!(%datacenter, "discarding the cached services of a remote datacenter: the file is corrupt");
-                store.remove(&datacenter);
-            }
+    let Some(store) = &config.store else { return datacenters };
+    for (datacenter, bytes) in store.load() {
+        if config.max_stale.is_zero() {
+            store.remove(&datacenter);
+        } else if let Some(mirror) = restore(&datacenter, &bytes, config.limits()) {
+            datacenters.insert(datacenter, FollowedDatacenter::new(mirror));
+        } else {
+            warn!(%datacenter, "discarding the cached services of a remote datacenter: the file is corrupt");
+            store.remove(&datacenter);
         }
     }
-
-    let names = datacenters.keys().cloned().collect();
-    (datacenters, names)
+    datacenters
 }
 
-/// Rebuilds a datacenter from its frames. Its next save replaces them, so nothing is appended to a torn one.
-fn restore(datacenter: &DatacenterName, mut bytes: &[u8]) -> Option<DatacenterMirror> {
-    let mut mirror = DatacenterMirror::new(Instant::now());
+/// Rebuilds a datacenter from its frames.
+fn restore(datacenter: &DatacenterName, mut bytes: &[u8], limits: MirrorLimits) -> Option<DatacenterMirror> {
+    let mut copy = CatalogCopy::new(rand::random());
+    let mut times = None;
+    let mut is_followed_whole = false;
     while let Some((checksum, value, rest)) = split_frame(bytes) {
         match (crc32fast::hash(value) == checksum, rest.is_empty()) {
             (true, _) => {}
@@ -201,14 +155,14 @@ fn restore(datacenter: &DatacenterName, mut bytes: &[u8]) -> Option<DatacenterMi
             (false, false) => return None,
         }
         let saved: SavedMirror = rmp_serde::from_slice(value).ok()?;
-        (saved.datacenter == *datacenter).then_some(saved)?.apply(&mut mirror)?;
+        if saved.datacenter != *datacenter || !saved.list.header.lag.as_ref().is_none_or(|lag| lag.is_valid()) {
+            return None;
+        }
+        is_followed_whole = saved.is_followed_whole;
+        times = Some(saved.apply(&mut copy)?);
         bytes = rest;
     }
-
-    // Nothing is current until the source has responded.
-    mirror.loss = Some(FeedLoss::Restored);
-    mirror.saved.activity = Some(mirror.last_activity());
-    mirror.cursor.is_some().then_some(mirror)
+    Some(DatacenterMirror::restored(limits, copy, times?, is_followed_whole, Instant::now()))
 }
 
 /// Returns the checksum and the value of the first frame, and the bytes after it.
@@ -219,90 +173,50 @@ fn split_frame(bytes: &[u8]) -> Option<(u32, &[u8], &[u8])> {
     Some((u32::from_be_bytes(*checksum), value, rest))
 }
 
-impl PendingFrame {
-    /// Returns what the saved copy lacks, and counts it as saved.
-    fn take(datacenter: &DatacenterName, mirror: &mut DatacenterMirror) -> Option<Self> {
-        let is_first = mirror.saved.room == 0;
-        let mut topics = std::mem::take(&mut mirror.saved.topics);
-        if is_first {
-            topics.extend(mirror.services.keys().cloned().map(Topic::Service).chain([Topic::Nodes]));
-            // Its size lowers this.
-            mirror.saved.room = usize::MAX;
-        } else if let Some(activity) = mirror.saved.activity {
-            let used = mirror.slices.iter().filter(|(_, slice)| slice.last_use > Some(activity));
-            topics.extend(used.map(|(topic, _)| topic.clone()));
-        }
-        mirror.saved.activity = Some(mirror.last_activity());
-
-        let (topics, slices) = topics.into_iter().map(|topic| take_topic(mirror, topic, is_first)).unzip();
-        let saved = SavedMirror {
-            datacenter: datacenter.clone(),
-            saved_at: SystemTime::now(),
-            confirmed: mirror.confirmed_at.elapsed(),
-            last_use: mirror.last_use.elapsed(),
-            cursor: mirror.cursor.clone()?,
-            default_policy: mirror.default_policy,
-            is_followed_whole: mirror.is_followed_whole,
-            services_index: mirror.services_index,
-            nodes_index: mirror.nodes_index,
-            topics,
-        };
-        Some(Self { saved, slices, is_first })
+/// Computes the changes of the slices, which is too slow to do under the lock of the cache.
+fn encode_frame(datacenter: &DatacenterName, changes: UnsavedChanges) -> io::Result<Vec<u8>> {
+    let UnsavedChanges { times, is_followed_whole, list, slices } = changes;
+    let now = Instant::now();
+    let mut saved = SavedMirror {
+        datacenter: datacenter.clone(),
+        saved_at: SystemTime::now(),
+        confirmed: now - times.confirmed_at,
+        last_use: now - times.last_use,
+        is_followed_whole,
+        list,
+        topics: Vec::new(),
+    };
+    for (topic, slice) in slices {
+        let position = if saved.list.is_full { None } else { slice.saved };
+        let cursor = SliceCursor { position, wants_checksum: false };
+        let query = SliceQuery::new(&topic, &cursor);
+        let changes = slice.content.map(|content| content.state().view(&Authority::Unrestricted).slice_changes(query));
+        let outdated = slice.outdated_at.map(|at| now - at);
+        let last_use = slice.usage.last_use.map(|at| now - at);
+        saved.topics.push(SavedTopic { topic, changes, outdated, last_use });
     }
-
-    fn encode(mut self) -> io::Result<Vec<u8>> {
-        for (saved, slice) in self.saved.topics.iter_mut().zip(self.slices) {
-            let cursor = SliceCursor { position: slice.saved, wants_checksum: false };
-            let query = SliceQuery::new(&saved.topic, &cursor);
-            saved.changes = slice.content.map(|it| it.state().view(&Authority::Unrestricted).slice_changes(query));
-        }
-        let value = rmp_serde::to_vec_named(&self.saved).map_err(io::Error::other)?;
-        let length = u32::try_from(value.len()).map_err(io::Error::other)?;
-        Ok([&length.to_be_bytes()[..], &crc32fast::hash(&value).to_be_bytes(), &value].concat())
-    }
-}
-
-/// Returns a topic without its changes, and its slice with the position from which they are to be saved.
-fn take_topic(mirror: &mut DatacenterMirror, topic: Topic, is_first: bool) -> (SavedTopic, CachedSlice) {
-    let mut taken = CachedSlice::default();
-    if let Some(slice) = mirror.slices.get_mut(&topic) {
-        taken = CachedSlice { saved: slice.saved.take().filter(|_| !is_first), ..slice.clone() };
-        slice.saved = slice.content.as_ref().and_then(|content| content.cursor().position);
-    }
-    let summary = if let Topic::Service(name) = &topic { mirror.services.get(name).cloned() } else { None };
-    let outdated = taken.outdated_at.map(|at| at.elapsed());
-    let last_use = taken.last_use.map(|at| at.elapsed());
-    (SavedTopic { topic, summary, changes: None, outdated, last_use }, taken)
+    let value = rmp_serde::to_vec_named(&saved).map_err(io::Error::other)?;
+    let length = u32::try_from(value.len()).map_err(io::Error::other)?;
+    Ok([&length.to_be_bytes()[..], &crc32fast::hash(&value).to_be_bytes(), &value].concat())
 }
 
 impl SavedMirror {
-    fn apply(self, mirror: &mut DatacenterMirror) -> Option<()> {
+    fn apply(self, copy: &mut CatalogCopy) -> Option<MirrorTimes> {
         // Without a clock that survives a reboot, only the downtime is missing from the ages. The minimum keeps a
         // slice that turns out to have changed from counting as current until it has been fetched again.
         let now = Instant::now();
         let downtime = self.saved_at.elapsed().unwrap_or_default().max(CURRENT_MAX);
         let instant = |elapsed: Duration| now.checked_sub(elapsed.saturating_add(downtime));
 
-        mirror.confirmed_at = instant(self.confirmed)?;
-        mirror.last_use = instant(self.last_use)?;
-        mirror.cursor = Some(self.cursor);
-        mirror.default_policy = self.default_policy;
-        mirror.is_followed_whole = self.is_followed_whole;
-        mirror.services_index = self.services_index;
-        mirror.nodes_index = self.nodes_index;
-        mirror.empty = state_without_services(self.services_index);
+        let times = MirrorTimes { confirmed_at: instant(self.confirmed)?, last_use: instant(self.last_use)? };
 
-        for SavedTopic { topic, summary, changes, outdated, last_use } in self.topics {
-            if let Topic::Service(name) = &topic {
-                mirror.set_summary(name, summary);
-            }
-            let mut slice = mirror.slices.remove(&topic).unwrap_or_default();
+        copy.apply_list(self.list, times.confirmed_at);
+        for SavedTopic { topic, changes, outdated, last_use } in self.topics {
+            let base = copy.remove_slice(&topic).unwrap_or_default().base();
             let Some(changes) = changes else { continue };
-            slice.store(Some(slice.base().apply(&topic, changes).ok()?.unverified()));
-            slice.outdated_at = outdated.and_then(instant);
-            slice.last_use = last_use.and_then(instant);
-            mirror.slices.insert(topic, slice);
+            copy.store_whole(&topic, base.apply(&topic, changes).ok()?, outdated.and_then(instant));
+            copy.usage_mut(&topic)?.last_use = last_use.and_then(instant);
         }
-        Some(())
+        Some(times)
     }
 }

@@ -10,7 +10,7 @@ use http::Request;
 use http_body_util::Full;
 use tokio::time::{Instant, sleep};
 use tribune_core::config_entry::{ConfigChange, ConfigContent, ConfigEntry, SamenessGroup};
-use tribune_core::federation::{CacheProblem, DatacenterTrust, RemoteCatalogs};
+use tribune_core::federation::{CacheProblem, DatacenterTrust, RemoteCatalogs, RemoteWatch};
 use tribune_core::lookup::{Lookup, LookupScope, LookupSubject, Resolver};
 use tribune_core::{
     AgentCommand, Authority, Catalog, Command, Deregistration, DeregistrationTarget, FoldedName, NoAccessControl,
@@ -39,6 +39,12 @@ pub(crate) fn register_large(store: &FakeStore, instances: usize, nodes: usize, 
         service.meta = [("filler".into(), "x".repeat(bytes).into())].into_iter().collect();
         store.apply(&AgentCommand::Register(registration).into());
     }
+}
+
+async fn wait_for_change(shop: &RunningMirror, service: &str, is_prompt: bool) {
+    let topic = Topic::Service(FoldedName::new(service));
+    let watch = RemoteWatch { datacenters: shop.mirror.nearest(), topic, caller: Authority::Anonymous, is_prompt };
+    shop.mirror.wait_for_change(&watch, shop.mirror.generation()).await;
 }
 
 fn count_large(state: &State) -> usize {
@@ -208,7 +214,7 @@ async fn an_idle_watcher_of_all_datacenters_causes_no_calls() {
         hub.register("web", "n3");
     };
     let wait = async {
-        shop.mirror.wait_without_polling(shop.mirror.generation()).await;
+        wait_for_change(&shop, "web", false).await;
         began.elapsed().as_secs()
     };
     assert_eq!(tokio::join!(wait, change).0, 100);
@@ -228,7 +234,7 @@ async fn a_change_of_distances_does_not_wake_a_watcher_of_all_datacenters() {
         sleep(10 * SECOND).await;
         world.topology("shop-1").is_reversed.store(true, Ordering::Relaxed);
     };
-    let wait = tokio::time::timeout(60 * SECOND, shop.mirror.wait_without_polling(shop.mirror.generation()));
+    let wait = tokio::time::timeout(60 * SECOND, wait_for_change(&shop, "web", false));
     assert!(tokio::join!(wait, reorder).0.is_err());
 }
 
@@ -264,4 +270,56 @@ async fn a_cache_that_stalls_does_not_fit_or_cannot_be_saved_is_reported() {
     let node = NodeName::new("n1").unwrap();
     hub.apply(&Command::Deregister(Deregistration { node, target: DeregistrationTarget::Node }));
     assert_eq!(problem().await, None, "evicted services return once they fit");
+}
+
+#[tokio::test(start_paused = true)]
+async fn watchers_sleep_through_other_changes_but_not_through_a_silent_partition() {
+    let (world, hub) = world();
+    let shop = start(&world, config());
+    assert_eq!(shop.count("web").await, Ok((1, None)));
+    sleep(SECOND).await;
+
+    let woken = std::cell::Cell::new(0);
+    let watch = async |name: &str| {
+        wait_for_change(&shop, name, true).await;
+        woken.set(woken.get() + 1);
+    };
+    let changes = async {
+        for number in 0..10 {
+            sleep(SECOND).await;
+            hub.register("db", &format!("extra-{number}"));
+        }
+        assert_eq!(woken.get(), 1);
+        world.link("hub", Link::Cut);
+        sleep(5 * SECOND).await;
+        assert_eq!(woken.get(), 3);
+    };
+    tokio::join!(watch("web"), watch("absent"), watch("db"), changes);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stale_read_of_an_idle_copy_is_recent_and_has_the_index_of_its_source() {
+    let (world, hub) = world();
+    let node = NodeName::new("n2").unwrap();
+    hub.apply(&Command::Deregister(Deregistration { node, target: DeregistrationTarget::Node }));
+    hub.register("later", "n3");
+    let shop = start(&world, config());
+    for name in ["web", "db", "absent"].map(FoldedName::new) {
+        let read = shop.mirror.read_stale_service(&dc("hub"), &name, &Authority::Anonymous).await.unwrap();
+        assert!(read.position.age < 2 * SECOND);
+        assert_eq!(read.position.index, hub.newest().index_of(&Topic::Service(name)));
+        sleep(SECOND * 5 / 2).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_trusted_datacenter_is_cached_before_its_first_lookup() {
+    for trust in [DatacenterTrust::Trusted, DatacenterTrust::Restricted] {
+        let (world, _) = world();
+        world.topology("shop-1").set_trust("hub", trust);
+        let shop = start(&world, MirrorConfig { replicates_trusted: true, ..config() });
+        sleep(SECOND).await;
+        partition(&world);
+        assert_eq!(shop.count("web").await.is_ok(), trust == DatacenterTrust::Trusted);
+    }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::Router;
 use tokio::time::sleep;
 use tribune_core::acl::{AclKey, TokenSecret};
-use tribune_core::federation::{FederationChange, RemoteCatalogs};
+use tribune_core::federation::{CacheProblem, ClusterId, FederationChange, RemoteCatalogs};
 use tribune_core::{Authority, CallError};
 
 use crate::mirror::RunningMirror;
@@ -85,7 +85,7 @@ impl SecondarySite {
 async fn data_travels_no_farther_than_revocation() {
     let site = SecondarySite::start().await;
     site.delete_token_and_register(2).await;
-    assert!(matches!(site.count("web", "revoked").await, Ok((1, Some(_)))));
+    assert!(matches!(site.count("web", "revoked").await, Err(CallError::Denied(_))));
     assert!(site.count("db", "revoked").await.is_err());
 
     change(&site.home, Vec::new(), vec![AclKey::Token(id(2))]);
@@ -97,26 +97,30 @@ async fn data_travels_no_farther_than_revocation() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_valid_token_reads_new_data_while_changes_are_held_back() {
+async fn a_valid_token_reads_new_data_while_acls_lag() {
     let site = SecondarySite::start().await;
     site.delete_token_and_register(2).await;
     assert_eq!([site.count("web", "kept").await, site.count("db", "kept").await], [Ok((2, None)), Ok((1, None))]);
-    assert!(matches!(site.count("web", "revoked").await, Ok((1, Some(_)))));
+    assert_eq!(site.count("web", "local").await, Ok((2, None)));
+    assert_eq!(site.running.mirror.cache_problem(&dc("dc2")), Some(CacheProblem::AclsBehind));
+    assert!(!site.has_sent_token());
     site.partition().await;
     assert!(matches!(site.count("web", "kept").await, Ok((2, Some(_)))));
 }
 
 #[tokio::test(start_paused = true)]
-async fn holding_changes_back_removes_no_cached_answer() {
-    for is_restricted in [false, true] {
-        let site = SecondarySite::start().await;
-        site.delete_token_and_register(2).await;
-        match is_restricted {
-            true => site.world.topology("dc1").restrict("dc2"),
-            false => site.partition().await,
-        }
-        assert!(matches!(site.count("web", "kept").await, Ok((1, Some(_)))), "{is_restricted}");
-    }
+async fn a_denied_feed_keeps_the_copy_until_a_restriction_and_proves_nothing_absent() {
+    let site = SecondarySite::start().await;
+    site.primary.apply(&FederationChange::SetAclOrigin(ClusterId("rebuilt".into())).into());
+    sleep(SETTLE).await;
+    assert!(matches!(site.count("web", "kept").await, Ok((1, Some(_)))));
+    assert!(site.count("new", "kept").await.is_err());
+    assert!(site.count("web", "anonymous").await.is_err());
+    assert_eq!(site.running.mirror.cache_problem(&dc("dc2")), Some(CacheProblem::Denied));
+
+    site.world.topology("dc2").restrict("dc1");
+    sleep(SETTLE).await;
+    assert!(site.count("web", "kept").await.is_err());
 }
 
 #[tokio::test(start_paused = true)]

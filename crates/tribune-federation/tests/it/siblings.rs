@@ -228,3 +228,14 @@ async fn the_next_server_fetches_a_slice_that_the_first_has_evicted() {
     site.register("large", 0..INSTANCES);
     wait_for_large(&[site.start("b")], 30 * SECOND).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_joins_during_a_partition_answers_its_first_read() {
+    let site = ThinSite::new();
+    let _first = site.start("a");
+    sleep(5 * SECOND).await;
+    crate::mirror::partition(&site.world);
+    sleep(60 * SECOND).await;
+    let (count, age) = site.start("b").count("web").await.unwrap();
+    assert!(count == 1 && age >= Some(60 * SECOND), "{count} {age:?}");
+}

@@ -239,7 +239,7 @@ async fn a_datacenter_that_is_not_admitted_gets_no_feed() {
     share_acl_origin(&[&home, &far]);
     put_reader(&far, 1, "everywhere", &[], false);
     let running = start_mirror(&world, &home);
-    assert_eq!(running.count_as("dc2", "web", &Authority::Unrestricted).await, Ok((0, None)));
+    assert!(running.count_as("dc2", "web", &Authority::Unrestricted).await.unwrap_err().is_denied());
 }
 
 #[tokio::test(start_paused = true)]
@@ -256,8 +256,8 @@ async fn a_restricted_datacenter_that_denies_its_feed_gets_no_token() {
         }
         let running = start_mirror(&world, &Arc::default());
         let caller = Authority::Bearer(TokenSecret::new("global"));
-        assert_eq!(running.count_as("dc2", "web", &caller).await, Ok((usize::from(!is_restricted), None)));
-        assert_eq!(world.sent().iter().any(|sent| sent.headers.contains_key("x-consul-token")), !is_restricted);
+        assert!(running.count_as("dc2", "web", &caller).await.unwrap_err().is_denied());
+        assert!(world.sent().iter().all(|sent| !sent.headers.contains_key("x-consul-token")));
     }
 }
 
@@ -313,22 +313,25 @@ async fn prepared_queries_fail_over_to_datacenters_that_deny_by_default() {
     put_reader(&home, 1, "everywhere", &[], false);
     put_reader(&far, 1, "everywhere", &[], false);
     put_reader(&home, 2, "not yet copied", &[], false);
+    admit(&far, "dc2");
     home.apply(&query("plain", ""));
     home.apply(&query("with-token", "everywhere"));
 
     let running = start_mirror(&world, &home);
     let guard = Arc::new(Guard("dc1", home.clone()));
-    let resolver = ServerResolver::new(dc("dc1"), home, guard.clone()).with_mirror(running.mirror.clone());
+    let resolver = ServerResolver::new(dc("dc1"), home.clone(), guard.clone()).with_mirror(running.mirror.clone());
     let find = async |name: &str, secret: &str| {
         let caller = guard.cached(&TokenSecret::new(secret)).unwrap();
         let found = crate::mirror::execute(&resolver, "dc1", name, &caller).await?;
         let instances = found.state.view(&found.authority).instances("web").count();
         Ok::<_, CallError>((found.datacenter.to_string(), instances))
     };
+    assert!(matches!(find("plain", "everywhere").await, Err(CallError::Unknown(_))), "the feed is denied");
+    share_acl_origin(&[&home, &far]);
     assert_eq!(find("plain", "everywhere").await, Ok(("dc2".to_owned(), 1)));
     assert_eq!(find("plain", "anonymous").await, Ok(("dc1".to_owned(), 0)));
     assert_eq!(find("with-token", "anonymous").await, Ok(("dc2".to_owned(), 1)));
-    assert!(matches!(find("plain", "not yet copied").await, Err(CallError::Unknown(_))));
+    assert_eq!(find("plain", "not yet copied").await, Ok(("dc2".to_owned(), 1)));
 }
 
 #[tokio::test(start_paused = true)]

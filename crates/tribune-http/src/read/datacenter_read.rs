@@ -12,10 +12,10 @@ use http::header::CACHE_CONTROL;
 use http::request::Parts;
 use tribune_api::headers::CacheControl;
 use tribune_api::{AddressTranslation, ApiError, Layout, ReadOptions};
-use tribune_core::federation::RemoteCatalogs;
+use tribune_core::federation::{RemoteCatalogs, RemoteWatch};
 use tribune_core::prepared_query::NEAR_AGENT;
 use tribune_core::state::View;
-use tribune_core::{Authority, FoldedName, Index, State};
+use tribune_core::{Authority, DatacenterName, FoldedName, Index, State, Topic};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
@@ -101,6 +101,17 @@ impl DatacenterRead {
     pub(crate) fn remote_instances(&self) -> Option<Arc<dyn RemoteCatalogs>> {
         let server = &self.server;
         if self.client.is_web_ui() { server.remote_catalogs_for_inspection() } else { server.remote_catalogs() }
+    }
+
+    /// Returns the watch for a read of one other datacenter. A `?stale` one does not end with a partition, so only a
+    /// `?cached` one has to notice that promptly.
+    pub(crate) fn remote_watch(&self, datacenter: &DatacenterName, topic: Topic) -> RemoteWatch {
+        let caller = self.context.authority.clone();
+        RemoteWatch { datacenters: vec![datacenter.clone()], topic, caller, is_prompt: self.requested.cached }
+    }
+
+    pub(crate) fn is_for_web_ui(&self) -> bool {
+        self.client.is_web_ui()
     }
 
     /// Responds to a query.

@@ -13,7 +13,7 @@ use tribune_api::error::{NO_PATH_TO_DATACENTER, REMOTE_DC_UNREACHABLE};
 use tribune_api::{AddressTranslation, ApiError, Layout, OriginAgent, headers};
 use tribune_core::federation::{ALL_DATACENTERS, FederatedRecords, RemoteCatalogs};
 use tribune_core::lookup::UnknownGroup;
-use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, Index};
+use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, Index, ReadConsistency};
 
 use crate::error::Error;
 use crate::limits::RENDERED_INLINE_BYTES_MAX;
@@ -29,7 +29,7 @@ const UNREACHABLE: HeaderName = HeaderName::from_static(headers::UNREACHABLE);
 /// The datacenters that a read covers, unless that is only the local one.
 #[derive(Debug)]
 pub(crate) enum FederatedScope {
-    /// One other datacenter, from the cache.
+    /// One other datacenter, from the cache: a `?cached` read, or else a stale one.
     Cached(DatacenterName),
     /// The first member of a sameness group that has a healthy instance.
     Group(FoldedName),
@@ -70,7 +70,8 @@ impl FederatedScope {
             }
             (Some(name), None) if name.eq_ignore_ascii_case(ALL_DATACENTERS) => Self::All,
             (Some(name), None) => {
-                let name = DatacenterName::new(name.to_lowercase()).ok().filter(|_| read.requested.cached);
+                let accepts_copy = read.requested.cached || read.options.consistency == ReadConsistency::Stale;
+                let name = DatacenterName::new(name.to_lowercase()).ok().filter(|_| accepts_copy);
                 Self::Cached(name.ok_or_else(|| ApiError::server_error(NO_PATH_TO_DATACENTER))?)
             }
         };

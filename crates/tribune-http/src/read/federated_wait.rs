@@ -9,19 +9,22 @@ use http::HeaderValue;
 use tokio::time::{Instant, timeout_at};
 use tribune_api::ApiError;
 use tribune_api::error::REMOTE_DC_UNREACHABLE;
-use tribune_core::federation::RemoteCatalogs;
+use tribune_core::federation::{RemoteCatalogs, RemoteWatch};
 use tribune_core::{Authority, FoundRecords, Index, State, WatchedTopics, reauthorize_after};
 
 use crate::error::Error;
 use crate::read::blocking::{KNOWN_LEADER, LAST_CONTACT, WaitingQuery};
 use crate::read::content_index::{describes_content, next_content_index};
 use crate::read::datacenter_read::DatacenterRead;
-use crate::read::federated::{FederatedResponse, FederatedScope};
+use crate::read::federated::FederatedResponse;
 use crate::read::response_cache::{RenderedJson, ResponseCacheEntry};
 
 /// Maximum wait of a client whose index is ahead of the cache. The cache lags by a second at most, so after this time
 /// the index must be from before the datacenter was rebuilt, and the client needs the current data.
-const CACHE_CATCH_UP_MAX: Duration = Duration::from_secs(5);
+pub(super) const CACHE_CATCH_UP_MAX: Duration = Duration::from_secs(5);
+
+/// Interval at which a query checks stale data that will exceed its `Cache-Control` during its wait.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of evaluating a read that combines several datacenters.
 pub(crate) struct FederatedEvaluation<T> {
@@ -30,6 +33,7 @@ pub(crate) struct FederatedEvaluation<T> {
     pub(crate) hash: u64,
     pub(crate) entry: Arc<ResponseCacheEntry>,
     pub(crate) local: LocalDependency,
+    pub(crate) watch: RemoteWatch,
 }
 
 /// The local data that a result depends on.
@@ -91,13 +95,16 @@ impl LocalDependency {
 
     /// Waits for a change here or in another datacenter. Returns `false` if the wait ended without one, at `until` or
     /// because the server is stopping.
-    async fn wait(&self, read: &DatacenterRead, generation: u64, until: Instant) -> Result<bool, Error> {
-        // A failover must notice a partition within seconds. A union of many datacenters relies on the heartbeats.
-        let is_union = matches!(FederatedScope::of(read), Ok(Some(FederatedScope::All)));
+    async fn wait(
+        &self,
+        read: &DatacenterRead,
+        watch: &RemoteWatch,
+        generation: u64,
+        until: Instant,
+    ) -> Result<bool, Error> {
         let remote = async {
-            match read.server.remote_catalogs() {
-                Some(remote) if is_union => remote.wait_without_polling(generation).await,
-                Some(remote) => remote.wait_for_change(generation).await,
+            match read.remote_instances() {
+                Some(remote) => remote.wait_for_change(watch, generation).await,
                 None => std::future::pending().await,
             }
         };
@@ -133,7 +140,8 @@ where
     loop {
         let generation = read.server.remote_catalogs().map_or(0, |remote| remote.generation());
         caller = read.dc.current_authority(&state, &caller).await?;
-        let FederatedEvaluation { output, hash, entry, local } = Box::pin(evaluate(state, caller.clone())).await?;
+        let FederatedEvaluation { output, hash, entry, local, watch } =
+            Box::pin(evaluate(state, caller.clone())).await?;
         if read.have_rights_changed(&caller).await? || read.have_rights_changed(&local.authority).await? {
             state = read.read_state().await?;
             continue;
@@ -151,7 +159,7 @@ where
         drop(output);
         _last_entry = entry;
         waiting.get_or_insert_with(|| read.dc.count_waiting());
-        let wait = Box::pin(local.wait(read, generation, until));
+        let wait = Box::pin(local.wait(read, &watch, generation, until));
         let (has_changed, renewed) = reauthorize_after(&*read.dc.authorizer, &caller, wait).await?;
         is_over = has_changed.transpose()? == Some(false);
         caller = renewed;
@@ -164,6 +172,7 @@ where
 pub(crate) async fn respond_from_remote_cache<F>(
     read: &DatacenterRead,
     remote: &dyn RemoteCatalogs,
+    mut watch: RemoteWatch,
     evaluate: impl Fn(Authority) -> F,
 ) -> Result<Response, Error>
 where
@@ -191,13 +200,17 @@ where
         }
 
         let wait = waiting.get_or_insert_with(|| RemoteCacheWait::new(read));
-        let until = wait.deadline(index);
+        let mut until = wait.deadline(index);
         if wait.is_new(&federated, index) || Instant::now() >= until {
             return Ok(cached_response(read, federated, index).await);
         }
+        if federated.age.is_some_and(|age| !read.accepts_stale(age + wait.wait)) {
+            until = until.min(Instant::now() + EXPIRY_CHECK_INTERVAL);
+        }
         _last_entry = Arc::clone(&federated.shared.source);
         drop(federated);
-        let change = timeout_at(until, remote.wait_for_change(generation));
+        watch.caller = caller.clone();
+        let change = timeout_at(until, remote.wait_for_change(&watch, generation));
         caller = Box::pin(reauthorize_after(&*read.dc.authorizer, &caller, change)).await?.1;
     }
 }
@@ -224,7 +237,7 @@ fn issue_content_index(read: &DatacenterRead, entry: &ResponseCacheEntry, hash: 
 }
 
 /// Builds the response from another datacenter's cached data. The leader headers describe that datacenter.
-async fn cached_response(read: &DatacenterRead, federated: FederatedResponse, index: Index) -> Response {
+pub(super) async fn cached_response(read: &DatacenterRead, federated: FederatedResponse, index: Index) -> Response {
     let age = federated.age;
     let mut response = federated.into_response_at(read, index).await;
     let behind = u64::try_from(age.unwrap_or_default().as_millis()).unwrap_or(u64::MAX);

@@ -10,7 +10,7 @@ use serde::Serialize;
 use tribune_api::error::NO_PATH_TO_DATACENTER;
 use tribune_api::render::{CatalogServiceJson, HealthEntryJson};
 use tribune_api::{AddressTranslation, ApiError, Layout, json};
-use tribune_core::federation::{FederatedRecords, RemoteCatalogs, SearchScope};
+use tribune_core::federation::{CopyPosition, FederatedRecords, RemoteCatalogs, SearchScope};
 use tribune_core::filter::Filterable;
 use tribune_core::lookup::{LookupPlan, LookupScope};
 use tribune_core::state::InstanceView;
@@ -24,6 +24,7 @@ use crate::read::federated::{
 };
 use crate::read::federated_wait::{FederatedEvaluation, LocalDependency, respond_from_remote_cache, wait_for_content};
 use crate::read::selection::{CompiledFilter, ListSelection};
+use crate::read::stale_copy::respond_from_stale_copy;
 
 /// Makes `?dc=_all` list drained and unreachable datacenters even if others have healthy instances.
 const FALLBACKS: &str = "fallbacks";
@@ -87,7 +88,25 @@ impl InstanceListing {
         datacenter: DatacenterName,
     ) -> Result<Response, Error> {
         let remote = read.remote_instances().ok_or_else(|| ApiError::server_error(NO_PATH_TO_DATACENTER))?;
-        respond_from_remote_cache(read, &*remote, |caller| self.read_cached(read, &*remote, &datacenter, caller)).await
+        let watch = read.remote_watch(&datacenter, Topic::Service(self.service.clone()));
+        if !read.requested.cached {
+            let evaluate = |caller| self.read_stale(read, &*remote, &datacenter, caller);
+            return respond_from_stale_copy(read, &*remote, watch, evaluate).await;
+        }
+        respond_from_remote_cache(read, &*remote, watch, |caller| self.read_cached(read, &*remote, &datacenter, caller))
+            .await
+    }
+
+    async fn read_stale(
+        self: &Arc<Self>,
+        read: &DatacenterRead,
+        remote: &dyn RemoteCatalogs,
+        datacenter: &DatacenterName,
+        caller: Authority,
+    ) -> Result<Option<(FederatedResponse, CopyPosition)>, Error> {
+        let Ok(found) = remote.read_stale_service(datacenter, &self.service, &caller).await else { return Ok(None) };
+        let response = self.render_copy(read, found.value, found.position.index).await?;
+        Ok(Some((response, found.position)))
     }
 
     async fn read_cached(
@@ -99,11 +118,20 @@ impl InstanceListing {
     ) -> Result<(FederatedResponse, Index), Error> {
         let found = remote.read_service(datacenter, &self.service, &caller).await.map_err(remote_read_error)?;
         let index = found.state.index_of(self.query.topics.subject());
-        // The index of an absent service changes with other services, and a hidden one must look absent.
+        Ok((self.render_copy(read, found, index).await?, index))
+    }
+
+    async fn render_copy(
+        self: &Arc<Self>,
+        read: &DatacenterRead,
+        found: FoundRecords,
+        index: Index,
+    ) -> Result<FederatedResponse, Error> {
+        // The index of an absent service rises when tombstones are dropped, and a hidden one must look absent.
         let is_visible = found.state.view(&found.authority).service(self.service.as_str()).is_some();
         let signal = if is_visible && self.query.wakes_on == WakeCondition::SubjectChange { index.0 } else { 0 };
         let response = self.render_records(read, FederatedRecords::of(found)).await?;
-        Ok((FederatedResponse { signal, ..response }, index))
+        Ok(FederatedResponse { signal, ..response })
     }
 
     /// Responds for a sameness group, or else for all datacenters.
@@ -142,13 +170,22 @@ impl InstanceListing {
         }
         let matches = |part: &FoundRecords| self.has_healthy_instance(part, &search.filter);
         let mut records = plan.run(remote.as_deref(), &matches).await;
+        let mut watch = plan.remote_watch(&records);
+        // A failover must notice a partition within seconds. A union of many datacenters relies on the heartbeats.
+        watch.is_prompt = search.scope != SearchScope::All;
         // Without a healthy instance anywhere, a member of the group lists its own.
         if records.parts.is_empty() && plan.order.contains(&plan.local.datacenter) {
             records.parts.push(plan.local);
         }
 
         let output = self.render_records(read, records).await?;
-        Ok(FederatedEvaluation { hash: output.content_hash(), entry: Arc::clone(&output.shared.source), output, local })
+        Ok(FederatedEvaluation {
+            hash: output.content_hash(),
+            entry: Arc::clone(&output.shared.source),
+            output,
+            local,
+            watch,
+        })
     }
 
     fn has_healthy_instance(&self, part: &FoundRecords, filter: &CompiledFilter) -> bool {

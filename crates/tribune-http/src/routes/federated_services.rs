@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::response::Response;
 use futures::future::{BoxFuture, join_all};
 use tribune_api::{ApiError, Layout, json};
-use tribune_core::federation::{RemoteCatalogs, RemoteServiceList};
+use tribune_core::federation::{CopyPosition, RemoteCatalogs, RemoteServiceList, RemoteWatch};
 use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, Index, State, Topic};
 
 use crate::error::Error;
@@ -17,6 +17,7 @@ use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::{FederatedResponse, FederatedScope, remote_read_error, stable_hash};
 use crate::read::federated_wait::{FederatedEvaluation, LocalDependency, respond_from_remote_cache, wait_for_content};
 use crate::read::response_cache::ResponseKey;
+use crate::read::stale_copy::respond_from_stale_copy;
 
 /// The lists of services that a response merges.
 #[derive(Default)]
@@ -37,8 +38,13 @@ pub(super) fn list_federated_services(
     Box::pin(async move {
         if let FederatedScope::Cached(datacenter) = &scope {
             let remote = read.require_remote_catalogs()?;
+            let watch = read.remote_watch(datacenter, Topic::Services);
+            if !read.requested.cached {
+                let evaluate = |caller| read_stale(read, &query, &*remote, datacenter, caller);
+                return respond_from_stale_copy(read, &*remote, watch, evaluate).await;
+            }
             let evaluate = |caller| read_cached(read, &query, &*remote, datacenter, caller);
-            return respond_from_remote_cache(read, &*remote, evaluate).await;
+            return respond_from_remote_cache(read, &*remote, watch, evaluate).await;
         }
         let evaluate = |state, caller| read_all(read, &query, state, caller);
         let (response, index) = wait_for_content(read, read.read_state().await?, evaluate).await?;
@@ -60,6 +66,19 @@ async fn read_cached(
     Ok((lists.into_rendered(read, query, caller).await?, index))
 }
 
+async fn read_stale(
+    read: &DatacenterRead,
+    query: &CacheableQuery,
+    remote: &dyn RemoteCatalogs,
+    datacenter: &DatacenterName,
+    caller: Authority,
+) -> Result<Option<(FederatedResponse, CopyPosition)>, Error> {
+    let Ok(list) = remote.list_stale_services(datacenter, &caller).await else { return Ok(None) };
+    let mut lists = ServiceLists::default();
+    lists.add(datacenter, Ok(list.value));
+    Ok(Some((lists.into_rendered(read, query, caller).await?, list.position)))
+}
+
 async fn read_all(
     read: &DatacenterRead,
     query: &CacheableQuery,
@@ -69,14 +88,23 @@ async fn read_all(
     query.note_cached_access(&caller);
     let (own, local) = LocalDependency::on_records(read, query.topics.clone(), state, caller.clone());
     let mut lists = ServiceLists { own: Some(own), ..ServiceLists::default() };
+    let mut watch =
+        RemoteWatch { datacenters: Vec::new(), topic: Topic::Services, caller: caller.clone(), is_prompt: false };
     if let Some(remote) = read.server.remote_catalogs() {
-        let others = remote.nearest();
+        watch.datacenters = remote.nearest();
+        let others = &watch.datacenters;
         let calls: Vec<_> = others.iter().map(|datacenter| remote.list_services(datacenter, &caller)).collect();
         let results = join_all(calls).await;
         others.iter().zip(results).for_each(|(datacenter, result)| lists.add(datacenter, result));
     }
     let output = lists.into_rendered(read, query, caller).await?;
-    Ok(FederatedEvaluation { hash: output.content_hash(), entry: Arc::clone(&output.shared.entry), output, local })
+    Ok(FederatedEvaluation {
+        hash: output.content_hash(),
+        entry: Arc::clone(&output.shared.entry),
+        output,
+        local,
+        watch,
+    })
 }
 
 impl ServiceLists {
@@ -104,7 +132,10 @@ impl ServiceLists {
         let unreachable = std::mem::take(&mut self.unreachable);
         // The index of a remote list does not cover the caller's permissions there, so its content is the version.
         let own_version = self.own.as_ref().and_then(|own| own.version).unwrap_or_default();
-        let version = self.remote.iter().fold(own_version, |before, list| stable_hash((before, &list.services)));
+        let version = self
+            .remote
+            .iter()
+            .fold(own_version, |before, list| stable_hash((before, &list.services, list.is_filtered)));
         // A sum, because servers order the datacenters differently.
         let signal = self.remote.iter().fold(own_version, |sum, list| sum.wrapping_add(list.index.0));
         let is_provisional = self.own.as_ref().is_some_and(|own| own.state.is_provisional());
@@ -134,6 +165,9 @@ impl ServiceLists {
         for (name, tags) in self.remote.iter().flat_map(|list| &list.services) {
             let (_, all_tags) = merged.entry(name.folded()).or_insert_with(|| (name.as_str(), BTreeSet::new()));
             all_tags.extend(tags.iter().map(|tag| tag.as_str()));
+        }
+        if self.remote.iter().any(|list| list.is_filtered) {
+            omission.store(true, Ordering::Relaxed);
         }
         json::object_to_vec(merged.into_values(), layout)
     }

@@ -9,7 +9,9 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tribune_api::EntrySettings;
 use tribune_core::config_entry::{ConfigChange, ConfigContent, ConfigEntry, SamenessGroup};
-use tribune_core::federation::{FederationChange, RemoteCatalogs, RemoteServiceList};
+use tribune_core::federation::{
+    CopyPosition, FederationChange, RemoteCatalogs, RemoteServiceList, RemoteWatch, StaleCopyRead,
+};
 use tribune_core::state::OutlineCounts;
 use tribune_core::{
     Authority, CallError, Command, DatacenterName, FoldedName, FoundRecords, ReadConsistency, SmallMap, Topic,
@@ -80,7 +82,12 @@ impl RemoteCatalogs for FakeCatalogs {
         Box::pin(async move {
             let FoundRecords { state, age, .. } = self.find(name)?;
             let services = state.view(caller).services().map(|it| (it.name().clone(), it.tags().cloned().collect()));
-            Ok(RemoteServiceList { services: services.collect(), index: state.index_of(&Topic::Services), age })
+            Ok(RemoteServiceList {
+                services: services.collect(),
+                index: state.index_of(&Topic::Services),
+                age,
+                is_filtered: false,
+            })
         })
     }
 
@@ -93,7 +100,34 @@ impl RemoteCatalogs for FakeCatalogs {
             let FoundRecords { state, age, .. } = self.find(datacenter)?;
             let outlines = state.summaries_after(tribune_core::Index(0), |_| true).unwrap().changed;
             let services = outlines.into_iter().map(|it| (it.name, it.counts)).collect();
-            Ok(RemoteServiceList { services, index: state.index(), age })
+            Ok(RemoteServiceList { services, index: state.index(), age, is_filtered: false })
+        })
+    }
+
+    fn read_stale_service<'a>(
+        &'a self,
+        name: &'a DatacenterName,
+        service: &'a FoldedName,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<StaleCopyRead<FoundRecords>, CallError>> {
+        Box::pin(async move {
+            let value = self.find(name)?;
+            let index = value.state.index_of(&Topic::Service(service.clone()));
+            let position = CopyPosition { index, age: value.age.unwrap_or_default(), ..CopyPosition::default() };
+            Ok(StaleCopyRead { value, position })
+        })
+    }
+
+    fn list_stale_services<'a>(
+        &'a self,
+        name: &'a DatacenterName,
+        caller: &'a Authority,
+    ) -> BoxFuture<'a, Result<StaleCopyRead<RemoteServiceList>, CallError>> {
+        Box::pin(async move {
+            let value = self.list_services(name, caller).await?;
+            let position =
+                CopyPosition { index: value.index, age: value.age.unwrap_or_default(), ..CopyPosition::default() };
+            Ok(StaleCopyRead { value, position })
         })
     }
 
@@ -101,7 +135,7 @@ impl RemoteCatalogs for FakeCatalogs {
         *self.generation.borrow()
     }
 
-    fn wait_for_change(&self, seen: u64) -> BoxFuture<'_, ()> {
+    fn wait_for_change<'a>(&'a self, _: &'a RemoteWatch, seen: u64) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             self.generation.subscribe().wait_for(|generation| *generation > seen).await.unwrap();
         })
@@ -333,4 +367,27 @@ async fn a_drained_datacenter_does_not_count_among_the_nearest() {
     assert_eq!(after_change(&node, uri, drain).await.json()["Datacenter"], "dc3");
     catalogs.store("dc3", &far, Some(30));
     assert_eq!(node.get(uri).await.json()["Datacenter"], "dc2");
+}
+
+#[tokio::test]
+async fn a_stale_read_comes_from_the_copy_within_its_limit() {
+    let (node, far, catalogs) = start(EntrySettings::default()).await;
+    catalogs.store("dc2", &far, Some(30));
+    for path in ["/v1/health/service/web", "/v1/catalog/service/web", "/v1/catalog/services"] {
+        let expected = far.get(path).await;
+        let response = node.get(&format!("{path}?dc=dc2&stale=")).await;
+        assert_eq!((response.status_and_text(), response.index()), (expected.status_and_text(), expected.index()));
+        assert_eq!(response.headers["x-consul-lastcontact"], "30000");
+        // The front end forwards a request that gets this status.
+        for query in ["dc=dc2&max_stale=10s", "dc=dc3&stale"] {
+            assert_eq!(node.get(&format!("{path}?{query}")).await.status, 421, "{path}?{query}");
+        }
+    }
+    let change = async {
+        catalogs.store("dc2", &far, None);
+        register(&far, "new", "passing").await;
+        catalogs.store("dc2", &far, None);
+    };
+    let response = after_change(&node, "/v1/health/service/web?dc=dc2&stale", change).await;
+    assert_eq!(locations(&response.json()), "far@dc2 new@dc2");
 }

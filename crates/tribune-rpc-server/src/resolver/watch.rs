@@ -8,12 +8,12 @@ use foldhash::quality::FixedState;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
 use tribune_core::acl::{Resource, TokenSecret};
-use tribune_core::federation::FederatedRecords;
+use tribune_core::federation::{FederatedRecords, RemoteWatch};
 use tribune_core::lookup::{Lookup, LookupPlan, LookupSubject, LookupUpdate};
 use tribune_core::prepared_query::{NEAR_AGENT, NEAR_CLIENT};
 use tribune_core::{
-    Authority, AuthorizeError, CallError, FoundRecords, Index, ReadConsistency, State, Topic, Watch, WatchedTopics,
-    reauthorize_after,
+    Authority, AuthorizeError, CallError, DatacenterName, FoundRecords, Index, ReadConsistency, State, Topic, Watch,
+    WatchedTopics, reauthorize_after,
 };
 use tribune_rpc::calls::{LookupVersion, encode_message};
 use tribune_rpc::forward::cache_refresher::QUERY_WAIT;
@@ -30,7 +30,7 @@ const DIFFERENCE_PAUSE: Duration = Duration::from_millis(250);
 /// Minimum wait before a change of the nodes or coordinates counts. They change often and mostly without effect.
 const CONTEXT_PAUSE: Duration = Duration::from_secs(2);
 
-/// Interval between reads of other datacenters on a server without a mirror.
+/// Interval between reads of what the mirror does not have: a datacenter that runs Consul, or another's prepared query.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One result of a lookup.
@@ -46,7 +46,16 @@ pub(crate) struct LookupOutcome {
 struct LookupInputs {
     /// `None` for a lookup that names another datacenter.
     local: Option<LocalLookupInputs>,
-    reads_others: bool,
+    remote: RemoteLookupInputs,
+}
+
+/// The data of other datacenters that a result was computed from.
+#[derive(Default)]
+enum RemoteLookupInputs {
+    #[default]
+    Unused,
+    Mirrored(RemoteWatch),
+    Polled,
 }
 
 /// The part of the local state that a result was computed from.
@@ -114,8 +123,13 @@ impl ServerResolver {
             }
             // A waiting lookup must not keep old states alive.
             let LookupOutcome { inputs, update, .. } = outcome;
+            let mut until = due;
+            if let (Some(age), Some(max_stale)) = (update.records.age(), lookup.max_stale) {
+                // The mirror does not know the caller's limit.
+                until = due.min(Instant::now() + max_stale.saturating_sub(age).min(wait));
+            }
             drop(update);
-            let change = Box::pin(self.wait_for_inputs(&inputs, generation, due));
+            let change = Box::pin(self.wait_for_inputs(&inputs, generation, until));
             let (_, renewed) = reauthorize_after(&*self.authorizer, &caller, change).await?;
             caller = renewed;
             sleep_until(due.min(started + ROUND_PAUSE)).await;
@@ -131,12 +145,12 @@ impl ServerResolver {
             drop(watch.wait(authority, *seen, until.saturating_duration_since(Instant::now())).await);
         };
         let remote = async {
-            if !inputs.reads_others {
-                return pending().await;
-            }
-            match (self.mirror(), generation) {
-                (Some(mirror), Some(seen)) => mirror.wait_for_change(seen).await,
-                _ => sleep(POLL_INTERVAL).await,
+            match (&inputs.remote, self.mirror().zip(generation)) {
+                (RemoteLookupInputs::Mirrored(watch), Some((mirror, seen))) => {
+                    mirror.wait_for_change(watch, seen).await
+                }
+                (RemoteLookupInputs::Polled, _) => sleep(POLL_INTERVAL).await,
+                _ => pending().await,
             }
         };
         tokio::select! {
@@ -195,15 +209,33 @@ impl ServerResolver {
                 debug!(dc = name, %reason, "returning an empty result because the lookup was refused");
                 FederatedRecords::default()
             }
-            // `NotSent` would tell the caller that this server has no leader.
-            Err(CallError::NotSent(reason)) => return Err(CallError::Unknown(reason)),
+            // `NotSent` makes a client agent keep its answer and try another server, which is right only if this one has
+            // no state yet.
+            Err(CallError::NotSent(reason)) if self.newest_state(caller).is_ok() => {
+                return Err(CallError::Unknown(reason));
+            }
             Err(error) => return Err(error),
         };
         Ok(LookupOutcome {
             update: LookupUpdate { records, ..LookupUpdate::default() },
             version: LookupVersion::default(),
-            inputs: LookupInputs { local: None, reads_others: true },
+            inputs: LookupInputs { local: None, remote: self.named_inputs(name, lookup, caller) },
         })
+    }
+
+    fn named_inputs(&self, name: &str, lookup: &Lookup, caller: &Authority) -> RemoteLookupInputs {
+        match (DatacenterName::new(name), lookup.subject.topic(None)) {
+            (Ok(datacenter), Some(topic)) if self.foreign_catalog(&datacenter).is_none() => {
+                let datacenters = vec![datacenter];
+                RemoteLookupInputs::Mirrored(RemoteWatch {
+                    datacenters,
+                    topic,
+                    caller: caller.clone(),
+                    is_prompt: true,
+                })
+            }
+            _ => RemoteLookupInputs::Polled,
+        }
     }
 
     async fn evaluate_here(&self, lookup: &Lookup, caller: &Authority) -> Result<LookupOutcome, LookupFailure> {
@@ -227,8 +259,15 @@ impl ServerResolver {
 
         let (topics, context) = plan_topics(lookup, &plan);
         let mut outcome = LookupOutcome::depending_on(topics, context, &state, &plan.local.authority);
-        outcome.inputs.reads_others = plan.reads_others();
         outcome.update.records = self.run(lookup, &plan).await?;
+        // Even a plan that stays local changes when a datacenter joins.
+        let mut watch = plan.remote_watch(&outcome.update.records);
+        if outcome.update.records.parts.iter().any(|part| part.version.is_none()) {
+            // That part only stands for a failover that has found nothing.
+            watch = plan.remote_watch(&FederatedRecords::default());
+        }
+        watch.is_prompt = plan.reads_others();
+        outcome.inputs.remote = RemoteLookupInputs::Mirrored(watch);
         Ok(outcome)
     }
 }
@@ -247,7 +286,7 @@ impl LookupOutcome {
             version: LookupVersion { index, context: context_index, hash: 0 },
             inputs: LookupInputs {
                 local: Some(LocalLookupInputs { topics, authority: authority.clone(), seen: index.max(context_index) }),
-                reads_others: false,
+                remote: RemoteLookupInputs::Unused,
             },
         }
     }

@@ -10,6 +10,9 @@ use crate::config::Config;
 /// Long enough for an outage that lasts overnight.
 const MAX_STALE: Duration = Duration::from_secs(24 * 3600);
 
+/// Stands for all trusted datacenters in `replicate_from`.
+const ALL_TRUSTED: &str = "*";
+
 const VIA: &str = "federation.via";
 const REPLICATE_FROM: &str = "federation.replicate_from";
 const MAX_STALE_KEY: &str = "federation.max_stale";
@@ -21,6 +24,8 @@ pub struct WanSettings {
     pub via: Vec<DatacenterName>,
     /// The datacenters whose services are cached whether they are queried or not.
     pub replicate_from: Vec<DatacenterName>,
+    /// Whether those include all trusted datacenters.
+    pub replicates_trusted: bool,
     /// Maximum age of cached services. Zero disables the cache.
     pub max_stale: Duration,
     /// Whether `primary_datacenter` is set.
@@ -31,14 +36,19 @@ impl WanSettings {
     /// Returns whether `other` differs in a key that a reload does not apply.
     pub(super) fn needs_restart_for(&self, other: &Self) -> bool {
         (&self.via, &self.replicate_from, self.max_stale) != (&other.via, &other.replicate_from, other.max_stale)
+            || self.replicates_trusted != other.replicates_trusted
     }
 }
 
 pub(super) fn resolve_federation(config: &mut Config, own: &DatacenterName, is_server: bool) -> WanSettings {
     let description = "the only datacenters that this server connects to; they relay to the others. Empty means all";
-    let via = read_datacenters(config, VIA, own, description);
-    let description = "datacenters whose services are all cached, whether they are queried or not";
-    let replicate_from = read_datacenters(config, REPLICATE_FROM, own, description);
+    let texts = config.get(VIA, Vec::<String>::new(), description);
+    let via = parse_datacenters(config, VIA, own, texts);
+    let description = "datacenters that are cached before their first use; `*`, the default, means all trusted ones";
+    let mut texts = config.get(REPLICATE_FROM, Vec::<String>::new(), description);
+    let replicates_trusted = !config.is_written(REPLICATE_FROM) || texts.iter().any(|text| text == ALL_TRUSTED);
+    texts.retain(|text| text != ALL_TRUSTED);
+    let replicate_from = parse_datacenters(config, REPLICATE_FROM, own, texts);
     let description = "maximum age of the cached services of an unreachable datacenter; 0s disables the cache";
     let max_stale = config.get(MAX_STALE_KEY, MAX_STALE, description);
     if max_stale.is_zero() && !replicate_from.is_empty() {
@@ -51,18 +61,13 @@ pub(super) fn resolve_federation(config: &mut Config, own: &DatacenterName, is_s
         }
     }
     let has_configured_primary = config.peek::<String>("primary_datacenter").is_some();
-    WanSettings { via, replicate_from, max_stale, has_configured_primary }
+    WanSettings { via, replicate_from, replicates_trusted, max_stale, has_configured_primary }
 }
 
 /// Ignores the local datacenter, so that all datacenters can share one file.
-fn read_datacenters(
-    config: &mut Config,
-    key: &str,
-    own: &DatacenterName,
-    description: &'static str,
-) -> Vec<DatacenterName> {
+fn parse_datacenters(config: &mut Config, key: &str, own: &DatacenterName, texts: Vec<String>) -> Vec<DatacenterName> {
     let mut names = Vec::new();
-    for text in config.get(key, Vec::<String>::new(), description) {
+    for text in texts {
         match naming::parse_datacenter(&text) {
             Ok(name) if name == *own || names.contains(&name) => {}
             Ok(name) => names.push(name),
@@ -97,6 +102,15 @@ mod tests {
     fn a_configured_restriction_is_refused_with_the_command() {
         let error = read(r#"federation { restricted = ["a"] }"#).unwrap_err().to_string();
         assert!(error.contains("tribune federation restrict"), "{error}");
+    }
+
+    #[test]
+    fn trusted_datacenters_are_replicated_unless_the_list_omits_the_wildcard() {
+        assert!(read("").unwrap().federation.replicates_trusted);
+        for (list, expected) in [("[]", (false, 0)), (r#"["hub"]"#, (false, 1)), (r#"["*", "shop"]"#, (true, 1))] {
+            let settings = read(&format!("federation {{ replicate_from = {list} }}")).unwrap().federation;
+            assert_eq!((settings.replicates_trusted, settings.replicate_from.len()), expected, "{list}");
+        }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //!
 //! 1. The reading site sends its [`State::acl_stamp`], and asks again when that changes.
 //! 2. The source sends [`State::acl_lag`] with its data, from a state at least as new as the data. A lag has rules and
-//!    hashes of secrets, so a site that may not replicate ACLs gets only [`AclLag::without_changes`].
+//!    hashes of secrets, so only a site that may replicate ACLs gets one.
 //! 3. The reading site checks [`AclLag::is_valid`], and keeps the lag with the data in place of the previous one. While
 //!    the source's stamp equals [`AclLag::stamp`], a known lag stays right and need not be sent again.
 //! 4. Until [`State::has_caught_up`], it applies [`AclLag::effect_on`] to each reader of that data.
@@ -89,10 +89,13 @@ impl AclLag {
         self.changes.is_some()
     }
 
-    /// Returns a lag that says only that something has changed.
-    #[must_use]
-    pub fn without_changes(self) -> Self {
-        Self { changes: None, ..self }
+    /// Returns whether two lags mean the same for every token. One without changes is like none.
+    pub fn have_same_effect(one: Option<&Self>, other: Option<&Self>) -> bool {
+        match (one, other) {
+            (Some(one), Some(other)) => std::ptr::eq(one, other) || one.changes == other.changes,
+            (Some(lag), None) | (None, Some(lag)) => lag.changes.as_ref().is_some_and(BTreeMap::is_empty),
+            (None, None) => true,
+        }
     }
 
     /// Returns whether a lag from another site or from a file is well formed and within the size limit.

@@ -72,6 +72,7 @@ async fn fail_over(
     let plan = plan_query(read, &query, own)?;
     let records = plan.run(read.server.remote_catalogs().as_deref(), &|part| plan.matches(part)).await;
 
+    let watch = plan.remote_watch(&records);
     let order = &plan.order;
     let found = records.parts.first();
     let position = found.and_then(|found| order.iter().position(|name| *name == found.datacenter));
@@ -95,5 +96,11 @@ async fn fail_over(
     let federated = FederatedResponse::render(read, &cached, records, render).await?;
     let hash = stable_hash((federated.content_hash(), failovers, &query.service.service, query.dns_ttl.as_str()));
     let entry = Arc::clone(&federated.shared.entry);
-    Ok(FederatedEvaluation { output: FailoverOutcome { query, rendering, failovers, federated }, hash, entry, local })
+    Ok(FederatedEvaluation {
+        output: FailoverOutcome { query, rendering, failovers, federated },
+        hash,
+        entry,
+        local,
+        watch,
+    })
 }
