@@ -151,7 +151,7 @@ impl WanExit {
     /// Refuses a request that a datacenter that is not trusted may not receive.
     fn check_untrusted(&self, to: &DatacenterName, request: &ForwardedRequest) -> Result<(), ForwardError> {
         let is_allowed = match request.target.node_call() {
-            Some(call) => matches!(call, NodeCall::Ping | NodeCall::Slice | NodeCall::Lookup | NodeCall::Feed),
+            Some(call) => matches!(call, NodeCall::Ping | NodeCall::Lookup | NodeCall::Feed),
             None => request.body.is_empty() && request.target.route().may_reach_untrusted(&request.method),
         };
         let has_token = request.token() != TokenSecret::ANONYMOUS;

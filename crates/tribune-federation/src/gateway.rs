@@ -162,7 +162,7 @@ impl Gateway {
         let response = match call {
             // These report the missing state themselves.
             Some(NodeCall::Ping | NodeCall::Feed | NodeCall::AclCopy) => return Ok(None),
-            Some(NodeCall::Slice | NodeCall::Lookup) => result_response(Err::<(), _>(leaderless_error()))?,
+            Some(NodeCall::Lookup) => result_response(Err::<(), _>(leaderless_error()))?,
             _ => mark_leaderless(ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, NO_CLUSTER_LEADER).to_peer()),
         };
         Ok(Some(response.into_response()))

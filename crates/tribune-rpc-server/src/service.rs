@@ -16,7 +16,7 @@ use tracing::debug;
 use tribune_core::ephemeral::CopiesQuery;
 use tribune_core::{AgentCommand, Authority, Authorizer, Catalog, DatacenterName, SyncTarget, Topic};
 use tribune_net::{add_no_leader_hint, add_provisional_hint};
-use tribune_rpc::calls::{AuthorizeResponse, SliceRequest, decode_message, encode_message};
+use tribune_rpc::calls::{AuthorizeResponse, decode_message};
 use tribune_rpc::forward::error::{ForwardError, mark_leaderless, text_response};
 use tribune_rpc::forward::fetcher::DatacenterTransport;
 use tribune_rpc::forward::request::{self, ForwardedRequest};
@@ -180,12 +180,6 @@ impl RpcService {
         delegated: Option<Authority>,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         match call {
-            NodeCall::Slice => {
-                // Sameness groups apply only within their datacenter.
-                let request = SliceRequest { with_failover_group: false, ..decode_message(&forwarded.body)? };
-                self.handle_locally(call, &ForwardedRequest { body: encode_message(&request)?, ..forwarded.clone() })
-                    .await
-            }
             NodeCall::Lookup => {
                 let authority = match delegated {
                     Some(authority) => authority,

@@ -21,15 +21,13 @@ use tribune_api::{Layout, headers, json};
 use tribune_core::config_entry::ExportedServices;
 use tribune_core::lookup::LookupSubject;
 use tribune_core::prepared_query::QueryOrigin;
-use tribune_core::state::{SliceCursor, SnapshotRecord};
 use tribune_core::{Authority, Catalog, DatacenterName, FoldedName, Index, State, Topic};
 use tribune_rpc::NodeCall;
 use tribune_rpc::calls::{
-    CallErrorMessage, LookupRequest, LookupResponse, RESPONSE_BYTES_MAX, SliceRequest, SliceResponse, decode_message,
-    encode_message,
+    CallErrorMessage, LookupRequest, LookupResponse, RESPONSE_BYTES_MAX, decode_message, encode_message,
 };
 use tribune_rpc::forward::error::ForwardError;
-use tribune_rpc::forward::request::{ForwardedRequest, RequestKind, TOKEN_HEADER, VIA_HEADER};
+use tribune_rpc::forward::request::{ForwardedRequest, TOKEN_HEADER, VIA_HEADER};
 use tribune_rpc::forward::target::{ApiPath, RequestTarget};
 
 use crate::exit::copy_headers;
@@ -46,8 +44,6 @@ pub(crate) enum RestrictedAccess {
     Unfiltered,
     /// A read of one service, by its route and decoded name.
     Service(&'static str, String),
-    /// A slice of one service.
-    Slice(FoldedName, SliceRequest),
     /// The list of services.
     ServiceList,
     /// The execution of the prepared query with this name or ID, over HTTP or as a lookup.
@@ -69,13 +65,6 @@ impl RestrictedAccess {
             RequestTarget::Call(NodeCall::Ping | NodeCall::Link | NodeCall::Feed | NodeCall::AclCopy) => {
                 Self::Unfiltered
             }
-            RequestTarget::Call(NodeCall::Slice) => match decode_message::<SliceRequest>(&forwarded.body) {
-                Ok(request) => match (&request.topic, request.address) {
-                    (Topic::Service(name), None) => Self::Slice(name.clone(), request),
-                    _ => Self::Denied,
-                },
-                Err(_) => Self::Denied,
-            },
             RequestTarget::Call(NodeCall::Lookup) => {
                 match decode_message::<LookupRequest>(&forwarded.body).map(|request| request.lookup.subject) {
                     Ok(LookupSubject::Query(name, _)) => Self::Query(name.as_str().to_owned()),
@@ -253,24 +242,6 @@ impl ExportFilter {
         exports: &ConsumerExports<'_>,
         may_block: bool,
     ) -> Result<ForwardedRequest, ForwardError> {
-        if let RestrictedAccess::Slice(name, request) = access {
-            let mut request = request.clone();
-            if !exports.allows(name.as_str()) {
-                exports.log_hidden(name.as_str());
-                request.topic = Topic::Service(self.absent.clone());
-            }
-            if !may_block || request.index < exports.index {
-                request.index = Index(0);
-                forwarded.kind = RequestKind::Read;
-            }
-            // The service may have been exported since, or may no longer be.
-            if request.cursor.predates(exports.index) {
-                request.cursor = SliceCursor::default();
-            }
-            forwarded.body = encode_message(&request)?;
-            return Ok(forwarded);
-        }
-
         if !may_block || forwarded.query.seen_index().is_some_and(|seen| seen < exports.index) {
             forwarded.stop_blocking();
         }
@@ -321,7 +292,6 @@ impl ExportFilter {
         raise_index(&mut head.headers, exports.index);
 
         let filtered = match access {
-            RestrictedAccess::Slice(name, _) => self.filter_slice(name, exports, &collect(body).await?)?,
             RestrictedAccess::ServiceList => {
                 let is_pretty = forwarded.query.is_pretty() || forwarded.entry_settings().is_pretty;
                 let layout = if is_pretty { Layout::Pretty } else { Layout::Compact };
@@ -342,28 +312,6 @@ impl ExportFilter {
         head.headers.remove(header::CONTENT_LENGTH);
         body = Body::from(filtered);
         Ok(Response::from_parts(head, body))
-    }
-
-    fn filter_slice(
-        &self,
-        name: &FoldedName,
-        exports: &ConsumerExports<'_>,
-        body: &[u8],
-    ) -> Result<Bytes, ForwardError> {
-        let mut result: Result<SliceResponse, CallErrorMessage> = decode_message(body)?;
-        if let Ok(slice) = &mut result {
-            slice.index = slice.index.max(exports.index);
-            for record in &mut slice.changes.records {
-                if let SnapshotRecord::Topic(Topic::Service(service), index) = record {
-                    *index = slice.index;
-                    // The substitute name would reveal that the service is hidden.
-                    if *service == self.absent {
-                        service.clone_from(name);
-                    }
-                }
-            }
-        }
-        encode_message(&result)
     }
 }
 
@@ -410,9 +358,9 @@ fn unfilterable(error: &dyn std::error::Error) -> ForwardError {
 
 #[cfg(test)]
 mod tests {
-    use super::RestrictedAccess::{Denied, Query, Service, ServiceList, Slice, Unfiltered};
+    use super::RestrictedAccess::{Denied, Query, Service, ServiceList, Unfiltered};
     use super::*;
-    use tribune_rpc::forward::request::from_client_request;
+    use tribune_rpc::forward::request::{RequestKind, from_client_request};
 
     fn access_of(forwarded: &ForwardedRequest) -> RestrictedAccess {
         RestrictedAccess::of(forwarded, &DatacenterName::new("hub").unwrap())
@@ -452,18 +400,5 @@ mod tests {
         let unfiltered: Vec<_> = NodeCall::ALL.into_iter().filter(|it| call(*it, Bytes::new()) != Denied).collect();
         assert_eq!(unfiltered, [NodeCall::Ping, NodeCall::Link, NodeCall::Feed, NodeCall::AclCopy]);
         assert_eq!(call(NodeCall::Feed, Bytes::new()), Unfiltered);
-
-        let web = FoldedName::new("web");
-        let slice = |topic, address| SliceRequest { address, ..SliceRequest::new(&topic) };
-
-        for (request, is_allowed) in [
-            (slice(Topic::Service(web.clone()), None), true),
-            (slice(Topic::Service(web.clone()), Some([10, 0, 0, 1].into())), false),
-            (slice(Topic::Node(web.clone()), None), false),
-            (slice(Topic::Services, None), false),
-        ] {
-            let expected = if is_allowed { Slice(web.clone(), request.clone()) } else { Denied };
-            assert_eq!(call(NodeCall::Slice, encode_message(&request).unwrap()), expected);
-        }
     }
 }

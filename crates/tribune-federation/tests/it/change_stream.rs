@@ -53,7 +53,9 @@ fn count_large(state: &State) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn a_slice_cache_receives_only_the_changed_instance() {
-    let (world, hub) = world();
+    let world = World::default();
+    let hub = Arc::new(FakeStore::default());
+    world.put_rpc_server("hub", "hub", hub.clone(), Arc::new(NoAccessControl));
     register_large(&hub, 1000, 1000, 0);
     let catalog = world.forwarder("shop-1").catalog_cache(CatalogCacheConfig::default()).catalog(dc("hub"));
     let topic = Topic::Service(FoldedName::new("large"));

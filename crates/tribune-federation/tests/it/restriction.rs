@@ -10,7 +10,7 @@ use http_body_util::Full;
 use tokio::time::{sleep, timeout};
 use tribune_api::QueryParameters;
 use tribune_core::config_entry::{ConfigChange, ConfigContent, ConfigEntry, ExportedServices, ServiceExport};
-use tribune_core::{Authority, Catalog, Command, FoldedName, Index, ReadConsistency, Topic};
+use tribune_core::{Authority, Catalog, Command, FoldedName, Index, Topic};
 
 use crate::world::{FakeStore, Link, World, dc, fetch, get, read};
 
@@ -182,23 +182,6 @@ async fn a_query_shows_a_restricted_datacenter_only_local_exports() {
         world.topology("hub").restrict("shop-1");
         assert_eq!(fetch(&world.forwarder("shop-1"), "hub", "/v1/query/any/execute").await.0, status);
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn slices_contain_only_exported_services() {
-    let (world, hub) = world();
-    world.topology("hub").restrict("shop-1");
-    let catalog = world.forwarder("shop-1").catalog_cache(Default::default()).catalog(dc("hub"));
-    let caller = Authority::anonymous();
-    let count = async |name: &str| {
-        let state = catalog.read(&Topic::Service(FoldedName::new(name)), ReadConsistency::Stale, &caller).await;
-        state.unwrap().view(&caller).instances(name).count()
-    };
-    assert_eq!((count("billing").await, count("secret").await), (1, 0));
-    assert!(catalog.read(&Topic::Nodes, ReadConsistency::Stale, &caller).await.is_err());
-    export(&hub, &["secret"]);
-    sleep(2 * SECOND).await;
-    assert_eq!((count("billing").await, count("secret").await), (0, 1));
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use axum::Router;
 use bytes::Bytes;
 use http::Request;
 use http_body_util::Full;
@@ -13,7 +12,7 @@ use tribune_federation::Forwarder;
 use tribune_rpc::{CatalogCache, CatalogCacheConfig};
 use tribune_rpc_server::RpcService;
 
-use crate::world::{FakeStore, Link, World, dc, ok_response};
+use crate::world::{FakeStore, Link, World, dc};
 
 fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
@@ -26,10 +25,7 @@ fn web() -> Topic {
 fn world() -> (World, Arc<FakeStore>, Forwarder) {
     let world = World::default();
     let store = Arc::new(FakeStore::default());
-    let inner = Router::new().fallback(|| async { ok_response("") });
-    world.put_server("dc2", "a", store.clone(), inner);
-    // A gateway serves only known datacenters.
-    world.put_echo("dc1", "home", Duration::ZERO);
+    world.put_rpc_server("dc2", "a", store.clone(), Arc::new(tribune_core::NoAccessControl));
     let forwarder = world.forwarder("dc1");
     (world, store, forwarder)
 }
@@ -153,8 +149,7 @@ async fn server_without_data_is_skipped() {
     assert!(is_unreachable(fetch().await));
     let store = Arc::new(FakeStore::default());
     store.register("web", "n1");
-    let inner = Router::new().fallback(|| async { ok_response("") });
-    world.put_server("dc2", "b", store, inner);
+    world.put_rpc_server("dc2", "b", store, Arc::new(tribune_core::NoAccessControl));
     for _ in 0..20 {
         assert_eq!(fetch().await, Ok(1));
     }
@@ -186,7 +181,7 @@ async fn slice_cache_is_bounded_and_evicts_idle_entries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn agents_get_slices_of_other_datacenters_from_their_servers() {
+async fn servers_pass_no_slice_call_on_to_another_datacenter() {
     let (world, store, forwarder) = world();
     store.register("web", "n1");
     let rpc = RpcService::new(
@@ -205,7 +200,8 @@ async fn agents_get_slices_of_other_datacenters_from_their_servers() {
     let transport = world.transport("dc1");
     let discovery = world.discovery("dc1-agents");
     let uplink = tribune_rpc::Uplink::new(dc("dc1-agents"), agent, transport, discovery, Default::default());
-    assert_eq!(count(&uplink.catalog_cache()).await, Ok(1));
+    assert!(count(&uplink.catalog_cache()).await.is_err());
+    assert!(world.sent().iter().all(|sent| sent.to != "a"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -15,14 +15,14 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
-use tribune_core::{Authority, CallError, Catalog, DatacenterName, FoldedName, ReadConsistency, Topic};
+use tribune_core::DatacenterName;
 use tribune_federation::{Forwarder, Gateway};
 use tribune_net::ca::{self, CaRequest, CertificateAndKey, CertificateHolder, CertificateRequest};
 use tribune_net::{
     Acceptor, AcceptorLimits, ClientAuth, DiscoveredEndpoint, EndpointDiscovery, NodeClient, NodeEndpoint,
     NodeTransport, TlsCredentials, TlsFiles, TwoWayTransport,
 };
-use tribune_rpc::{CatalogCacheConfig, ForwardingConfig};
+use tribune_rpc::ForwardingConfig;
 use tribune_rpc_server::RpcService;
 
 use crate::topology::StaticTopology;
@@ -176,20 +176,6 @@ async fn requests_travel_over_mutual_tls() {
     let (status, _, body) = fetch(&forwarder, "dc3", "/v1/kv/a").await;
     assert_eq!((status, body.as_str()), (500, UNREACHABLE));
 
-    let slices = forwarder.catalog_cache(CatalogCacheConfig::default());
-    let web = Topic::Service(FoldedName::new("web"));
-    let authority = Authority::anonymous();
-    let deadline = Instant::now() + TIMEOUT;
-    let state = loop {
-        match slices.catalog(dc("dc2")).read(&web, ReadConsistency::Stale, &authority).await {
-            Err(CallError::NotSent(_) | CallError::Unknown(_)) if Instant::now() < deadline => {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-            fetched => break fetched.unwrap(),
-        }
-    };
-    assert_eq!(state.view(&authority).instances("web").count(), 1);
-
     // An unknown peer with a certificate of our CA, and one that claims to be a server of a known datacenter.
     for (name, text) in [("dc9", "dc9 is not federated with dc2"), ("dc2", "the caller is also in dc2")] {
         let transport = Arc::new(NodeClient::tls(server(&ca, name), true));
@@ -205,7 +191,7 @@ async fn requests_travel_over_mutual_tls() {
     let foreign = forwarder_of("dc1", transport, book);
     let (status, _, body) = fetch(&foreign, "dc2", "/v1/kv/a").await;
     assert_eq!((status, body.as_str()), (500, UNREACHABLE));
-    drop((forwarder, slices, foreign));
+    drop((forwarder, foreign));
     server_dc2.stop().await;
 }
 

@@ -338,9 +338,7 @@ async fn prepared_queries_fail_over_to_datacenters_that_deny_by_default() {
 async fn token_deletion_fails_pending_wait() {
     let world = World::default();
     let far = Arc::new(FakeStore::default());
-    let inner = Router::new().fallback(|| async { ok_response("") });
-    world.put_guarded_server("dc2", "far", far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
-    world.put_echo("dc1", "home", Duration::ZERO);
+    world.put_rpc_server("dc2", "far", far.clone(), Arc::new(Guard("dc2", far.clone())));
     far.register("web", "f1");
     put_reader(&far, 1, "ends", &[], false);
 

@@ -181,6 +181,25 @@ impl World {
         self.put_guarded_server(datacenter, name, store, inner, Arc::new(tribune_core::NoAccessControl));
     }
 
+    /// Adds a server that serves the calls of client agents, as on its RPC port.
+    pub(crate) fn put_rpc_server(
+        &self,
+        datacenter: &str,
+        name: &str,
+        store: Arc<FakeStore>,
+        authorizer: Arc<dyn Authorizer>,
+    ) {
+        let rpc = RpcService::new(authorizer, dc(datacenter), store, None);
+        self.put(datacenter, name, move |request: Request<Bytes>| {
+            let rpc = rpc.clone();
+            async move {
+                let mut response = rpc.handle_call(request.map(Full::new)).await;
+                rpc.add_leader_hint(&mut response);
+                response
+            }
+        });
+    }
+
     /// Adds a server with ACLs enabled.
     pub(crate) fn put_guarded_server(
         &self,
