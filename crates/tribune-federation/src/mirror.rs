@@ -242,7 +242,7 @@ impl CatalogMirror {
                     self.0.watchers.wake(MirrorChange::Datacenter(datacenter.clone()));
                 }
                 MirrorAction::ReportMismatch => {
-                    warn!(%datacenter, "the cached services of a remote datacenter differ from their source; starting over");
+                    warn!(%datacenter, "cached remote services differ from their source; starting over");
                     metrics::counter!("tribune.stream.mismatches").increment(1);
                 }
                 MirrorAction::ReportOversized => {

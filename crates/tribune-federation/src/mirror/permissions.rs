@@ -1,4 +1,4 @@
-//! What a caller of this datacenter may read of a copy: what its rules allow in the source's scope, after the ACL changes
+//! What a local caller may read of a copy: what its rules allow in the source's scope, after the ACL changes
 //! that the source has and this datacenter lacks.
 
 use std::time::SystemTime;

@@ -1,4 +1,4 @@
-//! The calls between the mirrors of one datacenter's servers: which slices are in use, bulk data that should cross a thin
+//! The calls between the mirrors of sibling servers: which slices are in use, bulk data that should cross a thin
 //! line once, and the whole copy for a server that gets none from the source.
 //!
 //! A server takes bulk data from any sibling that has them, but waits only for those whose names sort before its own.

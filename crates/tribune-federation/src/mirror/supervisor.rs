@@ -1,4 +1,4 @@
-//! The one timer of the cache. It chooses the datacenters to follow, gives each a task, and turns the time, the links and
+//! The timer of the cache. It chooses the datacenters to follow, gives each a task, and turns the time, the links and
 //! the local ACLs into events, so that neither followers nor watchers poll.
 
 use std::collections::{BTreeMap, BTreeSet};

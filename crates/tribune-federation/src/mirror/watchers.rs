@@ -35,7 +35,7 @@ struct MirrorWatchTable {
     /// The number of changes so far.
     generation: u64,
     recent: VecDeque<MirrorChange>,
-    groups: HashMap<Topic, HashMap<WatcherTerms, WatcherGroup>>,
+    groups: HashMap<Topic, HashMap<WatcherTerms, EqualWatchers>>,
     /// The number of prompt watchers of each datacenter.
     prompt: HashMap<DatacenterName, usize>,
     /// The index of the local ACLs up to which the tokens of all watchers have been checked.
@@ -52,7 +52,7 @@ struct WatcherTerms {
 }
 
 #[derive(Default)]
-struct WatcherGroup {
+struct EqualWatchers {
     signal: watch::Sender<()>,
     count: usize,
 }
@@ -114,7 +114,7 @@ impl MirrorWatchers {
         table.recent.truncate(RECENT_CHANGES_MAX);
     }
 
-    /// Wakes the watchers whose token has changed. The authorizer reports only changes of its rights in this datacenter.
+    /// Wakes the watchers whose token has changed. The authorizer reports only changes of its local rights.
     pub(super) fn check_tokens(&self, state: &State) {
         let mut table = self.0.lock();
         let index = state.index_of(&Topic::Acl);

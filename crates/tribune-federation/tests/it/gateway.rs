@@ -373,8 +373,8 @@ async fn every_call_refuses_other_callers_before_reading_its_body() {
     for (via, trust, allowed) in [
         ("dc9", Trusted, vec![]),
         ("dc2", Trusted, vec![]),
-        ("dc1", Restricted, vec![Ping, Feed, AclCopy]),
-        ("dc1,dc3", Restricted, vec![Ping, Feed, AclCopy]),
+        ("dc1", Restricted, vec![Ping, Feed, AclCopy, Lookup]),
+        ("dc1,dc3", Restricted, vec![Ping, Feed, AclCopy, Lookup]),
         ("dc3,dc1", Restricted, vec![]),
         ("dc1", Unadmitted, vec![Ping, Feed, AclCopy, Lookup]),
         ("dc3,dc1", Unadmitted, vec![Ping, Feed, AclCopy, Lookup]),

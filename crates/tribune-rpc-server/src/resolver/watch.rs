@@ -209,7 +209,7 @@ impl ServerResolver {
                 debug!(dc = name, %reason, "returning an empty result because the lookup was refused");
                 FederatedRecords::default()
             }
-            // `NotSent` makes a client agent keep its answer and try another server, which is right only if this one has
+            // `NotSent` makes an agent keep its answer and try another server, which is right only if this one has
             // no state yet.
             Err(CallError::NotSent(reason)) if self.newest_state(caller).is_ok() => {
                 return Err(CallError::Unknown(reason));

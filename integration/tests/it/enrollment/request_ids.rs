@@ -55,10 +55,10 @@ fn the_log_lines_of_one_request_id_state_the_cause_of_its_answer() {
         server.operator().send("PUT", &format!("/v1/agent/token/{invitation}"), &json!({}))
     });
 
-    // Nothing has been cached yet, so a lookup has nothing to fall back on.
+    // A stale cache does not prove that a name is absent.
     remote.kill();
-    wait("the lookup fails", || client.agent().cannot_resolve("web.service.dc2"));
-    let id = id_of_line(&client, &["web.service.dc2.consul.", "code=ServFail"]);
+    wait("the lookup fails", || client.agent().cannot_resolve("new.service.dc2"));
+    let id = id_of_line(&client, &["new.service.dc2.consul.", "code=ServFail"]);
     logs(&client, &id, &["answering SERVFAIL because the lookup failed"]);
     logs(&server, &id, &["the mirror cannot answer: datacenter=dc2"]);
 

@@ -131,7 +131,7 @@ fn behind_a_relay_only_valid_tokens_read_new_instances() {
     step("register another instance", || dc1.register("web", BOTH[1]));
     wait("the valid token reads it", || dc2.using(&kept).finds(WEB, BOTH).map(drop));
     wait("so does DNS", || dc2.resolves("web.service.dc1", BOTH));
-    step("the revoked token does not", || dc2.using(&revoked).finds(WEB, &BOTH[..1]));
+    step("the revoked token does not", || dc2.using(&revoked).fails("GET", WEB, 403, "ACL not found"));
 
     step("isolate dc2", || lab.isolate(1));
     wait("DNS keeps its answer", || dc2.resolves_stale("web.service.dc1", BOTH));

@@ -1,4 +1,4 @@
-//! Makes the copy belong to the site: a server that gets nothing from the source takes what a sibling has, with its age.
+//! Makes the copy belong to the site: a server that gets nothing from the source takes a sibling's, with its age.
 //!
 //! A response has the sibling's list if that is newer, and one page of the wanted slices. Both come from one moment, so
 //! no slice is newer than the ACL lag that it is read with.
