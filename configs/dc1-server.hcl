@@ -43,7 +43,7 @@ retry_join_wan = ["10.2.0.10"]
 # The address advertised to other datacenters, if it differs from advertise_addr:
 # advertise_addr_wan = "192.0.2.10"
 
-# Cache all services of dc2 in advance, and serve them for up to a week while it is unreachable:
+# Cache only the services of dc2 in advance, and serve them for up to a week while it is unreachable:
 # federation {
 #   replicate_from = ["dc2"]
 #   max_stale      = "168h"
