@@ -1,5 +1,7 @@
 //! Receives UDP datagrams, and replies from the address that each was sent to.
 //!
+//! Datagrams are received and sent in batches, because system calls are a large part of the cost of a query.
+//!
 //! On an unspecified address (`0.0.0.0`, `[::]`), the kernel picks a reply's source address by route. A multihomed host
 //! could then answer from a different address, and resolvers drop such answers. Such a socket therefore reads each
 //! datagram with its local address, and names that address in the reply.
@@ -12,11 +14,14 @@ use nix::cmsg_space;
 use nix::errno::Errno;
 use nix::libc::{in_pktinfo, in6_pktinfo};
 use nix::sys::socket::{
-    ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt, sockopt,
+    ControlMessage, ControlMessageOwned, MsgFlags, MultiHeaders, SockaddrStorage, recvmmsg, sendmmsg, sendmsg,
+    setsockopt, sockopt,
 };
 
 /// Size of the largest datagram, in bytes.
 const DATAGRAM_BYTES_MAX: usize = 65_535;
+/// Maximum number of datagrams per system call. Larger batches are no faster and add latency.
+const BATCH_MAX: usize = 32;
 
 /// Makes the kernel pass the local address of each datagram. Must be called before the socket is bound, or the first
 /// datagrams come without it.
@@ -30,10 +35,18 @@ pub(crate) fn enable_packet_info(socket: &impl std::os::fd::AsFd, is_ipv4: bool)
     Ok(())
 }
 
-/// Reusable memory for receiving one datagram.
-pub(crate) struct DatagramBuffer {
-    payload: Vec<u8>,
-    control: Vec<u8>,
+/// Reusable memory for receiving batches from one socket.
+pub(crate) struct DatagramInbox {
+    payloads: Vec<Vec<u8>>,
+    /// The kernel shortens the address and control lengths to what it wrote, which is constant for one socket.
+    headers: MultiHeaders<SockaddrStorage>,
+}
+
+/// Replies that are sent together.
+pub(crate) struct DatagramOutbox {
+    payloads: Vec<Vec<u8>>,
+    peers: Vec<Option<SockaddrStorage>>,
+    headers: MultiHeaders<SockaddrStorage>,
 }
 
 /// The remote and the local address of a datagram.
@@ -51,25 +64,66 @@ enum ReplySource {
     V6(in6_pktinfo),
 }
 
-impl DatagramBuffer {
+impl DatagramInbox {
     pub(crate) fn new() -> Self {
-        Self { payload: vec![0; DATAGRAM_BYTES_MAX], control: cmsg_space!(in6_pktinfo) }
+        Self {
+            payloads: (0..BATCH_MAX).map(|_| vec![0; DATAGRAM_BYTES_MAX]).collect(),
+            headers: MultiHeaders::preallocate(BATCH_MAX, Some(cmsg_space!(in6_pktinfo))),
+        }
     }
 
-    /// Waits for a datagram. Returns `None` if the socket's read timeout elapses first.
-    pub(crate) fn receive(&mut self, socket: &UdpSocket) -> io::Result<Option<(Vec<u8>, DatagramPath)>> {
-        let mut slices = [IoSliceMut::new(&mut self.payload)];
-        let control = Some(self.control.as_mut_slice());
-        let message = match recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut slices, control, MsgFlags::empty()) {
-            Ok(message) => message,
-            Err(Errno::EAGAIN | Errno::EINTR) => return Ok(None),
+    /// Waits for a datagram and returns it with those queued behind it, or none if the socket's read timeout elapses.
+    pub(crate) fn receive(&mut self, socket: &UdpSocket) -> io::Result<Vec<(Vec<u8>, DatagramPath)>> {
+        let mut slices: Vec<[IoSliceMut<'_>; 1]> =
+            self.payloads.iter_mut().map(|payload| [IoSliceMut::new(payload)]).collect();
+        let flags = MsgFlags::MSG_WAITFORONE;
+        let messages = match recvmmsg(socket.as_raw_fd(), &mut self.headers, slices.iter_mut(), flags, None) {
+            Ok(messages) => messages,
+            Err(Errno::EAGAIN | Errno::EINTR) => return Ok(Vec::new()),
             Err(error) => return Err(error.into()),
         };
 
-        let Some(peer) = message.address.as_ref().and_then(to_socket_addr) else { return Ok(None) };
-        let local = message.cmsgs()?.find_map(|control| ReplySource::from_control(&control));
-        let length = message.bytes;
-        Ok(Some((self.payload[..length].to_vec(), DatagramPath { peer, local })))
+        let mut datagrams = Vec::with_capacity(BATCH_MAX);
+        for message in messages {
+            let Some(peer) = message.address.as_ref().and_then(to_socket_addr) else { continue };
+            let local = message.cmsgs()?.find_map(|control| ReplySource::from_control(&control));
+            let payload = message.iovs().next().unwrap_or_default();
+            datagrams.push((payload.to_vec(), DatagramPath { peer, local }));
+        }
+        Ok(datagrams)
+    }
+}
+
+impl DatagramOutbox {
+    pub(crate) fn new() -> Self {
+        Self { payloads: Vec::new(), peers: Vec::new(), headers: MultiHeaders::preallocate(BATCH_MAX, None) }
+    }
+
+    /// Sends an answer, at the latest with the next [`Self::flush`].
+    pub(crate) fn send_reply(&mut self, socket: &UdpSocket, path: DatagramPath, answer: Vec<u8>) {
+        // nix gives all datagrams of a batch the same control message, so they cannot name their own sources.
+        if path.local.is_some() {
+            path.send_reply(socket, &answer);
+            return;
+        }
+        self.payloads.push(answer);
+        self.peers.push(Some(path.peer.into()));
+    }
+
+    /// Sends the queued answers. Those that fail are dropped; the client will retry.
+    pub(crate) fn flush(&mut self, socket: &UdpSocket) {
+        let slices: Vec<[IoSlice<'_>; 1]> = self.payloads.iter().map(|payload| [IoSlice::new(payload)]).collect();
+        let no_control: [ControlMessage<'_>; 0] = [];
+        let mut done = 0;
+        while done < slices.len() {
+            let rest = &slices[done..];
+            let peers = &self.peers[done..];
+            let sent = sendmmsg(socket.as_raw_fd(), &mut self.headers, rest, peers, no_control, MsgFlags::empty());
+            // An error belongs to the first datagram that was not sent.
+            done += sent.map_or(1, |sent| sent.count().max(1));
+        }
+        self.payloads.clear();
+        self.peers.clear();
     }
 }
 

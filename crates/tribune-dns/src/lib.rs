@@ -9,7 +9,7 @@
 //!
 //! hickory parses every query and encodes every answer. Only responses of other servers are relayed as they are.
 //!
-//! Metrics: `dns.queries` (by transport), `dns.domain_query` (milliseconds per query),
+//! Metrics: `dns.queries` (by transport), `dns.domain_query` (milliseconds per query, averaged over a batch),
 //! `dns.ptr_query` (milliseconds per reverse lookup), `dns.truncated` (answers with dropped records),
 //! `dns.rate_limited`, `dns.refused`, `dns.recursion`, `dns.recursion_failed`, `dns.recursion_suppressed` (queries not
 //! forwarded because they have just failed or appear to loop), `dns.queries_unanswered` (prepared queries that no

@@ -15,9 +15,9 @@ impl QueryMetrics {
         Self { questions: counter!("dns.queries", "transport" => transport), time: histogram!("dns.domain_query") }
     }
 
-    /// Records a query that arrived at `started` and has been answered or deferred.
-    pub(crate) fn record_query(&self, started: Instant) {
-        self.questions.increment(1);
-        self.time.record(started.elapsed().as_secs_f64() * 1e3);
+    /// Records `count` queries that were answered or deferred since `started`.
+    pub(crate) fn record_questions(&self, count: usize, started: Instant) {
+        self.questions.increment(count as u64);
+        self.time.record_many(started.elapsed().as_secs_f64() * 1e3 / count as f64, count);
     }
 }

@@ -99,7 +99,7 @@ impl DnsServer {
         let peer = SocketAddr::new(client, 0);
         let started = Instant::now();
         let answer = handler.answer_packet(packet.to_vec(), peer, Protocol::Tcp).await;
-        QueryMetrics::new("https").record_query(started);
+        QueryMetrics::new("https").record_questions(1, started);
         match answer {
             Some(answer) => https::answer_response(answer),
             None => https::refusal_response((StatusCode::BAD_REQUEST, "the message is not a DNS query")),

@@ -85,7 +85,7 @@ async fn answer_questions(
         permit.mark_used();
         let started = Instant::now();
         let answer = handler.answer_packet(packet, peer, Protocol::Tcp).await;
-        metrics.record_query(started);
+        metrics.record_questions(1, started);
         let Some(answer) = answer else { return Ok(()) };
         tokio::time::timeout(idle, write_message(&mut stream, &answer)).await??;
     }

@@ -1,4 +1,4 @@
-//! DNS over UDP: one thread per socket reads and answers queries, and moves those that must wait to tasks.
+//! DNS over UDP: one thread per socket reads and answers queries in batches, and moves those that must wait to tasks.
 
 use std::io;
 use std::net::UdpSocket;
@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::datagram::{DatagramBuffer, DatagramPath};
+use crate::datagram::{DatagramInbox, DatagramOutbox, DatagramPath};
 use crate::handler::DnsHandler;
 use crate::query_metrics::QueryMetrics;
 
@@ -44,38 +44,52 @@ impl UdpWorker {
 
     /// Runs until `shutdown`; needs a thread of its own. Deferred queries that are still waiting then are dropped.
     pub(crate) fn run(mut self, shutdown: &CancellationToken) {
-        let mut buffer = DatagramBuffer::new();
+        let mut inbox = DatagramInbox::new();
+        let mut outbox = DatagramOutbox::new();
         while !shutdown.is_cancelled() {
-            match buffer.receive(&self.socket) {
-                Ok(Some((packet, path))) => {
-                    let started = Instant::now();
-                    self.answer_packet(packet, path);
-                    self.metrics.record_query(started);
-                }
-                Ok(None) => {}
-                Err(error) => {
-                    warn!(%error, "failed to read from DNS socket");
-                    std::thread::sleep(FAILURE_PAUSE);
-                }
+            if let Err(error) = self.answer_batch(&mut inbox, &mut outbox) {
+                warn!(%error, "failed to read from DNS socket");
+                std::thread::sleep(FAILURE_PAUSE);
             }
         }
     }
 
-    fn answer_packet(&mut self, packet: Vec<u8>, path: DatagramPath) {
-        let handler = self.handler.clone();
-        let socket = self.socket.clone();
-        let mut answering = Box::pin(async move {
-            if let Some(answer) = handler.answer_packet(packet, path.peer, Protocol::Udp).await {
-                path.send_reply(&socket, &answer);
+    fn answer_batch(&mut self, inbox: &mut DatagramInbox, outbox: &mut DatagramOutbox) -> io::Result<()> {
+        let datagrams = inbox.receive(&self.socket)?;
+        let questions = datagrams.len();
+        if questions == 0 {
+            return Ok(());
+        }
+
+        let started = Instant::now();
+        for (packet, path) in datagrams {
+            if let Some(answer) = self.answer_packet(packet, path) {
+                outbox.send_reply(&self.socket, path, answer);
             }
-        });
+        }
+        outbox.flush(&self.socket);
+        self.metrics.record_questions(questions, started);
+        Ok(())
+    }
+
+    /// Returns the answer if it is ready at once. Otherwise the query continues as a task, which sends its own answer.
+    fn answer_packet(&mut self, packet: Vec<u8>, path: DatagramPath) -> Option<Vec<u8>> {
+        let handler = self.handler.clone();
+        let mut answering = async move { handler.answer_packet(packet, path.peer, Protocol::Udp).await }.boxed();
         // An answer from local data is complete after one poll, so most queries never leave this thread.
-        if answering.as_mut().now_or_never().is_some() {
-            return;
+        if let Some(answer) = answering.as_mut().now_or_never() {
+            return answer;
         }
 
         // The set keeps finished tasks until they are joined. The handler's permits limit the unfinished ones.
         while self.deferred_queries.try_join_next().is_some() {}
-        self.deferred_queries.spawn_on(answering, &self.runtime);
+        let socket = self.socket.clone();
+        let replying = async move {
+            if let Some(answer) = answering.await {
+                path.send_reply(&socket, &answer);
+            }
+        };
+        self.deferred_queries.spawn_on(replying, &self.runtime);
+        None
     }
 }
