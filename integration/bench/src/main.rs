@@ -146,7 +146,7 @@ async fn measure(mut arguments: Arguments) -> Result<()> {
     if let Some(peer) = &arguments.peer {
         let label = peer.file_name().unwrap_or(peer.as_os_str()).to_string_lossy();
         let label = if label == "ours" { "peer".into() } else { label };
-        programs.push(Program::new(&label, peer)?);
+        programs.push(Program::new(&label, &resolve_peer(peer)?)?);
     }
     if arguments.access_control {
         let all_single = arguments.only.iter().all(|figure| figure.is_single());
@@ -312,6 +312,15 @@ fn ours(named: Option<&Path>) -> Result<PathBuf> {
         beside.display()
     );
     Ok(beside)
+}
+
+/// Makes the peer's path independent of the working directory. A bare name is left to the `PATH` lookup.
+fn resolve_peer(path: &Path) -> Result<PathBuf> {
+    if path.components().count() == 1 {
+        return Ok(path.to_owned());
+    }
+    // Symbolic links are kept, because a program may depend on the name by which it is started.
+    std::path::absolute(path).with_context(|| format!("failed to resolve {}: use an absolute path", path.display()))
 }
 
 /// Raises the open file limit to the hard limit, because each of ten thousand watchers needs a socket.
