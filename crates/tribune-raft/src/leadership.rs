@@ -52,10 +52,22 @@ impl LeadershipWatch {
                 self.last_role = Some(role);
                 return Some(role);
             }
+            // A follower's metrics change with every request from the leader. Waking the caller's thread for each of
+            // them would slow down every write. `applied_term` also closes when the replica stops.
+            let watches_metrics = role != RaftRole::Other || !self.needs_later_term_to_lead();
             tokio::select! {
-                changed = self.servers.changed() => changed.ok()?,
+                changed = self.servers.changed(), if watches_metrics => changed.ok()?,
                 changed = self.applied_term.changed() => changed.ok()?,
             }
         }
+    }
+
+    /// Returns whether this server cannot count as leader before `applied_term` changes, because another server leads
+    /// that term or a later one.
+    fn needs_later_term_to_lead(&self) -> bool {
+        let servers = self.servers.borrow_watched();
+        let is_following = servers.current_leader.is_some_and(|leader| leader != servers.id);
+        // The metrics may lag behind an election that this server has won.
+        is_following && *self.applied_term.borrow() <= servers.vote.leader_id().term
     }
 }
