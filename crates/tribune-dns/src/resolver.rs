@@ -521,7 +521,14 @@ impl DeferredLookup {
                 }
                 draft
             }
-            Self::ResolveNames { .. } | Self::AskRemote(_) => AnswerDraft::unreachable(),
+            Self::ResolveNames { .. } => AnswerDraft::unreachable(),
+            Self::AskRemote(lookup) => match lookup.drained_answer() {
+                // No time is left to resolve the names in it.
+                Some(draft) => {
+                    Self::resolve_names(draft, lookup.question.record_type, zone, false).fallback_answer(zone)
+                }
+                None => AnswerDraft::unreachable(),
+            },
             Self::Forward | Self::Proxy(_) | Self::AskServers { .. } => {
                 AnswerDraft::empty(ResponseCode::ServFail, DraftDependencies::Everything)
             }

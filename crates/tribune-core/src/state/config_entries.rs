@@ -2,12 +2,14 @@
 
 use super::State;
 use super::catalog::StateChange;
+use super::snapshot::SnapshotRecord;
 use super::tables::PersistentMap;
 use super::topic::Topic;
 use crate::config_entry::{
     CONFIG_ENTRIES_MAX, ConfigChange, ConfigContent, ConfigEntry, ConfigKind, ConfigRefusal, ExportedServices,
     SamenessGroup,
 };
+use crate::federation::DatacenterEntry;
 use crate::ids::{DatacenterName, FoldedName, Index};
 use crate::model::Versioned;
 
@@ -34,15 +36,16 @@ impl State {
         self.config.entries.get(&(kind, FoldedName::new(name)))
     }
 
-    /// Returns the default failover group for a client agent of the datacenter `own`. The agent only decides with it
-    /// whether local instances end a lookup. During a drain they do not, so it gets the group without members.
-    pub fn failover_group_for_agents(&self, own: &DatacenterName) -> Option<Versioned<ConfigEntry>> {
-        let mut entry = self.default_failover_group()?.clone();
-        if self.federation().is_drained(own) {
-            let group = SamenessGroup { is_default_for_failover: true, ..SamenessGroup::default() };
-            entry.value.content = ConfigContent::SamenessGroup(group);
+    /// Returns what a client agent of the datacenter `own` needs to decide whether local instances end a lookup: the
+    /// default failover group, and the drain of `own`.
+    pub fn failover_records(&self, own: &DatacenterName) -> Vec<SnapshotRecord> {
+        let Some(group) = self.default_failover_group() else { return Vec::new() };
+        let mut records = vec![SnapshotRecord::ConfigEntry(Box::new(group.clone()))];
+        if let Some(entry) = self.federation.datacenter(own).filter(|entry| entry.drain.is_drained()) {
+            let drained = DatacenterEntry { drain: entry.drain, ..DatacenterEntry::new(own.clone()) };
+            records.push(SnapshotRecord::Datacenter(Box::new(drained)));
         }
-        Some(entry)
+        records
     }
 
     /// Returns the sameness group with this name.
@@ -112,9 +115,11 @@ fn is_default_group(entry: &ConfigEntry) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::authority::Authority;
     use crate::change::{Change, RecordChange};
     use crate::command::{Command, CommandOutcome, CommandRefusal};
     use crate::model::SmallMap;
+    use crate::state::{SliceCursor, SliceQuery, SliceReplica};
 
     fn put(name: &str, is_default_for_failover: bool, expected: Option<u64>) -> ConfigChange {
         let group = SamenessGroup { is_default_for_failover, includes_local: true, members: Vec::new() };
@@ -202,17 +207,21 @@ mod tests {
     }
 
     #[test]
-    fn client_agents_do_not_answer_locally_during_a_drain() {
+    fn the_slice_of_a_client_agent_follows_a_drain() {
+        let topic = Topic::Service(FoldedName::new("web"));
+        let mut replica = SliceReplica::default();
         let own = DatacenterName::new("dc1").unwrap();
         let mut state = State::default();
         assert_eq!(apply(&mut state, put("a", true, None)), None);
         for is_drained in [true, false] {
             let change = crate::federation::FederationChange::Drain { datacenter: own.clone(), is_drained };
             state.apply(Index(state.index().0 + 1), &change.into());
-            let entry = state.failover_group_for_agents(&own).unwrap().value;
-            let group = entry.as_sameness_group().unwrap();
-            assert!(group.is_default_for_failover);
-            assert_eq!(group.starts_with_local(&own), !is_drained);
+            let cursor = SliceCursor { position: replica.position().cloned(), ..SliceCursor::default() };
+            let mut changes = state.view(&Authority::Unrestricted).slice_changes(SliceQuery::new(&topic, &cursor));
+            changes.records.extend(state.failover_records(&own));
+            replica = replica.apply(&topic, changes).unwrap();
+            assert_eq!(replica.state().default_failover_group(), state.default_failover_group());
+            assert_eq!(replica.state().federation().is_drained(&own), is_drained);
         }
     }
 }

@@ -98,7 +98,8 @@ impl SliceReplica {
         let records = self.state.view(&Authority::Unrestricted).slice(topic);
         let groups: Vec<_> = self.state.config.entries.values().collect();
         let names: Vec<_> = self.state.journal.after(Index(0)).map(|name| (&name.node, &name.instance)).collect();
-        (records, groups, names, &self.position)
+        let drains: Vec<_> = self.state.federation.datacenters().collect();
+        (records, groups, drains, names, &self.position)
     }
 }
 
@@ -133,6 +134,7 @@ impl State {
         self.topics.node_tombstones.floor = received.topics.node_tombstones.floor;
         self.topics.service_tombstones.floor = received.topics.service_tombstones.floor;
         self.config = received.config;
+        self.federation.datacenters = received.federation.datacenters;
     }
 
     fn put_replicated_node(&mut self, index: Index, key: &FoldedName, received: &NodeRow) {

@@ -6,7 +6,8 @@ use std::time::SystemTime;
 
 use tracing::debug;
 use tribune_core::dns::{
-    AnswerDraft, DnsQuestion, DnsSubject, DraftDependencies, RemoteDnsTarget, ResponseCode, Zone, draft_from_records,
+    AnswerDraft, DnsQuestion, DnsSubject, DraftDependencies, ExtendedDnsError, RemoteDnsTarget, ResponseCode, Zone,
+    draft_from_records,
 };
 use tribune_core::federation::FederatedRecords;
 use tribune_core::{CallError, FoldedName};
@@ -24,6 +25,17 @@ pub(super) struct RemoteDnsQuestion {
 }
 
 impl RemoteDnsQuestion {
+    /// Returns the healthy local instances that a drain has passed over. They are the last resort if the lookup fails.
+    pub(super) fn drained_answer(&self) -> Option<AnswerDraft> {
+        if self.unknown.code != ResponseCode::NoError || self.unknown.is_empty_non_terminal {
+            return None;
+        }
+        debug!("answering with the instances of this drained datacenter because the lookup failed");
+        let mut draft = self.unknown.clone();
+        draft.mark(ExtendedDnsError::NoReachableAuthority);
+        Some(draft)
+    }
+
     fn is_prepared_query(&self) -> bool {
         matches!(self.target, RemoteDnsTarget::Datacenter { subject: DnsSubject::Query(_), .. })
     }
@@ -94,6 +106,9 @@ impl DnsResolver {
             }
             // The name may exist, and resolvers would cache an NXDOMAIN.
             Err(error @ (CallError::NotSent(_) | CallError::Unknown(_))) => {
+                if let Some(draft) = lookup.drained_answer() {
+                    return draft;
+                }
                 debug!(reason = error.reason(), "answering SERVFAIL because the lookup failed");
                 if lookup.is_prepared_query() {
                     metrics::counter!("dns.queries_unanswered").increment(1);

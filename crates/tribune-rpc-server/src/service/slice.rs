@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use http::{Response, StatusCode};
 use tracing::debug;
-use tribune_core::state::{SliceChanges, SliceQuery, SnapshotRecord, View};
+use tribune_core::state::{SliceChanges, SliceQuery, View};
 use tribune_core::{Authority, AuthorizeError, Index, ReadConsistency, Topic, Watch, WatchOutcome, WatchedTopics};
 use tribune_net::mark_behind;
 use tribune_rpc::calls::{CallErrorMessage, SliceRequest, SliceResponse, WAIT_MAX, encode_message, leaderless_error};
@@ -98,11 +98,8 @@ impl RpcService {
         let response = move || {
             let view = state.view(&authority);
             let mut changes = view.slice_changes(SliceQuery::new(&request.topic, &request.cursor));
-            if includes_group(&request)
-                && let Some(group) = state.failover_group_for_agents(&own)
-            {
-                // With it, the agent can tell whether a service without healthy instances fails over.
-                changes.records.push(SnapshotRecord::ConfigEntry(Box::new(group)));
+            if includes_group(&request) {
+                changes.records.extend(state.failover_records(&own));
             }
             SliceResponse {
                 index: slice_topics(&request, view).visible_index(view),

@@ -350,3 +350,17 @@ async fn a_drain_replaces_the_cached_local_answers_of_names_that_fail_over() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_drained_datacenter_answers_with_its_own_instances_if_the_lookup_fails() {
+    for mut server in FederatedServer::both() {
+        let datacenter = DatacenterName::new("dc1").unwrap();
+        server.apply(&FederationChange::Drain { datacenter, is_drained: true }.into());
+        server.apply(&default_group(true));
+        server.apply(&register(instance("web", "10.1.0.1")));
+        server.check("web.service", 0, &["10.1.0.1"], UNREACHABLE).await;
+        server.check("db.service", SERVFAIL, &[], UNREACHABLE).await;
+        server.apply(&default_group(false));
+        server.check("web.service", SERVFAIL, &[], UNREACHABLE).await;
+    }
+}
