@@ -45,7 +45,7 @@ jobs:
         with:
           # .ci/upgrades builds older commits.
           fetch-depth: 0
-      - if: matrix.script == 'nacos' || matrix.script == 'cloud' || matrix.script == 'go-client'
+      - if: contains(fromJSON('["cloud", "federation", "go-client", "nacos"]'), matrix.script)
         uses: actions/setup-go@v5
         with:
           go-version: stable
