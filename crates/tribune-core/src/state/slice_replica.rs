@@ -122,6 +122,11 @@ impl State {
         state
     }
 
+    /// Returns the history of a replica's source, within which indexes can be compared. `None` for the state of a log.
+    pub fn source_lineage(&self) -> Option<u64> {
+        self.journal.source.map(|(lineage, _)| lineage)
+    }
+
     fn merge_replicated(&mut self, topic: &Topic, index: Index, received: State) {
         for (key, node) in &received.nodes {
             self.put_replicated_node(index, key, node);

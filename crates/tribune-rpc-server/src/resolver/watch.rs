@@ -302,6 +302,9 @@ fn identify(part: &FoundRecords, topic: Option<&Topic>, is_planned_here: bool) -
         let indexed = if matches!(topic, Topic::Node(_)) { Topic::Nodes } else { topic.clone() };
         part.state.cache_version(WatchedTopics::new(indexed).data_index(view))
     });
+    // A rebuilt datacenter may use the same index for other records. A hidden service must look like an absent one.
+    let is_absent = matches!(topic, Some(Topic::Service(name)) if view.service(name.as_str()).is_none());
+    let lineage = if is_absent { None } else { part.state.source_lineage() };
     // No index covers the query of another datacenter, or records without a version, such as Consul's.
     let is_unindexed = !is_planned_here && (part.version.is_none() || part.query.is_some());
     let mut unindexed = None;
@@ -309,7 +312,7 @@ fn identify(part: &FoundRecords, topic: Option<&Topic>, is_planned_here: bool) -
         let records = if part.version.is_none() { Some(view.slice(topic)) } else { None };
         unindexed = Some(encode_message(&(records, part.query.as_deref())).ok());
     }
-    hasher.hash_one((&part.datacenter, part.age.is_some(), rights, index, unindexed))
+    hasher.hash_one((&part.datacenter, part.age.is_some(), rights, lineage, index, unindexed))
 }
 
 /// Returns how long a caller that has `known` waits before it gets `version`, or `None` if it is not new.
@@ -365,4 +368,27 @@ fn plan_topics(lookup: &Lookup, plan: &LookupPlan) -> (WatchedTopics, &'static [
         }
     };
     (topics, context)
+}
+
+#[cfg(test)]
+mod tests {
+    use tribune_core::state::{RestoreMark, SliceCursor, SliceQuery, SliceReplica};
+
+    use super::*;
+
+    #[test]
+    fn equal_indexes_of_different_histories_are_different_results() {
+        let restored_at = |seconds| {
+            let mut source = State::default();
+            source.take_over_from(&State::default(), RestoreMark { seconds, ..RestoreMark::default() });
+            let cursor = SliceCursor::default();
+            let changes = source.view(&Authority::Unrestricted).slice_changes(SliceQuery::new(&Topic::Nodes, &cursor));
+            let replica = SliceReplica::default().apply(&Topic::Nodes, changes).unwrap();
+            let datacenter = DatacenterName::new("dc2").unwrap();
+            let part = FoundRecords::new(datacenter, replica.state().clone(), Authority::Unrestricted);
+            identify(&part, Some(&Topic::Nodes), true)
+        };
+        assert_eq!(restored_at(1), restored_at(1));
+        assert_ne!(restored_at(1), restored_at(2));
+    }
 }
