@@ -29,8 +29,8 @@ pub use auth_method::{AuthMethod, BindType, BindingRule, TokenLocality};
 pub use batch::{AclBatch, AclCheckpoint, AclCursor, AclJournalEntry};
 pub use bind_name::{BindName, InvalidBindName};
 pub use change::{AclChange, AclRefusal};
-pub(crate) use delegation::CatalogRules;
 pub use delegation::DelegatedRules;
+pub(crate) use delegation::{CatalogRules, DelegatedToken, DelegationBasis};
 pub use grants::{
     Grants, NodeIdentity, PolicyTemplate, ServiceIdentity, TemplatedPolicy, is_identity_name, is_node_identity_name,
 };

@@ -1,6 +1,8 @@
 //! What a request carries in place of a token that may not leave its datacenter. Only the exit writes the header and
 //! only the gateway reads it: like every internal header, it is stripped from the requests of clients and agents.
 
+use std::sync::Arc;
+
 use http::{HeaderName, HeaderValue, StatusCode};
 use serde::{Deserialize, Serialize};
 use tribune_core::acl::DelegatedRules;
@@ -25,7 +27,7 @@ pub(crate) struct WithheldToken {
     pub(crate) acl_origin: Option<ClusterId>,
     /// Only for a discovery read of a datacenter that is admitted, and so has the policies anyway.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) rules: Option<DelegatedRules>,
+    pub(crate) rules: Option<Arc<DelegatedRules>>,
 }
 
 impl WithheldToken {

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use super::{Access, AccessLevel, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
+use super::{Access, AccessLevel, AclId, DefaultPolicy, Grants, Resource, Rights, Rule, TokenSecret};
 use crate::authority::{Authority, TokenAuthority, TokenSource};
 use crate::ids::{DatacenterName, FoldedName};
-use crate::state::AccessScope;
+use crate::state::{AccessScope, AclStamp};
+use crate::time::Timestamp;
 
 /// The nodes and services that a token may read, by datacenter. A failover can involve any of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +22,23 @@ pub struct DelegatedRules {
     pub(crate) named: BTreeMap<SmolStr, CatalogRules>,
     /// The rules for all other datacenters, or `None` if they are unknown.
     pub(crate) others: Option<CatalogRules>,
+    /// `None` if nothing in the primary can change the rules.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) basis: Option<DelegationBasis>,
+}
+
+/// What rules were derived from, so that a datacenter with newer ACLs can derive them again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DelegationBasis {
+    pub(crate) stamp: AclStamp,
+    pub(crate) token: DelegatedToken,
+}
+
+/// As much of a token as a datacenter that replicates the global objects needs to resolve it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum DelegatedToken {
+    Local { roles: Vec<AclId>, grants: Grants },
+    Global { accessor: AclId, created: Timestamp },
 }
 
 /// The rules for one datacenter.
@@ -48,7 +66,7 @@ impl DelegatedRules {
     /// Returns rules that allow the whole catalog of one datacenter, and say nothing about the others.
     pub fn everything_in(datacenter: &DatacenterName) -> Self {
         let rules = CatalogRules { nodes: ReadableNames::all(), services: ReadableNames::all() };
-        Self { named: BTreeMap::new(), others: Some(rules) }.only_for(datacenter)
+        Self { others: Some(rules), ..Self::default() }.only_for(datacenter)
     }
 
     /// Forgets the rules for all datacenters but one.
@@ -58,21 +76,28 @@ impl DelegatedRules {
         if let Some(rules) = self.rules_in(datacenter) {
             named.insert(datacenter.as_str().to_ascii_lowercase().into(), rules.clone());
         }
-        Self { named, others: None }
+        Self { named, others: None, basis: self.basis.clone() }
     }
 
     /// Returns the caller's authority in a datacenter, or `None` if these rules do not cover it.
     pub fn authority_in(self: &Arc<Self>, scope: &AccessScope) -> Option<Authority> {
-        let CatalogRules { nodes, services } = self.rules_in(&scope.datacenter)?;
-        let mut rules = nodes.to_rules(Resource::Node, scope.default);
-        rules.extend(services.to_rules(Resource::Service, scope.default));
-        let rights = Arc::new(Rights::new(DefaultPolicy::Deny, &rules));
-        let source = TokenSource::Delegated(Arc::clone(self));
-        let token = TokenAuthority { source, ..TokenAuthority::configured(TokenSecret::ANONYMOUS, rights) };
-        Some(Authority::Token(Arc::new(token)))
+        Some(Authority::Token(self.authority_with(self.rules_in(&scope.datacenter)?, scope.default)))
     }
 
-    fn rules_in(&self, datacenter: &DatacenterName) -> Option<&CatalogRules> {
+    /// Returns the caller's authority in a datacenter where it has the rules `granted`.
+    pub(crate) fn authority_with(
+        self: &Arc<Self>,
+        granted: &CatalogRules,
+        default: DefaultPolicy,
+    ) -> Arc<TokenAuthority> {
+        let mut rules = granted.nodes.to_rules(Resource::Node, default);
+        rules.extend(granted.services.to_rules(Resource::Service, default));
+        let rights = Arc::new(Rights::new(DefaultPolicy::Deny, &rules));
+        let source = TokenSource::Delegated(Arc::clone(self));
+        Arc::new(TokenAuthority { source, ..TokenAuthority::configured(TokenSecret::ANONYMOUS, rights) })
+    }
+
+    pub(crate) fn rules_in(&self, datacenter: &DatacenterName) -> Option<&CatalogRules> {
         self.named.get(datacenter.as_str().to_ascii_lowercase().as_str()).or(self.others.as_ref())
     }
 }
@@ -154,7 +179,7 @@ mod tests {
         let expected = Rights::new(default, rules);
         for service in [None, Some(FoldedName::new(name))] {
             let others = Some(CatalogRules::new(rules.iter(), service.as_ref()));
-            let delegated = Arc::new(DelegatedRules { named: BTreeMap::new(), others });
+            let delegated = Arc::new(DelegatedRules { others, ..DelegatedRules::default() });
             let caller = delegated.authority_in(&scope("dc1", default)).unwrap();
             for resource in [Resource::Node, Resource::Service] {
                 let is_allowed = expected.allows(resource, name, Access::Read);

@@ -10,14 +10,13 @@ use tokio::time::timeout;
 use tracing::debug;
 use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_api::routes::RouteAccess;
-use tribune_core::acl::{AclId, AclToken, TokenSecret};
+use tribune_core::acl::{AclId, AclToken, DelegatedRules, TokenSecret};
 use tribune_core::federation::{DatacenterTrust, IndexOffset};
 use tribune_core::{
     Authority, AuthorizeError, Catalog, DatacenterName, Index, ReadConsistency, State, Timestamp, Topic,
 };
 use tribune_rpc::ForwardError;
 use tribune_rpc::forward::request::{ForwardedRequest, TOKEN_HEADER, VIA_HEADER};
-use tribune_rpc::forward::target::RequestTarget;
 
 use super::WanExit;
 use crate::withheld_token::{WITHHELD_HEADER, WithheldToken};
@@ -127,11 +126,16 @@ impl WanExit {
             return Err(unknown_token());
         };
 
-        let withheld = WithheldToken { is_distrusted: !is_trusted, ..WithheldToken::default() };
+        let mut withheld = WithheldToken { is_distrusted: !is_trusted, ..WithheldToken::default() };
         let has_rules = request.is_discovery_read() && self.admits(to);
         debug!(dc = %to, is_trusted, has_rules, "withholding the token because it is local or the peer is not trusted");
-        let header =
-            if has_rules { with_rules(withheld, &state, token, to, &request.target)? } else { withheld.to_header()? };
+        let header = if has_rules {
+            withheld.acl_origin = state.federation().acl_origin().cloned();
+            let stamp = self.topology.acl_primary().map(|primary| state.acl_stamp(&self.own, &primary));
+            with_rules(withheld, state.acl().delegate(token, request.target.only_service().as_ref(), stamp), to)?
+        } else {
+            withheld.to_header()?
+        };
         request.headers.insert(WITHHELD_HEADER, header);
         Ok(())
     }
@@ -144,21 +148,18 @@ impl TokenRevision {
     }
 }
 
-/// Encodes `withheld` with the rules that a read of `target` needs.
+/// Encodes `withheld` with `rules`, or only those for `to` if all are too large.
 fn with_rules(
     mut withheld: WithheldToken,
-    state: &State,
-    token: &AclToken,
+    rules: DelegatedRules,
     to: &DatacenterName,
-    target: &RequestTarget,
 ) -> Result<HeaderValue, ForwardError> {
-    withheld.acl_origin = state.federation().acl_origin().cloned();
-    withheld.rules = Some(state.acl().delegate(token, target.only_service().as_ref()));
+    withheld.rules = Some(Arc::new(rules));
     if let Ok(header) = withheld.to_header() {
         return Ok(header);
     }
     // Only a failover needs the rules for other datacenters. Without them, it reports those as unreachable.
-    withheld.rules = withheld.rules.map(|rules| rules.only_for(to));
+    withheld.rules = withheld.rules.map(|rules| Arc::new(rules.only_for(to)));
     withheld.to_header()
 }
 

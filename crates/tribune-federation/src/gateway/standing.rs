@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use axum::response::Response;
+use http::StatusCode;
 use tracing::debug;
 use tribune_api::headers;
 use tribune_core::acl::{DelegatedRules, TokenSecret};
 use tribune_core::federation::DatacenterTrust;
-use tribune_core::state::AccessScope;
-use tribune_core::{Authority, DatacenterName, Topic};
+use tribune_core::state::{AccessScope, AclLagEffect};
+use tribune_core::{Authority, AuthorizeError, DatacenterName, Topic};
 use tribune_net::ClientAddress;
 use tribune_rpc::ForwardError;
 use tribune_rpc::forward::request::{ForwardedRequest, RequestKind};
@@ -128,20 +129,10 @@ impl Gateway {
         let origin = sender.caller.origin();
         debug!(from = %origin, trust = ?standing.trust, "serving a request from another datacenter");
         if forwarded.is_discovery_read() {
-            let delegated = match withheld {
-                Some(withheld) => self.delegated_authority(origin, withheld, standing.access)?,
-                None => None,
+            return match withheld {
+                Some(withheld) => Box::pin(self.serve_delegated(standing, sender, withheld, forwarded)).await,
+                None => self.serve_discovery(standing.trust, sender, None, forwarded).await,
             };
-            // The index of a service falls when it becomes hidden, so a client that has an earlier one would wait on.
-            if forwarded.is_blocking() && is_hidden_from(delegated.as_ref(), &forwarded) {
-                let mut immediate = forwarded.clone();
-                immediate.stop_blocking();
-                let response = self.serve_discovery(standing.trust, sender, delegated.as_ref(), immediate).await?;
-                if headers::read_index(response.headers()) != forwarded.query.seen_index() {
-                    return Ok(response);
-                }
-            }
-            return self.serve_discovery(standing.trust, sender, delegated.as_ref(), forwarded).await;
         }
 
         let serve = |forwarded| self.serve(forwarded, sender.caller, sender.client, None);
@@ -155,6 +146,43 @@ impl Gateway {
             return Box::pin(fallback.handle(forwarded, serve)).await;
         }
         serve(forwarded).await
+    }
+
+    /// Serves a discovery read whose token was withheld, and again if the ACLs of this datacenter have changed its
+    /// rules in the meantime. Such a change need not end a wait: the caller does that once it has replicated it.
+    async fn serve_delegated(
+        &self,
+        standing: CallerStanding,
+        sender: RequestSender<'_>,
+        withheld: &WithheldToken,
+        mut forwarded: ForwardedRequest,
+    ) -> Result<Response, ForwardError> {
+        let origin = sender.caller.origin();
+        let acl_index = || {
+            let log = self.rpc.catalog().cached(&Topic::Acl, &Authority::Unrestricted);
+            log.map(|log| log.index_of(&Topic::GlobalAcl))
+        };
+        loop {
+            let authorized_at = acl_index();
+            let delegated = self.delegated_authority(origin, withheld, standing.access, &forwarded)?;
+            // The index of a service falls when it becomes hidden, so a client that has an earlier one would wait on.
+            if forwarded.is_blocking() && is_hidden_from(delegated.as_ref(), &forwarded) {
+                let mut immediate = forwarded.clone();
+                immediate.stop_blocking();
+                let response = self.serve_discovery(standing.trust, sender, delegated.as_ref(), immediate).await?;
+                if headers::read_index(response.headers()) != forwarded.query.seen_index() {
+                    return Ok(response);
+                }
+            }
+            let response = self.serve_discovery(standing.trust, sender, delegated.as_ref(), forwarded.clone()).await?;
+            if acl_index() == authorized_at
+                || self.delegated_authority(origin, withheld, standing.access, &forwarded)? == delegated
+            {
+                return Ok(response);
+            }
+            debug!(from = %origin, "serving a read again because the rules of its token have changed");
+            forwarded.stop_blocking();
+        }
     }
 
     async fn serve_discovery(
@@ -178,6 +206,7 @@ impl Gateway {
         origin: &DatacenterName,
         withheld: &WithheldToken,
         access: Option<CatalogAccess>,
+        forwarded: &ForwardedRequest,
     ) -> Result<Option<Authority>, ForwardError> {
         let Some(default) = self.rpc.authorizer().default_policy() else { return Ok(None) };
         let own = &self.own;
@@ -187,8 +216,8 @@ impl Gateway {
             ))
         };
         let rules = match (access.ok_or(ForwardError::Unreachable)?, &withheld.rules) {
-            (CatalogAccess::Public, _) => DelegatedRules::everything_in(own),
-            (CatalogAccess::SharedAcls, Some(rules)) => rules.clone(),
+            (CatalogAccess::Public, _) => Arc::new(DelegatedRules::everything_in(own)),
+            (CatalogAccess::SharedAcls, Some(rules)) => Arc::clone(rules),
             (CatalogAccess::Denied(reason), Some(_)) => return Err(denial(reason)),
             (_, None) => {
                 return Err(denial(&format!(
@@ -197,8 +226,27 @@ impl Gateway {
                 )));
             }
         };
-        let authority = Arc::new(rules).authority_in(&AccessScope { datacenter: own.clone(), default });
-        authority.map(Some).ok_or_else(|| denial("it has sent no rules for this datacenter"))
+
+        let scope = AccessScope { datacenter: own.clone(), default };
+        let log = self.rpc.catalog().cached(&Topic::Acl, &Authority::Unrestricted).ok_or(ForwardError::Unreachable)?;
+        let stamp = log.acl_stamp(own, &self.acls.configured_primary);
+        match log.acl().revise(&rules, &scope, forwarded.target.only_service().as_ref(), &stamp, None) {
+            AclLagEffect::Unaffected => {
+                rules.authority_in(&scope).map(Some).ok_or_else(|| denial("it has sent no rules for this datacenter"))
+            }
+            AclLagEffect::Changed(revised) => {
+                debug!(from = %origin, "replacing a token's rules because the caller's ACLs are behind");
+                Ok(Some(Authority::Token(revised)))
+            }
+            AclLagEffect::Revoked => Err(ForwardError::UnknownToken(AuthorizeError::UnknownToken.to_string())),
+            AclLagEffect::Unknown => {
+                let text = format!(
+                    "{origin} and {own} disagree about the token's rules until ACL replication has caught up; retry \
+                     shortly, or run `tribune status` in both"
+                );
+                Err(ForwardError::refused(StatusCode::SERVICE_UNAVAILABLE, text))
+            }
+        }
     }
 }
 

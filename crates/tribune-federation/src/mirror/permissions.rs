@@ -1,6 +1,7 @@
 //! What a local caller may read of a copy: what its rules allow in the source's scope, after the ACL changes
 //! that the source has and this datacenter lacks.
 
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use tribune_core::acl::{PermissionDenied, Resource, TokenSecret};
@@ -51,21 +52,27 @@ impl CatalogMirror {
         let Some(default) = default else { return Ok(Authority::Anonymous) };
         let state = self.local_state().ok_or_else(|| MirrorReadError::Token(leaderless_error()))?;
         let scope = AccessScope { datacenter: datacenter.clone(), default };
+        let has_same_origin = header.is_none_or(|header| header.acl_origin.as_ref() == state.federation().acl_origin());
+        let lag = mirror.copy().lag().filter(|lag| has_same_origin && !self.has_caught_up(&state, lag));
         if let Some(TokenSource::Delegated(rules)) = caller.source()
             && let Some(authority) = rules.authority_in(&scope)
         {
-            return Ok(authority);
+            let Some(primary) = self.0.forwarder.topology().acl_primary() else { return Ok(authority) };
+            let stamp = state.acl_stamp(&self.0.config.datacenter, &primary);
+            return match state.acl().revise(rules, &scope, None, &stamp, lag.map(Arc::as_ref)) {
+                AclLagEffect::Unaffected => Ok(authority),
+                AclLagEffect::Changed(revised) => Ok(Authority::Token(revised)),
+                // A lag leaves out new tokens, so one that is missing here may still be valid.
+                AclLagEffect::Revoked | AclLagEffect::Unknown => Err(MirrorReadError::UnknownLag),
+            };
         }
 
         let anonymous = TokenSecret::ANONYMOUS;
         let secret = caller.secret().unwrap_or(&anonymous);
         let now = Timestamp::from(SystemTime::now());
         let mut authority = authorizer.resolve_remote(&state, secret, &scope, now).ok_or_else(unknown_token)?;
-        let has_same_origin = header.is_none_or(|header| header.acl_origin.as_ref() == state.federation().acl_origin());
-        if let Some(lag) = mirror.copy().lag()
+        if let Some(lag) = lag
             && let Authority::Token(token) = &authority
-            && has_same_origin
-            && !self.has_caught_up(&state, lag)
         {
             match lag.effect_on(token, &state, now) {
                 AclLagEffect::Unaffected => {}

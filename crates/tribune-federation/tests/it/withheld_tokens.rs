@@ -12,7 +12,7 @@ use tribune_api::QueryParameters;
 use tribune_core::acl::{
     Access, AccessLevel, AclKey, AclObject, AclPolicy, DefaultPolicy, Resource, Rule, TokenSecret,
 };
-use tribune_core::federation::{DatacenterTrust, FederationChange};
+use tribune_core::federation::{AclVersion, DatacenterTrust, FederationChange};
 use tribune_core::prepared_query::{PreparedQueryDefinition, ServiceQuery};
 use tribune_core::state::AccessScope;
 use tribune_core::{Authority, Authorizer, Catalog, Command, FoldedName, Index, Topic, WatchedTopics};
@@ -66,7 +66,15 @@ fn set_rules(store: &FakeStore, number: u32, rules: Vec<Rule>) {
 }
 
 impl ReadingSite {
+    /// Returns a site whose ACLs count as the newer ones, so that a test has to change them only there.
     fn new() -> Self {
+        let site = Self::lagging();
+        let version = AclVersion { generation: 0, primary: dc("dc1"), index: Index(1000) };
+        site.home.apply(&FederationChange::SetAclVersion(version).into());
+        site
+    }
+
+    fn lagging() -> Self {
         let world = World::default();
         let home = Arc::new(FakeStore::default());
         let source = Arc::new(FakeStore::default());
@@ -132,6 +140,24 @@ async fn a_local_token_reads_with_its_rules_for_the_destination() {
         }
     }
     assert!(site.world.sent().iter().all(|sent| !sent.headers.contains_key("x-consul-token")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_revocation_holds_for_the_forwarded_reads_of_a_lagging_site() {
+    let site = ReadingSite::lagging();
+    put_reader(&site.source, 1, "of dc1", &[], true);
+    for store in [&site.home, &site.source] {
+        put_reader(store, 2, "other", &[], true);
+    }
+    assert_eq!(site.fetch(WEB, "local").await.1, "1");
+    let narrow_and_register = || {
+        set_rules(&site.source, 1, Vec::new());
+        site.source.register("web", "n3");
+    };
+    assert_eq!(site.watch_during(narrow_and_register).await.0, "0");
+    assert_eq!([site.fetch(WEB, "local").await.1, site.fetch(WEB, "other").await.1], ["0", "2"]);
+    change(&site.source, Vec::new(), vec![AclKey::Policy(id(2))]);
+    assert_eq!(site.fetch(WEB, "other").await.1, "0");
 }
 
 #[tokio::test(start_paused = true)]
@@ -261,7 +287,7 @@ async fn a_failover_applies_the_delegated_rules_for_the_third_datacenter() {
 
     let running = start_mirror(&site.world, &site.source);
     let state = site.home.newest();
-    let rules_of = |number| state.acl().delegate(state.acl().token(&id(number)).unwrap(), None);
+    let rules_of = |number| state.acl().delegate(state.acl().token(&id(number)).unwrap(), None, None);
     let scope = AccessScope { datacenter: dc("dc1"), default: DefaultPolicy::Deny };
     for (rules, expected) in [(rules_of(1), Some(1)), (rules_of(2), Some(0)), (rules_of(1).only_for(&dc("dc1")), None)]
     {

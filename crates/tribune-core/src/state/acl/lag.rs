@@ -10,20 +10,23 @@
 //!
 //! A lag can also grant rights, so it must never be applied to anything but the data of its source. Both sites must
 //! have the same ACL origin.
+//!
+//! A forwarded read is authorized at the source, so there the source makes up for the lag: [`AclTable::revise`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::AclTable;
 use super::content::{KEY_BYTES, estimated_bytes};
 use super::journal::AclStamp;
+use super::{AccessScope, AclTable};
 use crate::acl::{
-    ANONYMOUS_TOKEN, AclId, AclJournalEntry, AclKey, AclObject, AclToken, GLOBAL_MANAGEMENT, GLOBAL_READ_ONLY, Grants,
+    ANONYMOUS_TOKEN, AclId, AclJournalEntry, AclKey, AclObject, AclToken, CatalogRules, DelegatedRules, DelegatedToken,
+    DelegationBasis, GLOBAL_MANAGEMENT, GLOBAL_READ_ONLY, Grants, TokenSecret,
 };
 use crate::authority::{TokenAuthority, TokenSource};
-use crate::ids::{DatacenterName, Index};
+use crate::ids::{DatacenterName, FoldedName, Index};
 use crate::model::Versioned;
 use crate::state::State;
 use crate::time::Timestamp;
@@ -146,6 +149,68 @@ impl AclLag {
 }
 
 impl AclTable {
+    /// Returns what the ACL changes that the sender of `rules` lacks mean for a read in `scope`, of one `service` or of
+    /// any. `stamp` is that of this table, and `lag` what it lacks itself, if the data is a third datacenter's. Takes
+    /// constant time if the sender lacks nothing, and otherwise resolves the token once.
+    pub fn revise(
+        &self,
+        rules: &Arc<DelegatedRules>,
+        scope: &AccessScope,
+        service: Option<&FoldedName>,
+        stamp: &AclStamp,
+        lag: Option<&AclLag>,
+    ) -> AclLagEffect {
+        let newest = lag.map_or(stamp, AclLag::stamp);
+        let Some(basis) = rules.basis.as_ref().filter(|basis| !basis.stamp.covers(newest)) else {
+            return AclLagEffect::Unaffected;
+        };
+        let none = ChangedAclObjects::new();
+        let Some(changes) = lag.map_or(Some(&none), |lag| lag.changes.as_ref()) else { return AclLagEffect::Unknown };
+        let revised = self.delegated_token(&basis.token, changes).map(|token| {
+            let linked = self.linked_objects(&token, changes);
+            let granted = linked.rules_of(&token, scope.datacenter.as_str());
+            CatalogRules::new(granted.iter().flat_map(|granted| granted.rules.iter()), service)
+        });
+        match revised {
+            Some(revised) if rules.rules_in(&scope.datacenter) == Some(&revised) => AclLagEffect::Unaffected,
+            // Each side has changes that the other lacks, so either may have missed a revocation.
+            _ if !newest.covers(&basis.stamp) => AclLagEffect::Unknown,
+            Some(revised) => AclLagEffect::Changed(rules.authority_with(&revised, scope.default)),
+            None => AclLagEffect::Revoked,
+        }
+    }
+
+    /// Returns a token with the grants that `delegated` has after `changes`, or `None` if it has been deleted.
+    fn delegated_token(&self, delegated: &DelegatedToken, changes: &ChangedAclObjects) -> Option<AclToken> {
+        match delegated {
+            DelegatedToken::Global { accessor, created } => {
+                let key = AclKey::Token(accessor.clone());
+                let object = changes.get(&key).map_or_else(|| self.global_object(&key), Option::as_ref)?;
+                // A later token can have the same accessor.
+                as_token(object).filter(|token| token.created == *created).cloned()
+            }
+            DelegatedToken::Local { roles, grants } => {
+                let mut token = AclToken {
+                    accessor: AclId::MIN,
+                    secret: TokenSecret::ANONYMOUS.into(),
+                    description: String::new(),
+                    roles: roles.clone(),
+                    grants: grants.clone(),
+                    is_local: true,
+                    auth_method: None,
+                    created: Timestamp(0),
+                    expires: None,
+                };
+                // The sender could otherwise multiply the work by repeating a link.
+                for links in [&mut token.roles, &mut token.grants.policies] {
+                    links.sort_unstable();
+                    links.dedup();
+                }
+                Some(token)
+            }
+        }
+    }
+
     fn changed_rights_since(&self, reader: &AclStamp) -> Option<ChangedAclObjects> {
         let mut changes = ChangedAclObjects::new();
         let mut bytes = 0;
@@ -189,6 +254,19 @@ impl AclTable {
         }
         linked
     }
+}
+
+/// Returns what [`AclTable::revise`] needs to know about a token, or `None` if no lag can affect it.
+pub(super) fn delegation_basis(token: &AclToken, stamp: AclStamp) -> Option<DelegationBasis> {
+    if has_fixed_rights(token) {
+        return None;
+    }
+    let token = if token.is_local {
+        DelegatedToken::Local { roles: token.roles.clone(), grants: token.grants.clone() }
+    } else {
+        DelegatedToken::Global { accessor: token.accessor.clone(), created: token.created }
+    };
+    Some(DelegationBasis { stamp, token })
 }
 
 /// Creating a token changes no rights, except for the anonymous one, which is in use before it exists. A later change

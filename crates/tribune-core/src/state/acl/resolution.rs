@@ -6,7 +6,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use smol_str::{SmolStr, StrExt as _};
 
-use super::{AccessScope, AclTable};
+use super::lag::delegation_basis;
+use super::{AccessScope, AclStamp, AclTable};
 use crate::acl::{
     ANONYMOUS_TOKEN, AclId, AclKey, AclToken, CatalogRules, DelegatedRules, Grants, PermissionDenied, Rights,
     TokenSecret,
@@ -83,7 +84,8 @@ impl AclTable {
     }
 
     /// Returns the rules that stand in for `token` in other datacenters, for any read or for that of one `service`.
-    pub fn delegate(&self, token: &AclToken, service: Option<&FoldedName>) -> DelegatedRules {
+    /// `stamp` is that of this table, if ACLs are enabled.
+    pub fn delegate(&self, token: &AclToken, service: Option<&FoldedName>, stamp: Option<AclStamp>) -> DelegatedRules {
         let rules_in = |datacenter: &str| {
             let granted = self.rules_of(token, datacenter);
             CatalogRules::new(granted.iter().flat_map(|granted| granted.rules.iter()), service)
@@ -97,7 +99,7 @@ impl AclTable {
                 named.insert(datacenter, rules);
             }
         }
-        DelegatedRules { named, others: Some(others) }
+        DelegatedRules { named, others: Some(others), basis: stamp.and_then(|stamp| delegation_basis(token, stamp)) }
     }
 
     /// Returns the datacenters to which some grant of a token is limited, in lowercase.

@@ -4,11 +4,11 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::acl::{DefaultPolicy, TokenSecret};
+use crate::acl::{Access, AclChange, DefaultPolicy, Resource};
+use crate::state::AclCopier;
 use crate::state::acl::test_site::{
     AclTestSite, any_change, dc, global_token, has_plaintext, id, policy, secret, token,
 };
-use crate::state::{AccessScope, AclCopier};
 
 const NOW: Timestamp = Timestamp(1000);
 
@@ -144,4 +144,30 @@ fn malformed_lags_are_invalid() {
         let stamp = AclTestSite::default().stamp_as_primary();
         assert!(!AclLag { stamp, changes: Some(BTreeMap::from([(key, object)])) }.is_valid());
     }
+}
+
+#[test]
+fn delegated_rules_follow_the_newest_acls_on_their_way() {
+    let mut primary = AclTestSite::with([policy(1, "web"), policy(2, "web"), global_token(3, 2)]);
+    let behind = replica_of(&primary);
+    primary.put([policy(1, "db")]);
+    primary.change(AclChange::Remove(vec![AclKey::Token(id(3))]));
+    let ahead = replica_of(&primary);
+    let scope = AccessScope { datacenter: dc("dc3"), default: DefaultPolicy::Deny };
+    let revise = |token: AclToken, sender: &AclTestSite, receiver: &AclTestSite, lag: Option<&AclLag>| {
+        let rules = sender.0.acl.delegate(&token, None, Some(sender.0.acl_stamp_as_secondary()));
+        receiver.0.acl.revise(&Arc::new(rules), &scope, None, &receiver.0.acl_stamp_as_secondary(), lag)
+    };
+    let local = |policy: u32| AclToken { is_local: true, ..token(20, policy) };
+
+    // In a failover, the receiver may know the changes only from the third datacenter.
+    let lag = lag_of(&ahead, "dc3", &behind);
+    for (receiver, lag) in [(&ahead, None), (&behind, lag.as_ref())] {
+        let AclLagEffect::Changed(caller) = revise(local(1), &behind, receiver, lag) else { panic!("not revised") };
+        let may_read = |name: &str| caller.rights.allows(Resource::Service, name, Access::Read);
+        assert!(may_read("db") && !may_read("web"));
+        assert!(matches!(revise(local(2), &behind, receiver, lag), AclLagEffect::Unaffected));
+        assert!(matches!(revise(token(3, 2), &behind, receiver, lag), AclLagEffect::Revoked));
+    }
+    assert!(matches!(revise(local(1), &ahead, &behind, None), AclLagEffect::Unaffected));
 }
