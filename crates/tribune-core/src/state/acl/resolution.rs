@@ -118,8 +118,8 @@ impl AclTable {
 
     /// Returns when a token or one of its roles or policies last changed, if that was after the token was created.
     pub fn changed_at(&self, token: &AclToken) -> Option<Index> {
-        // A deleted role or policy leaves no index of its own.
-        let modified = |key: AclKey| self.object(&key).map_or(self.index, |object| object.modified);
+        // A deleted role or policy leaves no index of its own. Both are global, so local changes do not count.
+        let modified = |key: AclKey| self.object(&key).map_or(self.global_index, |object| object.modified);
         let of_policies = |grants: &Grants| grants.policies.iter().map(|id| modified(AclKey::Policy(id.clone()))).max();
         let of_role = |id: &AclId| {
             let policies = self.role(id).and_then(|role| of_policies(&role.grants));

@@ -171,3 +171,12 @@ fn delegated_rules_follow_the_newest_acls_on_their_way() {
     }
     assert!(matches!(revise(local(1), &ahead, &behind, None), AclLagEffect::Unaffected));
 }
+
+#[test]
+fn a_new_local_token_is_no_change_for_one_whose_policy_was_deleted() {
+    let mut site = AclTestSite::with([policy(1, "web"), global_token(2, 1)]);
+    site.change(AclChange::Remove(vec![AclKey::Policy(id(1))]));
+    let deleted_at = site.0.index();
+    site.put([AclObject::Token(AclToken { is_local: true, ..token(3, 4) })]);
+    assert_eq!(site.0.acl.changed_at(&token(2, 1)), Some(deleted_at));
+}
