@@ -31,6 +31,11 @@ impl ShareHolder {
         Self { accessor_hash: accessor.map(|accessor| hasher.hash_one(accessor)), ..Self::anonymous(address) }
     }
 
+    /// Returns the holder for a token that the trusted server at `address` has resolved, by a hash of its accessor.
+    pub fn delegated(address: IpAddr, accessor_hash: u64) -> Self {
+        Self { accessor_hash: Some(accessor_hash), ..Self::anonymous(address) }
+    }
+
     /// Whether the holder has no valid token.
     pub fn is_anonymous(&self) -> bool {
         self.accessor_hash.is_none()

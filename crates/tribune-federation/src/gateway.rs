@@ -48,7 +48,7 @@ use crate::gateway::request_limits::GatewayLimits;
 use crate::gateway::restriction::{ExportFilter, RestrictedAccess};
 use crate::gateway::standing::RequestSender;
 use crate::remote_caller::{RESTRICTED_HEADER, RemoteCaller};
-use crate::withheld_token::WITHHELD_HEADER;
+use crate::withheld_token::{WITHHELD_HEADER, WithheldToken};
 
 /// The entry point for requests from other datacenters, in front of the local HTTP service.
 pub struct Gateway {
@@ -259,11 +259,17 @@ impl Gateway {
     }
 
     /// Returns whose share of its datacenter's budget a request takes. An unknown or default token counts as none.
-    fn holder(&self, headers: &HeaderMap, client: Option<ClientAddress>) -> ShareHolder {
+    fn holder(&self, caller: &RemoteCaller, headers: &HeaderMap, client: Option<ClientAddress>) -> ShareHolder {
         let address = client.map_or(Ipv4Addr::UNSPECIFIED.into(), |client| client.0);
+        if headers.contains_key(DEFAULT_TOKEN_HEADER) {
+            return ShareHolder::anonymous(address);
+        }
+        if let Some(accessor_hash) = WithheldToken::trusted_accessor_hash(headers, caller.trust()) {
+            return ShareHolder::delegated(address, accessor_hash);
+        }
         match self.rpc.authorizer().cached(&request::read_token(headers)) {
-            Some(authority) if !headers.contains_key(DEFAULT_TOKEN_HEADER) => ShareHolder::new(address, &authority),
-            _ => ShareHolder::anonymous(address),
+            Some(authority) => ShareHolder::new(address, &authority),
+            None => ShareHolder::anonymous(address),
         }
     }
 
@@ -290,7 +296,7 @@ impl Gateway {
         let is_internal = call.is_some_and(|call| call.spec().is_internal);
         let client: Option<ClientAddress> = request.extensions().get().copied();
         let payer = self.payer(from, caller);
-        let holder = self.holder(request.headers(), client);
+        let holder = self.holder(caller, request.headers(), client);
         // The permit comes before the body is read, so that the budget also bounds the memory for bodies.
         let mut permit = if is_internal {
             self.limits.acquire_internal(&payer)?
@@ -396,7 +402,7 @@ impl Gateway {
     ) -> Result<Response, ForwardError> {
         let call = forwarded.target.node_call();
         let kind = forwarded.kind;
-        let holder = self.holder(&forwarded.headers, client);
+        let holder = self.holder(caller, &forwarded.headers, client);
         let was_restricted = caller.is_restricted();
         if was_restricted && RestrictedAccess::of(&forwarded, datacenter) == RestrictedAccess::Denied {
             return Err(RestrictedAccess::denial(caller.origin()));

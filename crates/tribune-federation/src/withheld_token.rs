@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use http::{HeaderName, HeaderValue, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use serde::{Deserialize, Serialize};
 use tribune_core::acl::DelegatedRules;
-use tribune_core::federation::ClusterId;
+use tribune_core::federation::{ClusterId, DatacenterTrust};
 use tribune_rpc::ForwardError;
 
 /// Holds a [`WithheldToken`] as JSON.
@@ -22,6 +22,9 @@ pub(crate) struct WithheldToken {
     /// Whether the sender distrusts the destination. Otherwise the token is local.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_distrusted: bool,
+    /// Tells tokens apart in the fair shares of a trusted destination.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) accessor_hash: Option<u64>,
     /// The origin of the ACLs that the rules come from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) acl_origin: Option<ClusterId>,
@@ -30,7 +33,21 @@ pub(crate) struct WithheldToken {
     pub(crate) rules: Option<Arc<DelegatedRules>>,
 }
 
+/// The part of a [`WithheldToken`] that is decoded before its request is admitted.
+#[derive(Deserialize)]
+struct WithheldAccessor {
+    accessor_hash: u64,
+}
+
 impl WithheldToken {
+    /// Returns the hash of the token's accessor if the sender is trusted. Any other could invent a token for each
+    /// request, and so displace other datacenters from the budgets that they share.
+    pub(crate) fn trusted_accessor_hash(headers: &HeaderMap, sender: DatacenterTrust) -> Option<u64> {
+        let header = headers.get(WITHHELD_HEADER).filter(|_| sender == DatacenterTrust::Trusted)?;
+        let withheld: WithheldAccessor = serde_json::from_slice(header.as_bytes()).ok()?;
+        Some(withheld.accessor_hash)
+    }
+
     /// Encodes the header. Fails if the rules are too large.
     pub(crate) fn to_header(&self) -> Result<HeaderValue, ForwardError> {
         // DEL is the only character that JSON allows and a header does not.
@@ -55,4 +72,19 @@ impl WithheldToken {
 
 fn invalid_header() -> ForwardError {
     ForwardError::refused(StatusCode::BAD_REQUEST, "the rules that replace the request's token are invalid")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_trusted_site_gets_a_share_per_token() {
+        let withheld =
+            WithheldToken { accessor_hash: Some(7), rules: Some(Arc::default()), ..WithheldToken::default() };
+        let mut headers = HeaderMap::new();
+        headers.insert(WITHHELD_HEADER, withheld.to_header().unwrap());
+        let senders = [DatacenterTrust::Trusted, DatacenterTrust::Unadmitted, DatacenterTrust::Restricted];
+        assert_eq!(senders.map(|sender| WithheldToken::trusted_accessor_hash(&headers, sender)), [Some(7), None, None]);
+    }
 }

@@ -126,7 +126,8 @@ impl WanExit {
             return Err(unknown_token());
         };
 
-        let mut withheld = WithheldToken { is_distrusted: !is_trusted, ..WithheldToken::default() };
+        let accessor_hash = is_trusted.then(|| FixedState::default().hash_one(&token.accessor));
+        let mut withheld = WithheldToken { is_distrusted: !is_trusted, accessor_hash, ..WithheldToken::default() };
         let has_rules = request.is_discovery_read() && self.admits(to);
         debug!(dc = %to, is_trusted, has_rules, "withholding the token because it is local or the peer is not trusted");
         let header = if has_rules {
