@@ -23,11 +23,11 @@ impl FederationTransport {
         let secret = forwarded.token();
         let is_discovery = forwarded.is_discovery_read();
         let current_offset = || if is_discovery { self.exit.index_offset(&secret) } else { IndexOffset::default() };
-        let terms = self.exit.terms(datacenter, &secret);
+        let terms = forwarded.is_blocking().then(|| self.exit.terms(datacenter, &secret));
         let mut offset = current_offset();
         subtract_offset(&mut forwarded, offset);
 
-        if forwarded.is_blocking() {
+        if let Some(terms) = terms {
             let are_terms_current = || self.exit.terms(datacenter, &secret) == terms;
             tokio::select! {
                 biased;
