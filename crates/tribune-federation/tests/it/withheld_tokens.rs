@@ -6,16 +6,16 @@ use std::time::Duration;
 use axum::Router;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
-use http::StatusCode;
+use http::{Method, StatusCode};
 use tokio::time::{sleep, timeout};
 use tribune_api::QueryParameters;
 use tribune_core::acl::{
-    Access, AccessLevel, AclKey, AclObject, AclPolicy, DefaultPolicy, Resource, Rule, TokenSecret,
+    Access, AccessLevel, AclKey, AclObject, AclPolicy, AclToken, DefaultPolicy, Resource, Rule, TokenSecret,
 };
 use tribune_core::federation::{AclVersion, DatacenterTrust, FederationChange};
 use tribune_core::prepared_query::{PreparedQueryDefinition, ServiceQuery};
 use tribune_core::state::AccessScope;
-use tribune_core::{Authority, Authorizer, Catalog, Command, FoldedName, Index, Topic, WatchedTopics};
+use tribune_core::{Authority, Authorizer, Catalog, Command, FoldedName, Index, Timestamp, Topic, WatchedTopics};
 use tribune_federation::Forwarder;
 use tribune_rpc_server::ServerResolver;
 
@@ -47,6 +47,10 @@ async fn api(store: Arc<FakeStore>, request: Request) -> Response {
             Err(denied) if !query.has_flag("recurse") => (StatusCode::FORBIDDEN, denied.to_string()).into_response(),
             _ => StatusCode::NOT_FOUND.into_response(),
         };
+    }
+    if uri.path() == "/v1/txn" {
+        let denied = caller.denial(Resource::Node, "n1", Access::Read);
+        return (StatusCode::CONFLICT, denied.to_string()).into_response();
     }
     let Some(name) = uri.path().strip_prefix("/v1/health/service/") else { return "[]".into_response() };
     let topic = Topic::Service(FoldedName::new(name));
@@ -222,6 +226,29 @@ async fn other_requests_name_the_local_token_unless_the_anonymous_one_suffices()
     assert_eq!(site.fetch("/v1/kv/public/?recurse", "local").await.0, 404);
     assert_eq!(site.fetch("/v1/acl/replication", "local").await.0, 200);
     ReadingSite::new().assert_denied("/v1/kv/a", "local", "global token").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_denied_transaction_names_the_local_token() {
+    let site = ReadingSite::new();
+    for operations in [r#"[{"KV":{"Verb":"get-tree","Key":"a"}}]"#, r#"[{"Node":{"Verb":"get","Node":{"Node":"n1"}}}]"#]
+    {
+        let mut request = with_token("/v1/txn", "local");
+        *request.method_mut() = Method::PUT;
+        *request.body_mut() = operations.into();
+        let (status, _, body) = read(site.forwarder.handle(&dc("dc1"), request).await).await;
+        assert!(status == 403 && body.contains("local to shop-1"), "{operations}: {status} {body}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blocking_query_ends_when_its_withheld_token_has_expired() {
+    let site = ReadingSite::new();
+    // Expiration follows the wall clock, which a test cannot advance.
+    let expired = AclToken { expires: Some(Timestamp(1)), ..site.home.newest().acl().token(&id(1)).unwrap().clone() };
+    let expire = || change(&site.home, vec![AclObject::Token(expired)], Vec::new());
+    assert_eq!(site.watch_during(expire).await.0, "ACL not found");
+    site.assert_denied(WEB, "local", "ACL not found").await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -203,8 +203,33 @@ pub(super) fn of_federation(
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use tribune_core::acl::{AclChange, AclId, AclToken, Grants, TokenSecret};
+    use tribune_core::{Command, Index, Timestamp};
 
     use super::*;
+
+    #[test]
+    fn local_tokens_are_noted_only_in_a_federation() {
+        for is_local in [false, true] {
+            let token = AclToken {
+                accessor: AclId::new("00000001-0000-4000-8000-000000000000").unwrap(),
+                secret: TokenSecret::new("secret").into(),
+                description: String::new(),
+                roles: Vec::new(),
+                grants: Grants::default(),
+                is_local,
+                auth_method: None,
+                created: Timestamp(0),
+                expires: None,
+            };
+            let change = AclChange::Copy { put: vec![AclObject::Token(token)], removed: Vec::new() };
+            let mut state = State::default();
+            state.apply(Index(1), &Command::Acl(Box::new(change)));
+            let noted = of_local_tokens(&["dc2".to_owned()], &state);
+            assert_eq!(noted.is_some_and(|finding| finding.text.contains("dc2")), is_local);
+            assert!(of_local_tokens(&[], &state).is_none());
+        }
+    }
 
     #[test]
     fn a_version_of_consul_that_was_not_tested_is_named() {
