@@ -43,16 +43,24 @@ impl WanSettings {
 pub(super) fn resolve_federation(config: &mut Config, own: &DatacenterName, is_server: bool) -> WanSettings {
     let description = "the only datacenters that this server connects to; they relay to the others. Empty means all";
     let texts = config.get(VIA, Vec::<String>::new(), description);
+    // A hub may share the file of its spokes.
+    let is_spoke = !texts.is_empty() && !texts.iter().any(|text| text.eq_ignore_ascii_case(own.as_str()));
     let via = parse_datacenters(config, VIA, own, texts);
-    let description = "datacenters that are cached before their first use; `*`, the default, means all trusted ones";
+    let description =
+        "datacenters that are cached before their first use; by default those in `via`, or else `*`: all trusted ones";
     let mut texts = config.get(REPLICATE_FROM, Vec::<String>::new(), description);
-    let replicates_trusted = !config.is_written(REPLICATE_FROM) || texts.iter().any(|text| text == ALL_TRUSTED);
+    let is_default = !config.is_written(REPLICATE_FROM);
+    let replicates_trusted = if is_default { !is_spoke } else { texts.iter().any(|text| text == ALL_TRUSTED) };
     texts.retain(|text| text != ALL_TRUSTED);
-    let replicate_from = parse_datacenters(config, REPLICATE_FROM, own, texts);
+    let mut replicate_from = parse_datacenters(config, REPLICATE_FROM, own, texts);
     let description = "maximum age of the cached services of an unreachable datacenter; 0s disables the cache";
     let max_stale = config.get(MAX_STALE_KEY, MAX_STALE, description);
     if max_stale.is_zero() && !replicate_from.is_empty() {
         config.warn(REPLICATE_FROM, "has no effect, because federation.max_stale = \"0s\" disables the cache");
+    }
+    if is_default && is_spoke {
+        // If all spokes followed each other, the work of a hub would grow with the square of their number.
+        replicate_from.clone_from(&via);
     }
 
     for key in [VIA, REPLICATE_FROM, MAX_STALE_KEY] {
@@ -110,6 +118,19 @@ mod tests {
         for (list, expected) in [("[]", (false, 0)), (r#"["hub"]"#, (false, 1)), (r#"["*", "shop"]"#, (true, 1))] {
             let settings = read(&format!("federation {{ replicate_from = {list} }}")).unwrap().federation;
             assert_eq!((settings.replicates_trusted, settings.replicate_from.len()), expected, "{list}");
+        }
+    }
+
+    #[test]
+    fn a_spoke_replicates_only_its_hubs_by_default() {
+        for (block, expected) in [
+            (r#"via = ["hub"]"#, (false, 1)),
+            (r#"via = ["hub", "DC1"]"#, (true, 0)),
+            ("via = [\"hub\"]\nreplicate_from = []", (false, 0)),
+            ("via = [\"hub\"]\nreplicate_from = [\"*\"]", (true, 0)),
+        ] {
+            let settings = read(&format!("federation {{\n{block}\n}}")).unwrap().federation;
+            assert_eq!((settings.replicates_trusted, settings.replicate_from.len()), expected, "{block}");
         }
     }
 
