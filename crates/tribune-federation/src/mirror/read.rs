@@ -1,7 +1,8 @@
 //! Reads of one datacenter from the cache, and how long they wait.
 //!
 //! An idle link is confirmed only by its heartbeats, so a read of older data first asks the source. If the source does
-//! not respond in time, the read returns the cached data with its age. Stale data never proves that a name is absent.
+//! not respond in time, the read returns the cached data with its age. Only a `?stale` read takes stale data as
+//! proof that a name is absent.
 
 mod service_list;
 

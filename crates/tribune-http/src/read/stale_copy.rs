@@ -100,8 +100,8 @@ where
             Some((body, signal)) => *signal != federated.signal || !body.same_as(&json),
             None => indexes.copy > indexes.known,
         };
-        if position.is_absent && !is_current && (is_new || indexes.is_client_ahead()) {
-            return Ok(hand_back("a stale copy does not prove that a service is absent", wait_left));
+        if position.is_absent && !is_current && indexes.is_client_ahead() {
+            return Ok(hand_back("the client may have seen a service that the stale copy lacks", wait_left));
         }
         if is_new {
             return Ok(stale_response(read, federated, indexes.after_change(), position.age).await);

@@ -113,7 +113,9 @@ impl RemoteCatalogs for FakeCatalogs {
         Box::pin(async move {
             let value = self.find(name)?;
             let index = value.state.index_of(&Topic::Service(service.clone()));
-            let position = CopyPosition { index, age: value.age.unwrap_or_default(), ..CopyPosition::default() };
+            let is_absent = value.state.view(&value.authority).service(service.as_str()).is_none();
+            let position =
+                CopyPosition { index, age: value.age.unwrap_or_default(), is_absent, ..CopyPosition::default() };
             Ok(StaleCopyRead { value, position })
         })
     }
@@ -390,4 +392,15 @@ async fn a_stale_read_comes_from_the_copy_within_its_limit() {
     };
     let response = after_change(&node, "/v1/health/service/web?dc=dc2&stale", change).await;
     assert_eq!(locations(&response.json()), "far@dc2 new@dc2");
+}
+
+#[tokio::test]
+async fn a_stale_read_of_an_absent_service_is_empty_and_marked() {
+    let (node, far, catalogs) = start(EntrySettings::default()).await;
+    catalogs.store("dc2", &far, Some(30));
+    let uri = "/v1/health/service/absent?dc=dc2&stale";
+    let response = node.get(uri).await;
+    assert_eq!((response.json(), marks(&response)), (json!([]), ["", "30", "dc2"]));
+    // This client has seen more than the copy has.
+    assert_eq!(node.get(&format!("{uri}&index=1000000&wait=1ms")).await.status, 421);
 }

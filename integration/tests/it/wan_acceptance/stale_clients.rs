@@ -42,6 +42,7 @@ fn prometheus_finds_remote_targets_with_default_settings() {
 #[ignore = "needs a client; run .ci/federation"]
 fn consul_template_renders_remote_instances_with_a_larger_max_stale() {
     const TEMPLATE: &str = r#"{{ range services "@dc1" }}{{ .Name }} {{ end }}
+{{- range service "absent@dc1" }}{{ .Address }}{{ end }}
 {{- range service "web@dc1" }}{{ .Address }}:{{ .Port }}{{ end }}"#;
     let program = std::env::var_os("TRIBUNE_TEST_CONSUL_TEMPLATE").map(PathBuf::from);
     let program =

@@ -119,7 +119,8 @@ impl DatacenterMirror {
         if !age.is_current && age.elapsed >= self.limits.max_stale {
             return self.miss();
         }
-        if self.is_absent(topic) && mode != MirrorReadMode::Stale {
+        // A complete list proves that a name was absent at its age, which is all that a `?stale` read asks for.
+        if self.is_absent(topic) && (mode != MirrorReadMode::Stale || self.copy.has_diverged()) {
             let has_been_tried = matches!(self.state, FeedState::Unconfirmed(_) | FeedState::Failing { .. });
             // Waiting for another call would only delay a failover.
             if has_been_tried && self.awaits_siblings_since().is_none() {

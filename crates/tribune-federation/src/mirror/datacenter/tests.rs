@@ -160,6 +160,15 @@ fn each_state_has_its_answers_and_its_problem() {
 }
 
 #[test]
+fn a_stale_read_finds_a_name_absent_unless_the_list_has_diverged() {
+    let now = Instant::now();
+    let mut mirror = mirror_in("Failing", now);
+    assert_eq!(variant(&mirror.look_up(&service("db"), MirrorReadMode::Stale, now)), "Found");
+    mirror.copy.verify(0);
+    assert_eq!(variant(&mirror.look_up(&service("db"), MirrorReadMode::Stale, now)), "Failed");
+}
+
+#[test]
 fn changes_without_a_cursor_are_rejected() {
     let now = Instant::now();
     let mut mirror = mirror_in("Starting", now);
