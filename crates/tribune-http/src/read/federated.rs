@@ -213,9 +213,9 @@ pub(crate) fn remote_read_error(error: CallError) -> ApiError {
     match &error {
         CallError::Denied(reason) => ApiError::new(403, reason),
         CallError::Refused(_) => ApiError::server_error(NO_PATH_TO_DATACENTER).with_detail(error),
-        CallError::NotSent(_) | CallError::Unknown(_) => {
-            ApiError::server_error(REMOTE_DC_UNREACHABLE).with_detail(error)
-        }
+        // The mirror words this for clients: the datacenter is unreachable, or there is a remedy.
+        CallError::NotSent(reason) => ApiError::server_error(reason),
+        CallError::Unknown(_) => ApiError::server_error(REMOTE_DC_UNREACHABLE).with_detail(error),
     }
 }
 

@@ -248,12 +248,11 @@ async fn a_stale_read_is_marked_and_bounded_by_the_client() {
     ] {
         let response = node.request(Request::get(format!("{uri}dc2")).header("cache-control", control), "").await;
         assert_eq!(response.status, status, "{control}");
+        if status == 500 {
+            assert_eq!(response.status_and_text().1, "Remote DC has no server currently reachable");
+        }
     }
 
-    assert_eq!(
-        node.get(&format!("{uri}dc3")).await.status_and_text(),
-        (500, "Remote DC has no server currently reachable")
-    );
     assert_eq!(node.get(&format!("{uri}dc9")).await.status_and_text(), (500, "No path to datacenter"));
 }
 
@@ -369,6 +368,14 @@ async fn a_drained_datacenter_does_not_count_among_the_nearest() {
     assert_eq!(after_change(&node, uri, drain).await.json()["Datacenter"], "dc3");
     catalogs.store("dc3", &far, Some(30));
     assert_eq!(node.get(uri).await.json()["Datacenter"], "dc2");
+}
+
+#[tokio::test]
+async fn a_cached_read_fails_with_the_reason_of_the_mirror() {
+    let (node, _far, _catalogs) = start(EntrySettings::default()).await;
+    for path in ["/v1/health/service/web", "/v1/catalog/services"] {
+        assert_eq!(node.get(&format!("{path}?dc=dc3&cached")).await.status_and_text(), (500, "down"));
+    }
 }
 
 #[tokio::test]
