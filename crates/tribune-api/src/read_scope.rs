@@ -24,7 +24,7 @@ impl QueryParameters {
 
 /// Returns whether a `?cached` read of another datacenter is answered from a server's cache of remote services.
 pub fn is_served_from_remote_cache(route: &ApiRoute, query: &QueryParameters) -> bool {
-    query.has_flag("cached") && fits_remote_cache(route, query)
+    query.has_flag("cached") && route.supports_all_datacenters() && fits_remote_cache(route, query)
 }
 
 /// Returns whether a read of another datacenter accepts stale data, and so tries that cache before it is forwarded.
@@ -33,14 +33,14 @@ pub fn is_stale_remote_read(route: &ApiRoute, query: &QueryParameters, is_stale_
     let is_stale = query.has_flag("stale")
         || matches!(query.parse_max_stale(), Ok(Some(_)))
         || (is_stale_by_default && !query.has_flag("leader"));
-    is_stale && !query.has_flag("cached") && fits_remote_cache(route, query)
+    let is_copied = route.supports_all_datacenters() || route.pattern == "/v1/catalog/nodes";
+    is_stale && is_copied && !query.has_flag("cached") && fits_remote_cache(route, query)
 }
 
 /// The cache has no coordinates and no configuration entries, and its list of services has only names and tags.
 fn fits_remote_cache(route: &ApiRoute, query: &QueryParameters) -> bool {
     let selects_instances = || query.get_non_empty("filter").is_some() || query.has_flag("node-meta");
     !query.has_flag("consistent")
-        && route.supports_all_datacenters()
         && !(route.kind == RouteKind::ServiceList && selects_instances())
         && query.get_non_empty("near").is_none_or(|near| near == NEAR_AGENT)
         && query.sameness_group().is_none()
@@ -86,6 +86,9 @@ mod tests {
         ] {
             let found = [false, true].map(|by_default| is_stale_remote_read(route, &parse(raw), by_default));
             assert_eq!(found, expected, "{raw}");
+        }
+        for (path, expected) in [("/v1/catalog/nodes", true), ("/v1/health/state/any", false)] {
+            assert_eq!(is_stale_remote_read(ApiRoute::of_path(path), &parse("stale"), false), expected, "{path}");
         }
     }
 

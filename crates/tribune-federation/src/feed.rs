@@ -206,6 +206,11 @@ impl FeedCursor {
         self.lineage == other.lineage && self.audience == other.audience && self.exports == other.exports
     }
 
+    /// Returns whether it covers only what is exported to the caller.
+    pub(crate) fn is_restricted(&self) -> bool {
+        self.audience.is_restricted
+    }
+
     pub(crate) fn is_ahead_of(&self, other: &Self) -> bool {
         self.is_comparable_to(other) && self.index > other.index
     }

@@ -10,6 +10,7 @@ pub(crate) mod coordinate;
 pub(crate) mod datacenters;
 pub(crate) mod event;
 mod federated_instances;
+mod federated_nodes;
 mod federated_services;
 pub(crate) mod federation;
 pub(crate) mod health;

@@ -68,6 +68,13 @@ pub trait RemoteCatalogs: Send + Sync + 'static {
         caller: &'a Authority,
     ) -> BoxFuture<'a, Result<StaleCopyRead<FoundRecords>, CallError>>;
 
+    /// Returns the nodes of a datacenter for a `?stale` read. After an error, that read has to be forwarded.
+    fn read_stale_nodes<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        caller: &'a Authority,
+    ) -> BoxFuture<'a, Result<StaleCopyRead<FoundRecords>, CallError>>;
+
     /// Like [`RemoteCatalogs::list_services`], for a `?stale` read. After an error, that read has to be forwarded.
     fn list_stale_services<'a>(
         &'a self,

@@ -48,7 +48,7 @@ pub(super) enum MirrorReadError {
     Oversized,
     #[error("the token may have lost rights that ACL replication has not delivered yet; run `tribune status`")]
     UnknownLag,
-    #[error("the cache is disabled, or the source responds without confirming it")]
+    #[error("the cache is disabled or partial, or the source responds without confirming it")]
     LeftToSource,
     #[error("the name is not in the cache, and stale data does not prove that it is absent")]
     UnconfirmedAbsence,

@@ -23,6 +23,7 @@ use super::datacenter::{CopyAge, DatacenterMirror, MirrorEvent, MirrorLookup, Mi
 use super::failure::MirrorReadError;
 use super::permissions::require_read;
 use super::slice::cached_topic;
+use crate::feed::FeedCursor;
 
 /// Maximum wait for data that is not cached. It outlasts the silence after which a link is unreachable.
 const FETCH_WAIT: Duration = Duration::from_millis(3500);
@@ -110,6 +111,26 @@ impl CatalogMirror {
         let read = self.wait_for(query, &select).await?;
         log_hidden(&read.value, topic);
         Ok(read)
+    }
+
+    /// Returns all nodes for a `?stale` read.
+    pub(super) async fn read_nodes(
+        &self,
+        datacenter: &DatacenterName,
+        caller: &Authority,
+    ) -> Result<StaleCopyRead<FoundRecords>, CallError> {
+        let topic = &Topic::Nodes;
+        let query = MirrorQuery { datacenter, topic, caller, mode: MirrorReadMode::Stale };
+        let select = |copy: &CatalogCopy, authority: &Authority, age: CopyAge| {
+            // A restricted datacenter has only some nodes, and none are fetched for a caller that may not read any.
+            if copy.cursor().is_some_and(FeedCursor::is_restricted) || copy.content(topic).is_none() {
+                return Err(MirrorReadError::LeftToSource);
+            }
+            let value = select_records(query, copy, authority, age)?;
+            let position = position_of(copy, value.state.index_of(topic), age);
+            Ok(StaleCopyRead { value, position })
+        };
+        self.wait_for(query, &select).await
     }
 
     /// Repeats a read after each call to the source or a sibling, until its result is final or its time is up.

@@ -60,6 +60,14 @@ impl RemoteCatalogs for CatalogMirror {
         Box::pin(self.read_stale(datacenter, service, caller))
     }
 
+    fn read_stale_nodes<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        caller: &'a Authority,
+    ) -> BoxFuture<'a, Result<StaleCopyRead<FoundRecords>, CallError>> {
+        Box::pin(self.read_nodes(datacenter, caller))
+    }
+
     fn list_stale_services<'a>(
         &'a self,
         datacenter: &'a DatacenterName,

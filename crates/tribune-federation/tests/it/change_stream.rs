@@ -312,6 +312,8 @@ async fn a_stale_read_of_an_idle_copy_is_recent_and_has_the_index_of_its_source(
         assert_eq!(read.position.index, hub.newest().index_of(&Topic::Service(name)));
         sleep(SECOND * 5 / 2).await;
     }
+    let nodes = shop.mirror.read_stale_nodes(&dc("hub"), &Authority::Anonymous).await.unwrap();
+    assert_eq!(nodes.position.index, hub.newest().index_of(&Topic::Nodes));
 }
 
 #[tokio::test(start_paused = true)]

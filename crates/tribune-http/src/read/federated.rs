@@ -94,7 +94,7 @@ impl FederatedScope {
 }
 
 impl FederatedResponse {
-    /// Renders the records of the service that `query` is about, unless the same versions have been rendered before.
+    /// Renders the records that `query` is about, unless the same versions have been rendered before.
     pub(crate) async fn render(
         read: &DatacenterRead,
         query: &CacheableQuery,

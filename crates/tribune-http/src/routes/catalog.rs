@@ -13,6 +13,7 @@ use tribune_core::state::{NodeView, View};
 use tribune_core::{Command, FoldedName, Topic};
 
 use super::federated_instances::{InstanceForm, list_federated_instances};
+use super::federated_nodes::list_stale_nodes;
 use super::federated_services::list_federated_services;
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
@@ -80,6 +81,10 @@ async fn list_nodes(read: DatacenterRead) -> Result<Response, Error> {
     let selection = ListSelection::new(&read).with_near(&read);
     let addresses = read.query.addresses();
     let query = selection.to_query("/v1/catalog/nodes", "", Topic::Nodes);
+    if let Ok(Some(FederatedScope::Cached(datacenter))) = FederatedScope::of(&read) {
+        return list_stale_nodes(&read, datacenter, query).await;
+    }
+
     let datacenter = read.dc.config.name.clone();
     read.respond_with_plan(query, move |view, layout| {
         let filter = selection.compile_filter::<NodeJson<'_>>()?;

@@ -120,6 +120,19 @@ impl RemoteCatalogs for FakeCatalogs {
         })
     }
 
+    fn read_stale_nodes<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<StaleCopyRead<FoundRecords>, CallError>> {
+        Box::pin(async move {
+            let value = self.find(datacenter)?;
+            let index = value.state.index_of(&Topic::Nodes);
+            let position = CopyPosition { index, age: value.age.unwrap_or_default(), ..CopyPosition::default() };
+            Ok(StaleCopyRead { value, position })
+        })
+    }
+
     fn list_stale_services<'a>(
         &'a self,
         name: &'a DatacenterName,
@@ -382,7 +395,7 @@ async fn a_cached_read_fails_with_the_reason_of_the_mirror() {
 async fn a_stale_read_comes_from_the_copy_within_its_limit() {
     let (node, far, catalogs) = start(EntrySettings::default()).await;
     catalogs.store("dc2", &far, Some(30));
-    for path in ["/v1/health/service/web", "/v1/catalog/service/web", "/v1/catalog/services"] {
+    for path in ["/v1/health/service/web", "/v1/catalog/service/web", "/v1/catalog/services", "/v1/catalog/nodes"] {
         let expected = far.get(path).await;
         let response = node.get(&format!("{path}?dc=dc2&stale=")).await;
         assert_eq!((response.status_and_text(), response.index()), (expected.status_and_text(), expected.index()));

@@ -107,6 +107,7 @@ fn stale_reads_report_the_age_of_the_copy_and_keep_their_index() {
         for path in ["catalog/services", "catalog/service/web"] {
             step(path, || contains(&agent.get(&format!("/v1/{path}?dc=dc1&stale"))?.text(), &["web"]));
         }
+        step("list the nodes", || contains(&agent.get("/v1/catalog/nodes?dc=dc1&stale")?.text(), WEB));
         step("a higher max_stale accepts the copy", || agent.finds(&format!("{FORWARDED}&max_stale=1h"), WEB));
         step("a lower one does not", || agent.fails("GET", &format!("{FORWARDED}&max_stale=1s"), 500, ""));
     }

@@ -1,0 +1,61 @@
+//! `/v1/catalog/nodes` for a stale read of another datacenter, from this server's copy of it.
+
+use std::sync::atomic::AtomicBool;
+
+use axum::response::Response;
+use futures::future::BoxFuture;
+use tribune_api::render::NodeJson;
+use tribune_api::{ApiError, json};
+use tribune_core::federation::{CopyPosition, FederatedRecords, RemoteCatalogs};
+use tribune_core::{Authority, DatacenterName, FoundRecords, Topic};
+
+use crate::error::Error;
+use crate::read::cacheable_query::CacheableQuery;
+use crate::read::datacenter_read::DatacenterRead;
+use crate::read::federated::{AddressPolicy, FederatedResponse, FederatedScope};
+use crate::read::selection::ListSelection;
+use crate::read::stale_copy::respond_from_stale_copy;
+
+/// Responds with the selected nodes of `datacenter`. `query` describes the same request to the local datacenter.
+pub(super) fn list_stale_nodes(
+    read: &DatacenterRead,
+    datacenter: DatacenterName,
+    mut query: CacheableQuery,
+) -> BoxFuture<'_, Result<Response, Error>> {
+    FederatedScope::Cached(datacenter.clone()).complete_query(read, &mut query);
+    Box::pin(async move {
+        let remote = read.require_remote_catalogs()?;
+        let watch = read.remote_watch(&datacenter, Topic::Nodes);
+        let evaluate = |caller| read_stale(read, &query, &*remote, &datacenter, caller);
+        respond_from_stale_copy(read, &*remote, watch, evaluate).await
+    })
+}
+
+async fn read_stale(
+    read: &DatacenterRead,
+    query: &CacheableQuery,
+    remote: &dyn RemoteCatalogs,
+    datacenter: &DatacenterName,
+    caller: Authority,
+) -> Result<Option<(FederatedResponse, CopyPosition)>, Error> {
+    let Ok(found) = remote.read_stale_nodes(datacenter, &caller).await else { return Ok(None) };
+    let selection = ListSelection::new(read);
+    let addresses = AddressPolicy::of(read).translation_for(datacenter);
+    let layout = read.query.layout;
+    let render = move |parts: &[FoundRecords], omission: &AtomicBool| -> Result<Vec<u8>, ApiError> {
+        let filter = selection.compile_filter::<NodeJson<'_>>()?;
+        let mut entries = Vec::new();
+        for part in parts {
+            let view = part.state.view(&part.authority).tracking_omissions(omission);
+            for node in view.nodes() {
+                let entry = NodeJson::new(&node, part.datacenter.as_str(), addresses);
+                if selection.matches_node(&node.node().value) && filter.matches(&entry) {
+                    entries.push(entry);
+                }
+            }
+        }
+        json::list_to_vec(entries, layout)
+    };
+    let response = FederatedResponse::render(read, query, FederatedRecords::of(found.value), render).await?;
+    Ok(Some((response, found.position)))
+}
