@@ -162,3 +162,19 @@ fn point_at_server_ca_roots(request: &mut Request) {
         request.extensions_mut().insert(ApiRoute::of_path(SERVER_CA_ROOTS_PATH));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_forwarded_stale_read_waits_only_for_the_rest_of_its_time() {
+        for (query, left_ms, expected) in
+            [("dc=b&wait=5m&index=7", 1500, "wait=1500ms&dc=b&index=7"), ("dc=b&index=7", 0, "wait=1ms&dc=b&index=7")]
+        {
+            let mut request = Request::get(format!("/v1/catalog/services?{query}")).body(Body::empty()).unwrap();
+            set_wait(&mut request, Duration::from_millis(left_ms));
+            assert_eq!(request.uri().query(), Some(expected));
+        }
+    }
+}

@@ -76,6 +76,9 @@ fn stale_reads_report_the_age_of_the_copy_and_keep_their_index() {
         highest
     };
     let first_index = check_index(&[STALE, FORWARDED, STALE], WEB);
+    for agent in &agents {
+        step("a read that no copy satisfies is forwarded", || agent.finds(&format!("{FORWARDED}&max_stale=1us"), WEB));
+    }
     let secret = lab.management_token(1);
     let watchers: Vec<_> = agents.iter().map(|agent| readers::watch(agent.http, STALE, &secret)).collect();
 

@@ -59,6 +59,7 @@ pub(crate) struct Plan {
     /// The addresses that the gateway joins, unless its log already lists other datacenters.
     pub(crate) others: Vec<SocketAddr>,
     pub(crate) via: Vec<DatacenterName>,
+    pub(crate) replicates_trusted: bool,
     pub(crate) max_stale: Duration,
     pub(crate) disk: Arc<MemoryStore>,
     pub(crate) seed: u64,
@@ -95,6 +96,7 @@ impl Plan {
         let config = ForwardingConfig { seed, ..ForwardingConfig::default() };
         let forwarder = Forwarder::new(own.clone(), site.clone(), plug(true), Arc::new(links.clone()), config);
         let config = MirrorConfig {
+            replicates_trusted: self.replicates_trusted,
             max_stale: self.max_stale,
             store: Some(self.disk.clone()),
             ..MirrorConfig::new(own.clone())

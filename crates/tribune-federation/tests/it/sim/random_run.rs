@@ -36,12 +36,15 @@ pub(crate) fn datacenters(world: &World) -> usize {
 
 fn build(world: &mut World) {
     let mut rng = StdRng::seed_from_u64(world.seed ^ 0x9a7e);
+    // Half of the seeds follow every datacenter from the start, as servers do by default.
+    let replicates_trusted = world.seed & 1 == 0;
     for name in (0..datacenters(world)).chain([rng.random_range(0..datacenters(world))]) {
         // Each cluster joins through any gateway of an earlier one.
         let known = world.plans.get(rng.random_range(0..world.plans.len().max(1))).map(|plan| plan.address);
         for plan in world.add(name, rng.random_range(1..=2)) {
             plan.others = known.into_iter().collect();
             plan.max_stale = STALE_MAX;
+            plan.replicates_trusted = replicates_trusted;
         }
     }
 }

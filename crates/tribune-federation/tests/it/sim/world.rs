@@ -101,6 +101,7 @@ impl World {
             is_leader: gateway == 0,
             others: others.clone(),
             via: Vec::new(),
+            replicates_trusted: false,
             max_stale: Duration::from_secs(24 * 3600),
             disk: Arc::default(),
             seed: SeededRandom::new(self.seed).always((number, gateway), 0..u64::MAX),
