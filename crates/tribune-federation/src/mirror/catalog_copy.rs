@@ -172,6 +172,11 @@ impl CatalogCopy {
         if let Some(CachedSlice { content: Some(content), version, .. }) = self.slice(topic) {
             return (Arc::clone(content.state()), *version);
         }
+        self.no_records()
+    }
+
+    /// Returns what [`Self::records`] does for a name that has never been used.
+    pub(super) fn no_records(&self) -> (Arc<State>, u64) {
         (Arc::clone(&self.empty), self.empty.index().0)
     }
 

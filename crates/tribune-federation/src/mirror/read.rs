@@ -266,9 +266,13 @@ fn select_records(
     authority: &Authority,
     age: CopyAge,
 ) -> Result<FoundRecords, MirrorReadError> {
-    let (state, version) = match copy.tombstone(topic) {
-        Some(index) if require_read(authority, topic).is_ok() => (Arc::new(State::without_services(index)), index.0),
-        _ => copy.records(cached_topic(topic)),
+    let (state, version) = if matches!(topic, Topic::Service(_)) && require_read(authority, topic).is_err() {
+        // Filtering is not enough: the cursor that a client agent gets for a slice would show that the name exists.
+        copy.no_records()
+    } else if let Some(index) = copy.tombstone(topic) {
+        (Arc::new(State::without_services(index)), index.0)
+    } else {
+        copy.records(cached_topic(topic))
     };
     // All nodes share one slice, so having the slice says nothing about this node.
     if !age.is_current

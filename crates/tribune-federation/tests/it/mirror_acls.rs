@@ -7,7 +7,7 @@ use axum::Router;
 use tokio::time::sleep;
 use tribune_core::acl::{AclKey, TokenSecret};
 use tribune_core::federation::{CacheProblem, ClusterId, FederationChange, RemoteCatalogs};
-use tribune_core::{Authority, CallError};
+use tribune_core::{Authority, CallError, FoldedName};
 
 use crate::mirror::RunningMirror;
 use crate::tokens::{Guard, admit, change, id, put_reader, share_acl_origin, start_mirror};
@@ -94,6 +94,16 @@ async fn data_travels_no_farther_than_revocation() {
     assert!(site.count("web", "revoked").await.is_err());
     site.partition().await;
     assert!(matches!(site.count("web", "kept").await, Ok((2, Some(_)))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hidden_service_has_the_state_of_an_unused_name() {
+    let site = SecondarySite::start().await;
+    let anonymous = Authority::Bearer(TokenSecret::ANONYMOUS);
+    let mirror = &site.running.mirror;
+    let hidden = mirror.read_service(&dc("dc2"), &FoldedName::new("web"), &anonymous).await.unwrap();
+    let unused = mirror.read_service(&dc("dc2"), &FoldedName::new("unused"), &anonymous).await.unwrap();
+    assert!(Arc::ptr_eq(&hidden.state, &unused.state));
 }
 
 #[tokio::test(start_paused = true)]
