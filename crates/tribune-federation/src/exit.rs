@@ -183,7 +183,9 @@ impl WanExit {
         let response = tokio::select! {
             biased;
             sent = self.balancer.send(via, &request.balanced, silence) => sent?,
-            () = wait_while(may_carry), if is_relayed => return Err(distrusted_relay()),
+            () = wait_while(may_carry, || self.topology.next_trust_change()), if is_relayed => {
+                return Err(distrusted_relay());
+            }
         };
         self.accept(request, response, may_carry()).await
     }

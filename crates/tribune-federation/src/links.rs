@@ -44,6 +44,7 @@ use tribune_core::{Authority, CallError, Catalog, DatacenterName, State, Topic};
 use tribune_net::{DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint};
 
 use crate::exit::{LinkChannels, LinkTransports};
+use crate::recheck::RECHECK_INTERVAL_MAX;
 use crate::topology::{WanRoute, WanTopology};
 pub use dialer::WanJoinError;
 pub use recorder::FederationLog;
@@ -319,6 +320,22 @@ impl WanTopology for Links {
     fn trust(&self, name: &DatacenterName) -> DatacenterTrust {
         let state = self.state();
         self.judge(state.as_deref(), &self.0.table.read().restrictions, name)
+    }
+
+    fn next_trust_change(&self) -> BoxFuture<'_, ()> {
+        let mut table_changes = self.changes();
+        let seen = self.state().map(|state| state.index());
+        Box::pin(async move {
+            let Some(seen) = seen else { return };
+            let catalog = &self.0.catalog;
+            let everything = &Authority::Unrestricted;
+            tokio::select! {
+                biased;
+                _ = table_changes.changed() => {}
+                _ = catalog.wait_for_change(&Topic::Federation, seen, RECHECK_INTERVAL_MAX, everything) => {}
+                _ = catalog.wait_for_change(&Topic::GlobalAcl, seen, RECHECK_INTERVAL_MAX, everything) => {}
+            }
+        })
     }
 
     fn is_name_contested(&self, datacenter: &DatacenterName) -> bool {

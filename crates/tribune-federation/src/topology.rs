@@ -39,6 +39,10 @@ pub trait WanTopology: EndpointDiscovery {
     /// server has no state.
     fn trust(&self, name: &DatacenterName) -> DatacenterTrust;
 
+    /// Returns a future that completes once the trust in some datacenter, the global ACLs or their origin may have
+    /// changed since this call. It may complete earlier.
+    fn next_trust_change(&self) -> BoxFuture<'_, ()>;
+
     /// Returns whether the link to a datacenter is down because another cluster responds under its name.
     fn is_name_contested(&self, datacenter: &DatacenterName) -> bool;
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use foldhash::quality::FixedState;
+use futures::future::BoxFuture;
 use http::{HeaderValue, StatusCode};
 use tokio::time::timeout;
 use tracing::debug;
@@ -19,6 +20,7 @@ use tribune_rpc::ForwardError;
 use tribune_rpc::forward::request::{ForwardedRequest, TOKEN_HEADER, VIA_HEADER};
 
 use super::WanExit;
+use crate::recheck::RECHECK_INTERVAL_MAX;
 use crate::withheld_token::{WITHHELD_HEADER, WithheldToken};
 
 /// Time that a follower takes to catch up when it does not know a token. It then decides with the state that it has,
@@ -54,6 +56,26 @@ impl WanExit {
             terms.withheld = Some(TokenRevision::of(&state, token));
         }
         terms
+    }
+
+    /// Returns a future that completes once the `terms` of a token may have changed since this call.
+    pub(crate) fn next_terms_change(&self, terms: &DepartureTerms, secret: &TokenSecret) -> BoxFuture<'_, ()> {
+        let trust_change = self.topology.next_trust_change();
+        let (Some(_), Ok(state)) = (&terms.withheld, acl_state(&*self.catalog)) else { return trust_change };
+        let seen = state.index_of(&Topic::Acl);
+        let mut wait = RECHECK_INTERVAL_MAX;
+        // A token expires without a write.
+        if let Some(expires) = state.acl().token_by_secret(secret).and_then(|token| token.expires) {
+            let now = Timestamp::from(SystemTime::now());
+            wait = wait.min(Duration::from_millis(expires.0.saturating_sub(now.0)));
+        }
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = trust_change => {}
+                _ = self.catalog.wait_for_change(&Topic::Acl, seen, wait, &Authority::Unrestricted) => {}
+            }
+        })
     }
 
     /// Fails if a token that was withheld under `terms` has been deleted or has expired. It would otherwise be sent as

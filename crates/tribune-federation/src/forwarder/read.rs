@@ -38,7 +38,7 @@ impl FederationTransport {
                         return Ok(add_offset(sent?, offset));
                     }
                 }
-                () = wait_while(are_terms_current) => {}
+                () = wait_while(are_terms_current, || self.exit.next_terms_change(&terms, &secret)) => {}
             }
             debug!(dc = %datacenter, "repeating a blocking query because its token or the trust has changed");
             self.exit.reject_revoked(&terms, &secret)?;

@@ -91,7 +91,7 @@ impl Gateway {
                         return result;
                     }
                 }
-                () = wait_while(is_unchanged) => {}
+                () = wait_while(is_unchanged, || self.forwarder.topology().next_trust_change()) => {}
             }
             debug!(from = %caller.origin(), "serving a read again because the trust has changed");
             if let Some(response) = self.divert(from, caller, claims, forwarded.target.node_call())? {

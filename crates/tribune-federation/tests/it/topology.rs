@@ -120,6 +120,10 @@ impl WanTopology for StaticTopology {
         false
     }
 
+    fn next_trust_change(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
     fn suspect(&self, datacenter: &DatacenterName) {
         self.suspected.lock().unwrap().insert(datacenter.clone());
     }

@@ -141,6 +141,10 @@ impl WanTopology for BothKnown {
         false
     }
 
+    fn next_trust_change(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
     fn suspect(&self, _: &DatacenterName) {}
 
     fn heartbeat_interval(&self) -> Duration {
