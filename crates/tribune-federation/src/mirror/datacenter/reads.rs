@@ -163,6 +163,10 @@ impl DatacenterMirror {
         // One read makes the whole datacenter worth having during a partition.
         self.follow_whole(now);
         self.note_use(topic, purpose, now);
+        // After a bulk change, the slices that have readers must not queue behind those that have none.
+        if self.copy.slice(topic).is_some_and(|slice| slice.outdated_at.is_some()) {
+            self.demand.requested.insert(topic.clone());
+        }
         // A current list proves that a name is absent, without a call.
         if !age.is_some_and(|age| age.is_current) && self.copy.content(topic).is_none() {
             self.request(topic, now);

@@ -111,6 +111,20 @@ fn the_outcome_of_a_call_decides_the_next_state() {
 }
 
 #[test]
+fn an_outdated_slice_with_a_reader_is_fetched_first() {
+    let now = Instant::now();
+    let mut mirror = mirror_in("Starting", now);
+    call(&mut mirror, FeedCallOutcome::Changes(changes(1, &["a", "b"], now)), now);
+    let mut only_names = delta(2, &["a", "b"], now);
+    only_names.pages.clear();
+    call(&mut mirror, FeedCallOutcome::Changes(only_names), now);
+    assert_eq!(mirror.start_call(now).bases[0].0, service("a"));
+
+    mirror.handle(MirrorEvent::Read(&service("b"), MirrorReadPurpose::Lookup), now);
+    assert_eq!(mirror.start_call(now).bases[0].0, service("b"));
+}
+
+#[test]
 fn other_events_keep_the_state_except_that_a_new_origin_ends_a_denial() {
     let now = Instant::now();
     let web = service("web");
