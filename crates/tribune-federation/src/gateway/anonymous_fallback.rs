@@ -3,15 +3,13 @@
 //!
 //! The decision depends only on the anonymous token's rules and on what it sees, so it reveals nothing that is hidden.
 
-use std::collections::BTreeMap;
-
 use axum::body::{Body, HttpBody, to_bytes};
 use axum::response::Response;
 use http::{Method, StatusCode};
-use serde::de::IgnoredAny;
+use tribune_api::convert::decode_transaction;
 use tribune_api::routes::{BodyClass, ResponseFilter};
-use tribune_core::DatacenterName;
 use tribune_core::acl::{Access, PermissionDenied, Resource, Rights};
+use tribune_core::{CatalogOp, DatacenterName, KvRead, TxnOp};
 use tribune_rpc::ForwardError;
 use tribune_rpc::forward::request::ForwardedRequest;
 use tribune_rpc::forward::target::RequestTarget;
@@ -75,8 +73,12 @@ impl AnonymousFallback<'_> {
 
     fn visible_share(&self, forwarded: &ForwardedRequest) -> VisibleShare {
         let RequestTarget::Api(path) = &forwarded.target else { return VisibleShare::All };
-        if path.route().body == BodyClass::Transaction && has_key_operation(&forwarded.body) {
-            return self.share_below(Resource::Key, "");
+        if path.route().body == BodyClass::Transaction {
+            // Its handler rejects one that is invalid or too large.
+            let Ok(Ok(transaction)) = decode_transaction(&forwarded.body, usize::MAX) else { return VisibleShare::All };
+            // A transaction is all or nothing, and cannot be refused once its writes have been applied.
+            let is_complete = transaction.0.iter().all(|operation| self.sees_result_of(operation));
+            return if is_complete { VisibleShare::All } else { VisibleShare::Nothing };
         }
         if forwarded.method != Method::GET {
             return VisibleShare::All;
@@ -93,6 +95,22 @@ impl AnonymousFallback<'_> {
                 VisibleShare::Nothing
             }
             _ => VisibleShare::All,
+        }
+    }
+
+    /// Returns `false` for a read whose result ACLs may silently omit. Other operations report their denial.
+    fn sees_result_of(&self, operation: &TxnOp) -> bool {
+        let reads = |resource: Resource, name: &str| self.rights.allows(resource, name, Access::Read);
+        match operation {
+            TxnOp::KvRead(KvRead::Get(key) | KvRead::GetOrEmpty(key)) => reads(Resource::Key, key.as_str()),
+            TxnOp::KvRead(KvRead::GetTree(prefix)) => self.rights.reads_all_below(Resource::Key, prefix),
+            TxnOp::Node(CatalogOp::Get(node)) if node.id.is_empty() => reads(Resource::Node, node.name.as_str()),
+            // An ID does not tell the name of its node or service.
+            TxnOp::Node(CatalogOp::Get(_)) => self.rights.reads_all_below(Resource::Node, ""),
+            TxnOp::Service(node, CatalogOp::Get(_)) | TxnOp::Check(node, CatalogOp::Get(_)) => {
+                reads(Resource::Node, node.as_str()) && self.rights.reads_all_below(Resource::Service, "")
+            }
+            TxnOp::Kv(_) | TxnOp::KvRead(_) | TxnOp::Node(_) | TxnOp::Service(..) | TxnOp::Check(..) => true,
         }
     }
 
@@ -118,10 +136,4 @@ impl AnonymousFallback<'_> {
         };
         ForwardError::Denied(format!("Permission denied: {reason}"))
     }
-}
-
-/// Returns whether a transaction involves keys. Its handler rejects one that is malformed.
-fn has_key_operation(body: &[u8]) -> bool {
-    let operations: Vec<BTreeMap<String, Option<IgnoredAny>>> = serde_json::from_slice(body).unwrap_or_default();
-    operations.iter().flatten().any(|(kind, operation)| kind.eq_ignore_ascii_case("kv") && operation.is_some())
 }

@@ -49,7 +49,14 @@ async fn api(store: Arc<FakeStore>, request: Request) -> Response {
         };
     }
     if uri.path() == "/v1/txn" {
-        let denied = caller.denial(Resource::Node, "n1", Access::Read);
+        // Like the real handler, this omits hidden results and denies only writes.
+        let body = axum::body::to_bytes(request.into_body(), usize::MAX).await.unwrap();
+        if !String::from_utf8_lossy(&body).contains("delete") {
+            return r#"{"Results":[]}"#.into_response();
+        }
+        let mut denied = caller.denial(Resource::Key, "a", Access::Write);
+        // `put_reader` gives the anonymous token an accessor, which the real one does not show.
+        denied.accessor = None;
         return (StatusCode::CONFLICT, denied.to_string()).into_response();
     }
     let Some(name) = uri.path().strip_prefix("/v1/health/service/") else { return "[]".into_response() };
@@ -231,13 +238,23 @@ async fn other_requests_name_the_local_token_unless_the_anonymous_one_suffices()
 #[tokio::test(start_paused = true)]
 async fn a_denied_transaction_names_the_local_token() {
     let site = ReadingSite::new();
-    for operations in [r#"[{"KV":{"Verb":"get-tree","Key":"a"}}]"#, r#"[{"Node":{"Verb":"get","Node":{"Node":"n1"}}}]"#]
-    {
+    put_reader(&site.source, 9, "anonymous", &[], false);
+    set_rules(&site.source, 9, vec![Rule::prefix(Resource::Key, "public/", AccessLevel::Read)]);
+    for (operations, expected) in [
+        (r#"[{"KV":{"Verb":"get-tree","Key":"public/"}}]"#, 200),
+        (r#"[{"KV":{"Verb":"get-tree","Key":"a"}}]"#, 403),
+        (r#"[{"KV":{"Verb":"get","Key":"public/a"}},{"KV":{"Verb":"get","Key":"a"}}]"#, 403),
+        (r#"[{"KV":{"Verb":"delete","Key":"a"}}]"#, 403),
+        (r#"[{"Node":{"Verb":"get","Node":{"Node":"n1"}}}]"#, 403),
+        (r#"[{"Service":{"Verb":"get","Node":"n1","Service":{"ID":"web"}}}]"#, 403),
+        (r#"[{"Check":{"Verb":"get","Check":{"Node":"n1","CheckID":"web"}}}]"#, 403),
+    ] {
         let mut request = with_token("/v1/txn", "local");
         *request.method_mut() = Method::PUT;
         *request.body_mut() = operations.into();
         let (status, _, body) = read(site.forwarder.handle(&dc("dc1"), request).await).await;
-        assert!(status == 403 && body.contains("local to shop-1"), "{operations}: {status} {body}");
+        assert_eq!(status, expected, "{operations}: {body}");
+        assert_eq!(body.contains("local to shop-1"), expected == 403, "{operations}: {body}");
     }
 }
 
