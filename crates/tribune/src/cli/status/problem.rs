@@ -61,7 +61,11 @@ pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
 
     let unanswered = status.unanswered.iter();
     problems.extend(unanswered.map(|what| {
-        let next = format!("Query another agent with -http-addr, and check the log of {}.", status.node);
+        let next = if what.contains("Permission denied") {
+            "Repeat this with a token that is valid in that datacenter and has the permission.".to_owned()
+        } else {
+            format!("Query another agent with -http-addr, and check the log of {}.", status.node)
+        };
         problem(format!("Failed to query {what}."), next)
     }));
     problems

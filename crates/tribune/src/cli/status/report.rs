@@ -539,6 +539,17 @@ mod tests {
     }
 
     #[test]
+    fn a_denied_query_suggests_another_token() {
+        let report_of = |reason: &str| {
+            let unanswered = vec![format!("the servers' health ({reason})")];
+            report(&ClusterStatus { unanswered, ..healthy_status() }).replace("\n  ", " ")
+        };
+        let denied = report_of("Permission denied: the token is local to dc2");
+        assert!(denied.contains("Repeat this with a token") && !denied.contains("check the log"), "{denied}");
+        assert!(report_of("timed out").contains("Query another agent"));
+    }
+
+    #[test]
     fn only_a_new_server_is_reported_as_new() {
         let report_of = |role: &str| {
             let mut status = healthy_status();
