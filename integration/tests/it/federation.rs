@@ -164,7 +164,9 @@ fn two_datacenters_reach_each_other() {
 #[test]
 #[ignore = "slow; run .ci/run"]
 fn identical_remote_queries_are_coalesced() {
-    let federation = start(vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 0)]);
+    // The queries must find the cache empty.
+    let on_demand = Member::new("dc1", 1, 0).configured(&json!({"federation": {"replicate_from": []}}));
+    let federation = start(vec![on_demand, Member::new("dc2", 1, 0)]);
     let local = federation.dc(0);
     let remote = federation.dc(1);
     for number in 0..300 {

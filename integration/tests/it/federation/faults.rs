@@ -32,9 +32,9 @@ fn warm_caches(federation: &Federation) {
             let response = query_marker_service(local, agent, remote, "&cached").0;
             Ok(response.is_some_and(|response| response.header("x-cache") == Some("HIT")))
         };
-        eventually("the response is cached", LIMIT, hit).unwrap();
         eventually("the service resolves in DNS", LIMIT, || Ok(dns_port(federation, agent)? == Some(MARKER_PORT)))
             .unwrap();
+        eventually("the response is cached", LIMIT, hit).unwrap();
     }
 }
 

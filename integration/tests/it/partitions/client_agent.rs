@@ -91,8 +91,10 @@ fn blocking_queries_move_off_a_leaderless_server() {
         [block(federation.dc(1).http(0), format!("{target}&dc=dc1")), block(cluster.http(CLIENT), target)]
     });
     let forwarded: Vec<_> = forwarded.collect();
-    // Three direct waits, eight forwarded ones, and the refresh of the cached response.
-    wait_until_blocked(cluster, isolated, 12);
+    // Three direct waits, seven forwarded ones, and the refresh of the cached response. The stale read of dc2 waits
+    // at its own copy.
+    wait_until_blocked(cluster, isolated, 11);
+    wait_until_blocked(federation.dc(1), 0, 1);
 
     network.part(&[isolated], &majority).unwrap();
     for (from, to) in [CLIENT, REMOTE].into_iter().flat_map(|agent| majority.map(|server| (agent, server))) {
