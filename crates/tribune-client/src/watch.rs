@@ -155,7 +155,12 @@ enum WatchPacing {
 
 impl WatchPacing {
     fn after_unchanged(self, waited: bool) -> Self {
-        if waited { Self::Waited } else { Self::BackingOff(self.next_attempt()) }
+        match self {
+            _ if waited => Self::Waited,
+            // The outage is over. Its attempts would otherwise lead straight to the longest delay.
+            Self::Outage(_) => Self::BackingOff(1),
+            _ => Self::BackingOff(self.next_attempt()),
+        }
     }
 
     fn after_error(self, error: &Error) -> Self {
@@ -198,6 +203,11 @@ mod tests {
         assert_eq!(cursor.index, 0);
         assert!(!cursor.advance_to(5, "b".into()));
         assert_eq!(cursor.index, 5);
+    }
+
+    #[test]
+    fn the_backoff_starts_over_after_an_outage() {
+        assert_eq!(WatchPacing::Outage(30).after_unchanged(false), WatchPacing::BackingOff(1));
     }
 
     #[test]
