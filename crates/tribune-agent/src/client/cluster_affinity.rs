@@ -26,7 +26,7 @@ pub(crate) struct ClusterAffinity(ArcSwapOption<ChosenCluster>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ChosenCluster {
     id: String,
-    /// Ids of the servers whose tags name it, or name no cluster yet.
+    /// Ids of the servers whose tags name it or no cluster yet, and of those that may have been recovered from it.
     servers: BTreeSet<String>,
     /// Names of the servers of other clusters.
     foreign_servers: BTreeSet<String>,
@@ -72,9 +72,19 @@ fn choose_cluster(before: Option<&ChosenCluster>, servers: &[&GossipMember], now
     // Once no server of a cluster is left, the choice starts again.
     let started = before.filter(|_| final_choice.is_none() || retained.is_some());
     let id = retained.or_else(|| largest().map(|(id, _)| *id))?;
+    let mut own: BTreeSet<_> =
+        clusters.remove(id)?.iter().chain(&without_cluster).map(|server| server.id.clone()).collect();
+    // Recovered servers can appear before gossip has marked the lost ones as failed, and must be followed once it has.
+    if let Some(before) = before.filter(|before| before.id == id) {
+        for others in clusters.values() {
+            if others.iter().all(|server| before.servers.contains(&server.id)) {
+                own.extend(others.iter().map(|server| server.id.clone()));
+            }
+        }
+    }
     Some(ChosenCluster {
         id: id.to_owned(),
-        servers: clusters.remove(id)?.iter().chain(&without_cluster).map(|server| server.id.clone()).collect(),
+        servers: own,
         foreign_servers: clusters.values().flatten().map(|server| server.name.clone()).collect(),
         choice_started: started.map_or(now, |before| before.choice_started),
     })
@@ -173,6 +183,13 @@ mod tests {
     #[test]
     fn an_agent_follows_a_recovered_server_that_had_not_named_its_cluster() {
         check(&[("a X, b -", "ab"), ("a! X, b! -", "ab"), ("a! X, b W", "b")]);
+    }
+
+    #[test]
+    fn an_agent_follows_a_server_that_was_recovered_before_the_others_failed() {
+        check(&[("a X, b X, c X", "abc"), ("a W, b X, c X", "bc"), ("a W, b! X, c! X", "a")]);
+        // A server that has joined another cluster was not recovered.
+        check(&[("a X, b -", "ab"), ("a X, b Y, s Y", "a"), ("a! X, b Y, s Y", "a")]);
     }
 
     #[test]
