@@ -42,7 +42,10 @@ fn replicated_services_survive_a_restart_during_a_partition() {
     let [hub, edge] = lab.servers();
     let agents = lab.agents(1);
     let file = lab.dc(1).node(0).data_dir().join("federation/hub.cache");
+    // The edge then fetches each service once. A debug build would take half a minute to follow every change.
+    step("cut the link during the import", || lab.isolate(1));
     step("register 10,000 instances", || register_instances(&hub).and_then(|()| hub.register("last", "10.2.0.1")));
+    step("heal", || lab.heal());
     wait("the last one arrives", || edge.resolves("last.service.hub", &["10.2.0.1"]));
 
     let reader = step("create a reader", || hub.create_token("reader", READ_ALL));
