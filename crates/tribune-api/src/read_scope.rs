@@ -40,8 +40,10 @@ pub fn is_stale_remote_read(route: &ApiRoute, query: &QueryParameters, is_stale_
 /// The cache has no coordinates and no configuration entries, and its list of services has only names and tags.
 fn fits_remote_cache(route: &ApiRoute, query: &QueryParameters) -> bool {
     let selects_instances = || query.get_non_empty("filter").is_some() || query.has_flag("node-meta");
+    if route.kind == RouteKind::ServiceList && selects_instances() {
+        return false;
+    }
     !query.has_flag("consistent")
-        && !(route.kind == RouteKind::ServiceList && selects_instances())
         && query.get_non_empty("near").is_none_or(|near| near == NEAR_AGENT)
         && query.sameness_group().is_none()
 }
