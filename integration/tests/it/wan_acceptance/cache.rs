@@ -47,6 +47,12 @@ fn replicated_services_survive_a_restart_during_a_partition() {
     step("register 10,000 instances", || register_instances(&hub).and_then(|()| hub.register("last", "10.2.0.1")));
     step("heal", || lab.heal());
     wait("the last one arrives", || edge.resolves("last.service.hub", &["10.2.0.1"]));
+    // Services that nobody reads arrive in the order of their names. A lookup would move this one ahead.
+    wait("the unread services are saved", || {
+        let mentions = String::from_utf8_lossy(&fs::read(&file)?).matches("web-999").count();
+        ensure!(mentions >= NODES.len(), "the file lacks the instances of the last service");
+        Ok(())
+    });
 
     let reader = step("create a reader", || hub.create_token("reader", READ_ALL));
     let outsider = step("create a token without rules", || hub.create_token("outsider", ""));
