@@ -56,7 +56,7 @@ async fn call_gateway(role: PeerRole, from: Option<&str>, via: &str, uri: &str) 
         request.headers_mut().insert("x-tribune-via", via.parse().unwrap());
     }
     if let Some(from) = from {
-        request.extensions_mut().insert(PeerIdentity { role, datacenter: dc(from), expires: UNIX_EPOCH });
+        request.extensions_mut().insert(PeerIdentity { role, datacenter: dc(from), host: None, expires: UNIX_EPOCH });
     }
 
     let (status, headers, body) = read(gateway.oneshot(request).await.unwrap()).await;
@@ -88,7 +88,7 @@ async fn a_datacenter_cannot_write_in_the_name_of_another() {
         let request = Request::put("/v1/kv/a")
             .header("x-tribune-via", "dc1")
             .header("x-tribune-origin", header)
-            .extension(PeerIdentity { role: PeerRole::Server, datacenter: dc("dc1"), expires: UNIX_EPOCH })
+            .extension(PeerIdentity { role: PeerRole::Server, datacenter: dc("dc1"), host: None, expires: UNIX_EPOCH })
             .extension(ClientAddress(peer));
         let (_, _, body) = read(gateway.clone().oneshot(request.body(Body::empty()).unwrap()).await.unwrap()).await;
         let origin = OriginAgent::from_header(body.as_bytes()).expect(&body);
@@ -301,7 +301,7 @@ async fn status_of(gateway: Router, via: &'static str, mut request: Request<Body
     request.headers_mut().insert("x-tribune-via", via.parse().unwrap());
     let role = PeerRole::Server;
     let datacenter = dc(via.rsplit(',').next().unwrap());
-    request.extensions_mut().insert(PeerIdentity { role, datacenter, expires: UNIX_EPOCH });
+    request.extensions_mut().insert(PeerIdentity { role, datacenter, host: None, expires: UNIX_EPOCH });
     gateway.oneshot(request).await.unwrap().status().as_u16()
 }
 
@@ -459,7 +459,7 @@ async fn unread_relayed_responses_are_limited_and_yield_to_a_token() {
     let large = Bytes::from(vec![0_u8; 1 << 20]);
     world.put_server("dc4", "dc4", Arc::default(), Router::new().fallback(move || std::future::ready(large.clone())));
     let send = async |secret: &str| {
-        let peer = PeerIdentity { role: PeerRole::Server, datacenter: dc("dc1"), expires: UNIX_EPOCH };
+        let peer = PeerIdentity { role: PeerRole::Server, datacenter: dc("dc1"), host: None, expires: UNIX_EPOCH };
         let request = Request::get("/v1/kv/a?dc=dc4").header("x-tribune-via", "dc1").header("x-consul-token", secret);
         gateway.clone().oneshot(request.extension(peer).body(Body::empty()).unwrap()).await.unwrap()
     };

@@ -266,7 +266,7 @@ impl NodeTransport for WorldTransport {
             let _open = Open::new(&self.world);
             let role = PeerRole::Server;
             let datacenter = dc(&self.from);
-            request.extensions_mut().insert(PeerIdentity { role, datacenter, expires: UNIX_EPOCH });
+            request.extensions_mut().insert(PeerIdentity { role, datacenter, host: None, expires: UNIX_EPOCH });
             tokio::time::sleep(delay).await;
 
             let is_ping = request.uri().path() == "/rpc/ping";

@@ -9,6 +9,7 @@ use rcgen::{
     KeyUsagePurpose, NameConstraints, PKCS_ECDSA_P256_SHA256, SanType,
 };
 use tribune_core::DatacenterName;
+use tribune_core::acl::AclId;
 use tribune_trust_store::{P521_UNSUPPORTED, uses_p521};
 use x509_parser::pem::parse_x509_pem;
 
@@ -111,6 +112,8 @@ pub struct CertificateRequest {
     pub days: u32,
     /// The server's node name, if it should be included in the certificate.
     pub node: Option<String>,
+    /// The record of the enrolled host that holds the certificate. The certificate ends with that record.
+    pub host: Option<AclId>,
     /// Additional DNS names.
     pub dns_names: Vec<String>,
     /// Additional IP addresses.
@@ -126,6 +129,7 @@ impl CertificateRequest {
             domain: domain.to_owned(),
             days: 365,
             node: None,
+            host: None,
             dns_names: Vec::new(),
             addresses: Vec::new(),
         }
@@ -140,6 +144,9 @@ impl CertificateRequest {
         }
 
         dns.push(own);
+        if let Some(host) = &self.host {
+            dns.push(identity::enrolled_host_name(host, &self.datacenter, &domain));
+        }
         dns.push("localhost".to_owned());
         dns.extend(self.dns_names.iter().cloned());
         let mut names = dns.into_iter().map(dns_name).collect::<Result<Vec<_>, _>>()?;

@@ -59,7 +59,12 @@ impl TlsCredentials {
         let (names, expires) = identity::host_names(certificate)?;
         let is_of_ca = || rules.host_role.is_some() && self.is_authority(certificate);
         if names.contains(&self.any_node_name(&rules.datacenter)) || is_of_ca() {
-            return Some(PeerIdentity { role: PeerRole::Server, datacenter: rules.datacenter.clone(), expires });
+            return Some(PeerIdentity {
+                role: PeerRole::Server,
+                datacenter: rules.datacenter.clone(),
+                host: None,
+                expires,
+            });
         }
 
         let host_role = rules.host_role.as_ref()?;
@@ -81,7 +86,7 @@ impl TlsCredentials {
             PeerRole::Server if own_role == Some(PeerRole::Server) => PeerRole::Client,
             role => role,
         };
-        Some(PeerIdentity { role, datacenter: rules.datacenter.clone(), expires })
+        Some(PeerIdentity { role, datacenter: rules.datacenter.clone(), host: None, expires })
     }
 
     /// Returns the wildcard that covers `server.<dc>.<domain>`. It grants that name, but only within the datacenter.

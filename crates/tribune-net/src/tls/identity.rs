@@ -2,12 +2,13 @@
 //!
 //! Only two DNS subject alternative names grant a role: `server.<dc>.<domain>` and `client.<dc>.<domain>`, matched
 //! exactly but case-insensitively. Wildcards identify no particular node and common names are free text, so neither
-//! does.
+//! does. The certificate of an enrolled host also has the name `<id>.host.<dc>.<domain>`.
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tribune_core::DatacenterName;
+use tribune_core::acl::AclId;
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
@@ -38,6 +39,8 @@ pub struct PeerIdentity {
     pub role: PeerRole,
     /// The peer's datacenter, in lowercase.
     pub datacenter: DatacenterName,
+    /// The ID of the peer's host record in that datacenter, if the certificate was issued to an enrolled host.
+    pub host: Option<AclId>,
     /// The time at which its certificate expires.
     pub expires: SystemTime,
 }
@@ -45,6 +48,11 @@ pub struct PeerIdentity {
 /// Returns the name that a node's certificate must contain.
 pub(crate) fn certificate_name(role: PeerRole, datacenter: &DatacenterName, domain: &str) -> String {
     format!("{}.{}.{domain}", role.as_str(), datacenter.as_str().to_lowercase())
+}
+
+/// Returns the name that binds a certificate to the record of an enrolled host.
+pub(crate) fn enrolled_host_name(host: &AclId, datacenter: &DatacenterName, domain: &str) -> String {
+    format!("{}.host.{}.{domain}", host.as_str(), datacenter.as_str().to_lowercase())
 }
 
 /// Lowercases a domain and strips leading and trailing dots.
@@ -59,10 +67,21 @@ pub(crate) fn certificate_claims(certificate: &[u8], domain: &str) -> Vec<PeerId
     // `not_after` is inclusive.
     let expires = system_time(parsed.validity().not_after.timestamp().saturating_add(1));
     let dns = names.value.general_names.iter().filter_map(|name| match name {
-        GeneralName::DNSName(name) => parse_claim(name, domain),
+        GeneralName::DNSName(name) => Some(*name),
         _ => None,
     });
-    dns.map(|(role, datacenter)| PeerIdentity { role, datacenter, expires }).collect()
+
+    // Only the first host name counts, which keeps the work linear in the size of the certificate.
+    let enrolled = dns.clone().find_map(|name| parse_enrolled_host(name, domain));
+    let mut claims = Vec::new();
+    for (role, datacenter) in dns.filter_map(|name| parse_claim(name, domain)) {
+        let host = match &enrolled {
+            Some((host, home)) if *home == datacenter => Some(host.clone()),
+            _ => None,
+        };
+        claims.push(PeerIdentity { role, datacenter, host, expires });
+    }
+    claims
 }
 
 /// Returns a certificate's lowercase names and addresses, and its expiry time. Falls back to the common name if there
@@ -108,6 +127,13 @@ pub(crate) fn is_same_datacenter(datacenter: &DatacenterName, name: &str) -> boo
 pub(crate) fn system_time(seconds: i64) -> SystemTime {
     let since = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
     UNIX_EPOCH.checked_add(since).unwrap_or(UNIX_EPOCH)
+}
+
+fn parse_enrolled_host(name: &str, domain: &str) -> Option<(AclId, DatacenterName)> {
+    let name = name.to_ascii_lowercase();
+    let (host, rest) = name.split_once(".host.")?;
+    let datacenter = rest.strip_suffix(domain)?.strip_suffix('.')?;
+    Some((AclId::new(host).ok()?, DatacenterName::new(datacenter).ok()?))
 }
 
 fn parse_claim(name: &str, domain: &str) -> Option<(PeerRole, DatacenterName)> {
@@ -169,6 +195,7 @@ mod tests {
         let claim = |role, name: &str| PeerIdentity {
             role,
             datacenter: DatacenterName::new(name).unwrap(),
+            host: None,
             expires: UNIX_EPOCH,
         };
         let both = || vec![claim(PeerRole::Server, "dc1"), claim(PeerRole::Server, "dc2")];

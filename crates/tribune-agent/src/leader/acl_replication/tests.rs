@@ -82,7 +82,7 @@ impl NodeTransport for Link {
             if request.uri().path() == NodeCall::AclCopy.path() {
                 drop(self.stall.lock().await);
             }
-            let peer = PeerIdentity { role: PeerRole::Server, datacenter: dc("dc2"), expires: UNIX_EPOCH };
+            let peer = PeerIdentity { role: PeerRole::Server, datacenter: dc("dc2"), host: None, expires: UNIX_EPOCH };
             request.extensions_mut().insert(peer);
             let Ok(response) = gateway.oneshot(request.map(Body::from)).await;
             Ok(response.map(remote_body))

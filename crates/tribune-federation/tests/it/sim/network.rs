@@ -382,7 +382,7 @@ impl Network {
         let local = wires.datacenters.get(&to)?;
         self.0.oracle.arrived(&sender, local, &request);
         let role = PeerRole::Server;
-        request.extensions_mut().insert(PeerIdentity { role, datacenter: sender, expires: UNIX_EPOCH });
+        request.extensions_mut().insert(PeerIdentity { role, datacenter: sender, host: None, expires: UNIX_EPOCH });
         Some((wires.hosts.get(&to)?.clone(), request))
     }
 
