@@ -6,6 +6,7 @@ mod bootstrap;
 pub(crate) mod certificate_issuer;
 pub(crate) mod disk_usage;
 pub(crate) mod enrollment_service;
+mod host_caller;
 mod raft_transport;
 pub(crate) mod rpc_server;
 mod server_addresses;

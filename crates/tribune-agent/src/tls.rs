@@ -3,6 +3,7 @@
 pub(crate) mod agent_certificate;
 pub(crate) mod builtin_ca;
 pub(crate) mod certificate_calls;
+pub(crate) mod credential_client;
 pub(crate) mod identity;
 pub(crate) mod security;
 pub(crate) mod verified_servers;

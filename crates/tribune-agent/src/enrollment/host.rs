@@ -155,7 +155,14 @@ impl HostSetup {
         };
         let authorities = redemption.authorities;
         let setup = PendingSetup::default();
-        plan.files.install(&HostContent { config, authorities, ca: grant.ca, management_token: None, setup })?;
+        plan.files.install(&HostContent {
+            config,
+            authorities,
+            ca: grant.ca,
+            rpc_addresses: grant.rpc_addresses,
+            management_token: None,
+            setup,
+        })?;
         Ok(HostOutcome { is_new: true, has_management_token: false, settings: plan.settings })
     }
 
@@ -311,6 +318,7 @@ impl HostPlan {
             FirstTokens { management: SecretHash::of(&management), node: SecretHash::of(&self.config.token) };
         self.files.install(&HostContent {
             config: self.config,
+            rpc_addresses: Vec::new(),
             authorities: vec![secrets.ca.certificate_der()?],
             ca: Some(secrets.ca),
             management_token: Some(management),

@@ -3,6 +3,7 @@
 
 use std::fs::{self, Permissions};
 use std::io;
+use std::net::SocketAddr;
 use std::os::unix::fs::{PermissionsExt as _, lchown};
 use std::path::{Path, PathBuf};
 
@@ -15,6 +16,7 @@ use tribune_net::{AgentCa, authorities_to_pem};
 use super::host_config::HostConfig;
 use super::setup_file::{PendingSetup, SETUP_FILE};
 use crate::data_dir::{CA_FILE, ENROLLED_CONFIG_FILE, GOSSIP_DIR, create_directory};
+use crate::tls::credential_client::SERVERS_FILE;
 
 /// The file with the management token, next to the configuration of a datacenter's first server.
 pub const MANAGEMENT_TOKEN_FILE: &str = "management.token";
@@ -52,6 +54,7 @@ pub(super) struct HostContent {
     pub(super) config: HostConfig,
     pub(super) authorities: Vec<Vec<u8>>,
     pub(super) ca: Option<AgentCa>,
+    pub(super) rpc_addresses: Vec<SocketAddr>,
     pub(super) management_token: Option<TokenSecret>,
     pub(super) setup: PendingSetup,
 }
@@ -111,6 +114,7 @@ impl HostFiles {
             Some(ca) => self.write_data(CA_FILE, &serde_json::to_vec(ca)?)?,
             None => remove_if_present(&self.data_dir.join(CA_FILE))?,
         }
+        self.write_data(SERVERS_FILE, &serde_json::to_vec(&content.rpc_addresses)?)?;
         self.write_setup(&content.setup)?;
         if let Some(token) = &content.management_token {
             self.write_config(MANAGEMENT_TOKEN_FILE, &format!("{}\n", token.expose_secret()), PRIVATE_MODE)?;

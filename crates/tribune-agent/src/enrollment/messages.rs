@@ -38,6 +38,8 @@ pub(crate) struct HostGrant {
     pub(crate) gossip_key: String,
     /// The gossip addresses of the servers.
     pub(crate) servers: Vec<SocketAddr>,
+    /// With the built-in CA, their RPC addresses.
+    pub(crate) rpc_addresses: Vec<SocketAddr>,
     /// The CA with its key, only for a server.
     pub(crate) ca: Option<AgentCa>,
 }

@@ -1,7 +1,8 @@
 //! The server's side of `auto_encrypt`: authorizes requests for certificates and issues them.
 //!
-//! A request needs a gossip key, with which its body is sealed, and with ACLs a token that has `node:write` on the node
-//! that it names. A certificate that the agent already has is not considered, so renewal has the same requirements.
+//! With the built-in CA, a request needs the token of the enrolled host that it names. Otherwise it needs a gossip key,
+//! and with ACLs a token that has `node:write` on that node. A certificate that the agent already has is not
+//! considered, so renewal has the same requirements.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,21 +12,24 @@ use http::StatusCode;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::warn;
-use tribune_api::headers::TOKEN;
-use tribune_core::acl::{Access, Resource, TokenSecret};
+use tribune_core::acl::{Access, AclId, Resource, TokenSecret};
 use tribune_core::{Authority, AuthorizeError, Authorizer, LogThrottle};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_net::ca::{AuthorityError, CertificateHolder, CertificateRequest};
 use tribune_net::{CertificateNamePolicy, ClientAddress, TlsCredentials};
+use tribune_raft::Replica;
 use tribune_rpc::NodeCall;
 
 use super::ServerAgent;
 use super::agent_ca_store::AgentCaStore;
-use super::rpc_server::{RpcRefusal, encode_message, read_body};
+use super::host_caller::{presented_token, raft_addresses, require_host};
+use super::rpc_server::{RpcRefusal, encode_message, read_message};
 use crate::config::settings::{CERTIFICATE_NAMES_MAX, CERTIFICATE_TTL, Settings};
 use crate::membership;
 use crate::tls::builtin_ca::BuiltinCa;
-use crate::tls::certificate_calls::{HttpsCertificateRequest, HttpsCertificateResponse, NODE_HEADER};
+use crate::tls::certificate_calls::{
+    CertificateCall, HttpsCertificateRequest, HttpsCertificateResponse, NodeCertificateResponse,
+};
 use crate::tls::security::NodeSecurity;
 
 /// Returns the current servers of the federation.
@@ -37,15 +41,17 @@ pub(crate) struct CertificateIssuer {
     credentials: TlsCredentials,
     builtin_ca: Option<Arc<BuiltinCa>>,
     authorizer: Arc<dyn Authorizer>,
+    replica: Replica,
     lan_pool: GossipPool,
     wan_members: WanMemberSource,
     settings: Arc<Settings>,
     refusal_throttle: Mutex<LogThrottle<Instant>>,
 }
 
-/// A request from the holder of a gossip key.
+/// A request whose token exists.
 struct IssuerRequest {
     authority: Authority,
+    secret: TokenSecret,
     node: String,
     source: Option<IpAddr>,
     body: Vec<u8>,
@@ -65,6 +71,7 @@ impl CertificateIssuer {
             credentials: security.issuer(&settings)?,
             builtin_ca: security.builtin_ca.clone(),
             authorizer: server.authorizer.clone(),
+            replica: server.replica.clone(),
             lan_pool,
             wan_members,
             settings,
@@ -78,6 +85,7 @@ impl CertificateIssuer {
         if call == NodeCall::AgentAccess {
             return encode_message(&request.authority.allows(Resource::Agent, &request.node, Access::Write));
         }
+        let host = self.identify_host(&request)?;
         if !request.authority.allows(Resource::Node, &request.node, Access::Write) {
             let advice = format!("set acl.tokens.agent to a token with node:write on {:?}", request.node);
             return Err(self.deny(request.source, format!("Permission denied: {advice}")));
@@ -86,28 +94,45 @@ impl CertificateIssuer {
         let response = if call == NodeCall::HttpsCertificate {
             encode_message(&self.issue_for_https(request)?)
         } else {
-            encode_message(&self.issue_for_nodes(&request.body).map_err(forbidden)?)
+            encode_message(&self.issue_for_nodes(&request.body, host).map_err(forbidden)?)
         };
         metrics::counter!("tribune.auto_encrypt.issued").increment(1);
         response
     }
 
-    /// Opens the body, and only then resolves the token.
+    /// Checks the gossip key, if that is required, and only then resolves the token.
     async fn resolve_request(&self, call: NodeCall, request: Request) -> Result<IssuerRequest, RpcRefusal> {
-        let node = header_text(&request, NODE_HEADER).unwrap_or_default();
-        let secret = header_text(&request, TOKEN)
-            .filter(|secret| !secret.is_empty())
-            .map_or(TokenSecret::ANONYMOUS, TokenSecret::new);
+        let secret = presented_token(&request);
         let source = request.extensions().get::<ClientAddress>().map(|client| client.0);
-        let sealed = read_body(request, call.spec().request_bytes_max).await?;
-        let body = self.lan_pool.open_proof(&sealed).map_err(forbidden)?;
+        let CertificateCall { node, body, proof } = read_message(call, request).await?;
+        let knows_hosts = self.builtin_ca.is_some();
+        let body = if knows_hosts { body } else { self.lan_pool.open_proof(&proof).map_err(forbidden)? };
+
         match self.authorizer.authorize(&secret).await {
-            Ok(authority) => Ok(IssuerRequest { authority, node, source, body }),
+            Ok(authority) => Ok(IssuerRequest { authority, secret, node, source, body }),
+            Err(error @ AuthorizeError::UnknownToken) if knows_hosts => {
+                let advice = "this host is no longer enrolled; run `tribune join` with a new invitation";
+                Err(self.deny(source, format!("{error}: {advice}")))
+            }
             Err(error @ AuthorizeError::UnknownToken) => {
                 Err(self.deny(source, format!("{error}: set acl.tokens.agent to a token that exists")))
             }
             Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, error.to_string())),
         }
+    }
+
+    /// With the built-in CA, returns the ID of the host that makes the request, and denies any other caller.
+    fn identify_host(&self, request: &IssuerRequest) -> Result<Option<AclId>, RpcRefusal> {
+        if self.builtin_ca.is_none() {
+            return Ok(None);
+        }
+        let state = self.replica.stale_state().unwrap_or_else(|| self.replica.state());
+        let host = require_host(&state, &request.secret).map_err(|(_, reason)| self.deny(request.source, reason))?;
+        if !host.node.as_str().eq_ignore_ascii_case(&request.node) {
+            let reason = format!("Permission denied: this host is enrolled as {}; set node_name to that", host.node);
+            return Err(self.deny(request.source, reason));
+        }
+        Ok(Some(host.id.clone()))
     }
 
     fn deny(&self, source: Option<IpAddr>, reason: String) -> RpcRefusal {
@@ -119,12 +144,22 @@ impl CertificateIssuer {
         forbidden(reason)
     }
 
-    /// Returns the certificate that a client agent presents to servers, followed by its chain.
-    fn issue_for_nodes(&self, public_key: &[u8]) -> Result<Vec<Vec<u8>>, AuthorityError> {
+    /// Issues the certificate that a client agent presents to servers.
+    fn issue_for_nodes(
+        &self,
+        public_key: &[u8],
+        host: Option<AclId>,
+    ) -> Result<NodeCertificateResponse, AuthorityError> {
         let datacenter = &self.settings.datacenter;
-        let Some(builtin) = &self.builtin_ca else { return self.credentials.issue_certificate(datacenter, public_key) };
-        let request = CertificateRequest::new(CertificateHolder::Client, datacenter.clone(), self.credentials.domain());
-        Ok(vec![builtin.ca.issue_for_node(public_key, &request, builtin.ttl)?])
+        let Some(builtin) = &self.builtin_ca else {
+            let chain = self.credentials.issue_certificate(datacenter, public_key)?;
+            return Ok(NodeCertificateResponse { chain, servers: Vec::new() });
+        };
+        let mut request =
+            CertificateRequest::new(CertificateHolder::Client, datacenter.clone(), self.credentials.domain());
+        request.host = host;
+        let chain = vec![builtin.ca.issue_for_node(public_key, &request, builtin.ttl)?];
+        Ok(NodeCertificateResponse { chain, servers: raft_addresses(&self.replica) })
     }
 
     fn issue_for_https(&self, request: IssuerRequest) -> Result<HttpsCertificateResponse, RpcRefusal> {
@@ -164,10 +199,6 @@ impl CertificateIssuer {
         }
         names
     }
-}
-
-fn header_text(request: &Request, name: &str) -> Option<String> {
-    Some(String::from_utf8_lossy(request.headers().get(name)?.as_bytes()).into_owned())
 }
 
 fn forbidden(reason: impl ToString) -> RpcRefusal {

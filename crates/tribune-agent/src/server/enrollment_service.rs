@@ -26,6 +26,7 @@ use tribune_net::{ClientAddress, TlsCredentials};
 use tribune_raft::Replica;
 use tribune_rpc::NodeCall;
 
+use super::host_caller::raft_addresses;
 use super::rpc_server::{RpcRefusal, encode_message, read_message};
 use crate::config::settings::Settings;
 use crate::enrollment::messages::{ApplicantClaims, EnrollmentRequest, EnrollmentResponse, HostGrant};
@@ -173,7 +174,14 @@ impl EnrollmentService {
             InvitedRole::Client => None,
         };
         let primary_datacenter = self.primary_datacenter();
-        Some(HostGrant { primary_datacenter, gossip_key: self.lan_pool.primary_key()?, servers: self.servers(), ca })
+        let rpc_addresses = if self.builtin_ca.is_some() { raft_addresses(&self.replica) } else { Vec::new() };
+        Some(HostGrant {
+            primary_datacenter,
+            gossip_key: self.lan_pool.primary_key()?,
+            servers: self.servers(),
+            rpc_addresses,
+            ca,
+        })
     }
 
     /// Returns the gossip addresses of the Raft servers. Any member could claim to be a server.

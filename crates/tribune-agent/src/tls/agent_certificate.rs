@@ -4,19 +4,19 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context as _, anyhow};
-use http::{HeaderValue, Request};
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
-use tribune_api::headers::TOKEN;
 use tribune_core::acl::TokenSecret;
-use tribune_core::{Backoff, DatacenterName, NodeName};
+use tribune_core::{Backoff, NodeName};
 use tribune_gossip::{GossipPool, MemberStatus};
-use tribune_net::{AgentKey, ISSUED_DAYS, NodeClient, NodeEndpoint, NodeTransport as _, PeerRefusals, TlsCredentials};
+use tribune_net::{AgentKey, ISSUED_DAYS, PeerRefusals, TlsCredentials};
 use tribune_rpc::NodeCall;
 
-use super::certificate_calls::{HttpsCertificateRequest, HttpsCertificateResponse, NODE_HEADER};
+use super::certificate_calls::{
+    CertificateCall, HttpsCertificateRequest, HttpsCertificateResponse, NodeCertificateResponse,
+};
+use super::credential_client::CredentialClient;
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::AgentTokenPurpose;
 use crate::membership;
@@ -49,12 +49,8 @@ const SPREAD_PER_MEMBER: Duration = Duration::from_millis(10);
 const RENEWAL_DELAY_MIN: Duration = Duration::from_secs(1);
 const RENEWAL_DELAY_MAX: Duration = Duration::from_secs(20);
 
-/// Timeout for a request to one server.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// Obtains and renews the certificates in this agent's credentials.
 pub(crate) struct CertificateRenewal {
-    pub(crate) datacenter: DatacenterName,
     pub(crate) node: NodeName,
     pub(crate) tokens: Arc<AgentTokenStore>,
     pub(crate) pool: GossipPool,
@@ -62,8 +58,7 @@ pub(crate) struct CertificateRenewal {
     /// The credentials of the HTTPS port, if it needs an issued certificate.
     pub(crate) https: Option<TlsCredentials>,
     pub(crate) requested_names: Vec<String>,
-    /// A client that presents no certificate.
-    pub(crate) client: NodeClient,
+    pub(crate) client: CredentialClient,
     pub(crate) refusals: PeerRefusals,
 }
 
@@ -74,8 +69,7 @@ impl CertificateRenewal {
 
     /// Whether this agent has no certificate yet, and a server confirms that a token has `agent:write` on it.
     pub(crate) async fn confirms_agent_write(&self, secret: &TokenSecret) -> bool {
-        !self.credentials.has_certificate()
-            && self.request(NodeCall::AgentAccess.path(), secret, &[]).await.unwrap_or(false)
+        !self.credentials.has_certificate() && self.request(NodeCall::AgentAccess, secret, &[]).await.unwrap_or(false)
     }
 
     async fn keep_rpc_certificate(&self) {
@@ -120,16 +114,17 @@ impl CertificateRenewal {
 
     async fn renew(&self) -> anyhow::Result<()> {
         let key = AgentKey::generate()?;
-        let chain = self.request(NodeCall::Certificate.path(), &self.agent_token(), &key.public_key()).await?;
+        let NodeCertificateResponse { chain, servers } =
+            self.request(NodeCall::Certificate, &self.agent_token(), &key.public_key()).await?;
+        self.client.remembered.replace(servers).await;
         Ok(self.credentials.install_certificate(&key, chain)?)
     }
 
     async fn renew_https(&self, https: &TlsCredentials) -> anyhow::Result<()> {
         let key = AgentKey::generate()?;
         let request = HttpsCertificateRequest { public_key: key.public_key(), names: self.requested_names.clone() };
-        let HttpsCertificateResponse { certificate, omitted } = self
-            .request(NodeCall::HttpsCertificate.path(), &self.agent_token(), &rmp_serde::to_vec_named(&request)?)
-            .await?;
+        let HttpsCertificateResponse { certificate, omitted } =
+            self.request(NodeCall::HttpsCertificate, &self.agent_token(), &rmp_serde::to_vec_named(&request)?).await?;
         if !omitted.is_empty() {
             warn!(
                 ?omitted,
@@ -144,27 +139,16 @@ impl CertificateRenewal {
         self.tokens.load().for_use(AgentTokenPurpose::Agent)
     }
 
-    /// Sends a request to each server in turn until one succeeds.
-    async fn request<T: DeserializeOwned>(&self, path: &str, secret: &TokenSecret, body: &[u8]) -> anyhow::Result<T> {
-        let mut token = HeaderValue::from_bytes(secret.expose_secret().as_bytes()).context("acl.tokens.agent")?;
-        token.set_sensitive(true);
-        let mut last_error = anyhow!("no server is known: retry_join must name one");
-        for address in self.servers() {
-            let to = NodeEndpoint { address, datacenter: self.datacenter.clone() };
-            let request = Request::post(path).header(TOKEN, &token).header(NODE_HEADER, self.node.as_str().as_bytes());
-            let deadline = tokio::time::Instant::now() + RESPONSE_TIMEOUT;
-            match self.client.fetch(&to, request.body(self.pool.seal_proof(body))?, deadline).await {
-                Ok(response) => return rmp_serde::from_slice(&response).with_context(|| to.to_string()),
-                Err(error) => last_error = anyhow!(error).context("request to a server failed"),
-            }
-        }
-        Err(last_error)
-    }
-
-    fn servers(&self) -> Vec<SocketAddr> {
-        let members = self.pool.members();
-        let servers = members.servers().iter().filter(|it| it.status == MemberStatus::Alive);
-        servers.filter_map(membership::rpc_address).collect()
+    async fn request<T: DeserializeOwned>(
+        &self,
+        call: NodeCall,
+        secret: &TokenSecret,
+        body: &[u8],
+    ) -> anyhow::Result<T> {
+        let proof = self.pool.seal_proof(body).to_vec();
+        let message = CertificateCall { node: self.node.to_string(), body: body.to_vec(), proof };
+        let encoded = rmp_serde::to_vec_named(&message)?;
+        Box::pin(self.client.call(self.client.candidates(), call, secret, encoded)).await
     }
 
     /// Waits until half of the certificate's lifetime has passed, all servers reject it, or the server certificate that
@@ -180,7 +164,7 @@ impl CertificateRenewal {
                 replaced_due = Some(Instant::now() + spread.mul_f64(rand::random()));
             }
             let is_outdated = replaced_due.is_some_and(|due| Instant::now() >= due)
-                || refuse_all(&self.servers(), |server| self.refusals.is_refused_by(server));
+                || refuse_all(&self.client.gossiped_servers(), |server| self.refusals.is_refused_by(server));
             if is_outdated && schedule.since.elapsed() >= renewal_delay {
                 return;
             }

@@ -1,9 +1,26 @@
 //! The messages of the `auto_encrypt` calls from client agents to servers.
 
+use std::net::SocketAddr;
+
 use serde::{Deserialize, Serialize};
 
-/// The node that a certificate is requested for.
-pub(crate) const NODE_HEADER: &str = "x-tribune-certificate-node";
+/// The body of each of these calls.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct CertificateCall {
+    /// The node that a certificate is requested for.
+    pub(crate) node: String,
+    pub(crate) body: Vec<u8>,
+    /// The body again, sealed with the gossip key. Servers with the built-in CA ignore it: they know their hosts.
+    pub(crate) proof: Vec<u8>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct NodeCertificateResponse {
+    /// The certificate that a client agent presents to servers, followed by its chain, in DER.
+    pub(crate) chain: Vec<Vec<u8>>,
+    /// With the built-in CA, the RPC addresses of the Raft servers.
+    pub(crate) servers: Vec<SocketAddr>,
+}
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct HttpsCertificateRequest {

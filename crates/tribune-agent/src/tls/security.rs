@@ -17,6 +17,7 @@ use tribune_net::{
 
 use super::agent_certificate::CertificateRenewal;
 use super::builtin_ca::BuiltinCa;
+use super::credential_client::{CredentialClient, RememberedServers};
 use super::verified_servers::VerifiedServers;
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::{self, Settings};
@@ -41,6 +42,7 @@ pub(crate) struct NodeSecurity {
     pub(crate) refusals: PeerRefusals,
     /// The servers whose certificate this node has verified, if it is a client agent.
     pub(crate) verified_servers: Arc<VerifiedServers>,
+    remembered_servers: Arc<RememberedServers>,
     /// The trusted CAs and the client certificate for health checks.
     pub(crate) probe_credentials: ProbeCredentials,
     /// This node's name, which may appear in the certificate of a service that reuses the agent's.
@@ -69,6 +71,7 @@ impl NodeSecurity {
             certificate_problem: Arc::new(Mutex::new(settings.tls.certificate_problem.clone())),
             refusals: PeerRefusals::default(),
             verified_servers: Arc::new(VerifiedServers::new(settings.data_dir.as_deref())),
+            remembered_servers: Arc::new(RememberedServers::load(settings.data_dir.as_deref())),
             probe_credentials: ProbeCredentials::default(),
             node_name: settings.identity.name.to_string(),
             rpc,
@@ -134,12 +137,28 @@ impl NodeSecurity {
             tokens,
             https: self.https.clone().filter(|_| is_served && settings.tls.https_awaits_certificate),
             requested_names: settings.tls.requested_names.clone(),
-            datacenter: settings.datacenter.clone(),
             pool: pool.clone(),
             credentials,
-            client: self.lan_client().without_certificate(),
+            client: self.credential_client(settings, pool),
             refusals: self.refusals.clone(),
         })
+    }
+
+    /// Returns the client for the calls in which this agent presents its token instead of a certificate.
+    pub(crate) fn credential_client(&self, settings: &Settings, pool: &GossipPool) -> CredentialClient {
+        let mut configured = Vec::new();
+        // These addresses are guesses, so a token goes there only if the server must prove its role first.
+        if settings.acl.enabled && !self.is_rpc_tls_optional {
+            let joined = settings.cluster.lan.retry_join.iter().filter_map(|entry| entry.parse::<SocketAddr>().ok());
+            configured.extend(joined.map(|gossip| SocketAddr::new(gossip.ip(), settings.network.rpc.port())));
+        }
+        CredentialClient {
+            remembered: self.remembered_servers.clone(),
+            configured,
+            datacenter: settings.datacenter.clone(),
+            pool: pool.clone(),
+            client: self.lan_client(),
+        }
     }
 
     /// Returns whether connections to other nodes use TLS.

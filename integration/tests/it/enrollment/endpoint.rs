@@ -9,7 +9,7 @@ use crate::wan_acceptance::step::{step, wait};
 
 /// The calls of `join`, on both ports.
 const ENROLLMENT_CALLS: [NodeCall; 2] = [NodeCall::Authorities, NodeCall::Enroll];
-/// The calls of `auto_encrypt`, which need the gossip key and a token instead of a certificate.
+/// The calls of `auto_encrypt`, which need a token instead of a certificate.
 const CERTIFICATE_CALLS: [NodeCall; 3] = [NodeCall::Certificate, NodeCall::HttpsCertificate, NodeCall::AgentAccess];
 /// Paths besides those of the calls.
 const OTHER_PATHS: [&str; 6] =

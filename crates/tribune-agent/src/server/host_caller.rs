@@ -1,0 +1,33 @@
+//! Identifies an enrolled host by the token that its call presents, and tells it where to call next.
+
+use std::net::SocketAddr;
+
+use axum::extract::Request;
+use http::StatusCode;
+use tribune_api::headers::TOKEN;
+use tribune_core::State;
+use tribune_core::acl::{EnrolledHost, TokenSecret};
+use tribune_raft::Replica;
+
+use super::rpc_server::RpcRefusal;
+
+/// Returns the token of a call, or else the anonymous one.
+pub(super) fn presented_token(request: &Request) -> TokenSecret {
+    match request.headers().get(TOKEN).filter(|secret| !secret.is_empty()) {
+        Some(secret) => TokenSecret::new(String::from_utf8_lossy(secret.as_bytes()).into_owned()),
+        None => TokenSecret::ANONYMOUS,
+    }
+}
+
+/// Returns the host that enrolled with this token. No other token stands in for it, whatever its permissions.
+pub(super) fn require_host<'a>(state: &'a State, secret: &TokenSecret) -> Result<&'a EnrolledHost, RpcRefusal> {
+    let host = state.acl().token_by_secret(secret).and_then(|token| state.acl().host(&token.accessor));
+    let reason = "Permission denied: acl.tokens.agent is not the token of an enrolled host; run `tribune join` with \
+                  a new invitation";
+    host.ok_or_else(|| (StatusCode::FORBIDDEN, reason.to_owned()))
+}
+
+/// Returns the RPC addresses that a host should remember: those in Raft, because any member can claim to be a server.
+pub(super) fn raft_addresses(replica: &Replica) -> Vec<SocketAddr> {
+    replica.cluster().servers.iter().map(|member| member.server.address).collect()
+}
