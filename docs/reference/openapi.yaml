@@ -774,6 +774,34 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
 
+  /v1/tribune/hosts/{node}:
+    parameters:
+      - {name: node, in: path, required: true, description: The name of the host., schema: {type: string}}
+    delete:
+      tags: [ACL]
+      operationId: expelHost
+      summary: Expel an enrolled host
+      description: Deletes its token and its node. Also applies to a host that has left. Requires `acl:write`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+        - name: keep-invitation
+          in: query
+          description: Do not revoke the invitation that the host has used.
+          allowEmptyValue: true
+          schema: {type: string}
+      responses:
+        "200":
+          description: The host is expelled, by this request or an earlier one.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/Expulsion"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404":
+          description: No host has enrolled with this name.
+          content: {text/plain: {schema: {type: string}}}
+        default: {$ref: "#/components/responses/Error"}
+
   /v1/tribune/invitations:
     get:
       tags: [ACL]
@@ -1227,6 +1255,7 @@ components:
         Role: {type: string, enum: [client, server, datacenter]}
         Datacenter: {type: string, description: The name of the invited datacenter. Only for the role `datacenter`.}
         Restricted: {type: boolean, default: false, description: Only for the role `datacenter`.}
+        Replace: {type: string, description: "The node name that it may take from its holder, or a prefix and `*`."}
         MaxUses: {type: integer, minimum: 1, maximum: 1000000, default: 1, description: Must be 1 for a datacenter.}
         TTL: {type: string, default: 24h, description: From `1s` to `8760h`.}
         Addresses:
@@ -1243,6 +1272,7 @@ components:
         Role: {type: string, enum: [client, server, datacenter]}
         Datacenter: {type: string, description: The name of the invited datacenter.}
         Restricted: {type: boolean}
+        Replace: {type: string, description: The node names that it may take from their holders.}
         Status: {type: string, enum: [open, used, expired, revoked]}
         Uses: {type: integer}
         MaxUses: {type: integer}
@@ -1250,6 +1280,17 @@ components:
         CreateTime: {type: string, format: date-time}
         ExpirationTime: {type: string, format: date-time}
         Code: {type: string, description: The secret line for `tribune join`.}
+
+    Expulsion:
+      type: object
+      required: [Node, Server, Index, Invitation, InvitationStatus, OtherHosts]
+      properties:
+        Node: {type: string}
+        Server: {type: boolean}
+        Index: {type: integer, format: int64}
+        Invitation: {type: string, description: The ID of the invitation that it had used. Empty for a first server.}
+        InvitationStatus: {type: string, description: The status of that invitation. Empty if it has been deleted.}
+        OtherHosts: {type: integer, description: The number of enrolled hosts that have used the same invitation.}
 
     Admission:
       type: object

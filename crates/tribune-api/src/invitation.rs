@@ -3,6 +3,7 @@
 //! The calls that redeem an invitation are not part of the HTTP API.
 
 mod code;
+mod expulsion;
 mod history;
 mod request;
 
@@ -13,6 +14,7 @@ use tribune_core::acl::{Invitation, InvitationStatus, InvitedRole};
 use crate::timestamp::format_rfc3339;
 
 pub use code::{INVITATION_ADDRESSES_MAX, INVITATION_BYTES_MAX, InvalidInvitation, InvitationCode};
+pub use expulsion::ExpulsionBody;
 pub use history::describe_invitation_change;
 pub use request::{InvitationRequest, InvitationRequestBody};
 
@@ -30,6 +32,9 @@ pub struct InvitationBody {
     pub datacenter: String,
     /// Whether the invited datacenter is restricted when it joins.
     pub restricted: bool,
+    /// The node names that it may take from their holders.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub replace: String,
     /// `open`, `used`, `expired` or `revoked`.
     pub status: String,
     /// The number of times that it has been redeemed.
@@ -61,6 +66,7 @@ impl InvitationBody {
             role: role.to_owned(),
             datacenter: datacenter.to_owned(),
             restricted,
+            replace: invitation.replaces.to_string(),
             status: invitation.status(now).as_str().to_owned(),
             uses: invitation.uses,
             max_uses: invitation.uses_max,

@@ -1,7 +1,7 @@
 //! Invitations for new hosts and datacenters: `/v1/tribune/invitations`. Consul does not have these endpoints.
 
 use http::Method;
-pub use tribune_api::invitation::{InvitationBody, InvitationRequestBody};
+pub use tribune_api::invitation::{ExpulsionBody, InvitationBody, InvitationRequestBody};
 
 use crate::api_query::ApiQuery;
 use crate::client::Client;
@@ -17,6 +17,13 @@ impl Client {
     /// Creates an invitation in the agent's datacenter. Only this response contains its code.
     pub async fn create_invitation(&self, invitation: &InvitationRequestBody) -> Result<InvitationBody, Error> {
         let request = ApiRequest::new(Method::POST, &["tribune", "invitations"]).with_json(invitation)?;
+        self.send_change_and_decode(&request).await
+    }
+
+    /// Expels an enrolled host, and revokes its invitation unless `keep_invitation` is set. Can be repeated.
+    pub async fn expel_host(&self, node: &str, keep_invitation: bool) -> Result<ExpulsionBody, Error> {
+        let request = ApiRequest::new(Method::DELETE, &["tribune", "hosts", node]);
+        let request = request.with_optional("keep-invitation", keep_invitation.then_some("1"));
         self.send_change_and_decode(&request).await
     }
 

@@ -13,6 +13,7 @@ mod bind_name;
 mod change;
 mod delegation;
 mod grants;
+mod host;
 mod invitation;
 mod jwt;
 mod kubernetes;
@@ -34,10 +35,11 @@ pub(crate) use delegation::{CatalogRules, DelegatedToken, DelegationBasis};
 pub use grants::{
     Grants, NodeIdentity, PolicyTemplate, ServiceIdentity, TemplatedPolicy, is_identity_name, is_node_identity_name,
 };
+pub use host::{EnrolledHost, FormerHost, HostChange, HostEnd};
 pub(crate) use invitation::INVITATION_RETENTION;
 pub use invitation::{
     AUTHORITIES_MAX, Applicant, DatacenterApplicant, Enrollment, EnrollmentRefusal, HostApplicant, INVITATIONS_MAX,
-    Invitation, InvitationStatus, InvitedRole, node_token, node_token_accessor,
+    Invitation, InvitationStatus, InvitedRole,
 };
 pub use jwt::{JwtAlgorithm, JwtKeySource};
 pub use kubernetes::{KubernetesCluster, POD_TOKEN_FILE, TokenReviewConfig};

@@ -49,7 +49,8 @@ use crate::takeover::TakeoverState;
 
 pub use acl::{
     AccessExplanation, AccessScope, AclCopier, AclDelta, AclDeltaQuery, AclLag, AclLagEffect, AclStamp, AclTable,
-    ChangedAccess, GrantSource, GrantedRules, InvalidAclDelta, RightsChange, RuleRemedy, TokenReference, TokenRevoked,
+    ChangedAccess, GrantSource, GrantedRules, HostTableMarks, HostTableRecord, InvalidAclDelta, RightsChange,
+    RuleRemedy, TokenReference, TokenRevoked,
 };
 pub use catalog::LIVENESS_CHECK;
 pub use departed_nodes::DepartedNode;

@@ -125,6 +125,7 @@ fn record_kind(record: &SnapshotRecord) -> &'static str {
         SnapshotRecord::AclJournal(_) => "AclJournal",
         SnapshotRecord::AclBootstrapped(_) => "AclBootstrapped",
         SnapshotRecord::AclSecretsHashed(_) => "AclSecretsHashed",
+        SnapshotRecord::Host(_) => "Host",
         SnapshotRecord::CutLink(_) => "CutLink",
         SnapshotRecord::Takeover(_) => "Takeover",
         SnapshotRecord::Identity(_)

@@ -46,8 +46,9 @@ impl TestCluster {
 
     /// Invites and starts a host. Those with lower numbers must exist.
     pub(crate) fn enroll(&mut self, number: usize, wan_address: Option<Ipv4Addr>) -> Result<()> {
-        self.release_name(number)?;
-        let invitation = self.invite(if self.servers().contains(&number) { "-server" } else { "-client" })?;
+        let role = if self.servers().contains(&number) { "-server" } else { "-client" };
+        // A destroyed host still owns the name.
+        let invitation = self.invite(&format!("{role} -replace={}", self.name(number)))?;
         self.start_host(number, "join", Some(&invitation), wan_address)
     }
 
@@ -130,19 +131,6 @@ impl TestCluster {
         };
         self.nodes.insert(number, TestNode::enroll(settings, command, invitation)?);
         self.nodes[number].wait_ready()
-    }
-
-    /// Deletes the token of a lost host, which would reserve its name for two minutes after it enrolled.
-    fn release_name(&self, number: usize) -> Result<()> {
-        let name = self.name(number);
-        let tokens = self.send_until_ok(0, &self.request("GET", "/v1/acl/tokens"))?.json()?;
-        for token in tokens.as_array().context("tokens response is not a list")? {
-            if token["NodeIdentities"][0]["NodeName"] == name {
-                let accessor = token["AccessorID"].as_str().context("token has no accessor")?;
-                self.send_until_ok(0, &self.request("DELETE", &format!("/v1/acl/token/{accessor}")))?;
-            }
-        }
-        Ok(())
     }
 
     fn wait_for_global_token(&self) -> Result<()> {

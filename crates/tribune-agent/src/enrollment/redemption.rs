@@ -167,7 +167,7 @@ impl Redeemer<'_> {
 }
 
 impl RedemptionError {
-    /// Returns whether a later attempt may succeed. A name is released when its node has failed.
+    /// Returns whether a later attempt may succeed. A name is released when its holder leaves.
     pub fn may_pass(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Refused(EnrollmentRefusal::NameInUse { .. }))
     }

@@ -12,8 +12,8 @@ use tracing::{info, warn};
 use tribune_api::acl::{NewTokenIds, builtin_policies, management_token};
 use tribune_api::invitation::InvitationCode;
 use tribune_core::acl::{
-    AclChange, AclId, AclObject, AclRefusal, AclToken, DatacenterAdmission, GLOBAL_MANAGEMENT, InvitedRole,
-    StoredSecret, TokenSecret, node_token,
+    AclChange, AclId, AclObject, AclRefusal, AclToken, DatacenterAdmission, GLOBAL_MANAGEMENT, HostChange, InvitedRole,
+    StoredSecret, TokenSecret,
 };
 use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal, LogThrottle, Timestamp};
 use tribune_http::{InvitationEndpoint, OperationError};
@@ -186,9 +186,11 @@ impl RunningNode {
         let ids = NewTokenIds { accessor, secret: TokenSecret::ANONYMOUS };
         let token = management_token(ids, &format!("Management token of {}", settings.datacenter), now);
         let management = AclToken { secret: StoredSecret::Hashed(tokens.management), is_local, ..token };
-        let node = node_token(&settings.identity.name, &settings.datacenter, tokens.node, now);
+        let node = settings.identity.name.clone();
+        let host =
+            HostChange::AddFirstServer { node, datacenter: settings.datacenter.clone(), token: tokens.node, now };
 
-        put_objects(replica, vec![AclObject::Token(node)]).await?;
+        propose(replica, AclChange::Host(host)).await?;
         match is_local {
             true => put_objects(replica, vec![AclObject::Token(management)]).await?,
             false => propose(replica, AclChange::Bootstrap { token: management, reset: None }).await?,

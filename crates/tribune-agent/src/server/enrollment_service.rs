@@ -21,7 +21,7 @@ use tribune_core::acl::{
 };
 use tribune_core::{Authority, ChangeAuthor, Command, CommandOutcome, CommandRefusal, DatacenterName, LogThrottle};
 use tribune_federation::Links;
-use tribune_gossip::{GossipPool, MemberStatus};
+use tribune_gossip::GossipPool;
 use tribune_net::{ClientAddress, TlsCredentials};
 use tribune_raft::Replica;
 use tribune_rpc::NodeCall;
@@ -144,12 +144,8 @@ impl EnrollmentService {
     /// Returns the enrollment to propose, unless this server can already tell that it fails.
     fn check(&self, request: EnrollmentRequest, port: EnrollmentPort) -> Result<Enrollment, EnrollmentRefusal> {
         let mut enrollment = to_enrollment(request, &self.settings.datacenter)?;
-        match (&mut enrollment.applicant, port) {
-            (Applicant::Host(host), EnrollmentPort::Rpc) => {
-                let members = self.lan_pool.members();
-                host.is_name_alive = members.get(host.node.as_str()).is_some_and(|it| it.status == MemberStatus::Alive);
-            }
-            (Applicant::Datacenter(_), EnrollmentPort::Wan) => {}
+        match (&enrollment.applicant, port) {
+            (Applicant::Host(_), EnrollmentPort::Rpc) | (Applicant::Datacenter(_), EnrollmentPort::Wan) => {}
             _ => return Err(EnrollmentRefusal::Altered),
         }
         self.replica.state().check_enrollment(&enrollment)?;
@@ -216,7 +212,6 @@ fn to_enrollment(request: EnrollmentRequest, own: &DatacenterName) -> Result<Enr
             is_server,
             token: SecretHash::of(&token),
             previous_token: previous_token.as_ref().map(SecretHash::of),
-            is_name_alive: false,
         }),
         ApplicantClaims::Datacenter { authorities, .. } if !are_within_limits(&authorities) => {
             return invalid(&format!("a datacenter needs a ca_file with one to {AUTHORITIES_MAX} CAs"));

@@ -16,6 +16,9 @@ use crate::error::ApiError;
 /// Maximum number of uses: enough for the hosts that an autoscaling group starts within the longest lifetime.
 const USES_MAX: u32 = 1_000_000;
 
+/// Maximum length of the names to replace: that of a DNS name.
+const REPLACED_NAME_BYTES_MAX: usize = 253;
+
 /// The lifetime of an invitation unless the request has one.
 const TTL_DEFAULT: Duration = Duration::from_secs(24 * 3600);
 
@@ -32,6 +35,8 @@ pub struct InvitationRequestBody {
     pub datacenter: String,
     /// Whether that datacenter is restricted when it joins.
     pub restricted: bool,
+    /// The node name that it may take from its holder, or a prefix followed by `*`.
+    pub replace: String,
     /// The number of hosts that may redeem the invitation. Defaults to one.
     pub max_uses: Option<u32>,
     /// The lifetime, such as `1h`. Defaults to 24 hours.
@@ -48,6 +53,8 @@ pub struct InvitationRequest {
     pub role: InvitedRole,
     /// The number of times that the invitation can be redeemed.
     pub uses_max: u32,
+    /// The node names that it may take from their holders. Empty if there are none.
+    pub replaces: String,
     /// The lifetime.
     pub ttl: Duration,
     /// The addresses to use instead of the advertised ones, if there are any.
@@ -62,10 +69,12 @@ impl InvitationRequest {
         let uses = fields.take_integer(&["MaxUses"], i64::MIN..=i64::MAX).map_err(undecodable)?;
         let ttl = fields.take_go_duration(&["TTL"]).map_err(undecodable)?;
         let addresses = fields.take_texts(&["Addresses"]).map_err(undecodable)?;
+        let replaces = fields.take_text(&["Replace"]).map_err(undecodable)?;
         fields.finish(()).map_err(undecodable)?;
 
         check_addresses(&addresses)?;
-        Ok(Self { uses_max: check_uses(uses.unwrap_or(1), &role)?, ttl: check_ttl(ttl)?, role, addresses })
+        check_replaced_names(&replaces, &role)?;
+        Ok(Self { uses_max: check_uses(uses.unwrap_or(1), &role)?, ttl: check_ttl(ttl)?, role, replaces, addresses })
     }
 }
 
@@ -103,6 +112,18 @@ fn check_uses(uses: i64, role: &InvitedRole) -> Result<u32, ApiError> {
     uses.ok_or_else(|| ApiError::bad_request(format!("the number of uses must be between 1 and {USES_MAX}")))
 }
 
+fn check_replaced_names(pattern: &str, role: &InvitedRole) -> Result<(), ApiError> {
+    if !pattern.is_empty() && matches!(role, InvitedRole::Datacenter { .. }) {
+        return Err(ApiError::bad_request("Replace applies only to the roles \"client\" and \"server\""));
+    }
+    let name = pattern.strip_suffix('*').unwrap_or(pattern);
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    if !is_plain || name.len() > REPLACED_NAME_BYTES_MAX {
+        return Err(ApiError::bad_request("Replace must be a node name, or the start of one followed by '*'"));
+    }
+    Ok(())
+}
+
 fn check_ttl(ttl: Option<GoDuration>) -> Result<Duration, ApiError> {
     let ttl = ttl.map_or(Some(TTL_DEFAULT), GoDuration::to_positive_duration).filter(|ttl| TTL_RANGE.contains(ttl));
     ttl.ok_or_else(|| {
@@ -138,21 +159,32 @@ mod tests {
     #[test]
     fn client_bodies_are_decoded_with_defaults() {
         let minimal = InvitationRequestBody { role: "server".to_owned(), ..InvitationRequestBody::default() };
-        let expected =
-            InvitationRequest { role: InvitedRole::Server, uses_max: 1, ttl: TTL_DEFAULT, addresses: vec![] };
+        let expected = InvitationRequest {
+            role: InvitedRole::Server,
+            uses_max: 1,
+            replaces: String::new(),
+            ttl: TTL_DEFAULT,
+            addresses: vec![],
+        };
         assert_eq!(decode(&minimal), Ok(expected));
 
         let full = InvitationRequestBody {
             role: "datacenter".to_owned(),
             datacenter: "DC2".to_owned(),
             restricted: true,
+            replace: String::new(),
             max_uses: Some(1),
             ttl: Some("8760h".to_owned()),
             addresses: vec!["hub.example:8302".to_owned()],
         };
         let role = InvitedRole::Datacenter { name: DatacenterName::new("dc2").unwrap(), is_restricted: true };
-        let expected =
-            InvitationRequest { role, uses_max: 1, ttl: *TTL_RANGE.end(), addresses: full.addresses.clone() };
+        let expected = InvitationRequest {
+            role,
+            uses_max: 1,
+            replaces: String::new(),
+            ttl: *TTL_RANGE.end(),
+            addresses: full.addresses.clone(),
+        };
         assert_eq!(decode(&full), Ok(expected));
     }
 
@@ -171,6 +203,8 @@ mod tests {
             (json!({"Role": "client", "TTL": "8761h"}), "between 1s and 8760h"),
             (json!({"Role": "client", "Addresses": ["h"]}), "expected HOST:PORT"),
             (json!({"Role": "client", "Addresses": too_many}), "at most 16"),
+            (json!({"Role": "client", "Replace": "web-*-a"}), "must be a node name"),
+            (json!({"Role": "datacenter", "Datacenter": "dc2", "Replace": "*"}), "applies only to"),
             (json!({"Role": "datacenter"}), "use 1 to 63"),
             (json!({"Role": "datacenter", "Datacenter": "shop-*"}), "use 1 to 63"),
             (json!({"Role": "datacenter", "Datacenter": "_ALL"}), "reserved"),

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use super::batch::AclBatch;
+use super::host::HostChange;
 use super::invitation::{Enrollment, EnrollmentRefusal};
 use super::object::{AclId, AclKey, AclObject, AclToken, DatacenterAdmission};
 use crate::ids::{DatacenterName, Index};
@@ -52,6 +53,8 @@ pub enum AclChange {
     RevokeInvitation(AclId),
     /// Applies changes replicated from the primary datacenter.
     Replicate(Box<AclBatch>),
+    /// Changes the enrolled hosts.
+    Host(HostChange),
 }
 
 /// The reason an ACL change was rejected.

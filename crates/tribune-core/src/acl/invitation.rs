@@ -5,13 +5,11 @@ use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use smol_str::SmolStr;
 
-use super::grants::{Grants, NodeIdentity, PolicyTemplate, TemplatedPolicy};
-use super::object::{AclId, AclToken};
-use super::stored_secret::{SecretHash, StoredSecret};
-use crate::ids::{DatacenterName, NodeName};
+use super::object::AclId;
+use super::stored_secret::SecretHash;
+use crate::ids::{DatacenterName, FoldedName, NodeName};
 use crate::time::Timestamp;
 
 /// Maximum number of invitations in a datacenter, including those that are kept after their expiry.
@@ -60,6 +58,8 @@ pub struct Invitation {
     pub expires: Timestamp,
     /// Whether an operator has revoked it.
     pub is_revoked: bool,
+    /// The node name that it may take from its holder, or a prefix followed by `*`. Empty if there is none.
+    pub replaces: SmolStr,
 }
 
 /// Whether an invitation can still be used, or why not.
@@ -110,8 +110,6 @@ pub struct HostApplicant {
     pub token: SecretHash,
     /// The hash of the token of an earlier enrollment, which proves that the name is its own.
     pub previous_token: Option<SecretHash>,
-    /// Whether gossip lists a live member with the name.
-    pub is_name_alive: bool,
 }
 
 /// A datacenter that presents an invitation.
@@ -161,6 +159,15 @@ pub enum EnrollmentRefusal {
 }
 
 impl Invitation {
+    /// Returns whether the invitation may take this name from its holder.
+    pub(crate) fn may_replace(&self, node: &NodeName) -> bool {
+        let pattern = FoldedName::new(&self.replaces);
+        match pattern.as_str().strip_suffix('*') {
+            Some(prefix) => node.folded().as_str().starts_with(prefix),
+            None => node.folded() == pattern,
+        }
+    }
+
     /// Returns whether the invitation can be used at `now`.
     pub fn status(&self, now: Timestamp) -> InvitationStatus {
         if self.is_revoked {
@@ -172,6 +179,14 @@ impl Invitation {
         } else {
             InvitationStatus::Open
         }
+    }
+}
+
+impl HostApplicant {
+    /// Returns whether this is a client agent that asks to go on with the token that it has, as one with a configured
+    /// invitation does at each start.
+    pub(crate) fn is_returning(&self) -> bool {
+        !self.is_server && self.previous_token == Some(self.token)
     }
 }
 
@@ -231,28 +246,5 @@ impl EnrollmentRefusal {
             Self::NameInUse { .. } => "name_in_use",
             Self::Invalid(_) => "invalid",
         }
-    }
-}
-
-/// Returns the accessor ID of an enrolled node's token. It follows from the names, so a node has at most one.
-pub fn node_token_accessor(node: &str, datacenter: &str) -> AclId {
-    let digest = Sha256::digest(format!("node token {datacenter} {node}").to_lowercase());
-    AclId::from_bytes(std::array::from_fn(|at| digest[at]))
-}
-
-/// Returns the token of an enrolled node, which lets it write its own node and answer DNS queries.
-pub fn node_token(node: &NodeName, datacenter: &DatacenterName, secret: SecretHash, now: Timestamp) -> AclToken {
-    let identity = NodeIdentity { node: node.as_str().into(), datacenter: datacenter.as_str().into() };
-    let dns = TemplatedPolicy { template: PolicyTemplate::Dns, name: SmolStr::default(), datacenters: Vec::new() };
-    AclToken {
-        accessor: node_token_accessor(node.as_str(), datacenter.as_str()),
-        secret: StoredSecret::Hashed(secret),
-        description: format!("Agent of {node}"),
-        roles: Vec::new(),
-        grants: Grants { node_identities: vec![identity], templated_policies: vec![dns], ..Grants::default() },
-        is_local: true,
-        auth_method: None,
-        created: now,
-        expires: None,
     }
 }

@@ -5,6 +5,7 @@ mod content;
 mod enrollment;
 mod explanation;
 mod federation;
+mod hosts;
 mod journal;
 mod lag;
 mod origin;
@@ -24,7 +25,7 @@ use super::catalog::StateChange;
 use super::tables::{PersistentMap, PersistentSet};
 use crate::acl::{
     ANONYMOUS_TOKEN, AclChange, AclId, AclJournalEntry, AclKey, AclObject, AclPolicy, AclRefusal, AclRole, AclToken,
-    AuthMethod, BindingRule, DefaultPolicy, Grants, PolicyTemplate, Rule, SecretHash, TokenSecret,
+    AuthMethod, BindingRule, DefaultPolicy, Grants, HostEnd, PolicyTemplate, Rule, SecretHash, TokenSecret,
 };
 use crate::authority::TokenAuthority;
 use crate::federation::AclVersion;
@@ -33,6 +34,7 @@ use crate::model::Versioned;
 use crate::time::Timestamp;
 
 pub use explanation::{AccessExplanation, ChangedAccess, RightsChange, RuleRemedy};
+pub use hosts::{HostTableMarks, HostTableRecord};
 pub use journal::AclStamp;
 pub use lag::{AclLag, AclLagEffect};
 pub use replication::{AclCopier, AclDelta, AclDeltaQuery, InvalidAclDelta};
@@ -63,6 +65,8 @@ pub struct AclTable {
     pub(super) journal: imbl::Vector<AclJournalEntry>,
     /// The version of which replication has written only a part so far.
     pub(super) partial_version: Option<AclVersion>,
+    /// The enrolled hosts, each of which has a token among the objects.
+    pub(super) hosts: hosts::HostTable,
 }
 
 /// The object kinds that have a unique name in addition to an ID.
@@ -390,6 +394,7 @@ impl StateChange<'_> {
             AclChange::Admit { primary, admission } => return self.admit_datacenter(primary, admission),
             AclChange::HashGlobalSecrets => self.hash_global_secrets(),
             AclChange::Enroll(enrollment) => return self.enroll(enrollment),
+            AclChange::Host(change) => self.change_hosts(change),
             AclChange::RevokeInvitation(id) => return self.revoke_invitation(id),
         }
         Ok(())
@@ -442,6 +447,9 @@ impl StateChange<'_> {
             }
         }
         if let AclKey::Token(accessor) = key {
+            if self.state.acl.host(accessor).is_some() {
+                return self.end_host(accessor, HostEnd::Revoked);
+            }
             self.remove_admissions_by(accessor);
         }
         self.recorder.record_acl(&self.state.acl, self.state.acl.object(key).map(|old| &old.value), None);

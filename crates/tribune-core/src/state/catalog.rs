@@ -65,6 +65,9 @@ impl<'a> StateChange<'a> {
 
     pub(super) fn register(&mut self, registration: &Registration) -> Result<(), CommandRefusal> {
         self.validate_registration(registration)?;
+        if self.state.revives_former_host(registration) {
+            return Ok(());
+        }
         let node = &registration.node;
         let key = node.name.folded();
         if !(registration.skip_node_update && self.state.nodes.contains_key(&key)) {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::State;
+use super::acl::HostTableRecord;
 use super::change_journal::ChangeJournal;
 use super::departed_nodes::DepartedNode;
 use super::kv::KvTable;
@@ -103,6 +104,8 @@ pub enum SnapshotRecord {
     AclJournal(Vec<AclJournalEntry>),
     /// The version of which ACL replication has written only a part.
     AclPartialVersion(Box<AclVersion>),
+    /// A part of the table of enrolled hosts.
+    Host(Box<HostTableRecord>),
 }
 
 /// The record of a restore, which lets clients and agents of the restored datacenter resynchronize.
@@ -166,6 +169,7 @@ impl SnapshotRecord {
             | Self::AclOrigin(_)
             | Self::AclVersion(_)
             | Self::AclJournal(_)
+            | Self::Host(_)
             | Self::AclPartialVersion(_)
             | Self::Restrictions(_)
             | Self::Coordinate(_)
@@ -201,6 +205,7 @@ impl State {
 
         self.federation.take_over_from(&old.federation, index);
         self.acl.keep_enrollments_of(&old.acl);
+        self.keep_hosts_of(&old.acl, index);
         if old.acl.is_of_invited_datacenter() && old.federation.identity.is_some() {
             // It has joined before the restore, and the federation would reject the identity of the lost cluster.
             self.federation.identity.clone_from(&old.federation.identity);
@@ -309,7 +314,8 @@ impl State {
         let entries = &self.acl.journal;
         let journal = (!entries.is_empty()).then(|| SnapshotRecord::AclJournal(entries.iter().cloned().collect()));
         let partial = self.acl.partial_version.clone().map(Box::new).map(SnapshotRecord::AclPartialVersion);
-        objects.chain(bootstrapped).chain(hashed).chain(journal).chain(partial)
+        let hosts = self.acl.hosts.records().map(Box::new).map(SnapshotRecord::Host);
+        objects.chain(hosts).chain(bootstrapped).chain(hashed).chain(journal).chain(partial)
     }
 
     fn leasing_topics(&self) -> impl Iterator<Item = (Topic, Index)> + '_ {
@@ -413,6 +419,7 @@ impl State {
                 }
                 SnapshotRecord::Session(session) => state.sessions.insert_session(*session),
                 SnapshotRecord::Acl(object) => state.acl.insert_object(*object),
+                SnapshotRecord::Host(record) => state.acl.hosts.insert_record(*record),
                 SnapshotRecord::AclJournal(entries) => state.acl.append_to_journal(entries),
                 SnapshotRecord::AclPartialVersion(version) => state.acl.partial_version = Some(*version),
                 SnapshotRecord::AclBootstrapped(index) => state.acl.bootstrapped = index,

@@ -8,6 +8,7 @@ mod authorize;
 mod binding_rule;
 mod bootstrap;
 mod explain;
+mod expulsion;
 mod invitation;
 mod login;
 mod policy;
@@ -47,6 +48,7 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
         .merge(template::routes())
         .merge(authorize::routes())
         .merge(explain::routes())
+        .merge(expulsion::routes())
         .merge(refusals::routes())
         .merge(admission::routes())
         .merge(login::routes());

@@ -6,8 +6,8 @@
 use serde_json::{Value, json};
 use tribune_api::conversion_report::ConversionReport;
 use tribune_core::acl::{
-    Access, AclChange, AclId, AclObject, DefaultPolicy, Invitation, InvitedRole, Resource, SecretHash, TokenSecret,
-    node_token,
+    Access, AclChange, AclId, AclObject, DefaultPolicy, EnrolledHost, Invitation, InvitedRole, Resource, SecretHash,
+    TokenSecret,
 };
 use tribune_core::state::{AccessScope, SnapshotRecord};
 use tribune_core::{
@@ -303,7 +303,9 @@ fn skipped_records_are_losses_unless_servers_write_them_for_themselves() {
 fn an_export_reports_invitations_and_hashed_tokens() {
     let secret = SecretHash::of(&TokenSecret::new("s3cret"));
     let node = tribune_core::NodeName::new("web-1").unwrap();
-    let token = node_token(&node, &DatacenterName::new("dc1").unwrap(), secret, Timestamp(0));
+    let host =
+        EnrolledHost { id: AclId::from_bytes([9; 16]), node, is_server: false, invitation: None, is_leaving: false };
+    let token = host.token(&DatacenterName::new("dc1").unwrap(), secret, Timestamp(0));
     let invitation = Invitation {
         id: AclId::from_bytes([1; 16]),
         secret,
@@ -314,6 +316,7 @@ fn an_export_reports_invitations_and_hashed_tokens() {
         created: Timestamp(0),
         expires: Timestamp(1),
         is_revoked: false,
+        replaces: Default::default(),
     };
     let mut state = State::default();
     for (index, object) in [(1, AclObject::Token(token)), (2, AclObject::Invitation(invitation))] {

@@ -29,6 +29,10 @@ pub(super) struct InviteArguments {
     /// Restricts the invited datacenter, so that it can read only the services that are exported to it.
     #[arg(long)]
     restricted: bool,
+    /// Lets the new host take this name from its holder, which loses its token and its instances. A final `*` matches
+    /// any rest of a name.
+    #[arg(long, value_name = "NODE")]
+    replace: Option<String>,
     /// Number of hosts that may use the invitation. That of a datacenter has one use.
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     uses: u32,
@@ -117,6 +121,7 @@ impl InviteArguments {
             role: role.to_owned(),
             datacenter: self.datacenter.clone().unwrap_or_default(),
             restricted: self.restricted,
+            replace: self.replace.clone().unwrap_or_default(),
             max_uses: Some(self.uses),
             ttl: Some(self.ttl.clone()),
             addresses: self.address.clone(),
@@ -144,7 +149,9 @@ fn next_steps(created: &InvitationBody) -> String {
 fn format_invitations(invitations: &[InvitationBody]) -> String {
     let rows = invitations.iter().map(|invitation| {
         let restricted = if invitation.restricted { "restricted " } else { "" };
-        let role = format!("{restricted}{} {}", invitation.role, invitation.datacenter);
+        let replacing = if invitation.replace.is_empty() { "" } else { "replacing " };
+        let role =
+            format!("{restricted}{} {}{replacing}{}", invitation.role, invitation.datacenter, invitation.replace);
         let uses = format!("{}/{}", invitation.uses, invitation.max_uses);
         let InvitationBody { id, status, expiration_time, last_user, .. } = invitation;
         row([id.as_str(), role.trim_end(), status, &uses, expiration_time, last_user])

@@ -1,8 +1,5 @@
 //! `tribune invite` and `tribune expel` against one agent with ACLs and without TLS.
 
-use serde_json::json;
-use tribune_core::acl::node_token_accessor;
-
 use crate::cli::Node;
 
 const ROOT: &str = "11111111-2222-3333-4444-555555555555";
@@ -30,20 +27,6 @@ fn invite_prints_nothing_to_stdout_when_it_fails() {
 }
 
 #[test]
-fn expel_deletes_the_token_of_a_client_but_not_of_a_server() {
-    let node = start();
-    for name in ["alpha", "web-1"] {
-        let token = json!({"AccessorID": node_token_accessor(name, "dc1").as_str(), "Local": true});
-        node.send("PUT", "/v1/acl/token", &token.to_string());
-    }
-
-    node.check("expel ALPHA", 1, "", "ALPHA is a server");
-    node.check("expel web-1", 0, "Expelled web-1: its token is deleted.\n", "Its certificate cannot be renewed");
-    node.check("expel web-1", 1, "", "web-1 has no token from an invitation");
-
-    let tokens = node.send("GET", "/v1/acl/tokens", "");
-    assert_eq!(
-        ["alpha", "web-1"].map(|name| tokens.contains(node_token_accessor(name, "dc1").as_str())),
-        [true, false]
-    );
+fn expel_fails_for_a_node_that_has_not_enrolled() {
+    start().check("expel alpha", 1, "", "404 (no host has enrolled with this name");
 }

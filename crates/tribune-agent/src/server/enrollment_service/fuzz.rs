@@ -58,5 +58,6 @@ fn invitation_for(enrollment: &Enrollment) -> Invitation {
         created: Timestamp(0),
         expires: Timestamp(u64::MAX),
         is_revoked: false,
+        replaces: Default::default(),
     }
 }

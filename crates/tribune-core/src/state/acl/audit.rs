@@ -70,6 +70,7 @@ impl AclTable {
                 text.add("role", &invitation.role.to_string());
                 text.add_duration("lifetime", Some(invitation.expires.duration_since(invitation.created)));
                 text.add("uses", &format!("{} of {}", invitation.uses, invitation.uses_max));
+                text.add("replaces", &invitation.replaces);
                 text.add("last used by", &invitation.last_user);
                 text.add("revoked", if invitation.is_revoked { "yes" } else { "" });
             }

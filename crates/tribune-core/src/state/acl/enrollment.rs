@@ -10,27 +10,20 @@ use smol_str::SmolStr;
 
 use super::AclTable;
 use crate::acl::{
-    AclId, AclKey, AclObject, AclRefusal, AclToken, Applicant, DatacenterAdmission, DatacenterApplicant, Enrollment,
-    EnrollmentRefusal, HostApplicant, INVITATION_RETENTION, INVITATIONS_MAX, Invitation, InvitationStatus, InvitedRole,
-    node_token, node_token_accessor,
+    AclId, AclKey, AclObject, AclRefusal, Applicant, DatacenterAdmission, DatacenterApplicant, EnrolledHost,
+    Enrollment, EnrollmentRefusal, HostApplicant, HostEnd, INVITATION_RETENTION, INVITATIONS_MAX, Invitation,
+    InvitationStatus, InvitedRole, SecretHash,
 };
 use crate::federation::FederationChange;
-use crate::ids::{DatacenterName, FoldedName, Index};
-use crate::model::{Check, HealthStatus, Versioned};
+use crate::ids::{DatacenterName, FoldedName, Index, NodeName};
 use crate::reconcile::SERVER_INSTANCE;
 use crate::state::catalog::{LIVENESS_CHECK, StateChange};
 use crate::state::{FederationTable, State};
 use crate::time::Timestamp;
 
-/// How long a name is reserved for the host that has enrolled with it, whose agent has yet to start.
-const NAME_HOLD: Duration = Duration::from_secs(120);
-
 /// How long an invited datacenter may take to replace a lost one of the same name. Only its own CA is accepted for the
 /// name meanwhile.
 const TAKEOVER_PERIOD: Duration = Duration::from_secs(24 * 3600);
-
-/// How long after a restore only gossip decides whether a restored node is alive. The leader has checked it by then.
-const REBUILD_PERIOD: Duration = Duration::from_secs(3600);
 
 impl AclTable {
     /// Returns the invitation with this ID, whatever its status.
@@ -55,7 +48,7 @@ impl AclTable {
     }
 
     /// Completes the restore of a snapshot, which must neither revive an invitation or a replaced CA, nor lock out the
-    /// hosts and datacenters that have enrolled since it was saved.
+    /// datacenters that have enrolled since it was saved.
     pub(in crate::state) fn keep_enrollments_of(&mut self, running: &Self) {
         let has_own_ca = |admission: &&DatacenterAdmission| !admission.authorities.is_empty();
         let mut archived: Vec<_> = self.invitations().map(|it| AclKey::Invitation(it.id.clone())).collect();
@@ -80,6 +73,14 @@ impl State {
             return Err(EnrollmentRefusal::Altered);
         }
 
+        // An enrolled client agent no longer depends on its invitation.
+        if let Applicant::Host(host) = &enrollment.applicant
+            && host.is_returning()
+            && self.holds_its_name(host)
+        {
+            return Ok(false);
+        }
+
         match invitation.status(enrollment.now) {
             InvitationStatus::Revoked => return Err(EnrollmentRefusal::Revoked),
             InvitationStatus::Expired => return Err(EnrollmentRefusal::Expired),
@@ -89,7 +90,7 @@ impl State {
         }
 
         match &enrollment.applicant {
-            Applicant::Host(host) => self.check_host(host, enrollment)?,
+            Applicant::Host(host) => self.check_host(host, invitation)?,
             Applicant::Datacenter(site) => self.check_datacenter(site)?,
         }
         Ok(true)
@@ -99,11 +100,9 @@ impl State {
     /// client could then get the CA's key with a server's used invitation.
     fn is_enrolled(&self, invitation: &Invitation, enrollment: &Enrollment) -> bool {
         match &enrollment.applicant {
-            Applicant::Host(host) => {
-                let expected = host_token(host, enrollment);
-                let stored = self.acl.token(&expected.accessor);
-                stored.is_some_and(|it| it.secret == expected.secret && it.description == expected.description)
-            }
+            Applicant::Host(host) => self
+                .holder_with(&host.node, host.token)
+                .is_some_and(|holder| holder.invitation.as_ref() == Some(&invitation.id)),
             Applicant::Datacenter(site) => invitation.uses > 0 && self.has_authorities_of(site),
         }
     }
@@ -112,40 +111,48 @@ impl State {
         self.acl.admission(&site.name).is_some_and(|admission| admission.authorities == site.authorities)
     }
 
-    fn check_host(&self, host: &HostApplicant, enrollment: &Enrollment) -> Result<(), EnrollmentRefusal> {
-        let accessor = node_token_accessor(host.node.as_str(), enrollment.datacenter.as_str());
-        if self.acl.secrets.get(&host.token).is_some_and(|holder| *holder != accessor) {
-            return Err(EnrollmentRefusal::Invalid("another token has the host's secret".to_owned()));
-        }
-
-        let current = self.acl.token(&accessor);
-        let is_own = |token: &AclToken| [Some(host.token), host.previous_token].contains(&Some(token.secret.hash()));
-        let node = self.nodes.get(&host.node.folded());
-        let liveness = node.and_then(|node| node.own_checks.get(&FoldedName::new(LIVENESS_CHECK)));
-        let is_server = node.is_some_and(|node| node.instances.contains_key(&FoldedName::new(SERVER_INSTANCE)));
-
-        let holder = if is_server && !host.is_server {
-            "by a server"
-        } else if current.is_some_and(is_own) {
-            return Ok(());
-        } else if host.is_name_alive || liveness.is_some_and(|check| self.proves_liveness(check, enrollment.now)) {
-            "by a live node; if that has just stopped, wait until it is listed as failed"
-        } else if node.is_some() && liveness.is_none() {
-            "by an external node"
-        } else if current.is_some_and(|token| enrollment.now.duration_since(token.created) < NAME_HOLD) {
-            "by a host that has enrolled in the last two minutes"
-        } else {
-            return Ok(());
-        };
-        let holder = format!("{holder}. To use another name, set -node");
-        Err(EnrollmentRefusal::NameInUse { name: host.node.as_str().into(), holder })
+    /// Returns the holder of a name, if its token has this secret.
+    fn holder_with(&self, node: &NodeName, token: SecretHash) -> Option<&EnrolledHost> {
+        self.acl.host_named(node.as_str()).filter(|holder| self.acl.secrets.get(&token) == Some(&holder.id))
     }
 
-    /// A check that a recent restore has brought back may describe a host that was lost.
-    fn proves_liveness(&self, check: &Versioned<Check>, now: Timestamp) -> bool {
-        let restored = self.restored();
-        let since_restore = now.duration_since(Timestamp(restored.seconds.saturating_mul(1000)));
-        check.value.status != HealthStatus::Critical && (check.modified > restored.at || since_restore > REBUILD_PERIOD)
+    /// Returns whether the applicant has proven that it already holds the name.
+    fn holds_its_name(&self, host: &HostApplicant) -> bool {
+        host.previous_token.into_iter().chain([host.token]).any(|token| self.holder_with(&host.node, token).is_some())
+    }
+
+    fn check_host(&self, host: &HostApplicant, invitation: &Invitation) -> Result<(), EnrollmentRefusal> {
+        if self.acl.secrets.contains_key(&host.token) && self.holder_with(&host.node, host.token).is_none() {
+            return Err(EnrollmentRefusal::Invalid("another token has the host's secret".to_owned()));
+        }
+        let name = host.node.as_str();
+        if host.is_returning() && self.acl.former_host(name).is_some_and(|former| former.end != HostEnd::Departed) {
+            return Err(EnrollmentRefusal::Invalid("this host was expelled or replaced".to_owned()));
+        }
+
+        let enrolled = self.acl.host_named(name);
+        let node = self.nodes.get(&host.node.folded());
+        let is_server = match enrolled {
+            Some(enrolled) => enrolled.is_server,
+            None => node.is_some_and(|node| node.instances.contains_key(&FoldedName::new(SERVER_INSTANCE))),
+        };
+        let is_external = enrolled.is_none()
+            && node.is_some_and(|node| !node.own_checks.contains_key(&FoldedName::new(LIVENESS_CHECK)));
+        let is_free = enrolled.is_none() && node.is_none();
+        // Otherwise two hosts would take the name from each other at every start.
+        let may_replace = invitation.may_replace(&host.node) && !host.is_returning();
+
+        let holder = if is_server && !host.is_server {
+            "by a server".to_owned()
+        } else if is_external {
+            "by an external node".to_owned()
+        } else if is_free || may_replace || self.holds_its_name(host) {
+            return Ok(());
+        } else {
+            format!("by another host. To take its place, use `tribune invite -{} -replace={name}`", invitation.role)
+        };
+        let holder = format!("{holder}. To use another name, set -node");
+        Err(EnrollmentRefusal::NameInUse { name: name.into(), holder })
     }
 
     fn check_datacenter(&self, site: &DatacenterApplicant) -> Result<(), EnrollmentRefusal> {
@@ -180,15 +187,24 @@ impl StateChange<'_> {
         self.put_acl_object(&AclObject::Invitation(used));
 
         match &enrollment.applicant {
-            Applicant::Host(host) => {
-                // A token's secret never changes, so the one of an earlier holder of the name is deleted.
-                let token = host_token(host, enrollment);
-                self.remove_acl_object(&AclKey::Token(token.accessor.clone()));
-                self.put_acl_object(&AclObject::Token(token));
-            }
+            Applicant::Host(host) => self.enroll_host(host, enrollment),
             Applicant::Datacenter(site) => self.enroll_datacenter(site, enrollment),
         }
         Ok(())
+    }
+
+    fn enroll_host(&mut self, applicant: &HostApplicant, enrollment: &Enrollment) {
+        if !self.state.holds_its_name(applicant) {
+            self.vacate_name(&applicant.node.folded());
+        }
+        let host = EnrolledHost {
+            id: EnrolledHost::new_id(applicant.token, self.index),
+            node: applicant.node.clone(),
+            is_server: applicant.is_server,
+            invitation: Some(enrollment.invitation.clone()),
+            is_leaving: false,
+        };
+        self.add_host(host.token(&enrollment.datacenter, applicant.token, enrollment.now), host);
     }
 
     fn enroll_datacenter(&mut self, site: &DatacenterApplicant, enrollment: &Enrollment) {
@@ -242,11 +258,6 @@ impl StateChange<'_> {
     }
 }
 
-fn host_token(host: &HostApplicant, enrollment: &Enrollment) -> AclToken {
-    let token = node_token(&host.node, &enrollment.datacenter, host.token, enrollment.now);
-    AclToken { description: format!("{}, by invitation {}", token.description, enrollment.invitation), ..token }
-}
-
 fn as_invitation(object: &AclObject) -> Option<&Invitation> {
     if let AclObject::Invitation(invitation) = object { Some(invitation) } else { None }
 }
@@ -255,14 +266,10 @@ fn is_of_enrollment(object: &AclObject) -> bool {
     match object {
         AclObject::Invitation(_) => true,
         AclObject::Admission(admission) => !admission.authorities.is_empty(),
-        AclObject::Token(token) => {
-            token.is_local
-                && token
-                    .grants
-                    .node_identities
-                    .iter()
-                    .any(|it| node_token_accessor(&it.node, &it.datacenter) == token.accessor)
-        }
-        AclObject::Policy(_) | AclObject::Role(_) | AclObject::AuthMethod(_) | AclObject::BindingRule(_) => false,
+        AclObject::Token(_)
+        | AclObject::Policy(_)
+        | AclObject::Role(_)
+        | AclObject::AuthMethod(_)
+        | AclObject::BindingRule(_) => false,
     }
 }

@@ -57,6 +57,7 @@ async fn create_invitation(
         created,
         expires: code.expires,
         is_revoked: false,
+        replaces: request.replaces.into(),
     };
     let body = InvitationBody { code: code.encode(), ..InvitationBody::new(&invitation, created) };
     let change = AclChange::Put { object: AclObject::Invitation(invitation), is_new: true };

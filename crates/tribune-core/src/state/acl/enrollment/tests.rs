@@ -1,10 +1,9 @@
 //! Tests of the use of invitations.
 
 use super::*;
-use crate::acl::{Access, AccessLevel, AclChange, AclPolicy, DefaultPolicy, Resource, Rule, SecretHash, TokenSecret};
+use crate::acl::{Access, AccessLevel, AclChange, AclPolicy, DefaultPolicy, Resource, Rule, TokenSecret};
 use crate::command::{Command, CommandOutcome, CommandRefusal, Registration};
 use crate::federation::{DatacenterTrust, Restrictions};
-use crate::ids::NodeName;
 use crate::model::Node;
 use crate::state::{AccessScope, RestoreMark};
 
@@ -33,6 +32,7 @@ impl Inviter {
             created: Timestamp(0),
             expires: EXPIRES,
             is_revoked: false,
+            replaces: SmolStr::default(),
         };
         self.change(AclChange::Put { object: AclObject::Invitation(invitation), is_new: true })
     }
@@ -86,7 +86,7 @@ fn enrollment(invitation: u16, applicant: Applicant) -> Enrollment {
 
 fn applicant(node: &str, token: &str) -> HostApplicant {
     let node = NodeName::new(node).unwrap();
-    HostApplicant { node, is_server: false, token: hash(token), previous_token: None, is_name_alive: false }
+    HostApplicant { node, is_server: false, token: hash(token), previous_token: None }
 }
 
 fn host(invitation: u16, applicant: HostApplicant) -> Enrollment {
@@ -141,7 +141,7 @@ fn a_client_cannot_repeat_the_used_invitation_of_a_server() {
 }
 
 #[test]
-fn a_name_passes_only_to_its_holder_or_after_its_node_is_gone() {
+fn a_name_passes_only_to_its_holder() {
     let mut inviter = Inviter::default();
     inviter.invite(1, InvitedRole::Client, 9);
     inviter.apply(Registration::new(Node::new(NodeName::new("printer").unwrap(), "10.0.0.9")).into());
@@ -151,12 +151,13 @@ fn a_name_passes_only_to_its_holder_or_after_its_node_is_gone() {
     assert_eq!(inviter.enroll(&host(1, applicant("WEB1", "two"))), "name_in_use");
     assert_eq!(inviter.enroll(&host(1, applicant("web2", "one"))), "invalid");
 
-    let later = |applicant| Enrollment { now: Timestamp(1).saturating_add(NAME_HOLD), ..host(1, applicant) };
-    let while_alive = HostApplicant { is_name_alive: true, ..applicant("web1", "two") };
-    assert_eq!(inviter.enroll(&later(while_alive.clone())), "name_in_use");
-    assert_eq!(inviter.enroll(&host(1, HostApplicant { previous_token: Some(hash("one")), ..while_alive })), "applied");
-    assert_eq!(inviter.enroll(&later(applicant("web1", "three"))), "applied");
-    assert_eq!(["one", "two", "three"].map(|secret| inviter.has_token(secret)), [false, false, true]);
+    let much_later = Enrollment { now: Timestamp(EXPIRES.0 - 1), ..host(1, applicant("web1", "two")) };
+    assert_eq!(inviter.enroll(&much_later), "name_in_use");
+    let with_proof = |secret| host(1, HostApplicant { previous_token: Some(hash(secret)), ..applicant("web1", "two") });
+    assert_eq!(inviter.enroll(&with_proof("guess")), "name_in_use");
+    assert_eq!(inviter.enroll(&with_proof("one")), "applied");
+    assert_eq!(["one", "two"].map(|secret| inviter.has_token(secret)), [false, true]);
+    assert_eq!(inviter.0.acl.hosts().count(), 1);
 }
 
 #[test]
