@@ -25,7 +25,7 @@ mod restored_nodes;
 pub(crate) mod session_expiry;
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -171,7 +171,7 @@ impl LeaderLoop {
             let mut members = self.catalog_members(&gossiped);
             let unknown_nodes = self.unknown_node_policy(&mut quorum, &members, &guard);
             let state = self.replica.state();
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+            let now = tribune_clock::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
             restored_nodes.add_awaited(&mut members, state.view(&self.authority), now);
             if self.has_access_control {
                 let servers: Vec<_> = self.replica.cluster().servers.iter().map(|it| it.server.clone()).collect();

@@ -135,6 +135,7 @@ impl ServerAgent {
             None => AgentCaStore::open(settings.data_dir.as_ref()),
         });
         let agent_ca = agent_ca.transpose()?.map(Arc::new);
+        tribune_clock::require_agreement();
         let replica = Replica::start(config).await?;
         let server = Self {
             authorizer: create_authorizer(settings, &replica),
@@ -307,6 +308,13 @@ impl ServerAgent {
         tasks.spawn(async move {
             announce_leaders(replica, stopped).await;
             "the leader announcement task"
+        });
+
+        let replica = self.replica.clone();
+        let stopped = stop.clone();
+        tasks.spawn(async move {
+            stopped.run_until_cancelled(replica.keep_time()).await;
+            "the clock task"
         });
 
         let session_leases = SessionLeases::new(self.replica.clone());

@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use metrics::{Counter, Histogram};
@@ -126,18 +126,19 @@ impl CatalogAuthorizer {
 
     fn find_or_compute(&self, state: &State, secret: &TokenSecret) -> Option<Authority> {
         let index = state.index_of(&Topic::Acl);
-        let is_valid =
-            |token: &TokenAuthority| token.expires.is_none_or(|expires| Timestamp::from(SystemTime::now()) < expires);
         let key = (secret.clone(), None);
         if let Some((at, token)) = self.known.get(&key)
             && at == index
         {
             self.cache_hits.increment(1);
-            return is_valid(&token).then_some(Authority::Token(token));
+            return token
+                .expires
+                .is_none_or(|expires| latest_possible_time() < expires)
+                .then_some(Authority::Token(token));
         }
 
         self.cache_misses.increment(1);
-        let found = state.authorize(secret, &self.scope, Timestamp::from(SystemTime::now()))?;
+        let found = state.authorize(secret, &self.scope, latest_possible_time())?;
         let strict = (self.scope.default == DefaultPolicy::Allow).then(|| {
             self.share_rights(Arc::new(Rights::new(DefaultPolicy::Deny, &found.rights.rules().collect::<Vec<_>>())))
         });
@@ -213,7 +214,7 @@ impl Authorizer for CatalogAuthorizer {
             let mut token = Arc::clone(token);
             let mut next_check = Instant::now();
             loop {
-                let now = Timestamp::from(SystemTime::now());
+                let now = Timestamp::from(tribune_clock::now());
                 let valid_for =
                     token.expires.map_or(Duration::MAX, |at| Duration::from_millis(at.0.saturating_sub(now.0)));
                 // Either way a check is due.
@@ -236,6 +237,13 @@ impl Authorizer for CatalogAuthorizer {
             if let Some(authority) = self.cached(secret) {
                 return Ok(authority);
             }
+            // A server that has just started may lack only the time, for which it needs no leader.
+            if self.local_state().is_some_and(|state| has_expiry(&state, secret)) {
+                wait_for_time().await?;
+                if let Some(authority) = self.cached(secret) {
+                    return Ok(authority);
+                }
+            }
             let deadline = Instant::now() + DECISION_TIMEOUT;
             let mut read = self.catalog.read(&Topic::Acl, ReadConsistency::Consistent, &Authority::Unrestricted);
             let mut state = loop {
@@ -249,9 +257,26 @@ impl Authorizer for CatalogAuthorizer {
             if self.first_token.as_ref() == Some(secret) {
                 state = self.wait_for_first_token(state, deadline).await?;
             }
+            if has_expiry(&state, secret) {
+                wait_for_time().await?;
+            }
             self.look_up(&state, secret).ok_or(AuthorizeError::UnknownToken)
         })
     }
+}
+
+/// Without an agreed time, any expiry may have passed. A lookup then misses, and `authorize` reports the reason.
+fn latest_possible_time() -> Timestamp {
+    tribune_clock::agreed_time().unwrap_or(Timestamp(u64::MAX))
+}
+
+fn has_expiry(state: &State, secret: &TokenSecret) -> bool {
+    state.acl().token_by_secret(secret).is_some_and(|token| token.expires.is_some())
+}
+
+/// Boxed, because every request would otherwise reserve the space for this rare wait.
+async fn wait_for_time() -> Result<Timestamp, CallError> {
+    Box::pin(tribune_clock::wait_for_agreed_time()).await.map_err(|error| CallError::NotSent(error.to_string()))
 }
 
 #[cfg(test)]

@@ -104,7 +104,7 @@ pub use session::{
 };
 pub use split_mix::SplitMix64;
 pub use state::{State, Topic};
-pub use time::Timestamp;
+pub use time::{ClockReading, Timestamp};
 pub use txn::{
     CatalogItem, CatalogOp, KvRead, NodeReference, TXN_RESULTS_BYTES_MAX, Transaction, TxnError, TxnOp, TxnRefusal,
     TxnResult,

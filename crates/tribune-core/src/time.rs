@@ -22,8 +22,30 @@ impl Timestamp {
         Self(self.0.saturating_add(millis))
     }
 
+    /// Subtracts `span`, saturating at zero.
+    pub fn saturating_sub(self, span: Duration) -> Self {
+        let millis = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
+        Self(self.0.saturating_sub(millis))
+    }
+
     /// The time since `earlier`, zero when that is in the future.
     pub fn duration_since(self, earlier: Timestamp) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
+    }
+}
+
+/// What the clocks of one server show at one moment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClockReading {
+    /// Its system clock.
+    pub system: Timestamp,
+    /// The time on which it has agreed with the voters, if it has.
+    pub agreed: Option<Timestamp>,
+}
+
+impl ClockReading {
+    /// Returns how far the system clock is ahead of the agreed time, in milliseconds.
+    pub fn offset_ms(self) -> Option<i64> {
+        self.system.0.checked_signed_diff(self.agreed?.0)
     }
 }

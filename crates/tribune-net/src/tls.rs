@@ -10,4 +10,5 @@ pub(crate) mod handshake;
 pub(crate) mod identity;
 pub(crate) mod issued_certificate;
 pub(crate) mod self_check;
+mod time_provider;
 pub(crate) mod verifier;

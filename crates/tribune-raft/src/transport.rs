@@ -61,7 +61,7 @@ pub enum RaftMethod {
     Admin,
     /// Request the hashes of the server's recent states.
     StateHashes,
-    /// Request the state of the server's disk.
+    /// Request the state of the server's disk and clock.
     Vitals,
     /// Request what agents have changed in the server's provisional catalog.
     ProvisionalChanges,

@@ -6,6 +6,7 @@
 mod acl;
 pub(crate) mod agent;
 mod cache;
+mod clocks;
 mod drain;
 pub(crate) mod exports;
 mod failover;

@@ -5,7 +5,7 @@
 //! served for as long as they last.
 
 use std::collections::HashMap;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use axum::Router;
 use futures::StreamExt as _;
@@ -81,7 +81,7 @@ impl ReverseTunnels {
                 Ok(tunnel) => {
                     let expiry = own_expiry.into_iter().chain(tunnel.identity().map(|peer| peer.expires)).min();
                     serving.push(self.serve_requests(tunnel, &endpoint));
-                    expiry.and_then(|expiry| expiry.duration_since(SystemTime::now()).ok()).unwrap_or_default()
+                    expiry.and_then(|expiry| expiry.duration_since(tribune_clock::now()).ok()).unwrap_or_default()
                 }
                 Err(error) => {
                     debug!(%endpoint, %error, "failed to open a reverse tunnel to another datacenter");

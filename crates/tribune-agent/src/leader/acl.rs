@@ -115,7 +115,11 @@ impl AclDuties {
             let state = self.replica.state();
             let seen = state.index_of(&Topic::Acl);
             let now = current_timestamp();
-            let changes = self.due_changes(&state, now);
+            let mut changes = self.due_changes(&state, now);
+            // A deletion cannot be undone, so this server's own clock is not enough.
+            if let Ok(agreed) = tribune_clock::agreed_time() {
+                changes.extend(self.due_removal(&state, agreed));
+            }
             let until_expiry = state.acl().next_expiry().map_or(ROUND_INTERVAL, |expiry| expiry.duration_since(now));
             drop(state);
 
@@ -157,7 +161,7 @@ impl AclDuties {
         }
     }
 
-    /// Returns the changes that create missing objects and delete expired tokens.
+    /// Returns the changes that create missing objects.
     fn due_changes(&self, state: &State, now: Timestamp) -> Vec<AclChange> {
         let acl = state.acl();
         let is_primary = self.is_primary(state);
@@ -179,15 +183,19 @@ impl AclDuties {
             let management = self.config.initial_management.as_ref();
             changes.extend(kubernetes_access::due_changes(settings, management, acl, is_primary, now));
         }
+        changes
+    }
+
+    /// Returns the change that deletes expired tokens and obsolete invitations.
+    fn due_removal(&self, state: &State, now: Timestamp) -> Option<AclChange> {
+        let acl = state.acl();
+        let is_primary = self.is_primary(state);
         // Replicated tokens are deleted when their originals are.
         let is_own = |accessor: &&AclId| is_primary || acl.token(accessor).is_some_and(|token| token.is_local);
         let expired = acl.expired_tokens(now).filter(is_own).take(EXPIRED_TOKENS_MAX);
         let invitations = acl.obsolete_invitations(now).cloned().map(AclKey::Invitation);
         let expired: Vec<_> = expired.cloned().map(AclKey::Token).chain(invitations).collect();
-        if !expired.is_empty() {
-            changes.push(AclChange::Remove(expired));
-        }
-        changes
+        if expired.is_empty() { None } else { Some(AclChange::Remove(expired)) }
     }
 
     /// Returns the change that creates the configured initial token, unless ACLs are already bootstrapped or were
@@ -385,8 +393,8 @@ mod tests {
 
         wait_until(&replica, |acl| acl.next_expiry().is_none()).await;
         let copying = secondary();
-        let due = AclDuties::new(replica.clone(), copying).due_changes(&acl, Timestamp(2));
-        assert_eq!(due, [AclChange::Remove(vec![AclKey::Token(expiring('1', true).accessor)])]);
+        let due = AclDuties::new(replica.clone(), copying).due_removal(&acl, Timestamp(2));
+        assert_eq!(due, Some(AclChange::Remove(vec![AclKey::Token(expiring('1', true).accessor)])));
         stop.cancel();
     }
 

@@ -2,7 +2,7 @@
 //! configuration by at most one step, and stores a health report for operators.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use tokio::time::sleep;
@@ -167,5 +167,5 @@ fn autopilot_peer(progress: &ReplicationProgress) -> AutopilotPeer {
 }
 
 pub(crate) fn current_timestamp() -> Timestamp {
-    SystemTime::now().into()
+    tribune_clock::now().into()
 }

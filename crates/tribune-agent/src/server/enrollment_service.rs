@@ -8,7 +8,6 @@ mod fuzz;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use axum::extract::Request;
 use http::{Method, StatusCode};
@@ -111,6 +110,8 @@ impl EnrollmentService {
         port: EnrollmentPort,
         source: Option<IpAddr>,
     ) -> EnrollmentResponse {
+        // The applicant retries, so a caller without a credential is not held here.
+        tribune_clock::agreed_time().map_err(|error| error.to_string())?;
         let enrollment = match self.check(request, port) {
             Ok(enrollment) => enrollment,
             Err(refusal) => return Ok(Err(refusal)),
@@ -227,7 +228,7 @@ fn to_enrollment(request: EnrollmentRequest, own: &DatacenterName) -> Result<Enr
         }
     };
     let secret = SecretHash::of(&request.secret);
-    let now = SystemTime::now().into();
+    let now = tribune_clock::now().into();
     Ok(Enrollment { invitation: request.invitation, secret, applicant, datacenter: own.clone(), now })
 }
 

@@ -2,7 +2,7 @@
 //! so renewal depends on no other node and works after any time offline.
 
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use tokio::time::sleep;
@@ -55,8 +55,8 @@ impl BuiltinCa {
     /// Renews this server's certificates halfway through their lifetime. Never returns.
     pub(crate) async fn run(&self) {
         loop {
-            let schedule = RenewalSchedule::new(self.credentials[0].expiry(), SystemTime::now());
-            while !schedule.is_due(SystemTime::now()) {
+            let schedule = RenewalSchedule::new(self.credentials[0].expiry(), tribune_clock::now());
+            while !schedule.is_due(tribune_clock::now()) {
                 sleep(DUE_CHECK_INTERVAL).await;
             }
             while let Err(error) = self.renew() {

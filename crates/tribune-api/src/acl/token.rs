@@ -127,6 +127,11 @@ impl TokenBody {
         if matches { Ok(()) } else { Err(refusal()) }
     }
 
+    /// Returns whether the body sets `ExpirationTime` or `ExpirationTTL`.
+    pub fn has_expiry(&self) -> bool {
+        self.expires.is_some() || self.ttl != GoDuration(0)
+    }
+
     /// Validates the body and builds a new token. IDs in the body take precedence over `ids`.
     pub fn into_new(self, ids: NewTokenIds, acl: &AclTable, now: Timestamp) -> Result<AclToken, ApiError> {
         let accessor = match self.accessor.as_str() {

@@ -223,7 +223,7 @@ pub struct AutopilotServer {
     pub vitals: VitalsBody,
 }
 
-/// The state of a server's disk, data and link to the leader. A time is zero until it has been measured.
+/// The state of a server's disk, data, clock and link to the leader. A time is zero until it has been measured.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct VitalsBody {
@@ -235,6 +235,10 @@ pub struct VitalsBody {
     pub disk_full: bool,
     /// Whether its state differs from that of the other servers at the same index.
     pub diverged: bool,
+    /// How far its system clock is ahead of the time on which the servers agree, in milliseconds.
+    pub clock_offset_ms: i64,
+    /// Whether it has no agreed time, and so cannot tell what has expired.
+    pub clock_unconfirmed: bool,
 }
 
 impl AutopilotState {
@@ -293,6 +297,8 @@ impl AutopilotServer {
                 round_trip_ms: server.vitals.round_trip.as_millis() as u64,
                 disk_full: server.vitals.is_disk_full,
                 diverged: server.vitals.has_diverged,
+                clock_offset_ms: server.vitals.clock.and_then(|clock| clock.offset_ms()).unwrap_or_default(),
+                clock_unconfirmed: server.vitals.clock.is_some_and(|clock| clock.agreed.is_none()),
             },
         }
     }

@@ -9,7 +9,7 @@ use smol_str::SmolStr;
 use super::{AutopilotInput, AutopilotPeer, ServerHistory};
 use crate::ids::Index;
 use crate::membership::Liveness;
-use crate::time::Timestamp;
+use crate::time::{ClockReading, Timestamp};
 
 /// The health of the servers of a datacenter.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub struct ServerHealth {
     pub vitals: ServerVitals,
 }
 
-/// The state of a server's disk, data and link to the leader.
+/// The state of a server's disk, data, clock and link to the leader.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerVitals {
     /// The shortest of its recent fsyncs. Zero until it has been measured.
@@ -70,6 +70,8 @@ pub struct ServerVitals {
     pub is_disk_full: bool,
     /// Whether its state differs from that of the other servers at the same index.
     pub has_diverged: bool,
+    /// Its clocks when it last responded.
+    pub clock: Option<ClockReading>,
 }
 
 /// Returns whether a server is alive, responds to the leader, keeps up with the log and has lost no entries.

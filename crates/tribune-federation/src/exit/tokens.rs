@@ -2,7 +2,7 @@
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use foldhash::quality::FixedState;
 use futures::future::BoxFuture;
@@ -66,7 +66,7 @@ impl WanExit {
         let mut wait = RECHECK_INTERVAL_MAX;
         // A token expires without a write.
         if let Some(expires) = state.acl().token_by_secret(secret).and_then(|token| token.expires) {
-            let now = Timestamp::from(SystemTime::now());
+            let now = Timestamp::from(tribune_clock::now());
             wait = wait.min(Duration::from_millis(expires.0.saturating_sub(now.0)));
         }
         Box::pin(async move {
@@ -94,7 +94,7 @@ impl WanExit {
         let DepartureTerms { trust, is_admitted, withheld } = self.terms(to, secret);
         // Outside discovery, the destination applies the anonymous token in place of one that is withheld.
         let applied = if withheld.is_some() { revision(&TokenSecret::ANONYMOUS) } else { revision(secret) };
-        FixedState::default().hash_one((trust, is_admitted, withheld, applied))
+        FixedState::default().hash_one((trust, is_admitted, withheld, applied, lacks_time(&state, secret)))
     }
 
     /// Returns the offset of the indexes in the discovery reads of a token.
@@ -202,8 +202,19 @@ pub(super) async fn may_leave(catalog: &dyn Catalog, secret: &TokenSecret) -> Re
     Ok(false)
 }
 
-/// Returns the state to judge a token by.
+/// Returns the state to judge a token by. Fails if the token has an expiry, and this server has no agreed time.
 async fn state_for(catalog: &dyn Catalog, secret: &TokenSecret) -> Result<Arc<State>, ForwardError> {
+    let state = caught_up_state(catalog, secret).await?;
+    if !lacks_time(&state, secret) {
+        return Ok(state);
+    }
+    match Box::pin(tribune_clock::wait_for_agreed_time()).await {
+        Ok(_) => acl_state(catalog),
+        Err(error) => Err(ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())),
+    }
+}
+
+async fn caught_up_state(catalog: &dyn Catalog, secret: &TokenSecret) -> Result<Arc<State>, ForwardError> {
     let state = acl_state(catalog)?;
     if state.acl().token_by_secret(secret).is_some() || state.acl().objects().next().is_none() {
         return Ok(state);
@@ -226,8 +237,14 @@ fn valid_token<'a>(state: &'a State, secret: &TokenSecret) -> Option<&'a AclToke
     state.acl().token_by_secret(secret).filter(|token| !has_expired(token))
 }
 
+/// Returns whether a token has an expiry that this server cannot judge.
+fn lacks_time(state: &State, secret: &TokenSecret) -> bool {
+    tribune_clock::agreed_time().is_err()
+        && state.acl().token_by_secret(secret).is_some_and(|token| token.expires.is_some())
+}
+
 fn has_expired(token: &AclToken) -> bool {
-    token.expires.is_some_and(|expires| expires <= Timestamp::from(SystemTime::now()))
+    token.expires.is_some_and(|expires| expires <= Timestamp::from(tribune_clock::now()))
 }
 
 fn unknown_token() -> ForwardError {

@@ -1,7 +1,7 @@
 //! One call on a link, and the effect of its response on the directory.
 
 use std::net::SocketAddr;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use http::StatusCode;
 use tokio::time::Instant;
@@ -150,7 +150,7 @@ impl Links {
         let now = Instant::now();
         let entries = || update.entries.iter().filter(|entry| entry.is_within_limits());
         if let Some(own) = entries().find(|entry| entry.name == *peer) {
-            let claimed = self.update(|table| table.directory.claim(own, now, SystemTime::now().into()));
+            let claimed = self.update(|table| table.directory.claim(own, now, tribune_clock::now().into()));
             claimed.map_err(|rejection| LinkFailure {
                 reason: rejection.reason,
                 is_rejected: true,

@@ -1,6 +1,6 @@
 //! Serves link calls. A certificate of the federation's CA lets a datacenter join, unless its name is taken or banned.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
@@ -32,7 +32,7 @@ impl Links {
                 return Err(ForwardError::refused(StatusCode::FORBIDDEN, text));
             }
             if let Err(rejection) =
-                self.update(|table| table.directory.claim(own, Instant::now(), SystemTime::now().into()))
+                self.update(|table| table.directory.claim(own, Instant::now(), tribune_clock::now().into()))
             {
                 return encode_message(&LinkResponse::Rejected(rejection));
             }

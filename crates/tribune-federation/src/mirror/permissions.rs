@@ -2,11 +2,10 @@
 //! that the source has and this datacenter lacks.
 
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use tribune_core::acl::{PermissionDenied, Resource, TokenSecret};
 use tribune_core::state::{AccessScope, AclLag, AclLagEffect};
-use tribune_core::{Authority, AuthorizeError, DatacenterName, State, Timestamp, TokenSource, Topic};
+use tribune_core::{Authority, AuthorizeError, CallError, DatacenterName, State, Timestamp, TokenSource, Topic};
 use tribune_rpc::calls::leaderless_error;
 use tribune_rpc::forward::error::ForwardError;
 
@@ -69,7 +68,13 @@ impl CatalogMirror {
 
         let anonymous = TokenSecret::ANONYMOUS;
         let secret = caller.secret().unwrap_or(&anonymous);
-        let now = Timestamp::from(SystemTime::now());
+        let now = match tribune_clock::agreed_time() {
+            Ok(now) => now,
+            Err(error) if state.acl().token_by_secret(secret).is_some_and(|token| token.expires.is_some()) => {
+                return Err(MirrorReadError::Token(CallError::NotSent(error.to_string())));
+            }
+            Err(_) => Timestamp::from(tribune_clock::now()),
+        };
         let mut authority = authorizer.resolve_remote(&state, secret, &scope, now).ok_or_else(unknown_token)?;
         if let Some(lag) = lag
             && let Authority::Token(token) = &authority

@@ -18,8 +18,6 @@ mod role;
 mod template;
 mod token;
 
-use std::time::SystemTime;
-
 use axum::Router;
 use axum::extract::Request;
 use axum::middleware::{Next, from_fn};
@@ -133,7 +131,12 @@ fn new_acl_id() -> AclId {
     AclId::from_bytes(Uuid::new_v4().into_bytes())
 }
 
-/// Returns the wall-clock time, on which token expiration is based.
+/// Fails if [`now`] is only this server's own clock, from which no expiry may be counted.
+async fn require_agreed_time() -> Result<(), ApiError> {
+    tribune_clock::wait_for_agreed_time().await.map(drop).map_err(|error| ApiError::server_error(error.to_string()))
+}
+
+/// Returns the time on which token expiration is based.
 fn now() -> Timestamp {
-    SystemTime::now().into()
+    tribune_clock::now().into()
 }

@@ -5,7 +5,7 @@
 mod restrictions;
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use axum::Router;
 use axum::routing::{delete, put};
@@ -87,7 +87,7 @@ async fn admit_datacenter(
     }
 
     if opens_name {
-        let until = Timestamp::from(SystemTime::now()).saturating_add(TAKEOVER_PERIOD);
+        let until = Timestamp::from(tribune_clock::now()).saturating_add(TAKEOVER_PERIOD);
         context.change_federation(FederationChange::Admit { datacenter: datacenter.clone(), until }).await?;
     }
     if replaces_acls {
@@ -293,7 +293,7 @@ impl Authorized<ServerContext> {
             return Err(ApiError::new(403, text).into());
         }
 
-        if !state.acl().management_tokens(SystemTime::now().into()).any(|token| token.value.is_global()) {
+        if !state.acl().management_tokens(tribune_clock::now().into()).any(|token| token.value.is_global()) {
             return Err(bad_request(format!(
                 "{datacenter} has no global management token: promote a datacenter that has replicated the ACLs"
             )));

@@ -1,7 +1,7 @@
 //! Handlers for `/v1/snapshot`: saves the datacenter's whole state as an archive, and restores one of Tribune or
 //! Consul.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
@@ -45,7 +45,7 @@ async fn save_snapshot(read: DatacenterRead) -> Result<Response, Error> {
         return Err(ApiError::new(403, text).into());
     }
 
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = tribune_clock::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let millis = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
     let servers = saved.servers.iter().map(|it| ArchiveServer {
         suffrage: u8::from(!it.voter),
@@ -164,7 +164,7 @@ async fn bootstrap_from_archive(
 ) -> Result<(), Error> {
     check_first_restore(context)?;
     let archived = State::with_acl_of(records);
-    let now = SystemTime::now().into();
+    let now = tribune_clock::now().into();
     let accessor = archived.acl().management_accessor(secret, now).cloned();
     let accessor = accessor.ok_or_else(|| not_bootstrapped("the token is not a management token of the archive"))?;
     let token = management_token(NewTokenIds { accessor, secret: secret.clone() }, "Token of the first restore", now);

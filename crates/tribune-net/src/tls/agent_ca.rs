@@ -68,7 +68,7 @@ impl AgentCa {
 
     /// Whether the CA is intact and not about to expire.
     pub fn is_usable(&self) -> bool {
-        self.validity().is_ok_and(|[_, end]| SystemTime::now() + CA_REMAINDER_MIN < end)
+        self.validity().is_ok_and(|[_, end]| tribune_clock::now() + CA_REMAINDER_MIN < end)
     }
 
     /// Issues a certificate, in DER, for `client.<dc>.<domain>`, the loopback addresses, and those of `names` that the
@@ -112,8 +112,8 @@ impl AgentCa {
     }
 
     fn sign(&self, mut params: CertificateParams, public_key: &[u8], ttl: Duration) -> Result<Vec<u8>, AuthorityError> {
-        params.not_before = (SystemTime::now() - CLOCK_SKEW_MAX).into();
-        params.not_after = (SystemTime::now() + ttl).into();
+        params.not_before = (tribune_clock::now() - CLOCK_SKEW_MAX).into();
+        params.not_after = (tribune_clock::now() + ttl).into();
         // The default is derived from the key, which the requester could reuse.
         params.serial_number = Some(rand::random::<[u8; 16]>().to_vec().into());
 

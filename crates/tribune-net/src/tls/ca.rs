@@ -2,7 +2,7 @@
 //! to the caller.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyPair,
@@ -251,7 +251,7 @@ fn params_valid_for(days: u32) -> Result<CertificateParams, AuthorityError> {
     if !(1..=DAYS_MAX).contains(&days) {
         return Err(AuthorityError::Days(days));
     }
-    let now = SystemTime::now();
+    let now = tribune_clock::now();
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.not_before = (now - CLOCK_TOLERANCE).into();

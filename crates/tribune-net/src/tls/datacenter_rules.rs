@@ -4,7 +4,6 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use tribune_core::DatacenterName;
 
@@ -95,7 +94,7 @@ impl TlsCredentials {
     }
 
     fn is_authority(&self, certificate: &[u8]) -> bool {
-        self.material().valid_authorities(SystemTime::now()).any(|authority| **authority == *certificate)
+        self.material().valid_authorities(tribune_clock::now()).any(|authority| **authority == *certificate)
     }
 
     /// Explains why a certificate that names only hosts was not accepted. Returns `None` if such certificates are never

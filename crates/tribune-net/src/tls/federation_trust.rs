@@ -45,7 +45,7 @@ impl FederationTrust {
 
     /// Returns whether a datacenter may connect without a certificate, to present its invitation.
     pub(crate) fn expects_enrollment(&self) -> bool {
-        self.enrollment_end.is_some_and(|end| SystemTime::now() < end)
+        self.enrollment_end.is_some_and(|end| tribune_clock::now() < end)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustls::client::Resumption;
@@ -23,6 +23,7 @@ use crate::refusal;
 use crate::tls;
 use crate::tls::certificates::{CertificateMaterial, TlsCredentials, TlsError};
 use crate::tls::identity::{self, PeerIdentity, PeerRole};
+use crate::tls::time_provider::AgreedTimeProvider;
 use crate::tls::verifier::{CertificateVerifier, ClientAuth};
 
 /// The ALPN protocols of an HTTP listener.
@@ -157,7 +158,7 @@ impl AcceptorTls {
             return Err(nowhere("cert_file", "is required, together with key_file, to accept TLS connections"));
         };
         let versions = self.tls.min_version().rustls_versions();
-        let builder = ServerConfig::builder_with_provider(Arc::clone(self.tls.provider()))
+        let builder = ServerConfig::builder_with_details(Arc::clone(self.tls.provider()), Arc::new(AgreedTimeProvider))
             .with_protocol_versions(versions)
             .map_err(|error| nowhere("tls_min_version", &error.to_string()))?;
         let builder = if self.client_auth != ClientAuth::None {
@@ -217,7 +218,7 @@ fn classify_error(error: &io::Error) -> HandshakeError {
 
 /// Resolves when the peer's certificate expires.
 pub(crate) async fn wait_until_expired(identity: Option<&PeerIdentity>) {
-    let left = |it: &PeerIdentity| it.expires.duration_since(SystemTime::now()).unwrap_or_default();
+    let left = |it: &PeerIdentity| it.expires.duration_since(tribune_clock::now()).unwrap_or_default();
     match identity.map(left).filter(|left| *left < EXPIRY_TIMER_MAX) {
         Some(left) => tokio::time::sleep(left).await,
         None => std::future::pending().await,
@@ -275,7 +276,7 @@ fn client_config(node_tls: &NodeTls, expected: Option<DatacenterName>, alpn: &[u
 
     let mut judge = CertificateVerifier::new(expected, tls, material);
     judge.accepts_any_server = node_tls.is_unverified;
-    let builder = ClientConfig::builder_with_provider(Arc::clone(tls.provider()))
+    let builder = ClientConfig::builder_with_details(Arc::clone(tls.provider()), Arc::new(AgreedTimeProvider))
         .with_protocol_versions(tls.min_version().rustls_versions())
         .map_err(|error| CallError::Refused(error.to_string()))?
         .dangerous()

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use rustls::CertificateError::{BadSignature, UnknownIssuer};
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::server::danger::ClientCertVerifier as _;
-use rustls_pki_types::{ServerName, UnixTime};
+use rustls_pki_types::ServerName;
 use tribune_core::DatacenterName;
 
 use crate::tls::certificates::TlsCredentials;
@@ -50,7 +50,7 @@ impl TlsCredentials {
         let Some(own) = self.own_certificate() else { return Ok(()) };
         let certificate = &own.cert[0];
         let intermediates = &own.cert[1..];
-        let now = UnixTime::now();
+        let now = super::time_provider::unix_time();
 
         let acceptor = CertificateVerifier::new(auth.clone(), self, self.material());
         acceptor.verify_client_cert(certificate, intermediates, now)?;

@@ -59,7 +59,7 @@ impl ClientAuth {
         let (own, behind) = shown.split_first()?;
         let is_genuine = || {
             let verifier = CertificateVerifier::new(self.clone(), tls, tls.material());
-            verifier.verify_client_chain(own, behind, UnixTime::now()).is_ok()
+            verifier.verify_client_chain(own, behind, super::time_provider::unix_time()).is_ok()
         };
         if *self == Self::Optional && !is_genuine() {
             return None;
@@ -106,7 +106,7 @@ pub(crate) struct CertificateVerifier<W> {
 
 impl<W> CertificateVerifier<W> {
     pub(crate) fn new(wanted: W, tls: &TlsCredentials, material: Arc<CertificateMaterial>) -> Self {
-        let hints = material.roots(SystemTime::now()).subjects();
+        let hints = material.roots(tribune_clock::now()).subjects();
         Self { policy: wanted, material, tls: tls.clone(), ca_subjects: hints, accepts_any_server: false }
     }
 

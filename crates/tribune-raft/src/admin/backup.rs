@@ -1,7 +1,7 @@
 //! Backups: saving the whole state and restoring a saved one.
 
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
@@ -113,7 +113,7 @@ impl ClusterAdmin {
             Some(SnapshotRecord::Header { index, .. }) if *index > state.index() => index_after(*index)?,
             _ => Index(0),
         };
-        let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+        let seconds = tribune_clock::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         Ok(RestoreMark { at, seconds, ..RestoreMark::default() })
     }
 

@@ -72,10 +72,11 @@ async fn next_round(inner: &Weak<ReplicaInner>) -> Option<Replica> {
 }
 
 impl Replica {
-    /// Returns what this server knows about its own disk.
+    /// Returns what this server knows about its own disk and clock.
     pub(super) fn own_vitals(&self) -> ServerVitals {
         let fsync = self.0.vitals.fsync.lock().minimum();
-        ServerVitals { fsync, is_disk_full: self.check_disk_space().is_err(), ..ServerVitals::default() }
+        let clock = tribune_clock::own_reading();
+        ServerVitals { fsync, clock, is_disk_full: self.check_disk_space().is_err(), ..ServerVitals::default() }
     }
 
     /// Returns what the leader knows about a server.

@@ -10,7 +10,7 @@ use tribune_api::{ApiError, json};
 use tribune_core::acl::{AclChange, AclObject, Invitation, InvitedRole, SecretHash, TokenSecret};
 use tribune_core::{Command, Timestamp};
 
-use super::{new_acl_id, now};
+use super::{new_acl_id, now, require_agreed_time};
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::forwarded_call::{ForwardedCall, VIA};
@@ -45,6 +45,7 @@ async fn create_invitation(
         require_primary(&context).await?;
     }
 
+    require_agreed_time().await?;
     let created = now();
     let code = new_code(&context, &request, created)?;
     let invitation = Invitation {

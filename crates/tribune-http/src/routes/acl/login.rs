@@ -20,7 +20,7 @@ use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal, Timestamp
 use tribune_net::ClientAddress;
 
 use super::token::new_token_ids;
-use super::{auth_method, binding_rule, now};
+use super::{auth_method, binding_rule, now, require_agreed_time};
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::forwarded_call::ForwardedCall;
@@ -90,6 +90,7 @@ async fn log_in(
 ) -> Result<JsonBody, Error> {
     let body = LoginBody::decode(&body)?;
     let _permit = login_state.admit(client.map_or(Ipv4Addr::UNSPECIFIED.into(), |Extension(client)| client.0))?;
+    require_agreed_time().await?;
     let state = context.dc.replica.confirmed_state().await?;
     let method = state.acl().auth_method(&body.auth_method).ok_or_else(unknown)?;
     if method.token_locality == Some(TokenLocality::Global) && !context.is_primary() {

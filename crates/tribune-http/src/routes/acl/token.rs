@@ -13,7 +13,7 @@ use tribune_core::{Authority, Timestamp, Topic};
 use uuid::Uuid;
 
 use super::primary_secrets::{needs_primary_secrets, respond_with_primary_secrets};
-use super::{access_scope, acl_query, new_acl_id, now, refuse_if_empty, respond_if_found};
+use super::{access_scope, acl_query, new_acl_id, now, refuse_if_empty, require_agreed_time, respond_if_found};
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::forwarded_call::ForwardedCall;
@@ -190,6 +190,9 @@ async fn create_token(
     let body = TokenBody::decode(&call.body)?;
     if !body.is_local {
         context.forward_unless_primary(call).await?;
+    }
+    if body.has_expiry() {
+        require_agreed_time().await?;
     }
     let state = context.dc.replica.confirmed_state().await?;
     let token = body.into_new(new_token_ids(), state.acl(), now())?;

@@ -19,6 +19,8 @@ const CERTIFICATE_DAYS_MIN: i64 = 14;
 const LEASE_IDLE_SECONDS_MAX: i64 = 60;
 /// An fsync or a round trip between servers that takes this long is reported, well before it causes elections.
 const SLOW_MS: u64 = 100;
+/// A server's clock that is this far from the agreed time is reported. NTP keeps it far closer.
+const CLOCK_OFFSET_SECONDS_MAX: i64 = 5;
 
 /// A problem and its suggested fix.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -75,10 +77,11 @@ pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
 pub(super) fn warnings(status: &ClusterStatus) -> Vec<Problem> {
     let disks = status.servers.iter().filter_map(slow_disk);
     let links = status.servers.iter().filter_map(slow_link);
+    let clocks = status.servers.iter().filter_map(wrong_clock).chain(disputed_time(status));
     let federation = status.federation_problems.iter().filter(|it| it.is_warning).map(split_next_step);
     let leases = status.leases.iter().filter_map(overdue_lease);
     let applications = [blocked_definitions(status), left_out_definitions(status), critical(status)];
-    disks.chain(links).chain(federation).chain(leases).chain(applications.into_iter().flatten()).collect()
+    disks.chain(links).chain(clocks).chain(federation).chain(leases).chain(applications.into_iter().flatten()).collect()
 }
 
 fn slow_disk(server: &ServerStatus) -> Option<Problem> {
@@ -96,6 +99,27 @@ fn slow_link(server: &ServerStatus) -> Option<Problem> {
     let what = format!("Server {} has a slow link to the leader: a round trip takes {latency} ms.", server.name);
     let next = "Check the network and the CPU load of both. Distant servers belong in separate datacenters.";
     Some(problem(what, next.to_owned()))
+}
+
+fn wrong_clock(server: &ServerStatus) -> Option<Problem> {
+    let seconds = server.vitals.clock_offset_ms / 1000;
+    if seconds.abs() < CLOCK_OFFSET_SECONDS_MAX {
+        return None;
+    }
+    let direction = if seconds > 0 { "ahead" } else { "behind" };
+    let what = format!("The clock of server {} is {} {direction}.", server.name, format_seconds(seconds.abs()));
+    let next = format!("Expiry follows the other servers. Check NTP on {} before it restarts.", server.address);
+    Some(problem(what, next))
+}
+
+/// Only the leader counts: a follower adopts its time within a moment.
+fn disputed_time(status: &ClusterStatus) -> Option<Problem> {
+    let leader = status.servers.iter().find(|server| server.role == "leader")?;
+    if !leader.vitals.clock_unconfirmed || status.servers.len() == 1 {
+        return None;
+    }
+    let what = "The servers have not agreed on the time, so logins, invitations and tokens with an expiry fail.";
+    Some(problem(what.to_owned(), "Check NTP on all servers, and start those that are down.".to_owned()))
 }
 
 fn lost_leader(status: &ClusterStatus) -> Option<Problem> {

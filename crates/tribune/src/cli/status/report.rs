@@ -431,6 +431,7 @@ mod tests {
         expect(|it| it.critical_checks.push(check("n", "c", "web", None, "")), "healthy", "Warning: 1 check");
         expect(|it| it.servers[1].vitals.fsync_ms = 250, "healthy", "beta has a slow disk: fsync takes 250 ms");
         expect(|it| it.servers[1].vitals.round_trip_ms = 200, "healthy", "beta has a slow link");
+        expect(|it| it.servers[1].vitals.clock_offset_ms = -120_000, "healthy", "server beta is 2 min behind");
         expect(|it| it.servers[0].vitals.fsync_ms = 12_000, "1 problem", "alpha hangs: fsync takes 12 s");
         expect(|it| it.servers[1].vitals.disk_full = true, "1 problem", "beta is nearly full");
         expect(|it| it.servers[1].vitals.diverged = true, "1 problem", "beta differs");

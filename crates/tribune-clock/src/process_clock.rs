@@ -1,0 +1,81 @@
+//! The clock of this process. Only a [`ClockRound`](crate::ClockRound) sets it.
+
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use tokio::sync::Notify;
+use tokio::time::timeout;
+use tribune_core::{ClockReading, Timestamp};
+
+/// How long a request waits for an agreed time. It covers a round in which one voter does not respond.
+const AGREEMENT_WAIT_MAX: Duration = Duration::from_secs(3);
+
+/// The instant to which all clocks are converted, so that readings from different moments can be compared.
+static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+/// The agreed time at [`ORIGIN`], or zero if there is none.
+static AGREED_AT_ORIGIN: AtomicU64 = AtomicU64::new(0);
+static IS_SERVER: AtomicBool = AtomicBool::new(false);
+static AGREEMENT_REACHED: Notify = Notify::const_new();
+
+/// The error of a server that has only its own clock to go by.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("no other server confirms this server's clock: start the other servers, and synchronize their clocks")]
+pub struct NoAgreedTime;
+
+/// Declares this process a server, whose system clock counts only as one vote.
+pub fn require_agreement() {
+    IS_SERVER.store(true, Ordering::Relaxed);
+}
+
+/// Returns the time for a decision to accept, date or delete a token or an invitation.
+pub fn agreed_time() -> Result<Timestamp, NoAgreedTime> {
+    if !IS_SERVER.load(Ordering::Relaxed) {
+        return Ok(SystemTime::now().into());
+    }
+    running_time().ok_or(NoAgreedTime)
+}
+
+/// Like [`agreed_time`], but gives a server that has just started three seconds to reach another one.
+pub async fn wait_for_agreed_time() -> Result<Timestamp, NoAgreedTime> {
+    let reached = AGREEMENT_REACHED.notified();
+    if agreed_time().is_err() {
+        timeout(AGREEMENT_WAIT_MAX, reached).await.map_err(|_| NoAgreedTime)?;
+    }
+    agreed_time()
+}
+
+/// Returns the agreed time, or the system clock while there is none. This is for timers, and for TLS, which servers
+/// need in order to agree.
+pub fn now() -> SystemTime {
+    match running_time() {
+        Some(time) => UNIX_EPOCH + Duration::from_millis(time.0),
+        None => SystemTime::now(),
+    }
+}
+
+/// Returns what this server reports to the others, or `None` if this process is not a server.
+pub fn own_reading() -> Option<ClockReading> {
+    if !IS_SERVER.load(Ordering::Relaxed) {
+        return None;
+    }
+    Some(ClockReading { system: SystemTime::now().into(), agreed: running_time() })
+}
+
+pub(crate) fn since_origin() -> Duration {
+    ORIGIN.elapsed()
+}
+
+pub(crate) fn set_agreed_at_origin(time: Option<Timestamp>) {
+    AGREED_AT_ORIGIN.store(time.unwrap_or_default().0, Ordering::SeqCst);
+    if time.is_some() {
+        AGREEMENT_REACHED.notify_waiters();
+    }
+}
+
+fn running_time() -> Option<Timestamp> {
+    match AGREED_AT_ORIGIN.load(Ordering::SeqCst) {
+        0 => None,
+        at_origin => Some(Timestamp(at_origin).saturating_add(since_origin())),
+    }
+}

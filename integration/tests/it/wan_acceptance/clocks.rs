@@ -1,0 +1,59 @@
+//! One server with a wrong clock neither revives nor ends a credential. Two servers are the hardest case, because
+//! neither clock has a majority.
+
+use serde_json::{Value, json};
+use tribune_integration::ShiftedClock;
+
+use crate::enrollment::machine::Machine;
+use crate::wan_acceptance::agent::{Token, contains};
+use crate::wan_acceptance::step::{step, wait};
+
+const MINUTE: i64 = 60;
+/// Longer than the lifetime of certificates, and than the retention of expired invitations.
+const MONTH: i64 = 30 * 24 * 60 * MINUTE;
+const STALE_READ: &str = "/v1/catalog/nodes?stale";
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn one_wrong_clock_neither_revives_nor_ends_a_credential() {
+    let clock = step("build the clock", ShiftedClock::create);
+    let mut first = Machine::new("server-1").initialized();
+    first.stop();
+    first.start_with_environment(&clock.environment());
+    first.wait_for_management();
+    let mut second = Machine::new("server-2").joined(&first.invite("-server"));
+    wait("both servers vote", || first.has_voters(2));
+
+    let operator = first.operator();
+    let body = json!({"ExpirationTTL": "20m"});
+    let token = step("create a token", || Token::created(&operator.ok("PUT", "/v1/acl/token", &body)?.json()?));
+    let open = first.invite("-client -ttl=20m");
+    let expired = first.invite("-client -ttl=1s");
+    wait("one invitation expires", || first.lists(&expired, "expired", 0));
+    let is_reported =
+        |direction: &str| contains(&operator.try_run("status")?.1, &["clock of server server-1", direction]);
+
+    step("set the leader's clock back", || clock.shift(-30 * MINUTE));
+    step("the invitation is not revived", || Machine::new("late").is_refused("", &expired, "has expired"));
+    wait("status names the server", || is_reported("min behind"));
+    step("the invitation stays expired", || first.lists(&expired, "expired", 0));
+
+    step("set the leader's clock forward", || clock.shift(MONTH));
+    step("the token works", || operator.accepts(&token));
+    wait("status names the server", || is_reported("days ahead"));
+    let _client = Machine::new("client-1").joined(&open);
+    step("the token was not deleted", || second.agent().accepts(&token));
+
+    first.kill();
+    second.kill();
+    step("set the clock past the token's end", || clock.shift(30 * MINUTE));
+    first.start_with_environment(&clock.environment());
+    wait("a token without an end works at the lone server", || operator.get(STALE_READ).map(drop));
+    let response = step("use the other token", || operator.using(&token).send("GET", STALE_READ, &Value::Null));
+    assert!(response.status >= 500, "one clock decided: {} {}", response.status, response.text());
+
+    second.start();
+    wait("status reports the disagreement", || contains(&operator.try_run("status")?.1, &["not agreed on the time"]));
+    step("correct the clock", || clock.shift(0));
+    wait("the token works again", || operator.accepts(&token));
+}
