@@ -636,14 +636,15 @@ paths:
     put:
       tags: [Federation]
       operationId: promoteDatacenter
-      summary: Promote the local datacenter to primary
+      summary: Set the primary of one datacenter
       description: >-
-        Must be sent to the named datacenter, and overrides `primary_datacenter` everywhere. Requires a global token
-        with `operator:write` and `acl:write`. Returns 409 while a reachable datacenter has newer ACL data.
+        Overrides `primary_datacenter` in the datacenter that serves the request, and in no other. Send it to the named
+        datacenter first. Requires `operator:write` and `acl:write`. Returns 409 if ACL changes may be lost.
       parameters:
+        - $ref: "#/components/parameters/Datacenter"
         - name: force
           in: query
-          description: Discard the newer ACL data of other datacenters.
+          description: Proceed even if ACL changes may be lost.
           allowEmptyValue: true
           schema: {type: string}
       responses:

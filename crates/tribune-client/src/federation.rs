@@ -54,10 +54,10 @@ impl Client {
         self.send_change(&ApiRequest::new(Method::DELETE, &["tribune", "restrictions", pattern])).await
     }
 
-    /// Promotes the datacenter `name`, which must be the agent's, to primary. Unless `is_forced`, that is refused while
-    /// a reachable datacenter has newer ACLs.
-    pub async fn promote_to_primary(&self, name: &str, is_forced: bool) -> Result<(), Error> {
-        let request = ApiRequest::put(&["tribune", "datacenters", name, "primary"]);
+    /// Makes `name` the primary of one datacenter, by default the agent's. Promote `name` itself first, and then let
+    /// each of the others follow. Unless `is_forced`, this is refused if ACL changes may be lost.
+    pub async fn set_primary(&self, name: &str, datacenter: Option<&str>, is_forced: bool) -> Result<(), Error> {
+        let request = ApiRequest::put(&["tribune", "datacenters", name, "primary"]).in_datacenter(datacenter);
         self.send_change(&request.with_optional("force", is_forced.then_some(""))).await
     }
 }

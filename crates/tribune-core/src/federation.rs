@@ -77,9 +77,9 @@ pub enum FederationChange {
         /// The end of the period in which another cluster is accepted.
         until: Timestamp,
     },
-    /// Records a promotion, unless the recorded one supersedes it. Also sets the ACL origin to that of the promotion.
+    /// Records the primary that an operator has chosen for this datacenter.
     Promote(Promotion),
-    /// Sets the ACL origin, and discards a promotion that has another one.
+    /// Sets the ACL origin.
     SetAclOrigin(ClusterId),
     /// Records the version that ACL replication has reached.
     SetAclVersion(AclVersion),

@@ -180,7 +180,7 @@ impl AclSource {
         let primary = state.federation().primary(&self.configured_primary);
         if primary != own {
             let text =
-                format!("datacenter {own} replicates ACLs from {primary}: set primary_datacenter to that datacenter");
+                format!("datacenter {own} replicates ACLs from {primary}: run `tribune federation primary {primary}`");
             return Err(forbidden(text));
         }
         // An empty replica would lock out all clients, and one without an origin could be erased by a rebuilt primary.

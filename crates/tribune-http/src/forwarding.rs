@@ -113,7 +113,7 @@ impl Authorized<ServerContext> {
                 String::from_utf8_lossy(call.headers.get(VIA).map_or(b"another datacenter", HeaderValue::as_bytes));
             let text = format!(
                 "{CALL_FAILED}{from} forwarded this request to {own}, whose primary datacenter is {primary}: \
-                 primary_datacenter must be the same everywhere"
+                 the primary must be the same everywhere; `tribune status` shows how to change it"
             );
             return Err(ApiError::server_error(text).into());
         }

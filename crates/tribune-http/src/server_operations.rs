@@ -77,8 +77,11 @@ pub trait ServerOperations: Send + Sync + 'static {
     /// Returns `false` if this server is not the one that replicates, or stops being it. The caller bounds the wait.
     fn sync_acl_replica(&self) -> BoxFuture<'_, bool>;
 
-    /// Describes each reachable datacenter that has, or may have, ACL changes that this one lacks.
-    fn find_newer_acls(&self) -> BoxFuture<'_, Result<Vec<String>, OperationError>>;
+    /// Describes the reasons not to make `chosen` the primary of this datacenter, such as ACL changes that it lacks.
+    fn find_objections_to_primary<'a>(
+        &'a self,
+        chosen: &'a DatacenterName,
+    ) -> BoxFuture<'a, Result<Vec<String>, OperationError>>;
 
     /// Returns the Raft membership as known to this server.
     fn raft_membership(&self) -> RaftConfigurationBody;

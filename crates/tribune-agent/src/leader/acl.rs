@@ -422,7 +422,7 @@ mod tests {
         let admission = DatacenterAdmission::new(config.configured_primary.clone(), None);
         let copy = AclChange::Copy { put: vec![AclObject::Admission(admission)], removed: Vec::new() };
         replica.propose(&Authority::unrestricted(), Command::Acl(Box::new(copy))).await.unwrap();
-        let promotion = Promotion { generation: 1, datacenter: config.own.clone(), origin: ClusterId("first".into()) };
+        let promotion = Promotion { generation: 1, datacenter: config.own.clone() };
         change_federation(&replica, FederationChange::Promote(promotion)).await;
         wait_until(&replica, |acl| acl.admission(&config.own).is_some() && acl.token(&ANONYMOUS_TOKEN).is_some()).await;
         assert_eq!(AclDuties::new(replica.clone(), config).due_changes(&replica.state(), Timestamp(0)), []);

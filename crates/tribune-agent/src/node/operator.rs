@@ -209,11 +209,15 @@ impl ServerOperations for RunningNode {
         })
     }
 
-    fn find_newer_acls(&self) -> BoxFuture<'_, Result<Vec<String>, OperationError>> {
+    fn find_objections_to_primary<'a>(
+        &'a self,
+        chosen: &'a DatacenterName,
+    ) -> BoxFuture<'a, Result<Vec<String>, OperationError>> {
         Box::pin(async move {
             let Some(federation) = self.federation() else { return Ok(Vec::new()) };
             let replica = &self.require_server()?.replica;
-            federation.forwarder.find_newer_acls(&federation.own_datacenter, replica).await.map_err(host_error)
+            let own = &federation.own_datacenter;
+            federation.forwarder.find_objections_to_primary(chosen, own, replica).await.map_err(host_error)
         })
     }
 

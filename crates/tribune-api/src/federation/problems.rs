@@ -36,6 +36,9 @@ pub fn primary_disagreement(status: &FederationStatus) -> Option<String> {
         return None;
     }
 
+    // This server cannot tell which one is right: a former primary sees its successor as the primary sees a usurper.
+    let commands: Vec<_> = followers.keys().map(|name| format!("`tribune federation primary {name}`")).collect();
+    let commands = commands.join(" or ");
     let primaries = followers.into_iter().map(|(primary, names)| format!("{primary} for {}", list_distinct(names)));
     let primaries = primaries.collect::<Vec<_>>().join("; ");
     if !unconfigured.is_empty() {
@@ -47,9 +50,9 @@ pub fn primary_disagreement(status: &FederationStatus) -> Option<String> {
     }
 
     Some(format!(
-        "Datacenters disagree about the primary: it is {primaries}. Set the same primary_datacenter everywhere, or run \
-         `tribune federation primary NAME` in the right one; a datacenter that does not follow that promotion needs \
-         `tribune federation admit NAME`."
+        "Datacenters disagree about the primary: it is {primaries}. ACL changes and revocations do not pass between \
+         them. In each datacenter that has the wrong one, run {commands} with its own management token (and -force \
+         to discard its own ACL changes), or remove a datacenter that has promoted itself without your consent."
     ))
 }
 

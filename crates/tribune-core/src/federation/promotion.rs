@@ -1,23 +1,21 @@
-//! The promotion of a secondary datacenter to primary.
+//! The promotion of a secondary datacenter to primary. Each datacenter records it on an operator's command, and never
+//! learns it from another one.
 //!
 //! The *ACL origin* of a datacenter is the cluster that first created its policies and global tokens. A replica and a
 //! restored snapshot keep the origin, whereas a primary that restarts with an empty disk has a new one. Replication
-//! and promotions are accepted only within one origin, so an empty primary cannot erase the replicas.
+//! is accepted only within one origin, so an empty primary cannot erase the replicas.
 
 use serde::{Deserialize, Serialize};
 
-use super::ClusterId;
 use crate::ids::{DatacenterName, Index};
 
 /// The decision that a datacenter is the primary. It overrides `primary_datacenter`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promotion {
-    /// Increases with each promotion, starting at 1.
+    /// The number of promotions that this datacenter knows of. It orders ACL versions, and grants nothing.
     pub generation: u64,
     /// The new primary.
     pub datacenter: DatacenterName,
-    /// The ACL origin of its data.
-    pub origin: ClusterId,
 }
 
 /// The state of a primary datacenter that policies, roles and global tokens correspond to.
@@ -37,13 +35,6 @@ impl AclVersion {
     pub fn covers(&self, other: &Self) -> bool {
         self.generation > other.generation
             || (self.generation == other.generation && self.primary == other.primary && self.index >= other.index)
-    }
-}
-
-impl Promotion {
-    /// Returns whether this promotion replaces `other`. The name decides between concurrent promotions.
-    pub fn supersedes(&self, other: &Self) -> bool {
-        (self.generation, &self.datacenter) > (other.generation, &other.datacenter)
     }
 }
 

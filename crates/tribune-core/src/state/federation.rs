@@ -65,6 +65,17 @@ impl FederationTable {
         self.promotion.as_ref()
     }
 
+    /// Returns the record that makes `datacenter` the primary. `is_promoted` says that it is this one, and has been a
+    /// secondary so far. Its ACL versions must then be newer than all that it has replicated.
+    pub fn next_promotion(&self, datacenter: DatacenterName, is_promoted: bool) -> Promotion {
+        let mut generation = self.promotion.as_ref().map_or(0, |promotion| promotion.generation);
+        if is_promoted {
+            let replicated = self.acl_version.as_ref().map_or(0, |version| version.generation);
+            generation = generation.max(replicated).saturating_add(1);
+        }
+        Promotion { generation, datacenter }
+    }
+
     /// Returns the cluster that first created the policies and global tokens, if recorded. See [`Promotion`].
     pub fn acl_origin(&self) -> Option<&ClusterId> {
         self.acl_origin.as_ref()
@@ -105,9 +116,7 @@ impl FederationTable {
         }
         self.identity = restored_identity.or_else(|| old.identity.clone());
         self.acl_origin = self.acl_origin.take().or_else(|| old.acl_origin.clone());
-        if let Some(running) = old.promotion.as_ref().filter(|it| Some(&it.origin) == self.acl_origin.as_ref()) {
-            self.promote(running);
-        }
+        self.promotion = old.promotion.clone().or(self.promotion.take());
 
         if self.index.max(old.index) > Index(0) {
             self.index = index;
@@ -147,13 +156,6 @@ impl FederationTable {
         });
     }
 
-    fn promote(&mut self, promotion: &Promotion) {
-        if self.promotion.as_ref().is_none_or(|known| known.origin != promotion.origin || promotion.supersedes(known)) {
-            self.promotion = Some(promotion.clone());
-            self.acl_origin = Some(promotion.origin.clone());
-        }
-    }
-
     fn edit_entry(&mut self, name: &DatacenterName, edit: impl FnOnce(&mut DatacenterEntry)) {
         if self.datacenters.len() < DATACENTERS_MAX || self.datacenters.contains_key(name) {
             edit(self.datacenters.entry(name.clone()).or_insert_with(|| DatacenterEntry::new(name.clone())));
@@ -172,21 +174,6 @@ impl State {
         let generation = self.federation.promotion().map_or(0, |promotion| promotion.generation);
         AclVersion { generation, primary: own.clone(), index: self.index_of(&Topic::GlobalAcl) }
     }
-
-    /// Returns whether the datacenter `own` follows a promotion that it learns from another one: the promotion must be
-    /// newer, and must neither name a restricted datacenter nor replace tokens of another origin. Only an operator can
-    /// promote `own` itself.
-    pub fn follows_promotion(&self, own: &DatacenterName, promotion: &Promotion) -> bool {
-        let table = &self.federation;
-        match table.acl_origin.as_ref() {
-            _ if promotion.datacenter == *own || table.restrictions.covers(&promotion.datacenter) => false,
-            Some(origin) if *origin == promotion.origin => {
-                table.promotion.as_ref().is_none_or(|known| promotion.supersedes(known))
-            }
-            Some(_) => !self.acl.has_tokens() && table.promotion.is_none(),
-            None => self.acl.bootstrapped() == Index(0),
-        }
-    }
 }
 
 impl StateChange<'_> {
@@ -199,11 +186,8 @@ impl StateChange<'_> {
             FederationChange::Merge(entries) => entries.iter().for_each(|other| table.merge_entry(other)),
             FederationChange::Remove(datacenter) => table.edit_entry(datacenter, DatacenterEntry::remove),
             FederationChange::Admit { datacenter, until } => table.edit_entry(datacenter, |entry| entry.admit(*until)),
-            FederationChange::Promote(promotion) => table.promote(promotion),
-            FederationChange::SetAclOrigin(origin) => {
-                table.promotion.take_if(|promotion| promotion.origin != *origin);
-                table.acl_origin = Some(origin.clone());
-            }
+            FederationChange::Promote(promotion) => table.promotion = Some(promotion.clone()),
+            FederationChange::SetAclOrigin(origin) => table.acl_origin = Some(origin.clone()),
             FederationChange::SetAclVersion(version) => table.acl_version = Some(version.clone()),
             FederationChange::Restrict { pattern, is_restricted } => {
                 Arc::make_mut(&mut table.restrictions).set(pattern, *is_restricted);
@@ -258,16 +242,35 @@ mod tests {
     }
 
     #[test]
-    fn a_restriction_spares_the_primary_and_prevents_a_promotion() {
+    fn a_restriction_spares_the_primary() {
         let [own, primary, edge] = ["own", "dc1", "dc2"].map(|name| DatacenterName::new(name).unwrap());
         let state = State { federation: restricting("dc*"), ..State::default() };
         assert_eq!(state.trust(&primary, Some(&primary)), DatacenterTrust::Trusted);
         assert_eq!(state.trust(&edge, Some(&primary)), DatacenterTrust::Restricted);
         assert_eq!(state.trust(&own, Some(&primary)), DatacenterTrust::Unadmitted);
+    }
 
-        let promotion = Promotion { generation: 1, datacenter: edge, origin: ClusterId("one".into()) };
-        assert!(State::default().follows_promotion(&own, &promotion));
-        assert!(!state.follows_promotion(&own, &promotion));
+    #[test]
+    fn neither_a_restore_nor_another_origin_changes_the_chosen_primary() {
+        let choosing = |name: &str, generation| FederationTable {
+            promotion: Some(Promotion { generation, datacenter: DatacenterName::new(name).unwrap() }),
+            ..FederationTable::default()
+        };
+        let running = choosing("dc2", 1);
+        assert_eq!(restore(choosing("dc3", 9), &running).promotion, running.promotion);
+        assert_eq!(restore(running.clone(), &FederationTable::default()).promotion, running.promotion);
+
+        let mut state = State { federation: running.clone(), ..State::default() };
+        state.apply(Index(1), &FederationChange::SetAclOrigin(ClusterId("other".into())).into());
+        assert_eq!(state.federation.promotion, running.promotion);
+    }
+
+    #[test]
+    fn a_promotion_outranks_the_replicated_version() {
+        let [own, primary] = ["own", "dc2"].map(|name| DatacenterName::new(name).unwrap());
+        let version = AclVersion { generation: 4, primary, index: Index(9) };
+        let table = FederationTable { acl_version: Some(version), ..FederationTable::default() };
+        assert_eq!(table.next_promotion(own, true).generation, 5);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use http::StatusCode;
 use tokio::time::Instant;
-use tribune_core::federation::{DatacenterTrust, NameConflict, Promotion};
+use tribune_core::federation::{DatacenterTrust, NameConflict};
 use tribune_core::{CallError, DatacenterName};
 use tribune_net::{BODY_STALL_MAX, NodeEndpoint, REQUEST_TIME_MAX, WAN_SILENCE_MAX, collect_body};
 use tribune_rpc::calls::{RESPONSE_BYTES_MAX, decode_message, encode_message, responded_at, wait_ms};
@@ -162,7 +162,6 @@ impl Links {
             return Err(CallError::Refused("the server did not describe its datacenter".to_owned()).into());
         }
 
-        let promotion = update.promotion.clone().filter(|promotion| self.accepts_promotion(peer, promotion));
         self.update(|table| {
             let trust = self.judge(self.state().as_deref(), &table.restrictions, peer);
             if let Some(restrictions) = update.restrictions.as_ref().filter(|_| trust == DatacenterTrust::Trusted) {
@@ -177,10 +176,6 @@ impl Links {
                 trust => trust,
             };
             entries().for_each(|entry| table.directory.learn(entry, trust, now));
-            if promotion.is_some() && table.offered_promotion != promotion {
-                table.offered_promotion = promotion;
-                table.has_local_change = true;
-            }
             if table.links.contains_key(peer) {
                 table.directory.forget_own_rejection();
             }
@@ -191,16 +186,6 @@ impl Links {
             }
         });
         Ok(if update.is_leaderless { PeerQuality::Leaderless } else { PeerQuality::Current })
-    }
-
-    /// A promotion hands over all ACLs, so its sender must be trusted. Its subject may have been admitted after
-    /// this datacenter's replica was last updated. Without ACLs every sender is trusted, so a promotion is ignored:
-    /// it would override the configured primary once they are enabled.
-    fn accepts_promotion(&self, sender: &DatacenterName, promotion: &Promotion) -> bool {
-        let Some(state) = self.state() else { return false };
-        self.0.config.acl_primary.is_some()
-            && self.trust(sender) == DatacenterTrust::Trusted
-            && state.follows_promotion(&self.0.config.datacenter, promotion)
     }
 }
 

@@ -1,7 +1,7 @@
 //! The messages of a link: a long poll for changes to the peer's directory and to what the peer can reach.
 
 use serde::{Deserialize, Serialize};
-use tribune_core::federation::{ClusterId, DatacenterEntry, NameConflict, Promotion, Restrictions};
+use tribune_core::federation::{ClusterId, DatacenterEntry, NameConflict, Restrictions};
 use tribune_core::{DatacenterName, Index};
 
 use super::digest::DirectoryDigest;
@@ -53,8 +53,6 @@ pub(super) struct LinkUpdate {
     /// Whether the responder needs a reverse tunnel to reach the caller. `None` if it does not know yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) needs_tunnel: Option<bool>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) promotion: Option<Promotion>,
     /// All restrictions, if any has changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) restrictions: Option<Restrictions>,

@@ -81,10 +81,6 @@ impl Links {
             table.loaded = index;
             table.merge_restrictions(recorded.restrictions());
             table.directory.load(recorded, &identity);
-            if table.promotion.as_ref() != recorded.promotion() {
-                table.promotion = recorded.promotion().cloned();
-                table.directory.next_sequence();
-            }
         });
         true
     }
@@ -123,11 +119,8 @@ impl Links {
         let mut restrictions = state.federation().restrictions().clone();
         restrictions.merge(&table.restrictions);
         if restrictions != *state.federation().restrictions() {
-            // These come first, so that the log never has a datacenter or its promotion without its restriction.
+            // These come first, so that the log never has a datacenter without its restriction.
             return Some(FederationChange::MergeRestrictions(restrictions));
-        }
-        if let Some(promotion) = table.offered_promotion.as_ref().filter(|it| state.follows_promotion(own, it)) {
-            return Some(FederationChange::Promote(promotion.clone()));
         }
         let is_untrusted_drain = |entry: &DatacenterEntry| {
             !entry.is_removed

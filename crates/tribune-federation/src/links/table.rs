@@ -16,8 +16,7 @@ use smol_str::SmolStr;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tribune_core::federation::{
-    DATACENTERS_MAX, DatacenterEntry, DatacenterTrust, LinkState, NameConflict, Promotion, Restrictions,
-    WanServerStatus,
+    DATACENTERS_MAX, DatacenterEntry, DatacenterTrust, LinkState, NameConflict, Restrictions, WanServerStatus,
 };
 use tribune_core::{DatacenterName, Index, NAME_BYTES_MAX};
 use tribune_net::NodeEndpoint;
@@ -37,10 +36,6 @@ pub(super) struct LinkTable {
     pub(super) links: BTreeMap<DatacenterName, DatacenterLink>,
     /// The index of the last change of the federation that was loaded from the log.
     pub(super) loaded: Option<Index>,
-    /// The promotion in the local log.
-    pub(super) promotion: Option<Promotion>,
-    /// The latest promotion that a peer has sent and that the log has yet to record.
-    pub(super) offered_promotion: Option<Promotion>,
     /// The restrictions in the local log, and those of trusted peers that it has yet to record.
     pub(super) restrictions: Restrictions,
     /// The sequence number of their last change.
@@ -152,8 +147,6 @@ impl LinkTable {
             directory,
             links: BTreeMap::new(),
             loaded: None,
-            promotion: None,
-            offered_promotion: None,
             restrictions: Restrictions::default(),
             restrictions_changed: 0,
             refreshed: 0,
@@ -413,7 +406,6 @@ impl LinkTable {
             entries: self.directory.entries_for(sequence, digest),
             reports: self.links.iter().filter(|(_, link)| link.reported > sequence).map(report).collect(),
             needs_tunnel: self.links.get(caller).filter(|it| it.reported > sequence).and_then(|it| it.needs_tunnel),
-            promotion: self.promotion.clone(),
             restrictions: (self.restrictions_changed > sequence).then(|| self.restrictions.clone()),
             ..LinkUpdate::default()
         }

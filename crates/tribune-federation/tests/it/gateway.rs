@@ -484,7 +484,8 @@ async fn an_untrusted_datacenter_cannot_block_a_promotion() {
         [(DatacenterTrust::Trusted, 1), (DatacenterTrust::Unadmitted, 0), (DatacenterTrust::Restricted, 0)]
     {
         world.topology("dc2").set_trust("dc3", trust);
-        let findings = forwarder.find_newer_acls(&dc("dc2"), &FakeStore::default()).await.unwrap();
+        let findings =
+            forwarder.find_objections_to_primary(&dc("dc2"), &dc("dc2"), &FakeStore::default()).await.unwrap();
         assert_eq!(findings.len(), objections, "{trust:?}: {findings:?}");
     }
 }

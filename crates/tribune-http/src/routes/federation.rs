@@ -1,10 +1,10 @@
 //! Handlers for the writes below `/v1/tribune/datacenters/`: admitting, removing, draining and promoting a datacenter.
 //!
-//! Each one writes only to this datacenter's log. The links spread the decision to the other datacenters.
+//! Each one writes only to this datacenter's log. The links spread the decision, unless it is a promotion.
 
+mod primary;
 mod restrictions;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -13,7 +13,7 @@ use http::Method;
 use tribune_api::federation::AdmitOutcomeBody;
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, AclChange, AclKey, DatacenterAdmission, Resource};
-use tribune_core::federation::{ALL_DATACENTERS, ClusterId, FederationChange, FederationStatus, Promotion};
+use tribune_core::federation::{ALL_DATACENTERS, ClusterId, FederationChange, FederationStatus};
 use tribune_core::{Command, DatacenterName, State, Timestamp};
 
 use crate::error::Error;
@@ -42,7 +42,7 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
         .route("/v1/tribune/datacenters/{name}", delete(remove_datacenter))
         .route("/v1/tribune/datacenters/{name}/admit", put(admit_datacenter))
         .route("/v1/tribune/datacenters/{name}/drain", put(change_drain).delete(change_drain))
-        .route("/v1/tribune/datacenters/{name}/primary", put(promote_datacenter))
+        .route("/v1/tribune/datacenters/{name}/primary", put(primary::set_primary))
         .merge(restrictions::routes())
 }
 
@@ -150,38 +150,6 @@ async fn change_drain(
     Ok(json::to_vec(&true, query.layout)?.into())
 }
 
-async fn promote_datacenter(
-    context: Authorized<ServerContext>,
-    name: PathTail,
-    query: Query,
-) -> Result<JsonBody, Error> {
-    let datacenter = parse_datacenter(&name)?;
-    let is_promoted = |state: &State| state.federation().promotion().is_some_and(|it| it.datacenter == datacenter);
-    let mut state = context.promotable_state(&datacenter).await?;
-    if !is_promoted(&state) && !query.is_confirmed("force") {
-        let newer = context.server.find_newer_acls().await?;
-        if !newer.is_empty() {
-            let text = format!(
-                "{}; promoting {datacenter} would undo those changes and could revive deleted tokens: promote the \
-                 newest datacenter instead, or use -force (?force)",
-                newer.join(", ")
-            );
-            return Err(ApiError::new(409, text).into());
-        }
-        state = context.promotable_state(&datacenter).await?;
-    }
-
-    let federation = state.federation();
-    if !is_promoted(&state) {
-        let generation = federation.promotion().map_or(1, |known| known.generation.saturating_add(1));
-        let recorded = federation.acl_origin().or(federation.identity(&datacenter)).cloned();
-        let origin = recorded.or_else(|| context.dc.replica.cluster_id().map(|id| ClusterId(id.into())));
-        let origin = origin.ok_or_else(|| ApiError::server_error("this server has no cluster ID yet: retry"))?;
-        context.change_federation(FederationChange::Promote(Promotion { generation, datacenter, origin })).await?;
-    }
-    Ok(json::to_vec(&true, query.layout)?.into())
-}
-
 impl Authorized<ServerContext> {
     fn parse_other_datacenter(&self, name: &PathTail) -> Result<DatacenterName, Error> {
         match parse_datacenter(name)? {
@@ -274,31 +242,6 @@ impl Authorized<ServerContext> {
                 self.dc.name()
             ))
         })
-    }
-
-    /// Returns the confirmed state if it lets the caller promote `datacenter`.
-    async fn promotable_state(&self, datacenter: &DatacenterName) -> Result<Arc<State>, Error> {
-        let state = self.dc.replica.confirmed_state().await?;
-        self.dc.current_authority(&state, &self.authority).await?.require(Resource::Acl, "", Access::Write)?;
-        if *datacenter != self.dc.config.name {
-            return Err(bad_request(format!("a datacenter can only promote itself: run this in {datacenter}")));
-        }
-        if self.dc.authorizer.default_policy().is_none() {
-            return Err(bad_request("ACLs are disabled, so there is no primary datacenter".to_owned()));
-        }
-
-        self.check_not_restricted(&state)?;
-        if !self.may_see_shared_secrets() {
-            let text = "Permission denied: a promotion affects all datacenters, so it requires a global token";
-            return Err(ApiError::new(403, text).into());
-        }
-
-        if !state.acl().management_tokens(tribune_clock::now().into()).any(|token| token.value.is_global()) {
-            return Err(bad_request(format!(
-                "{datacenter} has no global management token: promote a datacenter that has replicated the ACLs"
-            )));
-        }
-        Ok(state)
     }
 }
 

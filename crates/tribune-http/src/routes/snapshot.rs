@@ -174,19 +174,17 @@ async fn bootstrap_from_archive(
     }
 }
 
-/// Returns the primary datacenter according to the later of the archived and the running promotion.
+/// Returns the primary datacenter according to the running promotion, or else the archived one.
 fn primary_after_restore<'a>(
     records: &'a [SnapshotRecord],
     running: &'a State,
     configured: &'a DatacenterName,
 ) -> &'a DatacenterName {
-    let federation = running.federation();
     let archived = records.iter().find_map(|record| match record {
-        SnapshotRecord::Promotion(promotion) => Some(promotion),
+        SnapshotRecord::Promotion(promotion) => Some(&**promotion),
         _ => None,
     });
-    let later = archived.filter(|archived| federation.promotion().is_none_or(|known| !known.supersedes(archived)));
-    later.map_or(federation.primary(configured), |promotion| &promotion.datacenter)
+    running.federation().promotion().or(archived).map_or(configured, |promotion| &promotion.datacenter)
 }
 
 /// Hashes the global secrets in an archive to keep them out of a secondary datacenter's log.

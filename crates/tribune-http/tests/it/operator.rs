@@ -173,7 +173,10 @@ impl ServerOperations for Others {
         Box::pin(async move { true })
     }
 
-    fn find_newer_acls(&self) -> BoxFuture<'_, Result<Vec<String>, OperationError>> {
+    fn find_objections_to_primary<'a>(
+        &'a self,
+        _: &'a DatacenterName,
+    ) -> BoxFuture<'a, Result<Vec<String>, OperationError>> {
         Box::pin(async move { Ok(self.newer_acls.lock().unwrap().clone()) })
     }
 

@@ -61,6 +61,6 @@ async fn a_write_is_forwarded_to_the_primary_datacenter_only_once() {
     manager.put("acl/policy", json!({"Name": "p"})).await;
     assert_eq!(node.others.take_calls(), ["dc1: PUT /v1/acl/policy?for-primary"]);
     let returned = manager.put("acl/policy?for-primary", json!({"Name": "p"})).await;
-    assert!(returned.text().ends_with("primary_datacenter must be the same everywhere"), "{}", returned.text());
+    assert!(returned.text().contains("the primary must be the same everywhere"), "{}", returned.text());
     assert!(node.others.take_calls().is_empty());
 }

@@ -21,13 +21,9 @@ async fn a_promoted_datacenter_writes_acls_itself_and_stays_closed_to_bootstrap(
     let manager = put_manager(&node, false).await;
     let local = put_manager(&node, true).await;
     assert_eq!(manager.request("PUT", "tribune/datacenters/dc3/primary", "").await.status, 400);
-    assert_eq!(local.request("PUT", "tribune/datacenters/dc2/primary", "").await.status, 403);
 
-    for _ in 0..2 {
-        assert_eq!(
-            manager.request("PUT", "tribune/datacenters/dc2/primary", "").await.status_and_text(),
-            (200, "true")
-        );
+    for caller in [&local, &manager] {
+        assert_eq!(caller.request("PUT", "tribune/datacenters/dc2/primary", "").await.status_and_text(), (200, "true"));
         assert_eq!(node.replica.state().federation().promotion().unwrap().generation, 1);
     }
     assert_eq!(manager.put("acl/policy", json!({"Name": "p"})).await.status, 200);
@@ -140,6 +136,23 @@ async fn secondary_of_consul_primary_keeps_its_own_admissions() {
         assert_eq!(manager.request(method, path, "").await.status, 200);
         assert_eq!(node.replica.state().acl().admissions().any(|it| it.datacenter.as_str() == "dc3"), is_admitted);
     }
+}
+
+#[tokio::test]
+async fn a_local_token_makes_its_datacenter_follow_a_member() {
+    let node = start_secondary().await;
+    let local = put_manager(&node, true).await;
+    assert_eq!(local.request("PUT", "tribune/datacenters/dc3/primary?force", "").await.status, 400);
+
+    let name = DatacenterName::new("dc3").unwrap();
+    add_member(&node, &name).await;
+    node.others.newer_acls.lock().unwrap().push("dc3 is unreachable".to_owned());
+    for (query, status) in [("", 409), ("?force", 200), ("", 200)] {
+        assert_eq!(local.request("PUT", &format!("tribune/datacenters/dc3/primary{query}"), "").await.status, status);
+        let state = node.replica.state();
+        assert_eq!(state.federation().promotion().is_some_and(|it| it.datacenter == name), status == 200);
+    }
+    assert!(node.others.take_calls().is_empty(), "the request was forwarded");
 }
 
 #[tokio::test]

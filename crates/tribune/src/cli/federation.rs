@@ -1,5 +1,6 @@
 //! `tribune federation`: shows the datacenters, and removes, admits, withdraws, restricts, drains or promotes one.
 
+mod primary;
 pub(super) mod table;
 
 use jiff::Timestamp;
@@ -38,9 +39,11 @@ enum FederationCommand {
     ///
     /// Names that include the datacenter keep working. It must be reachable, and the token needs operator:write there.
     Drain(FederationMemberArguments),
-    /// Promotes a datacenter to primary, using its replica of the ACL data. Run it against an agent of that datacenter.
-    /// The promotion overrides primary_datacenter, and needs no restart.
-    Primary(FederationPrimaryArguments),
+    /// Makes a datacenter the primary. This overrides primary_datacenter, and needs no restart.
+    ///
+    /// Run it in NAME first. That promotes NAME and, with a global token, makes every trusted datacenter follow. In any
+    /// other datacenter it changes only that one, and a local management token is enough.
+    Primary(primary::FederationPrimaryArguments),
     /// Removes a datacenter from all others, whether it is running or not. Its certificates are rejected until it is
     /// admitted again.
     Remove(FederationMemberArguments),
@@ -85,21 +88,12 @@ struct FederationAdmitArguments {
     member: FederationMemberArguments,
 }
 
-#[derive(Debug, clap::Args)]
-struct FederationPrimaryArguments {
-    /// Promotes NAME even if another datacenter has newer ACL data. Tokens that were deleted since then work again.
-    #[arg(long)]
-    force: bool,
-    #[command(flatten)]
-    member: FederationMemberArguments,
-}
-
 pub(super) fn run(arguments: &FederationArguments) -> CommandResult {
     match &arguments.command {
         None => show(arguments),
         Some(FederationCommand::Admit(arguments)) => admit(arguments),
         Some(FederationCommand::Drain(arguments)) => drain(arguments),
-        Some(FederationCommand::Primary(arguments)) => promote(arguments),
+        Some(FederationCommand::Primary(arguments)) => primary::run(arguments),
         Some(FederationCommand::Remove(arguments)) => remove(arguments),
         Some(FederationCommand::Restrict(arguments)) => restrict(arguments),
         Some(FederationCommand::Undrain(arguments)) => undrain(arguments),
@@ -195,16 +189,6 @@ fn withdraw(FederationMemberArguments { name, connection }: &FederationMemberArg
     let failure = format!("Failed to withdraw the admission of datacenter {name}");
     connection.send(&failure, async |client| client.withdraw_admission(name).await)?;
     succeed_with(format!("Datacenter {name} is no longer admitted.\n"))
-}
-
-fn promote(arguments: &FederationPrimaryArguments) -> CommandResult {
-    let FederationMemberArguments { name, connection } = &arguments.member;
-    let failure = format!("Failed to promote datacenter {name}");
-    connection.send(&failure, async |client| client.promote_to_primary(name, arguments.force).await)?;
-    succeed_with(format!(
-        "Datacenter {name} is now the primary. The others follow as soon as they hear of it; check with tribune \
-         federation.\nSet primary_datacenter = \"{name}\" in the configuration files when convenient.\n"
-    ))
 }
 
 fn remove(FederationMemberArguments { name, connection }: &FederationMemberArguments) -> CommandResult {

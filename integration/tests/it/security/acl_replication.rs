@@ -176,6 +176,7 @@ fn a_secondary_stores_only_hashes_and_verifies_them_offline_and_after_a_promotio
     promoted.node(0).put(READER_PATH, &token).unwrap();
 
     let demoted = primary;
+    demoted.send_until_ok(0, &Request::new("PUT", "/v1/tribune/datacenters/dc2/primary")).unwrap();
     wait_until_erased(demoted, &[MANAGEMENT, READER]);
     eventually("the former primary replicates", LIMIT, || {
         Ok(read(demoted, 0, "/v1/acl/token/self", READER).text().contains("updated after the promotion"))

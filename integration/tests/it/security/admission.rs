@@ -83,28 +83,3 @@ fn secondary_without_replicated_acls_sends_no_token_to_unadmitted_datacenter() {
     secondary.send_until_ok(0, &Request::new("GET", "/v1/status/leader?dc=edge")).unwrap();
     assert!(!edge_receives_token_from(secondary));
 }
-
-#[test]
-fn promotion_announced_while_acls_are_disabled_grants_no_trust() {
-    if Program::under_test().is_consul() {
-        return skip("Consul has no admissions");
-    }
-    let mut federation =
-        Federation::start(vec![Member::new("dc1", 1, 0), edge(), Member::new("marker", 1, 0)]).unwrap();
-    let edge = federation.dc(1);
-    wait_for_management_token(edge);
-    edge.send_until_ok(0, &with_management_token("PUT", "/v1/tribune/datacenters/edge/primary")).unwrap();
-
-    // A later change takes the same link, and is recorded after any promotion.
-    let get = |target| federation.dc(0).send_until_ok(0, &Request::new("GET", target)).unwrap();
-    let log_index = || get("/v1/snapshot").header("X-Consul-Index").unwrap().to_owned();
-    let index_before = log_index();
-    edge.send_until_ok(0, &with_management_token("DELETE", "/v1/tribune/datacenters/marker")).unwrap();
-    eventually("dc1 records the removal", LIMIT, || {
-        Ok(!get("/v1/catalog/datacenters").text().contains("marker") && log_index() != index_before)
-    })
-    .unwrap();
-
-    enable_acls(federation.dc_mut(0));
-    assert!(!edge_receives_token_from(federation.dc(0)));
-}

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tribune_integration::Member;
 
-use crate::wan_acceptance::agent::{READ_ALL, contains};
+use crate::wan_acceptance::agent::{READ_ALL, Token, contains};
 use crate::wan_acceptance::lab::{Lab, acls, defaults, single};
 use crate::wan_acceptance::step::{hold, report_measurement, step, wait};
 
@@ -33,14 +33,21 @@ fn a_promoted_secondary_replaces_the_primary_everywhere() {
     let revoked = step("create another", || dc1.create_token("revoked", READ_ALL));
     wait("both are replicated", || dc2.accepts(&revoked).and_then(|()| dc3.accepts(&revoked)));
     lab.kill(0);
-    step("promote dc2", || dc2.run("federation primary dc2"));
-    wait("dc3 follows", || dc3.shows("dc3", "Primary", "dc2"));
+    step("promote dc2", || contains(&dc2.run("federation primary dc2")?, &["dc1 pending", "dc3 follows"]));
+    step("dc3 follows", || dc3.shows("dc3", "Primary", "dc2"));
     step("bootstrap is rejected", || dc2.fails("PUT", "/v1/acl/bootstrap", 403, ""));
     wait("dc2 revokes a token", || dc2.ok("DELETE", &revoked.path, &Value::Null).map(drop));
     wait("dc3 replicates from dc2", || dc3.rejects(&revoked));
     let added = step("dc3 forwards writes to dc2", || dc3.create_token("added", READ_ALL));
 
     lab.restart(0, &defaults());
+    for agent in [&dc1, &dc2, &dc3] {
+        wait("status shows the remedy", || agent.reports(&["disagree about the primary", "federation primary dc2"]));
+    }
+    wait("the former primary has a leader", || dc1.accepts(&revoked));
+    step("it takes nothing back", || contains(&dc1.run("federation primary dc1")?, &["dc2 pending", "dc3 pending"]));
+    step("the token stays revoked", || dc2.rejects(&revoked).and_then(|()| dc3.rejects(&revoked)));
+    wait("apply the remedy", || dc1.run("federation primary dc2").map(drop));
     wait("the former primary follows", || dc1.shows("dc1", "Primary", "dc2"));
     wait("it drops the revoked token", || dc1.rejects(&revoked));
     wait("it has the other tokens", || dc1.accepts(&added).and_then(|()| dc1.accepts(&kept)));
@@ -49,6 +56,49 @@ fn a_promoted_secondary_replaces_the_primary_everywhere() {
     step("isolate dc3", || lab.isolate(2));
     lab.restart(2, &defaults());
     wait("the promotion is in its log", || dc3.shows("dc3", "Primary", "dc2").and_then(|()| dc3.accepts(&kept)));
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn a_datacenter_that_promotes_itself_gains_nothing_elsewhere() {
+    let mut lab = Lab::invite([single("dc1"), single("dc2"), single("dc3")]);
+    let [dc1, dc2, dc3] = lab.operators();
+    lab.restart(1, &json!({"primary_datacenter": "dc2"}));
+    wait("dc2 is back", || dc2.get("/v1/acl/policies").and_then(|_| dc2.shows("dc1", "State", "direct")));
+    let management = json!({"Policies": [{"Name": "global-management"}]});
+    let forged =
+        step("create a global token", || Token::created(&dc2.ok("PUT", "/v1/acl/token", &management)?.json()?));
+    step("dc2 promotes itself", || dc2.using(&forged).run("federation primary -force dc2"));
+
+    // A later change takes the same links as the promotion could.
+    step("drain dc2", || dc2.run("federation drain dc2"));
+    for (name, agent) in [("dc1", &dc1), ("dc3", &dc3)] {
+        wait("status reports it", || agent.reports(&["disagree about the primary", "dc2 is drained"]));
+        step("the primary is unchanged", || agent.shows(name, "Primary", "dc1"));
+        step("the token is worthless", || agent.rejects(&forged));
+    }
+    let added = step("dc1 still writes ACLs", || dc1.create_token("added", READ_ALL));
+    wait("dc3 still replicates them", || dc3.accepts(&added));
+
+    step("dc2 does not block a promotion", || dc3.run("federation primary dc3"));
+    step("a local token changes only its own datacenter", || dc1.shows("dc1", "Primary", "dc1"));
+    wait("dc2 follows on its own command", || dc2.run("federation primary dc3").map(drop));
+    wait("it drops its token", || dc2.rejects(&forged).and_then(|()| dc2.accepts(&added)));
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn local_tokens_replace_a_lost_primary_even_in_a_restricted_datacenter() {
+    let mut lab = Lab::invite([single("dc1"), single("dc2"), Member { is_restricted: true, ..single("edge") }]);
+    let [_, dc2, edge] = lab.operators();
+    wait("dc2 links to the edge", || dc2.shows("edge", "State", "direct"));
+    wait("and the edge to dc2", || edge.shows("dc2", "State", "direct"));
+    lab.kill(0);
+    let expected = ["edge pending it is restricted", "tribune federation primary dc2"];
+    step("promote dc2", || contains(&dc2.run("federation primary dc2")?, &expected));
+    wait("the edge follows", || edge.run("federation primary dc2").map(drop));
+    let added = step("dc2 writes ACLs", || dc2.create_token("added", READ_ALL));
+    wait("the edge replicates them", || edge.accepts(&added));
 }
 
 #[test]
@@ -98,7 +148,7 @@ fn an_outdated_secondary_is_not_promoted() {
 
     step("lose the primary", || lab.isolate(0));
     lab.restart(2, &defaults());
-    wait("dc3 is back", || dc2.reaches("dc3"));
+    wait("dc3 is back", || dc2.reaches("dc3").and_then(|()| dc3.reaches("dc2")));
     step("its version has survived the restart", || is_refused("dc3 has newer ACLs"));
     step("promote dc3", || dc3.run("federation primary dc3"));
     wait("dc2 catches up", || dc2.rejects(&revoked));

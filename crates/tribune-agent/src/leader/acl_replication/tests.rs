@@ -403,12 +403,12 @@ async fn a_write_can_be_read_after_a_sync_and_a_promotion_ends_replication() {
         assert!(status.sync().await && copy.accessors().contains(&id(number)));
     }
 
-    let promotion = Promotion { generation: 1, datacenter: dc("dc2"), origin: ClusterId("first".into()) };
-    copy.change_federation(FederationChange::Promote(promotion.clone())).await;
+    let promotion = Promotion { generation: 1, datacenter: dc("dc2") };
+    copy.change_federation(FederationChange::Promote(promotion)).await;
     eventually("replication ends", async || !status.load().is_running).await;
     assert!(!status.sync().await);
 
-    let back = Promotion { generation: 2, datacenter: dc("dc1"), ..promotion };
+    let back = Promotion { generation: 2, datacenter: dc("dc1") };
     primary.change(Vec::new(), vec![AclKey::Token(id(2))]).await;
     copy.change_federation(FederationChange::Promote(back)).await;
     eventually("replication resumes", async || !copy.accessors().contains(&id(2))).await;

@@ -41,6 +41,12 @@ impl AclStamp {
         self.checksum == other.checksum || self.version.as_ref().is_some_and(|own| own.covers(newest))
     }
 
+    /// Returns whether this stamp comes from another primary that was promoted after that of `version`.
+    pub(super) fn is_of_successor_to(&self, version: &AclVersion) -> bool {
+        let newest = self.partial_version.as_ref().or(self.version.as_ref());
+        newest.is_some_and(|newest| newest.generation > version.generation && newest.primary != version.primary)
+    }
+
     pub(super) fn complete(version: AclVersion, checksum: u64) -> Self {
         Self { version: Some(version), partial_version: None, checksum }
     }

@@ -75,9 +75,13 @@ impl State {
     }
 
     /// Returns whether this state of the datacenter `own` no longer needs `lag`, in constant time. The primary needs
-    /// none, because its ACLs are the ones that count.
+    /// none, because its ACLs are the ones that count, unless the source has replaced it: a token that has been revoked
+    /// since must not read new data at a former primary.
     pub fn has_caught_up(&self, own: &DatacenterName, configured_primary: &DatacenterName, lag: &AclLag) -> bool {
-        self.federation.primary(configured_primary) == own || self.acl_stamp_as_secondary().covers(&lag.stamp)
+        if self.federation.primary(configured_primary) == own {
+            return !lag.stamp.is_of_successor_to(&self.acl_version_as_primary(own));
+        }
+        self.acl_stamp_as_secondary().covers(&lag.stamp)
     }
 }
 

@@ -5,6 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::acl::{Access, AclChange, DefaultPolicy, Resource};
+use crate::federation::FederationChange;
 use crate::state::AclCopier;
 use crate::state::acl::test_site::{
     AclTestSite, any_change, dc, global_token, has_plaintext, id, policy, secret, token,
@@ -95,6 +96,22 @@ fn new_tokens_take_no_room_and_change_no_rights() {
     assert!(matches!(effect(&lag, &reader, 1), AclLagEffect::Unaffected));
     assert!(reader.0.has_caught_up(&dc("dc2"), &dc("dc2"), &lag), "a primary follows nobody");
     assert_eq!(lag_of(&reader, "dc2", &replica_of(&primary)), None, "a site that is ahead lacks nothing");
+}
+
+#[test]
+fn a_former_primary_applies_the_revocations_of_its_successor_and_imposes_none() {
+    let mut former = AclTestSite::with([global_token(1, 1), global_token(2, 1)]);
+    let mut promoted = replica_of(&former);
+    let promotion = promoted.0.federation().next_promotion(dc("dc2"), true);
+    promoted.0.apply(Index(100), &FederationChange::Promote(promotion).into());
+    promoted.change(AclChange::Remove(vec![AclKey::Token(id(1))]));
+
+    let lag = promoted.0.acl_lag(&dc("dc2"), &dc("dc1"), &former.stamp_as_primary()).unwrap();
+    assert!(!former.0.has_caught_up(&dc("dc1"), &dc("dc1"), &lag));
+    assert!(matches!(effect(&lag, &former, 1), AclLagEffect::Revoked));
+
+    former.change(AclChange::Remove(vec![AclKey::Token(id(2))]));
+    assert_eq!(former.0.acl_lag(&dc("dc1"), &dc("dc1"), &promoted.0.acl_stamp(&dc("dc2"), &dc("dc1"))), None);
 }
 
 #[test]

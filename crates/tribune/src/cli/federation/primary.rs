@@ -1,0 +1,91 @@
+//! `tribune federation primary`: changes the primary of the agent's datacenter and, if that is the new primary, asks
+//! the others to follow. Each of them authorizes its own request.
+
+use futures::{StreamExt as _, stream};
+use tribune_client::Client;
+use tribune_client::federation::{self, DatacenterBody};
+
+use super::FederationMemberArguments;
+use crate::cli::connection::block_on;
+use crate::cli::output::{CommandResult, error_text, format_table, request_failed, row, succeed_with};
+
+/// Maximum number of datacenters that are asked at once. It is far below an agent's limit of connections per client.
+const REQUESTS_MAX: usize = 16;
+/// Maximum length of a reason in the table. Another datacenter chooses the text.
+const REASON_CHARS_MAX: usize = 300;
+
+#[derive(Debug, clap::Args)]
+pub(super) struct FederationPrimaryArguments {
+    /// Proceeds even if NAME lacks ACL changes, or that cannot be checked. Deleted tokens may then work again.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    member: FederationMemberArguments,
+}
+
+/// The result of asking one datacenter to follow.
+struct FollowOutcome {
+    datacenter: String,
+    /// Why it is not known to follow. `None` if it does.
+    failure: Option<String>,
+}
+
+pub(super) fn run(arguments: &FederationPrimaryArguments) -> CommandResult {
+    let primary = arguments.member.name.to_lowercase();
+    let failure = format!("Failed to make {primary} the primary");
+    let client = arguments.member.connection.or_management_token().build_client()?;
+    let report = block_on(async {
+        // This comes first, because the token may not survive the change.
+        let status = client.query(&federation::status()).await.map_err(|error| request_failed(&failure, &error))?;
+        let datacenters = status.value.datacenters;
+        client.set_primary(&primary, None, arguments.force).await.map_err(|error| request_failed(&failure, &error))?;
+        if datacenters.iter().any(|datacenter| datacenter.is_local() && datacenter.name != primary) {
+            return Ok(format!("This datacenter now follows the primary {primary}.\n"));
+        }
+
+        let others = datacenters.iter().filter(|other| !other.is_local() && !other.removed);
+        let requests = others.map(|other| ask_to_follow(&client, other, &primary, arguments.force));
+        let outcomes: Vec<FollowOutcome> = stream::iter(requests).buffered(REQUESTS_MAX).collect().await;
+        Ok(describe_promotion(&primary, &outcomes))
+    })?;
+    // The lost primary never follows, so a datacenter that remains is no failure. `tribune status` reports it.
+    succeed_with(format!(
+        "{report}Set primary_datacenter = \"{primary}\" in the configuration files when convenient.\n"
+    ))
+}
+
+async fn ask_to_follow(client: &Client, other: &DatacenterBody, primary: &str, is_forced: bool) -> FollowOutcome {
+    let failure = if other.is_cut_off() {
+        Some(format!("it is {}", other.state))
+    } else if let Some(trust) = other.limited_trust() {
+        Some(format!("it is {trust}, and receives no tokens"))
+    } else {
+        let error = client.set_primary(primary, Some(other.name.as_str()), is_forced).await.err();
+        error.map(|error| match error.error_response() {
+            Some((403, _)) => "the token is not valid there, or lacks permission".to_owned(),
+            _ => error_text(&error).chars().take(REASON_CHARS_MAX).collect(),
+        })
+    };
+    // An operator may already have run the command there.
+    let is_following = other.details.as_ref().is_some_and(|details| details.primary == primary) && !other.is_cut_off();
+    FollowOutcome { datacenter: other.name.clone(), failure: failure.filter(|_| !is_following) }
+}
+
+fn describe_promotion(primary: &str, outcomes: &[FollowOutcome]) -> String {
+    let mut rows = vec![row([primary, "primary", ""])];
+    for FollowOutcome { datacenter, failure } in outcomes {
+        rows.push(match failure {
+            None => row([datacenter.as_str(), "follows", ""]),
+            Some(reason) => row([datacenter.as_str(), "pending", reason.as_str()]),
+        });
+    }
+    let table = format_table(&["Datacenter", "State", "Reason"], rows);
+    let mut text = format!("Datacenter {primary} is now the primary.\n\n{table}\n");
+    if outcomes.iter().any(|outcome| outcome.failure.is_some()) {
+        text += &format!(
+            "A pending datacenter gets no ACL changes from {primary}, not even revocations. Run this in each one, \
+             with\nits own management token:\n\n  tribune federation primary {primary}\n\n"
+        );
+    }
+    text
+}
