@@ -215,7 +215,7 @@ impl Federation {
         let wan_service = wan_service::wan_router(gateway, drain, enrollment, self.request_runtime.clone());
         let links = self.links.clone();
         let client = self.client.clone();
-        let tunnels = ReverseTunnels { links, client, tls: self.tls.clone(), wan_service: wan_service.clone() };
+        let tunnels = ReverseTunnels { links, client, wan_service: wan_service.clone() };
         let stopped = stop.clone();
         tasks.spawn(async move {
             stopped.run_until_cancelled(tunnels.run()).await;

@@ -8,6 +8,7 @@ pub(crate) mod disk_usage;
 pub(crate) mod enrollment_service;
 mod host_caller;
 mod raft_transport;
+mod replicated_hosts;
 pub(crate) mod rpc_server;
 mod server_addresses;
 
@@ -46,6 +47,7 @@ use bootstrap::{BootstrapVoter, Bootstrapper};
 use certificate_issuer::CertificateIssuer;
 use enrollment_service::EnrollmentService;
 use raft_transport::HttpRaftTransport;
+use replicated_hosts::ReplicatedHosts;
 use rpc_server::RpcServer;
 use server_addresses::ServerAddresses;
 
@@ -215,6 +217,7 @@ impl ServerAgent {
         let limits = share_open_files(&settings.node_limits, NODE_SIXTEENTHS);
         let acceptor = Acceptor::new(listener, limits).with_counter(metrics::counter!("rpc.accept_conn"));
         let acceptor = security.rpc_acceptor(acceptor.with_request_runtime(self.request_runtime.clone()))?;
+        let acceptor = acceptor.with_host_records(Arc::new(ReplicatedHosts::new(self.replica.clone())));
         let service = RpcServer {
             datacenter: settings.datacenter.clone(),
             id: self.own_info.id.clone(),

@@ -35,7 +35,9 @@ use crate::request_id_header::RequestIdPolicy;
 use crate::runtime_handoff::{serve_on, take_consensus_prefix};
 use crate::tls::certificates::{TlsCredentials, TlsError};
 use crate::tls::handshake::{self, AcceptorTls, HandshakeError};
+use crate::tls::host_records::HostRecords;
 use crate::tls::identity::{PeerIdentity, PeerRole};
+use crate::tls::peer_credential::PeerCredential;
 use crate::tls::verifier::ClientAuth;
 
 /// Backoff after a failed accept, typically because file descriptors are exhausted.
@@ -131,6 +133,15 @@ impl Acceptor {
     pub fn with_tls(self, tls: TlsCredentials, auth: ClientAuth) -> Result<Self, TlsError> {
         let tls = AcceptorTls::new(tls, auth, self.limits.handshake_timeout)?;
         Ok(Self { tls: Some(tls), ..self })
+    }
+
+    /// Serves a client host only while it has a record. Has no effect before [`Acceptor::with_tls`].
+    #[must_use]
+    pub fn with_host_records(mut self, hosts: Arc<dyn HostRecords>) -> Self {
+        if let Some(tls) = &mut self.tls {
+            tls.set_host_records(hosts);
+        }
+        self
     }
 
     /// Also serves plaintext clients. Their requests carry [`ClearText`].
@@ -328,36 +339,30 @@ struct ConnectedClient {
     clear_text: Option<ClearText>,
     /// Signals that the certificates used for this connection have been replaced.
     certificate_changes: Option<watch::Receiver<u64>>,
+    credential: Option<Arc<PeerCredential>>,
 }
 
 impl ConnectedClient {
     fn unknown(address: IpAddr, clear_text: Option<ClearText>) -> Self {
-        Self { address, identity: None, clear_text, certificate_changes: None }
+        Self { address, identity: None, clear_text, certificate_changes: None, credential: None }
     }
 
-    /// Resolves when the connection must be reestablished, because certificates were reloaded or the peer's has
-    /// expired. Without certificates, it never resolves and allocates nothing.
+    /// Resolves when the connection must be reestablished, because certificates were replaced or the peer's expires
+    /// soon. Without TLS, it never resolves and allocates nothing.
     fn wait_until_outdated(
         changes: Option<watch::Receiver<u64>>,
-        identity: Option<PeerIdentity>,
+        credential: Option<Arc<PeerCredential>>,
     ) -> BoxFuture<'static, ()> {
-        match (&changes, &identity) {
-            (None, None) => Box::pin(std::future::pending()),
-            _ => Box::pin(Self::wait_for_certificates(changes, identity)),
-        }
-    }
-
-    async fn wait_for_certificates(mut changes: Option<watch::Receiver<u64>>, identity: Option<PeerIdentity>) {
-        let changed = async {
-            match &mut changes {
-                Some(changes) => drop(changes.changed().await),
-                None => std::future::pending().await,
+        let Some(mut changes) = changes else { return Box::pin(std::future::pending()) };
+        Box::pin(async move {
+            match &credential {
+                Some(credential) => tokio::select! {
+                    _ = changes.changed() => {}
+                    () = credential.wait_until_expiring() => {}
+                },
+                None => drop(changes.changed().await),
             }
-        };
-        tokio::select! {
-            () = handshake::wait_until_expired(identity.as_ref()) => {}
-            () = changed => {}
-        }
+        })
     }
 }
 
@@ -443,10 +448,11 @@ impl ConnectionServer {
             identity: secured.identity,
             clear_text: None,
             certificate_changes: Some(secured.certificate_changes),
+            credential: secured.credential.clone(),
         };
 
         if let Some(handler) = &self.stream_handler {
-            let over = self.wait_until_over(caller.certificate_changes, None, &permit);
+            let over = self.wait_until_over(caller.certificate_changes, caller.credential, &permit);
             return tokio::select! {
                 () = handler(*secured.stream, client) => {}
                 () = over => {}
@@ -457,9 +463,8 @@ impl ConnectionServer {
         } else {
             Box::pin(Arc::clone(&self).serve_requests(secured.stream, caller, handler, permit))
         };
-        // A connection from another datacenter closes as soon as that datacenter's CA is no longer trusted.
-        match secured.withdrawal {
-            Some(withdrawal) => drop(Box::pin(withdrawal.run_until_cancelled(serving)).await),
+        match &secured.credential {
+            Some(credential) => credential.run_until_ended(serving).await,
             None => serving.await,
         }
     }
@@ -471,15 +476,16 @@ impl ConnectionServer {
         caller: ConnectedClient,
         permit: ConnectionPermit,
     ) {
-        let ConnectedClient { address: client, identity, certificate_changes: changes, .. } = caller;
-        let (Some(identity), Some(transport)) = (identity, &self.reverse_transport) else {
+        let ConnectedClient { address: client, identity, credential, .. } = caller;
+        let (Some(identity), Some(credential), Some(transport)) = (identity, credential, &self.reverse_transport)
+        else {
             return self.handshake_log.log_refusal(client, "the reverse tunnel's certificate does not identify a node");
         };
         // Mark the connection as active, although the peer sends no requests on it.
         let _in_use = permit.activity.start_request();
-        let enough = self.wait_until_over(changes, Some(identity.clone()), &permit);
+        let enough = self.wait_until_over(None, None, &permit);
         let ping_interval = self.limits.keep_alive_interval;
-        let tunnel = run_reverse_connection(stream, identity.clone(), client, transport, ping_interval, enough);
+        let tunnel = run_reverse_connection(stream, identity, &credential, client, transport, ping_interval, enough);
         if let Err(error) = Box::pin(tunnel).await {
             debug!(%client, %error, "reverse tunnel failed");
         }
@@ -489,13 +495,13 @@ impl ConnectionServer {
     async fn wait_until_over(
         &self,
         certificate_changes: Option<watch::Receiver<u64>>,
-        identity: Option<PeerIdentity>,
+        credential: Option<Arc<PeerCredential>>,
         permit: &ConnectionPermit,
     ) {
         let mut stopped = self.stopped.clone();
         tokio::select! {
             _ = stopped.wait_for(|stopped| *stopped) => {}
-            () = ConnectedClient::wait_until_outdated(certificate_changes, identity) => {}
+            () = ConnectedClient::wait_until_outdated(certificate_changes, credential) => {}
             () = permit.activity.wait_for_close() => {}
         }
     }
@@ -507,7 +513,8 @@ impl ConnectionServer {
         handler: SharedHandler,
         permit: ConnectionPermit,
     ) {
-        let ConnectedClient { address: client, identity, clear_text, certificate_changes: changes } = caller;
+        let ConnectedClient { address: client, identity, clear_text, certificate_changes: changes, credential } =
+            caller;
         let limits = &self.limits;
         let activity = &permit.activity;
         // Servers are never evicted and have their own memory budget, because the datacenter depends on them.
@@ -519,7 +526,7 @@ impl ConnectionServer {
             _ => Arc::clone(&permit.memory),
         };
 
-        let outdated = ConnectedClient::wait_until_outdated(changes, identity.clone());
+        let outdated = ConnectedClient::wait_until_outdated(changes, credential);
         let mut stream = ClientStream::new(stream, Arc::clone(activity));
         let service = ConnectionService {
             handler,

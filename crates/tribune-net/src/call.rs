@@ -19,6 +19,7 @@ mod connection_tasks;
 mod protocol_sniffer;
 mod read_clock;
 mod remote_body;
+mod repeatable_wait;
 
 mod http_connection;
 
@@ -45,6 +46,7 @@ pub use discovery::{DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint};
 pub use endpoint_health::EndpointStatus;
 pub(crate) use http_connection::KeepAlive;
 pub use remote_body::{BodyError, RemoteBody, remote_body};
+pub use repeatable_wait::RepeatableWait;
 pub use response_markers::{
     FAILURE_HEADER, NOT_FEDERATED, STOPPING_HEADER, add_no_leader_hint, add_provisional_hint, is_leaderless,
     mark_behind, mark_leaderless, without_response_markers,

@@ -78,6 +78,17 @@ impl SharedHandler {
             Box::pin(reply.map(|Ok(response)| response.map(ResponseBody::new)))
         }))
     }
+
+    /// Returns a handler that calls `notify` for requests to `path` and sends them an empty response.
+    pub(crate) fn intercepting(self, path: &'static str, notify: impl Fn() + Send + Sync + 'static) -> Self {
+        Self(Arc::new(move |request: Request<RequestBody>| {
+            if request.uri().path() != path {
+                return (self.0)(request);
+            }
+            notify();
+            std::future::ready(Response::new(ResponseBody::empty())).boxed()
+        }))
+    }
 }
 
 /// A response as passed to hyper.

@@ -45,9 +45,9 @@ pub use body_collector::{CollectError, collect_body};
 pub use call::{
     BalancedRequest, Balancer, BodyError, CONTACT_TIMEOUT, DiscoveredEndpoint, EndpointDiscovery, EndpointStatus,
     FAILURE_HEADER, NOT_FEDERATED, NodeClient, NodeClientConfig, NodeEndpoint, NodeTransport, RESPONSE_BYTES_MAX,
-    RemoteBody, RequestKind, ReverseTunnel, STOPPING_HEADER, TwoWayTransport, WAN_SILENCE_MAX, add_no_leader_hint,
-    add_provisional_hint, is_leaderless, mark_behind, mark_leaderless, remote_body, wait_for_silence,
-    without_response_markers,
+    RemoteBody, RepeatableWait, RequestKind, ReverseTunnel, STOPPING_HEADER, TwoWayTransport, WAN_SILENCE_MAX,
+    add_no_leader_hint, add_provisional_hint, is_leaderless, mark_behind, mark_leaderless, remote_body,
+    wait_for_silence, without_response_markers,
 };
 pub use client_connection::ClientConnection;
 pub use connection_limiter::ConnectionLimiter;
@@ -65,6 +65,7 @@ pub use tls::ca;
 pub use tls::certificates::{TlsCredentials, TlsError, TlsFiles, TlsVersion};
 pub use tls::datacenter_rules::{DatacenterRules, HostRole, names_host};
 pub use tls::federation_trust::{authorities_hash, authorities_to_pem};
+pub use tls::host_records::HostRecords;
 pub use tls::identity::{PeerIdentity, PeerRole};
 pub use tls::issued_certificate::{AgentKey, ISSUED_DAYS};
 pub use tls::self_check::SelfCheckError;

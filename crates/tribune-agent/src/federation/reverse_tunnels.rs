@@ -8,21 +8,17 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use axum::Router;
-use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tracing::{debug, info};
 use tribune_core::federation::WanServerStatus;
 use tribune_federation::Links;
-use tribune_net::{NodeClient, NodeEndpoint, ReverseTunnel, TlsCredentials};
+use tribune_net::{NodeClient, NodeEndpoint, ReverseTunnel};
 
 /// Minimum delay before a tunnel is opened again. Jitter adds up to the same again.
 const RETRY_PAUSE: Duration = Duration::from_millis(750);
 /// Time that the peer needs to register a tunnel after the handshake.
 const REGISTRATION_TIME: Duration = Duration::from_millis(50);
-/// The fraction of a tunnel's lifetime after which its successor is opened. Both sides have renewed by then.
-const SUCCESSOR_AT: f64 = 0.75;
 
 /// Maximum number of open tunnels.
 const TUNNELS_MAX: usize = 256;
@@ -32,7 +28,6 @@ const TUNNELS_MAX: usize = 256;
 pub(crate) struct ReverseTunnels {
     pub(crate) links: Links,
     pub(crate) client: NodeClient,
-    pub(crate) tls: TlsCredentials,
     pub(crate) wan_service: Router,
 }
 
@@ -71,37 +66,40 @@ impl ReverseTunnels {
         servers.values().filter(|server| server.address == endpoint.address).map(|server| server.status).min()
     }
 
-    /// Serves a tunnel, and opens its successor before the peer closes it at the expiry of a certificate. Returns when
-    /// all have ended and the next may be opened.
+    /// Serves a tunnel, and opens its successor when its certificates are outdated. Returns when all have ended and the
+    /// next may be opened.
     async fn serve_tunnel(self, endpoint: NodeEndpoint) {
-        let mut serving = FuturesUnordered::new();
+        let mut serving = JoinSet::new();
         loop {
-            let own_expiry = self.tls.expiry();
-            let lifetime = match self.client.open_reverse(&endpoint).await {
+            let mut successor_due = None;
+            match self.client.open_reverse(&endpoint).await {
                 Ok(tunnel) => {
-                    let expiry = own_expiry.into_iter().chain(tunnel.identity().map(|peer| peer.expires)).min();
-                    serving.push(self.serve_requests(tunnel, &endpoint));
-                    expiry.and_then(|expiry| expiry.duration_since(tribune_clock::now()).ok()).unwrap_or_default()
+                    successor_due = Some(tunnel.successor_due());
+                    serving.spawn(self.clone().serve_requests(tunnel, endpoint.clone()));
                 }
-                Err(error) => {
-                    debug!(%endpoint, %error, "failed to open a reverse tunnel to another datacenter");
-                    Duration::ZERO
+                Err(error) => debug!(%endpoint, %error, "failed to open a reverse tunnel to another datacenter"),
+            }
+            let next_attempt = async {
+                sleep(RETRY_PAUSE).await;
+                if let Some(due) = successor_due {
+                    due.await;
                 }
             };
-            let successor_due = lifetime.mul_f64(SUCCESSOR_AT).max(RETRY_PAUSE);
-            if timeout(successor_due, serving.by_ref().count()).await.is_ok() {
-                break;
+            let all_ended = async { while serving.join_next().await.is_some() {} };
+            tokio::select! {
+                () = next_attempt => {}
+                () = all_ended => break,
             }
         }
         sleep(RETRY_PAUSE.mul_f64(1.0 + rand::random::<f64>())).await;
     }
 
-    async fn serve_requests(&self, tunnel: ReverseTunnel, endpoint: &NodeEndpoint) {
+    async fn serve_requests(self, tunnel: ReverseTunnel, endpoint: NodeEndpoint) {
         info!(%endpoint, "opened a reverse tunnel for requests from another datacenter");
         // The announcement makes the peer probe its link, now through the tunnel.
         let announcing = async {
             sleep(REGISTRATION_TIME).await;
-            self.links.announce(endpoint).await;
+            self.links.announce(&endpoint).await;
         };
         let serving = tunnel.serve(self.wan_service.clone(), std::future::pending());
         if let (Err(error), ()) = tokio::join!(serving, announcing) {

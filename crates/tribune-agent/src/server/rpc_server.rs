@@ -20,8 +20,9 @@ use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tower::ServiceExt;
 use tracing::debug;
-use tribune_core::DatacenterName;
+use tribune_api::OriginAgent;
 use tribune_core::check::PROBE_HEADER;
+use tribune_core::{DatacenterName, NodeName};
 use tribune_gossip::GossipPool;
 use tribune_http::is_addressed_by_ip;
 use tribune_nacos::{ForwardOutcome, ForwardedChange, NacosServer};
@@ -34,6 +35,7 @@ use tribune_takeover::{TakeoverCoordinator, TakeoverRequest};
 use super::bootstrap::{BootstrapVoteRequest, BootstrapVoter};
 use super::certificate_issuer::CertificateIssuer;
 use super::enrollment_service::{EnrollmentPort, EnrollmentService};
+use super::replicated_hosts::enrolled_name;
 use crate::listeners::request_drain::RequestDrain;
 use crate::runtimes::run_on;
 
@@ -115,6 +117,19 @@ impl RpcServer {
         }
     }
 
+    /// Returns the name of the enrolled client host that has sent a request. Its connection was accepted with a record,
+    /// so a missing one has been deleted.
+    fn enrolled_sender(&self, request: &Request) -> Result<Option<NodeName>, RpcRefusal> {
+        let peer = request.extensions().get::<PeerIdentity>();
+        let Some(host) = peer.and_then(PeerIdentity::client_host) else { return Ok(None) };
+        let Some(name) = enrolled_name(&self.replica, host) else {
+            debug!(%host, "refusing a request because the record of its host was deleted");
+            let text = "this host is no longer enrolled: run `tribune join` with a new invitation";
+            return Err((StatusCode::FORBIDDEN, text.to_owned()));
+        };
+        Ok(Some(name))
+    }
+
     /// Rejects requests that cannot come from a node of this datacenter. Health checks, whose targets are user-defined,
     /// identify themselves with a header. Browsers send `Origin`, and without TLS a page could use DNS rebinding,
     /// whereas nodes connect by IP address. Nodes call the API only over HTTP/2.
@@ -132,10 +147,17 @@ impl RpcServer {
 
     /// Serves a call that its caller may make, or else the HTTP API.
     async fn serve(&self, call: Option<NodeCall>, mut request: Request) -> Result<Response, RpcRefusal> {
+        let sender = self.enrolled_sender(&request)?;
         let Some(call) = call else {
             // Only a server is believed about where a request entered. What an agent states counts as its own report.
             if self.identify_caller(&request)? != NodeCaller::Server {
                 accept_reported_origin(&mut request, &self.datacenter);
+            }
+            // The name of an enrolled host comes from its certificate, whatever it states.
+            if let Some(node) = sender
+                && let Some(origin) = request.extensions_mut().get_mut::<Arc<OriginAgent>>()
+            {
+                Arc::make_mut(origin).node = node;
             }
             let Ok(response) = self.api.clone().oneshot(request).await;
             return Ok(response);

@@ -11,6 +11,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
 use tribune_core::{CallError, DatacenterName};
 
 use super::connection_pool::{ConnectionPool, connect_timed_out};
@@ -19,6 +21,7 @@ use super::discovery::NodeEndpoint;
 use super::http_connection::{KeepAlive, SendError};
 use super::read_clock::ReadClock;
 use super::remote_body::RemoteBody;
+use super::repeatable_wait::RepeatableWait;
 use super::reverse_tunnel::ReverseTunnel;
 use super::transport::{NodeTransport, post_request, read_response};
 use crate::limits::{DATACENTER_TCP_KEEPALIVE, TCP_KEEPALIVE};
@@ -28,6 +31,10 @@ use crate::tls::handshake::ALPN_REVERSE;
 
 /// Maximum number of attempts for a request that is known not to have been processed. Retries use fresh connections.
 const SEND_ATTEMPTS_MAX: usize = 3;
+
+/// A connection that lasted this long uses up no attempt, so a blocking query can outlive any number of certificates,
+/// but a peer cannot make it spin.
+const LASTING_CONNECTION_MIN: Duration = Duration::from_secs(1);
 
 /// Maximum message size for the dedicated HTTP/1.1 connection. A larger message could time out, which closes that
 /// connection.
@@ -218,29 +225,55 @@ impl NodeClient {
         mut request: Request<Bytes>,
         deadline: Instant,
     ) -> Result<Response<RemoteBody>, CallError> {
-        let NodeClientInner { http1, http2, .. } = &*self.0;
-        for _ in 0..SEND_ATTEMPTS_MAX {
+        let NodeClientInner { connector, http1, http2, .. } = &*self.0;
+        // After a loss, no error may claim that the request was not sent.
+        let mut lost = None;
+        let mut attempts = 0;
+        while attempts < SEND_ATTEMPTS_MAX {
+            attempts += 1;
             let pool = if is_sequential && !http1.is_busy(to) { http1 } else { http2 };
-            match pool.connection(to)?.send(request, deadline).await {
+            let connection = pool.connection(to).map_err(|error| lost.take().unwrap_or(error))?;
+            match connection.send(request, deadline).await {
                 Ok(response) => return Ok(response),
-                Err(SendError::Failed(error)) => return Err(error.with_peer(to)),
+                Err(SendError::Failed(error)) => return Err(lost.unwrap_or_else(|| error.with_peer(to))),
                 Err(SendError::NotProcessed(back, _)) => request = *back,
+                Err(SendError::Lost(back, error)) => {
+                    let error = error.with_peer(to);
+                    request = match RepeatableWait::remainder(&back) {
+                        Some(remainder) if connection.is_superseded(connector.material().as_ref()) => remainder,
+                        _ => return Err(error),
+                    };
+                    debug!(%to, "repeating a blocking query because the certificates of its connection have ended");
+                    lost = Some(error);
+                    if connection.created_at.elapsed() >= LASTING_CONNECTION_MIN {
+                        attempts = 0;
+                    }
+                }
             }
         }
-        Err(CallError::Refused(format!("{to}: the request was returned unprocessed {SEND_ATTEMPTS_MAX} times")))
+        let reason = format!("{to}: the request was returned unprocessed {SEND_ATTEMPTS_MAX} times");
+        Err(lost.unwrap_or(CallError::Refused(reason)))
     }
 
     /// Opens a reverse tunnel: a connection on which the peer sends requests and this node responds.
     pub async fn open_reverse(&self, to: &NodeEndpoint) -> Result<ReverseTunnel, CallError> {
         let connector = &self.0.connector;
         let clock = ReadClock::default();
-        let trust = connector.tls.as_ref().map(|tls| (tls.credentials.federation_trust(), &tls.credentials));
         let opened = timeout(connector.config.connect_timeout, connector.open_stream(to, ALPN_REVERSE, &clock)).await;
-        let (stream, identity, _) = opened
+        let (stream, peer, _) = opened
             .unwrap_or_else(|_| Err(connect_timed_out().into()))
             .map_err(|error| CallError::from(error).with_peer(to))?;
-        let withdrawal = trust.and_then(|(trust, tls)| trust.withdrawal_of(&to.datacenter, tls)).unwrap_or_default();
-        Ok(ReverseTunnel { stream, identity, withdrawal, address: to.address.ip(), keep_alive: connector.keep_alive() })
+        let Some(credential) = peer.credential else {
+            return Err(CallError::Refused("a reverse tunnel needs a verified peer".to_owned()));
+        };
+        Ok(ReverseTunnel {
+            stream,
+            identity: peer.identity,
+            credential,
+            outdated: CancellationToken::new(),
+            address: to.address.ip(),
+            keep_alive: connector.keep_alive(),
+        })
     }
 
     /// Fails the requests that wait for a connection to a datacenter, as not sent.

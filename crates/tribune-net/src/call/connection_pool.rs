@@ -11,6 +11,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,10 +31,14 @@ use super::read_clock::ReadClock;
 use super::remote_body::RemoteBody;
 use super::silence::WAN_SILENCE_MAX;
 use crate::tls::certificates::CertificateMaterial;
-use crate::tls::handshake;
+use crate::tls::peer_credential::{CredentialEnd, PeerCredential};
 
 /// Time for which a failed attempt's error is reused, so that a burst of callers causes only one attempt.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Time for the responses that a peer owes when its CA is withdrawn, so that writes have a known outcome. The peer gets
+/// no new request, and could have sent the same responses just before.
+const LAST_RESPONSES_WAIT: Duration = Duration::from_secs(2);
 
 /// A pool of connections for one HTTP version. Dropping it closes them.
 pub(crate) struct ConnectionPool {
@@ -153,18 +158,35 @@ async fn run_connection(
             tracing::debug!(%to, error = %cause, "failed to connect to node");
             pooled.state.send_replace(ConnectionState::Failed { error: cause, since: Instant::now() });
         }
-        Ok((connection, driver, identity)) => {
+        Ok((connection, driver, peer)) => {
             metrics::counter!("tribune.net.dials").increment(1);
             connector.refusals.note(to.address, Ok(()));
             pooled.mark_connected(connection);
-            let enough = async {
-                tokio::select! {
-                    () = pooled.wait_until_closed() => {}
-                    () = handshake::wait_until_expired(identity.as_ref()) => {}
-                }
-            };
-            driver.run(connector.config.idle_timeout, enough, || pooled.close()).await;
+            let running = driver.run(connector.config.idle_timeout, pooled.wait_until_closed(), || pooled.close());
+            match &peer.credential {
+                Some(credential) => tokio::select! {
+                    () = running => {}
+                    () = follow_credential(&pooled, credential) => {}
+                },
+                None => running.await,
+            }
         }
+    }
+}
+
+/// Closes a connection before its peer's certificate ends, and resolves when it must be aborted.
+async fn follow_credential(pooled: &PooledConnection, credential: &PeerCredential) {
+    let mut ended = Box::pin(credential.wait_until_ended());
+    let end = tokio::select! {
+        end = &mut ended => end,
+        () = credential.wait_until_expiring() => {
+            pooled.retire();
+            ended.await
+        }
+    };
+    pooled.retire();
+    if end == CredentialEnd::Untrusted {
+        tokio::time::sleep(LAST_RESPONSES_WAIT).await;
     }
 }
 
@@ -174,7 +196,9 @@ pub(crate) struct PooledConnection {
     /// The certificates that it was opened with.
     material: Option<Arc<CertificateMaterial>>,
     clock: ReadClock,
-    created_at: Instant,
+    pub(super) created_at: Instant,
+    /// Whether it was closed because of the peer's certificate.
+    is_retired: AtomicBool,
     aborted: CancellationToken,
 }
 
@@ -190,7 +214,14 @@ impl PooledConnection {
     pub(crate) fn new(state: ConnectionState, material: Option<Arc<CertificateMaterial>>, clock: ReadClock) -> Self {
         let created_at = Instant::now();
         let aborted = CancellationToken::new();
-        Self { state: watch::Sender::new(state), material, clock, created_at, aborted }
+        Self {
+            state: watch::Sender::new(state),
+            material,
+            clock,
+            created_at,
+            is_retired: AtomicBool::new(false),
+            aborted,
+        }
     }
 
     /// Returns when a byte last arrived.
@@ -249,7 +280,21 @@ impl PooledConnection {
             ConnectionState::Failed { since, .. } => since.elapsed() < RECONNECT_PAUSE,
             _ => false,
         };
-        (has_just_failed || self.is_open()) && self.material.as_ref().map(Arc::as_ptr) == material.map(Arc::as_ptr)
+        (has_just_failed || self.is_open()) && self.has_material(material)
+    }
+
+    fn has_material(&self, material: Option<&Arc<CertificateMaterial>>) -> bool {
+        self.material.as_ref().map(Arc::as_ptr) == material.map(Arc::as_ptr)
+    }
+
+    /// Returns whether the certificates of either side explain the loss of this connection. `material` is current.
+    pub(crate) fn is_superseded(&self, material: Option<&Arc<CertificateMaterial>>) -> bool {
+        !self.aborted.is_cancelled() && (self.is_retired.load(Ordering::Acquire) || !self.has_material(material))
+    }
+
+    fn retire(&self) {
+        self.is_retired.store(true, Ordering::Release);
+        self.close();
     }
 
     pub(crate) fn is_open(&self) -> bool {

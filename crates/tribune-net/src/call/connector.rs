@@ -16,8 +16,8 @@ use crate::peer_refusals::PeerRefusals;
 use crate::runtime_handoff::CONSENSUS_PREFIX;
 use crate::socket;
 use crate::tls::certificates::{CertificateMaterial, TlsCredentials};
-use crate::tls::handshake::{self, ALPN_H2, ALPN_HTTP1, ALPN_REVERSE};
-use crate::tls::identity::{self, PeerIdentity, PeerRole};
+use crate::tls::handshake::{self, ALPN_H2, ALPN_HTTP1, ALPN_REVERSE, DialedPeer};
+use crate::tls::identity::{self, PeerRole};
 
 /// Maximum time that sent data may remain unacknowledged before the connection is considered dead.
 const UNACKNOWLEDGED_MAX: std::time::Duration = std::time::Duration::from_secs(8);
@@ -60,7 +60,7 @@ pub(crate) trait IoStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> IoStream for T {}
 
-type OpenedStream = (Box<dyn IoStream>, Option<PeerIdentity>, RequestOrigin);
+type OpenedStream = (Box<dyn IoStream>, DialedPeer, RequestOrigin);
 
 impl NodeConnector {
     /// Returns the current certificates for new connections.
@@ -83,19 +83,19 @@ impl NodeConnector {
         to: &NodeEndpoint,
         version: HttpVersion,
         clock: &ReadClock,
-    ) -> Result<(HttpConnection, ConnectionDriver, Option<PeerIdentity>), ConnectError> {
+    ) -> Result<(HttpConnection, ConnectionDriver, DialedPeer), ConnectError> {
         match version {
             HttpVersion::Http1 => {
-                let (stream, identity, origin) = self.open_stream(to, ALPN_HTTP1, clock).await?;
+                let (stream, peer, origin) = self.open_stream(to, ALPN_HTTP1, clock).await?;
                 let (connection, driver) = http_connection::open_http1(stream, origin).await?;
-                Ok((connection, driver, identity))
+                Ok((connection, driver, peer))
             }
             HttpVersion::Http2 => {
-                let (stream, identity, origin) = self.open_stream(to, ALPN_H2, clock).await?;
+                let (stream, peer, origin) = self.open_stream(to, ALPN_H2, clock).await?;
                 let (connection, mut driver, protocol) =
                     http_connection::open_http2(stream, origin, self.keep_alive()).await?;
                 driver.wait_for_preface(protocol).await?;
-                Ok((connection, driver, identity))
+                Ok((connection, driver, peer))
             }
         }
     }
@@ -126,7 +126,7 @@ impl NodeConnector {
         }
         let authority = request_authority(&to.address.to_string(), to);
         let stream = Box::new(self.open_tcp(to, clock).await?);
-        Ok((stream, None, RequestOrigin { scheme: Scheme::HTTP, authority }))
+        Ok((stream, DialedPeer::default(), RequestOrigin { scheme: Scheme::HTTP, authority }))
     }
 
     async fn open_tls(
@@ -140,8 +140,8 @@ impl NodeConnector {
         let name = identity::certificate_name(PeerRole::Server, &to.datacenter, tls.credentials.domain());
         let expected = tls.verify_server_name.then(|| to.datacenter.clone());
         let origin = RequestOrigin { scheme: Scheme::HTTPS, authority: request_authority(&name, to) };
-        let (stream, identity) = handshake::connect_tls(tls, stream, to.address.ip(), &name, expected, alpn).await?;
-        Ok((Box::new(stream), identity, origin))
+        let (stream, peer) = handshake::connect_tls(tls, stream, to.address.ip(), &name, expected, alpn).await?;
+        Ok((Box::new(stream), peer, origin))
     }
 
     async fn open_tcp(&self, to: &NodeEndpoint, clock: &ReadClock) -> Result<ClockedStream<TcpStream>, CallError> {

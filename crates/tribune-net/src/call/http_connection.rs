@@ -91,6 +91,8 @@ pub(crate) struct RequestOrigin {
 pub(crate) enum SendError {
     /// The request was not processed and is returned. The flag is `true` if the connection accepts no more requests.
     NotProcessed(Box<Request<Bytes>>, bool),
+    /// The connection closed after the request was sent. It is returned, but may have been processed.
+    Lost(Box<Request<Bytes>>, CallError),
     /// The request failed and must not be retried here.
     Failed(CallError),
 }
@@ -143,10 +145,11 @@ impl RequestPermit {
             Ok(Err(error)) if error.message().is_some() => Err(unprocessed(true)),
             Ok(Err(error)) => Err(match refused_by_peer(error.error()) {
                 Some(is_over) => unprocessed(is_over),
-                None => SendError::Failed(CallError::Unknown(format!(
-                    "the connection closed before a response arrived: {}",
-                    describe_error(error.error())
-                ))),
+                None => {
+                    let cause = describe_error(error.error());
+                    let lost = CallError::Unknown(format!("the connection closed before a response arrived: {cause}"));
+                    SendError::Lost(Box::new(Request::from_parts(parts.clone(), body.clone())), lost)
+                }
             }),
         }
     }

@@ -2,7 +2,8 @@
 //! sends on it.
 //!
 //! The dialing side serves on a [`ReverseTunnel`]. The accepting side gets a [`ReverseConnection`] from its acceptor,
-//! and its [`TwoWayTransport`] sends requests on it.
+//! and its [`TwoWayTransport`] sends requests on it. Only the dialing side can replace a tunnel whose certificates are
+//! outdated, so the accepting side asks it to, and uses the old one until the successor has arrived.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::uri::{Authority, Scheme};
-use http::{Request, Response};
+use http::{Request, Response, Uri};
 use hyper_util::rt::TokioIo;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -29,15 +30,22 @@ use crate::http_server::http2_builder;
 use crate::limits::AcceptorLimits;
 use crate::memory::MemoryShare;
 use crate::monitored_stream::{MonitoredStream, NO_PING_TIMEOUT};
+use crate::progress::REQUEST_TIME_MAX;
 use crate::request_id_header::RequestIdPolicy;
-use crate::tls::handshake::wait_until_expired;
 use crate::tls::identity::{self, PeerIdentity};
+use crate::tls::peer_credential::PeerCredential;
 
 /// A reverse tunnel has no idle timeout here: the side that opened it decides.
 const NEVER_IDLE: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Time to wait for in-flight responses when the tunnel closes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time for which an outdated tunnel still accepts requests, while its successor is opened.
+const SUCCESSOR_WAIT: Duration = Duration::from_secs(2);
+
+/// The request with which the accepting side asks for a successor.
+const SUCCESSOR_PATH: &str = "/tunnel/successor";
 
 /// Maximum idle time before the side that opened a tunnel pings. Only that side can replace a broken tunnel, and some
 /// NATs drop their state after a minute.
@@ -67,7 +75,7 @@ impl ReverseConnection {
     ) -> Result<Response<RemoteBody>, CallError> {
         let error = match self.connection.send(request, deadline).await {
             Ok(response) => return Ok(response),
-            Err(SendError::Failed(error)) => error,
+            Err(SendError::Failed(error) | SendError::Lost(_, error)) => error,
             Err(SendError::NotProcessed(..)) => CallError::NotSent("the request was returned unprocessed".to_owned()),
         };
         Err(error.with_peer(format_args!("{} in {} (reverse tunnel)", self.address, self.identity.datacenter)))
@@ -79,6 +87,7 @@ impl ReverseConnection {
 pub(crate) async fn run_reverse_connection(
     stream: impl IoStream + 'static,
     identity: PeerIdentity,
+    credential: &PeerCredential,
     address: IpAddr,
     transport: &TwoWayTransport,
     keep_alive_interval: Duration,
@@ -96,6 +105,7 @@ pub(crate) async fn run_reverse_connection(
     let enough = async {
         tokio::select! {
             () = enough => {}
+            () = Box::pin(request_successor(&connection, credential)) => {}
             () = connection.wait_until_closed() => {}
         }
     };
@@ -108,8 +118,9 @@ pub(crate) async fn run_reverse_connection(
 pub struct ReverseTunnel {
     pub(crate) stream: Box<dyn IoStream>,
     pub(crate) identity: Option<PeerIdentity>,
-    /// Signals that the CA of the peer's datacenter is no longer trusted.
-    pub(crate) withdrawal: CancellationToken,
+    pub(crate) credential: Arc<PeerCredential>,
+    /// Signals that the tunnel needs a successor.
+    pub(crate) outdated: CancellationToken,
     pub(crate) address: IpAddr,
     pub(crate) keep_alive: KeepAlive,
 }
@@ -120,8 +131,14 @@ impl ReverseTunnel {
         self.identity.as_ref()
     }
 
-    /// Serves the peer's requests until the connection closes, its certificate expires or `stop` resolves. In-flight
-    /// requests then get a few seconds to finish.
+    /// Returns a future that resolves when the caller must open a successor, because the certificate of either side has
+    /// been replaced or expires soon.
+    pub fn successor_due(&self) -> impl Future<Output = ()> + use<> {
+        self.outdated.clone().cancelled_owned()
+    }
+
+    /// Serves the peer's requests until the connection closes, its successor has taken over or `stop` resolves.
+    /// In-flight requests then get a few seconds to finish, but none once the peer's certificate has ended.
     ///
     /// As with an acceptor, requests carry the peer's identity and address as extensions.
     pub async fn serve(self, service: impl RequestHandler, stop: impl Future<Output = ()>) -> Result<(), CallError> {
@@ -132,8 +149,9 @@ impl ReverseTunnel {
         builder.keep_alive_interval(ping_interval).keep_alive_timeout(NO_PING_TIMEOUT);
         let stream = MonitoredStream::new(self.stream, KeepAlive { interval: ping_interval, ..self.keep_alive });
 
+        let outdated = self.outdated.clone();
         let service = ConnectionService {
-            handler: SharedHandler::new(service),
+            handler: SharedHandler::new(service).intercepting(SUCCESSOR_PATH, move || outdated.cancel()),
             client: ClientAddress(self.address),
             identity: self.identity.clone(),
             clear_text: None,
@@ -143,18 +161,41 @@ impl ReverseTunnel {
             request_ids: RequestIdPolicy::Inherit,
         };
 
-        let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
+        let mut connection = Box::pin(builder.serve_connection(TokioIo::new(stream), service));
+        let mut credential_ended = Box::pin(self.credential.wait_until_ended());
+        let replaced = wait_for_successor(&self.credential, &self.outdated);
         tokio::select! {
             ended = connection.as_mut() => {
                 return ended.map_err(|error| CallError::Unknown(describe_error(&error)).with_peer(self.address));
             }
             () = stop => connection.as_mut().graceful_shutdown(),
-            () = wait_until_expired(self.identity.as_ref()) => connection.as_mut().graceful_shutdown(),
-            () = self.withdrawal.cancelled() => return Ok(()),
+            () = replaced => connection.as_mut().graceful_shutdown(),
+            _ = &mut credential_ended => return Ok(()),
         }
 
         // Ignore errors from a connection that is no longer needed.
-        let _ended = tokio::time::timeout(DRAIN_TIMEOUT, connection).await;
+        tokio::select! {
+            _ = tokio::time::timeout(DRAIN_TIMEOUT, connection) => {}
+            _ = credential_ended => {}
+        }
         Ok(())
     }
+}
+
+/// Resolves when either side has found a tunnel outdated, and its successor has had the time to take over.
+async fn wait_for_successor(credential: &PeerCredential, outdated: &CancellationToken) {
+    outdated.run_until_cancelled(credential.wait_until_outdated()).await;
+    outdated.cancel();
+    tokio::time::sleep(SUCCESSOR_WAIT).await;
+}
+
+/// Asks the side that opened a tunnel for a successor, once it is outdated. Never returns.
+async fn request_successor(connection: &PooledConnection, credential: &PeerCredential) {
+    credential.wait_until_outdated().await;
+    let mut request = Request::new(Bytes::new());
+    *request.uri_mut() = Uri::from_static(SUCCESSOR_PATH);
+    // A peer that does not comply loses the tunnel when a certificate ends.
+    let is_delivered = connection.send(request, Instant::now() + REQUEST_TIME_MAX).await.is_ok();
+    tracing::debug!(is_delivered, "requested the successor of a reverse tunnel whose certificates are outdated");
+    std::future::pending::<()>().await;
 }

@@ -14,6 +14,7 @@ use tribune_core::{CallError, DatacenterName};
 use super::client::NodeClient;
 use super::discovery::NodeEndpoint;
 use super::remote_body::RemoteBody;
+use super::repeatable_wait::RepeatableWait;
 use super::reverse_tunnel::ReverseConnection;
 use crate::body_collector::collect_body;
 use crate::tls::identity::PeerRole;
@@ -160,11 +161,26 @@ impl NodeTransport for TwoWayTransport {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Response<RemoteBody>, CallError>> {
         Box::pin(async move {
-            if let Some(connection) = self.reverse_connection(to) {
-                match connection.send(request.clone(), deadline).await {
-                    Err(error) if error.is_unprocessed() => {}
-                    result => return result,
+            let mut request = request;
+            while let Some(tunnel) = self.reverse_connection(to) {
+                let error = match tunnel.send(request.clone(), deadline).await {
+                    Ok(response) => return Ok(response),
+                    Err(error) => error,
+                };
+                let current = self.reverse_connection(to);
+                let has_successor =
+                    current.is_some_and(|next| next.connection.created_at > tunnel.connection.created_at);
+                if error.is_unprocessed() {
+                    if has_successor {
+                        continue;
+                    }
+                    break;
                 }
+                request = match RepeatableWait::remainder(&request) {
+                    Some(remainder) if has_successor => remainder,
+                    _ => return Err(error),
+                };
+                tracing::debug!(%to, "repeating a blocking query because its reverse tunnel was replaced");
             }
             match self.client.send(to, request.clone(), deadline).await {
                 Err(error) if error.is_unprocessed() => match self.reverse_connection(to) {

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -121,6 +121,8 @@ struct SharedCredentials {
     provider: Arc<CryptoProvider>,
     current: ArcSwap<CertificateMaterial>,
     changes: watch::Sender<u64>,
+    /// Signals that a chain which has verified may no longer do so.
+    trust_changes: watch::Sender<()>,
     /// Serializes read-modify-write updates of `current`, so that concurrent ones are not lost.
     changing: Mutex<()>,
     rules: OnceLock<DatacenterRules>,
@@ -173,6 +175,7 @@ impl TlsCredentials {
             provider,
             current: ArcSwap::from_pointee(material),
             changes: watch::Sender::new(0),
+            trust_changes: watch::Sender::new(()),
             changing: Mutex::new(()),
             rules: OnceLock::new(),
             federation: ArcSwap::default(),
@@ -180,7 +183,7 @@ impl TlsCredentials {
     }
 
     /// Loads the files, whose paths may have changed, and activates them. Open connections close gracefully and are
-    /// reestablished. If any file is invalid, nothing changes.
+    /// reestablished, or are aborted if their peer is no longer trusted. If any file is invalid, nothing changes.
     pub fn reload(&self, files: &TlsFiles) -> Result<(), TlsError> {
         let mut material = CertificateMaterial::load(files, &self.0.provider)?;
         let _changing = self.0.changing.lock();
@@ -207,28 +210,35 @@ impl TlsCredentials {
     fn replace(&self, material: CertificateMaterial) {
         self.0.current.store(Arc::new(material));
         self.0.changes.send_modify(|generation| *generation += 1);
+        self.verify_peers_again();
     }
 
-    /// Closes all connections gracefully, so that their peers are verified again.
-    pub(crate) fn reconnect(&self) {
-        let _changing = self.0.changing.lock();
-        self.replace(CertificateMaterial::clone(&self.0.current.load()));
+    /// Makes each connection verify its peer again, and abort if that fails.
+    pub(crate) fn verify_peers_again(&self) {
+        self.0.trust_changes.send_replace(());
     }
 
     /// Activates a certificate that was issued to this node. Outgoing requests move to new connections. Incoming
-    /// connections stay, because their peers close them when the previous certificate expires.
+    /// connections stay, because their peers replace them before the previous certificate expires. If the CA has
+    /// changed, they close gracefully, because the previous one is about to be withdrawn.
     pub(crate) fn replace_issued(&self, own: CertifiedKey) -> Result<(), TlsError> {
         let source = PemSource::received("the server-issued certificate");
         let (from, until, _) = parse_certificate(&source, &own.cert[0])?;
         let _changing = self.0.changing.lock();
         let current = self.0.current.load();
-        self.0.current.store(Arc::new(CertificateMaterial {
+        let has_new_issuer = current.own_certificate.as_ref().is_some_and(|old| issuer_name(old) != issuer_name(&own));
+        let material = CertificateMaterial {
             authorities: current.authorities.clone(),
             own_certificate: Some(Arc::new(own)),
             is_issued: true,
             validity: Some((from, until)),
             min_version: current.min_version,
-        }));
+        };
+        if has_new_issuer {
+            self.replace(material);
+        } else {
+            self.0.current.store(Arc::new(material));
+        }
         Ok(())
     }
 
@@ -330,6 +340,10 @@ impl TlsCredentials {
         self.0.current.load().min_version
     }
 
+    pub(crate) fn trust_changes(&self) -> watch::Receiver<()> {
+        self.0.trust_changes.subscribe()
+    }
+
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.0.changes.subscribe()
     }
@@ -417,6 +431,12 @@ impl CertificateMaterial {
         }
     }
 
+    /// Returns the time until the next CA expires. The last second of its validity is inclusive.
+    pub(crate) fn next_authority_expiry(&self, now: SystemTime) -> Option<Duration> {
+        let ends = self.authorities.iter().map(|authority| authority.valid_until + Duration::from_secs(1));
+        ends.filter_map(|end| end.duration_since(now).ok()).min()
+    }
+
     /// Returns the CAs whose certificates are valid at `now`.
     pub(crate) fn roots(&self, now: SystemTime) -> RootCertStore {
         let mut roots = RootCertStore::empty();
@@ -450,6 +470,11 @@ impl TrustedCa {
         }
         Ok(authorities)
     }
+}
+
+fn issuer_name(own: &CertifiedKey) -> Option<Vec<u8>> {
+    let (_, parsed) = parse_x509_certificate(own.cert.first()?).ok()?;
+    Some(parsed.issuer().as_raw().to_vec())
 }
 
 /// Returns a certificate's validity period and whether it is a CA.

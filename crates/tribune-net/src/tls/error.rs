@@ -88,7 +88,7 @@ pub(crate) fn describe_certificate_error(error: &rustls::CertificateError) -> St
         }
         ApplicationVerificationFailure => {
             "a server issued it to a client agent (auto_encrypt), and it is not, or no longer, valid here; the \
-             agent requests a new one automatically"
+             agent requests a new one automatically, which a host that was expelled does not get"
                 .to_owned()
         }
         Other(other) if other.to_string() == "CaUsedAsEndEntity" => {

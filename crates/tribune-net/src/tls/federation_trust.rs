@@ -8,7 +8,6 @@ use base64::Engine as _;
 use rustls::RootCertStore;
 use rustls_pki_types::CertificateDer;
 use sha2::{Digest, Sha256};
-use tokio_util::sync::CancellationToken;
 use tribune_core::DatacenterName;
 
 use crate::tls::certificates::TlsCredentials;
@@ -19,28 +18,14 @@ const PEM_LINE_LENGTH: usize = 64;
 /// What a server trusts on its WAN port besides the configured CAs.
 #[derive(Default)]
 pub(crate) struct FederationTrust {
-    datacenters: BTreeMap<DatacenterName, RecordedAuthorities>,
+    datacenters: BTreeMap<DatacenterName, Vec<Vec<u8>>>,
     enrollment_end: Option<SystemTime>,
-}
-
-#[derive(Clone)]
-struct RecordedAuthorities {
-    certificates: Vec<Vec<u8>>,
-    /// Cancelled when they are withdrawn or replaced.
-    withdrawn: CancellationToken,
 }
 
 impl FederationTrust {
     pub(crate) fn add_roots_of(&self, datacenter: &DatacenterName, roots: &mut RootCertStore) {
-        let certificates = self.datacenters.get(datacenter).into_iter().flat_map(|recorded| &recorded.certificates);
+        let certificates = self.datacenters.get(datacenter).into_iter().flatten();
         roots.add_parsable_certificates(certificates.map(|der| CertificateDer::from(der.as_slice())));
-    }
-
-    /// Returns the signal to abort a connection with `peer`, which a hostile one would not close when asked. `self` is
-    /// the trust from before the handshake, which may also have relied on the current one in `tls`.
-    pub(crate) fn withdrawal_of(&self, peer: &DatacenterName, tls: &TlsCredentials) -> Option<CancellationToken> {
-        let find = |trust: &Self| trust.datacenters.get(peer).map(|recorded| recorded.withdrawn.clone());
-        find(self).or_else(|| find(&tls.federation_trust()))
     }
 
     /// Returns whether a datacenter may connect without a certificate, to present its invitation.
@@ -51,27 +36,18 @@ impl FederationTrust {
 
 impl TlsCredentials {
     /// Sets the CA certificates (DER) of other datacenters, and the time until which a port for servers accepts
-    /// connections without a certificate. Connections that rely on a CA which is no longer listed are closed. Calls must
-    /// not overlap.
+    /// connections without a certificate. Connections that rely on a CA which is no longer listed are aborted. Calls
+    /// must not overlap.
     pub fn set_federation_trust(
         &self,
         authorities: BTreeMap<DatacenterName, Vec<Vec<u8>>>,
         enrollment_end: Option<SystemTime>,
     ) {
-        let mut withdrawn = self.federation_trust().datacenters.clone();
-        let mut datacenters = BTreeMap::new();
-        for (name, certificates) in authorities {
-            let is_unchanged = withdrawn.get(&name).is_some_and(|old| old.certificates == certificates);
-            let unchanged = if is_unchanged { withdrawn.remove(&name) } else { None };
-            let recorded =
-                unchanged.unwrap_or(RecordedAuthorities { certificates, withdrawn: CancellationToken::new() });
-            datacenters.insert(name, recorded);
-        }
-
-        self.store_federation_trust(Arc::new(FederationTrust { datacenters, enrollment_end }));
-        if !withdrawn.is_empty() {
-            withdrawn.values().for_each(|old| old.withdrawn.cancel());
-            self.reconnect();
+        let previous = self.federation_trust();
+        let is_withdrawal = previous.datacenters.iter().any(|(name, old)| authorities.get(name) != Some(old));
+        self.store_federation_trust(Arc::new(FederationTrust { datacenters: authorities, enrollment_end }));
+        if is_withdrawal {
+            self.verify_peers_again();
         }
     }
 }

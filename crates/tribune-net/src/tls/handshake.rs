@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 use tokio_util::either::Either;
-use tokio_util::sync::CancellationToken;
+use tribune_core::acl::AclId;
 use tribune_core::{CallError, DatacenterName};
 
 use crate::call::{ConnectError, IoStream, NodeTls};
@@ -22,7 +22,9 @@ use crate::listener::AcceptedStream;
 use crate::refusal;
 use crate::tls;
 use crate::tls::certificates::{CertificateMaterial, TlsCredentials, TlsError};
+use crate::tls::host_records::HostRecords;
 use crate::tls::identity::{self, PeerIdentity, PeerRole};
+use crate::tls::peer_credential::{HandshakeStart, PeerCredential};
 use crate::tls::time_provider::AgreedTimeProvider;
 use crate::tls::verifier::{CertificateVerifier, ClientAuth};
 
@@ -35,9 +37,6 @@ pub(crate) const ALPN_HTTP1: &[u8] = b"http/1.1";
 /// A reverse tunnel: the side that accepted the connection sends the requests.
 pub(crate) const ALPN_REVERSE: &[u8] = b"tribune-reverse";
 
-/// Maximum delay for a certificate expiry timer. No connection lives longer.
-const EXPIRY_TIMER_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
-
 /// The first byte of every TLS connection.
 const HANDSHAKE_RECORD: u8 = 22;
 
@@ -46,6 +45,7 @@ pub(crate) struct AcceptorTls {
     tls: TlsCredentials,
     client_auth: ClientAuth,
     accepts_reverse: bool,
+    hosts: Option<Arc<dyn HostRecords>>,
     /// The supported ALPN protocols.
     protocols: Vec<&'static [u8]>,
     cached_config: Mutex<Option<(Arc<CertificateMaterial>, Arc<ServerConfig>)>>,
@@ -60,8 +60,16 @@ pub(crate) struct SecuredConnection {
     pub(crate) is_reverse: bool,
     /// Signals that the certificates used for this connection have been replaced.
     pub(crate) certificate_changes: watch::Receiver<u64>,
-    /// Signals that the CA of the peer's datacenter is no longer trusted.
-    pub(crate) withdrawal: Option<CancellationToken>,
+    /// The certificate with which the connection ends.
+    pub(crate) credential: Option<Arc<PeerCredential>>,
+}
+
+/// The peer of a connection that this node opened. Nothing is known about it without TLS.
+#[derive(Default)]
+pub(crate) struct DialedPeer {
+    pub(crate) identity: Option<PeerIdentity>,
+    /// The certificate with which the connection ends, if it was verified.
+    pub(crate) credential: Option<Arc<PeerCredential>>,
 }
 
 /// An error in the TLS handshake.
@@ -85,6 +93,7 @@ impl AcceptorTls {
             tls,
             client_auth: auth,
             accepts_reverse: false,
+            hosts: None,
             protocols: ALPN_HTTP.to_vec(),
             cached_config: Mutex::new(None),
             timeout,
@@ -101,6 +110,11 @@ impl AcceptorTls {
         *self.cached_config.get_mut() = None;
     }
 
+    pub(crate) fn set_host_records(&mut self, hosts: Arc<dyn HostRecords>) {
+        self.hosts = Some(hosts);
+        *self.cached_config.get_mut() = None;
+    }
+
     /// Offers only this ALPN protocol instead of HTTP.
     pub(crate) fn offer_only(&mut self, protocol: &'static [u8]) {
         self.protocols = vec![protocol];
@@ -111,7 +125,7 @@ impl AcceptorTls {
     /// and is evicted first.
     pub(crate) async fn accept_tls(&self, stream: AcceptedStream) -> Result<SecuredConnection, HandshakeError> {
         let changes = self.tls.changes();
-        let trust = self.tls.federation_trust();
+        let start = HandshakeStart::new(&self.tls);
         let acceptor = TlsAcceptor::from(self.config().map_err(HandshakeError::NotConfigured)?);
         let accepting = timeout(self.timeout, acceptor.accept(stream).into_fallible());
         let stream = match accepting.await.map_err(|_| HandshakeError::TimedOut)? {
@@ -128,14 +142,38 @@ impl AcceptorTls {
         let (_, session) = stream.get_ref();
         let identity = session.peer_certificates().and_then(|it| self.client_auth.verified_identity(it, &self.tls));
         let is_reverse = session.alpn_protocol() == Some(ALPN_REVERSE);
-        let withdrawal = identity.as_ref().and_then(|peer| trust.withdrawal_of(&peer.datacenter, &self.tls));
+        // An optional certificate that gives no identity grants nothing, and may not even be valid.
+        let is_relied_on = identity.is_some() || self.client_auth != ClientAuth::Optional;
+        let mut credential = match session.peer_certificates() {
+            Some(chain) if is_relied_on => Some(start.finish(chain, Some(self.client_auth.clone()))),
+            _ => None,
+        };
+
+        if let Some(hosts) = &self.hosts
+            && let Some(host) = identity.as_ref().and_then(PeerIdentity::client_host)
+            && let Some(credential) = &mut credential
+        {
+            self.check_enrollment(hosts.as_ref(), host).await?;
+            credential.host = Some((host.clone(), Arc::clone(hosts)));
+        }
         Ok(SecuredConnection {
             stream: Box::new(stream),
             identity,
             is_reverse,
             certificate_changes: changes,
-            withdrawal,
+            credential: credential.map(Arc::new),
         })
+    }
+
+    async fn check_enrollment(&self, hosts: &dyn HostRecords, host: &AclId) -> Result<(), HandshakeError> {
+        match timeout(self.timeout, hosts.is_enrolled(host)).await {
+            Ok(true) => Ok(()),
+            Ok(false) => {
+                let reason = "the host is no longer enrolled; stop its agent, or join it with a new invitation";
+                Err(HandshakeError::Refused(reason.to_owned()))
+            }
+            Err(_) => Err(HandshakeError::Failed("no leader has confirmed that the host is enrolled".to_owned())),
+        }
     }
 
     /// Returns the rustls configuration for the active certificates, cached until they change.
@@ -166,7 +204,8 @@ impl AcceptorTls {
                 let reason = "is required to verify client certificates";
                 return Err(nowhere("ca_file", reason));
             }
-            let judge = CertificateVerifier::new(self.client_auth.clone(), &self.tls, Arc::clone(material));
+            let mut judge = CertificateVerifier::new(self.client_auth.clone(), &self.tls, Arc::clone(material));
+            judge.hosts.clone_from(&self.hosts);
             builder.with_client_cert_verifier(Arc::new(judge))
         } else {
             builder.with_no_client_auth()
@@ -216,15 +255,6 @@ fn classify_error(error: &io::Error) -> HandshakeError {
     }
 }
 
-/// Resolves when the peer's certificate expires.
-pub(crate) async fn wait_until_expired(identity: Option<&PeerIdentity>) {
-    let left = |it: &PeerIdentity| it.expires.duration_since(tribune_clock::now()).unwrap_or_default();
-    match identity.map(left).filter(|left| *left < EXPIRY_TIMER_MAX) {
-        Some(left) => tokio::time::sleep(left).await,
-        None => std::future::pending().await,
-    }
-}
-
 /// Performs the client side of the handshake. Returns the stream and the server's identity.
 pub(crate) async fn connect_tls<S: IoStream>(
     node_tls: &NodeTls,
@@ -233,12 +263,13 @@ pub(crate) async fn connect_tls<S: IoStream>(
     name: &str,
     expected: Option<DatacenterName>,
     alpn: &[u8],
-) -> Result<(client::TlsStream<S>, Option<PeerIdentity>), ConnectError> {
+) -> Result<(client::TlsStream<S>, DialedPeer), ConnectError> {
     let name = match DnsName::try_from(name.to_owned()) {
         Ok(name) => ServerName::DnsName(name),
         Err(_) => ServerName::IpAddress(address.into()),
     };
     let tls = &node_tls.credentials;
+    let start = HandshakeStart::new(tls);
     let config = client_config(node_tls, expected.clone(), alpn)?;
     let connector = TlsConnector::from(Arc::new(config));
     let stream = connector.connect(name, stream).await.map_err(|error| tls::error::handshake_error(&error))?;
@@ -257,7 +288,11 @@ pub(crate) async fn connect_tls<S: IoStream>(
         let reason = "the peer presented a client agent's certificate, but a server is required";
         return Err(CallError::Refused(reason.to_owned()).into());
     }
-    Ok((stream, identity))
+    let credential = match session.peer_certificates() {
+        Some(chain) if !node_tls.is_unverified => Some(Arc::new(start.finish(chain, None))),
+        _ => None,
+    };
+    Ok((stream, DialedPeer { identity, credential }))
 }
 
 fn client_config(node_tls: &NodeTls, expected: Option<DatacenterName>, alpn: &[u8]) -> Result<ClientConfig, CallError> {

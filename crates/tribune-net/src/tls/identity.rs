@@ -45,6 +45,17 @@ pub struct PeerIdentity {
     pub expires: SystemTime,
 }
 
+impl PeerIdentity {
+    /// Returns the record of an enrolled client host. The record of a server decides nothing here: a server can sign
+    /// any certificate until the CA is replaced, and consensus must not depend on the state that it replicates.
+    pub fn client_host(&self) -> Option<&AclId> {
+        match self.role {
+            PeerRole::Client => self.host.as_ref(),
+            PeerRole::Server => None,
+        }
+    }
+}
+
 /// Returns the name that a node's certificate must contain.
 pub(crate) fn certificate_name(role: PeerRole, datacenter: &DatacenterName, domain: &str) -> String {
     format!("{}.{}.{domain}", role.as_str(), datacenter.as_str().to_lowercase())

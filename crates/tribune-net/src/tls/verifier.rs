@@ -17,6 +17,7 @@ use tribune_core::DatacenterName;
 use tribune_trust_store::{CertificateUse, is_trusted_authority};
 
 use crate::tls::certificates::{CertificateMaterial, TlsCredentials};
+use crate::tls::host_records::HostRecords;
 use crate::tls::identity::{self, PeerIdentity, PeerRole};
 use crate::tls::issued_certificate;
 
@@ -102,12 +103,14 @@ pub(crate) struct CertificateVerifier<W> {
     ca_subjects: Vec<DistinguishedName>,
     /// Whether any server certificate is accepted. See [`NodeClient::unverified`](crate::NodeClient::unverified).
     pub(crate) accepts_any_server: bool,
+    /// Set if the certificates of client hosts end with their records.
+    pub(crate) hosts: Option<Arc<dyn HostRecords>>,
 }
 
 impl<W> CertificateVerifier<W> {
     pub(crate) fn new(wanted: W, tls: &TlsCredentials, material: Arc<CertificateMaterial>) -> Self {
         let hints = material.roots(tribune_clock::now()).subjects();
-        Self { policy: wanted, material, tls: tls.clone(), ca_subjects: hints, accepts_any_server: false }
+        Self { policy: wanted, material, tls: tls.clone(), ca_subjects: hints, accepts_any_server: false, hosts: None }
     }
 
     /// Returns the CAs that may have issued a certificate, which depends on the datacenters that it names.
@@ -129,7 +132,7 @@ impl<W> CertificateVerifier<W> {
     }
 
     /// Verifies a certificate's chain, validity period and key usage for server authentication.
-    fn verify_server_chain(
+    pub(crate) fn verify_server_chain(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -253,6 +256,13 @@ impl ClientCertVerifier for CertificateVerifier<ClientAuth> {
             let is_needless = self.policy == ClientAuth::Optional && !is_server();
             return if is_needless { Ok(ClientCertVerified::assertion()) } else { Err(error) };
         }
+        if let Some(hosts) = &self.hosts
+            && let Some(peer) = self.policy.identity(end_entity, &self.tls)
+            && peer.client_host().is_some_and(|host| hosts.is_gone(host))
+        {
+            // This alert makes the agent request a certificate, and the response tells it why it gets none.
+            return Err(CertificateError::ApplicationVerificationFailure.into());
+        }
         match self.policy.missing_identity(end_entity, &self.tls) {
             Some(reason) => Err(rejection_error(reason)),
             None => Ok(ClientCertVerified::assertion()),
@@ -284,7 +294,7 @@ impl ClientCertVerifier for CertificateVerifier<ClientAuth> {
 
 impl CertificateVerifier<ClientAuth> {
     /// Verifies a certificate's chain, validity period and key usage for client authentication.
-    fn verify_client_chain(
+    pub(crate) fn verify_client_chain(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],

@@ -10,6 +10,7 @@ mod pki;
 mod acceptor;
 mod cancellation;
 mod certificates;
+mod credential_ends;
 mod datacenter_rules;
 mod dialer;
 mod federation_trust;

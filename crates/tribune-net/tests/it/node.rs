@@ -21,6 +21,9 @@ use crate::pki::dc;
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// A request that outlasts every test, and so keeps a gracefully closed connection open.
+pub(crate) const ENDLESS: &str = "/wait/3600000";
+
 pub(crate) struct Node {
     pub(crate) address: SocketAddr,
     stop: Option<oneshot::Sender<()>>,
@@ -112,6 +115,11 @@ pub(crate) async fn eventually(description: &str, mut is_so: impl FnMut() -> boo
 pub(crate) fn describe_identity(identity: Option<&PeerIdentity>) -> String {
     identity
         .map_or("nobody".to_owned(), |identity| format!("{} {}", identity.role.as_str(), identity.datacenter.as_str()))
+}
+
+/// Returns whether a request lost its connection, as opposed to timing out.
+pub(crate) fn is_aborted(result: &Result<Bytes, CallError>) -> bool {
+    matches!(result, Err(CallError::Unknown(reason)) if reason.contains("the connection closed"))
 }
 
 pub(crate) fn request(path: &str) -> Request<Bytes> {

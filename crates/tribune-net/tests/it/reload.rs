@@ -6,16 +6,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tribune_core::CallError;
 use tribune_net::ca::{CertificateAndKey, CertificateHolder};
-use tribune_net::{ClientAuth, NodeClient, NodeClientConfig, TlsCredentials, TlsFiles};
+use tribune_net::{
+    ClientAuth, NodeClient, NodeClientConfig, NodeEndpoint, NodeTransport, RepeatableWait, TlsCredentials, TlsFiles,
+};
 
-use crate::node::{Node, eventually, fetch};
+use crate::node::{ENDLESS, Node, TIMEOUT, eventually, fetch, is_aborted, request};
 use crate::pki::{self, issued};
 
 fn bundle(authorities: &[&CertificateAndKey]) -> String {
     authorities.iter().map(|it| it.certificate.as_str()).collect()
+}
+
+/// Sends a request that waits as a blocking query, and any other as one that must not be repeated.
+async fn query(dialer: &NodeClient, to: &NodeEndpoint, path: &str) -> Result<Bytes, CallError> {
+    let until = Instant::now() + TIMEOUT;
+    let mut sent = request(path);
+    if path.starts_with("/wait/") {
+        sent.extensions_mut().insert(RepeatableWait { until, with_wait: |request, _| request.clone() });
+    }
+    dialer.fetch(to, sent, until).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -38,7 +52,7 @@ async fn ca_rotation_under_load_drops_no_request() {
         load.spawn(async move {
             let path = if worker == 0 { "/wait/30" } else { "/who" };
             while !is_over.load(SeqCst) {
-                let response = fetch(&dialer, &to, path).await.unwrap();
+                let response = query(&dialer, &to, path).await.unwrap();
                 assert!(response == "server dc2" || response == "waited", "{response:?}");
                 completed.fetch_add(1, SeqCst);
             }
@@ -48,7 +62,7 @@ async fn ca_rotation_under_load_drops_no_request() {
     let long = {
         let dialer = dialer.clone();
         let to = to.clone();
-        tokio::spawn(async move { fetch(&dialer, &to, "/wait/1500").await })
+        tokio::spawn(async move { query(&dialer, &to, "/wait/1500").await })
     };
     let more = || {
         let before = completed.load(SeqCst);
@@ -204,6 +218,8 @@ async fn listener_disconnects_when_client_certificate_expires() {
     let dialer = NodeClient::tls(theirs, true);
     let to = node.endpoint("dc1");
     assert_eq!(fetch(&dialer, &to, "/who").await.unwrap(), "server dc2");
+    let waited = fetch(&dialer, &to, ENDLESS).await;
+    assert!(is_aborted(&waited), "{waited:?}");
     eventually("the connection is closed", || dialer.connection_count() == 0).await;
     let error = fetch(&dialer, &to, "/who").await.unwrap_err();
     assert!(matches!(error, CallError::Refused(_)), "{error:?}");
@@ -216,6 +232,8 @@ async fn dialer_disconnects_when_server_certificate_expires() {
     let dialer = NodeClient::tls(ours, true);
     let to = node.endpoint("dc1");
     assert_eq!(fetch(&dialer, &to, "/").await.unwrap(), "hello");
+    let waited = fetch(&dialer, &to, ENDLESS).await;
+    assert!(is_aborted(&waited), "{waited:?}");
     eventually("the connection is closed", || dialer.connection_count() == 0).await;
     let error = fetch(&dialer, &to, "/").await.unwrap_err();
     assert!(matches!(&error, CallError::Refused(reason) if reason.contains("renew it")), "{error:?}");

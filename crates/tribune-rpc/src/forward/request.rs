@@ -18,7 +18,7 @@ use tribune_core::acl::TokenSecret;
 use tribune_core::prepared_query::NEAR_AGENT;
 use tribune_core::{Authority, DatacenterName};
 pub use tribune_net::RequestKind;
-use tribune_net::{BODY_STALL_MAX, BalancedRequest, CollectError, collect_body};
+use tribune_net::{BODY_STALL_MAX, BalancedRequest, CollectError, RepeatableWait, collect_body};
 
 use crate::calls::{NodeCall, body_with_wait};
 use crate::forward::error::ForwardError;
@@ -303,7 +303,12 @@ impl ForwardedRequest {
 
     /// Builds the request for a balancer.
     pub fn to_balanced(&self) -> Result<BalancedRequest, ForwardError> {
-        let request = self.to_request()?;
+        let mut request = self.to_request()?;
+        if let RequestKind::Wait(wait) | RequestKind::Watch(wait) = self.kind
+            && self.is_blocking()
+        {
+            request.extensions_mut().insert(RepeatableWait { until: Instant::now() + wait, with_wait });
+        }
         let leader_search_max = match self.target.node_call() {
             Some(NodeCall::Authorize) => AUTHORIZE_LEADER_SEARCH_MAX,
             _ => LEADER_SEARCH_MAX,
