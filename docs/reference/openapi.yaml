@@ -562,8 +562,9 @@ paths:
       operationId: removeDatacenter
       summary: Remove a datacenter
       description: >-
-        Removes it everywhere and rejects its certificates until it is admitted again. In the primary, also withdraws
-        its ACL admission. The local datacenter and the primary cannot be removed. Requires `operator:write`.
+        Removes it everywhere and rejects its certificates until it is admitted again. With ACLs, it is forwarded to the
+        primary, and also withdraws the ACL admission.
+        The local datacenter and the primary cannot be removed. Requires `operator:write`.
       responses:
         "200": {$ref: "#/components/responses/Done"}
         "400": {$ref: "#/components/responses/BadRequest"}
@@ -582,7 +583,8 @@ paths:
       summary: Admit a new, removed or rebuilt datacenter
       description: >-
         Lifts a ban, and lets another cluster take the name over for one hour unless its owner is reachable. Requires
-        `operator:write`. In a primary with ACLs, also admits the datacenter to ACL data, which requires `acl:write`. If
+        `operator:write`. With ACLs, it is forwarded to the primary, and also admits the datacenter to ACL data, which
+        requires `acl:write`. If
         it names the primary and the local ACL data is this datacenter's own, that data is replaced, which requires
         `acl:write` too.
         Returns 409 while the owner of the name is reachable and another cluster claims it.
@@ -675,7 +677,9 @@ paths:
       tags: [Federation]
       operationId: restrictDatacenters
       summary: Restrict datacenters in the whole federation
-      description: The pattern must match neither the local datacenter nor the primary. Requires `operator:write`.
+      description: >-
+        With ACLs, it is forwarded to the primary. The pattern must not match the datacenter that records it. Requires
+        `operator:write`.
       responses:
         "200": {$ref: "#/components/responses/Done"}
         "400": {$ref: "#/components/responses/BadRequest"}

@@ -10,6 +10,7 @@ mod index_offset;
 mod promotion;
 mod records;
 mod status;
+mod term;
 mod trust;
 
 use std::fmt;
@@ -29,6 +30,7 @@ pub use records::{
     StaleCopyRead,
 };
 pub use status::{CacheProblem, DatacenterStatus, FederationStatus, LinkState, NameConflict};
+pub use term::DecisionTerm;
 pub use trust::{DatacenterTrust, RESTRICTIONS_MAX, Restrictions};
 
 /// The datacenter name that selects all datacenters in a read.
@@ -90,7 +92,7 @@ pub enum FederationChange {
         /// `false` lifts the restriction.
         is_restricted: bool,
     },
-    /// Merges the restrictions that trusted datacenters have reported.
+    /// Merges the restrictions that a server has learned over its links.
     MergeRestrictions(Restrictions),
     /// Drains this datacenter, or ends its drain.
     Drain {

@@ -13,6 +13,7 @@
 //! Gossip does not suit this task. It assumes that every member reaches every other, forgets a datacenter after a long
 //! partition, lets any member speak for any other, and probes constantly.
 
+mod belief;
 mod dialer;
 mod digest;
 mod directory;
@@ -181,7 +182,8 @@ impl Links {
     pub fn datacenter_at(&self, address: SocketAddr) -> Option<DatacenterName> {
         let state = self.state();
         let table = self.0.table.read();
-        let mut claimants = table.directory.entries_after(0).filter(|entry| entry.addresses().contains(&address));
+        let mut claimants =
+            table.directory.entries_after(0).filter(|entry| !entry.is_hearsay && entry.addresses().contains(&address));
         claimants
             .find(|entry| self.judge(state.as_deref(), &table.restrictions, &entry.name) == DatacenterTrust::Trusted)
             .map(|entry| entry.name.clone())
@@ -211,6 +213,11 @@ impl Links {
 
     fn state(&self) -> Option<Arc<State>> {
         self.0.catalog.cached(&Topic::Federation, &Authority::Unrestricted)
+    }
+
+    /// Returns the primary datacenter, or `None` if ACLs are disabled.
+    fn primary_in<'a>(&'a self, state: &'a State) -> Option<&'a DatacenterName> {
+        self.0.config.acl_primary.as_ref().map(|configured| state.federation().primary(configured))
     }
 
     /// Returns the trust in a datacenter. Either the log or the table can be the first to have a restriction.

@@ -2,7 +2,7 @@
 //!
 //! The epoch orders decisions about the name: removal, admission, and a takeover by another cluster. Within an epoch,
 //! the first cluster keeps the name. Each server has a version of its own, so servers can join, move and leave
-//! concurrently.
+//! concurrently. Epochs count within a [`DecisionTerm`].
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use super::{ClusterId, DrainStatement};
+use super::{ClusterId, DecisionTerm, DrainStatement};
 use crate::ids::DatacenterName;
 use crate::time::Timestamp;
 
@@ -45,6 +45,13 @@ pub struct DatacenterEntry {
     /// learned or it is removed. This is local knowledge, which a merge never adopts.
     #[serde(default)]
     pub is_awaited: bool,
+    /// Whether the owner and its servers are known only from a third datacenter. That is enough to connect, and is
+    /// discarded once the owner or the primary has been heard.
+    #[serde(default)]
+    pub is_hearsay: bool,
+    /// The term of `epoch`.
+    #[serde(default)]
+    pub term: DecisionTerm,
 }
 
 /// A server as other datacenters know it. Of two versions, the greater one wins.
@@ -100,6 +107,8 @@ impl DatacenterEntry {
             servers: BTreeMap::new(),
             drain: DrainStatement::default(),
             is_awaited: false,
+            is_hearsay: false,
+            term: DecisionTerm::default(),
         }
     }
 
@@ -151,7 +160,7 @@ impl DatacenterEntry {
 
     /// Returns the owner named by `other` if it is another cluster in the same epoch. Only an operator can resolve that.
     pub fn conflicting_owner<'a>(&self, other: &'a Self) -> Option<&'a ClusterId> {
-        other.cluster.as_ref().filter(|_| self.epoch == other.epoch && !self.may_be_same_cluster(other))
+        other.cluster.as_ref().filter(|_| self.rank() == other.rank() && !self.may_be_same_cluster(other))
     }
 
     /// Returns whether the owner has this ID, or had it before a restore.
@@ -159,18 +168,28 @@ impl DatacenterEntry {
         self.cluster.as_ref() == Some(id) || self.servers.values().any(|server| server.log_id.as_ref() == Some(id))
     }
 
+    fn rank(&self) -> (&DecisionTerm, u64) {
+        (&self.term, self.epoch)
+    }
+
     fn may_be_same_cluster(&self, other: &Self) -> bool {
-        self.cluster.is_none() || other.cluster.is_none() || self.cluster == other.cluster
+        // Hearsay cannot contradict a better source.
+        self.cluster.is_none()
+            || other.cluster.is_none()
+            || self.cluster == other.cluster
+            || self.is_hearsay != other.is_hearsay
     }
 
     /// Merges another version of the entry. In a conflict, this version's cluster keeps the name.
     pub fn merge(&mut self, other: &Self) {
-        match other.epoch.cmp(&self.epoch) {
+        match other.rank().cmp(&self.rank()) {
+            Ordering::Less if self.cluster == other.cluster => return self.merge_description(other),
             Ordering::Less => return,
             Ordering::Greater if self.cluster != other.cluster => self.forget_owner(),
             Ordering::Greater | Ordering::Equal => {}
         }
-        if other.epoch > self.epoch {
+        if other.rank() > self.rank() {
+            self.term = other.term.clone();
             self.epoch = other.epoch;
             self.is_removed = other.is_removed;
             self.open_until = other.open_until;
@@ -186,6 +205,41 @@ impl DatacenterEntry {
         }
     }
 
+    /// Adopts the entry of the primary, whose Raft cluster is `primary_log`. It overrules what anyone else has decided.
+    pub fn follow(&mut self, decided: &Self, primary_log: &ClusterId) {
+        let Some(term) = self.term.following(primary_log, &decided.term) else { return };
+        // A primary that has not met the owner, for example since it was rebuilt, does not claim that there is none.
+        let knows_owner = decided.is_member() && !decided.is_hearsay;
+        if knows_owner || decided.epoch > 0 {
+            let described = if knows_owner { decided.clone() } else { self.clone() };
+            let Self { epoch, is_removed, open_until, .. } = *decided;
+            let mut adopted = Self { term, epoch, is_removed, open_until, ..described };
+            if self.conflicting_owner(&adopted).is_some() {
+                adopted.term = adopted.term.successor();
+            }
+            self.merge(&adopted);
+        }
+        self.merge_description(decided);
+    }
+
+    /// Merges only the servers and the drain of `other`, unless the name is banned or has another owner.
+    pub fn merge_description(&mut self, other: &Self) {
+        if !self.is_removed && other.is_member() && other.cluster.is_some() && self.may_be_same_cluster(other) {
+            self.merge_owner(other);
+        }
+    }
+
+    /// Returns the part of this entry that a third datacenter may pass on: where to find the owner.
+    #[must_use]
+    pub fn to_hearsay(&self) -> Self {
+        Self {
+            cluster: self.cluster.clone(),
+            servers: self.servers.clone(),
+            is_hearsay: true,
+            ..Self::new(self.name.clone())
+        }
+    }
+
     /// Merges the entry that a datacenter presents for itself. Its epoch is ignored, so it cannot overrule an operator.
     ///
     /// # Errors
@@ -195,6 +249,8 @@ impl DatacenterEntry {
         if self.is_removed {
             return Err(ClaimRejection::Removed);
         }
+        // A second cluster must not avoid the conflict by marking its own entry.
+        let claimed = &Self { is_hearsay: false, ..claimed.clone() };
         if let Some(owner) = self.cluster.as_ref().filter(|_| !self.may_be_same_cluster(claimed)) {
             if self.is_member() && self.open_until.is_none_or(|until| now > until) {
                 return Err(ClaimRejection::OwnedBy(owner.clone()));
@@ -208,12 +264,14 @@ impl DatacenterEntry {
     /// Removes the datacenter and bans its name.
     pub fn remove(&mut self) {
         if !self.is_removed {
-            *self = Self { is_removed: true, epoch: self.decided_epoch(), ..Self::new(self.name.clone()) };
+            let term = self.term.deciding();
+            *self = Self { is_removed: true, term, epoch: self.decided_epoch(), ..Self::new(self.name.clone()) };
         }
     }
 
     /// Lifts the ban, and lets another cluster take the name over until `until`. The current owner stays until then.
     pub fn admit(&mut self, until: Timestamp) {
+        self.term = self.term.deciding();
         self.epoch = self.decided_epoch();
         self.is_removed = false;
         self.open_until = Some(until);
@@ -236,17 +294,28 @@ impl DatacenterEntry {
     }
 
     fn next_epoch(&self) -> Self {
-        Self { epoch: self.epoch.saturating_add(1), ..Self::new(self.name.clone()) }
+        Self { term: self.term.clone(), epoch: self.epoch.saturating_add(1), ..Self::new(self.name.clone()) }
     }
 
     fn forget_owner(&mut self) {
         self.cluster = None;
+        self.is_hearsay = false;
         self.servers.clear();
         self.drain = DrainStatement::default();
     }
 
     /// Merges what describes the cluster that owns the name.
     fn merge_owner(&mut self, other: &Self) {
+        if self.is_hearsay != other.is_hearsay {
+            let first_hand = if other.is_hearsay { &self.cluster } else { &other.cluster };
+            let remains_hearsay = first_hand.is_none();
+            if self.is_hearsay == remains_hearsay {
+                return;
+            }
+            // Nothing is kept, because a forged version could outrank all later ones.
+            self.forget_owner();
+            self.is_hearsay = remains_hearsay;
+        }
         self.is_awaited &= !other.is_member();
         self.drain = self.drain.max(other.drain);
         self.cluster = self.cluster.take().or_else(|| other.cluster.clone());
@@ -318,6 +387,58 @@ mod tests {
         assert_eq!(known.claim(&alive("b"), NOW), Ok(()));
         assert!(known.claim(&alive("a"), NOW).is_err(), "an admission is used once");
         assert_eq!(merged(&alive("a"), &known), DatacenterEntry { epoch: (1 << 32) + 1, ..alive("b") });
+    }
+
+    #[test]
+    fn hearsay_yields_to_the_owner_in_any_order() {
+        for cluster in ["a", "b"] {
+            let forged = entry(cluster, &[("a", u64::MAX, WanServerStatus::Left)]).to_hearsay();
+            assert_eq!(merged(&forged, &alive("a")), alive("a"));
+            assert_eq!(merged(&alive("a"), &forged), alive("a"));
+
+            let mut known = DatacenterEntry::new(forged.name.clone());
+            known.merge_description(&forged);
+            assert_eq!(known, forged);
+            assert_eq!(known.claim(&alive("a"), NOW), Ok(()));
+            assert_eq!(known, alive("a"));
+        }
+        assert!(alive("a").claim(&alive("b").to_hearsay(), NOW).is_err());
+    }
+
+    #[test]
+    fn a_new_primary_overrules_any_epoch_and_its_lagging_server_undoes_nothing() {
+        let [old, new] = ["old", "new"].map(|log| ClusterId(log.into()));
+        let mut known = alive("a");
+        known.follow(&DatacenterEntry { epoch: u64::MAX, ..alive("a") }, &old);
+        let recorded = known.clone();
+
+        let mut lagging = alive("a");
+        lagging.follow(&alive("a"), &old);
+        let mut decided = lagging.clone();
+        decided.remove();
+        known.follow(&decided, &new);
+        known.follow(&lagging, &new);
+        assert!(known.is_removed);
+        assert_eq!(merged(&recorded, &known), known);
+        assert_eq!(merged(&known, &recorded), known);
+    }
+
+    #[test]
+    fn the_primary_overrules_local_decisions_and_keeps_an_owner_that_it_has_not_met() {
+        let log = ClusterId("primary".into());
+        let mut known = alive("a");
+        let mut decided = DatacenterEntry::new(known.name.clone());
+        decided.admit(NOW);
+        known.follow(&decided, &log);
+        assert_eq!((&known.servers, known.open_until), (&alive("a").servers, Some(NOW)));
+
+        decided.claim(&alive("b"), NOW).unwrap();
+        known.follow(&decided, &log);
+        assert_eq!(known.servers, decided.servers);
+
+        known.remove();
+        known.follow(&decided, &log);
+        assert_eq!((known.is_removed, known.servers), (false, decided.servers));
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use smol_str::{SmolStr, StrExt as _};
 
-use super::matches_cased_pattern;
+use super::{ClusterId, DecisionTerm, matches_cased_pattern};
 use crate::NAME_BYTES_MAX;
 use crate::ids::DatacenterName;
 
@@ -22,14 +22,17 @@ pub enum DatacenterTrust {
     Restricted,
     /// The primary has not admitted it. It may do what its tokens allow, but receives none.
     Unadmitted,
-    /// It receives global tokens, relays requests, and may change the federation.
+    /// It receives global tokens and relays requests.
     Trusted,
 }
 
 /// The name patterns of the restricted datacenters, each with a version and whether it is in force. A lifted pattern
 /// stays as a tombstone, so that copies can be merged in any order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Restrictions(BTreeMap<SmolStr, (u64, bool)>);
+pub struct Restrictions {
+    term: DecisionTerm,
+    versions: BTreeMap<SmolStr, (u64, bool)>,
+}
 
 impl Restrictions {
     /// Returns whether a text is a lowercase datacenter name, in which `*` may stand for any text.
@@ -40,17 +43,17 @@ impl Restrictions {
 
     /// Returns the patterns that are in force, in order.
     pub fn patterns(&self) -> impl Iterator<Item = &SmolStr> {
-        self.0.iter().filter(|(_, (_, is_restricted))| *is_restricted).map(|(pattern, _)| pattern)
+        self.versions.iter().filter(|(_, (_, is_restricted))| *is_restricted).map(|(pattern, _)| pattern)
     }
 
     /// Returns whether exactly this pattern is in force.
     pub fn contains(&self, pattern: &str) -> bool {
-        self.0.get(pattern).is_some_and(|(_, is_restricted)| *is_restricted)
+        self.versions.get(pattern).is_some_and(|(_, is_restricted)| *is_restricted)
     }
 
     /// Returns the version of the pattern that is exactly this name, or 0 if there is none.
     pub(crate) fn version(&self, name: &DatacenterName) -> u64 {
-        self.0.get(name.as_str()).map_or(0, |(version, _)| *version)
+        self.versions.get(name.as_str()).map_or(0, |(version, _)| *version)
     }
 
     /// Returns whether a pattern that is in force matches a name.
@@ -62,36 +65,69 @@ impl Restrictions {
     /// Returns whether a pattern that is or was in force matches a name.
     pub fn has_ever_covered(&self, name: &DatacenterName) -> bool {
         let name = name.as_str().to_ascii_lowercase_smolstr();
-        self.0.keys().any(|pattern| matches_cased_pattern(pattern, &name))
+        self.versions.keys().any(|pattern| matches_cased_pattern(pattern, &name))
     }
 
     /// Puts a pattern in force or lifts it. Does nothing if it is invalid or there is no room for it.
     pub fn set(&mut self, pattern: &SmolStr, is_restricted: bool) {
         if self.contains(pattern) != is_restricted {
-            let version = self.0.get(pattern).map_or(1, |(version, _)| version.saturating_add(1));
+            let version = self.versions.get(pattern).map_or(1, |(version, _)| version.saturating_add(1));
+            self.term = self.term.deciding();
             self.raise(pattern, (version, is_restricted));
         }
     }
 
-    /// Keeps the higher version of each pattern. A tie restricts, so no version can prevent a restriction.
+    /// Merges another copy of this datacenter's restrictions. The later term wins, and within a term the higher version
+    /// of each pattern. A tie restricts, so no version can prevent a restriction.
     pub fn merge(&mut self, other: &Self) {
-        other.0.iter().for_each(|(pattern, decision)| self.raise(pattern, *decision));
+        if other.term >= self.term {
+            self.merge_in_term(other, other.term.clone());
+        }
     }
 
-    /// Returns the part that is believed when `sender` reports it: the patterns that do not match its name. It could
+    /// Adopts the restrictions of the primary, whose Raft cluster is `primary_log`, in place of anyone else's.
+    pub fn follow(&mut self, decided: &Self, primary_log: &ClusterId) {
+        // A federation that has never had a restriction has nothing to record.
+        if self.versions.is_empty() && decided.versions.is_empty() {
+            return;
+        }
+        if let Some(term) = self.term.following(primary_log, &decided.term) {
+            self.merge_in_term(decided, term);
+        }
+    }
+
+    /// Merges what `sender` reports in a federation without ACLs, except the patterns that match its name. It could
     /// otherwise lift its restriction through a datacenter that has not heard of it yet.
-    #[must_use]
-    pub fn reported_by(&self, sender: &DatacenterName) -> Self {
+    pub fn merge_report(&mut self, reported: &Self, sender: &DatacenterName) {
         let sender = sender.as_str().to_ascii_lowercase_smolstr();
-        let believed = self.0.iter().filter(|(pattern, _)| !matches_cased_pattern(pattern, &sender));
-        Self(believed.map(|(pattern, decision)| (pattern.clone(), *decision)).collect())
+        for (pattern, decision) in &reported.versions {
+            if !matches_cased_pattern(pattern, &sender) {
+                self.raise(pattern, *decision);
+            }
+        }
+    }
+
+    /// Adds the restrictions of a snapshot that is being restored.
+    pub(crate) fn merge_archived(&mut self, archived: &Self) {
+        if self.term.accepts_archived(&archived.term) {
+            self.merge_in_term(archived, self.term.clone());
+        }
+    }
+
+    fn merge_in_term(&mut self, other: &Self, term: DecisionTerm) {
+        if self.term != term {
+            *self = Self { term, versions: BTreeMap::new() };
+        }
+        for (pattern, decision) in &other.versions {
+            self.raise(pattern, *decision);
+        }
     }
 
     fn raise(&mut self, pattern: &SmolStr, decision: (u64, bool)) {
-        if let Some(known) = self.0.get_mut(pattern) {
+        if let Some(known) = self.versions.get_mut(pattern) {
             *known = decision.max(*known);
-        } else if self.0.len() < RESTRICTIONS_MAX && Self::is_valid_pattern(pattern) {
-            self.0.insert(pattern.clone(), decision);
+        } else if self.versions.len() < RESTRICTIONS_MAX && Self::is_valid_pattern(pattern) {
+            self.versions.insert(pattern.clone(), decision);
         }
     }
 }
@@ -111,7 +147,7 @@ mod tests {
     use super::*;
 
     fn shops(decision: (u64, bool)) -> Restrictions {
-        Restrictions([("shop-*".into(), decision)].into())
+        Restrictions { versions: [("shop-*".into(), decision)].into(), ..Restrictions::default() }
     }
 
     #[test]
@@ -132,11 +168,28 @@ mod tests {
     }
 
     #[test]
+    fn the_primary_replaces_all_other_restrictions_for_good() {
+        let log = ClusterId("primary".into());
+        let earlier = shops((u64::MAX, true));
+        let mut known = earlier.clone();
+        known.follow(&shops((2, false)), &log);
+        known.set(&"local".into(), true);
+        known.follow(&shops((2, false)), &log);
+
+        // Neither a lagging server of either datacenter nor a restore brings them back.
+        known.follow(&shops((1, true)), &log);
+        known.merge(&earlier);
+        known.merge_archived(&earlier);
+        assert_eq!(known.patterns().next(), None);
+    }
+
+    #[test]
     fn merged_patterns_are_valid_and_limited_in_number() {
         let invalid = [String::new(), "A".to_owned(), "a".repeat(NAME_BYTES_MAX + 1)];
         let patterns = (0..=RESTRICTIONS_MAX).map(|number| format!("dc{number}")).chain(invalid);
         let mut merged = Restrictions::default();
-        merged.merge(&Restrictions(patterns.map(|pattern| (pattern.into(), (1, true))).collect()));
+        let versions = patterns.map(|pattern| (pattern.into(), (1, true))).collect();
+        merged.merge(&Restrictions { versions, ..Restrictions::default() });
         assert_eq!(merged.patterns().filter(|pattern| pattern.starts_with("dc")).count(), RESTRICTIONS_MAX);
     }
 }

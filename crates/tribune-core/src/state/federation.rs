@@ -99,9 +99,15 @@ impl FederationTable {
         // Bans have no addresses. Without them, a datacenter that is rebuilt from its backup would admit everybody.
         let is_own = |name: &DatacenterName| old.identity.as_ref().is_some_and(|it| it.datacenter == *name);
         for ban in archived.values().filter(|entry| entry.is_removed && !is_own(&entry.name)) {
-            self.edit_entry(&ban.name, |entry| entry.merge(ban));
+            self.edit_entry(&ban.name, |entry| {
+                if entry.term.accepts_archived(&ban.term) {
+                    let term = entry.term.clone();
+                    entry.merge(&DatacenterEntry { term, ..ban.clone() });
+                }
+            });
         }
-        Arc::make_mut(&mut self.restrictions).merge(&old.restrictions);
+        let archived_restrictions = std::mem::replace(&mut self.restrictions, old.restrictions.clone());
+        Arc::make_mut(&mut self.restrictions).merge_archived(&archived_restrictions);
 
         let is_same_name =
             |new: &DatacenterIdentity| old.identity.as_ref().is_none_or(|it| it.datacenter == new.datacenter);

@@ -6,7 +6,7 @@ use std::hash::BuildHasher;
 use foldhash::quality::FixedState;
 use serde::{Deserialize, Serialize};
 use tribune_core::DatacenterName;
-use tribune_core::federation::DatacenterEntry;
+use tribune_core::federation::{DatacenterEntry, DecisionTerm};
 
 /// The number of buckets. A digest is then about as large as one entry.
 const BUCKETS: usize = 64;
@@ -23,7 +23,9 @@ impl DirectoryDigest {
     /// Adds an entry, or removes one that was added.
     pub(super) fn toggle(&mut self, entry: &DatacenterEntry) {
         if let Some(bucket) = self.0.get_mut(bucket_of(&entry.name)) {
-            *bucket ^= FixedState::default().hash_one(rmp_serde::to_vec(entry).unwrap_or_default());
+            // Each datacenter counts its own terms.
+            let shared = DatacenterEntry { term: DecisionTerm::default(), ..entry.clone() };
+            *bucket ^= FixedState::default().hash_one(rmp_serde::to_vec(&shared).unwrap_or_default());
         }
     }
 

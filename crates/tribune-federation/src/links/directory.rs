@@ -1,4 +1,4 @@
-//! One server's directory of datacenters, and the rules for what it accepts from whom. Pure: time is an argument.
+//! One server's directory of datacenters. `belief` decides what it accepts from whom. Pure: time is an argument.
 //!
 //! The directory is merged, not agreed on, because no quorum spans datacenters. It works from memory, so it needs no
 //! local leader either; the log only makes it durable.
@@ -12,7 +12,7 @@ use smol_str::SmolStr;
 use tokio::time::Instant;
 use tribune_core::federation::{
     ALL_DATACENTERS, ClaimRejection, ClusterId, DATACENTERS_MAX, DatacenterEntry, DatacenterTrust, NameConflict,
-    WanServer,
+    WanServer, WanServerStatus,
 };
 use tribune_core::state::FederationTable;
 use tribune_core::{DatacenterName, Timestamp};
@@ -94,6 +94,15 @@ impl DatacenterDirectory {
     pub(super) fn next_sequence(&mut self) -> u64 {
         self.urgent_sequence = self.next_deferred_sequence();
         self.sequence
+    }
+
+    /// Makes all peers receive every entry again, and returns the sequence number of that change.
+    pub(super) fn mark_all_changed(&mut self) -> u64 {
+        let sequence = self.next_sequence();
+        for (_, changed) in self.entries.values_mut() {
+            *changed = sequence;
+        }
+        sequence
     }
 
     /// Returns the sequence number for a change that peers learn with their next heartbeat.
@@ -218,42 +227,36 @@ impl DatacenterDirectory {
         Box::new(LinkRejection { reason, conflict, servers })
     }
 
-    /// Merges an entry from a peer's directory. A trusted peer is believed in everything, including removals, an
-    /// unadmitted one only about datacenters that are unknown so far, and a restricted one not at all.
-    pub(super) fn learn(&mut self, other: &DatacenterEntry, trust: DatacenterTrust, now: Instant) {
-        let known = self.get(&other.name).filter(|known| !known.is_awaited);
-        if other.name == self.own {
-            // Other datacenters may remove servers, which refute that, but cannot remove or replace this datacenter.
-            if !other.is_removed && other.cluster.as_ref() == self.identity() {
-                match trust {
-                    DatacenterTrust::Trusted => self.edit(&other.name, |entry| entry.merge(other)),
-                    DatacenterTrust::Unadmitted | DatacenterTrust::Restricted => self.refute(other),
-                }
-            }
+    /// Merges an entry of a peer that is believed in everything, including removals.
+    pub(super) fn learn(&mut self, other: &DatacenterEntry, now: Instant) {
+        // Other datacenters may remove servers, which refute that, but cannot remove or replace this datacenter.
+        if other.name == self.own && (other.is_removed || other.cluster.as_ref() != self.identity()) {
             return;
         }
-
-        match (trust, known) {
-            (DatacenterTrust::Trusted, Some(known)) if known.conflicting_owner(other).is_some() => {
-                conflict_between(known, other).iter().for_each(|conflict| self.note_conflict(conflict, now));
-            }
-            (DatacenterTrust::Trusted, _) => self.edit(&other.name, |entry| entry.merge(other)),
-            (DatacenterTrust::Unadmitted, None) if other.is_member() => self.edit(&other.name, |entry| {
-                entry.cluster = other.cluster.clone();
-                entry.servers = other.servers.clone();
-                entry.is_awaited = false;
-            }),
-            (DatacenterTrust::Unadmitted | DatacenterTrust::Restricted, _) => {}
+        let contested = self.get(&other.name).filter(|known| known.conflicting_owner(other).is_some());
+        match contested.and_then(|known| conflict_between(known, other)) {
+            Some(conflict) => self.note_conflict(&conflict, now),
+            None => self.edit(&other.name, |entry| entry.merge(other)),
         }
     }
 
-    /// Outbids a peer's description of this server, without accepting anything else from it.
-    fn refute(&mut self, other: &DatacenterEntry) {
-        let Some(name) = self.own_server.as_ref().map(|(name, _)| name.clone()) else { return };
-        let Some(described) = other.servers.get(&name) else { return };
+    /// Outbids a peer's description of this server, without believing it. The servers that only a trusted peer lists
+    /// were lost before a restore, and are marked as pruned so that it stops waiting for them.
+    pub(super) fn refute(&mut self, other: &DatacenterEntry, trust: DatacenterTrust) {
+        let Some(own_name) = self.own_server.as_ref().map(|(name, _)| name.clone()) else { return };
+        if other.is_hearsay || other.cluster.as_ref() != self.identity() {
+            return;
+        }
         self.edit(&other.name, |entry| {
-            if let Some(known) = entry.servers.get_mut(&name).filter(|known| described > *known) {
+            if let Some(described) = other.servers.get(&own_name)
+                && let Some(known) = entry.servers.get_mut(&own_name)
+                && *described > *known
+            {
                 known.version = described.version.min(known.version.saturating_add(REFUTED_STEP_MAX)).saturating_add(1);
+            }
+            if trust == DatacenterTrust::Trusted {
+                let lost = lost_servers(entry, other);
+                entry.merge_description(&lost);
             }
         });
     }
@@ -299,6 +302,25 @@ pub(super) fn removal_reason(name: &DatacenterName) -> String {
     )
 }
 
+/// Returns an entry in which the servers that only `reported` lists have left, and say nothing else.
+fn lost_servers(own: &DatacenterEntry, reported: &DatacenterEntry) -> DatacenterEntry {
+    let mut lost = DatacenterEntry { cluster: own.cluster.clone(), ..DatacenterEntry::new(own.name.clone()) };
+    for (name, server) in reported.current_servers().filter(|(name, _)| !own.servers.contains_key(*name)) {
+        let pruned = WanServer {
+            version: server.version.min(REFUTED_STEP_MAX),
+            status: WanServerStatus::Left,
+            address: server.address,
+            tags: BTreeMap::new(),
+            via: Vec::new(),
+            primary: None,
+            is_primary_by_default: false,
+            log_id: None,
+        };
+        lost.servers.insert(name.clone(), pruned);
+    }
+    lost
+}
+
 fn conflict_between(owner: &DatacenterEntry, claimant: &DatacenterEntry) -> Option<NameConflict> {
     Some(NameConflict {
         datacenter: owner.name.clone(),
@@ -311,8 +333,6 @@ fn conflict_between(owner: &DatacenterEntry, claimant: &DatacenterEntry) -> Opti
 
 #[cfg(test)]
 mod tests {
-    use tribune_core::federation::WanServerStatus;
-
     use super::*;
 
     fn server(version: u64, status: WanServerStatus) -> WanServer {
@@ -350,6 +370,18 @@ mod tests {
     }
 
     #[test]
+    fn a_rebuilt_datacenter_reports_its_lost_servers_as_left() {
+        let mut directory = DatacenterDirectory::new(DatacenterName::new("hub").unwrap(), None);
+        directory.load(&FederationTable::default(), &ClusterId("one".into()));
+        directory.set_own_server("new".into(), server(0, WanServerStatus::Alive));
+        let mut remembered = directory.own_entry().unwrap().clone();
+        remembered.servers.insert("lost".into(), server(7, WanServerStatus::Alive));
+        directory.refute(&remembered, DatacenterTrust::Trusted);
+        remembered.claim(directory.own_entry().unwrap(), Timestamp(0)).unwrap();
+        assert_eq!(remembered.current_servers().map(|(name, _)| name.as_str()).collect::<Vec<_>>(), ["new"]);
+    }
+
+    #[test]
     fn a_server_refutes_an_untrusted_peer_without_believing_it() {
         let own = DatacenterName::new("edge").unwrap();
         let mut directory = DatacenterDirectory::new(own, None);
@@ -358,7 +390,7 @@ mod tests {
         for (claimed, refuted) in [(5, 6), (u64::MAX, 7 + REFUTED_STEP_MAX)] {
             let mut other = directory.own_entry().unwrap().clone();
             other.servers = ["s1", "s2"].map(|name| (name.into(), server(claimed, WanServerStatus::Left))).into();
-            directory.learn(&other, DatacenterTrust::Restricted, Instant::now());
+            directory.refute(&other, DatacenterTrust::Restricted);
             let expected = [("s1".into(), server(refuted, WanServerStatus::Alive))];
             assert_eq!(directory.own_entry().unwrap().servers, expected.into());
         }

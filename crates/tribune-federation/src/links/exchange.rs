@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use http::StatusCode;
 use tokio::time::Instant;
-use tribune_core::federation::{DatacenterTrust, NameConflict};
+use tribune_core::federation::{DatacenterEntry, DatacenterTrust, NameConflict};
 use tribune_core::{CallError, DatacenterName};
 use tribune_net::{BODY_STALL_MAX, NodeEndpoint, REQUEST_TIME_MAX, WAN_SILENCE_MAX, collect_body};
 use tribune_rpc::calls::{RESPONSE_BYTES_MAX, decode_message, encode_message, responded_at, wait_ms};
 
+use super::belief::ReportingPeer;
 use super::message::{LinkCursor, LinkRequest, LinkResponse, LinkUpdate};
 use super::table::PeerQuality;
 use super::{Links, no_state_error};
@@ -148,8 +149,9 @@ impl Links {
     ) -> Result<PeerQuality, LinkFailure> {
         let peer = &from.datacenter;
         let now = Instant::now();
-        let entries = || update.entries.iter().filter(|entry| entry.is_within_limits());
-        if let Some(own) = entries().find(|entry| entry.name == *peer) {
+        let is_claim =
+            |entry: &&DatacenterEntry| entry.name == *peer && entry.cluster.is_some() && entry.is_within_limits();
+        if let Some(own) = update.entries.iter().find(is_claim) {
             let claimed = self.update(|table| table.directory.claim(own, now, tribune_clock::now().into()));
             claimed.map_err(|rejection| LinkFailure {
                 reason: rejection.reason,
@@ -163,19 +165,11 @@ impl Links {
         }
 
         self.update(|table| {
-            let trust = self.judge(self.state().as_deref(), &table.restrictions, peer);
-            if let Some(restrictions) = update.restrictions.as_ref().filter(|_| trust == DatacenterTrust::Trusted) {
-                table.merge_restrictions(&restrictions.reported_by(peer));
+            if let Some(state) = self.state() {
+                let trust = self.judge(Some(&*state), &table.restrictions, peer);
+                let primary = self.primary_in(&state);
+                table.believe(ReportingPeer { name: peer, trust, primary, via: &self.0.config.via }, update, now);
             }
-
-            let is_linked = *peer == table.directory.own || table.links.get(peer).is_some_and(|link| link.may_dial);
-            let trust = match trust {
-                _ if !is_linked => DatacenterTrust::Restricted,
-                // A spoke has no other source for the directory.
-                DatacenterTrust::Unadmitted if self.0.config.via.contains(peer) => DatacenterTrust::Trusted,
-                trust => trust,
-            };
-            entries().for_each(|entry| table.directory.learn(entry, trust, now));
             if table.links.contains_key(peer) {
                 table.directory.forget_own_rejection();
             }

@@ -28,7 +28,7 @@ pub(super) struct LinkCursor(pub(super) u64, pub(super) u64);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum LinkResponse {
-    Update(LinkUpdate),
+    Update(Box<LinkUpdate>),
     Rejected(Box<LinkRejection>),
     /// The caller must repeat the request with its own entry.
     UnknownCaller,
@@ -56,6 +56,17 @@ pub(super) struct LinkUpdate {
     /// All restrictions, if any has changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) restrictions: Option<Restrictions>,
+    /// Accompanies the entries and restrictions of a responder that regards itself as the primary.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) primary: Option<PrimaryLineage>,
+}
+
+/// Tells the decisions of a primary from those of an earlier cluster with its name.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct PrimaryLineage {
+    /// The ID of its Raft cluster.
+    pub(super) log: ClusterId,
+    pub(super) acl_origin: Option<ClusterId>,
 }
 
 impl LinkUpdate {

@@ -79,6 +79,9 @@ impl Links {
                 return;
             }
             table.loaded = index;
+            if let Some(primary) = self.primary_in(state) {
+                table.set_primary(primary, recorded.acl_origin());
+            }
             table.merge_restrictions(recorded.restrictions());
             table.directory.load(recorded, &identity);
         });

@@ -10,7 +10,7 @@ use tribune_core::{Authority, DatacenterName, Topic};
 use tribune_rpc::calls::{decode_message, encode_message, wait_ms};
 use tribune_rpc::forward::error::ForwardError;
 
-use super::message::{LinkCursor, LinkRequest, LinkResponse, LinkUpdate};
+use super::message::{LinkCursor, LinkRequest, LinkResponse, LinkUpdate, PrimaryLineage};
 use super::{HEARTBEAT_MAX, Links, no_state_error};
 use crate::feed::last_feed_change;
 use crate::topology::WanTopology;
@@ -61,12 +61,18 @@ impl Links {
         let is_leaderless = !self.0.catalog.is_current(&Topic::Catalog, &Authority::Unrestricted);
         let held_ms = wait_ms(received.elapsed());
         let feed = self.state().filter(|_| !is_leaderless).map(|state| (held_ms, last_feed_change(&state)));
+        let log = self.0.log.cluster_id();
         let update = {
             let table = self.0.table.read();
             let cursor = Some(LinkCursor(process, table.directory.sequence));
-            LinkUpdate { cursor, is_leaderless, feed, ..table.update_after(known, from, request.digest.as_ref()) }
+            let mut changes = table.update_after(known, from, request.digest.as_ref());
+            let has_decisions = !changes.entries.is_empty() || changes.restrictions.is_some();
+            if has_decisions && table.is_primary() {
+                changes.primary = log.map(|log| PrimaryLineage { log, acl_origin: table.acl_origin.clone() });
+            }
+            LinkUpdate { cursor, is_leaderless, feed, ..changes }
         };
-        encode_message(&LinkResponse::Update(update))
+        encode_message(&LinkResponse::Update(Box::new(update)))
     }
 
     /// Probes a datacenter that calls while the link to it is not up. If that fails, it needs a reverse tunnel.

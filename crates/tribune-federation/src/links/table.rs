@@ -16,7 +16,8 @@ use smol_str::SmolStr;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tribune_core::federation::{
-    DATACENTERS_MAX, DatacenterEntry, DatacenterTrust, LinkState, NameConflict, Restrictions, WanServerStatus,
+    ClusterId, DATACENTERS_MAX, DatacenterEntry, DatacenterTrust, LinkState, NameConflict, Restrictions,
+    WanServerStatus,
 };
 use tribune_core::{DatacenterName, Index, NAME_BYTES_MAX};
 use tribune_net::NodeEndpoint;
@@ -40,6 +41,10 @@ pub(super) struct LinkTable {
     pub(super) restrictions: Restrictions,
     /// The sequence number of their last change.
     restrictions_changed: u64,
+    /// The primary according to the local log, or `None` if ACLs are disabled.
+    primary: Option<DatacenterName>,
+    /// The ACL origin in the local log.
+    pub(super) acl_origin: Option<ClusterId>,
     /// The directory's sequence number at the last [`LinkTable::refresh`].
     refreshed: u64,
     /// Whether something that peers need not learn has changed since then.
@@ -149,6 +154,8 @@ impl LinkTable {
             loaded: None,
             restrictions: Restrictions::default(),
             restrictions_changed: 0,
+            primary: None,
+            acl_origin: None,
             refreshed: 0,
             has_local_change: false,
         }
@@ -202,6 +209,25 @@ impl LinkTable {
             has_changed = true;
         }
         has_changed
+    }
+
+    pub(super) fn is_primary(&self) -> bool {
+        self.primary.as_ref() == Some(&self.directory.own)
+    }
+
+    /// Notes whose decisions count. After a change they are exchanged again, because they may have been ignored.
+    pub(super) fn set_primary(&mut self, primary: &DatacenterName, acl_origin: Option<&ClusterId>) {
+        if self.primary.as_ref() == Some(primary) && self.acl_origin.as_ref() == acl_origin {
+            return;
+        }
+        self.primary = Some(primary.clone());
+        self.acl_origin = acl_origin.cloned();
+        if self.is_primary() {
+            self.restrictions_changed = self.directory.mark_all_changed();
+        } else if let Some(link) = self.links.get_mut(primary) {
+            link.cursor = None;
+            link.wake.notify_one();
+        }
     }
 
     /// Merges restrictions, and tells the peers if that changes them.
@@ -419,8 +445,6 @@ fn lists(entry: &DatacenterEntry, other: &DatacenterName) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use tribune_core::federation::ClusterId;
-
     use super::*;
 
     #[test]

@@ -20,6 +20,7 @@
 
 mod chaos;
 mod client;
+mod decisions;
 mod gateway;
 mod kill_switch;
 mod mirror_reader;

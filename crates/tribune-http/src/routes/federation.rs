@@ -1,6 +1,6 @@
 //! Handlers for the writes below `/v1/tribune/datacenters/`: admitting, removing, draining and promoting a datacenter.
 //!
-//! Each one writes only to this datacenter's log. The links spread the decision, unless it is a promotion.
+//! With ACLs, the primary decides on removals, admissions and restrictions, and the links spread them from its log.
 
 mod primary;
 mod restrictions;
@@ -62,8 +62,12 @@ async fn admit_datacenter(
     mut call: ForwardedCall,
 ) -> Result<JsonBody, Error> {
     let datacenter = context.parse_other_datacenter(&name)?;
-    let is_running = context.check_owner(&datacenter).await?;
     let is_forced = query.is_confirmed(REPLACE_ACLS);
+    // Which cluster it accepts as its primary is each datacenter's own decision.
+    if !is_forced && datacenter != context.primary_datacenter() {
+        context.forward_decision(call.clone()).await?;
+    }
+    let is_running = context.check_owner(&datacenter).await?;
     let state = context.dc.replica.confirmed_state().await?;
     let replaces_acls = context.admission_replaces_acls(&state, &datacenter, is_forced);
     let grants_acls = context.admission_grants_acls(&state, &datacenter);
@@ -108,6 +112,7 @@ async fn remove_datacenter(
     context: Authorized<ServerContext>,
     name: PathTail,
     query: Query,
+    call: ForwardedCall,
 ) -> Result<JsonBody, Error> {
     let datacenter = context.parse_other_datacenter(&name)?;
     let state = context.dc.replica.confirmed_state().await?;
@@ -117,6 +122,7 @@ async fn remove_datacenter(
         )));
     }
 
+    context.forward_decision(call).await?;
     if state.federation().datacenter(&datacenter).is_none() {
         return Err(ApiError::not_found(format!("datacenter {datacenter} is not known")).into());
     }
@@ -158,6 +164,23 @@ impl Authorized<ServerContext> {
             }
             other => Ok(other),
         }
+    }
+
+    /// Forwards a decision about other datacenters to the primary, because they take it from nobody else. It is made
+    /// here if ACLs are disabled, or while the primary runs Consul.
+    async fn forward_decision(&self, mut call: ForwardedCall) -> Result<(), Error> {
+        if self.dc.authorizer.default_policy().is_none() || self.keeps_admissions() {
+            return Ok(());
+        }
+        let primary = self.primary_datacenter();
+        if !self.may_see_shared_secrets() {
+            let text = format!(
+                "Permission denied: the primary datacenter decides this: use a global token, or run it in {primary}"
+            );
+            return Err(ApiError::new(403, text).into());
+        }
+        call.show_token(&self.authority);
+        self.forward_unless_local(primary.as_str(), call).await
     }
 
     async fn change_federation(&self, change: FederationChange) -> Result<(), Error> {

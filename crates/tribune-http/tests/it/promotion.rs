@@ -37,25 +37,21 @@ async fn a_promoted_datacenter_writes_acls_itself_and_stays_closed_to_bootstrap(
 }
 
 #[tokio::test]
-async fn only_a_known_datacenter_that_is_neither_local_nor_primary_is_removed() {
+async fn a_secondary_admits_its_primary_and_removes_neither_that_nor_itself() {
     let node = start_secondary().await;
     let manager = put_manager(&node, false).await;
     for (method, path, status) in [
-        ("DELETE", "dc3", 404),
         ("DELETE", "dc2", 400),
         ("PUT", "dc2/admit", 400),
         ("PUT", "_all/admit", 400),
         ("PUT", "dc3/admit?replace-acls", 400),
         ("PUT", "dc1/admit", 200),
         ("DELETE", "dc1", 400),
-        ("PUT", "dc3/admit", 200),
-        ("DELETE", "dc3", 200),
     ] {
         assert_eq!(manager.request(method, &format!("tribune/datacenters/{path}"), "").await.status, status, "{path}");
     }
 
     let state = node.replica.state();
-    assert!(state.federation().datacenter(&DatacenterName::new("dc3").unwrap()).unwrap().is_removed);
     assert_eq!(state.federation().acl_origin(), None, "a plain admission lets the primary replace a replica");
 }
 
@@ -94,6 +90,7 @@ async fn the_primary_admits_to_acls_and_opens_only_a_name_that_is_stopped_or_ban
         assert_eq!(manager.request("DELETE", "tribune/acl/datacenters/dc3", "").await.status, 200);
     };
 
+    assert_eq!(manager.request("DELETE", "tribune/datacenters/dc3", "").await.status, 404);
     check("not joined", false).await;
     let entry = add_member(&node, &name).await;
     node.others.reachable.lock().unwrap().push(entry);
@@ -109,13 +106,27 @@ async fn the_primary_admits_to_acls_and_opens_only_a_name_that_is_stopped_or_ban
 }
 
 #[tokio::test]
-async fn an_admission_grants_no_acls_in_a_secondary_or_with_acls_disabled() {
-    let secondary = start_secondary().await;
-    let manager = put_manager(&secondary, false).await;
-    let outcome = manager.request("PUT", "tribune/datacenters/dc3/admit", "").await.json();
-    assert_eq!(outcome, json!({"TakeoverAllowed": true, "ACLAdmitted": false, "Primary": "dc1"}));
-    assert_eq!(secondary.replica.state().acl().admissions().count(), 0);
+async fn a_secondary_forwards_decisions_to_the_primary_and_records_none() {
+    let node = start_secondary().await;
+    let manager = put_manager(&node, false).await;
+    let local = put_manager(&node, true).await;
+    let before = node.replica.state();
+    for (method, path) in [
+        ("PUT", "tribune/datacenters/dc3/admit"),
+        ("DELETE", "tribune/datacenters/dc3"),
+        ("PUT", "tribune/restrictions/dc3"),
+        ("DELETE", "tribune/restrictions/dc3"),
+    ] {
+        assert_eq!(local.request(method, path, "").await.status, 403, "{method} {path}");
+        // This node has no path to the primary.
+        assert_eq!(manager.request(method, path, "").await.status, 500, "{method} {path}");
+        assert_eq!(node.others.take_calls(), [format!("dc1: {method} /v1/{path}")]);
+    }
+    assert_eq!(node.replica.state().federation(), before.federation());
+}
 
+#[tokio::test]
+async fn an_admission_grants_no_acls_with_acls_disabled() {
     let open = TestNode::start().await;
     let outcome = open.put("/v1/tribune/datacenters/dc3/admit", "").await.json();
     assert_eq!(outcome, json!({"TakeoverAllowed": true, "ACLAdmitted": false, "Primary": ""}));
@@ -167,17 +178,17 @@ async fn an_outdated_replica_is_promoted_only_by_force() {
 }
 
 #[tokio::test]
-async fn a_restriction_spares_the_local_and_primary_datacenters_and_is_lifted_by_a_global_token() {
-    let node = start_secondary().await;
+async fn a_restriction_spares_the_primary_and_is_lifted_with_acl_write() {
+    let node = start().await;
     let manager = put_manager(&node, false).await;
-    let local = put_manager(&node, true).await;
+    let operator = manager.with_rules("operator", r#"operator = "write""#).await;
     for (caller, method, pattern, status, listed) in [
-        (&manager, "PUT", "*2", 400, "[]"),
+        (&manager, "PUT", "*1", 400, "[]"),
         (&manager, "PUT", "dc1", 400, "[]"),
         (&manager, "PUT", "a.b", 400, "[]"),
         (&manager, "PUT", "Shop-*", 200, r#"["shop-*"]"#),
         (&manager, "DELETE", "shop-1", 404, r#"["shop-*"]"#),
-        (&local, "DELETE", "shop-*", 403, r#"["shop-*"]"#),
+        (&operator, "DELETE", "shop-*", 403, r#"["shop-*"]"#),
         (&manager, "DELETE", "shop-*", 200, "[]"),
     ] {
         let response = caller.request(method, &format!("tribune/restrictions/{pattern}"), "").await;

@@ -30,7 +30,7 @@ pub(super) struct FederationArguments {
 
 #[derive(Debug, clap::Subcommand)]
 enum FederationCommand {
-    /// Lets a datacenter take part: lifts its ban and, in the primary, lets it replicate ACLs and receive tokens.
+    /// Lets a datacenter take part: lifts its ban, and lets it replicate ACLs and receive tokens.
     ///
     /// It need not have joined yet. If it has joined and is not running, a rebuilt cluster may take over its name for
     /// one hour. In a datacenter with tokens of its own, admitting the primary replaces them with the primary's.
@@ -154,15 +154,12 @@ fn describe_name(name: &str, outcome: &AdmitOutcomeBody) -> String {
     }
 }
 
-/// Describes the effect of an admission on ACLs, or where to admit the datacenter to them.
+/// Describes the effect of an admission on ACLs.
 fn describe_acls(name: &str, outcome: &AdmitOutcomeBody, replaces_acls: bool) -> String {
-    let primary = &outcome.primary;
     if outcome.acl_admitted {
         format!("{name} is admitted: it may replicate ACLs and receive tokens, unless it is restricted.\n")
-    } else if primary.is_empty() {
+    } else if outcome.primary.is_empty() {
         String::new()
-    } else if !primary.eq_ignore_ascii_case(name) {
-        format!("ACL admission happens in the primary: for that, run tribune federation admit {name} in {primary}.\n")
     } else if replaces_acls {
         "Its policies and global tokens replace those in this datacenter.\n".to_owned()
     } else {
@@ -222,14 +219,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_admission_in_a_secondary_points_to_the_primary() {
+    fn an_admission_states_its_effect_on_acls() {
         let outcome = |acl_admitted, primary: &str| AdmitOutcomeBody {
             takeover_allowed: true,
             acl_admitted,
             primary: primary.into(),
         };
-        let text = describe_acls("dc3", &outcome(false, "dc1"), false);
-        assert!(text.ends_with("run tribune federation admit dc3 in dc1.\n"), "{text}");
         assert!(describe_acls("DC1", &outcome(false, "dc1"), false).starts_with("If this datacenter has tokens"));
         assert!(describe_acls("dc3", &outcome(true, "dc1"), false).starts_with("dc3 is admitted"));
         assert_eq!(describe_acls("dc3", &outcome(false, ""), false), "");

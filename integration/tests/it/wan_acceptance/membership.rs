@@ -88,6 +88,32 @@ fn a_removed_datacenter_is_banned_and_one_that_was_forced_to_leave_stays() {
 
 #[test]
 #[ignore = "slow; run .ci/federation"]
+fn only_the_primary_removes_and_restricts_datacenters() {
+    let mut lab = Lab::invite([single("hub"), single("witness"), single("shop"), single("rogue")]);
+    let [hub, witness, _, rogue] = lab.operators();
+    let both_show = |site: &str, field: &str, expected: &str| {
+        hub.shows(site, field, expected).and_then(|()| witness.shows(site, field, expected))
+    };
+    for site in ["shop", "rogue"] {
+        wait("the site is trusted", || both_show(site, "Trust", "trusted"));
+    }
+    step("a local token removes nobody", || rogue.fails("DELETE", "/v1/tribune/datacenters/shop", 403, "global token"));
+
+    lab.restart(3, &json!({"primary_datacenter": "rogue"}));
+    wait("a self-declared primary restricts the shop", || rogue.run("federation restrict shop").map(drop));
+    step("and removes it", || rogue.run("federation remove shop"));
+    wait("it is linked", || both_show("rogue", "State", "direct"));
+    hold("nobody follows it", 5, || both_show("shop", "Trust", "trusted"));
+
+    let global = witness.with_secret(&lab.management_token(0));
+    step("a secondary forwards a restriction", || global.run("federation restrict shop"));
+    wait("it applies", || both_show("shop", "Trust", "restricted"));
+    step("and a removal", || global.run("federation remove shop"));
+    wait("it applies", || witness.lists(&["hub", "rogue", "witness"]));
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
 fn servers_that_leave_on_terminate_are_treated_as_after_a_crash() {
     let leaver = Member::new("leaver", 3, 0).configured(&json!({"leave_on_terminate": true}));
     let mut lab = Lab::start([single("hub"), leaver], &defaults());

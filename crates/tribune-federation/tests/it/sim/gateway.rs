@@ -58,6 +58,7 @@ pub(crate) struct Plan {
     pub(crate) is_leader: bool,
     /// The addresses that the gateway joins, unless its log already lists other datacenters.
     pub(crate) others: Vec<SocketAddr>,
+    pub(crate) acl_primary: Option<DatacenterName>,
     pub(crate) via: Vec<DatacenterName>,
     pub(crate) replicates_trusted: bool,
     pub(crate) max_stale: Duration,
@@ -82,7 +83,7 @@ impl Plan {
         let links = Links::new(
             LinksConfig {
                 datacenter: own.clone(),
-                acl_primary: None,
+                acl_primary: self.acl_primary.clone(),
                 via: self.via.clone(),
                 seed,
                 address_filter: None,

@@ -13,7 +13,7 @@ use http_body_util::{BodyExt, Full};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
-use tribune_core::federation::{ClusterId, FederationChange};
+use tribune_core::federation::ClusterId;
 use tribune_core::{
     AgentCommand, Authority, CallError, Catalog, Command, CommandOutcome, DatacenterName, Deregistration,
     DeregistrationTarget, Index, InstanceId, Node, NodeName, ReadConsistency, Registration, ServiceInstance,
@@ -96,10 +96,10 @@ impl Site {
     }
 
     /// Commits a change of the federation to the log.
-    pub(crate) fn record(&self, change: FederationChange) {
+    pub(crate) fn record(&self, change: impl Into<Command>) {
         let mut ledger = self.ledger.lock();
         let mut state = State::clone(&ledger.state);
-        state.apply(Index(state.index().0 + 1), &Command::from(change));
+        state.apply(Index(state.index().0 + 1), &change.into());
         ledger.state = Arc::new(state);
         drop(ledger);
         self.changed.notify_waiters();

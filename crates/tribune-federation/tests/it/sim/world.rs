@@ -100,6 +100,7 @@ impl World {
             name: format!("g{gateway}-{}", site.label),
             is_leader: gateway == 0,
             others: others.clone(),
+            acl_primary: None,
             via: Vec::new(),
             replicates_trusted: false,
             max_stale: Duration::from_secs(24 * 3600),

@@ -10,6 +10,7 @@ use tribune_core::{DatacenterName, State};
 use super::bad_request;
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
+use crate::forwarded_call::ForwardedCall;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 
@@ -26,10 +27,16 @@ async fn list_restrictions(context: Authorized<ServerContext>, query: Query) -> 
     Ok(json::to_vec(&patterns, query.layout)?.into())
 }
 
-async fn restrict(context: Authorized<ServerContext>, pattern: PathTail, query: Query) -> Result<JsonBody, Error> {
+async fn restrict(
+    context: Authorized<ServerContext>,
+    pattern: PathTail,
+    query: Query,
+    call: ForwardedCall,
+) -> Result<JsonBody, Error> {
     let pattern = parse_pattern(&pattern)?;
     let state = context.dc.replica.confirmed_state().await?;
     context.check_not_restricted(&state)?;
+    context.forward_decision(call).await?;
     let primary = context.configured_acl_primary().map(|configured| state.federation().primary(configured));
     for (name, role) in [(Some(&context.dc.config.name), "local"), (primary, "primary")] {
         if let Some(name) = name.filter(|name| matches_pattern(&pattern, name.as_str())) {
@@ -41,7 +48,12 @@ async fn restrict(context: Authorized<ServerContext>, pattern: PathTail, query: 
     Ok(json::to_vec(&true, query.layout)?.into())
 }
 
-async fn unrestrict(context: Authorized<ServerContext>, pattern: PathTail, query: Query) -> Result<JsonBody, Error> {
+async fn unrestrict(
+    context: Authorized<ServerContext>,
+    pattern: PathTail,
+    query: Query,
+    call: ForwardedCall,
+) -> Result<JsonBody, Error> {
     let pattern = parse_pattern(&pattern)?;
     let state = context.dc.replica.confirmed_state().await?;
     // A trusted datacenter receives global tokens.
@@ -52,6 +64,7 @@ async fn unrestrict(context: Authorized<ServerContext>, pattern: PathTail, query
     }
 
     context.check_not_restricted(&state)?;
+    context.forward_decision(call).await?;
     let restrictions = state.federation().restrictions();
     if !restrictions.contains(&pattern) {
         let known: Vec<_> = restrictions.patterns().collect();
