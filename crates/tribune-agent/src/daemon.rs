@@ -60,6 +60,7 @@ const RESPONSE_GRACE: Duration = Duration::from_millis(400);
 /// The longest time that leaving the datacenter adds to a shutdown: the sum of the timeouts of its steps.
 pub const LEAVE_TIME_MAX: Duration = crate::server::SUCCESSOR_WAIT
     .saturating_add(crate::node::nacos::LEAVE_DELAY)
+    .saturating_add(crate::node::host_name::RELEASE_TIMEOUT)
     .saturating_add(crate::federation::description::ANNOUNCE_TIMEOUT)
     .saturating_add(crate::listeners::request_drain::DRAIN_TIMEOUT)
     .saturating_add(crate::server::LEAVE_TIMEOUT);
@@ -271,6 +272,10 @@ impl Daemon {
         }
         if let Some(nacos) = &self.node.parts.nacos {
             nacos.hand_over().await;
+        }
+        // A signal also precedes a reboot, after which the host still needs its token.
+        if self.node.leave_requested.is_cancelled() {
+            self.node.release_own_name().await;
         }
         let lan = &self.node.parts.lan_pool;
         match &self.node.parts.role {

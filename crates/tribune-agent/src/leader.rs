@@ -14,6 +14,7 @@ mod config_entries;
 mod datacenter_links;
 mod ephemeral_instances;
 mod gossip_quorum;
+mod host_reaping;
 #[cfg(test)]
 mod isolated_leader;
 mod kubernetes_access;
@@ -73,6 +74,8 @@ pub(crate) struct LeaderLoop {
     autopilot: AutopilotLoop,
     /// How long nodes of a restored state wait for their agents.
     restored_node_timeout: Duration,
+    /// How long an absent host keeps its name.
+    reconnect_timeout: Duration,
     /// Whether ACLs are enabled, in which case changing a node's record requires its token.
     has_access_control: bool,
     /// The configuration entries to create at the start of each term, unless they exist.
@@ -111,6 +114,7 @@ impl LeaderLoop {
             certified_servers,
             autopilot,
             restored_node_timeout: settings.restored_node_timeout,
+            reconnect_timeout: settings.cluster.reconnect_timeout,
             has_access_control: settings.acl.enabled,
             bootstrap_entries: settings.config_entries.clone(),
             authority: Authority::unrestricted(),
@@ -130,6 +134,7 @@ impl LeaderLoop {
                             self.watch_members(term),
                             ephemeral_instances::remove_from_failed_nodes(&self.replica, &self.pool, term),
                             self.autopilot.run(term),
+                            Box::pin(host_reaping::reap_hosts(&self.replica, term, self.reconnect_timeout)),
                             config_entries::create_missing_entries(&self.replica, term, &self.bootstrap_entries),
                             self.certified_servers.certify_servers()
                         );

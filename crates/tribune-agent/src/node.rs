@@ -8,6 +8,7 @@ mod debug_config;
 mod enrollment;
 mod events;
 mod host_info;
+pub(crate) mod host_name;
 mod local_agent;
 mod login;
 pub(crate) mod nacos;
@@ -37,9 +38,9 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::Level;
 use tribune_api::agent::{AgentMetrics, AgentSelf, AgentVersion, MemberBody};
-use tribune_core::Authorizer;
 use tribune_core::acl::TokenSecret;
 use tribune_core::lookup::Resolver;
+use tribune_core::{Authority, Authorizer, NodeName};
 use tribune_dns::LiveDnsConfig;
 use tribune_federation::{ConsulExit, DcLayer};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
@@ -467,16 +468,34 @@ impl AgentOperations for RunningNode {
         })
     }
 
-    fn force_leave<'a>(&'a self, node: &'a str, prune: bool, wan: bool) -> BoxFuture<'a, Result<(), OperationError>> {
+    fn force_leave<'a>(
+        &'a self,
+        node: &'a str,
+        prune: bool,
+        wan: bool,
+        caller: &'a Authority,
+    ) -> BoxFuture<'a, Result<(), OperationError>> {
         Box::pin(async move {
             if node.eq_ignore_ascii_case(self.record.name.as_str()) {
                 // This node is alive, and live members are never forced out.
                 return Ok(());
             }
+            let is_down = self
+                .parts
+                .lan_pool
+                .members()
+                .get(node)
+                .is_some_and(|member| matches!(member.status, MemberStatus::Failed | MemberStatus::Left));
             let forced = match wan {
                 true => self.require_federation()?.force_leave(node, prune),
                 false => self.parts.lan_pool.force_leave(node, prune).await,
             };
+            if is_down
+                && !wan
+                && let Ok(name) = NodeName::new(node)
+            {
+                self.release_name(&name, caller).await;
+            }
             match forced {
                 true => Ok(()),
                 false => Err(host_error(format!("agent: No node found with name '{node}'"))),

@@ -2,11 +2,12 @@
 //! cannot propose commands reserved for the leader or the API.
 //!
 //! Certificates carry no node name, so a server cannot verify which node an agent writes to. However, the agent can do
-//! no more to another node than any caller of `/v1/catalog/register`. Each variant has the same wire format as the
-//! corresponding [`Command`].
+//! no more to another node than any caller of `/v1/catalog/register`. Each catalog change has the same wire format as
+//! the corresponding [`Command`].
 
 use serde::{Deserialize, Serialize};
 
+use crate::acl::HostChange;
 use crate::command::{Command, Deregistration, DeregistrationTarget, Registration};
 use crate::coordinate::NodeCoordinate;
 use crate::ids::{CheckId, InstanceId, NodeName};
@@ -25,6 +26,8 @@ pub enum AgentCommand {
     },
     /// Writes the node's network coordinate.
     PutCoordinates([NodeCoordinate; 1]),
+    /// Frees the name of an enrolled host. Needs the token of that host, or `operator:write`.
+    Leave(NodeName),
 }
 
 /// The part of its node that an agent may deregister. It cannot remove the node itself.
@@ -48,6 +51,7 @@ impl From<AgentCommand> for Command {
                 Self::Deregister(Deregistration { node, target })
             }
             AgentCommand::PutCoordinates(placed) => Self::PutCoordinates(placed.into()),
+            AgentCommand::Leave(node) => HostChange::Leave(node).into(),
         }
     }
 }

@@ -4,6 +4,7 @@
 //! is removed with its member; nodes without that check were registered externally and are left alone (see
 //! `membership/ownership.rs`). Once the commands of [`reconcile_members`] are applied, it returns none.
 
+mod host_absences;
 mod mass_failure;
 mod ownership;
 pub(crate) mod reachability;
@@ -18,6 +19,7 @@ use crate::model::{Check, HealthStatus, Node, ServiceInstance, SmallMap};
 use crate::reconcile::SERVER_INSTANCE;
 use crate::state::{LIVENESS_CHECK, NodeView, View};
 
+pub use host_absences::HostAbsences;
 pub(crate) use mass_failure::UNREACHABLE_PREFIX;
 pub use mass_failure::{KEPT_OUTPUT, MassFailure};
 pub(crate) use ownership::is_agent_record;

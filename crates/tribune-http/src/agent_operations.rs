@@ -9,6 +9,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tracing::Level;
 use tribune_api::agent::{AgentMetrics, AgentSelf, AgentVersion, MemberBody};
+use tribune_core::Authority;
 use tribune_core::acl::TokenSecret;
 use tribune_net::AgentCa;
 
@@ -60,8 +61,15 @@ pub trait AgentOperations: Send + Sync + 'static {
     /// Starts a graceful shutdown of this agent without waiting for it to finish.
     fn leave_pool(&self) -> BoxFuture<'_, Result<(), OperationError>>;
 
-    /// Marks a failed member as left; with `prune` it is removed from the member list.
-    fn force_leave<'a>(&'a self, node: &'a str, prune: bool, wan: bool) -> BoxFuture<'a, Result<(), OperationError>>;
+    /// Marks a failed member as left; with `prune` it is removed from the member list. If it is an enrolled host, its
+    /// name is freed with the permissions of `caller`.
+    fn force_leave<'a>(
+        &'a self,
+        node: &'a str,
+        prune: bool,
+        wan: bool,
+        caller: &'a Authority,
+    ) -> BoxFuture<'a, Result<(), OperationError>>;
 }
 
 /// Parses a Consul log level name, case-insensitively.

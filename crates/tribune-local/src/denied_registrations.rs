@@ -65,6 +65,6 @@ fn subjects_of(command: &AgentCommand) -> Vec<String> {
             vec![format!("service {id}")]
         }
         AgentCommand::Deregister { target: AgentDeregistrationTarget::Check(id), .. } => vec![format!("check {id}")],
-        AgentCommand::PutCoordinates(_) => Vec::new(),
+        AgentCommand::PutCoordinates(_) | AgentCommand::Leave(_) => Vec::new(),
     }
 }

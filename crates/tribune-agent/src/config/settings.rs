@@ -82,7 +82,7 @@ pub struct Settings {
     pub cluster: ClusterSettings,
     /// A server's relations with other datacenters.
     pub federation: WanSettings,
-    /// The invitation with which this host or its datacenter joins, unless the host has enrolled.
+    /// The invitation with which this host or its datacenter joins. After an enrollment, only that of a client.
     pub invitation: Option<InvitationCode>,
     /// Listen and advertise addresses.
     pub network: NetworkSettings,

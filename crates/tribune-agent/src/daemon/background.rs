@@ -80,7 +80,7 @@ impl Daemon {
         let stop = self.stop_leading.clone();
         self.tasks.spawn(async move {
             let renewing = OptionFuture::from(node.parts.security.builtin_ca.as_ref().map(|builtin| builtin.run()));
-            stop.run_until_cancelled(Box::pin(join(renewing, node.complete_setup()))).await;
+            stop.run_until_cancelled(Box::pin(join(renewing, join(node.complete_setup(), node.reclaim_name())))).await;
             stop.cancelled().await;
             "the enrollment task"
         });

@@ -8,7 +8,7 @@ use super::catalog::LIVENESS_CHECK;
 use super::change_recorder::ChangeRecorder;
 use super::snapshot::SnapshotRecord;
 use super::tables::NodeRow;
-use crate::acl::{Access, PermissionDenied, Resource};
+use crate::acl::{Access, AclChange, HostChange, PermissionDenied, Resource};
 use crate::authority::Authority;
 use crate::check::ReservedCheck;
 use crate::command::{Command, CommandOutcome, CommandRefusal, Deregistration, DeregistrationTarget, Registration};
@@ -80,7 +80,8 @@ impl State {
             | Command::Federation(_)
             | Command::ShiftIndex(_)
             | Command::Config(_) => checker.write(Resource::Operator, ""),
-            Command::Acl(_) | Command::SetTakeover(_) => checker.write(Resource::Acl, ""),
+            Command::Acl(change) => checker.change_acl(change),
+            Command::SetTakeover(_) => checker.write(Resource::Acl, ""),
         }
     }
 
@@ -257,6 +258,18 @@ impl CommandAuthorizer<'_> {
         let is_allowed = self.authority.has_rule_allowing(Resource::Service, service, Access::Write)
             || self.authority.allows(Resource::Node, node, Access::Write);
         if is_allowed { Ok(()) } else { self.write_on(Some(on), service) }
+    }
+
+    /// A host may give up its own name. Freeing another one takes the permission of `force-leave`.
+    fn change_acl(&self, change: &AclChange) -> PermissionResult {
+        let AclChange::Host(HostChange::Leave(node)) = change else { return self.write(Resource::Acl, "") };
+        if let Authority::Token(token) = self.authority
+            && let Some(host) = self.state.acl.host_named(node.as_str())
+            && token.accessor.as_ref() == Some(&host.id)
+        {
+            return Ok(());
+        }
+        self.write(Resource::Operator, "")
     }
 
     fn change_key(&self, change: &KvChange) -> PermissionResult {

@@ -163,7 +163,7 @@ async fn force_leave(context: Authorized<AgentContext>, name: PathTail, query: Q
     let name = name.require("Missing node name")?;
     let prune = query.has_flag("prune");
     let wan = query.get_non_empty("wan").is_some();
-    Ok(context.operations.force_leave(name, prune, wan).await?)
+    Ok(context.operations.force_leave(name, prune, wan, &context.authority).await?)
 }
 
 async fn set_maintenance(context: Authorized<AgentContext>, query: Query) -> Result<(), Error> {

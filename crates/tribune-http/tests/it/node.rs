@@ -124,7 +124,13 @@ impl AgentOperations for Process {
         Box::pin(async move { Ok(()) })
     }
 
-    fn force_leave<'a>(&'a self, node: &'a str, _: bool, _: bool) -> BoxFuture<'a, Result<(), OperationError>> {
+    fn force_leave<'a>(
+        &'a self,
+        node: &'a str,
+        _: bool,
+        _: bool,
+        _: &'a tribune_core::Authority,
+    ) -> BoxFuture<'a, Result<(), OperationError>> {
         Box::pin(async move { Err(OperationError::Failed(format!("agent: No node found with name '{node}'"))) })
     }
 }

@@ -109,7 +109,7 @@ pub(super) fn keys_of(command: &AgentCommand) -> BTreeSet<RegistryKey> {
             AgentDeregistrationTarget::Instance(id) => RegistryKey::Service(id.folded()),
             AgentDeregistrationTarget::Check(id) => RegistryKey::Check(id.folded()),
         }]),
-        AgentCommand::PutCoordinates(_) => BTreeSet::new(),
+        AgentCommand::PutCoordinates(_) | AgentCommand::Leave(_) => BTreeSet::new(),
     }
 }
 
@@ -141,7 +141,7 @@ pub(super) fn report_denial(command: &AgentCommand, error: &CallError) {
             metrics::counter!("acl.blocked.check.deregistration").increment(1);
             warn!(check = %id, error, "Check deregistration blocked by ACLs");
         }
-        AgentCommand::PutCoordinates(_) => {}
+        AgentCommand::PutCoordinates(_) | AgentCommand::Leave(_) => {}
     }
 }
 
@@ -162,6 +162,6 @@ pub(super) fn log_command(command: &AgentCommand) {
         AgentCommand::Deregister { target: AgentDeregistrationTarget::Check(id), .. } => {
             info!(check = %id, "Deregistered check");
         }
-        AgentCommand::PutCoordinates(_) => {}
+        AgentCommand::PutCoordinates(_) | AgentCommand::Leave(_) => {}
     }
 }

@@ -166,7 +166,7 @@ fn describe(command: &AgentCommand, secret: &str) -> String {
         AgentCommand::Deregister { target: AgentDeregistrationTarget::Check(id), .. } => {
             text.extend([" -", id.as_str()]);
         }
-        AgentCommand::PutCoordinates(_) => {}
+        AgentCommand::PutCoordinates(_) | AgentCommand::Leave(_) => {}
     }
     text
 }

@@ -76,7 +76,7 @@ impl Catalog for Replica {
                 }
                 _ => None,
             };
-            let author = registration_author(&command, authority);
+            let author = command_author(&command, authority);
             let outcome = self.propose_by(author, authority, command.into()).await;
             // An agent that may not write a service may still report that it fails, so that it leaves DNS.
             if let Err(Error::Denied(_)) = &outcome
@@ -90,13 +90,19 @@ impl Catalog for Replica {
     }
 }
 
-/// Returns the author of an agent's registration of a service or of maintenance mode: the token that registered it. A
-/// check result has no author, and the token of a removal is not that of the client that requested it.
-fn registration_author(command: &AgentCommand, authority: &Authority) -> Option<ChangeAuthor> {
-    let (AgentCommand::Register(registration), Authority::Token(token)) = (command, authority) else { return None };
-    let is_maintenance = |check: &Check| is_maintenance_check(check.id.as_str());
-    let only_maintenance = !registration.checks.is_empty() && registration.checks.iter().all(is_maintenance);
-    let is_requested = registration.service.is_some() || only_maintenance;
+/// Returns the author of a leave, or of an agent's registration of a service or of maintenance mode: its token. A check
+/// result has no author, and the token of a removal is not that of the client that requested it.
+fn command_author(command: &AgentCommand, authority: &Authority) -> Option<ChangeAuthor> {
+    let Authority::Token(token) = authority else { return None };
+    let is_requested = match command {
+        AgentCommand::Register(registration) => {
+            let is_maintenance = |check: &Check| is_maintenance_check(check.id.as_str());
+            let only_maintenance = !registration.checks.is_empty() && registration.checks.iter().all(is_maintenance);
+            registration.service.is_some() || only_maintenance
+        }
+        AgentCommand::Leave(_) => true,
+        AgentCommand::Deregister { .. } | AgentCommand::PutCoordinates(_) => false,
+    };
     let accessor = token.accessor.clone().filter(|_| is_requested)?;
     Some(ChangeAuthor { accessor: Some(accessor), ..ChangeAuthor::default() })
 }

@@ -139,7 +139,7 @@ impl SyncTarget for DiscoveryCatalog {
         authority: &'a Authority,
     ) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
         Box::pin(async move {
-            if matches!(command, AgentCommand::PutCoordinates(_)) {
+            if matches!(command, AgentCommand::PutCoordinates(_) | AgentCommand::Leave(_)) {
                 return Err(CallError::Refused("a provisional catalog accepts only services and checks".to_owned()));
             }
             let command = Arc::new(Command::from(command));

@@ -9,13 +9,17 @@ use crate::config::{Config, SecretText};
 const KEY: &str = "invitation";
 const FILE_KEY: &str = "invitation_file";
 
-/// Returns the configured invitation. An agent that has enrolled ignores it, so that it can be deleted or expire.
+/// Returns the configured invitation. An agent that has enrolled needs it only to return after it has left, so it can
+/// then be deleted or expire.
 pub(super) fn resolve_invitation(config: &mut Config) -> Option<InvitationCode> {
     let description = "the line from `tribune invite`, with which this host or its datacenter joins at its first start";
     let SecretText(text) = config.get(KEY, SecretText::default(), description);
     let file = config.get(FILE_KEY, None::<String>, "file that contains `invitation`");
     let (key, text) = match file {
-        _ if config.has_enrolled => return None,
+        file if config.has_enrolled => {
+            let text = file.and_then(|file| std::fs::read_to_string(file).ok()).unwrap_or(text);
+            return InvitationCode::parse(&text).ok().filter(|code| code.role == InvitedRole::Client);
+        }
         Some(_) if !text.is_empty() => {
             config.refuse(FILE_KEY, "and invitation are mutually exclusive: keep one");
             return None;
@@ -33,6 +37,9 @@ pub(super) fn resolve_invitation(config: &mut Config) -> Option<InvitationCode> 
 
 /// Checks an invitation against the settings of an agent that already has a CA, and so does not enroll as a host.
 pub(super) fn check_invitation(config: &mut Config, settings: &Settings) {
+    if config.has_enrolled {
+        return;
+    }
     let Some(code) = settings.invitation.as_ref().filter(|_| settings.tls.files.is_some()) else { return };
     let key = if config.is_written(FILE_KEY) { FILE_KEY } else { KEY };
     let InvitedRole::Datacenter { name, .. } = &code.role else {

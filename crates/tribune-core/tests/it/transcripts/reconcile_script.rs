@@ -91,6 +91,7 @@ fn describe_command(command: &AgentCommand) -> String {
             format!("remove check {id}")
         }
         AgentCommand::PutCoordinates(placed) => format!("{placed:?}"),
+        AgentCommand::Leave(node) => format!("leave {node}"),
     }
 }
 

@@ -30,6 +30,7 @@ async fn expel_host(context: Authorized<ServerContext>, name: PathTail, query: Q
 
     let change = HostChange::Expel { node: host.node.clone(), keeps_invitation: query.has_flag("keep-invitation") };
     context.apply(change.into()).await?;
+    metrics::counter!("tribune.enrollment.expelled").increment(1);
     info!(node = %host.node, "expelled a host");
 
     let after = context.dc.replica.confirmed_state().await?;

@@ -1,5 +1,7 @@
 //! Tests of the use of invitations.
 
+mod names;
+
 use super::*;
 use crate::acl::{Access, AccessLevel, AclChange, AclPolicy, DefaultPolicy, Resource, Rule, TokenSecret};
 use crate::command::{Command, CommandOutcome, CommandRefusal, Registration};

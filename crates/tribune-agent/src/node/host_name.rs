@@ -1,0 +1,104 @@
+//! An agent's part in the ownership of names: giving one up, and taking its own back with a configured invitation.
+
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+use tracing::{debug, error, warn};
+use tribune_core::acl::{EnrollmentRefusal, InvitedRole};
+use tribune_core::{AgentCommand, Authority, Backoff, CallError, NodeName};
+
+use super::{RunningNode, RunningRole};
+use crate::config::settings::AgentTokenPurpose;
+use crate::enrollment::messages::ApplicantClaims;
+use crate::enrollment::redemption::{RedemptionError, redeem};
+
+/// How long a leave waits for the servers to free a name. It must also work without a leader.
+pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The delays before an invitation is presented again to servers that did not respond.
+const RETURN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+
+impl RunningNode {
+    /// Gives up this host's name and token, if it is enrolled.
+    pub(crate) async fn release_own_name(&self) {
+        let node = &self.record.name;
+        if !self.may_be_enrolled(node) {
+            return;
+        }
+        let release = async {
+            let authority = self.parts.authorities.of(AgentTokenPurpose::Agent).await;
+            self.propose_leave(node, &authority.map_err(|error| CallError::NotSent(error.to_string()))?).await
+        };
+        await_release(node, Box::pin(release)).await;
+    }
+
+    /// Frees the name of a host that `caller` has forced to leave, if it is enrolled.
+    pub(super) async fn release_name(&self, node: &NodeName, caller: &Authority) {
+        if self.may_be_enrolled(node) {
+            await_release(node, self.propose_leave(node, caller)).await;
+        }
+    }
+
+    /// Presents the configured invitation with the token that this client agent has. If the host has left or was reaped,
+    /// that makes the token valid again. Otherwise it changes nothing, so the agent does not wait for it.
+    pub(crate) async fn reclaim_name(&self) {
+        let settings = self.settings.load_full();
+        let Some(code) = &settings.invitation else { return };
+        let Some(token) = settings.acl.tokens.get(AgentTokenPurpose::Agent) else { return };
+        if code.role != InvitedRole::Client || !settings.tls.awaits_certificate {
+            return;
+        }
+
+        let mut backoff = RETURN_BACKOFF;
+        loop {
+            let claims = ApplicantClaims::Host {
+                node: self.record.name.clone(),
+                is_server: false,
+                token: token.clone(),
+                previous_token: Some(token.clone()),
+            };
+            let Err(failure) = Box::pin(redeem(code, claims, Duration::ZERO)).await else { return };
+            match failure {
+                RedemptionError::Unreachable { .. } => debug!(%failure, "cannot check this host's enrollment yet"),
+                // These say nothing about the host, which may well be enrolled.
+                RedemptionError::Foreign { .. }
+                | RedemptionError::Refused(EnrollmentRefusal::Unknown(_) | EnrollmentRefusal::Expired) => {
+                    debug!(%failure, "the configured invitation is obsolete");
+                    return;
+                }
+                RedemptionError::Refused(refusal) => {
+                    error!(
+                        why = %refusal,
+                        "this host is no longer enrolled; empty its data directory and configure a new invitation"
+                    );
+                    return;
+                }
+            }
+            sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// Only servers have the records, so a client agent goes by the settings that an enrollment writes.
+    fn may_be_enrolled(&self, node: &NodeName) -> bool {
+        let settings = self.settings.load();
+        match &self.parts.role {
+            RunningRole::Server(server, _) => server.replica.state().acl().host_named(node.as_str()).is_some(),
+            RunningRole::Client(_) => settings.acl.enabled && settings.tls.awaits_certificate,
+        }
+    }
+
+    async fn propose_leave(&self, node: &NodeName, authority: &Authority) -> Result<(), CallError> {
+        let catalog = self.parts.role.catalog();
+        catalog.propose(AgentCommand::Leave(node.clone()), authority).await.map(drop)
+    }
+}
+
+/// A failure does not stop the leave: the name stays taken, which is safe.
+async fn await_release(node: &NodeName, release: impl Future<Output = Result<(), CallError>>) {
+    let result = timeout(RELEASE_TIMEOUT, release).await;
+    match result.unwrap_or_else(|_| Err(CallError::Unknown("no server has responded".to_owned()))) {
+        Ok(()) => debug!(%node, "released the name of a host"),
+        Err(CallError::Denied(_)) => debug!(%node, "released no name, because the token is not that of its host"),
+        Err(error) => warn!(%node, %error, "a name may still be taken after the leave; `tribune expel` frees it"),
+    }
+}

@@ -1,0 +1,51 @@
+//! Decides which enrolled hosts the leader reaps.
+//!
+//! Anyone with the gossip key can have the node of a stopped host removed, so that alone frees no name. The leader
+//! must have seen the host absent for the whole timeout. It measures that on its monotonic clock, and its successor
+//! starts over, so no wrong date can shorten it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::acl::{AclId, EnrolledHost};
+use crate::ids::FoldedName;
+use crate::model::HealthStatus;
+use crate::state::{LIVENESS_CHECK, View};
+
+/// Since when one leader has seen each host absent.
+#[derive(Debug)]
+pub struct HostAbsences {
+    timeout: Duration,
+    since: BTreeMap<AclId, Duration>,
+}
+
+impl HostAbsences {
+    /// Creates the timers of a new leader, which reaps a host after an absence of `timeout`.
+    pub fn new(timeout: Duration) -> Self {
+        Self { timeout, since: BTreeMap::new() }
+    }
+
+    /// Notes which hosts are absent at `now`, and returns those to reap. A server in the Raft configuration is kept,
+    /// because the quorum may come to depend on it.
+    pub fn observe(&mut self, view: View<'_>, raft_servers: &[FoldedName], now: Duration) -> Vec<AclId> {
+        let before = std::mem::take(&mut self.since);
+        let mut due = Vec::new();
+        for host in view.state().acl().hosts().filter(|host| !raft_servers.contains(&host.node.folded())) {
+            if !is_absent(host, view) {
+                continue;
+            }
+            let since = before.get(&host.id).copied().unwrap_or(now);
+            self.since.insert(host.id.clone(), since);
+            if host.is_leaving || now.saturating_sub(since) >= self.timeout {
+                due.push(host.id.clone());
+            }
+        }
+        due
+    }
+}
+
+fn is_absent(host: &EnrolledHost, view: View<'_>) -> bool {
+    let Some(node) = view.node(host.node.as_str()) else { return true };
+    host.is_leaving
+        || node.check(LIVENESS_CHECK).is_some_and(|liveness| liveness.check.value.status == HealthStatus::Critical)
+}

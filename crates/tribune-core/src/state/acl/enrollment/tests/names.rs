@@ -1,0 +1,216 @@
+//! Tests of how a host keeps and loses its name.
+
+use super::*;
+use crate::acl::HostChange;
+use crate::authority::Authority;
+use crate::membership::{HostAbsences, Liveness, Member, UnknownNodes, reconcile_members};
+use crate::state::acl::hosts::FORMER_HOSTS_MAX;
+use crate::{InstanceId, ServiceInstance, ServiceName};
+
+impl Inviter {
+    /// Returns a datacenter in which `db1` has enrolled with the token "db" and runs an instance. Invitation 1 is for
+    /// clients, 2 may also replace `db*`, and 3 is for servers.
+    fn with_db1() -> Self {
+        let mut inviter = Self::default();
+        inviter.invite(1, InvitedRole::Client, u32::MAX);
+        let plain = inviter.0.acl.invitation(&id(1)).unwrap().clone();
+        let replacing = Invitation { id: id(2), replaces: "DB*".into(), ..plain };
+        inviter.change(AclChange::Put { object: AclObject::Invitation(replacing), is_new: true });
+        inviter.invite(3, InvitedRole::Server, 9);
+
+        inviter.enroll(&host(1, applicant("db1", "db")));
+        inviter.gossip(Liveness::Alive);
+        let service = ServiceInstance::new(InstanceId::new("db").unwrap(), ServiceName::new("db").unwrap());
+        inviter.apply(Registration { service: Some(service), ..Registration::new(db1()) }.into());
+        inviter
+    }
+
+    /// Runs a round of the leader in which gossip says this about `db1`.
+    fn gossip(&mut self, liveness: Liveness) {
+        let members = [Member { node: db1(), liveness, server: None }];
+        let commands = reconcile_members(&members, UnknownNodes::Remove, self.0.view(&Authority::Unrestricted));
+        for command in commands.unwrap() {
+            self.apply(command);
+        }
+    }
+
+    fn restore(&mut self, archive: &Self) {
+        let at = Index(self.0.index().max(archive.0.index()).0 + 1);
+        let mut restored = State::from_records(archive.0.records().map(|record| record.rebased_to(at))).unwrap();
+        restored.take_over_from(&self.0, RestoreMark { at, ..RestoreMark::default() });
+        self.0 = State::from_records(restored.records()).unwrap();
+        assert_eq!(self.0.acl.hosts, restored.acl.hosts);
+    }
+
+    /// Returns whether the first token of `db1`, a node and an instance exist.
+    fn traces(&self) -> [bool; 3] {
+        [self.has_token("db"), !self.0.nodes.is_empty(), !self.0.services.is_empty()]
+    }
+
+    fn id_of(&self, name: &str) -> AclId {
+        self.0.acl.host_named(name).unwrap().id.clone()
+    }
+}
+
+fn db1() -> Node {
+    Node::new(NodeName::new("db1").unwrap(), "10.0.0.1")
+}
+
+fn expel(keeps_invitation: bool) -> Command {
+    HostChange::Expel { node: db1().name, keeps_invitation }.into()
+}
+
+fn leave(name: &str) -> Command {
+    HostChange::Leave(NodeName::new(name).unwrap()).into()
+}
+
+fn server(name: &str) -> Enrollment {
+    host(3, HostApplicant { is_server: true, ..applicant(name, name) })
+}
+
+#[test]
+fn gossip_frees_no_name() {
+    let mut inviter = Inviter::with_db1();
+    for liveness in [Liveness::Failed, Liveness::Left] {
+        inviter.gossip(liveness);
+        assert_eq!(inviter.enroll(&host(1, applicant("db1", "thief"))), "name_in_use");
+        assert_eq!(inviter.enroll(&server("db1")), "name_in_use");
+    }
+}
+
+#[test]
+fn neither_gossip_nor_a_restore_undoes_the_end_of_a_host() {
+    let saved = Inviter::with_db1();
+    assert_eq!(saved.traces(), [true; 3]);
+    let replacement = AclChange::Enroll(Box::new(host(2, applicant("db1", "new"))));
+    let deletion = AclChange::Remove(vec![AclKey::Token(saved.id_of("db1"))]);
+    let reaping = AclChange::Host(HostChange::Reap(vec![saved.id_of("db1")]));
+    let changes = [replacement, deletion, reaping].map(|change| Command::Acl(Box::new(change)));
+    for end in changes.into_iter().chain([expel(false), leave("db1")]) {
+        let mut running = saved.clone();
+        running.apply(end.clone());
+        assert_eq!(running.traces(), [false; 3], "{end:?}");
+
+        let hosts = running.0.acl.hosts.clone();
+        running.restore(&saved);
+        running.gossip(Liveness::Alive);
+        assert_eq!(running.traces(), [false; 3], "{end:?}");
+        assert_eq!(running.0.acl.hosts, hosts);
+    }
+}
+
+#[test]
+fn a_client_invitation_replaces_only_matching_client_hosts() {
+    let mut inviter = Inviter::with_db1();
+    inviter.enroll(&host(1, applicant("web1", "web")));
+    inviter.enroll(&server("db-server"));
+    inviter.apply(Registration::new(Node::new(NodeName::new("db-external").unwrap(), "10.0.0.9")).into());
+    for name in ["web1", "db-server", "db-external"] {
+        assert_eq!(inviter.enroll(&host(2, applicant(name, "new"))), "name_in_use", "{name}");
+    }
+}
+
+#[test]
+fn a_host_that_has_left_is_expelled_once_with_its_invitation() {
+    let mut inviter = Inviter::with_db1();
+    inviter.apply(leave("db1"));
+    assert_eq!(inviter.0.acl.last_expulsion(), Index(0));
+    assert_eq!(inviter.apply(expel(true)), CommandOutcome::Applied);
+    let expelled = inviter.0.index();
+    assert_eq!(inviter.enroll(&host(1, applicant("web1", "one"))), "applied");
+
+    inviter.apply(expel(false));
+    assert_eq!(inviter.enroll(&host(1, applicant("web2", "two"))), "revoked");
+    assert_eq!(inviter.0.acl.last_expulsion(), expelled);
+}
+
+#[test]
+fn an_agent_returns_only_to_a_free_name_that_it_has_left() {
+    let mut inviter = Inviter::with_db1();
+    let returning = host(2, HostApplicant { previous_token: Some(hash("db")), ..applicant("db1", "db") });
+    let first_id = inviter.id_of("db1");
+    assert_eq!(inviter.enroll(&returning), "unchanged");
+    inviter.apply(leave("db1"));
+
+    let mut taken = inviter.clone();
+    taken.enroll(&host(1, applicant("db1", "new")));
+    assert_eq!(taken.enroll(&returning), "name_in_use");
+
+    assert_eq!(inviter.enroll(&returning), "applied");
+    assert_ne!(inviter.id_of("db1"), first_id);
+    inviter.apply(expel(true));
+    assert_eq!(inviter.enroll(&returning), "invalid");
+}
+
+#[test]
+fn a_host_gives_up_only_its_own_name() {
+    let mut inviter = Inviter::with_db1();
+    inviter.enroll(&host(1, applicant("web1", "web")));
+    let scope = AccessScope { datacenter: dc("dc1"), default: DefaultPolicy::Deny };
+    let token = inviter.0.authorize(&TokenSecret::new("db"), &scope, Timestamp(1)).unwrap();
+    let holder = Authority::Token(token.into());
+    let commands = [leave("db1"), leave("web1"), expel(false)];
+    assert_eq!(commands.map(|command| inviter.0.permit(&holder, &command).is_ok()), [true, false, false]);
+}
+
+#[test]
+fn a_rebuilt_datacenter_takes_the_clients_and_expulsions_of_an_archive_but_no_server() {
+    let mut lost = Inviter::with_db1();
+    lost.enroll(&server("server2"));
+    let older = lost.clone();
+    lost.apply(expel(false));
+
+    let mut rebuilt = Inviter::default();
+    rebuilt.restore(&older);
+    assert_eq!(rebuilt.traces(), [true; 3]);
+    assert_eq!(rebuilt.id_of("db1"), older.id_of("db1"));
+    assert!(!rebuilt.has_token("server2") && rebuilt.0.acl.host_named("server2").is_none());
+    for archive in [&lost, &older] {
+        rebuilt.restore(archive);
+        assert_eq!(rebuilt.traces(), [false; 3]);
+    }
+}
+
+#[test]
+fn a_restore_revives_no_host_whose_tombstone_was_evicted() {
+    let saved = Inviter::with_db1();
+    let mut running = saved.clone();
+    running.apply(leave("db1"));
+    let mut former = running.0.acl.former_host("db1").unwrap().clone();
+    for number in 0..FORMER_HOSTS_MAX {
+        former.host.node = NodeName::new(format!("web{number}").as_str()).unwrap();
+        running.0.acl.hosts.insert_record(crate::state::HostTableRecord::Former(former.clone()));
+    }
+    assert_eq!(running.0.acl.former_host("db1"), None);
+    running.restore(&saved);
+    assert_eq!(running.traces(), [false; 3]);
+}
+
+#[test]
+fn a_host_is_reaped_only_after_an_unbroken_absence() {
+    let mut inviter = Inviter::with_db1();
+    let mut absences = HostAbsences::new(Duration::from_secs(10));
+    for (seconds, liveness, reaped) in [
+        (0, Liveness::Failed, 0),
+        (9, Liveness::Alive, 0),
+        (10, Liveness::Failed, 0),
+        (19, Liveness::Left, 0),
+        (20, Liveness::Left, 1),
+    ] {
+        inviter.gossip(liveness);
+        let due = absences.observe(inviter.0.view(&Authority::Unrestricted), &[], Duration::from_secs(seconds));
+        assert_eq!(due.len(), reaped, "after {seconds} s");
+    }
+}
+
+#[test]
+fn a_leaving_server_keeps_its_identity_until_it_is_out_of_raft() {
+    let mut inviter = Inviter::with_db1();
+    inviter.enroll(&server("server2"));
+    inviter.apply(leave("server2"));
+    let mut absences = HostAbsences::new(Duration::MAX);
+    let everything = Authority::unrestricted();
+    let view = inviter.0.view(&everything);
+    assert!(absences.observe(view, &[FoldedName::new("server2")], Duration::ZERO).is_empty());
+    assert_eq!(absences.observe(view, &[], Duration::ZERO), [inviter.id_of("server2")]);
+}

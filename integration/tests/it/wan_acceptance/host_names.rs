@@ -1,0 +1,92 @@
+//! An enrolled host owns its name until it is replaced or expelled, leaves or is reaped.
+
+use anyhow::Result;
+use serde_json::json;
+
+use crate::enrollment::machine::Machine;
+use crate::wan_acceptance::agent::contains;
+use crate::wan_acceptance::step::{step, wait};
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn a_stopped_host_keeps_its_name_and_its_replacement_gets_no_instances() {
+    let server = Machine::new("server-1").initialized();
+    let invitation = server.invite("-client -uses=9");
+    let mut owner = start_database(&server, &invitation);
+    owner.kill();
+    wait("it has failed", || contains(&server.run("members")?, &["failed"]));
+
+    let other = Machine::new("db1");
+    step("its name stays taken", || other.is_refused("", &invitation, "-replace=db1"));
+    let mut other = other.joined(&server.invite("-client -replace=db*"));
+    step("the new node is empty", || server.operator().finds("/v1/health/service/db", &[]));
+    step("the old token is deleted", || has_no_token(&server, &owner));
+
+    wait("the new host is alive", || contains(&server.operator().get("/v1/health/node/db1")?.text(), &["passing"]));
+    other.kill();
+    wait("force-leave frees the name", || server.run("force-leave db1").and_then(|_| has_no_token(&server, &other)));
+    step("any invitation can take it", || Machine::new("db1").join("", &invitation));
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn an_expelled_host_leaves_dns_and_no_restore_brings_it_back() {
+    let server = Machine::new("server-1").initialized();
+    let invitation = server.invite("-client -uses=9");
+    let host = start_database(&server, &invitation);
+    let archive = server.path("saved.snap");
+    step("save a snapshot", || server.run(&format!("snapshot save {}", archive.display())));
+    let is_gone = || {
+        server.agent().denies_name("db.service")?;
+        server.agent().denies_name("db1.node")?;
+        has_no_token(&server, &host)
+    };
+
+    step("expel it", || server.run("expel db1"));
+    step("it is gone", is_gone);
+    step("restore the snapshot", || server.run(&format!("snapshot restore {}", archive.display())));
+    step("it is still gone", is_gone);
+    step("its invitation is revoked", || Machine::new("db2").is_refused("", &invitation, "was revoked"));
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn an_agent_with_an_invitation_returns_after_it_has_left() {
+    let server = Machine::new("server-1").initialized();
+    let invitation = server.invite("-client -uses=9");
+    let mut host = Machine::unattended("web1").configured(&json!({"invitation": invitation}));
+    host.start();
+    host.wait_for_dns();
+
+    step("leave", || host.with_token(&server.management_token()).run("leave"));
+    let tokens = step("list the tokens", || server.run("acl token list"));
+    assert!(!tokens.contains("web1"), "{tokens}");
+    host.kill();
+    host.start();
+    host.wait_for_dns();
+    step("it has enrolled again", || server.lists(&invitation, "open", 2));
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn an_absent_host_is_reaped_with_its_token() {
+    let server = Machine::new("server-1").configured(&json!({"reconnect_timeout": "2s"})).initialized();
+    let invitation = server.invite("-client -uses=2");
+    let absent = Machine::new("web1");
+    step("join without starting", || absent.join("", &invitation));
+    wait("its token is deleted", || has_no_token(&server, &absent));
+    step("its name is free", || Machine::new("web1").join("", &invitation));
+}
+
+/// Starts the host `db1` with an instance of `db`.
+fn start_database(server: &Machine, invitation: &str) -> Machine {
+    let host = Machine::new("db1").joined(invitation);
+    let application = host.with_token(&server.management_token());
+    step("register", || application.ok("PUT", "/v1/agent/service/register", &json!({"Name": "db", "Port": 5432})));
+    wait("it resolves", || server.agent().resolves("db.service", &[&host.address.to_string()]));
+    host
+}
+
+fn has_no_token(server: &Machine, host: &Machine) -> Result<()> {
+    server.with_token(&host.node_token()).fails("GET", "/v1/acl/token/self", 403, "ACL not found")
+}
