@@ -39,7 +39,7 @@ impl RunningNode {
         }
     }
 
-    /// Presents the configured invitation with the token that this client agent has. If the host has left or was reaped,
+    /// Presents the configured invitation with this client agent's current token. If the host has left or was reaped,
     /// that makes the token valid again. Otherwise it changes nothing, so the agent does not wait for it.
     pub(crate) async fn reclaim_name(&self) {
         let settings = self.settings.load_full();

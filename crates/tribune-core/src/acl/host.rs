@@ -70,7 +70,7 @@ pub enum HostChange {
         /// Whether the host's invitation keeps its remaining uses.
         keeps_invitation: bool,
     },
-    /// Frees a name at the request of its holder or of an operator. A server is only marked as leaving, because it needs
+    /// Frees a name at the request of its holder or an operator. A server is only marked as leaving, because it needs
     /// its identity to leave the Raft configuration.
     Leave(NodeName),
     /// Frees the names of hosts that the leader has found to be gone.

@@ -1,4 +1,4 @@
-//! `tribune expel`: locks an enrolled host out. The servers do the work, so the command can be interrupted and repeated.
+//! `tribune expel`: locks an enrolled host out. The servers do the work, so it can be interrupted and repeated.
 
 use tribune_client::invitation::ExpulsionBody;
 
