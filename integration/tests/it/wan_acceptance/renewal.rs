@@ -8,7 +8,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
+use tribune_core::DatacenterName;
+use tribune_core::acl::AclId;
 use tribune_integration::{SetOnDrop, eventually};
+use tribune_net::ca::{CertificateHolder, CertificateRequest, issue_certificate};
 
 use crate::enrollment::machine::Machine;
 use crate::enrollment::tls_client::TlsClient;
@@ -83,8 +86,8 @@ fn a_site_and_a_client_host_return_after_their_certificates_have_expired() {
 
 #[test]
 #[ignore = "slow; run .ci/federation"]
-fn an_expelled_host_loses_its_token_at_once_and_its_connections_with_its_certificate() {
-    let dc1 = server("dc1-1", LIFETIME_MIN).initialized();
+fn an_expelled_host_loses_its_token_and_its_connections_at_once() {
+    let dc1 = Machine::new("dc1-1").initialized();
     let invitation = dc1.invite("-client -uses=2");
     let mut expelled = Machine::new("expelled").joined(&invitation);
     let other = Machine::new("other").joined(&invitation);
@@ -95,14 +98,44 @@ fn an_expelled_host_loses_its_token_at_once_and_its_connections_with_its_certifi
     step("expel it", || dc1.run("expel expelled"));
     let holder = dc1.with_token(&expelled.node_token());
     step("its token is gone", || holder.fails("GET", "/v1/acl/token/self", 403, "ACL not found"));
-    wait_for_renewals(&[&dc1, &other], 2 * LIFETIME_MIN, 3);
-    step("it is disconnected", || expelled.agent().fails("GET", "/v1/status/peers", 500, ""));
+    wait("it is disconnected", || expelled.agent().fails("GET", "/v1/status/peers", 500, ""));
     wait("the other host is not", || reaches_servers(&other));
 
     expelled.kill();
     expelled.start();
     wait("it responds after a restart", || expelled.agent().send("GET", "/v1/agent/self", &Value::Null).map(drop));
     assert!(reaches_servers(&expelled).is_err(), "a restart has obtained a certificate");
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn the_audit_trail_names_an_enrolled_host_by_its_certificate() {
+    let dc1 = Machine::new("dc1-1").initialized();
+    let host = Machine::new("db1").joined(&dc1.invite("-client"));
+    let token = step("read its token", || dc1.with_token(&host.node_token()).get("/v1/acl/token/self")?.json());
+    let mut request = CertificateRequest::new(CertificateHolder::Client, DatacenterName::new("dc1").unwrap(), "consul");
+    request.host = Some(AclId::new(token["AccessorID"].as_str().unwrap()).unwrap());
+    let client = TlsClient::new(&dc1, Some(&issue_certificate(&dc1.signing_key(), &request).unwrap()));
+
+    // Unlike an agent, this client withholds its name.
+    let target = format!("/v1/kv/a?token={}", dc1.management_token());
+    assert_eq!(client.send(dc1.rpc(), "PUT", &target, b"1").unwrap(), Some(200));
+    wait("the write is recorded with the name", || {
+        let history = dc1.operator().get("/v1/tribune/history?key=a")?.json()?;
+        ensure!(history["Changes"][0]["Author"]["ReportedAgent"] == "db1", "{history}");
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn a_blocking_query_outlives_the_certificates_of_its_connections() {
+    let dc1 = server("dc1-1", LIFETIME_MIN).initialized();
+    let client = Machine::new("client-1").joined(&dc1.invite("-client"));
+    let _dc2 = server("dc2-1", LIFETIME_MIN).federated(&dc1.invite("-datacenter=dc2"));
+    let agent = client.with_token(&dc1.management_token());
+    wait("the client writes to dc2", || write_and_read(&agent, "/v1/kv/ready?dc=dc2", 1));
+    step("wait for three lifetimes, with no other server to move to", || watch(&agent, "dc2", 1));
 }
 
 fn server(name: &str, lifetime: Duration) -> Machine {
