@@ -118,8 +118,8 @@ pub(crate) struct PoolShared {
     /// Held while the keyring is changed.
     pub(crate) keyring_change: tokio::sync::Mutex<()>,
     pub(crate) keyring_servers: Option<Arc<dyn KeyringServers>>,
-    /// Keyring operations sent by this node that are still in progress.
-    pub(crate) sent_keyring_operations: Mutex<Vec<SentKeyringOperation>>,
+    /// Keyring operations sent by this node that are still in progress, by member name and challenge.
+    pub(crate) sent_keyring_operations: Mutex<BTreeMap<(String, u128), SentKeyringOperation>>,
     /// Held while requesting newer keys from the servers.
     pub(crate) keyring_catch_up: tokio::sync::Mutex<()>,
     pub(crate) keyring_throttle: Mutex<LogThrottle<Instant>>,

@@ -222,12 +222,21 @@ impl GossipPool {
         else {
             return Err("the member did not return a challenge".into());
         };
-        let sent = SentKeyringOperation { member: member.name.clone(), challenge, operation: operation.clone() };
-        let _confirmable = ConfirmableOperation::new(&self.shared, sent);
-        match client.send_request(to, &GossipRequest::Keyring { challenge, operation }, wait).await? {
-            GossipResponse::Keyring(state) => state,
-            _ => Err("unexpected response type".into()),
+        let confirmable = ConfirmableOperation::new(&self.shared, &member.name, challenge, operation.clone());
+        let uses_tls = self.shared.keyring_servers.is_some();
+        let request = GossipRequest::Keyring { challenge, operation: (!uses_tls).then(|| operation.clone()) };
+        let GossipResponse::Keyring(outcome) = client.send_request(to, &request, wait).await? else {
+            return Err("unexpected response type".into());
+        };
+        let state = outcome?;
+        if !uses_tls {
+            return Ok(state);
         }
+
+        // The member reported its keys over TLS, before it applied the operation.
+        let mut keyring = confirmable.member_keyring().ok_or("the member did not fetch the operation over TLS")?;
+        apply_operation(&mut keyring, &operation).map_err(|error| error.to_string())?;
+        Ok(KeyringState { keys: keyring.keys().map(str::to_owned).collect() })
     }
 
     pub(crate) fn issue_challenge(&self) -> GossipResponse {
@@ -245,7 +254,7 @@ impl GossipPool {
         &self,
         sealed: bool,
         challenge: u128,
-        operation: GossipKeyringOperation,
+        operation: Option<GossipKeyringOperation>,
     ) -> GossipResponse {
         if !sealed {
             return GossipResponse::Refused("keyring operations must be encrypted with a key in the keyring".into());
@@ -253,10 +262,25 @@ impl GossipPool {
         if !self.shared.challenges.lock().redeem(challenge, Instant::now()) {
             return GossipResponse::Refused("the challenge was already used or has expired".into());
         }
-        if let Err(reason) = self.shared.confirm_keyring_operation(challenge, &operation).await {
-            return GossipResponse::Refused(reason);
+        let operation = match self.shared.confirm_keyring_operation(challenge, operation).await {
+            Ok(operation) => operation,
+            Err(reason) => return GossipResponse::Refused(reason),
+        };
+        let outcome = self.shared.change_keyring(operation).await;
+        if self.shared.keyring_servers.is_some() {
+            return GossipResponse::Keyring(outcome.map(|_| KeyringState { keys: Vec::new() }));
         }
-        GossipResponse::Keyring(self.shared.change_keyring(operation).await)
+        GossipResponse::Keyring(outcome)
+    }
+}
+
+/// Returns whether the keyring may have changed.
+fn apply_operation(keyring: &mut Keyring, operation: &GossipKeyringOperation) -> Result<bool, KeyError> {
+    match operation {
+        GossipKeyringOperation::List => Ok(false),
+        GossipKeyringOperation::Install(key) => keyring.install(key),
+        GossipKeyringOperation::Use(key) => keyring.use_key(key).map(|()| true),
+        GossipKeyringOperation::Remove(key) => keyring.remove(key),
     }
 }
 
@@ -266,13 +290,7 @@ impl PoolShared {
         let _guard = self.keyring_change.lock().await;
         let keyring = self.stream_client.crypto.keyring().ok_or("encryption is not enabled on this agent")?;
         let mut keyring = Keyring::clone(&keyring);
-        let changed = match &operation {
-            GossipKeyringOperation::List => Ok(false),
-            GossipKeyringOperation::Install(key) => keyring.install(key),
-            GossipKeyringOperation::Use(key) => keyring.use_key(key).map(|()| true),
-            GossipKeyringOperation::Remove(key) => keyring.remove(key),
-        };
-        if changed.map_err(|error| error.to_string())? {
+        if apply_operation(&mut keyring, &operation).map_err(|error| error.to_string())? {
             self.save_keyring(&keyring).await?;
             self.stream_client.crypto.set_keyring(keyring.clone());
         }

@@ -46,8 +46,8 @@ pub(crate) enum GossipRequest {
     },
     /// Requests a challenge for a keyring operation.
     Challenge,
-    /// An operation on the keyring.
-    Keyring { challenge: u128, operation: GossipKeyringOperation },
+    /// An operation on the keyring. With TLS it is omitted, and the member fetches it from the server.
+    Keyring { challenge: u128, operation: Option<GossipKeyringOperation> },
     /// Asks the member to compare its registrations with the catalog.
     SyncCatalog,
 }
@@ -68,7 +68,7 @@ pub(crate) enum GossipResponse {
     Noted,
     /// A challenge for one keyring operation.
     Challenge(u128),
-    /// The keyring after the operation.
+    /// The keyring after the operation. Empty with TLS.
     Keyring(Result<KeyringState, String>),
     /// The request was rejected for this reason.
     Refused(String),

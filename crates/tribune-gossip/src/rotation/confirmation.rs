@@ -1,12 +1,12 @@
 //! Confirmation of keyring operations by a server whose certificate the member has verified.
 //!
 //! ```text
-//!  server ── operation, over gossip ──────────────────────▶ member
-//!  server ◀─ "did you send me this?", over TLS ──────────── member    applies it only once confirmed
+//!  server ── "I have an operation", over gossip ──────────▶ member
+//!  server ◀─ "which one? these are my keys", over TLS ───── member    applies what the server returns
 //! ```
 //!
-//! Every host has the gossip key, so a gossip message alone never changes or reveals a keyring. A member that missed a
-//! rotation fetches the new keys from a server in the same way.
+//! Every host has the gossip key, so a gossip message neither changes a keyring nor contains a key. A member that
+//! missed a rotation fetches the new keys from a server in the same way.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
 use crate::crypto::EncryptionStage;
+use crate::keyring::Keyring;
 use crate::member::GossipMember;
 use crate::pool::{GossipPool, PoolShared};
 use crate::wire::{GossipKeyringOperation, decode_message, encode_message};
@@ -36,18 +37,17 @@ pub trait KeyringServers: Debug + Send + Sync + 'static {
 }
 
 /// An operation that a server has sent to one member.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SentKeyringOperation {
-    pub(crate) member: String,
-    pub(crate) challenge: u128,
-    pub(crate) operation: GossipKeyringOperation,
+    operation: GossipKeyringOperation,
+    /// The member's keys when it fetched the operation.
+    member_keyring: Option<Keyring>,
 }
 
 /// A request from a member to the servers. Encrypted like gossip, which proves that the member has a valid key.
 #[derive(Serialize, Deserialize)]
 enum KeyringServerRequest {
-    /// Succeeds only on the server that sent this operation and is still awaiting its outcome.
-    Confirm(SentKeyringOperation),
+    /// Returns the operation, only on the server that sent it and is still awaiting its outcome.
+    Confirm { member: String, challenge: u128, known: Vec<String> },
     /// Returns the keyring if its primary key is not in `known`, so that a server that lags in a rotation never reverts
     /// a member to an older key.
     NewerKeys { known: Vec<String> },
@@ -56,19 +56,30 @@ enum KeyringServerRequest {
 /// Keeps an operation confirmable until it is dropped.
 pub(super) struct ConfirmableOperation<'a> {
     shared: &'a PoolShared,
-    sent: SentKeyringOperation,
+    member_and_challenge: (String, u128),
 }
 
 impl<'a> ConfirmableOperation<'a> {
-    pub(super) fn new(shared: &'a PoolShared, sent: SentKeyringOperation) -> Self {
-        shared.sent_keyring_operations.lock().push(sent.clone());
-        Self { shared, sent }
+    pub(super) fn new(
+        shared: &'a PoolShared,
+        member: &str,
+        challenge: u128,
+        operation: GossipKeyringOperation,
+    ) -> Self {
+        let member_and_challenge = (member.to_owned(), challenge);
+        let sent = SentKeyringOperation { operation, member_keyring: None };
+        shared.sent_keyring_operations.lock().insert(member_and_challenge.clone(), sent);
+        Self { shared, member_and_challenge }
+    }
+
+    pub(super) fn member_keyring(&self) -> Option<Keyring> {
+        self.shared.sent_keyring_operations.lock().get(&self.member_and_challenge)?.member_keyring.clone()
     }
 }
 
 impl Drop for ConfirmableOperation<'_> {
     fn drop(&mut self) {
-        self.shared.sent_keyring_operations.lock().retain(|other| *other != self.sent);
+        self.shared.sent_keyring_operations.lock().remove(&self.member_and_challenge);
     }
 }
 
@@ -80,9 +91,11 @@ impl GossipPool {
         let keyring = crypto.keyring().ok_or("gossip is not encrypted on this server")?;
         let body = crypto.open_keyring_proof(sealed).map_err(|refusal| refusal.to_string())?;
         match decode_message(&body).ok_or("failed to decode the request")? {
-            KeyringServerRequest::Confirm(sent) => {
-                let is_sent = self.shared.sent_keyring_operations.lock().contains(&sent);
-                if is_sent { Ok(Vec::new()) } else { Err("this server did not send the operation".to_owned()) }
+            KeyringServerRequest::Confirm { member, challenge, known } => {
+                let mut operations = self.shared.sent_keyring_operations.lock();
+                let sent = operations.get_mut(&(member, challenge)).ok_or("this server did not send the operation")?;
+                sent.member_keyring = Keyring::from_keys(known.iter().map(String::as_str)).ok();
+                Ok(encode_message(&sent.operation))
             }
             KeyringServerRequest::NewerKeys { known } => match known.iter().any(|key| key == keyring.primary()) {
                 true => Err("this server has no newer primary key".to_owned()),
@@ -93,16 +106,23 @@ impl GossipPool {
 }
 
 impl PoolShared {
-    /// Fails unless a server confirms that it has sent this operation. Without TLS there is nothing to verify.
+    /// Returns the operation that a server has sent for this challenge. Without TLS, the `gossiped` one is trusted.
     pub(super) async fn confirm_keyring_operation(
         &self,
         challenge: u128,
-        operation: &GossipKeyringOperation,
-    ) -> Result<(), String> {
-        let Some(servers) = &self.keyring_servers else { return Ok(()) };
-        let sent = SentKeyringOperation { member: self.name.clone(), challenge, operation: operation.clone() };
-        let Err(reason) = self.call_servers(&**servers, &KeyringServerRequest::Confirm(sent)).await else {
-            return Ok(());
+        gossiped: Option<GossipKeyringOperation>,
+    ) -> Result<GossipKeyringOperation, String> {
+        let Some(servers) = &self.keyring_servers else {
+            return gossiped.ok_or_else(|| "the servers send keys only over TLS; set ca_file on this agent".to_owned());
+        };
+        let keyring = self.stream_client.crypto.keyring().ok_or("encryption is not enabled on this agent")?;
+        let known = keyring.keys().map(str::to_owned).collect();
+        let request = KeyringServerRequest::Confirm { member: self.name.clone(), challenge, known };
+        let reason = match self.call_servers(&**servers, &request).await {
+            Ok(response) => {
+                return decode_message(&response).ok_or_else(|| "failed to decode the operation".to_owned());
+            }
+            Err(reason) => reason,
         };
         metrics::counter!("serf.keyring.refused", "network" => "lan").increment(1);
         let admitted = self.keyring_throttle.lock().admit((), Instant::now());
