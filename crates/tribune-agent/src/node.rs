@@ -9,6 +9,7 @@ mod enrollment;
 mod events;
 mod host_info;
 pub(crate) mod host_name;
+mod keyring_sync;
 mod local_agent;
 mod login;
 pub(crate) mod nacos;

@@ -6,6 +6,7 @@ mod bootstrap;
 pub(crate) mod certificate_issuer;
 pub(crate) mod disk_usage;
 pub(crate) mod enrollment_service;
+pub(crate) mod gossip_keys;
 mod host_caller;
 mod raft_transport;
 mod replicated_hosts;
@@ -46,6 +47,7 @@ use agent_ca_store::AgentCaStore;
 use bootstrap::{BootstrapVoter, Bootstrapper};
 use certificate_issuer::CertificateIssuer;
 use enrollment_service::EnrollmentService;
+use gossip_keys::GossipKeyRotation;
 use raft_transport::HttpRaftTransport;
 use replicated_hosts::ReplicatedHosts;
 use rpc_server::RpcServer;
@@ -85,6 +87,8 @@ pub(crate) struct ServerAgent {
     pub(crate) rpc_client: NodeClient,
     /// The CA for the HTTPS certificates of client agents, with `auto_encrypt.allow_tls`.
     pub(crate) agent_ca: Option<Arc<AgentCaStore>>,
+    /// `None` without the built-in CA, because members that are not enrolled could not fetch a new key.
+    pub(crate) key_rotation: Option<Arc<GossipKeyRotation>>,
     datacenter: DatacenterName,
     own_info: ServerInfo,
     addresses: Arc<ServerAddresses>,
@@ -139,7 +143,9 @@ impl ServerAgent {
         let agent_ca = agent_ca.transpose()?.map(Arc::new);
         tribune_clock::require_agreement();
         let replica = Replica::start(config).await?;
+        let rotates_keys = security.builtin_ca.is_some() && pool.is_encrypted();
         let server = Self {
+            key_rotation: rotates_keys.then(|| GossipKeyRotation::open(settings, &replica, pool)),
             authorizer: create_authorizer(settings, &replica),
             service_clients: Arc::new(ServiceClients::new(replica.clone(), advertised.lan.ip())),
             replica,
@@ -232,7 +238,7 @@ impl ServerAgent {
             enrollment: services.enrollment,
             nacos,
             takeover,
-            pool: self.pool.clone(),
+            agent: self.clone(),
             request_runtime: self.request_runtime.clone(),
             requests: metrics::counter!("rpc.request"),
         };

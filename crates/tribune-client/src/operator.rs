@@ -4,8 +4,8 @@ use http::Method;
 
 pub use tribune_api::history::StatusSinceBody;
 pub use tribune_api::operator::{
-    AclReplicationBody, AutopilotConfiguration, AutopilotServer, AutopilotState, KeyringPool, RaftConfigurationBody,
-    RaftServerBody,
+    AclReplicationBody, AutopilotConfiguration, AutopilotServer, AutopilotState, GossipKeyStage, KeyringPool,
+    RaftConfigurationBody, RaftServerBody,
 };
 
 use tribune_api::headers::SKIPPED_DATACENTERS;

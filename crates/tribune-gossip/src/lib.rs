@@ -50,7 +50,7 @@ pub use keyring::{KeyError, Keyring, KeyringFileError, generate_key};
 pub use member::{CLUSTER_TAG, GossipMember, MemberStatus, ROLE_TAG, SERVER_ROLE, Suspicions};
 pub use member_snapshot::MemberSnapshot;
 pub use pool::{GossipPool, GossipTasks, JoinOutcome, start_lan_pool, start_pool_with_transport};
-pub use rotation::{KeyringError, KeyringReport, KeyringServers};
+pub use rotation::{KeyringError, KeyringGuard, KeyringReport, KeyringServers};
 pub use transport::{GossipTransport, PACKET_BYTES_MAX};
 
 #[cfg(test)]

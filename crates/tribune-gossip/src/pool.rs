@@ -29,7 +29,7 @@ use crate::lan::{LanListeners, LanTransport};
 use crate::member::{MemberMetadata, Suspicions, check_name_and_id, check_tags};
 use crate::member_snapshot::MemberSnapshot;
 use crate::packet_sender::send_packets;
-use crate::rotation::{KeyringChallenges, KeyringServers, SentKeyringOperation};
+use crate::rotation::{KeyringChallenges, KeyringServers, KeyringSignals, SentKeyringOperation};
 use crate::state_file::StateFile;
 use crate::stream_client::StreamClient;
 use crate::transport::{EXCHANGE_BYTES_MAX, GossipTransport};
@@ -122,6 +122,7 @@ pub(crate) struct PoolShared {
     pub(crate) sent_keyring_operations: Mutex<BTreeMap<(String, u128), SentKeyringOperation>>,
     /// Held while requesting newer keys from the servers.
     pub(crate) keyring_catch_up: tokio::sync::Mutex<()>,
+    pub(crate) keyring_signals: KeyringSignals,
     pub(crate) keyring_throttle: Mutex<LogThrottle<Instant>>,
     refusal_throttle: Mutex<LogThrottle<Instant>>,
     former_members: Vec<SocketAddr>,
@@ -223,6 +224,7 @@ async fn start_pool(
         keyring_servers: config.keyring_servers.clone(),
         sent_keyring_operations: Mutex::default(),
         keyring_catch_up: tokio::sync::Mutex::new(()),
+        keyring_signals: KeyringSignals::default(),
         keyring_throttle: Mutex::new(LogThrottle::per_minute(1)),
         refusal_throttle: Mutex::new(LogThrottle::per_minute(1)),
         former_members: state.iter().flat_map(StateFile::seed_addresses).collect(),
@@ -409,6 +411,7 @@ impl GossipPool {
             GossipRequest::Keyring { challenge, operation } => {
                 self.handle_keyring_request(sealed, challenge, operation).await
             }
+            GossipRequest::AnnounceKeyring { fingerprint } => self.handle_keyring_announcement(&fingerprint).await,
             GossipRequest::SyncCatalog => {
                 self.shared.catalog_sync_requested.notify_one();
                 GossipResponse::Noted
@@ -463,6 +466,9 @@ impl PoolShared {
     /// Counts rejected messages and logs them at most once per interval.
     pub(crate) fn report_refused(&self, refusal: &GossipRefusal, description: &'static str) {
         metrics::counter!("memberlist.refused", "network" => "lan", "reason" => refusal.reason()).increment(1);
+        if *refusal == GossipRefusal::Undecryptable {
+            self.keyring_signals.mismatched.notify_one();
+        }
         let admitted = self.refusal_throttle.lock().admit((), Instant::now());
         if let Some(more) = admitted {
             warn!(what = description, reason = %refusal, more, "rejected gossip message");

@@ -7,6 +7,7 @@
 //! `rotation/confirmation.rs`).
 
 mod confirmation;
+mod managed;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,6 +24,8 @@ use crate::wire::{GossipKeyringOperation, GossipRequest, GossipResponse, Keyring
 use confirmation::ConfirmableOperation;
 pub use confirmation::KeyringServers;
 pub(crate) use confirmation::SentKeyringOperation;
+pub use managed::KeyringGuard;
+pub(crate) use managed::KeyringSignals;
 
 /// Maximum number of outstanding challenges.
 const CHALLENGES_MAX: usize = 64;

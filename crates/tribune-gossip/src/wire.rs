@@ -50,6 +50,8 @@ pub(crate) enum GossipRequest {
     Keyring { challenge: u128, operation: Option<GossipKeyringOperation> },
     /// Asks the member to compare its registrations with the catalog.
     SyncCatalog,
+    /// Asks the member to fetch the keyring with this fingerprint from a server, and to respond once it has it.
+    AnnounceKeyring { fingerprint: String },
 }
 
 /// The response to a request.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::Response;
 use tribune_api::coordinate::CoordinateEntry;
-use tribune_api::operator::{KeyringPool, RaftConfigurationBody};
+use tribune_api::operator::{GossipKeyStage, KeyringPool, RaftConfigurationBody};
 use tribune_api::servers::{DiskUsageBody, ServersBody};
 use tribune_core::acl::{AclReplicationStatus, InvitedRole};
 use tribune_core::autopilot::AutopilotReport;
@@ -38,6 +38,11 @@ pub trait ServerOperations: Send + Sync + 'static {
     /// Sends a request to every other server in this datacenter. Returns each server's name and response, whatever the
     /// status. The result is an error for a server that takes longer than `timeout` or that gossip lists as failed.
     fn query_other_servers(&self, call: ForwardedCall, timeout: Duration) -> BoxFuture<'_, Vec<ServerResponse>>;
+
+    /// Returns how far this server, as the leader, has rotated the gossip key, or `None` if it never rotates it.
+    fn gossip_key_stage(&self) -> Option<GossipKeyStage> {
+        None
+    }
 
     /// Describes the gossip members whose nodes `caller` may read, without their disk usage.
     fn list_servers(&self, caller: &Authority) -> ServersBody;

@@ -267,6 +267,7 @@ impl RpcService {
                 | NodeCall::Nacos
                 | NodeCall::Identity
                 | NodeCall::Keyring
+                | NodeCall::GossipKeys
                 | NodeCall::Takeover
                 | NodeCall::TakeoverCommand
                 | NodeCall::Link

@@ -10,6 +10,7 @@ mod clocks;
 mod drain;
 pub(crate) mod exports;
 mod failover;
+mod gossip_keys;
 mod host_names;
 mod identity;
 mod lab;

@@ -20,6 +20,7 @@ impl Daemon {
         self.join_pools();
         self.start_certificate_renewal();
         self.start_enrollment_tasks();
+        self.start_keyring_sync();
         self.start_server_verification();
         self.start_metrics();
         self.follow_events();
@@ -83,6 +84,16 @@ impl Daemon {
             stop.run_until_cancelled(Box::pin(join(renewing, join(node.complete_setup(), node.reclaim_name())))).await;
             stop.cancelled().await;
             "the enrollment task"
+        });
+    }
+
+    fn start_keyring_sync(&mut self) {
+        let node = self.node.clone();
+        let stop = self.stop_serving.clone();
+        self.tasks.spawn(async move {
+            stop.run_until_cancelled(Box::pin(node.maintain_keyring())).await;
+            stop.cancelled().await;
+            "the keyring task"
         });
     }
 

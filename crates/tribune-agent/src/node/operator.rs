@@ -12,7 +12,7 @@ use http_body_util::Full;
 use tokio::time::Instant;
 use tribune_api::coordinate::CoordinateEntry;
 use tribune_api::error::NO_PATH_TO_DATACENTER;
-use tribune_api::operator::{KeyringPool, RaftConfigurationBody, RaftServerBody};
+use tribune_api::operator::{GossipKeyStage, KeyringPool, RaftConfigurationBody, RaftServerBody};
 use tribune_api::servers::{DiskUsageBody, ServersBody};
 use tribune_core::acl::{Access, AclReplicationStatus, InvitedRole, Resource};
 use tribune_core::autopilot::AutopilotReport;
@@ -125,6 +125,10 @@ impl ServerOperations for RunningNode {
             });
             join_all(responses).await
         })
+    }
+
+    fn gossip_key_stage(&self) -> Option<GossipKeyStage> {
+        Some(self.key_rotation()?.stage())
     }
 
     fn list_servers(&self, caller: &Authority) -> ServersBody {

@@ -126,7 +126,7 @@ impl CertificateIssuer {
         if self.builtin_ca.is_none() {
             return Ok(None);
         }
-        let state = self.replica.stale_state().unwrap_or_else(|| self.replica.state());
+        let state = self.replica.state();
         let host = require_host(&state, &request.secret).map_err(|(_, reason)| self.deny(request.source, reason))?;
         if !host.node.as_str().eq_ignore_ascii_case(&request.node) {
             let reason = format!("Permission denied: this host is enrolled as {}; set node_name to that", host.node);

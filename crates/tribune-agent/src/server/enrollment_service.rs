@@ -6,7 +6,7 @@
 #[cfg(test)]
 mod fuzz;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::Request;
@@ -25,11 +25,10 @@ use tribune_net::{ClientAddress, TlsCredentials};
 use tribune_raft::Replica;
 use tribune_rpc::NodeCall;
 
-use super::host_caller::raft_addresses;
+use super::host_caller::{gossip_addresses, raft_addresses};
 use super::rpc_server::{RpcRefusal, encode_message, read_message};
 use crate::config::settings::Settings;
 use crate::enrollment::messages::{ApplicantClaims, EnrollmentRequest, EnrollmentResponse, HostGrant};
-use crate::membership;
 use crate::tls::builtin_ca::BuiltinCa;
 
 /// Maximum total size of a datacenter's CA certificates, which every other datacenter stores. An RSA one has 1.5 kB.
@@ -175,19 +174,10 @@ impl EnrollmentService {
         Some(HostGrant {
             primary_datacenter,
             gossip_key: self.lan_pool.primary_key()?,
-            servers: self.servers(),
+            servers: gossip_addresses(&self.replica, &self.lan_pool),
             rpc_addresses,
             ca,
         })
-    }
-
-    /// Returns the gossip addresses of the Raft servers. Any member could claim to be a server.
-    fn servers(&self) -> Vec<SocketAddr> {
-        let cluster = self.replica.cluster();
-        let members = self.lan_pool.members();
-        let is_in_raft = |server| cluster.servers.iter().any(|it| it.server == server);
-        let servers = members.servers().iter().filter(|member| membership::server_info(member).is_some_and(is_in_raft));
-        servers.map(|member| member.address).collect()
     }
 
     fn authorities(&self) -> Vec<Vec<u8>> {

@@ -7,9 +7,11 @@ use http::StatusCode;
 use tribune_api::headers::TOKEN;
 use tribune_core::State;
 use tribune_core::acl::{EnrolledHost, TokenSecret};
+use tribune_gossip::GossipPool;
 use tribune_raft::Replica;
 
 use super::rpc_server::RpcRefusal;
+use crate::membership;
 
 /// Returns the token of a call, or else the anonymous one.
 pub(super) fn presented_token(request: &Request) -> TokenSecret {
@@ -30,4 +32,13 @@ pub(super) fn require_host<'a>(state: &'a State, secret: &TokenSecret) -> Result
 /// Returns the RPC addresses that a host should remember: those in Raft, because any member can claim to be a server.
 pub(super) fn raft_addresses(replica: &Replica) -> Vec<SocketAddr> {
     replica.cluster().servers.iter().map(|member| member.server.address).collect()
+}
+
+/// Returns the gossip addresses of the same servers.
+pub(super) fn gossip_addresses(replica: &Replica, pool: &GossipPool) -> Vec<SocketAddr> {
+    let cluster = replica.cluster();
+    let members = pool.members();
+    let is_in_raft = |server| cluster.servers.iter().any(|member| member.server == server);
+    let servers = members.servers().iter().filter(|member| membership::server_info(member).is_some_and(is_in_raft));
+    servers.map(|member| member.address).collect()
 }

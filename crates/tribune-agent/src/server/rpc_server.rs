@@ -23,7 +23,6 @@ use tracing::debug;
 use tribune_api::OriginAgent;
 use tribune_core::check::PROBE_HEADER;
 use tribune_core::{DatacenterName, NodeName};
-use tribune_gossip::GossipPool;
 use tribune_http::is_addressed_by_ip;
 use tribune_nacos::{ForwardOutcome, ForwardedChange, NacosServer};
 use tribune_net::{ClearText, ClientAddress, PeerIdentity, PeerRole, collect_body};
@@ -32,6 +31,7 @@ use tribune_rpc::{NodeCall, NodeCaller, accept_reported_origin, is_api_path};
 use tribune_rpc_server::RpcService;
 use tribune_takeover::{TakeoverCoordinator, TakeoverRequest};
 
+use super::ServerAgent;
 use super::bootstrap::{BootstrapVoteRequest, BootstrapVoter};
 use super::certificate_issuer::CertificateIssuer;
 use super::enrollment_service::{EnrollmentPort, EnrollmentService};
@@ -65,8 +65,8 @@ pub(crate) struct RpcServer {
     pub(crate) nacos: Option<Arc<NacosServer>>,
     /// Coordinates a migration from Consul.
     pub(crate) takeover: Arc<TakeoverCoordinator>,
-    /// Confirms keyring operations.
-    pub(crate) pool: GossipPool,
+    /// Serves the calls about gossip keys.
+    pub(crate) agent: ServerAgent,
     /// The runtime that serves everything except consensus calls.
     pub(crate) request_runtime: Handle,
     /// Counts everything but consensus calls.
@@ -174,7 +174,7 @@ impl RpcServer {
                 self.issuer()?.respond(call, request).await
             }
             NodeCall::Authorities | NodeCall::Enroll => Box::pin(self.enroll(call, request)).await,
-            NodeCall::Keyring => self.handle_sealed_keyring_request(request).await,
+            NodeCall::Keyring | NodeCall::GossipKeys => Box::pin(self.serve_keys(call, request)).await,
             NodeCall::Takeover | NodeCall::TakeoverCommand => Box::pin(self.handle_takeover(call, request)).await,
             NodeCall::Prefetch | NodeCall::SliceCopy => {
                 let body = read_body(request, call.spec().request_bytes_max).await?;
@@ -241,12 +241,15 @@ impl RpcServer {
     }
 
     /// Gossip keys are never sent in clear text.
-    async fn handle_sealed_keyring_request(&self, request: Request) -> Result<Vec<u8>, RpcRefusal> {
+    async fn serve_keys(&self, call: NodeCall, request: Request) -> Result<Vec<u8>, RpcRefusal> {
         if !self.is_encrypted(&request) {
             return Err((StatusCode::FORBIDDEN, "this call requires TLS; set a certificate on all servers".to_owned()));
         }
+        if call == NodeCall::GossipKeys {
+            return self.agent.serve_gossip_keys(request).await;
+        }
         let sealed = read_body(request, NodeCall::Keyring.spec().request_bytes_max).await?;
-        self.pool.handle_sealed_keyring_request(&sealed).map_err(|reason| (StatusCode::FORBIDDEN, reason))
+        self.agent.pool.handle_sealed_keyring_request(&sealed).map_err(|reason| (StatusCode::FORBIDDEN, reason))
     }
 
     fn issuer(&self) -> Result<&CertificateIssuer, RpcRefusal> {
@@ -330,7 +333,8 @@ mod tests {
 
     #[test]
     fn each_caller_is_admitted_only_to_its_own_calls() {
-        let uncertified = "/rpc/certificate /rpc/https-certificate /rpc/agent-access /rpc/authorities /rpc/enroll";
+        let uncertified = "/rpc/certificate /rpc/https-certificate /rpc/agent-access /rpc/authorities /rpc/enroll \
+                           /rpc/gossip-keys";
         let agent = "/rpc/identity /rpc/keyring /rpc/takeover /rpc/takeover-command /rpc/lookup \
                      /rpc/instance-copies /rpc/clients /rpc/propose /rpc/provisional /rpc/authorize /rpc/ping \
                      /rpc/slice /v1/kv/a";

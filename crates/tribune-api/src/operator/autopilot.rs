@@ -183,6 +183,35 @@ pub struct AutopilotState {
     /// IDs of the read replicas, which never vote.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "or_default")]
     pub read_replicas: Vec<String>,
+    /// The rotation of the gossip key. Only in a datacenter with the built-in CA, whose leader rotates it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub gossip_key: Option<GossipKeyStage>,
+}
+
+/// The stage of the rotation of the gossip key that follows an expulsion.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum GossipKeyStage {
+    /// No expelled host has the key.
+    Current,
+    /// The hosts are fetching a new key.
+    Installing,
+    /// The hosts are starting to encrypt with it.
+    Activating,
+    /// The hosts are removing all other keys.
+    Retiring,
+}
+
+impl GossipKeyStage {
+    /// Describes the step in progress, or returns `None` if there is none.
+    pub fn progress(self) -> Option<&'static str> {
+        match self {
+            Self::Current => None,
+            Self::Installing => Some("step 1 of 3, installing the new key"),
+            Self::Activating => Some("step 2 of 3, switching to the new key"),
+            Self::Retiring => Some("step 3 of 3, removing the old key"),
+        }
+    }
 }
 
 /// One server in [`AutopilotState`].
@@ -264,6 +293,7 @@ impl AutopilotState {
             leader: report.leader.to_string(),
             voters: ids(|it| it.voter),
             read_replicas: ids(|it| it.read_replica),
+            gossip_key: None,
         }
     }
 }

@@ -72,9 +72,10 @@ impl GossipEngine {
                 GossipResponse::Noted
             }
             // The pool handle serves these itself.
-            GossipRequest::Challenge | GossipRequest::Keyring { .. } | GossipRequest::SyncCatalog => {
-                GossipResponse::Refused("unexpected request type".into())
-            }
+            GossipRequest::Challenge
+            | GossipRequest::Keyring { .. }
+            | GossipRequest::AnnounceKeyring { .. }
+            | GossipRequest::SyncCatalog => GossipResponse::Refused("unexpected request type".into()),
         };
         let _ = reply.send(response);
     }

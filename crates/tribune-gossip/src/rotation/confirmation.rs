@@ -97,6 +97,9 @@ impl GossipPool {
                 sent.member_keyring = Keyring::from_keys(known.iter().map(String::as_str)).ok();
                 Ok(encode_message(&sent.operation))
             }
+            KeyringServerRequest::NewerKeys { .. } if self.shared.keyring_signals.is_managed() => {
+                Err("only enrolled hosts get the keys of this datacenter".to_owned())
+            }
             KeyringServerRequest::NewerKeys { known } => match known.iter().any(|key| key == keyring.primary()) {
                 true => Err("this server has no newer primary key".to_owned()),
                 false => Ok(encode_message(&keyring.keys().collect::<Vec<_>>())),
@@ -147,6 +150,11 @@ impl PoolShared {
     pub(crate) async fn catch_up_keyring(&self, offered: &[String]) {
         // Anyone could have sent the report if it answers a plaintext request.
         if self.stream_client.crypto.stage == EncryptionStage::SendsPlaintext {
+            return;
+        }
+
+        if self.keyring_signals.is_managed() {
+            self.keyring_signals.mismatched.notify_one();
             return;
         }
 

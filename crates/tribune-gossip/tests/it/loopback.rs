@@ -326,6 +326,26 @@ async fn keys_rotate_while_a_member_is_down() {
 }
 
 #[tokio::test]
+async fn an_announcement_carries_no_key_and_waits_until_the_member_has_fetched_it() {
+    let leader = start_with_key("leader", &[KEY_16, KEY_32]).await;
+    let host = start_with_key("host", &[KEY_16]).await;
+    host.pool.manage_keyring();
+    let member = host.pool.members().get("host").unwrap().clone();
+
+    let announcing = async {
+        leader.pool.announce_keyring(&member).await.unwrap();
+        assert_eq!(host.pool.keyring(), leader.pool.keyring());
+    };
+    let fetching = async {
+        host.pool.keyring_announced().await;
+        assert!(!host.pool.keyring().unwrap().contains(KEY_32));
+        assert!(host.pool.lock_keyring().await.replace(Keyring::from_keys([KEY_16, KEY_32]).unwrap()).await);
+    };
+    tokio::join!(announcing, fetching);
+    stop([leader, host]).await;
+}
+
+#[tokio::test]
 async fn key_removal_requires_report_from_every_member() {
     let ring = |keys: &[&str]| Some(Keyring::from_keys(keys.iter().copied()).unwrap());
     // A death is not noticed for a while.

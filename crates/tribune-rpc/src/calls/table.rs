@@ -121,6 +121,8 @@ node_calls! {
     HttpsCertificate: "/rpc/https-certificate", NODES_AND_UNCERTIFIED, Read, 32 * KIB;
     /// Checks whether a token has `agent:write` on a node, so that an agent without a certificate can be given one.
     AgentAccess: "/rpc/agent-access", NODES_AND_UNCERTIFIED, Read, KIB;
+    /// Returns the leader's gossip keys to the holder of an enrolled host's token.
+    GossipKeys: "/rpc/gossip-keys", NODES_AND_UNCERTIFIED, Read, KIB;
 
     /// Returns the datacenter's CA certificates. The WAN port serves it too, to callers without a certificate.
     Authorities: "/rpc/authorities", NODES_AND_UNCERTIFIED, Read, KIB;

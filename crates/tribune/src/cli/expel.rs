@@ -1,5 +1,7 @@
 //! `tribune expel`: locks an enrolled host out. The servers do the work, so it can be interrupted and repeated.
 
+mod key_rotation;
+
 use tribune_client::invitation::ExpulsionBody;
 
 use super::connection::{ConnectionArguments, block_on};
@@ -26,6 +28,7 @@ pub(super) fn run(arguments: &ExpelArguments) -> CommandResult {
         let expelled = client.expel_host(&arguments.node, arguments.keep_invitation).await;
         let expulsion = expelled.map_err(|error| request_failed("Error expelling node", &error))?;
         print(describe_expulsion(&expulsion))?;
+        key_rotation::follow_key_rotation(&client).await?;
         anyhow::Ok(())
     })?;
     succeed_with("The tokens of its applications still work elsewhere. To find them: tribune acl token list\n")

@@ -64,5 +64,7 @@ async fn get_health(
 async fn get_state(context: Authorized<ServerContext>, query: Query, call: ForwardedCall) -> Result<JsonBody, Error> {
     context.try_forward_unless_leader(&query, call).await?;
     let report = context.server.autopilot_report().unwrap_or_default();
-    Ok(json::to_vec(&AutopilotState::new(&report, &context.dc.replica.state()), query.layout)?.into())
+    let mut state = AutopilotState::new(&report, &context.dc.replica.state());
+    state.gossip_key = context.server.gossip_key_stage();
+    Ok(json::to_vec(&state, query.layout)?.into())
 }

@@ -19,7 +19,7 @@ use tribune_client::agent::{self, MemberBody};
 use tribune_client::catalog::{self, NodeBody, NodeLeaseBody};
 use tribune_client::federation::DatacenterBody;
 use tribune_client::health::{self, HealthCheck};
-use tribune_client::operator::{self, AclReplicationBody, AutopilotServer, AutopilotState};
+use tribune_client::operator::{self, AclReplicationBody, AutopilotServer, AutopilotState, GossipKeyStage};
 use tribune_client::takeover::{self, TakeoverRoute};
 use tribune_client::{ApiQuery, Client, Error, invitation, status};
 use tribune_core::membership::{AGENT_META_KEY, KEPT_OUTPUT};
@@ -89,6 +89,8 @@ pub(super) struct ClusterStatus {
     /// Number of invitations that can still be redeemed, or `None` if it is not known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) open_invitations: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) gossip_key: Option<GossipKeyStage>,
     /// Where the agent sends requests during a migration from Consul. While that is Consul, nothing else is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) takeover: Option<TakeoverRoute>,
@@ -291,6 +293,7 @@ impl ClusterStatus {
             is_remote: remote.is_some(),
             has_leader,
             failure_tolerance: autopilot.as_ref().map(|report| report.failure_tolerance),
+            gossip_key: autopilot.as_ref().and_then(|report| report.gossip_key),
             expected_servers: expected_servers(&members),
             servers: server_statuses(&members, autopilot.as_ref()),
             datacenters: (!is_consul).then_some(federation.datacenters),

@@ -81,7 +81,20 @@ pub(super) fn warnings(status: &ClusterStatus) -> Vec<Problem> {
     let federation = status.federation_problems.iter().filter(|it| it.is_warning).map(split_next_step);
     let leases = status.leases.iter().filter_map(overdue_lease);
     let applications = [blocked_definitions(status), left_out_definitions(status), critical(status)];
-    disks.chain(links).chain(clocks).chain(federation).chain(leases).chain(applications.into_iter().flatten()).collect()
+    disks
+        .chain(links)
+        .chain(clocks)
+        .chain(federation)
+        .chain(leases)
+        .chain(key_rotation(status))
+        .chain(applications.into_iter().flatten())
+        .collect()
+}
+
+fn key_rotation(status: &ClusterStatus) -> Option<Problem> {
+    let what = format!("The gossip key is being rotated after an expulsion: {}.", status.gossip_key?.progress()?);
+    let next = "The expelled host can gossip until that is done. If it takes minutes, check the leader's log.";
+    Some(problem(what, next.to_owned()))
 }
 
 fn slow_disk(server: &ServerStatus) -> Option<Problem> {
