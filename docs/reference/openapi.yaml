@@ -867,6 +867,38 @@ paths:
           content: {text/plain: {schema: {type: string}}}
         default: {$ref: "#/components/responses/Error"}
 
+  /v1/tribune/ca:
+    get:
+      tags: [ACL]
+      operationId: readCA
+      summary: Read the progress of the last rotation of the CA
+      description: Fails with 400 without the built-in CA. Requires `acl:read`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+      responses:
+        "200":
+          description: The progress of the rotation.
+          content: {application/json: {schema: {$ref: "#/components/schemas/CAStatus"}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/ca/rotate:
+    post:
+      tags: [ACL]
+      operationId: rotateCA
+      summary: Start a rotation of the built-in CA
+      description: The servers complete it by themselves. Requires `acl:write`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+      responses:
+        "200":
+          description: The progress of the rotation.
+          content: {application/json: {schema: {$ref: "#/components/schemas/CAStatus"}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
 components:
   securitySchemes:
     TokenHeader: {type: apiKey, in: header, name: X-Consul-Token}
@@ -927,6 +959,19 @@ components:
       content: {text/plain: {schema: {type: string}}}
 
   schemas:
+    CAStatus:
+      type: object
+      properties:
+        Generation: {type: integer, description: The number of rotations that have been started.}
+        Rotating: {type: boolean, description: Whether the servers still trust an old root.}
+        OutdatedHosts: {type: array, items: {$ref: "#/components/schemas/OutdatedPeer"}}
+        OutdatedDatacenters: {type: array, items: {$ref: "#/components/schemas/OutdatedPeer"}}
+    OutdatedPeer:
+      type: object
+      description: A host or a datacenter that has not confirmed the current step of a rotation.
+      properties:
+        Name: {type: string}
+        Reachable: {type: boolean}
     NodeLease:
       type: object
       required: [Node, TTL, IdleSeconds]

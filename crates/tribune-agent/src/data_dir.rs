@@ -43,6 +43,12 @@ pub(crate) const TAKEOVER_FILE: &str = "takeover.json";
 /// The file with a server's copy of the `auto_encrypt` CA and its key.
 pub(crate) const CA_FILE: &str = "auto-encrypt-ca.json";
 
+/// The file with the history of the built-in CA, once that has been rotated.
+pub(crate) const CA_HISTORY_FILE: &str = "ca-history.json";
+
+/// The file with the roots of that history which are still trusted, for HTTPS clients.
+pub const ROTATED_ROOTS_FILE: &str = "ca.pem";
+
 /// The subdirectory with the configuration of an agent that has enrolled by itself.
 pub(crate) const ENROLLMENT_DIR: &str = "enrollment";
 

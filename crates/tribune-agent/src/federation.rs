@@ -2,6 +2,7 @@
 //! port for their calls. All traffic uses mTLS.
 
 mod authorities;
+mod ca_reports;
 mod cache_files;
 pub(crate) mod description;
 mod joiner;
@@ -10,12 +11,14 @@ mod replica_log;
 mod reverse_tunnels;
 mod wan_service;
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use arc_swap::ArcSwapOption;
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -68,6 +71,8 @@ pub(crate) struct Federation {
     describer: Arc<ServerDescriber>,
     /// The last error of `retry_join_wan` or of an invitation.
     join_failure: Arc<ArcSwapOption<String>>,
+    /// The generation of this datacenter's CA that each of the others has confirmed.
+    confirmed_roots: Arc<Mutex<BTreeMap<DatacenterName, u32>>>,
     /// Also uses the reverse tunnels that servers of other datacenters opened.
     transport: TwoWayTransport,
     client: NodeClient,
@@ -126,6 +131,7 @@ impl Federation {
             request_runtime: context.request_runtime.clone(),
             describer,
             join_failure: Arc::default(),
+            confirmed_roots: Arc::default(),
             transport,
             client,
             tls,

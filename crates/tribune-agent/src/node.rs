@@ -4,6 +4,7 @@ mod access_control;
 mod agent_authorizer;
 mod agent_self;
 mod auto_reload;
+mod ca_rotation;
 mod debug_config;
 mod enrollment;
 mod events;

@@ -3,6 +3,7 @@
 
 mod agent_ca_store;
 mod bootstrap;
+pub(crate) mod ca_rotation;
 pub(crate) mod certificate_issuer;
 pub(crate) mod disk_usage;
 pub(crate) mod enrollment_service;
@@ -12,6 +13,7 @@ mod raft_transport;
 mod replicated_hosts;
 pub(crate) mod rpc_server;
 mod server_addresses;
+mod server_expulsion;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -137,7 +139,7 @@ impl ServerAgent {
         };
 
         let agent_ca = settings.tls.issues_certificates.then(|| match &security.builtin_ca {
-            Some(builtin) => Ok(AgentCaStore::builtin(builtin.ca.clone())),
+            Some(builtin) => Ok(AgentCaStore::builtin(builtin.published.clone())),
             None => AgentCaStore::open(settings.data_dir.as_ref()),
         });
         let agent_ca = agent_ca.transpose()?.map(Arc::new);

@@ -6,4 +6,5 @@ pub(crate) mod certificate_calls;
 pub(crate) mod credential_client;
 pub(crate) mod identity;
 pub(crate) mod security;
+pub(crate) mod trusted_roots;
 pub(crate) mod verified_servers;

@@ -39,6 +39,7 @@ pub mod hcl;
 
 pub mod acl;
 pub mod agent;
+pub mod ca;
 pub mod catalog;
 pub mod clients;
 pub mod config_entry;

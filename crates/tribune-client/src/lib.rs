@@ -47,6 +47,7 @@ mod snapshot;
 
 pub mod acl;
 pub mod agent;
+pub mod ca;
 pub mod catalog;
 pub mod config_entry;
 pub mod coordinate;

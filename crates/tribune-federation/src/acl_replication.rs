@@ -3,6 +3,7 @@
 
 mod acl_version;
 mod admission;
+mod root_report;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +24,8 @@ use tribune_rpc_server::result_response;
 
 pub use self::admission::AdmissionWriter;
 use self::admission::forbidden;
+pub use self::root_report::root_replacement;
+use self::root_report::{ReplacementThrottle, replacement_throttle};
 use crate::forwarder::Forwarder;
 
 /// Size after which no further object is added to a response. The caller requests the rest immediately.
@@ -88,6 +91,7 @@ pub(crate) struct AclSource {
     pub(crate) configured_primary: DatacenterName,
     /// Records the admission of datacenters that present a replication token.
     pub(crate) admission_writer: Option<Arc<dyn AdmissionWriter>>,
+    replacement_throttle: ReplacementThrottle,
     authorizer: Arc<dyn Authorizer>,
     catalog: Arc<dyn Catalog>,
 }
@@ -96,7 +100,14 @@ impl AclSource {
     /// Creates the source of a datacenter that is its own primary.
     pub(crate) fn new(own: DatacenterName, authorizer: Arc<dyn Authorizer>, catalog: Arc<dyn Catalog>) -> Self {
         let configured_primary = own.clone();
-        Self { own, configured_primary, admission_writer: None, authorizer, catalog }
+        Self {
+            own,
+            configured_primary,
+            admission_writer: None,
+            replacement_throttle: replacement_throttle(),
+            authorizer,
+            catalog,
+        }
     }
 
     fn has_access_control(&self) -> bool {

@@ -474,6 +474,7 @@ impl Gateway {
         let response = match call {
             NodeCall::AclCopy => self.acls.handle_acl_copy(forwarded, &caller.via).await?,
             NodeCall::AclVersion => self.acls.handle_acl_version().await?,
+            NodeCall::RootReport => self.acls.handle_root_report(caller.origin(), &forwarded.body).await?,
             NodeCall::Feed => {
                 let feed = FeedSource { rpc: &self.rpc, acls: &self.acls, topology: &**self.forwarder.topology() };
                 feed.handle_feed(&forwarded.body, caller, client).await?

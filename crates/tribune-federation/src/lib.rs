@@ -29,7 +29,7 @@ mod remote_caller;
 mod topology;
 mod withheld_token;
 
-pub use acl_replication::{AclCopyRequest, AclUpdate, AdmissionWriter};
+pub use acl_replication::{AclCopyRequest, AclUpdate, AdmissionWriter, root_replacement};
 pub use dc_layer::DcLayer;
 pub use exit::{ConsulExit, InboundTunnels, LinkTransports, forward_to_consul};
 pub use forwarder::Forwarder;

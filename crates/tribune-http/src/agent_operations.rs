@@ -100,3 +100,12 @@ pub enum OperationError {
     #[error("{0}")]
     Failed(String),
 }
+
+impl OperationError {
+    /// Returns the error of a datacenter that has an external PKI, or no TLS.
+    pub fn no_builtin_ca() -> Self {
+        let text = "this datacenter does not have the built-in CA of `tribune init`: to replace your own, see \
+                    docs/operations/external-pki.md";
+        Self::BadRequest(text.to_owned())
+    }
+}

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::Response;
+use tribune_api::ca::CaStatusBody;
 use tribune_api::coordinate::CoordinateEntry;
 use tribune_api::operator::{GossipKeyStage, KeyringPool, RaftConfigurationBody};
 use tribune_api::servers::{DiskUsageBody, ServersBody};
@@ -29,6 +30,21 @@ pub trait ServerOperations: Send + Sync + 'static {
     /// Returns the CA that signs the HTTPS certificates of client agents, or `None` if this node issues none.
     fn agent_ca(&self) -> Option<AgentCaWatch> {
         None
+    }
+
+    /// Returns the progress of the last rotation of the built-in CA, or `None` without that CA. Leader only.
+    fn ca_status(&self) -> Option<CaStatusBody> {
+        None
+    }
+
+    /// Starts a rotation of the built-in CA. Leader only.
+    fn rotate_ca(&self) -> BoxFuture<'_, Result<(), OperationError>> {
+        Box::pin(async { Err(OperationError::no_builtin_ca()) })
+    }
+
+    /// Makes sure that a server does not lead, and that the others have a quorum without it.
+    fn prepare_server_expulsion<'a>(&'a self, _node: &'a NodeName) -> BoxFuture<'a, Result<(), OperationError>> {
+        Box::pin(async { Err(OperationError::no_builtin_ca()) })
     }
 
     /// Forwards a request to the leader and returns its response, whatever the status. Returns

@@ -2,6 +2,7 @@
 
 pub(crate) mod agent_ca;
 pub mod ca;
+pub(crate) mod ca_history;
 pub(crate) mod certificates;
 pub(crate) mod datacenter_rules;
 pub(crate) mod error;

@@ -264,6 +264,9 @@ impl RpcService {
                 | NodeCall::Enroll
                 | NodeCall::BootstrapVote
                 | NodeCall::AgentCa
+                | NodeCall::CaHistory
+                | NodeCall::CaKey
+                | NodeCall::RootReport
                 | NodeCall::Nacos
                 | NodeCall::Identity
                 | NodeCall::Keyring

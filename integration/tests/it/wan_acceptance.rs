@@ -5,6 +5,7 @@
 
 mod acl;
 pub(crate) mod agent;
+mod ca_rotation;
 mod cache;
 mod clocks;
 mod drain;

@@ -75,13 +75,15 @@ impl Daemon {
         });
     }
 
-    /// Starts renewing a server's own certificate, and completing the setup of its datacenter.
+    /// Starts renewing a server's own certificate, following the CA, and completing the setup of its datacenter.
     fn start_enrollment_tasks(&mut self) {
         let node = self.node.clone();
         let stop = self.stop_leading.clone();
         self.tasks.spawn(async move {
             let renewing = OptionFuture::from(node.parts.security.builtin_ca.as_ref().map(|builtin| builtin.run()));
-            stop.run_until_cancelled(Box::pin(join(renewing, join(node.complete_setup(), node.reclaim_name())))).await;
+            let certifying = join(renewing, Box::pin(node.follow_ca()));
+            stop.run_until_cancelled(Box::pin(join(certifying, join(node.complete_setup(), node.reclaim_name()))))
+                .await;
             stop.cancelled().await;
             "the enrollment task"
         });

@@ -20,6 +20,7 @@ use super::setup_file::{FirstTokens, InvitingPrimary, PendingSetup};
 use crate::config::settings::{AgentTokenPurpose, Settings};
 use crate::config::{ConfigSource, ConfigSources};
 use crate::data_dir::{CA_FILE, ENROLLED_CONFIG_FILE, RAFT_DIR, check_free_for};
+use crate::tls::trusted_roots::read_history;
 
 /// A host to set up.
 #[derive(Debug, Clone)]
@@ -72,7 +73,8 @@ impl HostSetup {
             return self.unchanged(current);
         }
         let plan = self.plan_first_server(self.new_config(datacenter, datacenter, domain, true))?;
-        plan.install_first_server(HostSecrets::generate()?, None)
+        let secrets = HostSecrets::generate(&plan.settings)?;
+        plan.install_first_server(secrets, None)
     }
 
     /// Redeems an invitation. `force` lets a client agent move to a datacenter with another CA.
@@ -96,9 +98,9 @@ impl HostSetup {
             (role, true) => {
                 ensure!(*role == InvitedRole::Client && !current.cluster.is_server(), self.already_set_up(&current));
                 ensure!(
-                    force || authorities_hash(&read_authorities(&current)?) == code.ca_hash,
+                    force || knows_ca_of(&current, code)?,
                     "the invitation belongs to another datacenter than the one that this host has joined, because its \
-                     CA differs. If {} was rebuilt, add -force",
+                     CA differs. If {} was rebuilt, add -force. Do the same if this host has missed a CA rotation",
                     code.datacenter
                 );
             }
@@ -142,7 +144,7 @@ impl HostSetup {
         let claims = |secrets: &HostSecrets| {
             Ok(ApplicantClaims::Host { node, is_server, token: secrets.token.clone(), previous_token })
         };
-        let (secrets, redemption) = self.redeem_with_secrets(code, &plan.files, claims).await?;
+        let (secrets, redemption) = self.redeem_with_secrets(code, &plan.settings, claims).await?;
 
         let grant = redemption.grant.filter(|grant| grant.ca.is_some() == is_server);
         let grant = grant.context("the server's response is incomplete; run the same version on all hosts")?;
@@ -179,7 +181,7 @@ impl HostSetup {
             let authorities = vec![secrets.ca.certificate_der()?];
             Ok(ApplicantClaims::Datacenter { name: name.clone(), is_restricted, authorities })
         };
-        let (secrets, redemption) = self.redeem_with_secrets(code, &plan.files, claims).await?;
+        let (secrets, redemption) = self.redeem_with_secrets(code, &plan.settings, claims).await?;
         plan.install_first_server(secrets, Some(InvitingPrimary::new(code, redemption.authorities)))
     }
 
@@ -205,7 +207,7 @@ impl HostSetup {
         let authorities = read_authorities(&current)?;
         let claims =
             |_: &HostSecrets| Ok(ApplicantClaims::Datacenter { name: name.clone(), is_restricted, authorities });
-        let (_, redemption) = self.redeem_with_secrets(code, &files, claims).await?;
+        let (_, redemption) = self.redeem_with_secrets(code, &current, claims).await?;
         let primary = Some(InvitingPrimary::new(code, redemption.authorities));
         files.write_setup(&PendingSetup { primary, ..pending })?;
         files.forget_secrets()?;
@@ -216,10 +218,10 @@ impl HostSetup {
     async fn redeem_with_secrets(
         &self,
         code: &InvitationCode,
-        files: &HostFiles,
+        settings: &Settings,
         claims: impl FnOnce(&HostSecrets) -> anyhow::Result<ApplicantClaims>,
     ) -> anyhow::Result<(HostSecrets, Redemption)> {
-        let stored = files.store_secrets()?;
+        let stored = self.files(settings)?.store_secrets(settings)?;
         match Box::pin(redeem(code, claims(&stored.secrets)?, self.patience)).await {
             Ok(redemption) => Ok((stored.secrets, redemption)),
             Err(error @ RedemptionError::Unreachable { may_have_arrived: true, .. }) => Err(error.into()),
@@ -356,7 +358,18 @@ fn has_domain(settings: &Settings, domain: &str) -> bool {
     settings.dns.zone.domain.to_string().trim_matches('.').eq_ignore_ascii_case(domain.trim_matches('.'))
 }
 
+/// Returns whether an invitation names the CA of this host, in its current or an earlier generation.
+fn knows_ca_of(settings: &Settings, code: &InvitationCode) -> anyhow::Result<bool> {
+    match settings.data_dir.as_deref().map(read_history).transpose()?.flatten() {
+        Some(history) => Ok(history.roots().chunks(1).any(|root| authorities_hash(root) == code.ca_hash)),
+        None => Ok(authorities_hash(&read_authorities(settings)?) == code.ca_hash),
+    }
+}
+
 fn read_authorities(settings: &Settings) -> anyhow::Result<Vec<Vec<u8>>> {
+    if let Some(history) = settings.data_dir.as_deref().map(read_history).transpose()?.flatten() {
+        return Ok(vec![history.root]);
+    }
     let files = settings.tls.files.as_ref().context("ca_file is not set")?;
     Ok(TlsCredentials::load(files, &settings.dns.zone.domain.to_string())?.authority_certificates())
 }

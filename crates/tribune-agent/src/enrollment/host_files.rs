@@ -15,7 +15,11 @@ use tribune_net::{AgentCa, authorities_to_pem};
 
 use super::host_config::HostConfig;
 use super::setup_file::{PendingSetup, SETUP_FILE};
-use crate::data_dir::{CA_FILE, ENROLLED_CONFIG_FILE, GOSSIP_DIR, create_directory};
+use crate::config::settings::Settings;
+use crate::data_dir::{
+    CA_FILE, CA_HISTORY_FILE, ENROLLED_CONFIG_FILE, GOSSIP_DIR, ROTATED_ROOTS_FILE, create_directory,
+};
+use crate::tls::builtin_ca::configured_names;
 use crate::tls::credential_client::SERVERS_FILE;
 
 /// The file with the management token, next to the configuration of a datacenter's first server.
@@ -72,15 +76,17 @@ pub(super) struct StoredSecrets {
 }
 
 impl HostSecrets {
-    pub(super) fn generate() -> anyhow::Result<Self> {
-        Ok(Self { token: new_secret(), ca: AgentCa::generate_builtin(uuid::Uuid::new_v4().to_string())? })
+    pub(super) fn generate(settings: &Settings) -> anyhow::Result<Self> {
+        let domain = settings.dns.zone.domain.to_string();
+        let ca = AgentCa::generate_builtin(uuid::Uuid::new_v4().to_string(), &domain, &configured_names(settings))?;
+        Ok(Self { token: new_secret(), ca })
     }
 }
 
 impl HostFiles {
     /// Returns the secrets of an interrupted attempt, or stores new ones. Also proves that both directories are
     /// writable, before an invitation is used.
-    pub(super) fn store_secrets(&self) -> anyhow::Result<StoredSecrets> {
+    pub(super) fn store_secrets(&self, settings: &Settings) -> anyhow::Result<StoredSecrets> {
         let file = self.data_dir.join(SECRETS_FILE);
         let paths = [&file, &self.config_dir, &self.data_dir];
         let created: Vec<_> = paths.into_iter().filter(|path| !path.exists()).cloned().collect();
@@ -94,7 +100,7 @@ impl HostFiles {
             Ok(bytes) => {
                 serde_json::from_slice(&bytes).with_context(|| format!("{} is damaged; remove it", file.display()))?
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => HostSecrets::generate()?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => HostSecrets::generate(settings)?,
             Err(error) => return Err(failed(&file, error)),
         };
         self.write_data(SECRETS_FILE, &serde_json::to_vec(&secrets)?)?;
@@ -108,6 +114,11 @@ impl HostFiles {
         let gossip_dir = self.data_dir.join(GOSSIP_DIR);
         if gossip_dir.exists() {
             fs::remove_dir_all(&gossip_dir).map_err(|error| failed(&gossip_dir, error))?;
+        }
+
+        // So would its roots override the new ones.
+        for name in [CA_HISTORY_FILE, ROTATED_ROOTS_FILE] {
+            remove_if_present(&self.data_dir.join(name))?;
         }
 
         match &content.ca {

@@ -128,17 +128,10 @@ impl Redeemer<'_> {
 
     async fn try_server(&mut self, address: SocketAddr) -> Result<Redemption, RedemptionError> {
         let to = NodeEndpoint { address, datacenter: self.code.datacenter.clone() };
-        let deadline = || Instant::now() + RESPONSE_TIMEOUT;
-        let unverified = self.client(&[])?.unverified();
-        let fetched = unverified.call(&to, NodeCall::Authorities.path(), &(), deadline()).await;
-        let authorities: Vec<Vec<u8>> = fetched.map_err(|error| self.unreachable(error.reason().to_owned()))?;
-        if authorities_hash(&authorities) != self.code.ca_hash {
-            return Err(RedemptionError::Foreign { address, datacenter: self.code.datacenter.clone() });
-        }
-
+        let authorities = Box::pin(self.find_authorities(&to)).await?;
         let client = self.client(&authorities)?;
         let response: Result<EnrollmentResponse, _> =
-            client.call(&to, NodeCall::Enroll.path(), &self.request, deadline()).await;
+            client.call(&to, NodeCall::Enroll.path(), &self.request, Instant::now() + RESPONSE_TIMEOUT).await;
         match response.and_then(|response| response.map_err(CallError::Unknown)) {
             Ok(decision) => Ok(Redemption { authorities, grant: decision.map_err(RedemptionError::Refused)? }),
             Err(error) => {
@@ -146,6 +139,28 @@ impl Redeemer<'_> {
                 Err(self.unreachable(error.reason().to_owned()))
             }
         }
+    }
+
+    /// Returns the current CA certificates of a server, if the invitation vouches for them.
+    async fn find_authorities(&self, to: &NodeEndpoint) -> Result<Vec<Vec<u8>>, RedemptionError> {
+        let mut offered = self.fetch_authorities(self.client(&[])?.unverified(), to).await?;
+        if authorities_hash(&offered) == self.code.ca_hash {
+            return Ok(offered);
+        }
+
+        // After a rotation, a server lists its roots, newest first. The invitation's root verifies that list.
+        offered.retain(|root| authorities_hash(std::slice::from_ref(root)) == self.code.ca_hash);
+        if offered.is_empty() {
+            return Err(RedemptionError::Foreign { address: to.address, datacenter: self.code.datacenter.clone() });
+        }
+        let mut verified = self.fetch_authorities(self.client(&offered)?, to).await?;
+        verified.truncate(1);
+        Ok(verified)
+    }
+
+    async fn fetch_authorities(&self, client: NodeClient, to: &NodeEndpoint) -> Result<Vec<Vec<u8>>, RedemptionError> {
+        let fetched = client.call(to, NodeCall::Authorities.path(), &(), Instant::now() + RESPONSE_TIMEOUT).await;
+        fetched.map_err(|error| self.unreachable(error.reason().to_owned()))
     }
 
     fn client(&self, authorities: &[Vec<u8>]) -> Result<NodeClient, RedemptionError> {

@@ -99,7 +99,11 @@ impl AutopilotLoop {
     }
 
     fn server_members(&self) -> Vec<Gossiped> {
-        self.certified_servers.trusted_servers()
+        // An expelled server has a valid certificate until the CA has been rotated.
+        let state = self.replica.state();
+        let mut servers = self.certified_servers.trusted_servers();
+        servers.retain(|server| !state.acl().is_expelled_server(&server.name));
+        servers
     }
 
     async fn take_step(&self, step: &AutopilotStep) -> Result<(), ClusterAdminError> {

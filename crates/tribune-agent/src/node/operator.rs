@@ -10,6 +10,7 @@ use futures::future::join_all;
 use http::{Request, Response};
 use http_body_util::Full;
 use tokio::time::Instant;
+use tribune_api::ca::CaStatusBody;
 use tribune_api::coordinate::CoordinateEntry;
 use tribune_api::error::NO_PATH_TO_DATACENTER;
 use tribune_api::operator::{GossipKeyStage, KeyringPool, RaftConfigurationBody, RaftServerBody};
@@ -71,6 +72,20 @@ impl ServerOperations for RunningNode {
 
     fn agent_ca(&self) -> Option<tribune_http::AgentCaWatch> {
         tribune_http::AgentOperations::agent_ca(self)
+    }
+
+    fn ca_status(&self) -> Option<CaStatusBody> {
+        self.describe_ca()
+    }
+
+    fn rotate_ca(&self) -> BoxFuture<'_, Result<(), OperationError>> {
+        Box::pin(self.start_ca_rotation())
+    }
+
+    fn prepare_server_expulsion<'a>(&'a self, node: &'a NodeName) -> BoxFuture<'a, Result<(), OperationError>> {
+        Box::pin(
+            async move { self.require_server()?.prepare_expulsion(node).await.map_err(OperationError::BadRequest) },
+        )
     }
 
     fn invitation_endpoint(&self, role: &InvitedRole) -> Result<InvitationEndpoint, OperationError> {

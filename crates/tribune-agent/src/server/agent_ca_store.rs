@@ -52,9 +52,9 @@ impl AgentCaStore {
         Ok(Self { file, stored: Mutex::new(stored.flatten()), active: watch::Sender::new(None), is_builtin: false })
     }
 
-    /// Creates the store of the built-in CA, which every server receives when it enrolls and which never changes.
-    pub(crate) fn builtin(ca: AgentCa) -> Self {
-        Self { file: None, stored: Mutex::new(None), active: watch::Sender::new(Some(ca)), is_builtin: true }
+    /// Creates the store of the built-in CA, which only publishes it. See `ca_rotation.rs`.
+    pub(crate) fn builtin(active: watch::Sender<Option<AgentCa>>) -> Self {
+        Self { file: None, stored: Mutex::new(None), active, is_builtin: true }
     }
 
     /// The CA that this server has on disk, for other servers.

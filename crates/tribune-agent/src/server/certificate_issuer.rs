@@ -158,7 +158,8 @@ impl CertificateIssuer {
         let mut request =
             CertificateRequest::new(CertificateHolder::Client, datacenter.clone(), self.credentials.domain());
         request.host = host;
-        let chain = vec![builtin.ca.issue_for_node(public_key, &request, builtin.ttl)?];
+        let ca = builtin.current();
+        let chain = ca.chain_of(ca.issue_for_node(public_key, &request, builtin.ttl)?);
         Ok(NodeCertificateResponse { chain, servers: raft_addresses(&self.replica) })
     }
 
@@ -175,13 +176,14 @@ impl CertificateIssuer {
             datacenter: self.settings.datacenter.clone(),
             domain: self.credentials.domain().to_owned(),
             alt_domain: self.settings.dns.zone.alt_domain.as_ref().map(ToString::to_string),
-            reserved: self.reserved_names(&request.node),
+            // Nodes and health checks trust the built-in CA, so it vouches only for what the host has proven.
+            reserved: self.builtin_ca.is_none().then(|| self.reserved_names(&request.node)),
             node: request.node,
             source: request.source,
         };
         let ttl = self.builtin_ca.as_ref().map_or(CERTIFICATE_TTL, |builtin| builtin.ttl);
         let (certificate, omitted) = ca.issue(&public_key, &names, &policy, ttl).map_err(forbidden)?;
-        Ok(HttpsCertificateResponse { certificate, omitted })
+        Ok(HttpsCertificateResponse { chain: ca.chain_of(certificate), omitted })
     }
 
     /// The names and addresses of all servers of the federation and of the client agents other than `node`.

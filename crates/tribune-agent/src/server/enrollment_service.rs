@@ -21,7 +21,7 @@ use tribune_core::acl::{
 use tribune_core::{Authority, ChangeAuthor, Command, CommandOutcome, CommandRefusal, DatacenterName, LogThrottle};
 use tribune_federation::Links;
 use tribune_gossip::GossipPool;
-use tribune_net::{ClientAddress, TlsCredentials};
+use tribune_net::{CaHistory, ClientAddress, TlsCredentials};
 use tribune_raft::Replica;
 use tribune_rpc::NodeCall;
 
@@ -87,7 +87,8 @@ impl EnrollmentService {
             return Err((StatusCode::METHOD_NOT_ALLOWED, "calls between nodes must use POST".to_owned()));
         }
         if call == NodeCall::Authorities {
-            return encode_message(&self.authorities());
+            // An invitation from before a rotation has the hash of an earlier root.
+            return encode_message(&self.rotated_ca().map_or_else(|| self.authorities(), |history| history.roots()));
         }
 
         let source = request.extensions().get::<ClientAddress>().map(|client| client.0);
@@ -158,7 +159,9 @@ impl EnrollmentService {
                 .ok_or_else(|| EnrollmentRefusal::Invalid("the datacenter's CA certificate is invalid".to_owned()))?;
             let mut all = self.links.iter().flat_map(|links| links.status().datacenters);
             site.is_name_alive = all.any(|status| status.entry.name == site.name && status.state.is_reachable());
-            site.primary_authorities = authorities;
+            // All datacenters take this record, so during a rotation it must still cover the old certificates.
+            let oldest = self.rotated_ca().and_then(|history| history.trusted_roots().pop());
+            site.primary_authorities = oldest.map_or(authorities, |root| vec![root]);
         }
         Ok(enrollment)
     }
@@ -166,7 +169,7 @@ impl EnrollmentService {
     fn grant(&self, role: &InvitedRole) -> Option<HostGrant> {
         let ca = match role {
             InvitedRole::Datacenter { .. } => return None,
-            InvitedRole::Server => self.builtin_ca.as_ref().map(|builtin| builtin.ca.clone()),
+            InvitedRole::Server => self.builtin_ca.as_ref().map(|builtin| builtin.current()),
             InvitedRole::Client => None,
         };
         let primary_datacenter = self.primary_datacenter();
@@ -180,7 +183,14 @@ impl EnrollmentService {
         })
     }
 
+    fn rotated_ca(&self) -> Option<CaHistory> {
+        self.builtin_ca.as_ref()?.current().history().ok().filter(|history| history.version.generation > 0)
+    }
+
     fn authorities(&self) -> Vec<Vec<u8>> {
+        if let Some(history) = self.rotated_ca() {
+            return vec![history.root];
+        }
         self.credentials.as_ref().map(TlsCredentials::authority_certificates).unwrap_or_default()
     }
 

@@ -33,6 +33,7 @@ use tribune_takeover::{TakeoverCoordinator, TakeoverRequest};
 
 use super::ServerAgent;
 use super::bootstrap::{BootstrapVoteRequest, BootstrapVoter};
+use super::ca_rotation;
 use super::certificate_issuer::CertificateIssuer;
 use super::enrollment_service::{EnrollmentPort, EnrollmentService};
 use super::replicated_hosts::enrolled_name;
@@ -169,6 +170,7 @@ impl RpcServer {
                 encode_message(&self.bootstrap_voter.handle_request(&proposal, &self.replica))
             }
             NodeCall::AgentCa => self.agent_ca(&request),
+            NodeCall::CaHistory | NodeCall::CaKey => Box::pin(self.share_builtin_ca(call, request)).await,
             NodeCall::Nacos => Box::pin(self.apply_nacos_change(request)).await,
             NodeCall::Certificate | NodeCall::HttpsCertificate | NodeCall::AgentAccess => {
                 self.issuer()?.respond(call, request).await
@@ -190,6 +192,7 @@ impl RpcServer {
             | NodeCall::Slice
             | NodeCall::Link
             | NodeCall::Feed
+            | NodeCall::RootReport
             | NodeCall::AclCopy
             | NodeCall::AclVersion => return Ok(self.rpc_service.handle_call(request).await.into_response()),
         };
@@ -221,6 +224,14 @@ impl RpcServer {
             return Err((StatusCode::FORBIDDEN, "this call requires TLS".to_owned()));
         }
         self.enrollment.respond(call, EnrollmentPort::Rpc, request).await
+    }
+
+    async fn share_builtin_ca(&self, call: NodeCall, request: Request) -> Result<Vec<u8>, RpcRefusal> {
+        let is_encrypted = self.is_encrypted(&request);
+        let Some(builtin) = self.enrollment.builtin_ca.as_ref().filter(|_| is_encrypted) else {
+            return Err((StatusCode::FORBIDDEN, "this call requires TLS and auto_encrypt.builtin_ca".to_owned()));
+        };
+        ca_rotation::respond(call, builtin, &self.replica, request).await
     }
 
     async fn apply_nacos_change(&self, request: Request) -> Result<Vec<u8>, RpcRefusal> {
@@ -334,6 +345,7 @@ mod tests {
     #[test]
     fn each_caller_is_admitted_only_to_its_own_calls() {
         let uncertified = "/rpc/certificate /rpc/https-certificate /rpc/agent-access /rpc/authorities /rpc/enroll \
+                           /rpc/ca-history /rpc/ca-key \
                            /rpc/gossip-keys";
         let agent = "/rpc/identity /rpc/keyring /rpc/takeover /rpc/takeover-command /rpc/lookup \
                      /rpc/instance-copies /rpc/clients /rpc/propose /rpc/provisional /rpc/authorize /rpc/ping \

@@ -5,18 +5,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use serde::de::DeserializeOwned;
+use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 use tribune_core::acl::TokenSecret;
 use tribune_core::{Backoff, NodeName};
 use tribune_gossip::{GossipPool, MemberStatus};
-use tribune_net::{AgentKey, ISSUED_DAYS, PeerRefusals, TlsCredentials};
+use tribune_net::{AgentKey, CaVersion, ISSUED_DAYS, PeerRefusals, TlsCredentials};
 use tribune_rpc::NodeCall;
 
 use super::certificate_calls::{
-    CertificateCall, HttpsCertificateRequest, HttpsCertificateResponse, NodeCertificateResponse,
+    CaReport, CertificateCall, HttpsCertificateRequest, HttpsCertificateResponse, NodeCertificateResponse,
 };
 use super::credential_client::CredentialClient;
+use super::trusted_roots::TrustedRoots;
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::AgentTokenPurpose;
 use crate::membership;
@@ -49,6 +51,12 @@ const SPREAD_PER_MEMBER: Duration = Duration::from_millis(10);
 const RENEWAL_DELAY_MIN: Duration = Duration::from_secs(1);
 const RENEWAL_DELAY_MAX: Duration = Duration::from_secs(20);
 
+/// The delays between requests for the roots while there is a reason to expect new ones.
+const ROOTS_BACKOFF: Backoff = Backoff::new(RETRY_PAUSE, Duration::from_secs(8));
+
+/// Interval between those requests without such a reason, for a host that gossip does not reach.
+const ROOTS_INTERVAL: Duration = Duration::from_secs(3600);
+
 /// Obtains and renews the certificates in this agent's credentials.
 pub(crate) struct CertificateRenewal {
     pub(crate) node: NodeName,
@@ -57,6 +65,7 @@ pub(crate) struct CertificateRenewal {
     pub(crate) credentials: TlsCredentials,
     /// The credentials of the HTTPS port, if it needs an issued certificate.
     pub(crate) https: Option<TlsCredentials>,
+    pub(crate) roots: Arc<TrustedRoots>,
     pub(crate) requested_names: Vec<String>,
     pub(crate) client: CredentialClient,
     pub(crate) refusals: PeerRefusals,
@@ -64,7 +73,7 @@ pub(crate) struct CertificateRenewal {
 
 impl CertificateRenewal {
     pub(crate) async fn run(self) {
-        tokio::join!(self.keep_rpc_certificate(), self.keep_https_certificate());
+        tokio::join!(self.keep_rpc_certificate(), self.keep_https_certificate(), Box::pin(self.keep_roots()));
     }
 
     /// Whether this agent has no certificate yet, and a server confirms that a token has `agent:write` on it.
@@ -91,8 +100,58 @@ impl CertificateRenewal {
             let schedule = RenewalSchedule::new(https.expiry(), SystemTime::now());
             while !schedule.is_due(SystemTime::now()) {
                 sleep(DUE_CHECK_INTERVAL).await;
+                if self.roots.is_outdated(https) && schedule.since.elapsed() >= RENEWAL_DELAY_MIN {
+                    break;
+                }
             }
         }
+    }
+
+    /// Follows the rotations of the built-in CA. A new root makes both certificates due.
+    async fn keep_roots(&self) {
+        let mut announced = CaVersion::default();
+        let mut backoff = ROOTS_BACKOFF;
+        let mut fetched = Instant::now();
+        loop {
+            sleep(DUE_CHECK_INTERVAL).await;
+            // Only servers with the built-in CA report their addresses.
+            if self.client.remembered.addresses().is_empty() {
+                continue;
+            }
+            self.roots.announce(&self.pool, &mut announced).await;
+            let may_lag = self.roots.lags_behind_servers(&self.pool) || self.roots.is_outdated(&self.credentials);
+            if !may_lag {
+                backoff.reset();
+            }
+            let interval = if may_lag { backoff.delay() } else { ROOTS_INTERVAL };
+            if fetched.elapsed() < interval {
+                continue;
+            }
+
+            sleep(self.random_delay()).await;
+            let outcome = self.fetch_roots().await;
+            fetched = Instant::now();
+            // The delay has this value once in each series of attempts.
+            if backoff.next_delay() == REPORTED_FROM
+                && let Err(error) = outcome
+            {
+                warn!(why = format!("{error:#}"), "failed to update the roots of the datacenter's CA; retrying");
+            }
+        }
+    }
+
+    async fn fetch_roots(&self) -> anyhow::Result<()> {
+        let anonymous = TokenSecret::ANONYMOUS;
+        let call = self.client.call(self.client.candidates(), NodeCall::CaHistory, &anonymous, Vec::new());
+        let report: CaReport = Box::pin(call).await?;
+        let roots = Arc::clone(&self.roots);
+        spawn_blocking(move || roots.adopt(report.history)).await?
+    }
+
+    /// Returns the delay for a request that all agents make after the same event.
+    fn random_delay(&self) -> Duration {
+        let spread = SPREAD_PER_MEMBER.mul_f64(self.pool.members().len() as f64).min(RENEWAL_DELAY_MAX);
+        spread.mul_f64(rand::random())
     }
 
     /// Retries a certificate request with exponential backoff, or immediately after a token change.
@@ -123,16 +182,16 @@ impl CertificateRenewal {
     async fn renew_https(&self, https: &TlsCredentials) -> anyhow::Result<()> {
         let key = AgentKey::generate()?;
         let request = HttpsCertificateRequest { public_key: key.public_key(), names: self.requested_names.clone() };
-        let HttpsCertificateResponse { certificate, omitted } =
+        let HttpsCertificateResponse { chain, omitted } =
             self.request(NodeCall::HttpsCertificate, &self.agent_token(), &rmp_serde::to_vec_named(&request)?).await?;
         if !omitted.is_empty() {
             warn!(
                 ?omitted,
-                "the HTTPS certificate omits wildcards and names that may belong to servers, services or other nodes: \
+                "the HTTPS certificate omits wildcards and names that may belong to servers, services or other hosts: \
                  remove them from auto_encrypt.dns_san and ip_san, or set tls.https.cert_file"
             );
         }
-        Ok(https.install_certificate(&key, vec![certificate])?)
+        Ok(https.install_certificate(&key, chain)?)
     }
 
     fn agent_token(&self) -> TokenSecret {
@@ -160,10 +219,10 @@ impl CertificateRenewal {
         let mut replaced_due = None;
         while !schedule.is_due(SystemTime::now()) {
             if replaced_due.is_none() && issuer_end.as_ref().is_some_and(|end| self.is_issuer_replaced(end)) {
-                let spread = SPREAD_PER_MEMBER.mul_f64(self.pool.members().len() as f64).min(RENEWAL_DELAY_MAX);
-                replaced_due = Some(Instant::now() + spread.mul_f64(rand::random()));
+                replaced_due = Some(Instant::now() + self.random_delay());
             }
             let is_outdated = replaced_due.is_some_and(|due| Instant::now() >= due)
+                || self.roots.is_outdated(&self.credentials)
                 || refuse_all(&self.client.gossiped_servers(), |server| self.refusals.is_refused_by(server));
             if is_outdated && schedule.since.elapsed() >= renewal_delay {
                 return;

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
+use tribune_net::CaHistory;
 
 /// The body of each of these calls.
 #[derive(Serialize, Deserialize)]
@@ -31,8 +32,16 @@ pub(crate) struct HttpsCertificateRequest {
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct HttpsCertificateResponse {
-    /// In DER.
-    pub(crate) certificate: Vec<u8>,
+    /// The certificate, followed by its chain, in DER.
+    pub(crate) chain: Vec<Vec<u8>>,
     /// Requested names that the certificate does not contain.
     pub(crate) omitted: Vec<String>,
+}
+
+/// What a server tells anyone about its built-in CA.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct CaReport {
+    pub(crate) history: CaHistory,
+    /// The names outside the cluster's domain that the next root should permit for this server.
+    pub(crate) configured_names: Vec<String>,
 }

@@ -18,6 +18,7 @@ use tribune_net::{
 use super::agent_certificate::CertificateRenewal;
 use super::builtin_ca::BuiltinCa;
 use super::credential_client::{CredentialClient, RememberedServers};
+use super::trusted_roots::TrustedRoots;
 use super::verified_servers::VerifiedServers;
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::{self, Settings};
@@ -31,6 +32,8 @@ pub(crate) struct NodeSecurity {
     https: Option<TlsCredentials>,
     /// The CA that signs this server's certificates, with `auto_encrypt.builtin_ca`.
     pub(crate) builtin_ca: Option<Arc<BuiltinCa>>,
+    /// The roots of the built-in CA after a rotation.
+    pub(crate) roots: Arc<TrustedRoots>,
     /// The certificates that connecting nodes must present.
     rpc_client_auth: ClientAuth,
     /// Whether to fall back to plaintext for nodes without TLS.
@@ -60,8 +63,11 @@ impl NodeSecurity {
             |files: &Option<TlsFiles>| files.as_ref().map(|files| TlsCredentials::load(files, &domain)).transpose();
         let rpc = load(&settings.tls.files)?;
         let https = load(&settings.tls.https_files)?;
+        let credentials = rpc.iter().chain(&https).cloned().collect();
+        let roots = Arc::new(TrustedRoots::load(settings.data_dir.as_deref(), credentials)?);
         let security = Self {
-            builtin_ca: BuiltinCa::load(settings, rpc.as_ref(), https.as_ref())?.map(Arc::new),
+            builtin_ca: BuiltinCa::load(settings, rpc.as_ref(), https.as_ref(), &roots)?.map(Arc::new),
+            roots,
             https,
             rpc_client_auth: settings.tls.rpc_auth(&settings.datacenter),
             https_client_auth: settings.tls.https_auth(),
@@ -81,7 +87,7 @@ impl NodeSecurity {
     }
 
     /// Makes health checks trust the system CAs and the configured ones.
-    fn update_probe_credentials(&self, settings: &settings::TlsSettings) {
+    pub(crate) fn update_probe_credentials(&self, settings: &settings::TlsSettings) {
         let of_host = rustls_native_certs::load_native_certs();
         for error in of_host.errors {
             warn!(%error, "failed to load some system CA certificates; health checks will not trust them");
@@ -136,6 +142,7 @@ impl NodeSecurity {
             node: settings.identity.name.clone(),
             tokens,
             https: self.https.clone().filter(|_| is_served && settings.tls.https_awaits_certificate),
+            roots: self.roots.clone(),
             requested_names: settings.tls.requested_names.clone(),
             pool: pool.clone(),
             credentials,
@@ -214,6 +221,12 @@ impl NodeSecurity {
         self.lan_client_with(NodeClientConfig::for_client_agent())
     }
 
+    /// Returns a client that always verifies servers with `tls`, and presents no certificate.
+    pub(crate) fn client_trusting(&self, tls: TlsCredentials) -> NodeClient {
+        let config = NodeClientConfig { source_address: self.lan_source, ..NodeClientConfig::default() };
+        NodeClient::tls(tls, true).with_config(config).without_certificate()
+    }
+
     fn lan_client_with(&self, config: NodeClientConfig) -> NodeClient {
         let client = match &self.rpc {
             Some(tls) if self.is_rpc_tls_optional => NodeClient::tls(tls.clone(), true).with_optional_tls(),
@@ -287,7 +300,7 @@ impl NodeSecurity {
     /// Returns the expiry of the certificate presented to other nodes, or of the built-in CA, which renews it.
     pub(crate) fn certificate_expiry(&self) -> Option<SystemTime> {
         match &self.builtin_ca {
-            Some(builtin) => builtin.ca.validity().ok().map(|[_, end]| end),
+            Some(builtin) => builtin.current().validity().ok().map(|[_, end]| end),
             None => self.rpc.as_ref().and_then(TlsCredentials::expiry),
         }
     }

@@ -55,6 +55,15 @@ pub enum AclChange {
     Replicate(Box<AclBatch>),
     /// Changes the enrolled hosts.
     Host(HostChange),
+    /// Records the root of a datacenter that has rotated its CA. Does nothing unless `replaced` is still recorded.
+    ReplaceAuthority {
+        /// The datacenter.
+        datacenter: DatacenterName,
+        /// The CA certificate that has vouched for `root`, in DER.
+        replaced: Vec<u8>,
+        /// The only CA certificate of the datacenter from now on, in DER.
+        root: Vec<u8>,
+    },
 }
 
 /// The reason an ACL change was rejected.

@@ -392,6 +392,9 @@ impl StateChange<'_> {
             AclChange::Copy { put, removed } => self.copy_acl_objects(put, removed),
             AclChange::Replicate(batch) => self.write_acl_batch(batch),
             AclChange::Admit { primary, admission } => return self.admit_datacenter(primary, admission),
+            AclChange::ReplaceAuthority { datacenter, replaced, root } => {
+                self.replace_authority(datacenter, replaced, root)
+            }
             AclChange::HashGlobalSecrets => self.hash_global_secrets(),
             AclChange::Enroll(enrollment) => return self.enroll(enrollment),
             AclChange::Host(change) => self.change_hosts(change),

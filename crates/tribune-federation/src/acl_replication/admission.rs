@@ -15,7 +15,7 @@ use super::AclSource;
 
 /// Writes admissions to the log of the primary datacenter.
 pub trait AdmissionWriter: Send + Sync {
-    /// Proposes an [`AclChange::Admit`] and waits for its outcome.
+    /// Proposes a change to an admission and waits for its outcome.
     fn write_admission(&self, change: AclChange) -> BoxFuture<'_, Result<(), CallError>>;
 }
 

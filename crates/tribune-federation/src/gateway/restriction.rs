@@ -62,9 +62,9 @@ impl RestrictedAccess {
         }
 
         match &forwarded.target {
-            RequestTarget::Call(NodeCall::Ping | NodeCall::Link | NodeCall::Feed | NodeCall::AclCopy) => {
-                Self::Unfiltered
-            }
+            RequestTarget::Call(
+                NodeCall::Ping | NodeCall::Link | NodeCall::Feed | NodeCall::AclCopy | NodeCall::RootReport,
+            ) => Self::Unfiltered,
             RequestTarget::Call(NodeCall::Lookup) => {
                 match decode_message::<LookupRequest>(&forwarded.body).map(|request| request.lookup.subject) {
                     Ok(LookupSubject::Query(name, _)) => Self::Query(name.as_str().to_owned()),
@@ -398,7 +398,10 @@ mod tests {
     fn only_some_calls_are_allowed() {
         let call = |call, body| access_of(&ForwardedRequest::node_call(call, body, RequestKind::Read));
         let unfiltered: Vec<_> = NodeCall::ALL.into_iter().filter(|it| call(*it, Bytes::new()) != Denied).collect();
-        assert_eq!(unfiltered, [NodeCall::Ping, NodeCall::Link, NodeCall::Feed, NodeCall::AclCopy]);
+        assert_eq!(
+            unfiltered,
+            [NodeCall::Ping, NodeCall::Link, NodeCall::Feed, NodeCall::AclCopy, NodeCall::RootReport]
+        );
         assert_eq!(call(NodeCall::Feed, Bytes::new()), Unfiltered);
     }
 }

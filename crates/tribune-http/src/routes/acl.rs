@@ -7,6 +7,7 @@ mod auth_method;
 mod authorize;
 mod binding_rule;
 mod bootstrap;
+mod ca_rotation;
 mod explain;
 mod expulsion;
 mod invitation;
@@ -50,7 +51,7 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
         .merge(refusals::routes())
         .merge(admission::routes())
         .merge(login::routes());
-    routes.route_layer(from_fn(require_access_control)).merge(invitation::routes())
+    routes.route_layer(from_fn(require_access_control)).merge(invitation::routes()).merge(ca_rotation::routes())
 }
 
 /// Rejects every request if ACLs are disabled.

@@ -80,7 +80,7 @@ async fn roots_response(query: &Query, ca: &mut Option<AgentCaWatch>) -> Result<
     Ok(([(INDEX, HeaderValue::from(index))], body).into_response())
 }
 
-/// Returns the roots and their index, which is the start of the CA's validity and so the same on all servers.
+/// Returns the roots and their index, which derives from the CA and so is the same on all servers.
 async fn current_roots(ca: &mut Option<AgentCaWatch>) -> Result<(u64, CaRoots), ApiError> {
     let failed = |error| ApiError::server_error("failed to generate the CA root").with_detail(error);
     let ca = match ca {
@@ -92,6 +92,8 @@ async fn current_roots(ca: &mut Option<AgentCaWatch>) -> Result<(u64, CaRoots), 
     };
     let seconds = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let validity = ca.validity().map_err(failed)?.map(seconds);
-    let root = CaRoot::new(&ca.id, ca.certificate, validity.map(|time| format_rfc3339(Timestamp(time * 1000))));
-    Ok((validity[0], CaRoots::new(&format!("{}.consul", ca.id), root)))
+    let generation = ca.version.generation;
+    let id = if generation == 0 { ca.id.clone() } else { format!("{}-{generation}", ca.id) };
+    let root = CaRoot::new(&id, ca.certificate, validity.map(|time| format_rfc3339(Timestamp(time * 1000))));
+    Ok((validity[0] + u64::from(generation), CaRoots::new(&format!("{}.consul", ca.id), root)))
 }

@@ -7,16 +7,20 @@
 //! With `auto_encrypt.builtin_ca`, the nodes do trust this CA, and it also signs the certificates between them. Those
 //! for HTTPS still give no role: they never contain the name of a server.
 
+mod rotation;
+
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::{Duration, SystemTime};
 
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, SubjectPublicKeyInfo};
 use rustls_pki_types::DnsName;
 use serde::{Deserialize, Serialize};
-use tribune_core::DatacenterName;
+use tribune_core::acl::AclId;
+use tribune_core::{DatacenterName, Index};
 use x509_parser::pem::parse_x509_pem;
 
 use crate::tls::ca::{self, AuthorityError, CaRequest, CertificateAndKey, CertificateHolder, CertificateRequest};
+use crate::tls::ca_history::{CaPredecessor, CaVersion};
 use crate::tls::identity;
 
 const CA_DAYS: u32 = 3650;
@@ -31,28 +35,50 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);
 /// The CA of a datacenter, with its private key.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentCa {
-    /// A UUID that identifies the CA.
+    /// A UUID that identifies the CA, in all its generations.
     pub id: String,
     /// The root certificate, as PEM.
     pub certificate: String,
     key: String,
+    /// How far its rotations have come. This and the following fields are set only in a built-in CA.
+    #[serde(default)]
+    pub version: CaVersion,
+    /// Its name constraints.
+    #[serde(default)]
+    pub permitted_names: Vec<String>,
+    /// The servers for which the last rotation made the key.
+    #[serde(default)]
+    pub holders: KeyHolders,
+    #[serde(default)]
+    predecessors: Vec<CaPredecessor>,
+}
+
+/// The servers of a datacenter at the time when a key was generated.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyHolders {
+    /// The IDs of their host records.
+    pub servers: Vec<AclId>,
+    /// The index of the last expulsion of a server until then. A later one requires a new key.
+    pub last_expulsion: Index,
 }
 
 impl AgentCa {
     /// Generates a CA with a new key.
     pub fn generate(id: String) -> Result<Self, AuthorityError> {
-        Self::generate_for(id, CA_DAYS)
+        let request = CaRequest { days: CA_DAYS, cluster_id: Some(id.clone()), ..CaRequest::default() };
+        Ok(Self::new(id, ca::create_ca(&request)?))
     }
 
-    /// Generates the CA of a new datacenter. It cannot be replaced in place, so it has the longest possible validity.
-    pub fn generate_builtin(id: String) -> Result<Self, AuthorityError> {
-        Self::generate_for(id, ca::DAYS_MAX)
-    }
-
-    fn generate_for(id: String, days: u32) -> Result<Self, AuthorityError> {
-        let request = CaRequest { days, cluster_id: Some(id.clone()), ..CaRequest::default() };
-        let CertificateAndKey { certificate, key } = ca::create_ca(&request)?;
-        Ok(Self { id, certificate, key })
+    fn new(id: String, CertificateAndKey { certificate, key }: CertificateAndKey) -> Self {
+        Self {
+            id,
+            certificate,
+            key,
+            version: CaVersion::default(),
+            permitted_names: Vec::new(),
+            holders: KeyHolders::default(),
+            predecessors: Vec::new(),
+        }
     }
 
     /// Returns the start and end of the CA's validity. Fails if the certificate or the key is damaged.
@@ -80,7 +106,9 @@ impl AgentCa {
         policy: &CertificateNamePolicy,
         ttl: Duration,
     ) -> Result<(Vec<u8>, Vec<String>), AuthorityError> {
-        let (allowed, omitted): (Vec<_>, Vec<_>) = names.iter().cloned().partition(|name| policy.allows(name));
+        let is_permitted = |name: &str| name.parse::<IpAddr>().is_ok() || self.permits(name);
+        let (allowed, omitted): (Vec<_>, Vec<_>) =
+            names.iter().cloned().partition(|name| policy.allows(name) && is_permitted(name));
         let mut request = CertificateRequest::new(CertificateHolder::Client, policy.datacenter.clone(), &policy.domain);
         request.addresses.push(Ipv6Addr::LOCALHOST.into());
         for name in allowed {
@@ -145,8 +173,8 @@ pub struct CertificateNamePolicy {
     pub alt_domain: Option<String>,
     /// The node that the requester was authorized for.
     pub node: String,
-    /// Host names and addresses of servers and other members.
-    pub reserved: Vec<String>,
+    /// Host names and addresses of servers and other members, or `None` to reserve all that are not the requester's.
+    pub reserved: Option<Vec<String>>,
     /// The source address of the request. It is allowed even if it is reserved, because nodes can share a host.
     pub source: Option<IpAddr>,
 }
@@ -156,7 +184,8 @@ impl CertificateNamePolicy {
         if let Ok(address) = name.parse::<IpAddr>().map(|address| address.to_canonical()) {
             let is_other = |other: &String| other.parse::<IpAddr>().is_ok_and(|other| other.to_canonical() == address);
             let is_own = self.source.is_some_and(|source| source.to_canonical() == address);
-            return is_own || address == std::net::Ipv4Addr::LOCALHOST || !self.reserved.iter().any(is_other);
+            let is_free = self.reserved.as_ref().is_some_and(|reserved| !reserved.iter().any(is_other));
+            return is_own || address == std::net::Ipv4Addr::LOCALHOST || address == Ipv6Addr::LOCALHOST || is_free;
         }
 
         let name = normalize_name(name);
@@ -174,13 +203,16 @@ impl CertificateNamePolicy {
             return labels == format!("client.{datacenter}") || is_own_node && !self.is_reserved(&node);
         }
         // Other datacenters may use another domain for `server.<dc>.<domain>`.
-        name == "localhost" || !name.starts_with("server.") && !self.is_reserved(&name)
+        name == "localhost" || self.reserved.is_some() && !name.starts_with("server.") && !self.is_reserved(&name)
     }
 
     /// A node's name is often the first label of its host's name.
     fn is_reserved(&self, name: &str) -> bool {
         let first_label = name.split('.').next().unwrap_or_default();
-        self.reserved.iter().any(|other| other.eq_ignore_ascii_case(name) || other.eq_ignore_ascii_case(first_label))
+        self.reserved
+            .iter()
+            .flatten()
+            .any(|other| other.eq_ignore_ascii_case(name) || other.eq_ignore_ascii_case(first_label))
     }
 }
 
@@ -199,7 +231,7 @@ mod tests {
             domain: "consul.".to_owned(),
             alt_domain: Some("sd.example.".to_owned()),
             node: "Web1".to_owned(),
-            reserved: ["s1", "registry.example.com", "10.0.0.1", "10.0.0.2"].map(str::to_owned).to_vec(),
+            reserved: Some(["s1", "registry.example.com", "10.0.0.1", "10.0.0.2"].map(str::to_owned).to_vec()),
             source: Some([10, 0, 0, 2].into()),
         };
 
@@ -216,6 +248,11 @@ mod tests {
         for name in omitted.split(' ') {
             assert!(!policy.allows(name), "{name}");
         }
+
+        let only_own = CertificateNamePolicy { reserved: None, ..policy.clone() };
+        let lost: Vec<_> = allowed.split(' ').filter(|name| !only_own.allows(name)).collect();
+        assert_eq!(lost, ["web1.example.com", "fd00::7"]);
+        assert!(!omitted.split(' ').any(|name| only_own.allows(name)));
         assert!(!CertificateNamePolicy { node: "s1".to_owned(), ..policy }.allows("s1.node.consul"));
     }
 }

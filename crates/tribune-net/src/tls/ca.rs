@@ -168,6 +168,12 @@ impl CertificateRequest {
 /// Creates a self-signed CA.
 pub fn create_ca(request: &CaRequest) -> Result<CertificateAndKey, AuthorityError> {
     let key = fresh_key()?;
+    let certificate = authority_params(request, &key)?.self_signed(&key).map_err(generation_error)?;
+    Ok(CertificateAndKey { certificate: certificate.pem(), key: key.serialize_pem() })
+}
+
+/// Returns the parameters of a CA certificate for `key`.
+pub(crate) fn authority_params(request: &CaRequest, key: &KeyPair) -> Result<CertificateParams, AuthorityError> {
     let mut params = params_valid_for(request.days)?;
     let domain = identity::normalize_domain(&request.domain);
     // Make the name unique, so that the old and new CA are distinguishable during a rotation.
@@ -183,14 +189,22 @@ pub fn create_ca(request: &CaRequest) -> Result<CertificateAndKey, AuthorityErro
         params.subject_alt_names.push(SanType::URI(name.clone().try_into().map_err(|_| refused())?));
     }
 
-    if let Some(more) = &request.name_constraints {
-        let own = [domain.clone(), "localhost".to_owned()];
-        let permitted = own.into_iter().chain(more.iter().map(|name| identity::normalize_domain(name)));
-        let permitted_subtrees = permitted.map(GeneralSubtree::DnsName).collect();
+    if request.name_constraints.is_some() {
+        let permitted_subtrees = permitted_names(request).into_iter().map(GeneralSubtree::DnsName).collect();
         params.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
     }
-    let certificate = params.self_signed(&key).map_err(generation_error)?;
-    Ok(CertificateAndKey { certificate: certificate.pem(), key: key.serialize_pem() })
+    Ok(params)
+}
+
+/// Returns the names that a CA with name constraints may sign for, each once.
+pub(crate) fn permitted_names(request: &CaRequest) -> Vec<String> {
+    let mut names = vec![identity::normalize_domain(&request.domain), "localhost".to_owned()];
+    for name in request.name_constraints.iter().flatten().map(|name| identity::normalize_domain(name)) {
+        if !names.contains(&name) {
+            names.push(name);
+        }
+    }
+    names
 }
 
 /// Issues a certificate signed by `ca`.

@@ -24,6 +24,7 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::parse_x509_certificate;
 use x509_parser::x509::X509Version;
 
+use crate::tls::ca_history::CaHistory;
 use crate::tls::datacenter_rules::DatacenterRules;
 use crate::tls::federation_trust::FederationTrust;
 use crate::tls::identity::{self, PeerIdentity};
@@ -125,6 +126,8 @@ struct SharedCredentials {
     trust_changes: watch::Sender<()>,
     /// Serializes read-modify-write updates of `current`, so that concurrent ones are not lost.
     changing: Mutex<()>,
+    /// Replaces the configured roots of the built-in CA, also after a reload.
+    rotated_ca: Mutex<Option<CaHistory>>,
     rules: OnceLock<DatacenterRules>,
     federation: ArcSwap<FederationTrust>,
 }
@@ -177,6 +180,7 @@ impl TlsCredentials {
             changes: watch::Sender::new(0),
             trust_changes: watch::Sender::new(()),
             changing: Mutex::new(()),
+            rotated_ca: Mutex::new(None),
             rules: OnceLock::new(),
             federation: ArcSwap::default(),
         }))
@@ -187,6 +191,10 @@ impl TlsCredentials {
     pub fn reload(&self, files: &TlsFiles) -> Result<(), TlsError> {
         let mut material = CertificateMaterial::load(files, &self.0.provider)?;
         let _changing = self.0.changing.lock();
+        let rotated_ca = self.0.rotated_ca.lock().clone();
+        if let Some(history) = rotated_ca {
+            material.follow_ca(&history)?;
+        }
         let current = self.0.current.load();
         if material.own_certificate.is_none() && current.is_issued {
             let own_certificate = current.own_certificate.clone();
@@ -204,6 +212,18 @@ impl TlsCredentials {
             return Err(TlsError::new(key, Path::new("(not set)"), reason));
         }
         self.replace(material);
+        Ok(())
+    }
+
+    /// Trusts the current roots of a rotated CA in place of its configured ones, and aborts the connections that rely
+    /// on a retired one. Other CAs stay, and a CA that is not configured is not added.
+    pub fn follow_ca(&self, history: &CaHistory) -> Result<(), TlsError> {
+        let _changing = self.0.changing.lock();
+        let mut material = CertificateMaterial::clone(&self.0.current.load());
+        material.follow_ca(history)?;
+        *self.0.rotated_ca.lock() = Some(history.clone());
+        self.0.current.store(Arc::new(material));
+        self.verify_peers_again();
         Ok(())
     }
 
@@ -421,6 +441,16 @@ impl CertificateMaterial {
         let own_certificate = Some(Arc::new(own));
         let validity = Some((from, until));
         Ok(Self { authorities, own_certificate, is_issued: false, validity, min_version })
+    }
+
+    fn follow_ca(&mut self, history: &CaHistory) -> Result<(), TlsError> {
+        let configured = self.authorities.len();
+        self.authorities.retain(|authority| !history.includes(&authority.certificate));
+        if self.authorities.len() < configured {
+            let roots = history.trusted_roots().into_iter().map(CertificateDer::from).collect();
+            self.authorities.extend(TrustedCa::select(&PemSource::received("the datacenter's CA"), roots)?);
+        }
+        Ok(())
     }
 
     /// Explains why no CA is currently valid.

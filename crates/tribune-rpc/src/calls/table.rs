@@ -128,6 +128,10 @@ node_calls! {
     Authorities: "/rpc/authorities", NODES_AND_UNCERTIFIED, Read, KIB;
     /// Redeems an invitation. The WAN port serves it too, to callers without a certificate.
     Enroll: "/rpc/enroll", NODES_AND_UNCERTIFIED, Read, 32 * KIB;
+    /// Returns the roots of the built-in CA, and how far its rotations have come.
+    CaHistory: "/rpc/ca-history", NODES_AND_UNCERTIFIED, Read, KIB;
+    /// Returns the built-in CA with its key, for the token of an enrolled server.
+    CaKey: "/rpc/ca-key", NODES_AND_UNCERTIFIED, Read, KIB;
     /// Requests a server's vote to bootstrap the datacenter.
     BootstrapVote: "/rpc/bootstrap-vote", SERVERS, Write, MIB;
     /// Returns the CA for the HTTPS certificates of client agents.
@@ -169,6 +173,8 @@ node_calls! {
     AclCopy: "/rpc/acl-copy", DATACENTERS, Watch, 8 * MIB, internal;
     /// Reads the version of another datacenter's ACL objects, before a promotion.
     AclVersion: "/rpc/acl-version", &[Datacenter(Trusted)], Read, KIB, relayed, internal;
+    /// Reports the new root of the caller's datacenter. The longest history of the largest roots fits.
+    RootReport: "/rpc/root-report", DATACENTERS, Read, 256 * KIB, relayed, internal;
     /// Tells the other servers of a datacenter which remote services to cache.
     Prefetch: "/rpc/prefetch", SERVERS, Read, 8 * MIB;
     /// Returns remote services from the cache of another server of the same datacenter.

@@ -6,12 +6,13 @@ use std::pin::Pin;
 
 use anyhow::Context;
 use serde::de::DeserializeOwned;
+use tribune_agent::data_dir::ROTATED_ROOTS_FILE;
 use tribune_agent::enrollment::{CA_CERTIFICATE_FILE, MANAGEMENT_TOKEN_FILE};
 use tribune_client::circuit_breaker::BreakerThresholds;
 use tribune_client::{AgentAddress, ApiQuery, ApiQueryResponse, Client, ClientTls, Config, Error, SecretString, retry};
 use tribune_core::parse_bool;
 
-use super::host_setup::CONFIG_DIR;
+use super::host_setup::{CONFIG_DIR, DATA_DIR};
 use super::output::{OutputFormat, request_failed};
 
 /// The HTTPS address that `tribune init` configures.
@@ -121,10 +122,12 @@ impl ConnectionArguments {
         if !has_no_token || !is_unset(&self.http_addr) || std::fs::File::open(&file).is_err() {
             return self.clone();
         }
+        // After a rotation, the root next to the configuration is a retired one.
+        let rotated = Path::new(DATA_DIR).join(ROTATED_ROOTS_FILE);
         Self {
             http_addr: Some(LOCAL_HTTPS_ADDRESS.to_owned()),
             token_file: Some(file),
-            ca_file: Some(config_dir.join(CA_CERTIFICATE_FILE)),
+            ca_file: Some(if rotated.exists() { rotated } else { config_dir.join(CA_CERTIFICATE_FILE) }),
             ..self.clone()
         }
     }

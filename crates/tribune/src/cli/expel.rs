@@ -6,8 +6,10 @@ use tribune_client::invitation::ExpulsionBody;
 
 use super::connection::{ConnectionArguments, block_on};
 use super::output::{CommandResult, print, request_failed, succeed_with};
+use super::tls::rotation::wait_for_ca;
 
-/// Locks out a host that joined with an invitation, and frees its name.
+/// Locks out a host that joined with an invitation, and frees its name. A server is also removed from Raft, and the CA
+/// is rotated; send the command to another agent than that server.
 ///
 /// Without a token and an address, this command uses /etc/tribune.d/management.token if it can read that file.
 #[derive(Debug, clap::Args)]
@@ -29,6 +31,10 @@ pub(super) fn run(arguments: &ExpelArguments) -> CommandResult {
         let expulsion = expelled.map_err(|error| request_failed("Error expelling node", &error))?;
         print(describe_expulsion(&expulsion))?;
         key_rotation::follow_key_rotation(&client).await?;
+        if expulsion.server {
+            print(wait_for_ca(&arguments.connection, 1).await?)?;
+            print("A server has all data of its datacenter. If it was compromised, replace the other tokens too.\n")?;
+        }
         anyhow::Ok(())
     })?;
     succeed_with("The tokens of its applications still work elsewhere. To find them: tribune acl token list\n")

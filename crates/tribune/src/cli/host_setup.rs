@@ -14,7 +14,7 @@ use super::output::{CommandResult, print};
 
 /// The directories, the user and the service of the package.
 pub(super) const CONFIG_DIR: &str = "/etc/tribune.d";
-const DATA_DIR: &str = "/var/lib/tribune";
+pub(super) const DATA_DIR: &str = "/var/lib/tribune";
 const PACKAGE_NAME: &str = "tribune";
 
 /// How long to try while no server of an invitation responds.

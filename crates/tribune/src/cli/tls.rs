@@ -3,6 +3,7 @@
 mod ca;
 mod cert;
 mod files;
+pub(super) mod rotation;
 
 use super::output::CommandResult;
 
@@ -18,6 +19,7 @@ pub(super) enum TlsCommand {
 pub(super) fn run(command: &TlsCommand) -> CommandResult {
     match command {
         TlsCommand::Ca(ca::TlsCaCommand::Create(arguments)) => ca::create(arguments),
+        TlsCommand::Ca(ca::TlsCaCommand::Rotate(arguments)) => rotation::run(arguments),
         TlsCommand::Cert(cert::TlsCertCommand::Create(arguments)) => cert::create(arguments),
     }
 }

@@ -10,8 +10,14 @@ use crate::wan_acceptance::step::{step, wait};
 /// The calls of `join`, on both ports.
 const ENROLLMENT_CALLS: [NodeCall; 2] = [NodeCall::Authorities, NodeCall::Enroll];
 /// The calls of `auto_encrypt`, which need a token instead of a certificate.
-const CERTIFICATE_CALLS: [NodeCall; 4] =
-    [NodeCall::Certificate, NodeCall::HttpsCertificate, NodeCall::AgentAccess, NodeCall::GossipKeys];
+const CERTIFICATE_CALLS: [NodeCall; 6] = [
+    NodeCall::CaHistory,
+    NodeCall::CaKey,
+    NodeCall::Certificate,
+    NodeCall::HttpsCertificate,
+    NodeCall::AgentAccess,
+    NodeCall::GossipKeys,
+];
 /// Paths besides those of the calls.
 const OTHER_PATHS: [&str; 6] =
     ["/v1/status/leader", "/v1/kv/ready", "/raft/vote", "/gossip/packet", "/gossip/exchange", "/ui/"];

@@ -26,7 +26,7 @@ const LIFETIME_MIN: Duration = Duration::from_secs(10);
 const RENEWALS_LIMIT: Duration = Duration::from_secs(400);
 
 /// One round of requests. Round 0 only checks that the datacenters are ready.
-type Load<'a> = &'a (dyn Fn(u64) -> Result<()> + Sync);
+pub(super) type Load<'a> = &'a (dyn Fn(u64) -> Result<()> + Sync);
 
 #[test]
 #[ignore = "slow; run .ci/federation"]
@@ -157,7 +157,7 @@ fn wait_for_renewals(machines: &[&Machine], span: Duration, renewals: usize) {
 }
 
 /// Runs rounds of a load until `is_done`. Each must succeed.
-fn repeat(description: &str, load: Load<'_>, is_done: &AtomicBool) {
+pub(super) fn repeat(description: &str, load: Load<'_>, is_done: &AtomicBool) {
     let mut rounds = 0;
     let result = eventually(description, 2 * RENEWALS_LIMIT, || {
         rounds += 1;
@@ -167,7 +167,7 @@ fn repeat(description: &str, load: Load<'_>, is_done: &AtomicBool) {
     report_measurement(&format!("rounds of {description} during renewals"), rounds, "none fails");
 }
 
-fn write_and_read(agent: &Agent, target: &str, value: u64) -> Result<()> {
+pub(super) fn write_and_read(agent: &Agent, target: &str, value: u64) -> Result<()> {
     agent.ok("PUT", target, &json!(value))?;
     let read = agent.get(&format!("{target}&raw&consistent"))?.text();
     ensure!(read == value.to_string(), "{target} is {read} instead of {value}");
@@ -175,14 +175,14 @@ fn write_and_read(agent: &Agent, target: &str, value: u64) -> Result<()> {
 }
 
 /// Blocks on a key that does not change, for longer than the time between two renewals.
-fn watch(agent: &Agent, datacenter: &str, round: u64) -> Result<()> {
+pub(super) fn watch(agent: &Agent, datacenter: &str, round: u64) -> Result<()> {
     let target = format!("/v1/kv/ready?dc={datacenter}");
     let index = index_of(&agent.get(&target)?)?;
     let wait = if round == 0 { "1ms" } else { "35s" };
     agent.get(&format!("{target}&index={index}&wait={wait}")).map(drop)
 }
 
-fn resolve(agent: &Agent) -> Result<()> {
+pub(super) fn resolve(agent: &Agent) -> Result<()> {
     agent.resolves("web.service", &["10.1.0.1"])?;
     agent.resolves("web.service.dc2", &["10.2.0.1"])
 }

@@ -86,6 +86,14 @@ impl StateChange<'_> {
         Ok(())
     }
 
+    pub(super) fn replace_authority(&mut self, datacenter: &DatacenterName, replaced: &[u8], root: &[u8]) {
+        let Some(mut admission) = self.state.acl.admission(datacenter).cloned() else { return };
+        if admission.authorities.iter().any(|recorded| recorded == replaced) {
+            admission.authorities = vec![root.to_vec()];
+            self.put_acl_object(&AclObject::Admission(admission));
+        }
+    }
+
     /// Removes the admissions that depend on a token.
     pub(super) fn remove_admissions_by(&mut self, accessor: &AclId) {
         let by_token = self.state.acl.admissions().filter(|admission| admission.token.as_ref() == Some(accessor));

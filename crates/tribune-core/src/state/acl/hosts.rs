@@ -75,6 +75,12 @@ impl AclTable {
         self.host_named(name).or_else(|| self.former_host(name).map(|former| &former.host))
     }
 
+    /// Returns whether the last holder of this name was a server that has been expelled.
+    pub fn is_expelled_server(&self, name: &str) -> bool {
+        let is_expelled = |former: &FormerHost| former.host.is_server && former.end == HostEnd::Expelled;
+        self.former_host(name).is_some_and(is_expelled) && !self.host_named(name).is_some_and(|host| host.is_server)
+    }
+
     /// Returns the index of the last expulsion, or 0 if there was none. A restore does not change it.
     pub fn last_expulsion(&self) -> Index {
         self.hosts.marks.last_expulsion

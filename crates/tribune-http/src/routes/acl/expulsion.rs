@@ -24,8 +24,8 @@ async fn expel_host(context: Authorized<ServerContext>, name: PathTail, query: Q
     let before = context.dc.replica.confirmed_state().await?;
     let host = before.acl().last_host_named(name).ok_or_else(unknown_host)?;
     if host.is_server {
-        let text = format!("{} is a server, which has the datacenter's signing key and cannot be expelled", host.node);
-        return Err(ApiError::bad_request(text).into());
+        // The leader then removes it from Raft and rotates the CA.
+        context.server.prepare_server_expulsion(&host.node).await?;
     }
 
     let change = HostChange::Expel { node: host.node.clone(), keeps_invitation: query.has_flag("keep-invitation") };

@@ -69,6 +69,7 @@ const EXAMPLES: &[&str] = &[
     "status -wait=2m",
     "status -datacenter=dc2",
     "tls ca create",
+    "tls ca rotate",
     "tls cert create -server -dc=dc1",
     "validate /etc/tribune.d",
     "watch -type=key -key=app/limit ./reload.sh",

@@ -16,6 +16,7 @@ use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance
 use tribune_api::federation::FederationProblem;
 use tribune_api::operator::VitalsBody;
 use tribune_client::agent::{self, MemberBody};
+use tribune_client::ca::{self, CaStatusBody};
 use tribune_client::catalog::{self, NodeBody, NodeLeaseBody};
 use tribune_client::federation::DatacenterBody;
 use tribune_client::health::{self, HealthCheck};
@@ -89,6 +90,9 @@ pub(super) struct ClusterStatus {
     /// Number of invitations that can still be redeemed, or `None` if it is not known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) open_invitations: Option<usize>,
+    /// The last rotation of the built-in CA, or `None` if there is no such CA or it is not known.
+    #[serde(rename = "CA", skip_serializing_if = "Option::is_none")]
+    pub(super) ca: Option<CaStatusBody>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) gossip_key: Option<GossipKeyStage>,
     /// Where the agent sends requests during a migration from Consul. While that is Consul, nothing else is known.
@@ -264,6 +268,8 @@ impl ClusterStatus {
         );
         let leases = if has_leader { fetch(client, catalog::leases(), remote).await } else { Ok(Vec::new()) };
         let open_invitations = if has_leader && remote.is_none() { count_open_invitations(client).await } else { None };
+        // It needs the same permission.
+        let ca = if open_invitations.is_some() { fetch(client, ca::status(), None).await.ok() } else { None };
         let unmonitored = if has_leader { query_unmonitored(client, remote).await } else { Ok(Vec::new()) };
         let mut unanswered = Vec::new();
         let mut members = or_note(members, "the members", &mut unanswered);
@@ -306,6 +312,7 @@ impl ClusterStatus {
             // Consul has no leases.
             leases: leases.unwrap_or_default(),
             open_invitations,
+            ca,
             unanswered,
             ..Self::default()
         }

@@ -12,6 +12,7 @@ use tribune_api::node_lease::NodeLeaseBody;
 use tribune_raft::DISK_STALL_MAX;
 
 use super::cluster_status::{AclCopy, ClusterStatus, CriticalCheck, ServerStatus};
+use crate::cli::tls::rotation::describe_outdated;
 
 /// A certificate that expires in fewer days than this is reported.
 const CERTIFICATE_DAYS_MIN: i64 = 14;
@@ -85,6 +86,7 @@ pub(super) fn warnings(status: &ClusterStatus) -> Vec<Problem> {
         .chain(links)
         .chain(clocks)
         .chain(federation)
+        .chain(old_root(status))
         .chain(leases)
         .chain(key_rotation(status))
         .chain(applications.into_iter().flatten())
@@ -94,6 +96,17 @@ pub(super) fn warnings(status: &ClusterStatus) -> Vec<Problem> {
 fn key_rotation(status: &ClusterStatus) -> Option<Problem> {
     let what = format!("The gossip key is being rotated after an expulsion: {}.", status.gossip_key?.progress()?);
     let next = "The expelled host can gossip until that is done. If it takes minutes, check the leader's log.";
+    Some(problem(what, next.to_owned()))
+}
+
+fn old_root(status: &ClusterStatus) -> Option<Problem> {
+    let ca = status.ca.as_ref()?;
+    if ca.rotating {
+        let next = "If this lasts for more than a minute, check the log of the leader.";
+        return Some(problem("The CA is being rotated, and its old key still works.".to_owned(), next.to_owned()));
+    }
+    let what = format!("These may still trust an old key of the CA: {}.", describe_outdated(ca, |_| true)?);
+    let next = "A host follows when it reaches a server, and a datacenter when both it and this one reach the primary.";
     Some(problem(what, next.to_owned()))
 }
 

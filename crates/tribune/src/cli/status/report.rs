@@ -336,6 +336,7 @@ mod tests {
             xds: None,
             leases: Vec::new(),
             open_invitations: None,
+            ca: None,
             gossip_key: None,
             takeover: None,
             unanswered: Vec::new(),

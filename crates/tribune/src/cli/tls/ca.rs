@@ -7,12 +7,14 @@ use tribune_agent::config::settings::naming;
 use tribune_net::ca::{self, CaRequest};
 
 use super::files::KeyPairFiles;
+use super::rotation::CaRotateArguments;
 use crate::cli::output::{CommandResult, succeed_with};
 
-/// Creates the certificate authority.
+/// Creates a certificate authority, or rotates the built-in one.
 #[derive(Debug, clap::Subcommand)]
 pub(in crate::cli) enum TlsCaCommand {
     Create(CaCreateArguments),
+    Rotate(Box<CaRotateArguments>),
 }
 
 /// Creates a CA in the current directory: `<domain>-agent-ca.pem`, which every node needs, and

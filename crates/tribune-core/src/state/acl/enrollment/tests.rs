@@ -196,6 +196,12 @@ fn a_removed_datacenter_returns_only_with_a_later_invitation() {
     assert_eq!(inviter.enroll(&shop(3, 3, false)), "applied");
     assert!(!is_removed(&inviter));
     assert_eq!(inviter.0.acl.admission(&dc("shop")).unwrap().authorities, [[3]]);
+
+    // A late report of a rotation does not bring back the datacenter that was replaced.
+    for (replaced, expected) in [(1, 3), (3, 4)] {
+        inviter.change(AclChange::ReplaceAuthority { datacenter: dc("shop"), replaced: vec![replaced], root: vec![4] });
+        assert_eq!(inviter.0.acl.admission(&dc("shop")).unwrap().authorities, [[expected]]);
+    }
 }
 
 #[test]

@@ -1,0 +1,90 @@
+//! Reports this datacenter's rotated CA to the others, until each has confirmed that it trusts only the new root.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::debug;
+use tribune_api::ca::OutdatedPeer;
+use tribune_core::{Authority, Backoff, Command, DatacenterName};
+use tribune_federation::{WanTopology, root_replacement};
+use tribune_net::CaHistory;
+use tribune_raft::Replica;
+
+use super::Federation;
+use crate::tls::trusted_roots::TrustedRoots;
+
+/// Interval between checks for a datacenter to report to. They cause no traffic.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The delays between reports to the same datacenters.
+const REPORT_BACKOFF: Backoff = Backoff::new(CHECK_INTERVAL, Duration::from_secs(30));
+
+/// How long a datacenter may take to respond.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Federation {
+    /// Reports while this server leads. Never returns.
+    pub(crate) async fn report_rotations(&self, replica: &Replica, roots: &TrustedRoots) {
+        let mut backoff = REPORT_BACKOFF;
+        let mut due = Instant::now();
+        let mut previous = Vec::new();
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            // Until the retirement, a server of this datacenter may still present a certificate of the old root.
+            let Some(history) = roots.history().filter(|history| !history.version.is_rotating()) else { continue };
+            if !replica.cluster().is_leader {
+                continue;
+            }
+            self.update_own_record(replica, &history).await;
+
+            let mut targets = self.reachability();
+            targets.retain(|name, is_reachable| *is_reachable && self.is_outdated(name, history.version.generation));
+            let targets: Vec<DatacenterName> = targets.into_keys().collect();
+            if targets != previous {
+                backoff.reset();
+            } else if Instant::now() < due {
+                continue;
+            }
+            let calls: Vec<_> = targets.iter().map(|name| self.report_to(name, &history)).collect();
+            join_all(calls).await;
+            due = Instant::now() + backoff.next_delay();
+            previous = targets;
+        }
+    }
+
+    /// Returns the datacenters that have not confirmed the root of this generation to this server.
+    pub(crate) fn outdated_datacenters(&self, generation: u32) -> Vec<OutdatedPeer> {
+        let outdated = self.reachability().into_iter().filter(|(name, _)| self.is_outdated(name, generation));
+        outdated.map(|(name, reachable)| OutdatedPeer { name: name.to_string(), reachable }).collect()
+    }
+
+    fn is_outdated(&self, name: &DatacenterName, generation: u32) -> bool {
+        self.confirmed_roots.lock().get(name).copied().unwrap_or_default() < generation
+    }
+
+    /// Acts on a record of this datacenter that has an old root, as it also may after a promotion or a rebuild.
+    async fn update_own_record(&self, replica: &Replica, history: &CaHistory) {
+        let Some(change) = root_replacement(replica.state().acl(), &self.own_datacenter, history) else { return };
+        // Without replication from the primary, the record stays old although the others have the new root.
+        if self.acl_replication.load().current_error().is_none() {
+            self.confirmed_roots.lock().clear();
+        }
+        let configured = WanTopology::acl_primary(&self.links);
+        let primary = configured.map(|configured| replica.state().federation().primary(&configured).clone());
+        if primary.as_ref() == Some(&self.own_datacenter)
+            && let Err(error) = replica.propose(&Authority::Unrestricted, Command::Acl(Box::new(change))).await
+        {
+            debug!(%error, "failed to record the new root of this datacenter");
+        }
+    }
+
+    async fn report_to(&self, name: &DatacenterName, history: &CaHistory) {
+        match timeout(REPORT_TIMEOUT, self.forwarder.report_root(name, history)).await {
+            Ok(Ok(true)) => {
+                self.confirmed_roots.lock().insert(name.clone(), history.version.generation);
+            }
+            outcome => debug!(dc = %name, ?outcome, "a datacenter has not confirmed the new root of this one"),
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! `tribune tls ca rotate`: starts a rotation of the built-in CA, and shows its progress.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{bail, ensure};
+use tribune_client::ca::{self, CaStatusBody, OutdatedPeer};
+
+use crate::cli::connection::{ConnectionArguments, block_on};
+use crate::cli::output::{CommandResult, replace_controls, request_failed, succeed_with};
+
+/// Interval between requests for the progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long the servers may take to retire the old root. It leaves room for a change of the leader.
+const RETIREMENT_WAIT: Duration = Duration::from_secs(180);
+
+/// How long the hosts and datacenters that are online may take to confirm the retirement.
+const CONFIRMATION_WAIT: Duration = Duration::from_secs(30);
+
+/// Maximum number of names in a message.
+const NAMES_MAX: usize = 5;
+
+/// Replaces the CA of a datacenter that `tribune init` or `tribune join` has set up, without interrupting requests.
+/// Hosts and datacenters that are offline follow when they return.
+///
+/// Without a token and an address, this command uses /etc/tribune.d/management.token if it can read that file.
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct CaRotateArguments {
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+pub(super) fn run(arguments: &CaRotateArguments) -> CommandResult {
+    let client = arguments.connection.or_management_token().build_client()?;
+    let summary = block_on(async {
+        let started = client.rotate_ca().await.map_err(|error| request_failed("Error rotating the CA", &error))?;
+        wait_for_ca(&arguments.connection, started.generation).await
+    })?;
+    succeed_with(summary)
+}
+
+/// Prints the progress until the CA has at least this generation and no rotation is pending. Returns the summary.
+pub(in crate::cli) async fn wait_for_ca(connection: &ConnectionArguments, generation: u32) -> anyhow::Result<String> {
+    let started = Instant::now();
+    let mut retired: Option<Instant> = None;
+    let mut printed = String::new();
+    loop {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        // A new client reads this host's roots again. A failure, as during an election, does not stop the rotation.
+        let client = connection.or_management_token().build_client()?;
+        let status = match client.query(&ca::status()).await {
+            Ok(response) => response.value,
+            Err(_) if started.elapsed() < RETIREMENT_WAIT => continue,
+            Err(error) => return Err(request_failed("Error following the rotation of the CA, which goes on", &error)),
+        };
+
+        let is_retired = !status.rotating && status.generation >= generation;
+        let awaited = describe_outdated(&status, |peer| peer.reachable);
+        if is_retired && (awaited.is_none() || retired.get_or_insert_with(Instant::now).elapsed() > CONFIRMATION_WAIT) {
+            return Ok(summary(&status));
+        }
+        if !is_retired && started.elapsed() > RETIREMENT_WAIT {
+            ensure!(status.generation >= generation, "the leader failed with the new key: run tribune tls ca rotate");
+            bail!("the old root has not been retired yet. The servers keep trying: see tribune status, and their logs");
+        }
+
+        let progress = match (is_retired, awaited) {
+            (true, Some(awaited)) => format!("The old root is retired. Waiting for {awaited}."),
+            (false, Some(awaited)) => format!("The CA has a new key. Waiting for {awaited} to use it."),
+            (_, None) => "Waiting for the servers to retire the old root of the CA.".to_owned(),
+        };
+        if progress != printed {
+            eprintln!("{progress}");
+            printed = progress;
+        }
+    }
+}
+
+/// Names the selected hosts and datacenters that the current step has not reached, if there are any.
+pub(in crate::cli) fn describe_outdated(
+    status: &CaStatusBody,
+    is_selected: fn(&OutdatedPeer) -> bool,
+) -> Option<String> {
+    // Other datacenters are told only after the retirement.
+    let datacenters = status.outdated_datacenters.iter().filter(|peer| !status.rotating && is_selected(peer));
+    let hosts = status.outdated_hosts.iter().filter(|peer| is_selected(peer));
+    let mut names: Vec<_> = datacenters.map(|peer| format!("datacenter {}", peer.name)).collect();
+    names.extend(hosts.map(|peer| peer.name.clone()));
+    if names.len() > NAMES_MAX {
+        let more = names.split_off(NAMES_MAX).len();
+        names.push(format!("and {more} more"));
+    }
+    (!names.is_empty()).then(|| replace_controls(&names.join(", ")))
+}
+
+fn summary(status: &CaStatusBody) -> String {
+    let mut text = format!("Rotated the CA to generation {}. The servers reject the old key.\n", status.generation);
+    if let Some(outdated) = describe_outdated(status, |_| true) {
+        text.push_str(&format!("These may trust it until they connect again: {outdated}.\n"));
+    }
+    text.push_str("HTTPS clients trust it until you give them ca.pem from the data directory of any agent.\n");
+    text
+}

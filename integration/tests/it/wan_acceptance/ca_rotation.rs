@@ -1,0 +1,159 @@
+//! The built-in CA is replaced while it is in use and while others are offline, and vouches only for its cluster.
+
+use std::fs;
+use std::sync::atomic::AtomicBool;
+use std::thread;
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use tribune_integration::SetOnDrop;
+use tribune_net::ca::CertificateHolder::Server;
+use tribune_rpc::NodeCall;
+
+use crate::enrollment::machine::{Machine, has_text};
+use crate::enrollment::tls_client::{TlsClient, rpc_accepts, sign, wan_accepts};
+use crate::wan_acceptance::agent::contains;
+use crate::wan_acceptance::renewal::{Load, repeat, resolve, watch, write_and_read};
+use crate::wan_acceptance::step::{step, wait};
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn rotations_and_expulsions_under_load_fail_no_request_of_another_host() {
+    let [first, second, third] = three_servers();
+    let client = Machine::new("client-1").joined(&first.invite("-client"));
+    let _expelled = Machine::new("expelled").joined(&first.invite("-client"));
+    let remote = Machine::new("dc2-1").federated(&first.invite("-datacenter=dc2"));
+    step("register", || first.operator().register("web", "10.1.0.1"));
+    step("register", || remote.operator().register("web", "10.2.0.1"));
+
+    let agent = client.with_token(&first.management_token());
+    let from_remote = remote.with_token(&first.management_token());
+    let loads: [(&str, Load<'_>); 6] = [
+        ("writes and reads", &|round| write_and_read(&agent, "/v1/kv/local?dc=dc1", round)),
+        ("writes and reads in dc2", &|round| write_and_read(&agent, "/v1/kv/remote?dc=dc2", round)),
+        ("writes and reads from dc2", &|round| write_and_read(&from_remote, "/v1/kv/back?dc=dc1", round)),
+        ("blocking queries", &|round| watch(&agent, "dc1", round)),
+        ("blocking queries in dc2", &|round| watch(&agent, "dc2", round)),
+        ("DNS", &|_| resolve(&agent)),
+    ];
+    for (description, load) in loads {
+        wait(description, || load(0));
+    }
+
+    let of_old_dc2 = sign(&remote.signing_key(), Server, &["dc2"]);
+    step("the key of dc2 works", || wan_accepts(&first, &of_old_dc2, true));
+    let is_done = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let _stop = SetOnDrop(&is_done);
+        for (description, load) in loads {
+            let is_done = &is_done;
+            scope.spawn(move || repeat(description, load, is_done));
+        }
+        step("rotate in dc1", || contains(&first.run("tls ca rotate")?, &["generation 1"]));
+        step("rotate in dc2", || contains(&remote.run("tls ca rotate")?, &["generation 1"]));
+        step("expel a client host", || first.run("expel expelled"));
+        step("expel a server", || contains(&first.run("expel dc1-3")?, &["generation 2"]));
+    });
+
+    step("it is out of Raft", || first.has_voters(2));
+    let of_expelled = sign(&third.signing_key(), Server, &["dc1"]);
+    for server in [&first, &second] {
+        step("its key is rejected", || rpc_accepts(server, &of_expelled, false));
+        step("so is the old key of dc2", || wan_accepts(server, &of_old_dc2, false));
+    }
+    step("dc2 rejects its key too", || wan_accepts(&remote, &of_expelled, false));
+
+    let tokens = [
+        (third.node_token(), 403),
+        (client.node_token(), 403),
+        (first.management_token(), 403),
+        (second.node_token(), 200),
+    ];
+    for (token, expected) in tokens {
+        // A MessagePack string with the length of a UUID.
+        let body = [[0xd9_u8, 36].as_slice(), token.as_bytes()].concat();
+        let status = TlsClient::new(&first, None).send(first.rpc(), "POST", NodeCall::CaKey.path(), &body).unwrap();
+        assert_eq!(status, Some(expected), "only a current server gets the key");
+    }
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn a_site_a_client_and_a_server_that_miss_rotations_return_untouched() {
+    let [first, _second, mut server] = three_servers();
+    let mut client = Machine::new("client-1").joined(&first.invite("-client"));
+    let mut site = Machine::new("dc2-1").federated(&first.invite("-datacenter=dc2"));
+    let early_invitation = first.invite("-client");
+    let agent = client.with_token(&first.management_token());
+    wait("the client writes to dc2", || write_and_read(&agent, "/v1/kv/a?dc=dc2", 1));
+    let of_old_key = sign(&first.signing_key(), Server, &["dc1"]);
+    step("the key works", || wan_accepts(&site, &of_old_key, true));
+    let snapshot = first.path("snapshot");
+    step("save a snapshot", || first.run(&format!("snapshot save {}", snapshot.display())));
+
+    for machine in [&mut server, &mut client, &mut site] {
+        machine.kill();
+    }
+    first.wait_for_management();
+    step("rotate", || first.run("tls ca rotate"));
+    step("rotate again", || contains(&first.run("tls ca rotate")?, &["datacenter dc2", "dc1-3", "client-1"]));
+    step("status names them", || {
+        contains(&first.operator().try_run("status")?.1, &["old key of the CA: datacenter dc2"])
+    });
+
+    for machine in [&mut server, &mut client, &mut site] {
+        machine.start();
+    }
+    let late = Machine::new("client-2").joined(&early_invitation);
+    wait("the client writes to dc2 again", || write_and_read(&agent, "/v1/kv/a?dc=dc2", 2));
+    wait("the server writes", || write_and_read(&server.with_token(&first.management_token()), "/v1/kv/a?dc=dc1", 3));
+    wait("all have confirmed", || {
+        let status = first.operator().get("/v1/tribune/ca")?.json()?;
+        ensure!(status["OutdatedHosts"] == json!([]) && status["OutdatedDatacenters"] == json!([]), "{status}");
+        Ok(())
+    });
+    for machine in [&server, &client, &late] {
+        step("it has only the new root", || has_only_root_of(machine, &first));
+    }
+
+    step("restore", || first.run(&format!("snapshot restore {}", snapshot.display())));
+    wait("reload the old ca_file", || first.run("reload").map(drop));
+    server.kill();
+    server.start();
+    wait("dc2 is reachable", || write_and_read(&agent, "/v1/kv/a?dc=dc2", 4));
+    for machine in [&first, &server] {
+        wait("the old key stays rejected", || rpc_accepts(machine, &of_old_key, false));
+    }
+    step("also in dc2", || wan_accepts(&site, &of_old_key, false));
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn a_client_host_gets_a_certificate_only_for_its_own_names() {
+    let server = Machine::new("dc1-1").configured(&json!({"auto_encrypt": {"dns_san": ["registry.example"]}}));
+    let server = server.initialized();
+    let names = ["db1.node.consul", "login.bank.example", "db1.registry.example", "db2.node.consul"];
+    let client = Machine::new("db1").configured(&json!({"auto_encrypt": {"dns_san": names, "ip_san": ["10.9.8.7"]}}));
+    let client = client.joined(&server.invite("-client"));
+
+    let certificate_of = |machine: &Machine| TlsClient::new(machine, None).certificate(machine.https());
+    assert!(has_text(&certificate_of(&server).unwrap(), "registry.example"));
+    wait("the client serves HTTPS", || certificate_of(&client).map(drop));
+    let certificate = certificate_of(&client).unwrap();
+    assert_eq!(names.map(|name| has_text(&certificate, name)), [true, false, false, false], "{names:?}");
+    assert!(!certificate.windows(4).any(|bytes| bytes == [10, 9, 8, 7]), "it has the address of another host");
+}
+
+fn three_servers() -> [Machine; 3] {
+    let first = Machine::new("dc1-1").initialized();
+    let invitation = first.invite("-server -uses=2");
+    let [second, third] = ["dc1-2", "dc1-3"].map(|name| Machine::new(name).joined(&invitation));
+    wait("all servers vote", || first.has_voters(3));
+    [first, second, third]
+}
+
+fn has_only_root_of(machine: &Machine, server: &Machine) -> Result<()> {
+    let roots = fs::read_to_string(machine.path("data/ca.pem"))?;
+    ensure!(roots == server.signing_key().certificate, "{} trusts {roots}", machine.name);
+    Ok(())
+}
