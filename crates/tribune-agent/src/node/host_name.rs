@@ -6,6 +6,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, error, warn};
 use tribune_core::acl::{EnrollmentRefusal, InvitedRole};
 use tribune_core::{AgentCommand, Authority, Backoff, CallError, NodeName};
+use tribune_net::authorities_hash;
 
 use super::{RunningNode, RunningRole};
 use crate::config::settings::AgentTokenPurpose;
@@ -50,14 +51,19 @@ impl RunningNode {
         }
 
         let mut backoff = RETURN_BACKOFF;
+        let mut code = code.clone();
         loop {
+            // The invitation may name a retired root, and whoever has its key must not receive the token.
+            if let Some(root) = self.parts.security.roots.history().and_then(|history| history.trusted_roots().pop()) {
+                code.ca_hash = authorities_hash(&[root]);
+            }
             let claims = ApplicantClaims::Host {
                 node: self.record.name.clone(),
                 is_server: false,
                 token: token.clone(),
                 previous_token: Some(token.clone()),
             };
-            let Err(failure) = Box::pin(redeem(code, claims, Duration::ZERO)).await else { return };
+            let Err(failure) = Box::pin(redeem(&code, claims, Duration::ZERO)).await else { return };
             match failure {
                 RedemptionError::Unreachable { .. } => debug!(%failure, "cannot check this host's enrollment yet"),
                 // These say nothing about the host, which may well be enrolled.
