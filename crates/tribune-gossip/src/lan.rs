@@ -164,6 +164,7 @@ async fn serve_connection(
     let exchange = async {
         stream.set_nodelay(true)?;
         let length = timeout(FIRST_BYTES_TIMEOUT, read_length(&mut stream, REQUEST_BYTES_MAX)).await??;
+        slot.reserve(length);
         let request = read_body(&mut stream, length).await?;
         slot.mark_request_received();
         let response = pool.receive_request(request).await;
@@ -173,6 +174,9 @@ async fn serve_connection(
     let served = tokio::select! {
         () = slot.revoked.cancelled() => {
             metrics::counter!("memberlist.connections_displaced", "network" => "lan").increment(1);
+            if warnings.lock().admit((), Instant::now()).is_some() {
+                warn!(%client, "closed a gossip connection because the port is at its connection or memory limit");
+            }
             return;
         }
         served = timeout(CONNECTION_TIMEOUT, exchange) => served,

@@ -15,6 +15,9 @@ const CONNECTIONS_MAX: usize = 256;
 /// Maximum number of concurrent connections per client.
 const CONNECTIONS_PER_CLIENT_MAX: usize = 32;
 
+/// Memory budget for the requests of all connections. A request proves the gossip key only once it is complete.
+const REQUESTS_BYTES_MAX: usize = 32 << 20;
+
 /// The slot table, shared between clones.
 #[derive(Clone, Default)]
 pub(super) struct ConnectionSlots(Arc<Mutex<ShareTable<SlotConnection>>>);
@@ -22,6 +25,7 @@ pub(super) struct ConnectionSlots(Arc<Mutex<ShareTable<SlotConnection>>>);
 struct SlotConnection {
     /// Whether the request has not been fully received yet.
     awaits_request: bool,
+    request_bytes: usize,
     revoked: CancellationToken,
 }
 
@@ -51,12 +55,28 @@ impl ConnectionSlots {
         }
 
         let revoked = CancellationToken::new();
-        let id = table.insert(client, 1, SlotConnection { awaits_request: true, revoked: revoked.clone() });
+        let id = table.insert(
+            client,
+            1,
+            SlotConnection { awaits_request: true, request_bytes: 0, revoked: revoked.clone() },
+        );
         Some(ConnectionSlot { slots: self.clone(), id, revoked })
     }
 }
 
 impl ConnectionSlot {
+    /// Charges the announced size of the request. Over the budget, the client with the most bytes loses its largest
+    /// request, which may be this one.
+    pub(super) fn reserve(&self, bytes: usize) {
+        let mut table = self.slots.0.lock();
+        if let Some(connection) = table.get_mut(self.id) {
+            connection.request_bytes = bytes;
+        }
+        while let Some(evicted) = find_over_budget(&table).and_then(|id| table.remove(id)) {
+            evicted.revoked.cancel();
+        }
+    }
+
     /// Records that the request has been fully received.
     pub(super) fn mark_request_received(&self) {
         if let Some(connection) = self.slots.0.lock().get_mut(self.id) {
@@ -77,6 +97,16 @@ fn find_evictable(table: &ShareTable<SlotConnection>) -> Option<ShareId> {
     let largest = table.holders().take_while(|(_, count)| *count == most);
     let candidates = largest.flat_map(|(client, _)| table.entries_of(client));
     candidates.max_by_key(|(id, it)| (it.awaits_request, Reverse(*id))).map(|(id, _)| id)
+}
+
+/// Returns the largest request of the client with the most bytes, if all requests together exceed their budget.
+fn find_over_budget(table: &ShareTable<SlotConnection>) -> Option<ShareId> {
+    let bytes_of = |client: ShareHolder| table.entries_of(client).map(|(_, it)| it.request_bytes).sum::<usize>();
+    if table.holders().map(|(client, _)| bytes_of(client)).sum::<usize>() <= REQUESTS_BYTES_MAX {
+        return None;
+    }
+    let (largest, _) = table.holders().max_by_key(|(client, _)| bytes_of(*client))?;
+    table.entries_of(largest).max_by_key(|(_, it)| it.request_bytes).map(|(id, _)| id)
 }
 
 #[cfg(test)]
@@ -118,5 +148,18 @@ mod tests {
         held.iter().chain([&again]).for_each(ConnectionSlot::mark_request_received);
         assert!(slots.acquire(host(1)).is_none(), "all connections are busy");
         assert!(slots.acquire(host(2)).is_some());
+    }
+
+    #[test]
+    fn large_requests_share_a_budget_and_spare_a_smaller_client() {
+        let slots = ConnectionSlots::default();
+        let flood = crowd(&slots);
+        let member = slots.acquire(host(200)).unwrap();
+        member.reserve(1 << 20);
+        for slot in &flood {
+            slot.reserve(2 << 20);
+        }
+        assert_eq!(flood.iter().filter(|slot| !slot.revoked.is_cancelled()).count(), 15);
+        assert!(!member.revoked.is_cancelled());
     }
 }
