@@ -24,13 +24,14 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
+use tribune_core::federation::DatacenterTrust;
 use tribune_core::{Catalog, DatacenterName};
 use tribune_federation::{
     AdmissionWriter, CatalogMirror, Forwarder, Gateway, LinkTransports, Links, LinksConfig, MirrorConfig, MirrorStore,
-    WanAddressFilter,
+    WanAddressFilter, WanTopology as _,
 };
 use tribune_gossip::{AllowedNetworks, GossipPool};
-use tribune_net::{Acceptor, ClientAuth, NodeClient, TlsCredentials, TwoWayTransport};
+use tribune_net::{Acceptor, CallerPolicy, ClientAuth, ConnectionLimiter, NodeClient, TlsCredentials, TwoWayTransport};
 use tribune_raft::Replica;
 use tribune_rpc::ForwardingConfig;
 
@@ -209,7 +210,12 @@ impl Federation {
         let NodeListenerContext { settings, frontend, rpc_service, .. } = context;
         let limits = share_open_files(&settings.node_limits, WAN_SIXTEENTHS).for_datacenters();
         let networks = settings.network.wan_networks.clone();
-        let acceptor = Acceptor::new(listener, limits).with_client_filter(move |client| networks.admits(client));
+        let links = self.links.clone();
+        let is_restricted = Arc::new(move |name: &DatacenterName| links.trust(name) == DatacenterTrust::Restricted);
+        let limiter = ConnectionLimiter::for_callers(&limits, CallerPolicy::Datacenters { is_restricted });
+        let acceptor = Acceptor::new(listener, limits)
+            .with_limiter(&limiter)
+            .with_client_filter(move |client| networks.admits(client));
         // Peers must present a server certificate of their datacenter, except to redeem an invitation.
         let acceptor =
             acceptor.with_reverse(self.transport.clone()).with_tls(self.tls.clone(), ClientAuth::Server(None))?;
@@ -221,7 +227,7 @@ impl Federation {
         let wan_service = wan_service::wan_router(gateway, drain, enrollment, self.request_runtime.clone());
         let links = self.links.clone();
         let client = self.client.clone();
-        let tunnels = ReverseTunnels { links, client, wan_service: wan_service.clone() };
+        let tunnels = ReverseTunnels { links, client, limiter, wan_service: wan_service.clone() };
         let stopped = stop.clone();
         tasks.spawn(async move {
             stopped.run_until_cancelled(tunnels.run()).await;

@@ -29,7 +29,7 @@ use tribune_core::{Authorizer, DatacenterName, NoAccessControl};
 use tribune_federation::SiblingServers;
 use tribune_gossip::{CLUSTER_TAG, GossipPool, MemberStatus};
 use tribune_http::ServiceClients;
-use tribune_net::{Acceptor, DiscoveredEndpoint, NodeClient, NodeEndpoint};
+use tribune_net::{Acceptor, CallerPolicy, ConnectionLimiter, DiscoveredEndpoint, NodeClient, NodeEndpoint};
 use tribune_raft::{ClusterAdminError, LogRecoveryStage, Replica, ReplicaStorage, ServerInfo};
 use tribune_rpc_server::ServiceClientObserver;
 
@@ -223,7 +223,15 @@ impl ServerAgent {
     ) -> anyhow::Result<()> {
         let NodeListenerContext { settings, frontend, rpc_service, nacos, takeover } = context;
         let limits = share_open_files(&settings.node_limits, NODE_SIXTEENTHS);
-        let acceptor = Acceptor::new(listener, limits).with_counter(metrics::counter!("rpc.accept_conn"));
+        let requires_certificate = settings.tls.verify_incoming_rpc;
+        let callers = if security.uses_tls() {
+            CallerPolicy::Nodes { datacenter: settings.datacenter.clone(), requires_certificate }
+        } else {
+            CallerPolicy::Clients
+        };
+        let limiter = ConnectionLimiter::for_callers(&limits, callers);
+        let acceptor =
+            Acceptor::new(listener, limits).with_limiter(&limiter).with_counter(metrics::counter!("rpc.accept_conn"));
         let acceptor = security.rpc_acceptor(acceptor.with_request_runtime(self.request_runtime.clone()))?;
         let acceptor = acceptor.with_host_records(Arc::new(ReplicatedHosts::new(self.replica.clone())));
         let service = RpcServer {
@@ -235,7 +243,7 @@ impl ServerAgent {
             api: frontend.for_nodes().into_router(),
             rpc_service,
             uses_tls: security.uses_tls(),
-            requires_certificate: settings.tls.verify_incoming_rpc,
+            requires_certificate,
             issuer: services.issuer,
             enrollment: services.enrollment,
             nacos,

@@ -1,16 +1,17 @@
-//! The accept loop: admission control, TLS handshakes, per-connection limits, and graceful shutdown.
+//! Serves the connections of a listener: TLS handshakes, per-connection limits, and graceful shutdown.
+
+mod accept_loop;
 
 use std::convert::Infallible;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use metrics::Counter;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
@@ -23,12 +24,10 @@ use crate::connection_end::ConnectionEnd;
 use crate::connection_limiter::{ConnectionLimiter, ConnectionPermit};
 use crate::connection_service::{ClearText, ClientAddress, ConnectionService, RequestHandler, SharedHandler};
 use crate::http_server::HttpServer;
-use crate::limits::AcceptorLimits;
+use crate::limits::{AcceptorLimits, UNCERTIFIED_GRACE, UNCERTIFIED_TIME_MAX};
 use crate::listener::{AcceptedStream, Listener};
 use crate::long_poll::LongPollPredicate;
-use crate::memory::MemoryShare;
 use crate::outgoing_body::{wait_for_stall, with_stall_detection};
-use crate::refusal;
 use crate::refusal_log::RefusalLog;
 use crate::request_body::RequestBody;
 use crate::request_id_header::RequestIdPolicy;
@@ -36,15 +35,10 @@ use crate::runtime_handoff::{serve_on, take_consensus_prefix};
 use crate::tls::certificates::{TlsCredentials, TlsError};
 use crate::tls::handshake::{self, AcceptorTls, HandshakeError};
 use crate::tls::host_records::HostRecords;
-use crate::tls::identity::{PeerIdentity, PeerRole};
+use crate::tls::identity::PeerIdentity;
 use crate::tls::peer_credential::PeerCredential;
 use crate::tls::verifier::ClientAuth;
-
-/// Backoff after a failed accept, typically because file descriptors are exhausted.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-
-/// Placeholder client address for a failed accept.
-const UNKNOWN_CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+use accept_loop::AcceptLoop;
 
 /// A connection that has completed its TLS handshake.
 pub type SecuredStream = TlsStream<AcceptedStream>;
@@ -206,6 +200,7 @@ impl Acceptor {
         let (stopping, stopped) = watch::channel(false);
         let server = Arc::new(ConnectionServer {
             http: HttpServer::new(&self.limits, self.is_long_poll),
+            uncertified_http: HttpServer::new(&self.limits.for_uncertified(), |_| false),
             limits: self.limits.clone(),
             tls: self.tls.map(Arc::new),
             is_tls_optional: self.is_tls_optional,
@@ -217,15 +212,7 @@ impl Acceptor {
             handshake_log: RefusalLog::default(),
         });
 
-        let arrivals = AcceptLoop {
-            listener: self.listener,
-            tcp_keep_alive: self.limits.tcp_keep_alive,
-            limiter: self.limiter,
-            refusal_permits: Arc::new(Semaphore::new(refusal::REFUSALS_MAX)),
-            failure_log: RefusalLog::default(),
-            refusal_log: RefusalLog::default(),
-        };
-
+        let arrivals = AcceptLoop::new(self.listener, self.limits.tcp_keep_alive, self.limiter);
         let mut tasks = JoinSet::new();
         loop {
             tokio::select! {
@@ -252,72 +239,11 @@ impl Acceptor {
     }
 }
 
-/// The accept loop's state. Each connection is served or rejected in a task that is awaited at shutdown.
-struct AcceptLoop {
-    listener: Listener,
-    tcp_keep_alive: Duration,
-    limiter: ConnectionLimiter,
-    refusal_permits: Arc<Semaphore>,
-    failure_log: RefusalLog,
-    refusal_log: RefusalLog,
-}
-
-impl AcceptLoop {
-    /// Accepts the next connection. If file descriptors are exhausted, evicts an idle connection to free one.
-    async fn accept_next(&self) -> (AcceptedStream, IpAddr) {
-        use std::io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset, Interrupted};
-        loop {
-            let error = match self.listener.accept(self.tcp_keep_alive).await {
-                Ok(accepted) => return accepted,
-                Err(error) => error,
-            };
-            // A client that disconnected before the accept needs no backoff.
-            if matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset | Interrupted) {
-                continue;
-            }
-            self.failure_log.log_refusal(
-                UNKNOWN_CLIENT,
-                format!("{error}; if file descriptors are exhausted, raise the open file limit"),
-            );
-            self.limiter.evict_idle();
-            tokio::time::sleep(ACCEPT_PAUSE).await;
-        }
-    }
-
-    fn serve_or_refuse(
-        &self,
-        stream: AcceptedStream,
-        client: IpAddr,
-        server: &Arc<ConnectionServer>,
-        handler: &SharedHandler,
-        tasks: &mut JoinSet<()>,
-    ) {
-        let exceeded = match self.limiter.try_acquire(client) {
-            Ok(permit) => {
-                tasks.spawn(Arc::clone(server).dispatch_client(stream, client, handler.clone(), permit));
-                return;
-            }
-            Err(exceeded) => exceeded,
-        };
-
-        metrics::counter!("tribune.http.connections_refused").increment(1);
-        self.refusal_log.log_refusal(client, exceeded);
-        // An HTTP rejection needs a permit, and cannot be sent before a TLS handshake.
-        if server.tls.is_none()
-            && let Ok(refusal_permit) = Arc::clone(&self.refusal_permits).try_acquire_owned()
-        {
-            let text = server.limits.limit_exceeded_text;
-            tasks.spawn(async move {
-                refusal::send_refusal(stream, exceeded, text).await;
-                drop(refusal_permit);
-            });
-        }
-    }
-}
-
 /// State shared by all connections of one acceptor.
 struct ConnectionServer {
     http: HttpServer,
+    /// Serves the callers that lack the certificate that the port requires.
+    uncertified_http: HttpServer,
     limits: AcceptorLimits,
     tls: Option<Arc<AcceptorTls>>,
     /// Whether plaintext clients are also served.
@@ -474,24 +400,43 @@ impl ConnectionServer {
         &self,
         stream: TlsStream<AcceptedStream>,
         caller: ConnectedClient,
-        permit: ConnectionPermit,
+        mut permit: ConnectionPermit,
     ) {
         let ConnectedClient { address: client, identity, credential, .. } = caller;
         let (Some(identity), Some(credential), Some(transport)) = (identity, credential, &self.reverse_transport)
         else {
             return self.handshake_log.log_refusal(client, "the reverse tunnel's certificate does not identify a node");
         };
+        if !self.identify(&mut permit, client, Some(&identity)) {
+            return;
+        }
         // Mark the connection as active, although the peer sends no requests on it.
         let _in_use = permit.activity.start_request();
-        let enough = self.wait_until_over(None, None, &permit);
+        let mut stopped = self.stopped.clone();
+        let enough = async move {
+            let _is_stopped = stopped.wait_for(|stopped| *stopped).await.is_ok();
+        };
         let ping_interval = self.limits.keep_alive_interval;
         let tunnel = run_reverse_connection(stream, identity, &credential, client, transport, ping_interval, enough);
-        if let Err(error) = Box::pin(tunnel).await {
+        let ended = tokio::select! {
+            ended = Box::pin(tunnel) => ended,
+            // An evicted tunnel no longer counts, so it must not wait for a response that its peer withholds.
+            () = permit.activity.wait_for_close() => return ConnectionEnd::Evicted.log(client),
+        };
+        if let Err(error) = ended {
             debug!(%client, %error, "reverse tunnel failed");
         }
     }
 
-    /// Resolves when a raw stream or reverse tunnel must close.
+    /// Moves a connection to the budget of its caller. Returns `false` if that has no room for it.
+    fn identify(&self, permit: &mut ConnectionPermit, client: IpAddr, identity: Option<&PeerIdentity>) -> bool {
+        let Err(exceeded) = permit.identify(client, identity) else { return true };
+        metrics::counter!("tribune.http.connections_refused").increment(1);
+        self.handshake_log.log_refusal(client, exceeded);
+        false
+    }
+
+    /// Resolves when a raw stream must close.
     async fn wait_until_over(
         &self,
         certificate_changes: Option<watch::Receiver<u64>>,
@@ -511,21 +456,16 @@ impl ConnectionServer {
         stream: Box<dyn IoStream>,
         caller: ConnectedClient,
         handler: SharedHandler,
-        permit: ConnectionPermit,
+        mut permit: ConnectionPermit,
     ) {
         let ConnectedClient { address: client, identity, clear_text, certificate_changes: changes, credential } =
             caller;
+        if !self.identify(&mut permit, client, identity.as_ref()) {
+            return;
+        }
+        let http = if permit.is_uncertified() { &self.uncertified_http } else { &self.http };
         let limits = &self.limits;
         let activity = &permit.activity;
-        // Servers are never evicted and have their own memory budget, because the datacenter depends on them.
-        let memory = match identity.as_ref().map(|it| it.role) {
-            Some(PeerRole::Server) => {
-                activity.protect_from_eviction();
-                MemoryShare::new(limits.memory_bytes_max).part(limits.memory_bytes_max).part(0)
-            }
-            _ => Arc::clone(&permit.memory),
-        };
-
         let outdated = ConnectedClient::wait_until_outdated(changes, credential);
         let mut stream = ClientStream::new(stream, Arc::clone(activity));
         let service = ConnectionService {
@@ -534,7 +474,7 @@ impl ConnectionServer {
             identity,
             clear_text,
             activity: Arc::clone(activity),
-            memory,
+            memory: Arc::clone(&permit.memory),
             upload_interval: limits.upload_interval,
             request_ids: self.request_ids,
         };
@@ -543,13 +483,13 @@ impl ConnectionServer {
         // `FuturesUnordered` polls this only when a signal wakes it, not on every connection event. It is boxed because
         // the set allocates room for one extra future.
         let mut signals = FuturesUnordered::new();
-        signals.push(Box::pin(self.watch_signals(activity, outdated, &closing)));
+        signals.push(Box::pin(self.watch_signals(&permit, outdated, &closing)));
 
         let serving = with_stall_detection(async {
             tokio::select! {
                 // Poll the connection first, so that the stall detector sees its writes.
                 biased;
-                ended = self.http.serve(&mut stream, &service, &closing) => ConnectionEnd::Finished(ended),
+                ended = http.serve(&mut stream, &service, &closing) => ConnectionEnd::Finished(ended),
                 Some(end) = signals.next() => end,
                 () = wait_for_stall(limits.response_stall_max) => ConnectionEnd::Stalled,
             }
@@ -561,11 +501,18 @@ impl ConnectionServer {
     /// cancels `closing`, so that it closes after its in-flight requests.
     async fn watch_signals(
         &self,
-        activity: &ConnectionActivity,
+        permit: &ConnectionPermit,
         outdated: BoxFuture<'static, ()>,
         closing: &CancellationToken,
     ) -> ConnectionEnd {
         let mut stopped = self.stopped.clone();
+        let activity = &permit.activity;
+        // Boxed, so that other connections do not pay for its timers.
+        let overstayed: BoxFuture<'_, ()> = if permit.is_uncertified() {
+            Box::pin(dismiss_uncertified(activity, closing))
+        } else {
+            Box::pin(std::future::pending())
+        };
         let close_when_over = async {
             tokio::select! {
                 _ = stopped.wait_for(|stopped| *stopped) => {}
@@ -580,6 +527,7 @@ impl ConnectionServer {
                 ConnectionEnd::TimedOut(timeout)
             }
             () = activity.wait_for_close() => ConnectionEnd::Evicted,
+            () = overstayed => ConnectionEnd::Overstayed,
             never = close_when_over => never,
         }
     }
@@ -594,6 +542,13 @@ impl ConnectionServer {
             _ => self.handshake_log.log_refusal(client, error),
         }
     }
+}
+
+/// Cancels `closing` once a caller without a certificate has had its requests or its time. Resolves if it then stays.
+async fn dismiss_uncertified(activity: &ConnectionActivity, closing: &CancellationToken) {
+    let _elapsed = tokio::time::timeout(UNCERTIFIED_TIME_MAX, activity.wait_until_allowance_used()).await;
+    closing.cancel();
+    tokio::time::sleep(UNCERTIFIED_GRACE).await;
 }
 
 #[cfg(test)]

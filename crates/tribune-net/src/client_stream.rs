@@ -17,7 +17,7 @@ use crate::connection_activity::ConnectionActivity;
 use crate::request_line::RequestLineEscaper;
 
 /// The HTTP/2 client connection preface.
-const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(crate) const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Longer than the headers of most requests.
 const READ_AHEAD_BYTES: usize = 4096;

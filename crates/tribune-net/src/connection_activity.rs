@@ -3,12 +3,13 @@
 //! connection, so both timeouts are implemented here.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::limits::UNCERTIFIED_REQUESTS_MAX;
 use crate::request_counter::{CountedRequest, RequestCounter};
 
 /// Sentinel for an unset time.
@@ -23,12 +24,21 @@ pub(crate) struct ConnectionActivity {
     created_at: Instant,
     requests: Arc<RequestCounter>,
     header_since: AtomicU64,
-    has_served: AtomicBool,
+    started_requests: AtomicU64,
+    allowance_used: Notify,
+    open_streams: AtomicUsize,
+    open_refusals: AtomicUsize,
     is_http2: AtomicBool,
     is_protected: AtomicBool,
     is_flushed: AtomicBool,
     was_busy_at_flush: AtomicBool,
     close_request: Notify,
+}
+
+/// A guard for an HTTP/2 stream, from its request until the last frame of its response has been written.
+pub(crate) struct OpenStream {
+    activity: Arc<ConnectionActivity>,
+    is_refused: bool,
 }
 
 /// The timeout that closed a connection.
@@ -46,7 +56,10 @@ impl ConnectionActivity {
             created_at: Instant::now(),
             requests: Arc::new(RequestCounter::new()),
             header_since: AtomicU64::new(NEVER),
-            has_served: AtomicBool::new(false),
+            started_requests: AtomicU64::new(0),
+            allowance_used: Notify::new(),
+            open_streams: AtomicUsize::new(0),
+            open_refusals: AtomicUsize::new(0),
             is_http2: AtomicBool::new(false),
             is_protected: AtomicBool::new(false),
             is_flushed: AtomicBool::new(false),
@@ -57,8 +70,32 @@ impl ConnectionActivity {
 
     /// Returns whether the connection is safe to close: it has had no request recently, or none at all.
     pub(crate) fn is_idle(&self) -> bool {
-        let is_quiet = !self.has_served.load(Relaxed) || self.requests.idle_since().elapsed() >= IDLE_AFTER;
+        let is_quiet = !self.has_served() || self.requests.idle_since().elapsed() >= IDLE_AFTER;
         !self.requests.is_busy() && is_quiet
+    }
+
+    fn has_served(&self) -> bool {
+        self.started_requests.load(Relaxed) > 0
+    }
+
+    /// Returns the time since the connection was accepted.
+    pub(crate) fn age(&self) -> Duration {
+        self.created_at.elapsed()
+    }
+
+    /// Resolves when the connection has had as many requests as a caller without a certificate gets.
+    pub(crate) async fn wait_until_allowance_used(&self) {
+        self.allowance_used.notified().await;
+    }
+
+    /// Counts an HTTP/2 stream until the guard is dropped.
+    pub(crate) fn open_stream(self: &Arc<Self>) -> OpenStream {
+        self.open_streams.fetch_add(1, Relaxed);
+        OpenStream { activity: Arc::clone(self), is_refused: false }
+    }
+
+    pub(crate) fn open_streams(&self) -> usize {
+        self.open_streams.load(Relaxed)
     }
 
     /// Protects the connection from eviction.
@@ -99,7 +136,7 @@ impl ConnectionActivity {
             return (Instant::now() + header_timeout, ConnectionTimeout::Idle);
         }
         match self.header_since.load(Relaxed) {
-            NEVER if self.has_served.load(Relaxed) || self.is_http2.load(Relaxed) => {
+            NEVER if self.has_served() || self.is_http2.load(Relaxed) => {
                 (self.requests.idle_since() + idle_timeout, ConnectionTimeout::Idle)
             }
             NEVER => (self.created_at + header_timeout, ConnectionTimeout::SlowHeader),
@@ -125,7 +162,9 @@ impl ConnectionActivity {
     /// Records a complete request header. The request is in flight until the guard is dropped.
     pub(crate) fn start_request(&self) -> CountedRequest {
         let request = self.requests.start_request();
-        self.has_served.store(true, Relaxed);
+        if self.started_requests.fetch_add(1, Relaxed) + 1 == UNCERTIFIED_REQUESTS_MAX {
+            self.allowance_used.notify_one();
+        }
         self.header_since.store(NEVER, Relaxed);
         self.is_flushed.store(false, Relaxed);
         request
@@ -151,5 +190,22 @@ impl ConnectionActivity {
     /// writing.
     pub(crate) fn has_sent_all_responses(&self) -> bool {
         self.is_flushed() && !self.was_busy_at_flush.load(Relaxed)
+    }
+}
+
+impl OpenStream {
+    /// Counts the stream as refused. Returns the number of the connection's earlier refusals that are still unsent.
+    pub(crate) fn mark_refused(&mut self) -> usize {
+        self.is_refused = true;
+        self.activity.open_refusals.fetch_add(1, Relaxed)
+    }
+}
+
+impl Drop for OpenStream {
+    fn drop(&mut self) {
+        self.activity.open_streams.fetch_sub(1, Relaxed);
+        if self.is_refused {
+            self.activity.open_refusals.fetch_sub(1, Relaxed);
+        }
     }
 }

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use tracing::debug;
 
 use crate::connection_activity::ConnectionTimeout;
+use crate::refusal_log::report_excess;
 
 /// The reason a connection closed.
 pub(crate) enum ConnectionEnd {
@@ -14,6 +15,8 @@ pub(crate) enum ConnectionEnd {
     Evicted,
     /// The client did not read its response in time.
     Stalled,
+    /// A caller without a certificate did not close the connection when it was asked to.
+    Overstayed,
 }
 
 impl ConnectionEnd {
@@ -29,6 +32,7 @@ impl ConnectionEnd {
                 metrics::counter!("tribune.http.connections_given_up").increment(1);
                 debug!(%client, "evicted connection of the client with the most connections");
             }
+            Self::Overstayed => report_excess(client, None, "closed its connection, which has no certificate"),
             Self::Stalled => {
                 metrics::counter!("tribune.http.answers_not_taken").increment(1);
                 debug!(%client, "closed connection: client did not read the response in time");

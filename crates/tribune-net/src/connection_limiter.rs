@@ -7,17 +7,25 @@
 //!                       │ no
 //!                     evict from the largest client: an idle connection, or a busy one if the new client has fewer
 //! ```
+//!
+//! On a port between nodes, a connection gets there only after its handshake, and the client is whoever the
+//! [`CallerPolicy`] says. Handshakes and callers without a certificate each have a separate pool, so they displace no
+//! established connection of a node, and an address can be shared by any number of nodes.
 
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tribune_core::fair_share::{ShareHolder, ShareId, ShareTable};
 
+use crate::caller_policy::{CallerBudget, CallerPolicy};
 use crate::connection_activity::ConnectionActivity;
 use crate::limits::AcceptorLimits;
 use crate::memory::MemoryShare;
+use crate::refusal_log::report_excess;
+use crate::tls::identity::PeerIdentity;
 
 /// Maximum number of clients to search for eviction, largest first. Server connections are never evicted, so one client
 /// is not enough.
@@ -25,6 +33,15 @@ const SEARCHED_CLIENTS_MAX: usize = 16;
 
 /// Maximum number of connections to search for an idle one. The next search resumes after them.
 const SEARCHED_CONNECTIONS_MAX: usize = 64;
+
+/// Maximum number of connections without a certificate, on a port that requires one. Each is needed for milliseconds.
+const UNCERTIFIED_CONNECTIONS_MAX: usize = 512;
+/// Memory budget for all of them together.
+const UNCERTIFIED_MEMORY_BYTES_MAX: usize = 16 << 20;
+/// Minimum size of the pools for handshakes and for callers without a certificate.
+const POOL_CONNECTIONS_MIN: usize = 16;
+/// Time for which a connection in these pools is safe from others of its address, so that a crowd makes progress.
+const TURN: Duration = Duration::from_secs(1);
 
 /// The limit that a new connection exceeds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,12 +71,26 @@ impl fmt::Display for ConnectionLimitExceeded {
 pub struct ConnectionLimiter(Arc<LimiterState>);
 
 struct LimiterState {
+    limits: AcceptorLimits,
+    policy: CallerPolicy,
+    handshakes: AdmissionPool,
+    uncertified: AdmissionPool,
+    admitted: AdmissionPool,
+}
+
+/// Connections that compete with each other.
+struct AdmissionPool {
     total_max: usize,
-    per_client_max: Option<usize>,
-    loopback_limited: bool,
     memory: Arc<MemoryShare>,
-    memory_per_client_max: usize,
     open: Mutex<ShareTable<AdmittedConnection>>,
+}
+
+/// The pool that a connection is in.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AdmissionStage {
+    Handshake,
+    Uncertified,
+    Admitted,
 }
 
 struct AdmittedConnection {
@@ -71,66 +102,196 @@ struct AdmittedConnection {
 /// A permit for one open connection, released on drop.
 pub(crate) struct ConnectionPermit {
     limiter: ConnectionLimiter,
+    stage: AdmissionStage,
     id: ShareId,
     pub(crate) activity: Arc<ConnectionActivity>,
     pub(crate) memory: Arc<MemoryShare>,
 }
 
 impl ConnectionLimiter {
-    /// Creates a limiter with these limits.
+    /// Creates a limiter for ports that clients call.
     pub fn new(limits: &AcceptorLimits) -> Self {
-        Self(Arc::new(LimiterState {
-            total_max: limits.connections_max,
-            per_client_max: limits.per_client_max,
-            loopback_limited: limits.loopback_limited,
-            memory: MemoryShare::new(limits.memory_bytes_max),
-            memory_per_client_max: limits.memory_per_client_bytes_max,
+        Self::for_callers(limits, CallerPolicy::Clients)
+    }
+
+    /// Creates a limiter that tells callers apart according to `policy`.
+    pub fn for_callers(limits: &AcceptorLimits, policy: CallerPolicy) -> Self {
+        let pool = |total_max, bytes_max| AdmissionPool {
+            total_max,
+            memory: MemoryShare::new(bytes_max),
             open: Mutex::default(),
+        };
+        // The additional pools follow the total, because that is derived from the open file limit.
+        let handshakes_max = (limits.connections_max / 4).max(POOL_CONNECTIONS_MIN);
+        let uncertified_max = (limits.connections_max / 8).clamp(POOL_CONNECTIONS_MIN, UNCERTIFIED_CONNECTIONS_MAX);
+        Self(Arc::new(LimiterState {
+            limits: limits.clone(),
+            policy,
+            handshakes: pool(handshakes_max, 0),
+            uncertified: pool(uncertified_max, UNCERTIFIED_MEMORY_BYTES_MAX),
+            admitted: pool(limits.connections_max, limits.memory_bytes_max),
         }))
     }
 
-    /// Acquires a permit for a new connection from `client`, or returns the exceeded limit.
+    /// Acquires a permit for a new connection from `client`, or returns the exceeded limit. Call
+    /// [`ConnectionPermit::identify`] before serving it.
     pub(crate) fn try_acquire(&self, client: IpAddr) -> Result<ConnectionPermit, ConnectionLimitExceeded> {
-        let limiter = &self.0;
-        let limit = limiter.per_client_max.filter(|_| limiter.loopback_limited || !client.to_canonical().is_loopback());
-        let client = ShareHolder::anonymous(client);
-        let mut open = limiter.open.lock();
-        let count = open.held_by(client);
-        if limit.is_some_and(|limit| count >= limit) {
-            return Err(ConnectionLimitExceeded::Client);
+        if matches!(self.0.policy, CallerPolicy::Clients) {
+            return self.try_acquire_as(client, None);
         }
-        if open.total() >= limiter.total_max && !evict_one(&mut open, Some(count)) {
+        self.take_turn(AdmissionStage::Handshake, client, self.address_max(client))
+    }
+
+    /// Acquires a permit for a connection whose handshake is over.
+    pub(crate) fn try_acquire_as(
+        &self,
+        client: IpAddr,
+        identity: Option<&PeerIdentity>,
+    ) -> Result<ConnectionPermit, ConnectionLimitExceeded> {
+        let Some(budget) = self.0.policy.budget(client, identity, &self.0.limits) else {
+            return self.take_turn(AdmissionStage::Uncertified, client, usize::MAX);
+        };
+        let pool = &self.0.admitted;
+        let mut open = pool.open.lock();
+        let count = open.held_by(budget.holder);
+        match budget.connections_max {
+            None if count >= self.address_max(client) => return Err(ConnectionLimitExceeded::Client),
+            Some(connections_max) if count >= connections_max => {
+                report_excess(client, identity, "closed one of its connections to admit a new one");
+                let found = find_evictable(&mut open, budget.holder, true);
+                evict(&mut open, found);
+            }
+            _ => {}
+        }
+        if open.total() >= pool.total_max && !evict_one(&mut open, Some(budget.holder)) {
             return Err(ConnectionLimitExceeded::Total);
         }
-
-        let known = open.entries_of(client).next().map(|(_, it)| Arc::clone(&it.client_memory));
-        let client_memory = known.unwrap_or_else(|| limiter.memory.part(limiter.memory_per_client_max));
-        let memory = client_memory.part(0);
-        let activity = ConnectionActivity::new();
-        let id = open.insert(client, 1, AdmittedConnection { activity: Arc::clone(&activity), client_memory });
-        Ok(ConnectionPermit { limiter: self.clone(), id, activity, memory })
+        Ok(self.insert(AdmissionStage::Admitted, &mut open, &budget))
     }
 
     /// Evicts an idle connection of the largest client, to free a file descriptor.
     pub(crate) fn evict_idle(&self) {
-        evict_one(&mut self.0.open.lock(), None);
+        for pool in [&self.0.uncertified, &self.0.admitted, &self.0.handshakes] {
+            if evict_one(&mut pool.open.lock(), None) {
+                return;
+            }
+        }
+    }
+
+    /// Admits a caller that has proven nothing. At a limit, it replaces the oldest connection of the largest address,
+    /// busy or not.
+    fn take_turn(
+        &self,
+        stage: AdmissionStage,
+        client: IpAddr,
+        address_max: usize,
+    ) -> Result<ConnectionPermit, ConnectionLimitExceeded> {
+        let budget = CallerBudget::of_address(client, UNCERTIFIED_MEMORY_BYTES_MAX / 2);
+        let pool = self.pool(stage);
+        let mut open = pool.open.lock();
+        let count = open.held_by(budget.holder);
+        let (loser, exceeded) = if count >= address_max {
+            (budget.holder, ConnectionLimitExceeded::Client)
+        } else if open.total() >= pool.total_max {
+            let largest = open.holders().next().map_or(budget.holder, |(holder, _)| holder);
+            (largest, ConnectionLimitExceeded::Total)
+        } else {
+            return Ok(self.insert(stage, &mut open, &budget));
+        };
+
+        let is_larger = open.held_by(loser) > count;
+        let oldest = open.entries_of(loser).next();
+        let found = oldest.filter(|(_, oldest)| is_larger || oldest.activity.age() >= TURN).map(|(id, _)| id);
+        if !evict(&mut open, found) {
+            return Err(exceeded);
+        }
+        Ok(self.insert(stage, &mut open, &budget))
+    }
+
+    fn insert(
+        &self,
+        stage: AdmissionStage,
+        open: &mut ShareTable<AdmittedConnection>,
+        budget: &CallerBudget,
+    ) -> ConnectionPermit {
+        let bytes_max = budget.memory_bytes_max;
+        let known = open.entries_of(budget.holder).next().map(|(_, other)| Arc::clone(&other.client_memory));
+        let client_memory = match known {
+            Some(known) => {
+                known.set_budget(bytes_max);
+                known
+            }
+            None if budget.is_protected => MemoryShare::new(bytes_max),
+            None => self.pool(stage).memory.part(bytes_max),
+        };
+        let memory = client_memory.part(0);
+        let activity = ConnectionActivity::new();
+        if budget.is_protected {
+            activity.protect_from_eviction();
+        }
+        let id = open.insert(budget.holder, 1, AdmittedConnection { activity: Arc::clone(&activity), client_memory });
+        ConnectionPermit { limiter: self.clone(), stage, id, activity, memory }
+    }
+
+    fn pool(&self, stage: AdmissionStage) -> &AdmissionPool {
+        match stage {
+            AdmissionStage::Handshake => &self.0.handshakes,
+            AdmissionStage::Uncertified => &self.0.uncertified,
+            AdmissionStage::Admitted => &self.0.admitted,
+        }
+    }
+
+    fn address_max(&self, client: IpAddr) -> usize {
+        let limits = &self.0.limits;
+        let is_limited = limits.loopback_limited || !client.to_canonical().is_loopback();
+        limits.per_client_max.filter(|_| is_limited).unwrap_or(usize::MAX)
+    }
+}
+
+impl ConnectionPermit {
+    /// Moves the connection to the budget of the caller that its handshake has established.
+    pub(crate) fn identify(
+        &mut self,
+        client: IpAddr,
+        identity: Option<&PeerIdentity>,
+    ) -> Result<(), ConnectionLimitExceeded> {
+        if self.stage == AdmissionStage::Handshake {
+            *self = self.limiter.try_acquire_as(client, identity)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the caller lacks the certificate that the port requires.
+    pub(crate) fn is_uncertified(&self) -> bool {
+        self.stage == AdmissionStage::Uncertified
     }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.limiter.0.open.lock().remove(self.id);
+        self.limiter.pool(self.stage).open.lock().remove(self.id);
     }
 }
 
 /// Evicts a connection of the largest client: an idle one, or any if that client has at least two more than the
-/// newcomer. Smaller clients lose none, because a connection also counts as idle just before its first request.
-fn evict_one(open: &mut ShareTable<AdmittedConnection>, newcomer: Option<usize>) -> bool {
-    let largest = open.holders().take(SEARCHED_CLIENTS_MAX);
-    let largest: Vec<_> = largest.take_while(|(_, count)| *count >= newcomer.unwrap_or(0)).collect();
+/// newcomer. Smaller clients lose none, because a connection also counts as idle just before its first request. A
+/// newcomer with a certificate displaces any client without one, and never the reverse.
+fn evict_one(open: &mut ShareTable<AdmittedConnection>, newcomer: Option<ShareHolder>) -> bool {
+    let own = newcomer.map_or(0, |newcomer| open.held_by(newcomer));
+    let largest: Vec<_> = open.holders().take(SEARCHED_CLIENTS_MAX).collect();
     let found = largest.into_iter().find_map(|(client, count)| {
-        find_evictable(open, client, newcomer.is_some_and(|newcomer| newcomer + 1 < count))
+        let Some(newcomer) = newcomer else { return find_evictable(open, client, false) };
+        match (newcomer.is_anonymous(), client.is_anonymous()) {
+            (false, true) => find_evictable(open, client, true),
+            (true, true) | (false, false) if count >= own => find_evictable(open, client, own + 1 < count),
+            _ => None,
+        }
     });
+    evict(open, found)
+}
+
+/// Closes the connection that a search has found. Returns `false` if there is none.
+fn evict(open: &mut ShareTable<AdmittedConnection>, found: Option<ShareId>) -> bool {
     let Some(evicted) = found.and_then(|id| open.remove(id)) else { return false };
     evicted.activity.request_close();
     true
@@ -158,7 +319,11 @@ mod tests {
     use std::pin::pin;
     use std::task::{Context, Waker};
 
+    use tribune_core::DatacenterName;
+    use tribune_core::acl::AclId;
+
     use super::*;
+    use crate::tls::identity::PeerRole;
 
     const ALICE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
     const BOB: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 2));
@@ -206,7 +371,7 @@ mod tests {
         let _own = admission.try_acquire(LOOPBACK).unwrap();
         assert_eq!(idle.iter().map(is_ended).collect::<Vec<_>>(), [true, true, false]);
         assert!(!is_ended(&working.0));
-        let open = admission.0.open.lock();
+        let open = admission.0.admitted.open.lock();
         assert_eq!([ALICE, LOOPBACK].map(|client| open.held_by(ShareHolder::anonymous(client))), [1, 3]);
     }
 
@@ -220,7 +385,7 @@ mod tests {
         let _bob = busy(&admission, BOB);
         assert_eq!(admission.try_acquire("10.0.0.3".parse().unwrap()).err(), Some(ConnectionLimitExceeded::Total));
         drop((held, _alice, _bob));
-        let open = admission.0.open.lock();
+        let open = admission.0.admitted.open.lock();
         assert!(open.total() == 0 && open.holders().count() == 0);
     }
 
@@ -240,5 +405,57 @@ mod tests {
         let idle = admission.try_acquire(LOOPBACK).unwrap();
         assert_eq!(admission.try_acquire(LOOPBACK).err(), Some(ConnectionLimitExceeded::Total));
         assert!(admission.try_acquire(LOOPBACK).is_ok() && is_ended(&idle));
+    }
+
+    fn peer(role: PeerRole, datacenter: &str, host: usize) -> PeerIdentity {
+        let host = format!("00000000-0000-0000-0000-{host:012}");
+        let host = Some(AclId::new(host.as_str()).unwrap());
+        PeerIdentity {
+            role,
+            datacenter: DatacenterName::new(datacenter).unwrap(),
+            host,
+            expires: std::time::UNIX_EPOCH,
+        }
+    }
+
+    fn connect(limiter: &ConnectionLimiter, from: IpAddr, peer: Option<&PeerIdentity>) -> Option<ConnectionPermit> {
+        let mut permit = limiter.try_acquire(from).ok()?;
+        permit.identify(from, peer).ok()?;
+        Some(permit)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_thousand_hosts_behind_one_address_take_turns_and_displace_no_node() {
+        let policy =
+            CallerPolicy::Nodes { datacenter: DatacenterName::new("dc1").unwrap(), requires_certificate: true };
+        let limiter = ConnectionLimiter::for_callers(&AcceptorLimits::for_nodes(), policy);
+        let host = |number| connect(&limiter, ALICE, Some(&peer(PeerRole::Client, "dc1", number))).unwrap();
+        let hosts: Vec<_> = (0..1000).map(host).collect();
+
+        let first: Vec<_> = (0..1000).filter_map(|_| connect(&limiter, ALICE, None)).collect();
+        assert_eq!(first.len(), UNCERTIFIED_CONNECTIONS_MAX);
+        assert!(connect(&limiter, BOB, Some(&peer(PeerRole::Server, "dc2", 0))).unwrap().is_uncertified());
+        assert!(!host(1000).is_uncertified());
+
+        tokio::time::advance(TURN).await;
+        let second: Vec<_> = (first.len()..1000).map(|_| connect(&limiter, ALICE, None).unwrap()).collect();
+        assert!(!second.iter().chain(&hosts).any(is_ended));
+    }
+
+    #[test]
+    fn a_datacenter_has_one_budget_at_any_address_and_shares_it_with_no_other() {
+        let is_restricted = Arc::new(|name: &DatacenterName| name.as_str() == "shop");
+        let limits = AcceptorLimits::for_nodes().for_datacenters();
+        let limiter = ConnectionLimiter::for_callers(&limits, CallerPolicy::Datacenters { is_restricted });
+        let server =
+            |name: &str, from, host| connect(&limiter, from, Some(&peer(PeerRole::Server, name, host))).unwrap();
+        let others: Vec<_> = (0..200).map(|number| server(&format!("dc{number}"), ALICE, 0)).collect();
+        let shop: Vec<_> = (0..100).map(|number| server("shop", [ALICE, BOB][number % 2], number)).collect();
+        assert_eq!(shop.iter().filter(|permit| !is_ended(permit)).count(), 64);
+        assert!(!others.iter().any(is_ended));
+
+        let _held = [&shop[99], &others[0]].map(|permit| permit.memory.reserve(500 << 20));
+        assert!(!shop[98].memory.has_room(1 << 20));
+        assert!(others[0].memory.has_room(1 << 20));
     }
 }

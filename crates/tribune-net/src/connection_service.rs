@@ -11,22 +11,29 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, RETRY_AFTER};
-use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use hyper::body::{Body, Incoming};
 use tower::Service;
 use tracing::{Span, debug, debug_span};
 use tribune_trace::{RequestId, in_request};
 
-use crate::connection_activity::ConnectionActivity;
+use crate::connection_activity::{ConnectionActivity, OpenStream};
 use crate::memory::MemoryShare;
 use crate::outgoing_body::OutgoingBody;
+use crate::refusal_log::report_excess;
 use crate::request_body::RequestBody;
 use crate::request_counter::CountedRequest;
 use crate::request_id_header::{RequestIdPolicy, insert_request_id};
+use crate::response_charge::ResponseCharge;
 use crate::tls::identity::PeerIdentity;
 
 /// Approximate memory cost of a pending request, excluding its headers.
 const REQUEST_BYTES: usize = 2048;
+/// Approximate memory cost of a header field, excluding its name and value.
+const FIELD_BYTES: usize = 64;
+/// Maximum number of unsent refusals with a text, per connection. Further ones have no body, so they do not wait for a
+/// flow-control window and hold nothing.
+const EXPLAINED_REFUSALS_MAX: usize = 16;
 
 const MEMORY_EXCEEDED: &str = "Your address has exceeded this server's per-client memory limit for requests and \
                                responses: read pending responses, or run fewer concurrent blocking queries";
@@ -117,7 +124,7 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
         let in_flight = self.activity.start_request();
         // The headers are counted before any is removed, because they share one buffer.
-        let bytes = REQUEST_BYTES + header_bytes(&request);
+        let bytes = REQUEST_BYTES + header_bytes(request.headers()) + uri_bytes(request.uri());
         let id = self.request_ids.take_id(request.headers_mut());
         let returns_id = self.request_ids == RequestIdPolicy::Assign;
         let span = match id {
@@ -125,6 +132,11 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
             None => Span::none(),
         };
 
+        let mut stream = None;
+        if request.version() == Version::HTTP_2 {
+            stream = Some(self.activity.open_stream());
+            copy_uri(request.uri_mut());
+        }
         // For HTTP/1, hyper omits the body itself.
         let wants_header_only = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
         let memory = Arc::clone(&self.memory);
@@ -140,16 +152,25 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
         }
         let body = |frames| RequestBody::new(frames, Arc::clone(&held), self.upload_interval);
         // Only the returned future runs with the ID, so a handler must not log or spawn before it is polled.
-        let reply = if has_room { Some((self.handler.0)(request.map(body))) } else { None };
+        let reply = if has_room {
+            Some((self.handler.0)(request.map(body)))
+        } else {
+            report_refusal(self.client.0, self.identity.as_ref());
+            None
+        };
         let client = self.client.0;
         Box::pin(in_request(id, span, async move {
-            let mut response = match reply {
+            let handled = match reply {
                 Some(reply) => {
                     let response = reply.await;
                     drop(held);
-                    charge_response(response, memory, in_flight)
+                    admit_response(response, &memory, client)
                 }
-                None => memory_exceeded(memory, in_flight),
+                None => None,
+            };
+            let mut response = match handled {
+                Some(response) => response.map(|body| OutgoingBody::new(body, Arc::clone(&memory), in_flight)),
+                None => memory_exceeded(Arc::clone(&memory), in_flight, stream.as_mut()),
             };
             if returns_id {
                 insert_request_id(response.headers_mut());
@@ -157,22 +178,39 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
             if RequestId::current().is_some() {
                 debug!(%client, status = response.status().as_u16(), "sending HTTP response");
             }
-            Ok(if wants_header_only { without_body(response) } else { response })
+            if wants_header_only {
+                response = without_body(response);
+            }
+            if let Some(stream) = stream {
+                // The request still counts, because the body of a streamed response may keep it.
+                let memory = memory.reserve(bytes + header_bytes(response.headers()));
+                hold_until_sent(&mut response, ResponseCharge { memory, _stream: stream }, wants_header_only);
+            }
+            Ok(response)
         }))
     }
 }
 
-/// Counts a response toward its client's memory until it has been sent, or replaces it if it does not fit.
-fn charge_response(
+/// Returns the response, unless it does not fit its client's memory.
+fn admit_response(
     response: Response<ResponseBody>,
-    memory: Arc<MemoryShare>,
-    in_flight: CountedRequest,
-) -> OutgoingResponse {
+    memory: &MemoryShare,
+    client: IpAddr,
+) -> Option<Response<ResponseBody>> {
     let bytes = usize::try_from(response.body().size_hint().lower()).unwrap_or(usize::MAX);
     if !memory.has_room(bytes) {
-        return memory_exceeded(memory, in_flight);
+        report_refusal(client, None);
+        return None;
     }
-    response.map(|body| OutgoingBody::new(body, memory, in_flight))
+    Some(response)
+}
+
+fn hold_until_sent(response: &mut OutgoingResponse, charge: ResponseCharge, is_head: bool) {
+    if response.body().is_end_stream() {
+        charge.attach_to(response.headers_mut(), is_head);
+    } else {
+        response.body_mut().hold(charge);
+    }
 }
 
 /// Strips a response's body and retains its `Content-Length`.
@@ -183,15 +221,35 @@ fn without_body<B: Body<Data = Bytes> + Unpin>(mut response: Response<OutgoingBo
     response.map(OutgoingBody::emptied)
 }
 
-fn header_bytes(request: &Request<Incoming>) -> usize {
-    let fields = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len());
-    fields.sum::<usize>() + request.uri().path_and_query().map_or(0, |it| it.as_str().len())
+/// Copies a URI out of the connection's read buffer, which it would otherwise keep alive.
+pub(crate) fn copy_uri(uri: &mut Uri) {
+    if let Ok(copy) = Uri::try_from(uri.to_string().as_str()) {
+        *uri = copy;
+    }
 }
 
-fn memory_exceeded<B>(memory: Arc<MemoryShare>, in_flight: CountedRequest) -> Response<OutgoingBody<B>> {
-    debug!("rejected a request because its client is over the memory limit");
+fn header_bytes(headers: &HeaderMap) -> usize {
+    headers.iter().map(|(name, value)| FIELD_BYTES + name.as_str().len() + value.len()).sum()
+}
+
+fn uri_bytes(uri: &Uri) -> usize {
+    let authority = uri.authority().map_or(0, |authority| authority.as_str().len());
+    authority + uri.path_and_query().map_or(0, |path| path.as_str().len())
+}
+
+fn report_refusal(client: IpAddr, identity: Option<&PeerIdentity>) {
     metrics::counter!("tribune.http.memory_refused").increment(1);
-    let mut response = Response::new(OutgoingBody::from_text(MEMORY_EXCEEDED, memory, in_flight));
+    report_excess(client, identity, "rejected a request at the memory limit");
+}
+
+fn memory_exceeded(
+    memory: Arc<MemoryShare>,
+    in_flight: CountedRequest,
+    stream: Option<&mut OpenStream>,
+) -> OutgoingResponse {
+    let unsent = stream.map_or(0, OpenStream::mark_refused);
+    let text = if unsent < EXPLAINED_REFUSALS_MAX { MEMORY_EXCEEDED } else { "" };
+    let mut response = Response::new(OutgoingBody::from_text(text, memory, in_flight));
     *response.status_mut() = StatusCode::TOO_MANY_REQUESTS;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));

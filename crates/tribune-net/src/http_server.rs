@@ -12,6 +12,7 @@ use crate::client_stream::ClientStream;
 use crate::connection_service::ConnectionService;
 use crate::limits::AcceptorLimits;
 use crate::long_poll::{LongPollPredicate, LongPollService};
+use crate::metered_stream::MeteredStream;
 use crate::monitored_stream::{MonitoredStream, NO_PING_TIMEOUT};
 use crate::outgoing_body::StreamExecutor;
 
@@ -20,6 +21,7 @@ pub(crate) struct HttpServer {
     http1: http1::Builder,
     http2: http2::Builder<StreamExecutor>,
     is_long_poll: LongPollPredicate,
+    limits: AcceptorLimits,
     /// Set if the clients are nodes.
     keep_alive: Option<KeepAlive>,
 }
@@ -42,7 +44,7 @@ impl HttpServer {
         if keep_alive.is_some() {
             http2.keep_alive_timeout(NO_PING_TIMEOUT);
         }
-        Self { http1, http2, is_long_poll, keep_alive }
+        Self { http1, http2, is_long_poll, limits: limits.clone(), keep_alive }
     }
 
     /// Serves until the client disconnects, or until `closing` is cancelled and in-flight requests have completed.
@@ -77,6 +79,7 @@ impl HttpServer {
             Some(keep_alive) => Box::new(MonitoredStream::new(stream, keep_alive)),
             None => Box::new(stream),
         };
+        let stream = MeteredStream::new(stream, service, &self.limits);
         let mut connection = pin!(self.http2.serve_connection(TokioIo::new(stream), service));
         tokio::select! {
             biased;

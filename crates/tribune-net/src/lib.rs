@@ -8,6 +8,7 @@
 
 mod tls;
 
+mod caller_policy;
 mod connection_limiter;
 mod fair_share;
 mod limits;
@@ -23,6 +24,7 @@ mod connection_service;
 mod http_server;
 mod listener;
 mod long_poll;
+mod metered_stream;
 mod outgoing_body;
 mod refusal;
 mod refusal_log;
@@ -30,6 +32,7 @@ mod request_body;
 mod request_counter;
 mod request_id_header;
 mod request_line;
+mod response_charge;
 mod runtime_handoff;
 mod socket;
 
@@ -49,6 +52,7 @@ pub use call::{
     add_no_leader_hint, add_provisional_hint, is_leaderless, mark_behind, mark_leaderless, remote_body,
     wait_for_silence, without_response_markers,
 };
+pub use caller_policy::CallerPolicy;
 pub use client_connection::ClientConnection;
 pub use connection_limiter::ConnectionLimiter;
 pub use connection_service::{ClearText, ClientAddress, RequestHandler};

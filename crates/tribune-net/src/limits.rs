@@ -32,12 +32,24 @@ const HEADER_BYTES_MAX: usize = 64 * 1024;
 /// because they forward HTTP/1 requests.
 const HTTP2_HEADER_BYTES_MAX: usize = 16 * 1024;
 /// Memory budget per client: the largest body, a 256 MB archive, plus headroom.
-const MEMORY_PER_CLIENT_BYTES_MAX: usize = 320 << 20;
+pub(crate) const MEMORY_PER_CLIENT_BYTES_MAX: usize = 320 << 20;
 /// Memory budget for all clients together.
 const MEMORY_BYTES_MAX: usize = 640 << 20;
-/// Memory budget for a server of another datacenter: the gateway's budget for blocking queries, on top of the usual
+/// Memory budget for all other datacenters together: the gateway's budget for blocking queries, on top of the usual
 /// one. Blocking queries thus cannot exhaust it.
-const DATACENTER_MEMORY_BYTES_MAX: usize = MEMORY_BYTES_MAX + (1 << 30);
+const DATACENTER_MEMORY_BYTES_MAX: usize = MEMORY_BYTES_MAX.saturating_add(4_usize.saturating_mul(1 << 30));
+/// Requests after which a caller without a certificate is asked to close its connection. An enrollment needs a few.
+pub(crate) const UNCERTIFIED_REQUESTS_MAX: u64 = 16;
+/// Time after which it is asked the same.
+pub(crate) const UNCERTIFIED_TIME_MAX: Duration = Duration::from_secs(5);
+/// Time that its requests then get to finish, which may take an election.
+pub(crate) const UNCERTIFIED_GRACE: Duration = Duration::from_secs(15);
+/// Its maximum number of concurrent requests.
+const UNCERTIFIED_STREAMS_MAX: u32 = 8;
+/// Its maximum request header size, which is the least that hyper allows.
+const UNCERTIFIED_HEADER_BYTES_MAX: usize = 8192;
+/// Its flow-control window, which is the one that HTTP/2 starts with.
+const UNCERTIFIED_WINDOW: u32 = 65_535;
 
 /// Resource limits for an acceptor's clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,6 +77,8 @@ pub struct AcceptorLimits {
     /// Maximum concurrent requests on one HTTP/2 connection. As many more may be cancelled before the server has read
     /// them; beyond that the connection is closed.
     pub http2_streams_max: u32,
+    /// Maximum number of requests in the life of one HTTP/2 connection. One more aborts it.
+    pub http2_requests_max: u64,
     /// HTTP/2 connection flow-control window, in bytes.
     pub http2_window: u32,
     /// Idle time before an HTTP/2 keep-alive ping is sent.
@@ -101,6 +115,7 @@ impl AcceptorLimits {
             header_fields_max: 100,
             stop_grace: Duration::from_secs(5),
             http2_streams_max: HTTP2_STREAMS_MAX,
+            http2_requests_max: u64::MAX,
             http2_window: HTTP2_WINDOW,
             keep_alive_interval: TCP_KEEPALIVE,
             node_silence_max: None,
@@ -129,6 +144,19 @@ impl AcceptorLimits {
             // Bodies share a connection, and a large one may delay the others.
             upload_interval: Duration::from_secs(30),
             ..Self::new("too many connections from your address; multiplex requests over one connection")
+        }
+    }
+
+    /// Returns the HTTP limits for a caller without a certificate, on a port that requires one.
+    pub(crate) fn for_uncertified(&self) -> Self {
+        Self {
+            header_bytes_max: UNCERTIFIED_HEADER_BYTES_MAX,
+            http2_header_bytes_max: UNCERTIFIED_HEADER_BYTES_MAX,
+            http2_streams_max: UNCERTIFIED_STREAMS_MAX,
+            // Requests may be on their way when the caller is asked to close.
+            http2_requests_max: 2 * UNCERTIFIED_REQUESTS_MAX,
+            http2_window: UNCERTIFIED_WINDOW,
+            ..self.clone()
         }
     }
 

@@ -16,7 +16,7 @@ use std::task::Poll;
 
 use futures::FutureExt;
 use http::header::CONNECTION;
-use http::{HeaderValue, Method, Request, Uri, Version};
+use http::{HeaderValue, Method, Request, Version};
 use hyper::body::{Body, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::Service;
@@ -26,7 +26,7 @@ use tokio::io::AsyncWriteExt;
 use tokio_util::sync::CancellationToken;
 
 use crate::client_stream::ClientStream;
-use crate::connection_service::{ConnectionService, OutgoingResponse, ResponseFuture};
+use crate::connection_service::{ConnectionService, OutgoingResponse, ResponseFuture, copy_uri};
 
 /// Predicts whether a `GET` with this query string will block for long. A wrong guess costs time or memory but does not
 /// affect the response.
@@ -195,9 +195,7 @@ impl Service<Request<Incoming>> for LongPollService<'_> {
 
 /// Copies the URI and headers out of hyper's read buffer, which they would otherwise keep alive.
 fn copy_out_of_buffer(request: &mut Request<Incoming>) {
-    if let Ok(uri) = Uri::try_from(request.uri().to_string().as_str()) {
-        *request.uri_mut() = uri;
-    }
+    copy_uri(request.uri_mut());
     for value in request.headers_mut().values_mut() {
         if let Ok(copy) = HeaderValue::from_bytes(value.as_bytes()) {
             *value = copy;

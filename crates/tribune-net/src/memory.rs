@@ -7,7 +7,8 @@
 //! ```
 //!
 //! An exhausted budget still admits children that hold less than an equal share of it, so a client that exhausts it
-//! blocks only itself.
+//! blocks only itself. Children that arrive one by one would get several budgets that way, so the share becomes much
+//! smaller once the budget is exceeded by a quarter.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,11 +17,13 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-/// Minimum size of a counted response. Smaller ones cost less than their request.
-const COUNTED_BYTES_MIN: usize = 2048;
+/// Minimum size of a counted response. Smaller ones can accumulate only over HTTP/2, which counts their chunks.
+pub(crate) const COUNTED_BYTES_MIN: usize = 2048;
 /// Responses of at least this size are counted once regardless of holders, because a list that thousands wait for is
 /// rendered once and shared.
 const SHARED_BYTES_MIN: usize = 16 * 1024;
+/// The divisor of the equal share in a budget that is exceeded by a quarter.
+const OVERDRAWN_DIVISOR: usize = 16;
 
 /// The memory usage of one connection, one client, or all clients.
 #[derive(Debug)]
@@ -28,7 +31,7 @@ pub(crate) struct MemoryShare {
     id: u64,
     parent: Option<Arc<Self>>,
     /// The budget for all children of this share together.
-    bytes_max: usize,
+    bytes_max: AtomicUsize,
     parts: AtomicUsize,
     held: AtomicUsize,
     /// Large responses by memory address.
@@ -55,10 +58,16 @@ impl MemoryShare {
 
     fn within(parent: Option<Arc<Self>>, bytes_max: usize) -> Arc<Self> {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+        let bytes_max = AtomicUsize::new(bytes_max);
         let parts = AtomicUsize::new(0);
         let held = AtomicUsize::new(0);
         let responses = Mutex::default();
         Arc::new(Self { id: NEXT_ID.fetch_add(1, Relaxed), parent, bytes_max, parts, held, responses })
+    }
+
+    /// Changes the budget of this share's children.
+    pub(crate) fn set_budget(&self, bytes_max: usize) {
+        self.bytes_max.store(bytes_max, Relaxed);
     }
 
     /// Returns a number that is unique in this process. Each connection has its own share, so it identifies that too.
@@ -70,9 +79,17 @@ impl MemoryShare {
     /// exhausted.
     pub(crate) fn has_room(&self, bytes: usize) -> bool {
         let Some(parent) = &self.parent else { return true };
-        let equal_part = parent.bytes_max / parent.parts.load(Relaxed).max(1);
-        let fits = parent.held.load(Relaxed) < parent.bytes_max || self.held.load(Relaxed) + bytes <= equal_part;
-        fits && parent.has_room(bytes)
+        let bytes_max = parent.bytes_max.load(Relaxed);
+        if let Some(excess) = parent.held.load(Relaxed).checked_sub(bytes_max) {
+            let mut equal_part = bytes_max / parent.parts.load(Relaxed).max(1);
+            if excess > bytes_max / 4 {
+                equal_part /= OVERDRAWN_DIVISOR;
+            }
+            if self.held.load(Relaxed).saturating_add(bytes) > equal_part {
+                return false;
+            }
+        }
+        parent.has_room(bytes)
     }
 
     /// Counts `bytes` until the reservation is dropped.
@@ -151,10 +168,15 @@ impl MemoryReservation {
     pub(crate) fn try_grow(&self, bytes: usize) -> bool {
         let has_room = self.share.has_room(bytes);
         if has_room {
-            self.share.add(bytes, None);
-            self.bytes.fetch_add(bytes, Relaxed);
+            self.grow(bytes);
         }
         has_room
+    }
+
+    /// Reserves additional bytes, even if that exceeds the budget.
+    pub(crate) fn grow(&self, bytes: usize) {
+        self.share.add(bytes, None);
+        self.bytes.fetch_add(bytes, Relaxed);
     }
 }
 
@@ -237,5 +259,17 @@ mod tests {
         assert!(request.try_grow(100) && !request.try_grow(1));
         drop(request);
         assert_eq!(held(&client), 0);
+    }
+
+    #[test]
+    fn more_connections_do_not_multiply_a_budget() {
+        let client = MemoryShare::new(10_000);
+        let mut reservations = Vec::new();
+        for _ in 0..64 {
+            let reservation = client.part(0).reserve(0);
+            while reservation.try_grow(1) {}
+            reservations.push(reservation);
+        }
+        assert!(held(&client) < 15_000, "{}", held(&client));
     }
 }

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::memory::MemoryShare;
 use crate::request_counter::CountedRequest;
+use crate::response_charge::{ResponseCharge, ResponseChunk};
 
 /// Maximum chunk size in bytes. Two chunks fill HTTP/2's default window, and the slowest modem can read one per
 /// [`AcceptorLimits::response_stall_max`](crate::AcceptorLimits).
@@ -80,17 +81,19 @@ pub(crate) struct OutgoingBody<B> {
     /// Data read from the body but not yet yielded.
     unsent: Bytes,
     memory: Arc<MemoryShare>,
+    /// Set for HTTP/2. An HTTP/1 connection has only one response at a time.
+    charge: Option<Arc<ResponseCharge>>,
     _request: CountedRequest,
 }
 
 impl<B> OutgoingBody<B> {
     pub(crate) fn new(body: B, memory: Arc<MemoryShare>, request: CountedRequest) -> Self {
-        Self { body: Some(body), unsent: Bytes::new(), memory, _request: request }
+        Self { body: Some(body), unsent: Bytes::new(), memory, charge: None, _request: request }
     }
 
     /// Creates a body from a fixed text.
     pub(crate) fn from_text(text: &'static str, memory: Arc<MemoryShare>, request: CountedRequest) -> Self {
-        Self { body: None, unsent: Bytes::from_static(text.as_bytes()), memory, _request: request }
+        Self { body: None, unsent: Bytes::from_static(text.as_bytes()), memory, charge: None, _request: request }
     }
 
     /// Discards the content, for `HEAD` requests.
@@ -100,17 +103,26 @@ impl<B> OutgoingBody<B> {
         self
     }
 
-    fn next_chunk(&mut self) -> Frame<Bytes> {
+    /// Holds `charge` until the body and all of its chunks have been dropped.
+    pub(crate) fn hold(&mut self, charge: ResponseCharge) {
+        self.charge = Some(Arc::new(charge));
+    }
+
+    fn next_chunk(&mut self) -> Frame<ResponseChunk> {
         note_chunk(Some(Instant::now()));
-        Frame::data(self.unsent.split_to(self.unsent.len().min(CHUNK_BYTES_MAX)))
+        let data = self.unsent.split_to(self.unsent.len().min(CHUNK_BYTES_MAX));
+        Frame::data(ResponseChunk::new(data, self.charge.as_ref()))
     }
 }
 
 impl<B: Body<Data = Bytes> + Unpin> Body for OutgoingBody<B> {
-    type Data = Bytes;
+    type Data = ResponseChunk;
     type Error = B::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<ResponseChunk>, B::Error>>> {
         if !self.unsent.is_empty() {
             return Poll::Ready(Some(Ok(self.next_chunk())));
         }
@@ -124,7 +136,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for OutgoingBody<B> {
                     self.unsent = self.memory.reserve_response(data);
                     self.next_chunk()
                 }
-                Err(trailers) => trailers,
+                Err(trailers) => trailers.map_data(|data| ResponseChunk::new(data, None)),
             }))),
             None => Poll::Ready(None),
         }
@@ -157,6 +169,7 @@ impl<B> Drop for OutgoingBody<B> {
 mod tests {
     use std::convert::Infallible;
 
+    use bytes::Buf;
     use http_body_util::{BodyExt, Full};
 
     use super::*;
@@ -174,7 +187,7 @@ mod tests {
         let taking = async {
             let mut taken = 0;
             while let Some(frame) = response.frame().await {
-                taken += frame.unwrap_or_else(|never: Infallible| match never {}).into_data().unwrap().len();
+                taken += frame.unwrap_or_else(|never: Infallible| match never {}).data_ref().unwrap().remaining();
                 sleep(rest).await;
             }
             drop(response);

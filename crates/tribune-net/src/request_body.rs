@@ -18,6 +18,9 @@ use crate::memory::MemoryReservation;
 /// sized for the slowest links. A body that completes within the interval may be shorter.
 pub const UPLOAD_BYTES_MIN: usize = 64 * 1024;
 
+/// Shorter frames are copied, because they would keep a read buffer alive that is many times their charge.
+const COPIED_BYTES_MAX: usize = 4096;
+
 /// A request body. Its errors distinguish a client that is too slow ([`ErrorKind::TimedOut`]), one over its memory
 /// budget ([`ErrorKind::QuotaExceeded`]), and one that disconnected.
 pub struct RequestBody {
@@ -53,9 +56,13 @@ impl RequestBody {
         let length = frame.data_ref().map_or(0, Bytes::len);
         self.bytes += length;
         if !self.memory.try_grow(length) {
+            metrics::counter!("tribune.http.memory_refused").increment(1);
             let text = "Your address has exceeded this server's per-client memory limit; retry after some of your requests \
                  complete";
             return Err(io::Error::new(ErrorKind::QuotaExceeded, text));
+        }
+        if length < COPIED_BYTES_MAX {
+            return Ok(frame.map_data(|data| Bytes::copy_from_slice(&data)));
         }
         Ok(frame)
     }

@@ -8,4 +8,5 @@ mod returning_quorum;
 mod slow_servers;
 mod slow_transfers;
 mod staleness;
+mod stream_floods;
 mod watch_floods;

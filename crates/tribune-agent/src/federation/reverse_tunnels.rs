@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use tracing::{debug, info};
 use tribune_core::federation::WanServerStatus;
 use tribune_federation::Links;
-use tribune_net::{NodeClient, NodeEndpoint, ReverseTunnel};
+use tribune_net::{ConnectionLimiter, NodeClient, NodeEndpoint, ReverseTunnel};
 
 /// Minimum delay before a tunnel is opened again. Jitter adds up to the same again.
 const RETRY_PAUSE: Duration = Duration::from_millis(750);
@@ -22,12 +22,16 @@ const REGISTRATION_TIME: Duration = Duration::from_millis(50);
 
 /// Maximum number of open tunnels.
 const TUNNELS_MAX: usize = 256;
+/// The same for one datacenter, which can list any number of servers.
+const DATACENTER_TUNNELS_MAX: usize = 16;
 
 /// Opens the tunnels and serves the requests that arrive through them.
 #[derive(Clone)]
 pub(crate) struct ReverseTunnels {
     pub(crate) links: Links,
     pub(crate) client: NodeClient,
+    /// The budgets of the WAN port.
+    pub(crate) limiter: ConnectionLimiter,
     pub(crate) wan_service: Router,
 }
 
@@ -49,7 +53,11 @@ impl ReverseTunnels {
             });
             for endpoint in self.links.tunnel_targets() {
                 let is_missing = tunnels.len() < TUNNELS_MAX && !tunnels.contains_key(&endpoint);
-                if is_missing && self.status_of(&endpoint) == Some(WanServerStatus::Alive) {
+                let siblings = tunnels.keys().filter(|other| other.datacenter == endpoint.datacenter).count();
+                if is_missing
+                    && siblings < DATACENTER_TUNNELS_MAX
+                    && self.status_of(&endpoint) == Some(WanServerStatus::Alive)
+                {
                     tunnels.insert(endpoint.clone(), tasks.spawn(self.clone().serve_tunnel(endpoint)));
                 }
             }
@@ -101,7 +109,7 @@ impl ReverseTunnels {
             sleep(REGISTRATION_TIME).await;
             self.links.announce(&endpoint).await;
         };
-        let serving = tunnel.serve(self.wan_service.clone(), std::future::pending());
+        let serving = tunnel.with_limiter(&self.limiter).serve(self.wan_service.clone(), std::future::pending());
         if let (Err(error), ()) = tokio::join!(serving, announcing) {
             debug!(%endpoint, %error, "a reverse tunnel to another datacenter ended");
         }

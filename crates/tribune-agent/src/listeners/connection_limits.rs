@@ -1,5 +1,6 @@
 //! Connection limits for each kind of port, as shares of the open-file limit. The remainder is reserved for the log,
-//! the DNS server, health checks and outgoing connections.
+//! the DNS server, health checks, outgoing connections, and the callers on the ports between nodes that have not shown
+//! a certificate.
 
 use nix::sys::resource::{Resource, getrlimit};
 use tribune_net::AcceptorLimits;

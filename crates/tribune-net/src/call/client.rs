@@ -270,6 +270,7 @@ impl NodeClient {
             stream,
             identity: peer.identity,
             credential,
+            limiter: None,
             outdated: CancellationToken::new(),
             address: to.address.ip(),
             keep_alive: connector.keep_alive(),

@@ -24,11 +24,11 @@ use super::http_connection::{self, KeepAlive, RequestOrigin, SendError, describe
 use super::read_clock::ReadClock;
 use super::remote_body::RemoteBody;
 use super::transport::TwoWayTransport;
-use crate::connection_activity::ConnectionActivity;
+use crate::connection_limiter::ConnectionLimiter;
 use crate::connection_service::{ClientAddress, ConnectionService, RequestHandler, SharedHandler};
 use crate::http_server::http2_builder;
 use crate::limits::AcceptorLimits;
-use crate::memory::MemoryShare;
+use crate::metered_stream::MeteredStream;
 use crate::monitored_stream::{MonitoredStream, NO_PING_TIMEOUT};
 use crate::progress::REQUEST_TIME_MAX;
 use crate::request_id_header::RequestIdPolicy;
@@ -119,6 +119,8 @@ pub struct ReverseTunnel {
     pub(crate) stream: Box<dyn IoStream>,
     pub(crate) identity: Option<PeerIdentity>,
     pub(crate) credential: Arc<PeerCredential>,
+    /// `None` gives the tunnel a budget of its own.
+    pub(crate) limiter: Option<ConnectionLimiter>,
     /// Signals that the tunnel needs a successor.
     pub(crate) outdated: CancellationToken,
     pub(crate) address: IpAddr,
@@ -126,6 +128,12 @@ pub struct ReverseTunnel {
 }
 
 impl ReverseTunnel {
+    /// Charges the tunnel to the budget that its peer has in `limiter`, like a connection that the peer has opened.
+    #[must_use]
+    pub fn with_limiter(self, limiter: &ConnectionLimiter) -> Self {
+        Self { limiter: Some(limiter.clone()), ..self }
+    }
+
     /// Returns the peer's identity.
     pub fn identity(&self) -> Option<&PeerIdentity> {
         self.identity.as_ref()
@@ -144,6 +152,9 @@ impl ReverseTunnel {
     pub async fn serve(self, service: impl RequestHandler, stop: impl Future<Output = ()>) -> Result<(), CallError> {
         let tasks = ConnectionTasks::default();
         let limits = AcceptorLimits::for_nodes().for_datacenters();
+        let limiter = self.limiter.unwrap_or_else(|| ConnectionLimiter::new(&limits));
+        let permit = limiter.try_acquire_as(self.address, self.identity.as_ref());
+        let permit = permit.map_err(|exceeded| CallError::Refused(exceeded.to_string()))?;
         let mut builder = http2_builder(tasks.executor(), &limits);
         let ping_interval = self.keep_alive.interval.min(PING_INTERVAL_MAX);
         builder.keep_alive_interval(ping_interval).keep_alive_timeout(NO_PING_TIMEOUT);
@@ -155,13 +166,14 @@ impl ReverseTunnel {
             client: ClientAddress(self.address),
             identity: self.identity.clone(),
             clear_text: None,
-            activity: ConnectionActivity::new(),
-            memory: MemoryShare::new(limits.memory_bytes_max).part(0),
+            activity: Arc::clone(&permit.activity),
+            memory: Arc::clone(&permit.memory),
             upload_interval: limits.upload_interval,
             request_ids: RequestIdPolicy::Inherit,
         };
 
-        let mut connection = Box::pin(builder.serve_connection(TokioIo::new(stream), service));
+        let stream = MeteredStream::new(stream, &service, &limits);
+        let mut connection = Box::pin(builder.serve_connection(TokioIo::new(stream), &service));
         let mut credential_ended = Box::pin(self.credential.wait_until_ended());
         let replaced = wait_for_successor(&self.credential, &self.outdated);
         tokio::select! {
@@ -170,6 +182,7 @@ impl ReverseTunnel {
             }
             () = stop => connection.as_mut().graceful_shutdown(),
             () = replaced => connection.as_mut().graceful_shutdown(),
+            () = permit.activity.wait_for_close() => return Ok(()),
             _ = &mut credential_ended => return Ok(()),
         }
 

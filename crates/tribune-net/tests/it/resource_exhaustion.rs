@@ -14,7 +14,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
-use tribune_net::{Acceptor, AcceptorLimits, RequestBody};
+use tribune_net::{Acceptor, AcceptorLimits, CallerPolicy, ConnectionLimiter, RequestBody};
+
+use crate::node::{Node, acceptor};
 
 /// Timeout for expected events.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -201,6 +203,49 @@ async fn unread_responses_are_bounded_and_time_out() {
         body.flow_control().release_capacity(data.len()).unwrap();
     }
     assert!(!body.is_end_stream(), "an aborted response must not look complete");
+}
+
+#[tokio::test]
+async fn small_unread_responses_are_charged_and_refusals_hold_no_stream() {
+    // With a window of one byte, hyper is done with the response while h2 still holds it.
+    for window in [0, 1] {
+        let server = serve(|limits| limits.memory_per_client_bytes_max = 64 << 10).await;
+        let stream = connect(GREEDY, server.address).await;
+        stream.set_nodelay(true).unwrap();
+        let handshake = h2::client::Builder::new().initial_window_size(window).handshake::<_, Bytes>(stream);
+        let (mut client, connection) = handshake.await.unwrap();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(async { drop(connection.await) });
+
+        let mut unread = Vec::new();
+        // More than the 250 streams that may be open.
+        for _ in 0..300 {
+            client = client.ready().await.unwrap();
+            let (response, _) = client.send_request(get("/"), true).unwrap();
+            unread.push(timeout(TIMEOUT, response).await.unwrap().unwrap());
+        }
+        let served = unread.iter().filter(|response| response.status() == 200).count();
+        assert!((1..=32).contains(&served), "{served} were served with a window of {window}");
+        is_served(MODEST, server.address).await;
+    }
+}
+
+#[tokio::test]
+async fn a_caller_without_a_required_certificate_loses_its_connection_after_a_few_requests() {
+    let policy = CallerPolicy::Nodes { datacenter: crate::pki::dc("dc1"), requires_certificate: true };
+    let limiter = ConnectionLimiter::for_callers(&AcceptorLimits::for_nodes(), policy);
+    let node = Node::start(acceptor().await.with_limiter(&limiter));
+    let mut tasks = JoinSet::new();
+    let mut client = http2(GREEDY, node.address, &mut tasks).await;
+    let mut served = 0;
+    while let Ok((response, _)) = client.send_request(get("/"), true)
+        && response.await.is_ok()
+    {
+        served += 1;
+        assert!(served <= 32);
+    }
+    assert!(served > 0);
+    is_served(GREEDY, node.address).await;
 }
 
 #[tokio::test]
