@@ -27,7 +27,6 @@ mod xds;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
-use std::time::SystemTime;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -304,7 +303,7 @@ impl RunningNode {
         metrics::gauge!("members.servers").set(servers.len() as f64);
         metrics::gauge!("members.clients").set(clients.len() as f64);
         if let Some(expires_at) = self.parts.security.certificate_expiry() {
-            let left = expires_at.duration_since(SystemTime::now()).unwrap_or_default();
+            let left = expires_at.duration_since(tribune_clock::now()).unwrap_or_default();
             metrics::gauge!("agent.tls.cert.expiry").set(left.as_secs_f64());
         }
         if let Some(nacos) = &self.parts.nacos {

@@ -2,7 +2,7 @@
 //! the invitation. A request is idempotent, so it is repeated after any failure.
 
 use std::net::SocketAddr;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use tribune_api::invitation::InvitationCode;
@@ -84,7 +84,7 @@ pub(crate) async fn redeem(
             Ok(redemption) => return Ok(redemption),
             Err(error) => error,
         };
-        let has_expired = Timestamp::from(SystemTime::now()) >= code.expires;
+        let has_expired = Timestamp::from(tribune_clock::now()) >= code.expires;
         let limit = match &error {
             RedemptionError::Unreachable { .. } | RedemptionError::Refused(EnrollmentRefusal::Unknown(_))
                 if has_expired && !redeemer.may_have_arrived =>

@@ -163,7 +163,7 @@ fn link_sections(federation: &Federation) -> Vec<(String, StatsSection)> {
 
 /// Reports the expiry of the certificate presented to other nodes.
 fn certificate_section(expires_at: SystemTime) -> (String, StatsSection) {
-    let left = expires_at.duration_since(SystemTime::now()).unwrap_or_default();
+    let left = expires_at.duration_since(tribune_clock::now()).unwrap_or_default();
     let expires_at = expires_at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let entries =
         [("expires_in_seconds", left.as_secs().to_string()), ("expires_unix", expires_at.as_secs().to_string())];

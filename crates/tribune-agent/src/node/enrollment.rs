@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use parking_lot::Mutex;
@@ -120,7 +120,7 @@ impl RunningNode {
                     break error;
                 }
                 Err(error @ RedemptionError::Unreachable { .. })
-                    if Timestamp::from(SystemTime::now()) < code.expires =>
+                    if Timestamp::from(tribune_clock::now()) < code.expires =>
                 {
                     self.report_join_failure(&error.to_string());
                     sleep(REDEMPTION_PAUSE).await;
@@ -181,7 +181,7 @@ impl RunningNode {
         }
 
         let settings = self.settings.load_full();
-        let now = SystemTime::now().into();
+        let now = tribune_clock::now().into();
         let accessor = AclId::from_bytes(uuid::Uuid::new_v4().into_bytes());
         let ids = NewTokenIds { accessor, secret: TokenSecret::ANONYMOUS };
         let token = management_token(ids, &format!("Management token of {}", settings.datacenter), now);

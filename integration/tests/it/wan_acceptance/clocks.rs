@@ -41,6 +41,9 @@ fn one_wrong_clock_neither_revives_nor_ends_a_credential() {
     step("set the leader's clock forward", || clock.shift(MONTH));
     step("the token works", || operator.accepts(&token));
     wait("status names the server", || is_reported("days ahead"));
+    let agent = step("describe the leader", || operator.ok("GET", "/v1/agent/self", &Value::Null)?.json());
+    let seconds_left = agent["Stats"]["tls"]["expires_in_seconds"].as_str().unwrap();
+    assert_ne!(seconds_left, "0", "a valid certificate is reported as expired");
     let _client = Machine::new("client-1").joined(&open);
     step("the token was not deleted", || second.agent().accepts(&token));
 
