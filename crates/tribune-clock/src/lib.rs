@@ -9,5 +9,7 @@ mod process_clock;
 mod round;
 
 pub use agreement::ClockAgreement;
-pub use process_clock::{NoAgreedTime, agreed_time, now, own_reading, require_agreement, wait_for_agreed_time};
+pub use process_clock::{
+    NoAgreedTime, agreed_time, now, own_reading, require_agreement, wait_for_agreed_time, wait_for_jump,
+};
 pub use round::ClockRound;

@@ -11,12 +11,16 @@ use tribune_core::{ClockReading, Timestamp};
 /// How long a request waits for an agreed time. It covers a round in which one voter does not respond.
 const AGREEMENT_WAIT_MAX: Duration = Duration::from_secs(3);
 
+/// A smaller correction of the time wakes no timer.
+const JUMP_MIN: Duration = Duration::from_secs(1);
+
 /// The instant to which all clocks are converted, so that readings from different moments can be compared.
 static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// The agreed time at [`ORIGIN`], or zero if there is none.
 static AGREED_AT_ORIGIN: AtomicU64 = AtomicU64::new(0);
 static IS_SERVER: AtomicBool = AtomicBool::new(false);
 static AGREEMENT_REACHED: Notify = Notify::const_new();
+static JUMPED_AHEAD: Notify = Notify::const_new();
 
 /// The error of a server that has only its own clock to go by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -54,6 +58,12 @@ pub fn now() -> SystemTime {
     }
 }
 
+/// Resolves when the voters move [`now`] ahead, as after a suspend or a start with a clock that is behind. A timer that
+/// was set before would fire late.
+pub async fn wait_for_jump() {
+    JUMPED_AHEAD.notified().await;
+}
+
 /// Returns what this server reports to the others, or `None` if this process is not a server.
 pub fn own_reading() -> Option<ClockReading> {
     if !IS_SERVER.load(Ordering::Relaxed) {
@@ -67,9 +77,13 @@ pub(crate) fn since_origin() -> Duration {
 }
 
 pub(crate) fn set_agreed_at_origin(time: Option<Timestamp>) {
+    let before = now();
     AGREED_AT_ORIGIN.store(time.unwrap_or_default().0, Ordering::SeqCst);
     if time.is_some() {
         AGREEMENT_REACHED.notify_waiters();
+        if now() >= before + JUMP_MIN {
+            JUMPED_AHEAD.notify_waiters();
+        }
     }
 }
 
@@ -77,5 +91,24 @@ fn running_time() -> Option<Timestamp> {
     match AGREED_AT_ORIGIN.load(Ordering::SeqCst) {
         0 => None,
         at_origin => Some(Timestamp(at_origin).saturating_add(since_origin())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    #[test]
+    fn only_an_agreed_jump_ahead_wakes_timers() {
+        let mut context = Context::from_waker(Waker::noop());
+        for (time, wakes) in [(Some(2_000_000), false), (Some(3_000_000), true), (None, false)] {
+            let mut jump = pin!(wait_for_jump());
+            assert!(jump.as_mut().poll(&mut context).is_pending());
+            set_agreed_at_origin(time.map(Timestamp));
+            assert_eq!(jump.poll(&mut context).is_ready(), wakes, "{time:?}");
+        }
     }
 }

@@ -131,7 +131,10 @@ impl PeerCredential {
         };
         let reason = tokio::select! {
             () = sleep_until(self.expires_at) => CredentialEnd::Expired,
-            () = self.wait_until_untrusted() => CredentialEnd::Untrusted,
+            () = self.wait_until_untrusted() => match self.chain.first().and_then(time_left) {
+                Some(_) => CredentialEnd::Untrusted,
+                None => CredentialEnd::Expired,
+            },
             () = host_gone => CredentialEnd::HostGone,
         };
         debug!(?reason, "aborting a connection because the certificate of its peer is no longer valid");
@@ -139,20 +142,24 @@ impl PeerCredential {
         reason
     }
 
-    /// Verifies the chain whenever the trusted CAs change or one of them expires, until that fails.
+    /// Verifies the chain whenever the trusted CAs change, a certificate expires or the time jumps, until that fails.
     async fn wait_until_untrusted(&self) {
         let mut changes = self.start.trust_changes.clone();
         loop {
-            let _elapsed = timeout(self.next_authority_expiry(), changes.changed()).await;
+            tokio::select! {
+                _ = timeout(self.next_expiry(), changes.changed()) => {}
+                () = tribune_clock::wait_for_jump() => {}
+            }
             if !self.is_trusted() {
                 return;
             }
         }
     }
 
-    fn next_authority_expiry(&self) -> Duration {
+    fn next_expiry(&self) -> Duration {
         let next_root = self.start.tls.material().next_authority_expiry(tribune_clock::now());
-        self.chain.iter().skip(1).filter_map(time_left).chain(next_root).fold(EXPIRY_TIMER_MAX, Duration::min)
+        // The peer's own certificate counts too, because `expires_at` is late after a jump.
+        self.chain.iter().filter_map(time_left).chain(next_root).fold(EXPIRY_TIMER_MAX, Duration::min)
     }
 
     fn is_trusted(&self) -> bool {
