@@ -74,16 +74,17 @@ impl ReverseTunnels {
         servers.values().filter(|server| server.address == endpoint.address).map(|server| server.status).min()
     }
 
-    /// Serves a tunnel, and opens its successor when its certificates are outdated. Returns when all have ended and the
-    /// next may be opened.
+    /// Serves a tunnel, and opens its successor when its certificates are outdated. Returns when the newest has ended
+    /// and the next may be opened.
     async fn serve_tunnel(self, endpoint: NodeEndpoint) {
         let mut serving = JoinSet::new();
         loop {
             let mut successor_due = None;
+            let mut newest = None;
             match self.client.open_reverse(&endpoint).await {
                 Ok(tunnel) => {
                     successor_due = Some(tunnel.successor_due());
-                    serving.spawn(self.clone().serve_requests(tunnel, endpoint.clone()));
+                    newest = Some(serving.spawn(self.clone().serve_requests(tunnel, endpoint.clone())));
                 }
                 Err(error) => debug!(%endpoint, %error, "failed to open a reverse tunnel to another datacenter"),
             }
@@ -93,10 +94,17 @@ impl ReverseTunnels {
                     due.await;
                 }
             };
-            let all_ended = async { while serving.join_next().await.is_some() {} };
+            // A predecessor that only completes its requests must not delay the replacement of a broken tunnel.
+            let ended = async {
+                while serving.join_next().await.is_some() {
+                    if newest.as_ref().is_some_and(AbortHandle::is_finished) {
+                        return;
+                    }
+                }
+            };
             tokio::select! {
                 () = next_attempt => {}
-                () = all_ended => break,
+                () = ended => break,
             }
         }
         sleep(RETRY_PAUSE.mul_f64(1.0 + rand::random::<f64>())).await;

@@ -38,7 +38,7 @@ use crate::tls::peer_credential::PeerCredential;
 /// A reverse tunnel has no idle timeout here: the side that opened it decides.
 const NEVER_IDLE: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Time to wait for in-flight responses when the tunnel closes.
+/// Time to wait for in-flight responses when this node stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time for which an outdated tunnel still accepts requests, while its successor is opened.
@@ -146,7 +146,8 @@ impl ReverseTunnel {
     }
 
     /// Serves the peer's requests until the connection closes, its successor has taken over or `stop` resolves.
-    /// In-flight requests then get a few seconds to finish, but none once the peer's certificate has ended.
+    /// In-flight requests complete next to a successor, get a few seconds after `stop`, and are aborted when the peer's
+    /// certificate ends.
     ///
     /// As with an acceptor, requests carry the peer's identity and address as extensions.
     pub async fn serve(self, service: impl RequestHandler, stop: impl Future<Output = ()>) -> Result<(), CallError> {
@@ -176,19 +177,21 @@ impl ReverseTunnel {
         let mut connection = Box::pin(builder.serve_connection(TokioIo::new(stream), &service));
         let mut credential_ended = Box::pin(self.credential.wait_until_ended());
         let replaced = wait_for_successor(&self.credential, &self.outdated);
-        tokio::select! {
+        let drain_max = tokio::select! {
             ended = connection.as_mut() => {
                 return ended.map_err(|error| CallError::Unknown(describe_error(&error)).with_peer(self.address));
             }
-            () = stop => connection.as_mut().graceful_shutdown(),
-            () = replaced => connection.as_mut().graceful_shutdown(),
+            () = stop => DRAIN_TIMEOUT,
+            () = replaced => REQUEST_TIME_MAX,
             () = permit.activity.wait_for_close() => return Ok(()),
             _ = &mut credential_ended => return Ok(()),
-        }
+        };
+        connection.as_mut().graceful_shutdown();
 
         // Ignore errors from a connection that is no longer needed.
         tokio::select! {
-            _ = tokio::time::timeout(DRAIN_TIMEOUT, connection) => {}
+            _ = tokio::time::timeout(drain_max, connection) => {}
+            () = permit.activity.wait_for_close() => {}
             _ = credential_ended => {}
         }
         Ok(())

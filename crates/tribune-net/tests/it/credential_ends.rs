@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -13,7 +14,8 @@ use tribune_core::CallError;
 use tribune_core::acl::AclId;
 use tribune_net::ca::{self, CertificateAndKey, CertificateHolder, CertificateRequest};
 use tribune_net::{
-    ClientAuth, HostRecords, NodeClient, NodeTransport, RepeatableWait, RequestBody, TlsCredentials, TwoWayTransport,
+    ClientAuth, HostRecords, NodeClient, NodeClientConfig, NodeTransport, RepeatableWait, RequestBody, TlsCredentials,
+    TwoWayTransport,
 };
 
 use crate::node::{ENDLESS, Node, TIMEOUT, acceptor, eventually, fetch, handle_request, is_aborted, request};
@@ -136,6 +138,34 @@ async fn a_blocking_query_moves_to_the_successor_of_its_tunnel() {
     });
     let (repeated, ()) = tokio::join!(transport.fetch(&to, blocking_query(), deadline), rotating);
     assert_eq!(repeated.unwrap(), "successor");
+}
+
+#[tokio::test]
+async fn a_slow_request_completes_on_an_outdated_tunnel() {
+    let authorities = TwoAuthorities::generate();
+    let transport = TwoWayTransport::new(NodeClient::plain());
+    let gateway = Node::with_reverse(&authorities.server(&authorities.new), &transport).await;
+    let to = gateway.endpoint("dc1");
+    let dialing = authorities.server(&authorities.new);
+    let dialer = NodeClient::tls(dialing.clone(), true).with_config(NodeClientConfig::for_wan());
+    let tunnel = dialer.open_reverse(&to).await.unwrap();
+    let successor_due = tunnel.successor_due();
+    tokio::spawn(tunnel.serve(tower::service_fn(handle_request), pending()));
+    eventually("the tunnel is open", || transport.has_tunnel(&dc("dc1"))).await;
+
+    let deadline = Instant::now() + TIMEOUT;
+    let renewing = async {
+        transport.fetch(&to, request("/"), deadline).await.unwrap();
+        authorities.renew(&dialing);
+        timeout(TIMEOUT, successor_due).await.unwrap();
+        tokio::time::pause();
+        for _ in 0..90 {
+            tokio::time::advance(Duration::from_millis(100)).await;
+        }
+        tokio::time::resume();
+    };
+    let (completed, ()) = tokio::join!(transport.fetch(&to, request("/wait/9000"), deadline), renewing);
+    assert_eq!(completed.unwrap(), "waited");
 }
 
 async fn respond_as_successor(_: Request<RequestBody>) -> Result<Response<String>, Infallible> {
