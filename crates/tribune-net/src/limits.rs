@@ -48,6 +48,8 @@ pub(crate) const UNCERTIFIED_GRACE: Duration = Duration::from_secs(15);
 const UNCERTIFIED_STREAMS_MAX: u32 = 8;
 /// Its maximum request header size, which is the least that hyper allows.
 const UNCERTIFIED_HEADER_BYTES_MAX: usize = 8192;
+/// The bytes that it may send: several times the largest enrollment.
+const UNCERTIFIED_RECEIVED_BYTES_MAX: u64 = 128 * 1024;
 /// Its flow-control window, which is the one that HTTP/2 starts with.
 const UNCERTIFIED_WINDOW: u32 = 65_535;
 
@@ -79,6 +81,8 @@ pub struct AcceptorLimits {
     pub http2_streams_max: u32,
     /// Maximum number of requests in the life of one HTTP/2 connection. One more aborts it.
     pub http2_requests_max: u64,
+    /// The same for received bytes, which also covers the frames that are neither requests nor flow-controlled.
+    pub http2_received_bytes_max: u64,
     /// HTTP/2 connection flow-control window, in bytes.
     pub http2_window: u32,
     /// Idle time before an HTTP/2 keep-alive ping is sent.
@@ -116,6 +120,7 @@ impl AcceptorLimits {
             stop_grace: Duration::from_secs(5),
             http2_streams_max: HTTP2_STREAMS_MAX,
             http2_requests_max: u64::MAX,
+            http2_received_bytes_max: u64::MAX,
             http2_window: HTTP2_WINDOW,
             keep_alive_interval: TCP_KEEPALIVE,
             node_silence_max: None,
@@ -155,6 +160,7 @@ impl AcceptorLimits {
             http2_streams_max: UNCERTIFIED_STREAMS_MAX,
             // Requests may be on their way when the caller is asked to close.
             http2_requests_max: 2 * UNCERTIFIED_REQUESTS_MAX,
+            http2_received_bytes_max: UNCERTIFIED_RECEIVED_BYTES_MAX,
             http2_window: UNCERTIFIED_WINDOW,
             ..self.clone()
         }

@@ -46,6 +46,8 @@ pub(crate) struct MeteredStream<'a, T> {
     overdraft_slots_max: usize,
     requests: u64,
     requests_max: u64,
+    received_bytes: u64,
+    received_bytes_max: u64,
 }
 
 /// Finds the frame headers in one direction of a connection.
@@ -79,19 +81,22 @@ impl<'a, T> MeteredStream<'a, T> {
             overdraft_slots_max: OVERDRAFT_SLOTS_MAX.min(2 * limits.http2_streams_max as usize),
             requests: 0,
             requests_max: limits.http2_requests_max,
+            received_bytes: 0,
+            received_bytes_max: limits.http2_received_bytes_max,
         }
     }
 
     /// Accounts for received bytes before h2 sees them. Returns the reason if the connection must close.
     fn note_received(&mut self, mut bytes: &[u8]) -> Result<(), &'static str> {
+        self.received_bytes += bytes.len() as u64;
         while let Some(frame) = self.incoming.next_frame(&mut bytes) {
             if frame.kind == HEADERS {
                 self.requests += 1;
                 self.awaiting_headers.push_back(frame.stream);
             }
         }
-        if self.requests > self.requests_max {
-            return Err("closed its connection, which sent too many requests without a certificate");
+        if self.requests > self.requests_max || self.received_bytes > self.received_bytes_max {
+            return Err("closed its connection, which sent too much without a certificate");
         }
 
         let queued = self.awaiting_headers.len() + self.awaiting_data.len();
@@ -222,10 +227,9 @@ mod tests {
         frame
     }
 
-    /// Returns how many requests fit a budget of 100 slots if frames of these kinds and flags are written for each.
-    fn accepted_requests(written: &[(u8, u8)]) -> u32 {
+    fn service() -> ConnectionService {
         let respond = |_: http::Request<RequestBody>| async { Ok::<_, Infallible>(http::Response::new(String::new())) };
-        let service = ConnectionService {
+        ConnectionService {
             handler: SharedHandler::new(tower::service_fn(respond)),
             client: ClientAddress([127, 0, 0, 1].into()),
             identity: None,
@@ -234,7 +238,12 @@ mod tests {
             memory: MemoryShare::new(100 * SLOT_BYTES).part(0),
             upload_interval: Duration::ZERO,
             request_ids: RequestIdPolicy::Inherit,
-        };
+        }
+    }
+
+    /// Returns how many requests fit a budget of 100 slots if frames of these kinds and flags are written for each.
+    fn accepted_requests(written: &[(u8, u8)]) -> u32 {
+        let service = service();
         let mut metered = MeteredStream::new((), &service, &AcceptorLimits::new(""));
         metered.note_received(HTTP2_PREFACE).unwrap();
         for number in 0..REQUESTS {
@@ -248,6 +257,21 @@ mod tests {
             }
         }
         REQUESTS
+    }
+
+    #[test]
+    fn control_frames_use_up_the_allowance_of_a_caller_without_a_certificate() {
+        const PING: u8 = 6;
+        let service = service();
+        let accepts = |limits: &AcceptorLimits, pings: usize| {
+            let mut metered = MeteredStream::new((), &service, limits);
+            metered.note_received(HTTP2_PREFACE).unwrap();
+            (0..pings).all(|_| metered.note_received(&frame(PING, 0, 0)).is_ok())
+        };
+        let limits = AcceptorLimits::for_nodes();
+        assert!(accepts(&limits, 20_000));
+        assert!(accepts(&limits.for_uncertified(), 100));
+        assert!(!accepts(&limits.for_uncertified(), 20_000));
     }
 
     #[test]
