@@ -15,6 +15,7 @@ mod environment;
 mod ignored_keys;
 #[cfg(test)]
 mod inventory;
+mod misplaced_invitation;
 mod port;
 pub mod settings;
 mod sources;
@@ -36,6 +37,7 @@ pub(crate) use sources::list_dir;
 pub(crate) use value::{ConfigType, SecretText, TextMap};
 
 use ignored_keys::{INERT_KEYS, TypeCheck};
+use misplaced_invitation::refuse_misplaced_invitation;
 use sources::ParsedSource;
 use value::{check_type, whole_number};
 
@@ -124,7 +126,7 @@ impl Config {
             text_only: false,
             has_enrolled: false,
             refuses_faults: false,
-            sources,
+            sources: sources.into_iter().map(refuse_misplaced_invitation).collect(),
             keys: inert.collect(),
             refusals: Vec::new(),
             warnings: Vec::new(),
@@ -345,6 +347,27 @@ mod tests {
         refuse("node_meta { a = 1 }", "node_meta of \"a\" must be a string in quotes, not the number 1");
         refuse("encrypt = 7 node_name = 3", "encrypt must be a string, not a number");
         refuse("encrypt = 7 node_name = 3", "node_name must be a string in quotes, not the number 3");
+    }
+
+    #[test]
+    fn a_misplaced_invitation_is_refused_and_never_quoted() {
+        let invitation = format!("tribune-invite-{}", "secret".repeat(30));
+        for (text, expected) in [
+            ("invitation_file = \"@\"", "invitation_file contains an invitation"),
+            ("retry_join = [\"a\", \"@:8301\"]", "retry_join contains an invitation"),
+            ("node_meta { invitation = \"@\" }", "node_meta contains an invitation"),
+            ("node_meta { @ = \"a\" }", "node_meta contains an invitation"),
+            ("check { args = [\"echo\", \"@\"] }", "check contains an invitation"),
+            ("@ = 1", "contains an invitation"),
+            ("@", "expected '='"),
+            ("invitation = @", "strings must be quoted"),
+            ("invitation = [\"@\", \"@\"]", "must be a string"),
+        ] {
+            let source = text.replace('@', &invitation);
+            let refused = check_keys(&fragments(&[&source])).unwrap_err().to_string();
+            assert!(refused.contains(expected) && !refused.contains("secret"), "{text}: {refused}");
+        }
+        assert_eq!(check_keys(&fragments(&[&format!("Invitation = {invitation:?}")])).unwrap(), []);
     }
 
     #[test]

@@ -3,10 +3,10 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::{anyhow, ensure};
 use tokio::net::lookup_host;
 use tokio::time::timeout;
-use tribune_core::fill_empty_host;
+use tribune_core::{contains_invitation, fill_empty_host};
 
 /// Timeout for resolving one name.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,6 +36,8 @@ pub(crate) async fn resolve_host(text: &str, default_port: u16) -> anyhow::Resul
     if let Some(address) = parse_literal_address(text, default_port) {
         return Ok(vec![address]);
     }
+    // An auto-join provider can return any text, and resolvers log the names that they receive.
+    ensure!(!contains_invitation(text), "an invitation is not an address: set invitation or invitation_file instead");
     let not_found =
         |reason: String| anyhow!("{text:?} does not resolve to an address: {reason}; check the name, or use host:port");
     let (host, port) = match split_host_port(text) {
@@ -49,5 +51,16 @@ pub(crate) async fn resolve_host(text: &str, default_port: u16) -> anyhow::Resul
         }
         Ok(Err(error)) => Err(not_found(error.to_string())),
         Err(_) => Err(not_found(format!("no answer within {} s", LOOKUP_TIMEOUT.as_secs()))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_invitation_is_not_resolved() {
+        let error = resolve_host(&format!("tribune-invite-{}:8301", "a".repeat(200)), 0).await.unwrap_err();
+        assert!(error.to_string().starts_with("an invitation is not an address"), "{error}");
     }
 }

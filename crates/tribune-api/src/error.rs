@@ -25,6 +25,9 @@ pub const NO_PATH_TO_DATACENTER: &str = "No path to datacenter";
 pub const NO_KNOWN_SERVERS: &str = "No known Consul servers";
 /// Error text when the datacenter is known but none of its servers responds.
 pub const REMOTE_DC_UNREACHABLE: &str = "Remote DC has no server currently reachable";
+/// Error text for a request with an invitation in its URL, its headers or its body.
+pub const MISPLACED_INVITATION: &str =
+    "the request contains an invitation, which is a secret: use it with `tribune join -invite-file=FILE`";
 /// Error text when a server has not yet applied enough of the log to serve the read.
 pub const NOT_READY: &str = "Not ready to serve consistent reads";
 

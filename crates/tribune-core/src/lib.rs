@@ -12,6 +12,7 @@ pub mod duration;
 mod backoff;
 mod client_network;
 mod empty_host;
+mod invitation_text;
 mod log_throttle;
 mod secret;
 
@@ -91,6 +92,7 @@ pub use filter::{Filter, FilterError, parse_bool};
 pub use ids::{
     CheckId, DatacenterName, FoldedName, Index, InstanceId, InvalidName, NAME_BYTES_MAX, NodeName, ServiceName,
 };
+pub use invitation_text::{INVITATION_PREFIX, contains_invitation, hide_invitations};
 pub use kv::{InvalidKvKey, KV_KEY_BYTES_MAX, KvChange, KvEntry, KvKey, KvPut, KvPutMode, KvRefusal, KvValue};
 pub use log_throttle::LogThrottle;
 pub use model::{

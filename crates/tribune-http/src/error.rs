@@ -8,6 +8,7 @@ use tribune_api::ApiError;
 use tribune_api::decode::DecodeError;
 use tribune_api::error::{NO_CLUSTER_LEADER, NOT_READY};
 use tribune_core::acl::PermissionDenied;
+use tribune_core::hide_invitations;
 use tribune_raft::ClusterAdminError;
 
 use crate::agent_operations::OperationError;
@@ -134,8 +135,8 @@ impl IntoResponse for Error {
 pub(crate) fn error_response(error: ApiError) -> Response {
     let status = StatusCode::from_u16(error.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let is_leaderless = [NO_CLUSTER_LEADER, NOT_READY].contains(&error.message.as_str());
-    let mut response =
-        if error.message.is_empty() { status.into_response() } else { (status, error.message).into_response() };
+    let message = hide_invitations(&error.message);
+    let mut response = if message.is_empty() { status.into_response() } else { (status, message).into_response() };
     if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
         response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
     }

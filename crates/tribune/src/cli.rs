@@ -8,6 +8,7 @@ mod entrypoint;
 mod flag;
 mod go_flags;
 mod help;
+mod misplaced_invitation;
 mod output;
 mod unknown;
 
@@ -59,6 +60,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use tribune_core::hide_invitations;
 
 use connection::{ConnectionArguments, ScopeArguments};
 use go_flags::Invocation;
@@ -190,6 +192,10 @@ pub fn run(argv: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut argv = argv.into_iter();
     let words = entrypoint::apply_entrypoint(&argv.next().unwrap_or_default(), argv.collect());
     let usage_exit_code = misuse_code(&words);
+    if let Err(error) = misplaced_invitation::refuse_misplaced_invitation(&words) {
+        eprintln!("{error}");
+        return usage_exit_code;
+    }
     let words = match go_flags::read(&tree, words) {
         Ok(Invocation::Run(words)) => words,
         Ok(Invocation::Help(path)) => return end_with(output::succeed_with(help::text(tree, &path))),
@@ -225,7 +231,8 @@ fn misuse_code(words: &[OsString]) -> ExitCode {
 /// Returns a command's exit code, printing the error if it failed.
 fn end_with(result: CommandResult) -> ExitCode {
     result.unwrap_or_else(|error| {
-        eprintln!("{error:#}");
+        // The error may quote a file or standard input.
+        eprintln!("{}", hide_invitations(&format!("{error:#}")));
         ExitCode::FAILURE
     })
 }

@@ -14,6 +14,7 @@ mod failover;
 mod gossip_keys;
 mod host_names;
 mod identity;
+mod invitation_secrecy;
 mod lab;
 mod links;
 mod lost_primary;

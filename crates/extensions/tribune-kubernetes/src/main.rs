@@ -31,6 +31,11 @@ enum KubernetesCommand {
 
 #[tokio::main(worker_threads = 2)]
 async fn main() -> ExitCode {
+    // Errors quote the arguments, and the name of a Secret is sent to the API server.
+    if std::env::args_os().any(|word| tribune_core::contains_invitation(word.as_encoded_bytes())) {
+        eprintln!("Error: an argument contains an invitation: store it in a Secret, and pass the name of that Secret");
+        return ExitCode::FAILURE;
+    }
     let arguments = KubernetesCommandLine::parse_from(std::env::args_os().map(with_two_dashes));
     tracing_subscriber::fmt().with_max_level(arguments.log_level).with_writer(std::io::stderr).with_ansi(false).init();
     // Only the first provider to be installed takes effect, and this precedes any use.

@@ -30,12 +30,13 @@ use http::{HeaderValue, Method, StatusCode};
 use ipnet::IpNet;
 use tower::Service;
 use tracing::debug;
+use tribune_api::error::MISPLACED_INVITATION;
 use tribune_api::in_process::InProcessAgent;
 use tribune_api::query_parameters::routed_path;
 use tribune_api::routes::ServedBy;
 use tribune_api::{ApiRoute, headers};
-use tribune_core::Authorizer;
 use tribune_core::takeover::ActiveRegistry;
+use tribune_core::{Authorizer, contains_invitation};
 use tribune_http::{BehindResponse, CrossSiteGuard, LeaderlessResponse, move_token_to_header, restore_in_redirect};
 use tribune_net::{ClientAddress, FairShare, RequestBody, mark_behind, mark_leaderless};
 use tribune_rpc::accept_origin;
@@ -267,6 +268,10 @@ impl HttpFrontend {
             debug!("rejecting the request because the agent is starting");
             return refusal_response(StatusCode::SERVICE_UNAVAILABLE, AGENT_STARTING.into());
         };
+        if !self.is_for_nodes() && has_invitation_in_head(request) {
+            debug!("rejecting the request because its URL or a header contains an invitation");
+            return refusal_response(StatusCode::BAD_REQUEST, MISPLACED_INVITATION.into());
+        }
         if let Some(reason) = self.refusal_reason(&active.rules, route, request) {
             debug!(listener = ?self.listener, %reason, "rejecting the request because of the listener's access rules");
             return refusal_response(StatusCode::FORBIDDEN, reason);
@@ -406,6 +411,14 @@ fn serve_page<'a>(ui: Option<&'a WebInterface>, request: &mut Request) -> Option
         }
         _ => None,
     }
+}
+
+/// Returns whether the URL or a header has an invitation, which errors would quote and other datacenters could see.
+fn has_invitation_in_head(request: &Request) -> bool {
+    let uri = request.uri();
+    contains_invitation(&*routed_path(uri.path()))
+        || uri.query().is_some_and(contains_invitation)
+        || request.headers().values().any(contains_invitation)
 }
 
 /// Turns a handler's markers into the headers that make the calling node try another server.

@@ -6,12 +6,13 @@ use jiff::Zoned;
 use serde_json::Value;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
+use tribune_core::INVITATION_PREFIX;
 
 /// Maximum length of a message or field, in bytes.
 const VALUE_BYTES_MAX: usize = 1024;
 
 /// The texts that precede a secret. A user can type one where a name or an address belongs, which is then logged.
-const SECRET_PREFIXES: [&str; 2] = ["tribune-invite-", "token="];
+const SECRET_PREFIXES: [&str; 2] = [INVITATION_PREFIX, "token="];
 
 /// The format of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use tribune_core::hide_invitations;
+
 /// A position in a source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SourceLocation {
@@ -35,9 +37,9 @@ impl fmt::Display for SourceLocation {
     }
 }
 
-/// An error or warning about a configuration.
+/// An error or warning about a configuration. It can quote the source, so it is displayed without invitations.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{location}: {text}")]
+#[error("{location}: {}", hide_invitations(.text))]
 pub struct Diagnostic {
     /// The source location that the diagnostic refers to.
     pub location: SourceLocation,

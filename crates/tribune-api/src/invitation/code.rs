@@ -13,16 +13,13 @@ use std::net::SocketAddr;
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use tribune_core::acl::{AclId, InvitedRole, TokenSecret};
-use tribune_core::{DatacenterName, Timestamp};
+use tribune_core::{DatacenterName, INVITATION_PREFIX as PREFIX, Timestamp};
 
 /// Maximum number of addresses in an invitation. A host may wait for a timeout at each of them.
 pub const INVITATION_ADDRESSES_MAX: usize = 16;
 
 /// Maximum length of an encoded invitation, in bytes. It has room for the longest value of every field.
 pub const INVITATION_BYTES_MAX: usize = 8192;
-
-/// Makes invitations recognizable to people and to secret scanners.
-const PREFIX: &str = "tribune-invite-";
 
 /// Maximum length of a DNS name, in bytes.
 const HOST_BYTES_MAX: usize = 253;
@@ -209,6 +206,7 @@ mod tests {
         for code in examples() {
             let line = code.encode();
             assert!(line.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_')), "{line}");
+            assert_eq!(tribune_core::hide_invitations(&line), "tribune-invite-<hidden>");
             assert!(!format!("{code:?}").contains(code.secret.expose_secret()));
             assert_eq!(InvitationCode::parse(&format!(" {line}\r\n")), Ok(code));
         }

@@ -6,8 +6,10 @@ use axum::body::{Body, HttpBody};
 use axum::extract::{DefaultBodyLimit, Request};
 use bytes::Bytes;
 use http_body_util::BodyExt;
+use tribune_api::error::MISPLACED_INVITATION;
 use tribune_api::routes::BodyClass;
 use tribune_api::{ApiError, ApiRoute, EntrySettings};
+use tribune_core::contains_invitation;
 use tribune_net::{CollectError, collect_body};
 
 use crate::limits::{CONFIGURED_BYTES_MAX, REQUEST_BODY_TIMEOUT, REQUEST_BYTES_MAX};
@@ -69,9 +71,14 @@ impl BodyLimit {
     }
 }
 
-/// Buffers the whole request body in memory.
+/// Buffers the whole request body in memory. Refuses an invitation, unless the body is opaque data: as a name, an
+/// address or a command, it would reach other readers, a resolver or a child process.
 pub(crate) async fn collect_request(mut request: Request, limit: BodyLimit) -> Result<Request, ApiError> {
     let body = read_body(std::mem::take(request.body_mut()), limit).await?;
+    let is_opaque = matches!(ApiRoute::of(&request).body, BodyClass::KvValue | BodyClass::Archive);
+    if !is_opaque && contains_invitation(&body) {
+        return Err(ApiError::bad_request(MISPLACED_INVITATION));
+    }
     *request.body_mut() = Body::from(body);
     // Otherwise axum rejects bodies over 2 MB, even though they are already buffered.
     DefaultBodyLimit::disable().apply(&mut request);

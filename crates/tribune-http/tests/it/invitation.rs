@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use http::Request;
 use serde_json::{Value, json};
+use tribune_api::error::MISPLACED_INVITATION;
 use tribune_api::invitation::InvitationCode;
 use tribune_api::{EntrySettings, OriginAgent};
 use tribune_core::acl::{
@@ -75,6 +76,24 @@ async fn the_secret_is_shown_once_and_stored_as_a_hash() {
     let other = code_of(&invite(&root, json!({"Role": "client", "Addresses": ["lb.example:443"]})).await);
     assert_eq!(other.addresses, ["lb.example:443"]);
     assert!(other.id != code.id && other.secret != code.secret);
+}
+
+#[tokio::test]
+async fn an_invitation_is_accepted_only_as_the_value_of_a_key_and_never_quoted() {
+    let node = start().await;
+    let root = bootstrap(&node).await;
+    let line = code_of(&invite(&root, json!({"Role": "client"})).await).encode();
+    for (path, body) in [
+        ("catalog/register", json!({"Node": "a", "Address": line})),
+        ("txn", json!([{"KV": {"Verb": "get", "Key": line}}])),
+    ] {
+        assert_eq!(root.request("PUT", path, body).await.status_and_text(), (400, MISPLACED_INVITATION));
+    }
+    assert_eq!(root.request("PUT", "kv/invitation", json!(line)).await.status, 200);
+
+    let response = root.request("PUT", &format!("agent/check/pass/{line}"), json!({})).await;
+    let (_, text) = response.status_and_text();
+    assert!(text.contains("tribune-invite-<hidden>") && !text.contains(&line), "{text}");
 }
 
 #[tokio::test]

@@ -6,14 +6,12 @@ use std::process::Stdio;
 use tokio::process::Command;
 
 use super::ProbeResult;
+use crate::child_environment::withhold_invitations;
 
 pub(super) async fn probe(service: &str) -> ProbeResult {
-    let result = Command::new("systemctl")
-        .args(["is-active", "--", service])
-        .stdin(Stdio::null())
-        .kill_on_drop(true)
-        .output()
-        .await;
+    let mut command = Command::new("systemctl");
+    withhold_invitations(command.as_std_mut());
+    let result = command.args(["is-active", "--", service]).stdin(Stdio::null()).kill_on_drop(true).output().await;
 
     let response = match result {
         Ok(response) => response,

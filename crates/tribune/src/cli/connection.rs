@@ -191,6 +191,12 @@ impl ConnectionArguments {
             Some(file) => {
                 let text = std::fs::read_to_string(file)
                     .with_context(|| format!("Error loading token file {}", file.display()))?;
+                if tribune_core::contains_invitation(&text) {
+                    anyhow::bail!(
+                        "{} contains an invitation, not a token: use tribune join -invite-file",
+                        file.display()
+                    );
+                }
                 Some(text.trim().to_owned())
             }
             None => None,

@@ -9,6 +9,7 @@ use nix::unistd::{Uid, User};
 use tribune_agent::config::{ConfigSource, ConfigSources};
 use tribune_agent::data_dir::ENROLLED_CONFIG_FILE;
 use tribune_agent::enrollment::{FileOwner, HostOutcome, HostSetup, MANAGEMENT_TOKEN_FILE, is_setup_pending};
+use tribune_agent::shell::withhold_invitations;
 
 use super::output::{CommandResult, print};
 
@@ -97,7 +98,9 @@ fn other_files(dir: &Path) -> anyhow::Result<Vec<ConfigSource>> {
 }
 
 fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
-    let output = Command::new("systemctl").args(arguments).arg(PACKAGE_NAME).stdin(Stdio::null()).output()?;
+    let mut command = Command::new("systemctl");
+    withhold_invitations(&mut command);
+    let output = command.args(arguments).arg(PACKAGE_NAME).stdin(Stdio::null()).output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(())
 }

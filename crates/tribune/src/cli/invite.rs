@@ -101,7 +101,7 @@ fn list(arguments: &InviteListArguments) -> CommandResult {
 
 fn revoke(arguments: &InviteRevokeArguments) -> CommandResult {
     let id = &arguments.id;
-    // An invitation in place of its ID must not reach a URL or an error message.
+    // Not even a part of an invitation may reach a URL or an error message.
     ensure!(tribune_core::acl::AclId::new(id).is_ok(), "Specify the ID of the invitation: see tribune invite list");
     let connection = arguments.connection.or_management_token();
     connection.send("Error revoking invitation", async |client| client.revoke_invitation(id).await)?;

@@ -22,6 +22,7 @@ fn invite_prints_nothing_to_stdout_when_it_fails() {
     node.check("invite -server", 1, "", "Error creating invitation");
     node.check("invite revoke tribune-invite-secret", 1, "", "Specify the ID of the invitation");
     node.check(&format!("invite revoke {ROOT}"), 1, "", "Error revoking invitation: Unexpected response code: 404");
+    node.check(&format!("invite -uses=tribune-invite-{}", "a".repeat(200)), 1, "", "Argument 2 contains an invitation");
     node.check("invite list", 0, "", "No invitations found");
     node.check("invite list -format=json", 0, "[]\n", "");
 }
