@@ -365,3 +365,14 @@ fn entered_in(datacenter: &str, settings: EntrySettings, uri: &str) -> Request<F
         OriginAgent { node: NodeName::new("agent-1").unwrap(), datacenter: dc(datacenter), settings, writer: None };
     Request::get(uri).extension(Arc::new(origin)).body(Full::default()).unwrap()
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_list_of_invitations_is_never_cached() {
+    let world = World::default();
+    put_counting(&world, "a", Arc::default());
+    let forwarder = world.forwarder("dc1");
+    let uri = "/v1/tribune/invitations?cached";
+    assert_eq!(fetch(&forwarder, "dc2", uri).await.0, 200);
+    world.link("a", Link::Closed);
+    assert_eq!(fetch(&forwarder, "dc2", uri).await.0, 500);
+}

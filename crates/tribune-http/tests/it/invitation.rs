@@ -65,6 +65,9 @@ async fn the_secret_is_shown_once_and_stored_as_a_hash() {
     assert_eq!((stored.secret, stored.uses_max, stored.expires), (SecretHash::of(&code.secret), 2, code.expires));
     assert_eq!(stored.expires.duration_since(stored.created).as_secs(), 3600);
 
+    assert_eq!(created.headers["cache-control"], "no-store");
+    assert_eq!(root.get(PATH).await.headers["cache-control"], "no-store");
+
     let mut listed = created.json();
     listed.as_object_mut().unwrap().remove("Code");
     assert_eq!(root.get(PATH).await.json(), json!([listed]));

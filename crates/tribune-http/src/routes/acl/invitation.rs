@@ -3,7 +3,9 @@
 //! A secret exists only in the response that creates it, and that response never passes through another datacenter.
 
 use axum::Router;
+use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get};
+use http::header::CACHE_CONTROL;
 use tribune_api::acl::{ACL_DISABLED, parse_acl_id};
 use tribune_api::invitation::{INVITATION_ADDRESSES_MAX, InvitationBody, InvitationCode, InvitationRequest};
 use tribune_api::{ApiError, json};
@@ -23,21 +25,21 @@ pub(super) fn routes() -> Router<Guarded<ServerContext>> {
         .route("/v1/tribune/invitations/{*id}", delete(revoke_invitation))
 }
 
-async fn list_invitations(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
+async fn list_invitations(context: Authorized<ServerContext>, query: Query) -> Result<Response, Error> {
     require_acls(&context)?;
     let state = context.dc.replica.confirmed_state().await?;
     let mut invitations: Vec<&Invitation> = state.acl().invitations().collect();
     invitations.sort_by_key(|invitation| invitation.created);
     let now = now();
     let bodies: Vec<_> = invitations.into_iter().map(|invitation| InvitationBody::new(invitation, now)).collect();
-    Ok(json::list_to_vec(bodies, query.layout)?.into())
+    Ok(uncacheable(json::list_to_vec(bodies, query.layout)?.into()))
 }
 
 async fn create_invitation(
     context: Authorized<ServerContext>,
     query: Query,
     call: ForwardedCall,
-) -> Result<JsonBody, Error> {
+) -> Result<Response, Error> {
     require_acls(&context)?;
     require_local_caller(&context, &call)?;
     let request = InvitationRequest::decode(&call.body, &context.dc.config.name)?;
@@ -63,13 +65,18 @@ async fn create_invitation(
     let body = InvitationBody { code: code.encode(), ..InvitationBody::new(&invitation, created) };
     let change = AclChange::Put { object: AclObject::Invitation(invitation), is_new: true };
     context.apply(Command::Acl(Box::new(change))).await?;
-    Ok(json::to_vec(&body, query.layout)?.into())
+    Ok(uncacheable(json::to_vec(&body, query.layout)?.into()))
 }
 
 async fn revoke_invitation(context: Authorized<ServerContext>, id: PathTail, query: Query) -> Result<JsonBody, Error> {
     require_acls(&context)?;
     let id = parse_acl_id(id.require("Missing invitation ID")?)?;
     context.apply_and_confirm(Command::Acl(Box::new(AclChange::RevokeInvitation(id))), query.layout).await
+}
+
+/// Forbids browsers and proxies to store a response, which has a secret or a status that must be current.
+fn uncacheable(body: JsonBody) -> Response {
+    ([(CACHE_CONTROL, "no-store")], body).into_response()
 }
 
 /// Builds an invitation with a new ID and a secret of 256 random bits.
