@@ -75,9 +75,15 @@ impl Gateway {
         // A write must not be repeated, and the handler of an internal call follows the trust itself.
         let is_internal = forwarded.target.node_call().is_some_and(|call| call.spec().is_internal);
         if forwarded.kind == RequestKind::Write || (is_internal && onward.is_none()) {
-            let result = attempt(forwarded, current_standing()).await;
+            let origin = caller.origin();
             if !is_internal && caller.is_restricted() {
-                return Err(RestrictedAccess::denial(caller.origin()));
+                return Err(RestrictedAccess::denial(origin));
+            }
+            let result = attempt(forwarded, current_standing()).await;
+            // The caller may no longer see the response, but a denial would claim that nothing was written.
+            if !is_internal && caller.is_restricted() {
+                debug!(from = %origin, "withholding the response to a write because its sender is now restricted");
+                return Err(ForwardError::OutcomeUnknown(format!("datacenter {origin} was restricted meanwhile")));
             }
             return result;
         }

@@ -192,3 +192,23 @@ async fn a_relay_that_restricts_the_caller_does_not_answer_for_a_slow_link() {
     let (status, _, body) = fetch(&world.forwarder("shop-1"), "hub", "/v1/health/service/secret").await;
     assert_eq!((status, body.as_str()), (200, "1"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_restriction_during_a_write_makes_its_outcome_unknown() {
+    let world = World::default();
+    let topology = world.topology("hub");
+    let write_and_restrict = move || {
+        topology.restrict("shop-1");
+        std::future::ready("private result")
+    };
+    world.put_server("hub", "hub", Arc::default(), Router::new().fallback(write_and_restrict));
+    world.put_echo("shop-1", "shop-1", Duration::ZERO);
+
+    let shop = world.forwarder("shop-1");
+    for (expected, text) in [(500, "the outcome is unknown"), (403, "is restricted")] {
+        let mut write = get("/v1/kv/a");
+        *write.method_mut() = http::Method::PUT;
+        let (status, _, body) = read(shop.handle(&dc("hub"), write).await).await;
+        assert!(status == expected && body.contains(text) && !body.contains("private"), "{status} {body}");
+    }
+}
