@@ -44,6 +44,13 @@ struct TokenRevision {
     restored_at: Index,
 }
 
+/// The state to judge a token by.
+struct TokenEvidence {
+    state: Arc<State>,
+    /// Whether this server failed to catch up, so that a token which the state lacks may still exist.
+    may_lag: bool,
+}
+
 impl WanExit {
     /// Returns the current terms for a request with this token.
     pub(crate) fn terms(&self, to: &DatacenterName, secret: &TokenSecret) -> DepartureTerms {
@@ -127,7 +134,7 @@ impl WanExit {
             request.headers.remove(TOKEN_HEADER);
             return Ok(());
         }
-        let state = state_for(&*self.catalog, &secret).await?;
+        let TokenEvidence { state, may_lag } = state_for(&*self.catalog, &secret).await?;
         let token = state.acl().token_by_secret(&secret);
         // An unknown token may be local to the destination, or a global one that has not been replicated yet.
         if is_trusted && token.is_none_or(|token| !token.is_local) {
@@ -143,6 +150,15 @@ impl WanExit {
         }
         // No other datacenter gets the chance to reject it. A relay's own tokens mean nothing at either end.
         let is_relayed = request.headers.contains_key(VIA_HEADER);
+        if token.is_none() && may_lag && !is_relayed {
+            debug!(dc = %to, "refusing the request because its token may be newer than this server's state");
+            let own = &self.own;
+            let text = format!(
+                "cannot verify the token, because a server of {own} could not catch up with a leader; retry shortly, \
+                 or run `tribune status` in {own}"
+            );
+            return Err(ForwardError::refused(StatusCode::SERVICE_UNAVAILABLE, text));
+        }
         let Some(token) = token.filter(|token| !has_expired(token) && !is_relayed) else {
             debug!(dc = %to, "refusing the request because its token is invalid and may not leave");
             return Err(unknown_token());
@@ -192,7 +208,7 @@ pub(super) async fn may_leave(catalog: &dyn Catalog, secret: &TokenSecret) -> Re
     if *secret == TokenSecret::ANONYMOUS {
         return Ok(false);
     }
-    let state = state_for(catalog, secret).await?;
+    let state = state_for(catalog, secret).await?.state;
     let Some(local) = state.acl().token_by_secret(secret).filter(|token| token.is_local) else { return Ok(true) };
     if has_expired(local) {
         debug!("refusing the request because its local token has expired");
@@ -203,28 +219,29 @@ pub(super) async fn may_leave(catalog: &dyn Catalog, secret: &TokenSecret) -> Re
 }
 
 /// Returns the state to judge a token by. Fails if the token has an expiry, and this server has no agreed time.
-async fn state_for(catalog: &dyn Catalog, secret: &TokenSecret) -> Result<Arc<State>, ForwardError> {
-    let state = caught_up_state(catalog, secret).await?;
-    if !lacks_time(&state, secret) {
-        return Ok(state);
+async fn state_for(catalog: &dyn Catalog, secret: &TokenSecret) -> Result<TokenEvidence, ForwardError> {
+    let evidence = caught_up_state(catalog, secret).await?;
+    if !lacks_time(&evidence.state, secret) {
+        return Ok(evidence);
     }
     match Box::pin(tribune_clock::wait_for_agreed_time()).await {
-        Ok(_) => acl_state(catalog),
+        Ok(_) => Ok(TokenEvidence { state: acl_state(catalog)?, may_lag: false }),
         Err(error) => Err(ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())),
     }
 }
 
-async fn caught_up_state(catalog: &dyn Catalog, secret: &TokenSecret) -> Result<Arc<State>, ForwardError> {
+async fn caught_up_state(catalog: &dyn Catalog, secret: &TokenSecret) -> Result<TokenEvidence, ForwardError> {
     let state = acl_state(catalog)?;
     if state.acl().token_by_secret(secret).is_some() || state.acl().objects().next().is_none() {
-        return Ok(state);
+        return Ok(TokenEvidence { state, may_lag: false });
     }
     // It may be a local token that was created a moment ago, and that this server has not applied yet.
     let topic = Topic::Acl;
     let authority = Authority::Unrestricted;
     match timeout(CATCH_UP_MAX, catalog.read(&topic, ReadConsistency::Default, &authority)).await {
-        Ok(Ok(current)) => Ok(current),
-        _ => Ok(state),
+        Ok(Ok(state)) => Ok(TokenEvidence { state, may_lag: false }),
+        // The token may have arrived during the wait.
+        _ => Ok(TokenEvidence { state: acl_state(catalog)?, may_lag: true }),
     }
 }
 

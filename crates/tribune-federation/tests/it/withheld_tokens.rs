@@ -23,7 +23,7 @@ use crate::mirror::{RunningMirror, execute};
 use crate::restriction::export;
 use crate::tokens::{Guard, admit, change, id, put_reader, share_acl_origin, start_mirror, with_token};
 use crate::topology::cluster_of;
-use crate::world::{FakeStore, World, dc, get, read};
+use crate::world::{FakeStore, World, dc, get, no_leader, read};
 
 const SECOND: Duration = Duration::from_secs(1);
 const WEB: &str = "/v1/health/service/web";
@@ -220,6 +220,19 @@ async fn an_untrusted_destination_gets_rules_only_if_it_is_admitted() {
     site.world.topology("shop-1").set_trust("dc1", DatacenterTrust::Unadmitted);
     site.assert_denied(WEB, "global", "federation admit dc1").await;
     assert_eq!(site.world.sent().pop().unwrap().headers["x-tribune-withheld"], r#"{"is_distrusted":true}"#);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_cannot_catch_up_does_not_call_a_token_unknown() {
+    let site = ReadingSite::new();
+    site.world.topology("shop-1").restrict("dc1");
+    *site.home.refuses.lock().unwrap() = Some(no_leader());
+    let (status, body, _) = site.fetch(WEB, "new").await;
+    assert!(status == 503 && body.contains("retry"), "{status} {body}");
+    assert!(site.world.sent().is_empty());
+
+    put_reader(&site.home, 2, "new", &[], true);
+    assert_eq!(site.fetch(WEB, "new").await.1, "1", "a known token needs no leader");
 }
 
 #[tokio::test(start_paused = true)]
