@@ -53,9 +53,11 @@ impl WithheldToken {
         // DEL is the only character that JSON allows and a header does not.
         let text = serde_json::to_string(self).map_err(|_| invalid_header())?.replace('\u{7f}', "\\u007f");
         if text.len() > WITHHELD_BYTES_MAX {
+            // A global token is withheld from a distrusted destination too.
+            let alternative = if self.is_distrusted { "" } else { ", or use a global token" };
             return Err(ForwardError::Denied(format!(
                 "Permission denied: the token's node and service rules exceed the {WITHHELD_BYTES_MAX} bytes that are \
-                 sent to another datacenter; read one service by name, use prefix rules, or use a global token"
+                 sent to another datacenter; read one service by name or use prefix rules{alternative}"
             )));
         }
         HeaderValue::from_bytes(text.as_bytes()).map_err(|_| invalid_header())

@@ -192,7 +192,11 @@ async fn a_token_with_thousands_of_rules_reads_services_by_name() {
         .extend((0..3000).map(|number| Rule::exact(Resource::Service, format!("service-{number}"), AccessLevel::Read)));
     set_rules(&site.home, 1, rules);
     assert_eq!(site.fetch(WEB, "local").await.1, "1");
-    site.assert_denied("/v1/catalog/services", "local", "prefix rules").await;
+    site.assert_denied("/v1/catalog/services", "local", "prefix rules, or use a global token").await;
+
+    site.world.topology("shop-1").restrict("dc1");
+    let (status, body, _) = site.fetch("/v1/catalog/services", "local").await;
+    assert!(status == 403 && body.contains("prefix rules") && !body.contains("global"), "{status} {body}");
 }
 
 #[tokio::test(start_paused = true)]
