@@ -4,6 +4,7 @@ mod primary;
 pub(super) mod table;
 
 use jiff::Timestamp;
+use tribune_api::error::NO_PATH_TO_DATACENTER;
 use tribune_client::federation::{self, AdmitOutcomeBody, FederationBody};
 use tribune_client::{Client, Error};
 
@@ -169,7 +170,8 @@ fn describe_acls(name: &str, outcome: &AdmitOutcomeBody, replaces_acls: bool) ->
 
 fn drain(FederationMemberArguments { name, connection }: &FederationMemberArguments) -> CommandResult {
     let failure = format!("Failed to drain datacenter {name}");
-    connection.send(&failure, async |client| client.drain_datacenter(name).await)?;
+    let client = connection.build_client()?;
+    block_on(async { client.drain_datacenter(name).await.map_err(|error| drain_failed(&failure, &error)) })?;
     succeed_with(format!(
         "Datacenter {name} is drained. The others follow as soon as they hear of it; check with tribune federation.\n\
          To undo this, run: tribune federation undrain {name}\n"
@@ -178,8 +180,17 @@ fn drain(FederationMemberArguments { name, connection }: &FederationMemberArgume
 
 fn undrain(FederationMemberArguments { name, connection }: &FederationMemberArguments) -> CommandResult {
     let failure = format!("Failed to end the drain of datacenter {name}");
-    connection.send(&failure, async |client| client.undrain_datacenter(name).await)?;
+    let client = connection.build_client()?;
+    block_on(async { client.undrain_datacenter(name).await.map_err(|error| drain_failed(&failure, &error)) })?;
     succeed_with(format!("Datacenter {name} is no longer drained.\n"))
+}
+
+/// Explains a failed change of a drain. It is sent with `?dc=`, which responds to an unknown name with Consul's 500.
+fn drain_failed(failure: &str, error: &Error) -> anyhow::Error {
+    if error.error_response().is_some_and(|(_, message)| message == NO_PATH_TO_DATACENTER) {
+        return anyhow::anyhow!("{failure}: no datacenter has this name. To list the datacenters: tribune federation");
+    }
+    request_failed(failure, error)
 }
 
 fn withdraw(FederationMemberArguments { name, connection }: &FederationMemberArguments) -> CommandResult {

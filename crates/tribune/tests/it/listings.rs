@@ -183,3 +183,12 @@ fn history_shows_authors_and_diffs_and_rejects_unknown_names() {
     let past = node.run("history -service=old -node=gone -kind=key");
     assert!(past.code == 0 && past.err.starts_with("No changes found."), "{past:?}");
 }
+
+#[test]
+fn a_drain_of_an_unknown_datacenter_refers_to_the_list() {
+    let node = Node::start_with("");
+    for line in ["federation drain nope", "federation undrain nope"] {
+        let output = node.run(line);
+        assert!(output.code == 1 && output.err.contains("nope: no datacenter has this name. To list"), "{output:?}");
+    }
+}
