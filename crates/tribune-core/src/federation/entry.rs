@@ -327,11 +327,11 @@ impl DatacenterEntry {
         self.evict_servers();
     }
 
-    /// Drops servers beyond the limit, those that have left first. The order is the same everywhere, so that entries
-    /// converge.
+    /// Drops servers beyond the limit, those that have left first. Of these, pruned ones (without tags) go first,
+    /// because a peer can invent them. The order is the same everywhere, so that entries converge.
     fn evict_servers(&mut self) {
         while self.servers.len() > SERVERS_MAX {
-            let last = self.servers.iter().max_by_key(|(name, server)| (server.status, *name));
+            let last = self.servers.iter().max_by_key(|(name, server)| (server.status, server.tags.is_empty(), *name));
             let Some(name) = last.map(|(name, _)| name.clone()) else { return };
             self.servers.remove(&name);
         }

@@ -243,7 +243,7 @@ impl DatacenterDirectory {
     /// Outbids a peer's description of this server, without believing it. The servers that only a trusted peer lists
     /// were lost before a restore, and are marked as pruned so that it stops waiting for them.
     pub(super) fn refute(&mut self, other: &DatacenterEntry, trust: DatacenterTrust) {
-        let Some(own_name) = self.own_server.as_ref().map(|(name, _)| name.clone()) else { return };
+        let Some((own_name, own_server)) = self.own_server.clone() else { return };
         if other.is_hearsay || other.cluster.as_ref() != self.identity() {
             return;
         }
@@ -255,7 +255,7 @@ impl DatacenterDirectory {
                 known.version = described.version.min(known.version.saturating_add(REFUTED_STEP_MAX)).saturating_add(1);
             }
             if trust == DatacenterTrust::Trusted {
-                let lost = lost_servers(entry, other);
+                let lost = lost_servers(entry, other, own_server.address);
                 entry.merge_description(&lost);
             }
         });
@@ -302,14 +302,15 @@ pub(super) fn removal_reason(name: &DatacenterName) -> String {
     )
 }
 
-/// Returns an entry in which the servers that only `reported` lists have left, and say nothing else.
-fn lost_servers(own: &DatacenterEntry, reported: &DatacenterEntry) -> DatacenterEntry {
+/// Returns an entry in which the servers that only `reported` lists have left, and say nothing else. They get an
+/// address of this datacenter, because they are dialed while all its servers have left.
+fn lost_servers(own: &DatacenterEntry, reported: &DatacenterEntry, address: SocketAddr) -> DatacenterEntry {
     let mut lost = DatacenterEntry { cluster: own.cluster.clone(), ..DatacenterEntry::new(own.name.clone()) };
     for (name, server) in reported.current_servers().filter(|(name, _)| !own.servers.contains_key(*name)) {
         let pruned = WanServer {
             version: server.version.min(REFUTED_STEP_MAX),
             status: WanServerStatus::Left,
-            address: server.address,
+            address,
             tags: BTreeMap::new(),
             via: Vec::new(),
             primary: None,
@@ -379,6 +380,22 @@ mod tests {
         directory.refute(&remembered, DatacenterTrust::Trusted);
         remembered.claim(directory.own_entry().unwrap(), Timestamp(0)).unwrap();
         assert_eq!(remembered.current_servers().map(|(name, _)| name.as_str()).collect::<Vec<_>>(), ["new"]);
+    }
+
+    #[test]
+    fn invented_servers_add_no_address_and_evict_no_real_server() {
+        let mut directory = DatacenterDirectory::new(DatacenterName::new("hub").unwrap(), None);
+        directory.load(&FederationTable::default(), &ClusterId("one".into()));
+        let real = WanServer { tags: [("id".to_owned(), "1".to_owned())].into(), ..server(0, WanServerStatus::Left) };
+        directory.set_own_server("real".into(), real.clone());
+
+        let invented = WanServer { address: ([10, 6, 6, 6], 8302).into(), ..server(1, WanServerStatus::Alive) };
+        let mut forged = directory.own_entry().unwrap().clone();
+        forged.servers = (0..32).map(|number| (format!("invented{number}").into(), invented.clone())).collect();
+        directory.refute(&forged, DatacenterTrust::Trusted);
+        let own = directory.own_entry().unwrap();
+        assert!(own.servers.contains_key("real"));
+        assert!(own.addresses().iter().all(|address| *address == real.address));
     }
 
     #[test]
