@@ -29,6 +29,13 @@ impl DrainStatement {
         self.max(reported).saying(self.is_drained())
     }
 
+    /// Returns a statement with the same meaning that supersedes one that was lost in a restore. A report from beyond
+    /// `applied`, the known end of the log, is ignored: it is either a newer decision or meant to exhaust the versions.
+    #[must_use]
+    pub fn supersede_lost(self, reported: Self, applied: Index) -> Self {
+        if reported.0 <= applied.0 { self.defend_against(reported) } else { self }
+    }
+
     fn saying(self, is_drained: bool) -> Self {
         if self.is_drained() == is_drained { self } else { Self(self.0.saturating_add(1)) }
     }

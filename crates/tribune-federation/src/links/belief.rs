@@ -103,6 +103,9 @@ impl LinkTable {
             self.directory.learn(&DatacenterEntry { term, ..reported.clone() }, now);
         } else if is_own {
             self.directory.refute(reported, peer.trust);
+            if is_trusted && let Some(applied) = self.loaded {
+                self.directory.edit(name, |entry| entry.drain = entry.drain.supersede_lost(reported.drain, applied));
+            }
         } else if name == peer.name {
             // Its claim has described it, and not even the primary decides about its own name here.
         } else if let Some(log) = primary_log {
@@ -111,6 +114,61 @@ impl LinkTable {
             self.directory.edit(name, |entry| entry.merge_description(reported));
         } else if is_trusted || (peer.trust == DatacenterTrust::Unadmitted && is_unknown) {
             self.directory.edit(name, |entry| entry.merge_description(&reported.to_hearsay()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use tribune_core::Index;
+    use tribune_core::federation::{WanServer, WanServerStatus};
+
+    use super::*;
+
+    fn name(text: &str) -> DatacenterName {
+        DatacenterName::new(text).unwrap()
+    }
+
+    /// Returns an entry with one server. It is drained if the version is odd.
+    fn entry(datacenter: &str, drain_version: u64) -> DatacenterEntry {
+        let server = WanServer {
+            version: 1,
+            status: WanServerStatus::Alive,
+            address: ([10, 0, 0, 1], 8302).into(),
+            tags: BTreeMap::new(),
+            via: Vec::new(),
+            primary: None,
+            is_primary_by_default: false,
+            log_id: None,
+        };
+        DatacenterEntry {
+            cluster: Some(ClusterId(datacenter.into())),
+            servers: [("s1".into(), server)].into(),
+            drain: rmp_serde::from_slice(&rmp_serde::to_vec(&drain_version).unwrap()).unwrap(),
+            ..DatacenterEntry::new(name(datacenter))
+        }
+    }
+
+    /// Returns what `own`, at log index 100, holds after a report of `hub` about a datacenter that it knows.
+    fn believed(reported: &DatacenterEntry, trust: DatacenterTrust, via: &[DatacenterName]) -> DatacenterEntry {
+        let now = Instant::now();
+        let mut table = LinkTable::new(name("own"), None);
+        table.loaded = Some(Index(100));
+        for known in ["own", "hub", reported.name.as_str()] {
+            table.directory.edit(&name(known), |empty| *empty = entry(known, 0));
+        }
+        table.refresh(via, |_, _| trust, now);
+        let update = LinkUpdate { entries: vec![reported.clone()], ..LinkUpdate::default() };
+        table.believe(ReportingPeer { name: &name("hub"), trust, primary: Some(&name("primary")), via }, &update, now);
+        table.directory.get(&reported.name).unwrap().clone()
+    }
+
+    #[test]
+    fn a_drain_that_was_lost_in_a_restore_is_superseded() {
+        for (reported, expected) in [(7, 8), (101, 0), (u64::MAX, 0)] {
+            assert_eq!(believed(&entry("own", reported), DatacenterTrust::Trusted, &[]), entry("own", expected));
         }
     }
 }
