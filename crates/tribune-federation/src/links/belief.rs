@@ -166,6 +166,32 @@ mod tests {
     }
 
     #[test]
+    fn a_hub_describes_only_those_behind_it_and_decides_nothing() {
+        let via = ["hub", "hub2"].map(name);
+        for (subject, trust, is_believed) in [
+            ("spoke", DatacenterTrust::Trusted, true),
+            ("spoke", DatacenterTrust::Unadmitted, true),
+            ("spoke", DatacenterTrust::Restricted, false),
+            ("hub2", DatacenterTrust::Trusted, false),
+            ("primary", DatacenterTrust::Trusted, false),
+        ] {
+            let mut reported = entry(subject, 1);
+            assert_eq!(believed(&reported, trust, &via).drain.is_drained(), is_believed, "{subject} {trust}");
+            assert_eq!(believed(&reported, trust, &[]), entry(subject, 0));
+            reported.remove();
+            assert_eq!(believed(&reported, trust, &via), entry(subject, 0));
+        }
+    }
+
+    #[test]
+    fn an_entry_without_a_cluster_id_claims_no_name() {
+        let mut update = LinkUpdate { entries: vec![entry("hub", 0)], ..LinkUpdate::default() };
+        assert!(update.claim_of(&name("hub")).is_some());
+        update.entries[0].cluster = None;
+        assert_eq!(update.claim_of(&name("hub")), None);
+    }
+
+    #[test]
     fn a_drain_that_was_lost_in_a_restore_is_superseded() {
         for (reported, expected) in [(7, 8), (101, 0), (u64::MAX, 0)] {
             assert_eq!(believed(&entry("own", reported), DatacenterTrust::Trusted, &[]), entry("own", expected));

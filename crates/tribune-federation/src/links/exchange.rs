@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use http::StatusCode;
 use tokio::time::Instant;
-use tribune_core::federation::{DatacenterEntry, DatacenterTrust, NameConflict};
-use tribune_core::{CallError, DatacenterName};
+use tribune_core::federation::{DatacenterTrust, NameConflict};
+use tribune_core::CallError;
 use tribune_net::{BODY_STALL_MAX, NodeEndpoint, REQUEST_TIME_MAX, WAN_SILENCE_MAX, collect_body};
 use tribune_rpc::calls::{RESPONSE_BYTES_MAX, decode_message, encode_message, responded_at, wait_ms};
 
@@ -149,9 +149,7 @@ impl Links {
     ) -> Result<PeerQuality, LinkFailure> {
         let peer = &from.datacenter;
         let now = Instant::now();
-        let is_claim =
-            |entry: &&DatacenterEntry| entry.name == *peer && entry.cluster.is_some() && entry.is_within_limits();
-        if let Some(own) = update.entries.iter().find(is_claim) {
+        if let Some(own) = update.claim_of(peer) {
             let claimed = self.update(|table| table.directory.claim(own, now, tribune_clock::now().into()));
             claimed.map_err(|rejection| LinkFailure {
                 reason: rejection.reason,

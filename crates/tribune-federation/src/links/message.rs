@@ -70,6 +70,11 @@ pub(super) struct PrimaryLineage {
 }
 
 impl LinkUpdate {
+    /// Returns the entry with which the sender identifies itself. One without a cluster ID would pass for any owner.
+    pub(super) fn claim_of(&self, sender: &DatacenterName) -> Option<&DatacenterEntry> {
+        self.entries.iter().find(|entry| entry.name == *sender && entry.cluster.is_some() && entry.is_within_limits())
+    }
+
     /// Returns the sequence number of a cursor, if it belongs to the process that sent this update.
     pub(super) fn position_of(&self, cursor: Option<LinkCursor>) -> Option<u64> {
         cursor.zip(self.cursor).filter(|(cursor, own)| cursor.0 == own.0).map(|(cursor, _)| cursor.1)

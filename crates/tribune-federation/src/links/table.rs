@@ -304,7 +304,7 @@ impl LinkTable {
         }
 
         link.cursor = update.cursor;
-        if let Some(own) = update.entries.iter().find(|it| it.name == from.datacenter && it.is_within_limits()) {
+        if let Some(own) = update.claim_of(&from.datacenter) {
             let live = own.servers.iter().filter(|(_, server)| server.status == WanServerStatus::Alive);
             link.live_servers = live.map(|(name, _)| name.clone()).collect();
             if link.endpoint().is_some() && !own.addresses().contains(&from.address) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use tribune_core::acl::{AclChange, DatacenterAdmission};
-use tribune_core::federation::{ClusterId, DatacenterTrust, FederationChange};
+use tribune_core::federation::{ClusterId, DatacenterTrust, FederationChange, Promotion};
 use tribune_core::{Command, Timestamp};
 use tribune_federation::WanTopology as _;
 
@@ -89,6 +89,27 @@ fn a_trusted_secondary_changes_nothing_about_another_datacenter() {
             sleep(Duration::from_secs(5)).await;
             assert_eq!(views(), before, "{attack:?}");
         }
+    });
+}
+
+#[test]
+fn earlier_decisions_of_a_new_primary_apply_once_it_is_followed() {
+    check(build, async |world| {
+        world.federate(ALL).await;
+        let promotion = Promotion { generation: 1, datacenter: world.sites[OTHER].name.clone() };
+        world.sites[OTHER].record(FederationChange::Promote(promotion.clone()));
+        restrict(world, OTHER, SUBJECT, true);
+        sleep(Duration::from_secs(5)).await;
+        expect_trust(world, SUBJECT, DatacenterTrust::Trusted).await;
+
+        world.sites[WITNESS].record(FederationChange::Promote(promotion));
+        expect_trust(world, SUBJECT, DatacenterTrust::Restricted).await;
+
+        // The former primary is still running, and no longer counts.
+        restrict(world, PRIMARY, SUBJECT, true);
+        restrict(world, PRIMARY, SUBJECT, false);
+        sleep(Duration::from_secs(5)).await;
+        expect_trust(world, SUBJECT, DatacenterTrust::Restricted).await;
     });
 }
 
