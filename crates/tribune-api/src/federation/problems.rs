@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tribune_core::federation::{
-    CacheProblem, DatacenterStatus, FederationStatus, LinkState, NameConflict, WanServerStatus,
+    CacheProblem, DatacenterStatus, DatacenterTrust, FederationStatus, LinkState, NameConflict, WanServerStatus,
 };
 use tribune_core::{DatacenterName, Timestamp};
 
@@ -36,9 +36,6 @@ pub fn primary_disagreement(status: &FederationStatus) -> Option<String> {
         return None;
     }
 
-    // This server cannot tell which one is right: a former primary sees its successor as the primary sees a usurper.
-    let commands: Vec<_> = followers.keys().map(|name| format!("`tribune federation primary {name}`")).collect();
-    let commands = commands.join(" or ");
     let primaries = followers.into_iter().map(|(primary, names)| format!("{primary} for {}", list_distinct(names)));
     let primaries = primaries.collect::<Vec<_>>().join("; ");
     if !unconfigured.is_empty() {
@@ -49,11 +46,46 @@ pub fn primary_disagreement(status: &FederationStatus) -> Option<String> {
         ));
     }
 
+    // A former primary sees its successor as the primary sees a usurper, so no command names what another site claims.
+    let next = match working_primary(status) {
+        Some(primary) => format!(
+            "If you have replaced {primary}, ACL changes and invitations made there will be lost: run `tribune \
+             federation primary NAME` here, with the name that you promoted. Otherwise run `tribune federation primary \
+             {primary}` in those that differ, or remove one that has promoted itself without your consent.",
+            primary = primary.entry.name
+        ),
+        None => "Run `tribune federation primary NAME` here, only with a name that you have chosen as the primary."
+            .to_owned(),
+    };
     Some(format!(
         "Datacenters disagree about the primary: it is {primaries}. ACL changes and revocations do not pass between \
-         them. In each datacenter that has the wrong one, run {commands} with its own management token (and -force \
-         to discard its own ACL changes), or remove a datacenter that has promoted itself without your consent."
+         them. {next}"
     ))
+}
+
+/// Returns the primaries that the running servers of a datacenter follow, or none if it is not reachable.
+fn named_primaries(datacenter: &DatacenterStatus) -> BTreeSet<&DatacenterName> {
+    if !datacenter.state.is_reachable() {
+        return BTreeSet::new();
+    }
+    let running = datacenter.entry.servers.values().filter(|server| server.status == WanServerStatus::Alive);
+    running.filter_map(|server| server.primary.as_ref()).collect()
+}
+
+/// Returns the primary of all local servers, if it is reachable and regards itself as the primary.
+fn working_primary(status: &FederationStatus) -> Option<&DatacenterStatus> {
+    let local = status.datacenters.iter().find(|datacenter| datacenter.state == LinkState::Local)?;
+    let named = named_primaries(local);
+    let primary = status.datacenters.iter().find(|datacenter| named.contains(&datacenter.entry.name))?;
+    (named.len() == 1 && named_primaries(primary) == named).then_some(primary)
+}
+
+/// Returns whether a disagreement is only a fault of other datacenters. A primary may itself have been replaced, but
+/// not by a restricted datacenter.
+fn is_disagreement_remote(status: &FederationStatus) -> bool {
+    let Some(primary) = working_primary(status) else { return false };
+    let unrestricted = status.datacenters.iter().filter(|datacenter| datacenter.trust != DatacenterTrust::Restricted);
+    primary.state != LinkState::Local || unrestricted.flat_map(named_primaries).all(|name| *name == primary.entry.name)
 }
 
 /// Returns all problems, most severe first.
@@ -73,11 +105,12 @@ pub(super) fn find(
     let conflicts = status.conflicts.iter().filter(|it| !cut_off.iter().any(|row| is_reason_of(it, row)));
     problems.extend(conflicts.map(|conflict| describe_conflict(conflict, disclosure)));
     problems.extend(status.join_failure.as_deref().map(|error| describe_join_failure(error, disclosure)));
-    problems.extend(primary_disagreement(status));
     problems.extend(describe_unadmitted(status, disclosure));
     problems.extend(describe_dangling_groups(status, disclosure));
 
     let plain = |text: &String| FederationProblem { text: printable(text), ..FederationProblem::default() };
+    let disagreement = primary_disagreement(status)
+        .map(|text| FederationProblem { is_warning: is_disagreement_remote(status), ..plain(&text) });
     let caches = status.cache_problems.iter().map(|(name, problem)| FederationProblem {
         // These last as long as their cause in another datacenter, so a rolling restart must not wait for their end.
         is_warning: matches!(problem, CacheProblem::TooLarge | CacheProblem::ListTooLarge | CacheProblem::AclsBehind),
@@ -89,7 +122,7 @@ pub(super) fn find(
     });
     let drained = members().filter(|datacenter| datacenter.entry.drain.is_drained());
     let drains = drained.map(|datacenter| describe_drain(&datacenter.entry.name));
-    problems.iter().map(plain).chain(caches).chain(certificates).chain(drains).collect()
+    problems.iter().map(plain).chain(disagreement).chain(caches).chain(certificates).chain(drains).collect()
 }
 
 /// Describes the datacenters that are known only from a restored snapshot.

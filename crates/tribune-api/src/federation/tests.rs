@@ -172,6 +172,24 @@ fn only_reachable_datacenters_can_disagree_about_the_primary() {
 }
 
 #[test]
+fn a_usurper_is_never_recommended_and_is_no_fault_of_a_working_secondary() {
+    for (primary_state, secondary_state, trust, is_warning) in [
+        (LinkState::Local, LinkState::Direct, DatacenterTrust::Trusted, false),
+        (LinkState::Local, LinkState::Direct, DatacenterTrust::Restricted, true),
+        (LinkState::Direct, LinkState::Local, DatacenterTrust::Trusted, true),
+        (LinkState::Unreachable, LinkState::Local, DatacenterTrust::Trusted, false),
+    ] {
+        let usurper = DatacenterStatus { trust, ..datacenter("usurper", LinkState::Direct, "") };
+        let usurper = with_server(usurper, |server| server.primary = Some(name("usurper")));
+        let datacenters = vec![datacenter("dc1", primary_state, ""), datacenter("dc2", secondary_state, ""), usurper];
+        let status = FederationStatus { datacenters, ..FederationStatus::default() };
+        let problem = describe(&status, FederationDisclosure::Full).problems.pop().unwrap();
+        assert!(problem.text.contains("disagree") && !problem.text.contains("primary usurper"), "{problem:?}");
+        assert_eq!(problem.is_warning, is_warning, "{problem:?}");
+    }
+}
+
+#[test]
 fn a_summary_has_the_same_problems_without_addresses_ids_or_versions() {
     let status = FederationStatus {
         conflicts: vec![conflict()],

@@ -41,9 +41,10 @@ fn a_promoted_secondary_replaces_the_primary_everywhere() {
     let added = step("dc3 forwards writes to dc2", || dc3.create_token("added", READ_ALL));
 
     lab.restart(0, &defaults());
-    for agent in [&dc1, &dc2, &dc3] {
-        wait("status shows the remedy", || agent.reports(&["disagree about the primary", "federation primary dc2"]));
-    }
+    let remedy = ["disagree about the primary", "federation primary dc2"];
+    wait("the former primary reports it", || dc1.reports(&["If you have replaced dc1"]));
+    wait("the new primary shows the remedy", || dc2.reports(&remedy));
+    wait("a secondary shows it too", || contains(&dc3.try_run("status")?.1, &remedy));
     wait("the former primary has a leader", || dc1.accepts(&revoked));
     step("it takes nothing back", || contains(&dc1.run("federation primary dc1")?, &["dc2 pending", "dc3 pending"]));
     step("the token stays revoked", || dc2.rejects(&revoked).and_then(|()| dc3.rejects(&revoked)));
@@ -73,7 +74,8 @@ fn a_datacenter_that_promotes_itself_gains_nothing_elsewhere() {
     // A later change takes the same links as the promotion could.
     step("drain dc2", || dc2.run("federation drain dc2"));
     for (name, agent) in [("dc1", &dc1), ("dc3", &dc3)] {
-        wait("status reports it", || agent.reports(&["disagree about the primary", "dc2 is drained"]));
+        let expected = ["disagree about the primary", "federation primary dc1", "dc2 is drained"];
+        wait("status reports it", || contains(&agent.try_run("status")?.1, &expected));
         step("the primary is unchanged", || agent.shows(name, "Primary", "dc1"));
         step("the token is worthless", || agent.rejects(&forged));
     }
