@@ -46,7 +46,7 @@ fn a_promoted_secondary_replaces_the_primary_everywhere() {
     wait("the new primary shows the remedy", || dc2.reports(&remedy));
     wait("a secondary shows it too", || contains(&dc3.try_run("status")?.1, &remedy));
     wait("the former primary has a leader", || dc1.accepts(&revoked));
-    step("it takes nothing back", || contains(&dc1.run("federation primary dc1")?, &["dc2 pending", "dc3 pending"]));
+    step("it takes nothing back", || contains(&dc1.promote_partly("dc1")?, &["dc2 pending", "dc3 pending"]));
     step("the token stays revoked", || dc2.rejects(&revoked).and_then(|()| dc3.rejects(&revoked)));
     wait("apply the remedy", || dc1.run("federation primary dc2").map(drop));
     wait("the former primary follows", || dc1.shows("dc1", "Primary", "dc2"));
@@ -69,7 +69,7 @@ fn a_datacenter_that_promotes_itself_gains_nothing_elsewhere() {
     let management = json!({"Policies": [{"Name": "global-management"}]});
     let forged =
         step("create a global token", || Token::created(&dc2.ok("PUT", "/v1/acl/token", &management)?.json()?));
-    step("dc2 promotes itself", || dc2.using(&forged).run("federation primary -force dc2"));
+    step("dc2 promotes itself", || dc2.using(&forged).promote_partly("-force dc2"));
 
     // A later change takes the same links as the promotion could.
     step("drain dc2", || dc2.run("federation drain dc2"));
@@ -82,7 +82,7 @@ fn a_datacenter_that_promotes_itself_gains_nothing_elsewhere() {
     let added = step("dc1 still writes ACLs", || dc1.create_token("added", READ_ALL));
     wait("dc3 still replicates them", || dc3.accepts(&added));
 
-    step("dc2 does not block a promotion", || dc3.run("federation primary dc3"));
+    step("dc2 does not block a promotion", || dc3.promote_partly("dc3"));
     step("a local token changes only its own datacenter", || dc1.shows("dc1", "Primary", "dc1"));
     wait("dc2 follows on its own command", || dc2.run("federation primary dc3").map(drop));
     wait("it drops its token", || dc2.rejects(&forged).and_then(|()| dc2.accepts(&added)));
@@ -97,7 +97,7 @@ fn local_tokens_replace_a_lost_primary_even_in_a_restricted_datacenter() {
     wait("and the edge to dc2", || edge.shows("dc2", "State", "direct"));
     lab.kill(0);
     let expected = ["edge pending it is restricted", "tribune federation primary dc2"];
-    step("promote dc2", || contains(&dc2.run("federation primary dc2")?, &expected));
+    step("promote dc2", || contains(&dc2.promote_partly("dc2")?, &expected));
     wait("the edge follows", || edge.run("federation primary dc2").map(drop));
     let added = step("dc2 writes ACLs", || dc2.create_token("added", READ_ALL));
     wait("the edge replicates them", || edge.accepts(&added));
@@ -156,7 +156,7 @@ fn an_outdated_secondary_is_not_promoted() {
     wait("dc2 catches up", || dc2.rejects(&revoked));
 
     let late = step("create a token", || dc3.create_token("late", READ_ALL));
-    step("promote dc2 at once", || dc2.run("federation primary dc2"));
+    step("promote dc2 at once", || dc2.promote_partly("dc2"));
     step("it has waited for that token", || dc2.accepts(&late));
 }
 

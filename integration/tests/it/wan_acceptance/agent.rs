@@ -262,6 +262,13 @@ impl Agent {
         Ok(text)
     }
 
+    /// Runs `tribune federation primary`, which must leave a datacenter pending.
+    pub(crate) fn promote_partly(&self, arguments: &str) -> Result<String> {
+        let (code, text) = self.try_run(&format!("federation primary {arguments}"))?;
+        ensure!(code == Some(2) && text.contains("pending"), "{}: exited with {code:?}: {text}", self.name);
+        Ok(text)
+    }
+
     /// Checks that `tribune status` finds a problem and prints all these texts.
     pub(crate) fn reports(&self, texts: &[&str]) -> Result<()> {
         let (code, text) = self.try_run("status")?;

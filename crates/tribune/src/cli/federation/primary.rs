@@ -1,18 +1,22 @@
 //! `tribune federation primary`: changes the primary of the agent's datacenter and, if that is the new primary, asks
 //! the others to follow. Each of them authorizes its own request.
 
+use std::process::ExitCode;
+
 use futures::{StreamExt as _, stream};
 use tribune_client::Client;
 use tribune_client::federation::{self, DatacenterBody};
 
 use super::FederationMemberArguments;
 use crate::cli::connection::block_on;
-use crate::cli::output::{CommandResult, error_text, format_table, request_failed, row, succeed_with};
+use crate::cli::output::{CommandResult, error_text, format_table, print, request_failed, row};
 
 /// Maximum number of datacenters that are asked at once. It is far below an agent's limit of connections per client.
 const REQUESTS_MAX: usize = 16;
 /// Maximum length of a reason in the table. Another datacenter chooses the text.
 const REASON_CHARS_MAX: usize = 300;
+/// The exit code if the promotion has succeeded, but a datacenter has yet to follow.
+const EXIT_PENDING: u8 = 2;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct FederationPrimaryArguments {
@@ -28,39 +32,51 @@ struct FollowOutcome {
     datacenter: String,
     /// Why it is not known to follow. `None` if it does.
     failure: Option<String>,
+    /// Whether it has refused the request, which shows that it is running.
+    has_refused: bool,
+}
+
+impl FollowOutcome {
+    /// Returns whether nothing remains to be done. A lost primary is the reason for a promotion, and cannot follow.
+    fn is_settled(&self, former_primary: Option<&str>) -> bool {
+        self.failure.is_none() || (former_primary == Some(self.datacenter.as_str()) && !self.has_refused)
+    }
 }
 
 pub(super) fn run(arguments: &FederationPrimaryArguments) -> CommandResult {
     let primary = arguments.member.name.to_lowercase();
     let failure = format!("Failed to make {primary} the primary");
     let client = arguments.member.connection.or_management_token().build_client()?;
-    let report = block_on(async {
+    let (report, is_complete) = block_on(async {
         // This comes first, because the token may not survive the change.
         let status = client.query(&federation::status()).await.map_err(|error| request_failed(&failure, &error))?;
         let datacenters = status.value.datacenters;
         client.set_primary(&primary, None, arguments.force).await.map_err(|error| request_failed(&failure, &error))?;
         if datacenters.iter().any(|datacenter| datacenter.is_local() && datacenter.name != primary) {
-            return Ok(format!("This datacenter now follows the primary {primary}.\n"));
+            return Ok((format!("This datacenter now follows the primary {primary}.\n"), true));
         }
 
         let others = datacenters.iter().filter(|other| !other.is_local() && !other.removed);
         let requests = others.map(|other| ask_to_follow(&client, other, &primary, arguments.force));
         let outcomes: Vec<FollowOutcome> = stream::iter(requests).buffered(REQUESTS_MAX).collect().await;
-        Ok(describe_promotion(&primary, &outcomes))
+        let local = datacenters.iter().find(|datacenter| datacenter.is_local());
+        let former_primary = local.and_then(|local| local.details.as_ref()).map(|details| details.primary.as_str());
+        let is_complete = outcomes.iter().all(|outcome| outcome.is_settled(former_primary));
+        Ok((describe_promotion(&primary, &outcomes), is_complete))
     })?;
-    // The lost primary never follows, so a datacenter that remains is no failure. `tribune status` reports it.
-    succeed_with(format!(
-        "{report}Set primary_datacenter = \"{primary}\" in the configuration files when convenient.\n"
-    ))
+    print(format!("{report}Set primary_datacenter = \"{primary}\" in the configuration files when convenient.\n"))?;
+    Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::from(EXIT_PENDING) })
 }
 
 async fn ask_to_follow(client: &Client, other: &DatacenterBody, primary: &str, is_forced: bool) -> FollowOutcome {
+    let mut has_refused = false;
     let failure = if other.is_cut_off() {
         Some(format!("it is {}", other.state))
     } else if let Some(trust) = other.limited_trust() {
         Some(format!("it is {trust}, and receives no tokens"))
     } else {
         let error = client.set_primary(primary, Some(other.name.as_str()), is_forced).await.err();
+        has_refused = error.as_ref().is_some_and(|error| matches!(error.error_response(), Some((400..500, _))));
         error.map(|error| match error.error_response() {
             Some((403, _)) => "the token is not valid there, or lacks permission".to_owned(),
             _ => error_text(&error).chars().take(REASON_CHARS_MAX).collect(),
@@ -68,12 +84,12 @@ async fn ask_to_follow(client: &Client, other: &DatacenterBody, primary: &str, i
     };
     // An operator may already have run the command there.
     let is_following = other.details.as_ref().is_some_and(|details| details.primary == primary) && !other.is_cut_off();
-    FollowOutcome { datacenter: other.name.clone(), failure: failure.filter(|_| !is_following) }
+    FollowOutcome { datacenter: other.name.clone(), failure: failure.filter(|_| !is_following), has_refused }
 }
 
 fn describe_promotion(primary: &str, outcomes: &[FollowOutcome]) -> String {
     let mut rows = vec![row([primary, "primary", ""])];
-    for FollowOutcome { datacenter, failure } in outcomes {
+    for FollowOutcome { datacenter, failure, .. } in outcomes {
         rows.push(match failure {
             None => row([datacenter.as_str(), "follows", ""]),
             Some(reason) => row([datacenter.as_str(), "pending", reason.as_str()]),
