@@ -118,6 +118,9 @@ impl Daemon {
             let (data_dir, node_id) = open_data_dir(&settings)?;
             let tokens = Arc::new(AgentTokenStore::with_settings(&settings)?);
             let security = NodeSecurity::load(&settings)?;
+            if let Err(error) = Box::pin(security.catch_up_with_ca(&settings)).await {
+                warn!(why = format!("{error:#}"), "failed to update the roots of the datacenter's CA");
+            }
             let (mut bound, gossip) = bind_all(&settings, security.wan_tls().is_some(), &request_runtime)?;
             let record = membership::own_node_record(&settings, &node_id);
             let context = StartContext {

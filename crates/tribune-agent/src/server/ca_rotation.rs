@@ -28,7 +28,7 @@ use tribune_raft::Replica;
 use tribune_rpc::NodeCall;
 
 use super::ServerAgent;
-use super::host_caller::require_host;
+use super::host_caller::{raft_addresses, require_host};
 use super::rpc_server::{RpcRefusal, encode_message, read_message};
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::AgentTokenPurpose;
@@ -137,6 +137,10 @@ impl CaRotation<'_> {
         loop {
             sleep(CHECK_INTERVAL).await;
             roots.announce(&self.server.pool, &mut announced).await;
+            if self.server.replica.cluster().is_leader {
+                // The other nodes learn from the leader whom to ask for the roots after a restart.
+                self.security.remembered_servers.replace(raft_addresses(&self.server.replica)).await;
+            }
             // The others may reject this server because its root has been retired.
             let is_cut_off = !self.server.replica.leader_status().known_leader;
             let may_lag = is_cut_off || roots.version().is_rotating() || roots.lags_behind_servers(&self.server.pool);

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use anyhow::Context as _;
 use serde::de::DeserializeOwned;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -11,13 +12,14 @@ use tracing::{info, warn};
 use tribune_core::acl::TokenSecret;
 use tribune_core::{Backoff, NodeName};
 use tribune_gossip::{GossipPool, MemberStatus};
-use tribune_net::{AgentKey, CaVersion, ISSUED_DAYS, PeerRefusals, TlsCredentials};
+use tribune_net::{AgentKey, CaHistory, CaVersion, ISSUED_DAYS, PeerRefusals, TlsCredentials};
 use tribune_rpc::NodeCall;
 
 use super::certificate_calls::{
     CaReport, CertificateCall, HttpsCertificateRequest, HttpsCertificateResponse, NodeCertificateResponse,
 };
-use super::credential_client::CredentialClient;
+use super::credential_client::{CredentialClient, RESPONSE_TIMEOUT};
+use super::root_survey::RootSurvey;
 use super::trusted_roots::TrustedRoots;
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::AgentTokenPurpose;
@@ -66,6 +68,7 @@ pub(crate) struct CertificateRenewal {
     /// The credentials of the HTTPS port, if it needs an issued certificate.
     pub(crate) https: Option<TlsCredentials>,
     pub(crate) roots: Arc<TrustedRoots>,
+    pub(crate) survey: RootSurvey,
     pub(crate) requested_names: Vec<String>,
     pub(crate) client: CredentialClient,
     pub(crate) refusals: PeerRefusals,
@@ -141,11 +144,18 @@ impl CertificateRenewal {
     }
 
     async fn fetch_roots(&self) -> anyhow::Result<()> {
-        let anonymous = TokenSecret::ANONYMOUS;
-        let call = self.client.call(self.client.candidates(), NodeCall::CaHistory, &anonymous, Vec::new());
-        let report: CaReport = Box::pin(call).await?;
+        let mut histories = self.survey.collect(RESPONSE_TIMEOUT).await;
+        if histories.is_empty() {
+            // All remembered servers may have been replaced.
+            let anonymous = TokenSecret::ANONYMOUS;
+            let call = self.client.call(self.client.candidates(), NodeCall::CaHistory, &anonymous, Vec::new());
+            let report: CaReport = Box::pin(call).await?;
+            histories.push(report.history);
+        }
+        let disagreement = "the servers report different CAs; stop any server that has left or was expelled";
+        let history = CaHistory::prevailing(&histories).context(disagreement)?;
         let roots = Arc::clone(&self.roots);
-        spawn_blocking(move || roots.adopt(report.history)).await?
+        spawn_blocking(move || roots.adopt(history)).await?
     }
 
     /// Returns the delay for a request that all agents make after the same event.

@@ -2,27 +2,32 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tracing::warn;
+use tokio::task::spawn_blocking;
+use tracing::{debug, warn};
 use tribune_core::acl::DefaultPolicy;
 use tribune_gossip::GossipPool;
 use tribune_local::{ProbeCertificate, ProbeCredentials, TrustedAuthorities};
 use tribune_net::{
-    Acceptor, ClientAuth, DatacenterRules, HostRole, NodeClient, NodeClientConfig, PeerRefusals, TlsCredentials,
-    TlsError, TlsFiles,
+    Acceptor, CaHistory, ClientAuth, DatacenterRules, HostRole, NodeClient, NodeClientConfig, PeerRefusals,
+    TlsCredentials, TlsError, TlsFiles,
 };
 
 use super::agent_certificate::CertificateRenewal;
 use super::builtin_ca::BuiltinCa;
 use super::credential_client::{CredentialClient, RememberedServers};
+use super::root_survey::{RootSurvey, uncertified_client};
 use super::trusted_roots::TrustedRoots;
 use super::verified_servers::VerifiedServers;
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::{self, Settings};
 use crate::membership::{self, CERTIFICATE_END_TAG};
+
+/// How long silent servers may delay the start of an enrolled host.
+const STARTUP_SURVEY_WAIT: Duration = Duration::from_secs(1);
 
 /// A node's TLS credentials, shared between clones.
 #[derive(Clone)]
@@ -45,7 +50,7 @@ pub(crate) struct NodeSecurity {
     pub(crate) refusals: PeerRefusals,
     /// The servers whose certificate this node has verified, if it is a client agent.
     pub(crate) verified_servers: Arc<VerifiedServers>,
-    remembered_servers: Arc<RememberedServers>,
+    pub(crate) remembered_servers: Arc<RememberedServers>,
     /// The trusted CAs and the client certificate for health checks.
     pub(crate) probe_credentials: ProbeCredentials,
     /// This node's name, which may appear in the certificate of a service that reuses the agent's.
@@ -84,6 +89,31 @@ impl NodeSecurity {
         };
         security.update_probe_credentials(&settings.tls);
         Ok(security)
+    }
+
+    /// Stops trusting the roots that were retired while this node was stopped. It must precede all listeners and all
+    /// calls with a token, which would accept a departed server until then.
+    pub(crate) async fn catch_up_with_ca(&self, settings: &Settings) -> anyhow::Result<()> {
+        let Some(survey) = self.root_survey(settings) else { return Ok(()) };
+        let histories = survey.collect(STARTUP_SURVEY_WAIT).await;
+        let later = CaHistory::prevailing(&histories).filter(|history| history.version > self.roots.version());
+        let Some(history) = later else { return Ok(()) };
+        debug!(generation = history.version.generation, "the CA was rotated while this agent was stopped");
+        if self.builtin_ca.is_some() {
+            // A server stores a root only together with its key, which it copies once it runs.
+            return Ok(survey.tls.follow_ca(&history)?);
+        }
+        let roots = Arc::clone(&self.roots);
+        spawn_blocking(move || roots.adopt(history)).await?
+    }
+
+    fn root_survey(&self, settings: &Settings) -> Option<RootSurvey> {
+        Some(RootSurvey {
+            tls: self.rpc.clone()?,
+            source_address: self.lan_source,
+            datacenter: settings.datacenter.clone(),
+            remembered: self.remembered_servers.clone(),
+        })
     }
 
     /// Makes health checks trust the system CAs and the configured ones.
@@ -143,6 +173,7 @@ impl NodeSecurity {
             tokens,
             https: self.https.clone().filter(|_| is_served && settings.tls.https_awaits_certificate),
             roots: self.roots.clone(),
+            survey: self.root_survey(settings)?,
             requested_names: settings.tls.requested_names.clone(),
             pool: pool.clone(),
             credentials,
@@ -223,8 +254,7 @@ impl NodeSecurity {
 
     /// Returns a client that always verifies servers with `tls`, and presents no certificate.
     pub(crate) fn client_trusting(&self, tls: TlsCredentials) -> NodeClient {
-        let config = NodeClientConfig { source_address: self.lan_source, ..NodeClientConfig::default() };
-        NodeClient::tls(tls, true).with_config(config).without_certificate()
+        uncertified_client(tls, self.lan_source)
     }
 
     fn lan_client_with(&self, config: NodeClientConfig) -> NodeClient {
@@ -249,7 +279,7 @@ impl NodeSecurity {
         let mut config = NodeClientConfig { source_address: self.wan_source, ..NodeClientConfig::for_wan() };
         if !is_known {
             // These connections serve only to join.
-            config.idle_timeout = std::time::Duration::from_secs(5);
+            config.idle_timeout = Duration::from_secs(5);
         }
         let client = NodeClient::tls(tls, is_known).with_refusals(self.refusals.clone());
         client.with_config(config).with_runtime(Handle::current())

@@ -60,6 +60,24 @@ impl CaVersion {
 }
 
 impl CaHistory {
+    /// Decides among the histories of several servers, each of which has proven that it has the key of its root.
+    ///
+    /// A root beats those that have vouched for it, whatever version they claim. If an old key has vouched for two
+    /// successors, the one that more servers have wins, and neither does in a tie.
+    pub fn prevailing(histories: &[Self]) -> Option<Self> {
+        let follows = |later: &Self, earlier: &Self| later.root != earlier.root && later.descends_from(&earlier.root);
+        let mut backed: Vec<&Self> = Vec::new();
+        for history in histories {
+            let backers = histories.iter().filter(|other| other.root == history.root || follows(other, history));
+            let voters = histories.iter().filter(|other| !follows(history, other));
+            if 2 * backers.count() > voters.count() {
+                backed.push(history);
+            }
+        }
+        let latest = backed.iter().copied().filter(|history| !backed.iter().any(|other| follows(other, history)));
+        latest.max_by_key(|history| history.version).cloned()
+    }
+
     /// Returns the current root and the earlier ones, newest first.
     pub fn roots(&self) -> Vec<Vec<u8>> {
         let earlier = self.predecessors.iter().take(PREDECESSORS_MAX).map(|predecessor| &predecessor.root);

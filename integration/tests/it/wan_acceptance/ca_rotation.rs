@@ -104,6 +104,7 @@ fn a_site_a_client_and_a_server_that_miss_rotations_return_untouched() {
     for machine in [&mut server, &mut client, &mut site] {
         machine.start();
     }
+    step("the client has the new root from its start", || has_only_root_of(&client, &first));
     let late = Machine::new("client-2").joined(&early_invitation);
     wait("the client writes to dc2 again", || write_and_read(&agent, "/v1/kv/a?dc=dc2", 2));
     wait("the server writes", || write_and_read(&server.with_token(&first.management_token()), "/v1/kv/a?dc=dc1", 3));

@@ -172,6 +172,19 @@ mod tests {
     }
 
     #[test]
+    fn a_departed_server_can_neither_deny_a_rotation_nor_outbid_it() {
+        let stolen = first("a");
+        let current = next(&stolen).history().unwrap();
+        let invented = next(&next(&stolen)).history().unwrap();
+        let mut denial = stolen.history().unwrap();
+        denial.version = invented.version;
+
+        assert_eq!(CaHistory::prevailing(&[denial.clone(), denial, current.clone()]), Some(current.clone()));
+        assert_eq!(CaHistory::prevailing(&[invented.clone(), current.clone()]), None);
+        assert_eq!(CaHistory::prevailing(&[invented, current.clone(), current.clone()]), Some(current));
+    }
+
+    #[test]
     fn a_retirement_supersedes_any_rotation_that_still_trusts_the_root() {
         let rotate = |ca: &AgentCa| ca.rotate("consul", &[], KeyHolders::default()).unwrap();
         let old = first("a");
