@@ -64,6 +64,11 @@ pub(in crate::cli) async fn wait_for_ca(connection: &ConnectionArguments, genera
             bail!("the old root has not been retired yet. The servers keep trying: see tribune status, and their logs");
         }
 
+        if !status.rotating && status.generation < generation {
+            // The leader has failed before another server had copied the key. The next round repeats a failed request.
+            let _outcome = client.rotate_ca().await;
+        }
+
         let progress = match (is_retired, awaited) {
             (true, Some(awaited)) => format!("The old root is retired. Waiting for {awaited}."),
             (false, Some(awaited)) => format!("The CA has a new key. Waiting for {awaited} to use it."),
