@@ -2,6 +2,7 @@
 
 mod key_rotation;
 
+use tribune_client::agent;
 use tribune_client::invitation::ExpulsionBody;
 
 use super::connection::{ConnectionArguments, block_on};
@@ -9,7 +10,7 @@ use super::output::{CommandResult, print, request_failed, succeed_with};
 use super::tls::rotation::wait_for_ca;
 
 /// Locks out a host that joined with an invitation, and frees its name. A server is also removed from Raft, and the CA
-/// is rotated; send the command to another agent than that server.
+/// is rotated. To see the progress, send the command to the agent of another host.
 ///
 /// Without a token and an address, this command uses /etc/tribune.d/management.token if it can read that file.
 #[derive(Debug, clap::Args)]
@@ -27,9 +28,15 @@ pub(super) struct ExpelArguments {
 pub(super) fn run(arguments: &ExpelArguments) -> CommandResult {
     let client = arguments.connection.or_management_token().build_client()?;
     block_on(async {
+        let own_name = client.query(&agent::info()).await.map(|info| info.value.config.node_name);
         let expelled = client.expel_host(&arguments.node, arguments.keep_invitation).await;
         let expulsion = expelled.map_err(|error| request_failed("Error expelling node", &error))?;
         print(describe_expulsion(&expulsion))?;
+        if own_name.is_ok_and(|name| name.eq_ignore_ascii_case(&expulsion.node)) {
+            print("This agent is the expelled one, so it cannot see the servers replace its keys. Stop it.\n")?;
+            print("To wait until its keys no longer work, repeat this command on another host.\n")?;
+            return Ok(());
+        }
         key_rotation::follow_key_rotation(&client).await?;
         if expulsion.server {
             print(wait_for_ca(&arguments.connection, 1).await?)?;

@@ -104,6 +104,7 @@ fn a_site_a_client_and_a_server_that_miss_rotations_return_untouched() {
     for machine in [&mut server, &mut client, &mut site] {
         machine.start();
     }
+    wait("the client responds", || agent.get("/v1/agent/self").map(drop));
     step("the client has the new root from its start", || has_only_root_of(&client, &first));
     let late = Machine::new("client-2").joined(&early_invitation);
     wait("the client writes to dc2 again", || write_and_read(&agent, "/v1/kv/a?dc=dc2", 2));
@@ -143,6 +144,18 @@ fn a_client_host_gets_a_certificate_only_for_its_own_names() {
     let certificate = certificate_of(&client).unwrap();
     assert_eq!(names.map(|name| has_text(&certificate, name)), [true, false, false, false], "{names:?}");
     assert!(!certificate.windows(4).any(|bytes| bytes == [10, 9, 8, 7]), "it has the address of another host");
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn a_leader_that_expels_itself_and_a_server_that_leaves_name_the_next_step() {
+    let [first, second, third] = three_servers();
+    let token = first.management_token();
+    let of_old_key = sign(&first.signing_key(), Server, &["dc1"]);
+    step("the leader expels itself", || contains(&first.run("expel dc1-1")?, &["repeat this command"]));
+    step("repeat it elsewhere", || contains(&second.with_token(&token).run("expel dc1-1")?, &["generation 1"]));
+    step("its key is rejected", || rpc_accepts(&second, &of_old_key, false));
+    step("a server leaves", || contains(&third.with_token(&token).run("leave")?, &["tribune expel dc1-3"]));
 }
 
 fn three_servers() -> [Machine; 3] {
