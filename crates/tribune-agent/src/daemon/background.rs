@@ -82,8 +82,7 @@ impl Daemon {
         self.tasks.spawn(async move {
             let renewing = OptionFuture::from(node.parts.security.builtin_ca.as_ref().map(|builtin| builtin.run()));
             let certifying = join(renewing, Box::pin(node.follow_ca()));
-            stop.run_until_cancelled(Box::pin(join(certifying, join(node.complete_setup(), node.reclaim_name()))))
-                .await;
+            stop.run_until_cancelled(Box::pin(join(certifying, join(node.complete_setup(), node.keep_name())))).await;
             stop.cancelled().await;
             "the enrollment task"
         });

@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use tribune_core::acl::{AccessLevel, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
-use tribune_core::{Authority, AuthorizeError, Authorizer, NodeName, TokenAuthority};
+use tribune_core::{Authority, AuthorizeError, Authorizer, CallError, NodeName, TokenAuthority, TokenSource};
 
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::AgentTokenPurpose;
 use crate::tls::agent_certificate::CertificateRenewal;
+use crate::tls::credential_client::NOT_ENROLLED;
 
 pub(crate) struct AgentAuthorizer {
     datacenter: Arc<dyn Authorizer>,
@@ -45,6 +46,19 @@ impl AgentAuthorizer {
         })
     }
 
+    /// A host that has lost its name can resolve no token, which must not look like a missing permission.
+    fn check_enrollment(&self, authority: Authority) -> Result<Authority, AuthorizeError> {
+        let has_lost_name = self.renewal.as_ref().is_some_and(|renewal| *renewal.client.has_lost_name.borrow());
+        if has_lost_name
+            && let Authority::Token(token) = &authority
+            && token.source == TokenSource::DownPolicy
+            && token.secret != TokenSecret::ANONYMOUS
+        {
+            return Err(CallError::Refused(NOT_ENROLLED.to_owned()).into());
+        }
+        Ok(authority)
+    }
+
     fn authorize_recovery(&self, secret: &TokenSecret) -> Option<Authority> {
         self.datacenter.default_policy()?;
         let tokens = self.tokens.load();
@@ -74,7 +88,7 @@ impl Authorizer for AgentAuthorizer {
             }
             match Box::pin(self.authorize_without_certificate(secret)).await {
                 Some(authority) => Ok(authority),
-                None => self.datacenter.authorize(secret).await,
+                None => self.check_enrollment(self.datacenter.authorize(secret).await?),
             }
         })
     }

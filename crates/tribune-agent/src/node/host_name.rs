@@ -12,6 +12,7 @@ use super::{RunningNode, RunningRole};
 use crate::config::settings::AgentTokenPurpose;
 use crate::enrollment::messages::ApplicantClaims;
 use crate::enrollment::redemption::{RedemptionError, redeem};
+use crate::tls::credential_client::NOT_ENROLLED;
 
 /// How long a leave waits for the servers to free a name. It must also work without a leader.
 pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -40,9 +41,31 @@ impl RunningNode {
         }
     }
 
+    /// Returns whether the servers have told this client agent that it is no longer enrolled.
+    pub(super) fn has_lost_name(&self) -> bool {
+        matches!(self.parts.role, RunningRole::Client(_)) && *self.parts.security.has_lost_name.borrow()
+    }
+
+    /// Reclaims a client agent's name at startup and after each loss, such as by a long partition.
+    pub(crate) async fn keep_name(&self) {
+        let mut verdicts = self.parts.security.has_lost_name.subscribe();
+        self.reclaim_name().await;
+        // A refusal until now may have preceded the new enrollment. One that still holds is repeated.
+        verdicts.mark_unchanged();
+        let mut was_lost = false;
+        while verdicts.changed().await.is_ok() && !self.leave_requested.is_cancelled() {
+            let is_lost = self.has_lost_name();
+            if is_lost && !was_lost {
+                error!(why = NOT_ENROLLED, "the servers refuse this agent");
+                self.reclaim_name().await;
+            }
+            was_lost = is_lost;
+        }
+    }
+
     /// Presents the configured invitation with this client agent's current token. If the host has left or was reaped,
     /// that makes the token valid again. Otherwise it changes nothing, so the agent does not wait for it.
-    pub(crate) async fn reclaim_name(&self) {
+    async fn reclaim_name(&self) {
         let settings = self.settings.load_full();
         let Some(code) = &settings.invitation else { return };
         let Some(token) = settings.acl.tokens.get(AgentTokenPurpose::Agent) else { return };

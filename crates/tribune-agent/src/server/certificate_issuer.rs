@@ -30,6 +30,7 @@ use crate::tls::builtin_ca::BuiltinCa;
 use crate::tls::certificate_calls::{
     CertificateCall, HttpsCertificateRequest, HttpsCertificateResponse, NodeCertificateResponse,
 };
+use crate::tls::credential_client::NOT_ENROLLED;
 use crate::tls::security::NodeSecurity;
 
 /// Returns the current servers of the federation.
@@ -111,8 +112,7 @@ impl CertificateIssuer {
         match self.authorizer.authorize(&secret).await {
             Ok(authority) => Ok(IssuerRequest { authority, secret, node, source, body }),
             Err(error @ AuthorizeError::UnknownToken) if knows_hosts => {
-                let advice = "this host is no longer enrolled; run `tribune join` with a new invitation";
-                Err(self.deny(source, format!("{error}: {advice}")))
+                Err(self.deny(source, format!("{error}: {NOT_ENROLLED}")))
             }
             Err(error @ AuthorizeError::UnknownToken) => {
                 Err(self.deny(source, format!("{error}: set acl.tokens.agent to a token that exists")))

@@ -12,6 +12,7 @@ use tribune_raft::Replica;
 
 use super::rpc_server::RpcRefusal;
 use crate::membership;
+use crate::tls::credential_client::NOT_ENROLLED;
 
 /// Returns the token of a call, or else the anonymous one.
 pub(super) fn presented_token(request: &Request) -> TokenSecret {
@@ -24,9 +25,7 @@ pub(super) fn presented_token(request: &Request) -> TokenSecret {
 /// Returns the host that enrolled with this token. No other token stands in for it, whatever its permissions.
 pub(super) fn require_host<'a>(state: &'a State, secret: &TokenSecret) -> Result<&'a EnrolledHost, RpcRefusal> {
     let host = state.acl().token_by_secret(secret).and_then(|token| state.acl().host(&token.accessor));
-    let reason = "Permission denied: acl.tokens.agent is not the token of an enrolled host; run `tribune join` with \
-                  a new invitation";
-    host.ok_or_else(|| (StatusCode::FORBIDDEN, reason.to_owned()))
+    host.ok_or_else(|| (StatusCode::FORBIDDEN, format!("Permission denied: {NOT_ENROLLED}")))
 }
 
 /// Returns the RPC addresses that a host should remember: those in Raft, because any member can claim to be a server.

@@ -17,6 +17,7 @@ use futures::stream::FuturesUnordered;
 use http::{HeaderValue, Request};
 use rand::seq::SliceRandom as _;
 use serde::de::DeserializeOwned;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
@@ -33,6 +34,11 @@ use crate::membership;
 
 /// The file in the data directory that has the [`RememberedServers`].
 pub(crate) const SERVERS_FILE: &str = "server-addresses.json";
+
+/// A server's refusal of a token that is not that of a host. Agents recognize it, and repeat it to their operators.
+pub(crate) const NOT_ENROLLED: &str = "this host is no longer enrolled: it was expelled or replaced, has left, or was \
+                                       absent for too long. Stop its agent, and run `tribune join` with a new \
+                                       invitation. If none of that applies, check acl.tokens.agent";
 
 /// Timeout for a request to one server.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,6 +60,8 @@ pub(crate) struct RememberedServers {
 #[derive(Clone)]
 pub(crate) struct CredentialClient {
     pub(crate) remembered: Arc<RememberedServers>,
+    /// Whether the last verdict of a server on the agent's token was [`NOT_ENROLLED`].
+    pub(crate) has_lost_name: watch::Sender<bool>,
     /// Where `retry_join` suggests that servers are, for a host that has lost its data directory.
     pub(super) configured: Vec<SocketAddr>,
     pub(super) datacenter: DatacenterName,
@@ -135,8 +143,14 @@ impl CredentialClient {
             let request = request.clone();
             async move { client.fetch(&to, request, Instant::now() + RESPONSE_TIMEOUT).await }
         };
-        let response = first_success(servers, send).await?;
-        rmp_serde::from_slice(&response).context("failed to decode the response of a server")
+        let response = first_success(servers, send).await;
+        if matches!(call, NodeCall::Certificate | NodeCall::GossipKeys) {
+            let is_refused = response.as_ref().is_err_and(|error| format!("{error:#}").contains(NOT_ENROLLED));
+            if is_refused || response.is_ok() {
+                self.has_lost_name.send_replace(is_refused);
+            }
+        }
+        rmp_serde::from_slice(&response?).context("failed to decode the response of a server")
     }
 }
 

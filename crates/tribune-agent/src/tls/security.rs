@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tracing::{debug, warn};
 use tribune_core::acl::DefaultPolicy;
@@ -51,6 +52,8 @@ pub(crate) struct NodeSecurity {
     /// The servers whose certificate this node has verified, if it is a client agent.
     pub(crate) verified_servers: Arc<VerifiedServers>,
     pub(crate) remembered_servers: Arc<RememberedServers>,
+    /// See [`CredentialClient::has_lost_name`].
+    pub(crate) has_lost_name: watch::Sender<bool>,
     /// The trusted CAs and the client certificate for health checks.
     pub(crate) probe_credentials: ProbeCredentials,
     /// This node's name, which may appear in the certificate of a service that reuses the agent's.
@@ -82,6 +85,7 @@ impl NodeSecurity {
             certificate_problem: Arc::new(Mutex::new(settings.tls.certificate_problem.clone())),
             refusals: PeerRefusals::default(),
             verified_servers: Arc::new(VerifiedServers::new(settings.data_dir.as_deref())),
+            has_lost_name: watch::Sender::new(false),
             remembered_servers: Arc::new(RememberedServers::load(settings.data_dir.as_deref())),
             probe_credentials: ProbeCredentials::default(),
             node_name: settings.identity.name.to_string(),
@@ -192,6 +196,7 @@ impl NodeSecurity {
         }
         CredentialClient {
             remembered: self.remembered_servers.clone(),
+            has_lost_name: self.has_lost_name.clone(),
             configured,
             datacenter: settings.datacenter.clone(),
             pool: pool.clone(),

@@ -44,6 +44,8 @@ fn an_expelled_host_leaves_dns_and_no_restore_brings_it_back() {
 
     step("expel it", || server.run("expel db1"));
     step("it is gone", is_gone);
+    let operator = host.with_token(&server.management_token());
+    wait("its status says why", || contains(&operator.try_run("status")?.1, &["no longer enrolled", "tribune join"]));
     step("restore the snapshot", || server.run(&format!("snapshot restore {}", archive.display())));
     step("it is still gone", is_gone);
     step("its invitation is revoked", || Machine::new("db2").is_refused("", &invitation, "was revoked"));

@@ -213,6 +213,9 @@ impl ClusterStatus {
             Ok(own) => own.value,
             Err(error) => return Err(explain_failure(client, &error).await),
         };
+        if let Some(reason) = own.stats.get("enrollment").and_then(|stats| stats.get("lost")) {
+            anyhow::bail!("Error: {reason}.");
+        }
         if let Some(name) = datacenter.filter(|name| !name.eq_ignore_ascii_case(&own.config.datacenter)) {
             let leader = fetch(client, status::leader(), Some(name)).await.map_err(|reason| {
                 anyhow::anyhow!("Error querying datacenter {name}: {reason}\nTo see its state: tribune federation")
