@@ -129,6 +129,8 @@ pub(crate) struct RunningNode {
     pub(crate) leave_requested: CancellationToken,
     /// Set once this node has stopped and saved its data. The error is why it did not leave the datacenter first.
     pub(crate) has_left: watch::Sender<Option<Result<(), String>>>,
+    /// Why this host has kept its name although it has left.
+    release_failure: Mutex<Option<String>>,
     /// User events that have arrived and concern this node.
     received_events: ReceivedEvents,
     /// Ids of the pool's events that were already checked, whether they concern this node or not.
@@ -150,6 +152,7 @@ impl RunningNode {
             dns_changed: Notify::new(),
             leave_requested: CancellationToken::new(),
             has_left: watch::Sender::new(None),
+            release_failure: Mutex::default(),
             received_events: ReceivedEvents::default(),
             seen_event_ids: Mutex::default(),
             ui_sessions: tribune_ui::LoginSessions::default(),
@@ -460,7 +463,7 @@ impl AgentOperations for RunningNode {
             self.leave_requested.cancel();
             // The caller may power off the host as soon as it gets a response, so wait for shutdown, which is bounded.
             match left.wait_for(Option::is_some).await.as_deref() {
-                Ok(Some(Ok(()))) => Ok(()),
+                Ok(Some(Ok(()))) => self.release_failure.lock().clone().map_or(Ok(()), |why| Err(host_error(why))),
                 Ok(Some(Err(reason))) => {
                     Err(host_error(format!("the agent stopped before it left the datacenter: {reason}")))
                 }
@@ -495,7 +498,7 @@ impl AgentOperations for RunningNode {
                 && !wan
                 && let Ok(name) = NodeName::new(node)
             {
-                self.release_name(&name, caller).await;
+                self.release_name(&name, caller).await.map_err(host_error)?;
             }
             match forced {
                 true => Ok(()),

@@ -24,21 +24,28 @@ impl RunningNode {
     /// Gives up this host's name and token, if it is enrolled.
     pub(crate) async fn release_own_name(&self) {
         let node = &self.record.name;
-        if !self.may_be_enrolled(node) {
+        if !self.may_be_enrolled(node) || self.has_lost_name() {
             return;
         }
         let release = async {
             let authority = self.parts.authorities.of(AgentTokenPurpose::Agent).await;
-            self.propose_leave(node, &authority.map_err(|error| CallError::NotSent(error.to_string()))?).await
+            match self.propose_leave(node, &authority.map_err(|error| CallError::NotSent(error.to_string()))?).await {
+                // The agent's token is not that of a host, so it holds no name.
+                Err(CallError::Denied(_)) => Ok(()),
+                outcome => outcome,
+            }
         };
-        await_release(node, Box::pin(release)).await;
+        if let Err(failure) = self.await_release(node, Box::pin(release)).await {
+            *self.release_failure.lock() = Some(failure);
+        }
     }
 
     /// Frees the name of a host that `caller` has forced to leave, if it is enrolled.
-    pub(super) async fn release_name(&self, node: &NodeName, caller: &Authority) {
-        if self.may_be_enrolled(node) {
-            await_release(node, self.propose_leave(node, caller)).await;
+    pub(super) async fn release_name(&self, node: &NodeName, caller: &Authority) -> Result<(), String> {
+        if !self.may_be_enrolled(node) {
+            return Ok(());
         }
+        self.await_release(node, self.propose_leave(node, caller)).await
     }
 
     /// Returns whether the servers have told this client agent that it is no longer enrolled.
@@ -120,14 +127,29 @@ impl RunningNode {
         let catalog = self.parts.role.catalog();
         catalog.propose(AgentCommand::Leave(node.clone()), authority).await.map(drop)
     }
-}
 
-/// A failure does not stop the leave: the name stays taken, which is safe.
-async fn await_release(node: &NodeName, release: impl Future<Output = Result<(), CallError>>) {
-    let result = timeout(RELEASE_TIMEOUT, release).await;
-    match result.unwrap_or_else(|_| Err(CallError::Unknown("no server has responded".to_owned()))) {
-        Ok(()) => debug!(%node, "released the name of a host"),
-        Err(CallError::Denied(_)) => debug!(%node, "released no name, because the token is not that of its host"),
-        Err(error) => warn!(%node, %error, "a name may still be taken after the leave; `tribune expel` frees it"),
+    /// A failure does not stop the leave: the name stays taken, which is safe. The error is for the operator.
+    async fn await_release(
+        &self,
+        node: &NodeName,
+        release: impl Future<Output = Result<(), CallError>>,
+    ) -> Result<(), String> {
+        let result = timeout(RELEASE_TIMEOUT, release).await;
+        let Err(error) = result.unwrap_or_else(|_| Err(CallError::Unknown("no server has responded".to_owned())))
+        else {
+            debug!(%node, "released the name of a host");
+            return Ok(());
+        };
+        warn!(%node, %error, "a name may still be taken after the leave; `tribune expel` frees it");
+
+        // Without the built-in CA, a client agent cannot tell whether any host is enrolled.
+        let is_client = matches!(self.parts.role, RunningRole::Client(_));
+        if is_client && self.parts.security.remembered_servers.addresses().is_empty() {
+            return Ok(());
+        }
+        Err(format!(
+            "{node} has left, but may still have its name and its token ({error}). Once there is a leader, run \
+             `tribune expel -keep-invitation {node}`"
+        ))
     }
 }

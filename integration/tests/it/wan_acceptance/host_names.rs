@@ -80,6 +80,16 @@ fn an_absent_host_is_reaped_with_its_token() {
     step("its name is free", || Machine::new("web1").join("", &invitation));
 }
 
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn a_leave_without_a_leader_reports_that_the_name_is_still_taken() {
+    let mut server = Machine::new("server-1").initialized();
+    let host = start_database(&server, &server.invite("-client"));
+    let operator = host.with_token(&server.management_token());
+    server.kill();
+    step("leave", || operator.fails("PUT", "/v1/agent/leave", 500, "may still have its name"));
+}
+
 /// Starts the host `db1` with an instance of `db`.
 fn start_database(server: &Machine, invitation: &str) -> Machine {
     let host = Machine::new("db1").joined(invitation);
