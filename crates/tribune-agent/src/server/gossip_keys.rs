@@ -146,8 +146,8 @@ impl GossipKeyRotation {
     /// Returns the term in which this server leads, unless it is expelled itself and so must not choose the keys.
     fn leading_term(&self) -> Option<u64> {
         let cluster = self.replica.cluster();
-        let is_enrolled = self.replica.state().acl().host_named(self.own_name.as_str()).is_some();
-        (cluster.is_leader && is_enrolled).then_some(cluster.term)
+        let is_expelled = self.replica.state().acl().is_expelled_server(self.own_name.as_str());
+        (cluster.is_leader && !is_expelled).then_some(cluster.term)
     }
 
     async fn rotate(&self, term: u64) -> anyhow::Result<()> {
@@ -246,7 +246,7 @@ impl ServerAgent {
         let state = self.replica.confirmed_state().await.map_err(unavailable)?;
         require_host(&state, &secret)?;
         if term.is_none() || term != rotation.leading_term() {
-            return Err(unavailable("the leader has changed, or is not an enrolled host"));
+            return Err(unavailable("the leader has changed, or was expelled"));
         }
         encode_message(&GossipKeysResponse {
             keys: keyring.keys().map(str::to_owned).collect(),

@@ -16,6 +16,13 @@ fn a_stopped_host_keeps_its_name_and_its_replacement_gets_no_instances() {
     owner.kill();
     wait("it has failed", || contains(&server.run("members")?, &["failed"]));
 
+    step("the token of a server cannot be deleted", || {
+        let response = server.with_token(&server.node_token()).get("/v1/acl/token/self")?;
+        let token: serde_json::Value = serde_json::from_str(&response.text())?;
+        let target = format!("/v1/acl/token/{}", token["AccessorID"].as_str().unwrap_or_default());
+        server.operator().fails("DELETE", &target, 400, "tribune expel server-1")
+    });
+
     let other = Machine::new("db1");
     step("its name stays taken", || other.is_refused("", &invitation, "-replace=db1"));
     let mut other = other.joined(&server.invite("-client -replace=db*"));

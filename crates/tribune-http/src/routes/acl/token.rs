@@ -251,6 +251,11 @@ async fn delete_token(
     let accessor = AclId::new(id).map_err(invalid)?;
     refuse_token_delete(&accessor, own_accessor(&context.authority).as_ref())?;
     forward_unless_local_token(&context, &accessor, call).await?;
+    // The server would stay in Raft with the CA key, but could follow no rotation.
+    if let Some(server) = context.dc.replica.state().acl().host(&accessor).filter(|host| host.is_server) {
+        let text = format!("this token is the identity of a server. To remove that: tribune expel {}", server.node);
+        return Err(ApiError::bad_request(text).into());
+    }
     context.remove_acl_object(AclKey::Token(accessor), query.layout).await
 }
 
