@@ -176,7 +176,9 @@ impl CertificateRenewal {
                 warn!(purpose, why = %reason, "failed to obtain an auto_encrypt certificate; retrying");
                 reported = reason;
             }
-            let _elapsed = timeout(backoff.next_delay(), token_changes.changed()).await;
+            // Agents that have lost their servers together must not return together.
+            let pause = backoff.next_delay().mul_f64(0.5 + rand::random::<f64>() / 2.0);
+            let _elapsed = timeout(pause, token_changes.changed()).await;
         }
         info!(purpose, "obtained an auto_encrypt certificate");
     }
