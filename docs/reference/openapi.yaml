@@ -779,6 +779,23 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
 
+  /v1/tribune/hosts:
+    get:
+      tags: [ACL]
+      operationId: listHosts
+      summary: List the enrolled hosts
+      description: Requires `acl:read`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+      responses:
+        "200":
+          description: The hosts, ordered by name.
+          content:
+            application/json:
+              schema: {type: array, items: {$ref: "#/components/schemas/EnrolledHost"}}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
   /v1/tribune/hosts/{node}:
     parameters:
       - {name: node, in: path, required: true, description: The name of the host., schema: {type: string}}
@@ -1330,6 +1347,16 @@ components:
         CreateTime: {type: string, format: date-time}
         ExpirationTime: {type: string, format: date-time}
         Code: {type: string, description: The secret line for `tribune join`.}
+
+    EnrolledHost:
+      type: object
+      required: [Node, Server, Address, CreateTime, Invitation]
+      properties:
+        Node: {type: string}
+        Server: {type: boolean}
+        Address: {type: string, description: Empty if its node is not in the catalog or is hidden from the token.}
+        CreateTime: {type: string, format: date-time}
+        Invitation: {type: string, description: The ID of the invitation that it has used. Empty for a first server.}
 
     Expulsion:
       type: object

@@ -14,7 +14,7 @@ use tribune_core::acl::{Invitation, InvitationStatus, InvitedRole};
 use crate::timestamp::format_rfc3339;
 
 pub use code::{INVITATION_ADDRESSES_MAX, INVITATION_BYTES_MAX, InvalidInvitation, InvitationCode};
-pub use expulsion::ExpulsionBody;
+pub use expulsion::{EnrolledHostBody, ExpulsionBody};
 pub use history::describe_invitation_change;
 pub use request::{InvitationRequest, InvitationRequestBody};
 

@@ -1,7 +1,7 @@
 //! Invitations for new hosts and datacenters: `/v1/tribune/invitations`. Consul does not have these endpoints.
 
 use http::Method;
-pub use tribune_api::invitation::{ExpulsionBody, InvitationBody, InvitationRequestBody};
+pub use tribune_api::invitation::{EnrolledHostBody, ExpulsionBody, InvitationBody, InvitationRequestBody};
 
 use crate::api_query::ApiQuery;
 use crate::client::Client;
@@ -11,6 +11,11 @@ use crate::request::ApiRequest;
 /// Lists the invitations, oldest first, without their secrets. Cannot be watched.
 pub fn list() -> ApiQuery<Vec<InvitationBody>> {
     ApiQuery::new(ApiRequest::get(&["tribune", "invitations"]))
+}
+
+/// Lists the enrolled hosts by name. Cannot be watched.
+pub fn hosts() -> ApiQuery<Vec<EnrolledHostBody>> {
+    ApiQuery::new(ApiRequest::get(&["tribune", "hosts"]))
 }
 
 impl Client {

@@ -239,6 +239,7 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/acl/binding-rule/{*id}"                ACL     [ACL_WRITE, GET => ACL_READ];
     "/v1/tribune/acl/explain"                   CACHED  [ByName];
     "/v1/tribune/acl/refusals"                  CACHED  [ACL_READ];
+    "/v1/tribune/hosts"                         CACHED  [ACL_READ];
     "/v1/tribune/hosts/{*node}"                 CACHED  [ACL_WRITE];
     "/v1/tribune/invitations"                   SERVER  [ACL_WRITE, GET => ACL_READ] reuse: Never;
     "/v1/tribune/invitations/{*id}"             SERVER  [ACL_WRITE] reuse: Never;

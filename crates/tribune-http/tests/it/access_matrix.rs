@@ -230,6 +230,7 @@ const ACCESS: &[Row] = &[
     ("GET /v1/acl/replication", "", "", Open),
     ("POST /v1/internal/acl/authorize", "[]", "", Same),
     ("GET /v1/tribune/acl/refusals", "", "acl: r", Refused),
+    ("GET /v1/tribune/hosts", "", "acl: r", Refused),
     ("DELETE /v1/tribune/hosts/n9", "", "acl: w", Refused),
     ("GET /v1/tribune/ca", "", "acl: r", Refused),
     ("POST /v1/tribune/ca/rotate", "", "acl: w", Refused),

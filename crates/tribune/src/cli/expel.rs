@@ -59,8 +59,8 @@ fn describe_expulsion(expulsion: &ExpulsionBody) -> String {
     }
     if *other_hosts > 0 {
         lines.push(format!(
-            "Other hosts that have used this invitation: {other_hosts}. Check that they are yours: tribune acl token \
-             list | grep {invitation}\n"
+            "Other hosts that have used this invitation: {other_hosts}. They keep their access, so expel any that is \
+             not yours: tribune invite hosts | grep {invitation}\n"
         ));
     }
     lines.concat()

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::{bail, ensure};
-use tribune_client::invitation::{self, InvitationBody, InvitationRequestBody};
+use tribune_client::invitation::{self, EnrolledHostBody, InvitationBody, InvitationRequestBody};
 
 use super::connection::ConnectionArguments;
 use super::output::{CommandResult, OutputFormat, format_table, print, row, succeed_with};
@@ -50,6 +50,8 @@ pub(super) struct InviteArguments {
 enum InviteCommand {
     /// Lists the invitations of this datacenter, without their secrets.
     List(InviteListArguments),
+    /// Lists the enrolled hosts, with the names that they own and the invitations that they have used.
+    Hosts(InviteListArguments),
     /// Revokes an invitation. The hosts that have already used it stay members.
     Revoke(InviteRevokeArguments),
 }
@@ -75,6 +77,7 @@ pub(super) fn run(arguments: &InviteArguments) -> CommandResult {
     match &arguments.command {
         None => create(arguments),
         Some(InviteCommand::List(arguments)) => list(arguments),
+        Some(InviteCommand::Hosts(arguments)) => list_hosts(arguments),
         Some(InviteCommand::Revoke(arguments)) => revoke(arguments),
     }
 }
@@ -99,6 +102,11 @@ fn list(arguments: &InviteListArguments) -> CommandResult {
     arguments.format.print(&invitations, |invitations| format_invitations(invitations))
 }
 
+fn list_hosts(arguments: &InviteListArguments) -> CommandResult {
+    let hosts = arguments.connection.or_management_token().query("Error listing hosts", invitation::hosts())?;
+    arguments.format.print(&hosts, |hosts| format_hosts(hosts))
+}
+
 fn revoke(arguments: &InviteRevokeArguments) -> CommandResult {
     let id = &arguments.id;
     // Not even a part of an invitation may reach a URL or an error message.
@@ -114,7 +122,9 @@ impl InviteArguments {
             (true, false, false) => "server",
             (false, true, false) => "client",
             (false, false, true) => "datacenter",
-            _ => bail!("Specify exactly one of -server, -client and -datacenter=NAME, or a command: list, revoke"),
+            _ => {
+                bail!("Specify exactly one of -server, -client and -datacenter=NAME, or a command: list, hosts, revoke")
+            }
         };
         ensure!(!self.restricted || self.datacenter.is_some(), "-restricted can only be used with -datacenter");
         Ok(InvitationRequestBody {
@@ -144,6 +154,14 @@ fn next_steps(created: &InvitationBody) -> String {
          tribune join{wan} -invite-file=FILE\n\
          To revoke it: tribune invite revoke {id}\n"
     )
+}
+
+fn format_hosts(hosts: &[EnrolledHostBody]) -> String {
+    let rows = hosts.iter().map(|host| {
+        let role = if host.server { "server" } else { "client" };
+        row([host.node.as_str(), role, &host.address, &host.create_time, &host.invitation])
+    });
+    format_table(&["Node", "Role", "Address", "Enrolled", "Invitation"], rows)
 }
 
 fn format_invitations(invitations: &[InvitationBody]) -> String {

@@ -49,6 +49,8 @@ fn an_expelled_host_leaves_dns_and_no_restore_brings_it_back() {
         has_no_token(&server, &host)
     };
 
+    step("it is listed", || contains(&server.run("invite hosts")?, &["db1", &host.address.to_string()]));
+    wait("it is counted", || contains(&server.run("status")?, &["Enrolled hosts: 2."]));
     step("expel it", || server.run("expel db1"));
     step("it is gone", is_gone);
     let operator = host.with_token(&server.management_token());

@@ -1,9 +1,9 @@
-//! The handler for `DELETE /v1/tribune/hosts/{node}`, which expels an enrolled host.
+//! Handlers for `/v1/tribune/hosts`, which list and expel enrolled hosts.
 
 use axum::Router;
-use axum::routing::delete;
+use axum::routing::{delete, get};
 use tracing::info;
-use tribune_api::invitation::ExpulsionBody;
+use tribune_api::invitation::{EnrolledHostBody, ExpulsionBody};
 use tribune_api::{ApiError, json};
 use tribune_core::Timestamp;
 use tribune_core::acl::{FormerHost, HostChange};
@@ -16,7 +16,15 @@ use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 
 pub(super) fn routes() -> Router<Guarded<ServerContext>> {
-    Router::new().route("/v1/tribune/hosts/{*node}", delete(expel_host))
+    Router::new().route("/v1/tribune/hosts", get(list_hosts)).route("/v1/tribune/hosts/{*node}", delete(expel_host))
+}
+
+async fn list_hosts(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
+    let state = context.dc.replica.confirmed_state().await?;
+    let view = state.view(&context.authority);
+    let mut hosts: Vec<_> = state.acl().hosts().map(|host| EnrolledHostBody::new(host, state.acl(), view)).collect();
+    hosts.sort_by(|one, other| one.node.cmp(&other.node));
+    Ok(json::list_to_vec(hosts, query.layout)?.into())
 }
 
 async fn expel_host(context: Authorized<ServerContext>, name: PathTail, query: Query) -> Result<JsonBody, Error> {

@@ -90,6 +90,9 @@ pub(super) struct ClusterStatus {
     /// Number of invitations that can still be redeemed, or `None` if it is not known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) open_invitations: Option<usize>,
+    /// Number of enrolled hosts, or `None` if it is not known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) enrolled_hosts: Option<usize>,
     /// The last rotation of the built-in CA, or `None` if there is no such CA or it is not known.
     #[serde(rename = "CA", skip_serializing_if = "Option::is_none")]
     pub(super) ca: Option<CaStatusBody>,
@@ -271,7 +274,8 @@ impl ClusterStatus {
         );
         let leases = if has_leader { fetch(client, catalog::leases(), remote).await } else { Ok(Vec::new()) };
         let open_invitations = if has_leader && remote.is_none() { count_open_invitations(client).await } else { None };
-        // It needs the same permission.
+        // These need the same permission.
+        let hosts = if open_invitations.is_some() { fetch(client, invitation::hosts(), None).await.ok() } else { None };
         let ca = if open_invitations.is_some() { fetch(client, ca::status(), None).await.ok() } else { None };
         let unmonitored = if has_leader { query_unmonitored(client, remote).await } else { Ok(Vec::new()) };
         let mut unanswered = Vec::new();
@@ -315,6 +319,7 @@ impl ClusterStatus {
             // Consul has no leases.
             leases: leases.unwrap_or_default(),
             open_invitations,
+            enrolled_hosts: hosts.as_ref().map(Vec::len),
             ca,
             unanswered,
             ..Self::default()

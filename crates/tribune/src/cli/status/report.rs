@@ -104,6 +104,9 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
     }
 
     text.extend(status.acl_copy.as_ref().map(|copy| acl_copy_line(copy, now, style)));
+    if let Some(count @ 1..) = status.enrolled_hosts {
+        text.push_str(&format!("\n  Enrolled hosts: {count}. To see them: tribune invite hosts\n"));
+    }
     if let Some(count @ 1..) = status.open_invitations {
         text.push_str(&format!("\n  Open invitations: {count}. To see them: tribune invite list\n"));
     }
@@ -316,6 +319,7 @@ mod tests {
 
     fn healthy_status() -> ClusterStatus {
         ClusterStatus {
+            enrolled_hosts: None,
             kept_nodes: Vec::new(),
             unmonitored_nodes: Vec::new(),
             datacenter: "dc1".into(),
