@@ -243,7 +243,7 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/tribune/hosts/{*node}"                 CACHED  [ACL_WRITE];
     "/v1/tribune/invitations"                   SERVER  [ACL_WRITE, GET => ACL_READ] reuse: Never;
     "/v1/tribune/invitations/{*id}"             SERVER  [ACL_WRITE] reuse: Never;
-    "/v1/tribune/ca"                            CACHED  [ACL_READ];
+    "/v1/tribune/ca"                            SERVER  [ACL_READ] reuse: Never;
     "/v1/tribune/ca/rotate"                     CACHED  [ACL_WRITE];
     "/v1/tribune/acl/datacenters"               CACHED  [ACL_READ];
     "/v1/tribune/acl/datacenters/{*name}"       CACHED  [ACL_WRITE];
