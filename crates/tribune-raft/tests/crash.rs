@@ -253,8 +253,9 @@ async fn record(forgotten: Range<usize>) -> Recording {
         disk.acknowledged.store(durable, Ordering::SeqCst);
     }
 
-    let moments = disk.moments.lock().clone();
+    // The script ends with a purge, which the writer may not have reached before it is closed.
     log.close().await;
+    let moments = disk.moments.lock().clone();
     Recording { made, moments, models }
 }
 
