@@ -29,5 +29,6 @@ fn invite_prints_nothing_to_stdout_when_it_fails() {
 
 #[test]
 fn expel_fails_for_a_node_that_has_not_enrolled() {
-    start().check("expel alpha", 1, "", "404 (no host has enrolled with this name");
+    let error = "Error expelling node: Unexpected response code: 404 (no host has enrolled with this name";
+    start().check("expel alpha", 1, "", error);
 }
