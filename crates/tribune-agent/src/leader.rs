@@ -106,6 +106,7 @@ impl LeaderLoop {
             bootstrap_expect: settings.cluster.bootstrap_expect(),
             initial_config: settings.autopilot.clone(),
             health_report,
+            requires_enrollment: settings.acl.enabled && settings.tls.builtin_ca_ttl.is_some(),
         };
         Self {
             replica,

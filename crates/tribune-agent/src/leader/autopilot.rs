@@ -36,6 +36,8 @@ pub(crate) struct AutopilotLoop {
     /// The configuration that this server started with. It applies until operators set another.
     pub(crate) initial_config: Config,
     pub(crate) health_report: SharedHealthReport,
+    /// Whether only enrolled servers are added. With the built-in CA, a former server can sign its own certificate.
+    pub(super) requires_enrollment: bool,
 }
 
 impl AutopilotLoop {
@@ -103,6 +105,14 @@ impl AutopilotLoop {
         let state = self.replica.state();
         let mut servers = self.certified_servers.trusted_servers();
         servers.retain(|server| !state.acl().is_expelled_server(&server.name));
+        if self.requires_enrollment {
+            // Current peers stay, because a new leader may not have applied their enrollments yet.
+            let peers = self.replica.cluster().servers;
+            servers.retain(|server| {
+                state.acl().host_named(&server.name).is_some_and(|host| host.is_server)
+                    || peers.iter().any(|peer| peer.server.id == server.id && peer.server.name.as_str() == server.name)
+            });
+        }
         servers
     }
 

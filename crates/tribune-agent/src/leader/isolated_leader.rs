@@ -53,6 +53,7 @@ async fn start_leader_loop(replica: &Replica, info: &ServerInfo) -> (LeaderLoop,
         bootstrap_expect: 1,
         initial_config: Default::default(),
         health_report: SharedHealthReport::default(),
+        requires_enrollment: false,
     };
 
     let own_record = node(info.name.as_str());

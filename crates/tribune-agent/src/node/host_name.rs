@@ -48,9 +48,14 @@ impl RunningNode {
         self.await_release(node, self.propose_leave(node, caller)).await
     }
 
-    /// Returns whether the servers have told this client agent that it is no longer enrolled.
+    /// Returns whether the servers have told this agent that it is no longer enrolled.
     pub(super) fn has_lost_name(&self) -> bool {
-        matches!(self.parts.role, RunningRole::Client(_)) && *self.parts.security.has_lost_name.borrow()
+        // A server that has a leader still takes part, and one that leads never asks for a new verdict.
+        let takes_part = match &self.parts.role {
+            RunningRole::Server(server, _) => server.replica.leader_status().known_leader,
+            RunningRole::Client(_) => false,
+        };
+        !takes_part && *self.parts.security.has_lost_name.borrow()
     }
 
     /// Reclaims a client agent's name at startup and after each loss, such as by a long partition.

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use http::StatusCode;
 use tokio::time::Instant;
-use tribune_core::federation::{DatacenterTrust, NameConflict};
 use tribune_core::CallError;
+use tribune_core::federation::{DatacenterTrust, NameConflict};
 use tribune_net::{BODY_STALL_MAX, NodeEndpoint, REQUEST_TIME_MAX, WAN_SILENCE_MAX, collect_body};
 use tribune_rpc::calls::{RESPONSE_BYTES_MAX, decode_message, encode_message, responded_at, wait_ms};
 

@@ -158,6 +158,31 @@ fn a_leader_that_expels_itself_and_a_server_that_leaves_name_the_next_step() {
     step("a server leaves", || contains(&third.with_token(&token).run("leave")?, &["tribune expel dc1-3"]));
 }
 
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn a_server_that_has_left_is_not_added_again_under_another_name() {
+    let first = Machine::new("dc1-1").initialized();
+    let mut departed = Machine::new("dc1-2").joined(&first.invite("-server"));
+    let token = first.management_token();
+    wait("it is a peer", || contains(&first.run("operator raft list-peers")?, &["dc1-2"]));
+    wait("it knows the token", || departed.with_token(&token).run("acl token read -self").map(drop));
+    step("it leaves", || departed.with_token(&token).run("leave"));
+    wait("it exits", || departed.exit_code().map(drop));
+    departed.kill();
+
+    fs::remove_dir_all(departed.path("data/raft")).unwrap();
+    let mut renamed = departed.configured(&json!({"node_name": "renamed"}));
+    fs::remove_file(renamed.path("data/node-id")).unwrap();
+    renamed.start();
+    wait("it gossips", || contains(&first.run("members")?, &["renamed"]));
+    wait("it learns why", || contains(&renamed.read("log"), &["the servers refuse this agent"]));
+
+    let _later = Machine::new("dc1-3").joined(&first.invite("-server"));
+    wait("a later server is added", || contains(&first.run("operator raft list-peers")?, &["dc1-3"]));
+    let peers = first.run("operator raft list-peers").unwrap();
+    assert!(!peers.contains("renamed"), "{peers}");
+}
+
 fn three_servers() -> [Machine; 3] {
     let first = Machine::new("dc1-1").initialized();
     let invitation = first.invite("-server -uses=2");
