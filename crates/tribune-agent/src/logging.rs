@@ -155,7 +155,7 @@ impl LogHandle {
     }
 
     /// Filters out other crates' events below warning level. For openraft only errors pass, because it warns on every
-    /// election and our own crate logs the relevant ones. The same goes for hickory, which warns about malformed
+    /// election and our own crate logs the relevant ones. The same goes for hickory and h2, which warn about
     /// packets that anyone can send.
     fn is_enabled(&self, metadata: &Metadata<'_>) -> bool {
         let level = *metadata.level();
@@ -165,7 +165,7 @@ impl LogHandle {
             _ if metadata.is_span() => return false,
             // It reports each call that arrives during a shutdown. The caller gets the same error.
             "openraft::raft::raft_inner" => return false,
-            _ if target.starts_with("openraft") || target.starts_with("hickory_proto") => Level::ERROR,
+            _ if ["openraft", "hickory_proto", "h2::"].iter().any(|name| target.starts_with(name)) => Level::ERROR,
             _ => Level::WARN,
         };
         level <= worst_wanted && level <= self.level_max()
@@ -267,6 +267,7 @@ mod tests {
             tracing::info!(target: "tribune_dns", "asked");
             tracing::warn!(target: "tribune_dns", count = 1, "slow");
             tracing::info!(target: "hyper", "not ours");
+            tracing::warn!(target: "h2::proto::streams::recv", "caused by any client");
         });
         assert!(all.lines.try_recv().unwrap().ends_with(b"[INFO]  agent.dns: asked\n"));
         assert!(all.lines.try_recv().unwrap().ends_with(b"[WARN]  agent.dns: slow: count=1\n"));
