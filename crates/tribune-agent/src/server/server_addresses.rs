@@ -73,6 +73,11 @@ impl ServerAddresses {
                     false => self.verified_info(server).filter(|current| current != server),
                 };
                 let Some(current) = current else { continue };
+                // An expulsion finds an enrolled server by its name, so it must not get another one.
+                if current.name != server.name && replica.state().acl().last_host_named(server.name.as_str()).is_some()
+                {
+                    continue;
+                }
                 match replica.admin().add_learner(current.clone()).await {
                     Ok(()) if server.id == own.id => own_entry_term = Some(cluster.term),
                     Ok(()) => {
