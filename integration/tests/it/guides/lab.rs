@@ -49,6 +49,10 @@ impl Lab {
         let succeeds = |succeeded: bool, _: &str| succeeded;
         self.run(page, &[&steps[0].hosts[0], page, "fixture"], false, succeeds);
         for step in steps {
+            for name in &step.given {
+                let location = format!("{name} before {page}:{}", step.line);
+                self.run(&location, &[&step.hosts[0], page, "given", name], false, succeeds);
+            }
             for host in &step.hosts {
                 let location = format!("{page}:{} on {host}", step.line);
                 if let Some(terminal) = &step.interrupt {

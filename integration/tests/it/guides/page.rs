@@ -9,6 +9,7 @@
 //! | Option | Meaning |
 //! |---|---|
 //! | `on HOST...` | Runs the block on each host in turn, with `set -e` and `pipefail`. |
+//! | `given NAME` | First calls a function of `pages/PAGE.sh` once, on the first host. May be repeated. |
 //! | `expect TEXT` | The output must contain the text. May be repeated. |
 //! | `fails` | The block must exit with a status other than 0. |
 //! | `retry` | Repeats the block until it passes or the deadline expires. |
@@ -23,8 +24,10 @@
 //! `<!-- test: end of the shortest path -->` follows the blocks of a page that `shortest_path.rs` counts.
 //! Variables and the working directory last until the end of the page.
 //!
-//! Only blocks that a reader sees can change anything. A comment has one line and no commands, and the function
-//! `fixture` of `pages/PAGE.sh`, which builds what the page starts from, runs before the first block.
+//! A page shows all of the operator's steps and nothing else. Hidden steps supply what happens to the operator, such
+//! as an application's writes or the loss of a server, and never a part of the remedy. They are the functions that
+//! `given` names, and the function `fixture`, which runs before the first block. They see the page's variables but
+//! cannot change them. A comment has one line and no commands.
 
 /// Languages of fenced blocks that are not commands. Any other block needs a comment.
 const NOT_COMMANDS: [&str; 5] = ["text", "hcl", "json", "ini", "yaml"];
@@ -35,6 +38,8 @@ pub(crate) struct Step {
     pub(crate) line: usize,
     pub(crate) script: String,
     pub(crate) hosts: Vec<String>,
+    /// The names of the hidden steps that precede the script.
+    pub(crate) given: Vec<String>,
     pub(crate) expected: Vec<String>,
     pub(crate) fails: bool,
     pub(crate) retry: bool,
@@ -99,6 +104,7 @@ fn parse_options(options: &str) -> Option<Step> {
     for option in options.split(" | ") {
         match option.split_once(' ').unwrap_or((option, "")) {
             ("on", hosts) => step.hosts.extend(hosts.split_whitespace().map(str::to_owned)),
+            ("given", name) if is_name(name) => step.given.push(name.to_owned()),
             ("expect", text) if !text.is_empty() => step.expected.push(text.to_owned()),
             ("fails", "") => step.fails = true,
             ("example", "") => step.is_example = true,
@@ -117,11 +123,12 @@ fn parse_options(options: &str) -> Option<Step> {
 #[test]
 fn a_comment_cannot_hide_a_command() {
     let block = |options| format!("<!-- test: on admin{options} -->\n```sh\ntrue\n```\n");
-    assert!(parse(&block(" | assert intact")).is_ok());
+    assert!(parse(&block(" | given server_is_lost | assert intact")).is_ok());
     for hidden in [
         "<!-- test: on admin\ntribune takeover run\n-->".to_owned(),
         format!("<!--\n{}-->", block("")),
         block(" | assert tribune takeover run"),
+        block(" | given tribune takeover run"),
         block(" | interrupt agent"),
     ] {
         assert!(parse(&hidden).is_err(), "{hidden}");

@@ -7,6 +7,25 @@ fails() { if "$@"; then return 1; else [ $? -lt 126 ]; fi; }
 # For assertions: runs a command with the connection settings of dc2.
 in_dc2() { (. ~/tribune/dc2.env && "$@"); }
 
+# For hidden steps: repeats a function until it passes. `until` would turn off `set -e` inside the function.
+eventually() {
+    while :; do
+        "$@" &
+        if wait $!; then return; fi
+        sleep 0.5
+    done
+}
+
+# For hidden steps: kills the agents of the given hosts, and leaves each host as if it had been reinstalled.
+destroy() {
+    local host
+    for host; do ssh "$host" sudo systemctl kill --signal=KILL tribune; done
+    for host; do
+        ssh "$host" sudo rm -rf /var/lib/tribune /run/tribune
+        ssh "$host" sudo find /etc/tribune.d -mindepth 1 -not -name slow-machine.hcl -delete
+    done
+}
+
 # For fixtures: starts an application that keeps writing new keys with the given `kv put` command.
 start_writer() {
     : >~/acknowledged
@@ -38,6 +57,10 @@ fixture)
     if [ -e "$functions" ]; then . "$functions"; fi
     fixture
     ;;
+given)
+    . "$functions"
+    "$3"
+    ;;
 assert)
     . "$functions"
     PATH=$LAB/read-only
@@ -54,7 +77,7 @@ interrupt)
     while kill -0 -- "-$group" 2>/dev/null; do sleep 0.1; done
     ;;
 block)
-    unset -f fails in_dc2 start_writer no_write_is_lost
+    unset -f fails in_dc2 eventually destroy start_writer no_write_is_lost
     # Export all variables, so that they are saved for the next block.
     set -a
     eval "$3"

@@ -16,6 +16,7 @@ const HERE_DOCUMENT: &str = " <<'END'";
 fn the_shortest_path_has_at_most_twelve_commands_and_copies_only_invitations() {
     let mut count = 0;
     for step in PAGES.into_iter().flat_map(steps) {
+        assert!(step.given.is_empty(), "the shortest path has hidden steps: {:?}", step.given);
         let commands = commands(&step.script);
         for command in &commands {
             assert!(is_single_command(command), "not one command that copies at most an invitation: {command}");

@@ -1,4 +1,36 @@
-# The assertions for docs/operations/backup.md. See ../page.rs.
+# The hidden steps and the assertions for docs/operations/backup.md. See ../page.rs.
+
+fixture() {
+    . ~/tribune/dc1.env
+    tribune kv put drill/canary original
+}
+
+state_has_changed() {
+    ssh web1 tribune services register -token="$(cat ~/tribune/web.token)" -name=web -id=web-later -port=8081
+    eventually later_instance_resolves
+    tribune kv put drill/canary overwritten
+}
+
+one_server_is_lost() {
+    destroy server3
+}
+
+quorum_is_lost() {
+    destroy server2 server3
+    eventually only_dns_works
+}
+
+an_application_writes() {
+    tribune kv put drill/recovered yes
+}
+
+all_servers_are_lost() {
+    destroy server1 server2 server3
+}
+
+key_is_intact() {
+    [ "$(tribune kv get drill/canary)" = original ]
+}
 
 service_resolves() {
     ssh server1 dig +short @127.0.0.1 -p 8600 web.service.consul | grep 10.0.1.21
@@ -22,6 +54,7 @@ replacement_has_the_data() {
 }
 
 datacenter_is_back() {
+    key_is_intact
     fails tribune kv get -token="$temporary" drill/canary
     tribune status
     ssh web1 dig +short @127.0.0.1 -p 8600 web.service.consul | grep 10.0.1.21
