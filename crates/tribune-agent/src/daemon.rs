@@ -289,7 +289,17 @@ impl Daemon {
                 self.stop_serving.cancel();
                 self.node.parts.frontend.drain.run().await;
                 // Leave gossip concurrently, because the leader re-adds servers that are members and not leaving.
-                tokio::join!(server.leave_consensus(), lan.leave()).0
+                tokio::join!(server.leave_consensus(), lan.leave()).0?;
+                let own_id = self.node.record.id.as_str();
+                let has_successor =
+                    server.replica.cluster().servers.iter().any(|peer| peer.voter && peer.server.id != own_id);
+                if has_successor
+                    && let Some(data_dir) = &self.data_dir
+                    && let Err(error) = data_dir.record_departure()
+                {
+                    warn!(%error, "failed to record the leave; `tribune reset` will need -force");
+                }
+                Ok(())
             }
             RunningRole::Client(_) => {
                 lan.leave().await;

@@ -58,9 +58,12 @@ pub const ENROLLED_CONFIG_FILE: &str = "00-agent.hcl";
 /// The datacenter name used in example commands.
 const EXAMPLE_DATACENTER: &str = "dc1";
 
-const MARKER_FILE: &str = "tribune.json";
-const LOCK_FILE: &str = "lock";
-const NODE_ID_FILE: &str = "node-id";
+/// Exists from when a server has left its data to other servers until the directory is opened again.
+pub(crate) const DEPARTED_FILE: &str = "departed";
+
+pub(crate) const MARKER_FILE: &str = "tribune.json";
+pub(crate) const LOCK_FILE: &str = "lock";
+pub(crate) const NODE_ID_FILE: &str = "node-id";
 
 /// Paths that exist only in a Tribune data directory.
 const TRIBUNE_FILES: [&str; 3] = ["raft/identity", "raft/log.redb", "local"];
@@ -119,6 +122,11 @@ impl DataDir {
         let lock = lock_directory(path)?;
         check_marker(path, datacenter, consul)?;
         let node_id = load_node_id(path, configured_id, generated_id)?;
+        let departed = path.join(DEPARTED_FILE);
+        if departed.exists() {
+            let removed = fs::remove_file(&departed).and_then(|()| File::open(path)?.sync_all());
+            removed.map_err(|source| io_error("remove", &departed, source, "check that the user has write access"))?;
+        }
         Ok(Self { path: path.to_owned(), node_id, _lock: lock })
     }
 
@@ -139,6 +147,11 @@ impl DataDir {
     /// The node's UUID.
     pub fn node_id(&self) -> &str {
         &self.node_id
+    }
+
+    /// Records that the datacenter no longer needs this server, so that `tribune reset` may remove its data.
+    pub(crate) fn record_departure(&self) -> anyhow::Result<()> {
+        write_atomically(&self.path.join(DEPARTED_FILE), "", DEFAULT_MODE)
     }
 
     /// Returns a subdirectory, creating it if necessary.
@@ -178,12 +191,12 @@ pub fn check_format(path: &Path) -> Result<(), RejectedDataDir> {
 /// Checks that no agent is running in a directory, and that it belongs to no other datacenter. It writes nothing.
 pub(crate) fn check_free_for(path: &Path, datacenter: &DatacenterName) -> anyhow::Result<()> {
     check_format(path)?;
-    if path.join(LOCK_FILE).exists() {
-        lock_directory(path)?;
-    }
+    lock_if_used(path)?;
     let marker = read_marker(path, datacenter.as_str(), "run this as root")?;
     let other = marker.map(|marker| marker.datacenter).filter(|name| name != datacenter.as_str());
-    other.map_or(Ok(()), |name| bail!("data_dir {}: belongs to datacenter {name}; empty it first", path.display()))
+    other.map_or(Ok(()), |name| {
+        bail!("data_dir {}: belongs to datacenter {name}; first run `sudo tribune reset`", path.display())
+    })
 }
 
 /// Creates the directory with owner-only permissions. An existing directory keeps its permissions.
@@ -199,6 +212,11 @@ fn create_durably(path: &Path) -> io::Result<()> {
     let missing = path.ancestors().take_while(|directory| !directory.exists()).count();
     DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
     path.ancestors().skip(1).take(missing).try_for_each(|parent| File::open(parent)?.sync_all())
+}
+
+/// Locks a directory in which an agent has run. It creates no file, which the agent's user might be unable to open.
+pub(crate) fn lock_if_used(path: &Path) -> anyhow::Result<Option<Flock<File>>> {
+    path.join(LOCK_FILE).exists().then(|| lock_directory(path)).transpose()
 }
 
 fn lock_directory(path: &Path) -> anyhow::Result<Flock<File>> {

@@ -10,6 +10,7 @@
 mod host;
 mod host_config;
 mod host_files;
+mod installed_host;
 pub(crate) mod messages;
 pub(crate) mod redemption;
 pub(crate) mod setup_file;
@@ -24,6 +25,7 @@ use crate::data_dir::ENROLLMENT_DIR;
 
 pub use host::{HostOutcome, HostSetup};
 pub use host_files::{CA_CERTIFICATE_FILE, FileOwner, MANAGEMENT_TOKEN_FILE};
+pub use installed_host::InstalledHost;
 pub use redemption::RedemptionError;
 pub use setup_file::is_setup_pending;
 

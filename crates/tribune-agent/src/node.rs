@@ -8,6 +8,7 @@ mod ca_rotation;
 mod debug_config;
 mod enrollment;
 mod events;
+mod foreign_servers;
 mod host_info;
 pub(crate) mod host_name;
 mod keyring_sync;
@@ -131,6 +132,8 @@ pub(crate) struct RunningNode {
     pub(crate) has_left: watch::Sender<Option<Result<(), String>>>,
     /// Why this host has kept its name although it has left.
     release_failure: Mutex<Option<String>>,
+    /// The failed servers at whose address another datacenter responds: their IP addresses by name.
+    foreign_servers: Mutex<BTreeMap<String, String>>,
     /// User events that have arrived and concern this node.
     received_events: ReceivedEvents,
     /// Ids of the pool's events that were already checked, whether they concern this node or not.
@@ -153,6 +156,7 @@ impl RunningNode {
             leave_requested: CancellationToken::new(),
             has_left: watch::Sender::new(None),
             release_failure: Mutex::default(),
+            foreign_servers: Mutex::default(),
             received_events: ReceivedEvents::default(),
             seen_event_ids: Mutex::default(),
             ui_sessions: tribune_ui::LoginSessions::default(),

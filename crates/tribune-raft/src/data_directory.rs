@@ -58,6 +58,15 @@ pub fn read_cluster_id(directory: &Path) -> Option<String> {
     DirectoryIdentity::read(&directory.join(IDENTITY)).ok()??.cluster
 }
 
+/// Returns whether a data directory is known to hold no data of any cluster. It only reads, and blocks the thread.
+pub fn is_directory_unused(directory: &Path) -> bool {
+    match DirectoryIdentity::read(&directory.join(IDENTITY)) {
+        Ok(Some(identity)) => !identity.used,
+        Ok(None) => matches!(directory.try_exists(), Ok(false)),
+        Err(_) => false,
+    }
+}
+
 impl RaftDataDirectory {
     /// Opens or creates this server's data directory. Blocks the thread.
     pub(crate) fn open(path: &Path, options: LogOptions<'_>) -> Result<OpenedDataDirectory, ReplicaStartError> {

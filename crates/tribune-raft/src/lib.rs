@@ -50,7 +50,7 @@ pub mod simulation;
 pub use admin::{ClusterAdmin, ClusterAdminError, ReplicationProgress, StateBackup};
 pub use cluster::{ClusterServer, ClusterView, LeaderStatus, LogRecoveryStage, RaftRole};
 pub use config::{Config, DISK_STALL_MAX, RaftSettings, ReplicaStorage, ServerInfo};
-pub use data_directory::read_cluster_id;
+pub use data_directory::{is_directory_unused, read_cluster_id};
 pub use error::{Error, ReplicaStartError};
 pub use leadership::LeadershipWatch;
 pub use recovery::quorum_recovery::{RecoveryReport, recorded_servers, recover_membership};

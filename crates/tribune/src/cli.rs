@@ -44,6 +44,7 @@ mod monitor;
 mod operator;
 mod query;
 mod reload;
+mod reset;
 mod rtt;
 mod services;
 mod session;
@@ -118,6 +119,7 @@ enum TribuneCommand {
     Query(query::QuerySubcommand),
     /// Reloads the agent's configuration files, like SIGHUP.
     Reload(ConnectionArguments),
+    Reset(reset::ResetArguments),
     Rtt(rtt::RttArguments),
     #[command(subcommand)]
     Services(services::ServicesCommand),
@@ -171,6 +173,7 @@ impl TribuneCommand {
             Self::Operator(command) => operator::run(&command),
             Self::Query(command) => query::run(&command),
             Self::Reload(connection) => reload::run(&connection),
+            Self::Reset(arguments) => reset::run(&arguments),
             Self::Rtt(arguments) => rtt::run(&arguments),
             Self::Services(command) => services::run(&command),
             Self::Session(command) => session::run(&command),

@@ -22,6 +22,7 @@ mod matrix;
 mod membership;
 mod reenrollment;
 mod renewal;
+mod resets;
 mod responses;
 mod restarts;
 mod site_copy;

@@ -81,7 +81,7 @@ impl Daemon {
         let stop = self.stop_leading.clone();
         self.tasks.spawn(async move {
             let renewing = OptionFuture::from(node.parts.security.builtin_ca.as_ref().map(|builtin| builtin.run()));
-            let certifying = join(renewing, Box::pin(node.follow_ca()));
+            let certifying = join(renewing, join(Box::pin(node.follow_ca()), Box::pin(node.watch_failed_servers())));
             stop.run_until_cancelled(Box::pin(join(certifying, join(node.complete_setup(), node.keep_name())))).await;
             stop.cancelled().await;
             "the enrollment task"

@@ -127,7 +127,11 @@ impl HostSetup {
         let data_dir = self.data_dir.as_ref().map(|dir| dir.to_string_lossy().into_owned());
         for (flag, value) in [("-node", &self.node), ("-advertise", &self.advertise), ("-data-dir", &data_dir)] {
             let is_kept = value.as_ref().is_none_or(|value| generated.contains(&format!(" = {value:?}\n")));
-            ensure!(is_kept, "this host is already set up with another {flag}: edit {}, or start over", file.display());
+            ensure!(
+                is_kept,
+                "this host is already set up with another {flag}: edit {}, or start over with `sudo tribune reset`",
+                file.display()
+            );
         }
         Ok(HostOutcome { is_new: false, has_management_token: false, settings })
     }
@@ -197,8 +201,9 @@ impl HostSetup {
         ensure!(is_invited && has_domain(&current, &code.domain), self.already_set_up(&current));
         ensure!(
             current.acl.enabled && current.primary_datacenter != *name,
-            "{name} is its own primary datacenter. If it is new, skip `tribune init`: remove its files and run only this \
-             command. Otherwise enable ACLs, set primary_datacenter = \"{}\" on its servers, and restart them",
+            "{name} is its own primary datacenter. If it is new, undo `tribune init` with `sudo tribune reset \
+             -force`, and run only this command. Otherwise enable ACLs, set primary_datacenter = \"{}\" on its \
+             servers, and restart them",
             code.datacenter
         );
 
@@ -233,7 +238,7 @@ impl HostSetup {
     }
 
     /// Returns the settings as they are before this command, which may be incomplete.
-    fn current_settings(&self) -> anyhow::Result<Box<Settings>> {
+    pub(super) fn current_settings(&self) -> anyhow::Result<Box<Settings>> {
         let mut sources = ConfigSources { text_only: true, ..self.sources.clone() };
         let generated = self.config_dir.join(ENROLLED_CONFIG_FILE);
         if generated.try_exists().with_context(|| format!("cannot read {}; run this as root", generated.display()))? {
@@ -266,8 +271,8 @@ impl HostSetup {
         ensure!(
             !file.exists(),
             "this host was a server, but its data directory is empty. If its datacenter has other servers, run `tribune \
-             join` with an invitation for a server. To start a new datacenter, save {MANAGEMENT_TOKEN_FILE} and remove {}",
-            file.display()
+             join` with an invitation for a server. Otherwise save {MANAGEMENT_TOKEN_FILE}, run `sudo tribune reset`, \
+             and repeat this command"
         );
         self.plan(config)
     }
@@ -284,7 +289,7 @@ impl HostSetup {
         ensure!(files.data_dir != files.config_dir, "the configuration and the data need separate directories");
         ensure!(
             !files.data_dir.join(RAFT_DIR).exists(),
-            "data_dir {} has the data of a server. To replace that server, stop it and empty the directory",
+            "data_dir {} has the data of a server. To replace that server, first run `sudo tribune reset`",
             files.data_dir.display()
         );
         check_free_for(&files.data_dir, &config.datacenter)?;
@@ -299,12 +304,13 @@ impl HostSetup {
     }
 
     fn already_set_up(&self, current: &Settings) -> anyhow::Error {
+        // Only the package's directory has an owner, and needs no flag.
+        let flag =
+            if self.owner.is_some() { String::new() } else { format!(" -config-dir={}", self.config_dir.display()) };
         anyhow!(
-            "this host is already a {} of datacenter {}. To start over, stop its agent, and remove its configuration \
-             from {} and its data directory",
+            "this host is already a {} of datacenter {}. To start over, run `sudo tribune reset{flag}`",
             if current.cluster.is_server() { "server" } else { "client agent" },
-            current.datacenter,
-            self.config_dir.display()
+            current.datacenter
         )
     }
 }

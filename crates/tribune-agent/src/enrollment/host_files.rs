@@ -29,7 +29,7 @@ pub const MANAGEMENT_TOKEN_FILE: &str = "management.token";
 pub const CA_CERTIFICATE_FILE: &str = "ca.pem";
 
 /// Holds the [`HostSecrets`] from before a request until the configuration is written.
-const SECRETS_FILE: &str = "enrollment.json";
+pub(super) const SECRETS_FILE: &str = "enrollment.json";
 
 /// The configuration has the gossip key and a token, and is read by the agent's group.
 const CONFIG_MODE: u32 = 0o640;

@@ -83,7 +83,9 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
         stats.insert("refused_connections".to_owned(), reasons);
     }
 
+    let foreign_servers = node.foreign_servers.lock().clone();
     let named = [
+        ("foreign_servers", foreign_servers),
         ("blocked_by_acls", node.parts.local_agent.denied_registrations()),
         ("left_out", left_out_definitions(node, settings)),
         ("without_token", services_without_token(node, settings)),

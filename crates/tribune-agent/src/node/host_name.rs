@@ -110,7 +110,7 @@ impl RunningNode {
                 RedemptionError::Refused(refusal) => {
                     error!(
                         why = %refusal,
-                        "this host is no longer enrolled; empty its data directory and configure a new invitation"
+                        "this host is no longer enrolled; run `sudo tribune reset` and configure a new invitation"
                     );
                     return;
                 }

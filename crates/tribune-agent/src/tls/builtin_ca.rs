@@ -55,7 +55,8 @@ impl BuiltinCa {
         let (Some(ttl), Some(rpc), Some(data_dir)) = (settings.tls.builtin_ca_ttl, rpc, &settings.data_dir) else {
             return Ok(None);
         };
-        let advice = "Empty the data directory, and run `tribune join` with a new invitation for a server";
+        let advice = "If other servers have the data, run `sudo tribune reset -force`, and then `tribune join` with a \
+                      new invitation for a server";
         let rejected =
             |problem: String| RejectedDataDir(format!("data_dir {}: {problem}. {advice}", data_dir.display()));
         let Some(ca) = read_ca_file(data_dir).map_err(|error| rejected(format!("{error:#}")))? else {

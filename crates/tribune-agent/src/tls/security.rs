@@ -34,7 +34,7 @@ const STARTUP_SURVEY_WAIT: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(crate) struct NodeSecurity {
     /// Credentials for traffic between nodes. `None` means plaintext.
-    rpc: Option<TlsCredentials>,
+    pub(crate) rpc: Option<TlsCredentials>,
     https: Option<TlsCredentials>,
     /// The CA that signs this server's certificates, with `auto_encrypt.builtin_ca`.
     pub(crate) builtin_ca: Option<Arc<BuiltinCa>>,

@@ -45,6 +45,10 @@ pub(super) struct HostArguments {
 }
 
 impl HostArguments {
+    pub(super) fn in_directories(config_dir: Option<PathBuf>, data_dir: Option<PathBuf>) -> Self {
+        Self { config_dir, data_dir, ..Self::default() }
+    }
+
     pub(super) fn to_setup(&self) -> anyhow::Result<HostSetup> {
         let config_dir = std::path::absolute(self.config_dir.as_deref().unwrap_or(Path::new(CONFIG_DIR)))?;
         let is_for_package = config_dir == Path::new(CONFIG_DIR) && Uid::effective().is_root();
@@ -97,7 +101,7 @@ fn other_files(dir: &Path) -> anyhow::Result<Vec<ConfigSource>> {
     Ok(paths.into_iter().map(ConfigSource::Path).collect())
 }
 
-fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
+pub(super) fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
     let mut command = Command::new("systemctl");
     withhold_invitations(&mut command);
     let output = command.args(arguments).arg(PACKAGE_NAME).stdin(Stdio::null()).output()?;

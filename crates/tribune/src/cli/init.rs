@@ -12,7 +12,8 @@ pub(super) const NEXT_STEPS: &str = "\nTo add two more servers, run this here, a
 
 /// Sets up a new datacenter on this host, with mutual TLS, gossip encryption, default-deny ACLs, DNS and the web UI.
 ///
-/// Writes the configuration and the management token, and starts the packaged service. It is safe to repeat. Do not
+/// Writes the configuration and the management token, and starts the packaged service. On a reinstalled server, use
+/// `tribune join` instead, because this would create another, empty datacenter of the same name. Likewise, do not
 /// run it for a second datacenter: invite that one with `tribune invite -datacenter=NAME`.
 #[derive(Debug, clap::Args)]
 pub(super) struct InitDatacenterArguments {

@@ -57,6 +57,7 @@ const EXAMPLES: &[&str] = &[
     "monitor -log-level=debug",
     "operator raft list-peers -stale",
     "query list -format=json",
+    "reset",
     "rtt web-1 db-1",
     "services deregister -id=web",
     "services register -name=web -port=8080 -tag=v2",

@@ -10,7 +10,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Diagnostic commands", &["status", "health", "history", "members", "monitor", "info", "rtt", "debug"]),
     ("Service commands", &["catalog", "services", "maint", "query", "config", "xds"]),
     ("Key/value and coordination commands", &["kv", "lock", "session", "watch", "event"]),
-    ("Agent commands", &["agent", "demo", "validate", "reload", "leave", "force-leave"]),
+    ("Agent commands", &["agent", "demo", "validate", "reload", "leave", "force-leave", "reset"]),
     ("Cluster commands", &["init", "invite", "join", "expel", "operator", "federation", "snapshot", "takeover"]),
     ("Security commands", &["acl", "login", "logout", "tls", "keygen", "keyring"]),
     ("Other commands", &["version", "completion", "man"]),

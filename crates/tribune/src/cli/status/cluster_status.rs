@@ -81,6 +81,9 @@ pub(super) struct ClusterStatus {
     pub(super) blocked_by_acls: BTreeMap<String, String>,
     /// Invalid definitions that this agent skipped, as a map from source location to reason.
     pub(super) left_out: BTreeMap<String, String>,
+    /// The failed servers at whose address another datacenter responds, with that address.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) foreign_servers: BTreeMap<String, String>,
     /// This agent's Nacos server, or `None` if it is disabled.
     pub(super) nacos: Option<NacosStatus>,
     /// This agent's xDS server, or `None` if it is disabled.
@@ -241,6 +244,7 @@ impl ClusterStatus {
         let has_leader = async { fetch(client, status::leader(), None).await.is_ok_and(|address| !address.is_empty()) };
         Ok(Self {
             blocked_by_acls: own.stats.remove("blocked_by_acls").unwrap_or_default(),
+            foreign_servers: own.stats.remove("foreign_servers").unwrap_or_default(),
             left_out: own.stats.remove("left_out").unwrap_or_default(),
             nacos,
             xds,

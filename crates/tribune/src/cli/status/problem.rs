@@ -50,7 +50,9 @@ pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
     let mut problems: Vec<Problem> = lost_leader(status).into_iter().collect();
     problems.extend(status.servers.iter().filter_map(|server| provisional(server, now)));
     problems.extend(mass_failure(status));
-    problems.extend(status.servers.iter().filter(|server| !server.is_alive).map(|server| failed(status, server, now)));
+    problems.extend(status.foreign_servers.iter().map(|(name, address)| foreign(status, name, address)));
+    let own = status.servers.iter().filter(|server| !status.foreign_servers.contains_key(&server.name));
+    problems.extend(own.filter(|server| !server.is_alive).map(|server| failed(status, server, now)));
     let alive = status.servers.iter().filter(|server| server.is_alive);
     problems.extend(alive.filter_map(|server| {
         damaged(server).or_else(|| recovering(server)).or_else(|| unhealthy(server)).or_else(|| joining(status, server))
@@ -215,6 +217,21 @@ fn failed(status: &ClusterStatus, server: &ServerStatus, now: Timestamp) -> Prob
     let next =
         format!("Restart it on {}. If it is permanently lost: tribune force-leave {}", server.address, server.name);
     problem(format!("Server {} failed{ago}.{outlook}", server.name), next)
+}
+
+fn foreign(status: &ClusterStatus, name: &str, address: &str) -> Problem {
+    let what = format!(
+        "Server {name} now runs another datacenter, with its own CA and data. Probably tribune init was run on \
+         {address} after a reinstallation."
+    );
+    let rejoin =
+        format!("run `sudo tribune invite -server -replace={name}` on another server, and join {name} with it");
+    let then = match status.servers.iter().any(|server| server.name != name) {
+        true if status.has_leader => format!("Then {rejoin}"),
+        true => format!("Once there is a leader, {rejoin}"),
+        false => "Then restore the backup there with `sudo tribune init -restore=FILE -secret-file=FILE`".to_owned(),
+    };
+    problem(what, format!("To delete that datacenter, run `sudo tribune reset -force` on {name}. {then}."))
 }
 
 fn recovering(server: &ServerStatus) -> Option<Problem> {

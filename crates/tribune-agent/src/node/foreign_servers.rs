@@ -1,0 +1,83 @@
+//! Notices a second datacenter of the same name at the address of a failed server, which `tribune init` creates on a
+//! reinstalled host. That host remembers nothing, so only the real datacenter can tell.
+//!
+//! The response cannot be authenticated. It therefore changes only the advice to the operator, and no secret is sent.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+use tribune_gossip::MemberStatus;
+use tribune_net::NodeEndpoint;
+use tribune_rpc::NodeCall;
+
+use super::{RunningNode, RunningRole};
+use crate::membership::rpc_address;
+
+/// The pauses between two rounds. Client agents are many, so they ask less often.
+const SERVER_PAUSE: Duration = Duration::from_secs(3);
+const CLIENT_PAUSE: Duration = Duration::from_secs(60);
+
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Maximum number of calls per round, because any member can claim to be a server.
+const CALLS_MAX: usize = 8;
+
+impl RunningNode {
+    /// Keeps the list of foreign servers current. Never returns.
+    pub(crate) async fn watch_failed_servers(&self) {
+        let is_server = matches!(self.parts.role, RunningRole::Server(..));
+        loop {
+            sleep(if is_server { SERVER_PAUSE } else { CLIENT_PAUSE }).await;
+            let mut found = BTreeMap::new();
+            for (server, address) in self.failed_servers().into_iter().take(CALLS_MAX) {
+                if !Box::pin(self.has_unrelated_ca(address)).await {
+                    continue;
+                }
+                if !self.foreign_servers.lock().contains_key(&server) {
+                    warn!(%server, %address, "a failed server now runs another datacenter; see `tribune status`");
+                }
+                found.insert(server, address.ip().to_string());
+            }
+            *self.foreign_servers.lock() = found;
+        }
+    }
+
+    /// Returns the RPC addresses of the failed servers by name, if the datacenter has the built-in CA.
+    fn failed_servers(&self) -> BTreeMap<String, SocketAddr> {
+        let mut failed = BTreeMap::new();
+        let members = self.parts.lan_pool.members();
+        match &self.parts.role {
+            RunningRole::Server(server, _) if self.parts.security.builtin_ca.is_some() => {
+                // After a restart, only Raft remembers a server that failed earlier.
+                for peer in &server.replica.cluster().servers {
+                    if members.get(peer.server.name.as_str()).is_none() {
+                        failed.insert(peer.server.name.to_string(), peer.server.address);
+                    }
+                }
+            }
+            RunningRole::Client(_) if !self.parts.security.remembered_servers.addresses().is_empty() => {}
+            RunningRole::Server(..) | RunningRole::Client(_) => return failed,
+        }
+        for member in members.servers().iter().filter(|member| member.status == MemberStatus::Failed) {
+            if let Some(address) = rpc_address(member) {
+                failed.insert(member.name.clone(), address);
+            }
+        }
+        failed
+    }
+
+    /// Compares all generations of both CAs, because either side may only have missed a rotation.
+    async fn has_unrelated_ca(&self, address: SocketAddr) -> bool {
+        let security = &self.parts.security;
+        let Some(tls) = security.rpc.clone() else { return false };
+        let own = security.roots.history().map_or_else(|| tls.authority_certificates(), |history| history.roots());
+        let client = security.client_trusting(tls).unverified();
+        let to = NodeEndpoint { address, datacenter: self.settings.load().datacenter.clone() };
+        let offered: Result<Vec<Vec<u8>>, _> =
+            client.call(&to, NodeCall::Authorities.path(), &(), Instant::now() + RESPONSE_TIMEOUT).await;
+        offered.is_ok_and(|roots| !roots.is_empty() && !roots.iter().any(|root| own.contains(root)))
+    }
+}

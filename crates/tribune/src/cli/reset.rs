@@ -1,0 +1,117 @@
+//! `tribune reset`: undoes `tribune init` or `tribune join` on this host.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use tribune_agent::enrollment::InstalledHost;
+use tribune_client::agent;
+
+use super::connection::ConnectionArguments;
+use super::host_setup::{CONFIG_DIR, HostArguments, systemctl};
+use super::output::{CommandResult, print, succeed_with};
+
+/// How long an agent that was asked to leave may take to release its data directory.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Undoes init or join on this host, so that it can be set up again.
+///
+/// Leaves the datacenter, stops the packaged service, and removes the agent's data and the generated configuration.
+/// Your own files and backups stay. Refuses if the datacenter could lose its quorum or its only copy of the data.
+#[derive(Debug, clap::Args)]
+pub(super) struct ResetArguments {
+    /// Directory with the configuration [default: /etc/tribune.d].
+    #[arg(long, value_name = "DIRECTORY")]
+    config_dir: Option<PathBuf>,
+    /// Directory with the agent's state, if the configuration names none [default: /var/lib/tribune].
+    #[arg(long, value_name = "DIRECTORY")]
+    data_dir: Option<PathBuf>,
+    /// Also resets a server that cannot leave, or that has the only copy of its datacenter's data.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+pub(super) fn run(arguments: &ResetArguments) -> CommandResult {
+    let mut setup =
+        HostArguments::in_directories(arguments.config_dir.clone(), arguments.data_dir.clone()).to_setup()?;
+    let has_default_dir = setup.config_dir == Path::new(CONFIG_DIR);
+    if !has_default_dir {
+        // The default data directory may belong to another agent on this machine.
+        setup.default_data_dir = None;
+    }
+    let Some(host) = InstalledHost::find(&setup)? else {
+        return succeed_with("This host is not set up, so there is nothing to reset.\n");
+    };
+    ensure!(
+        arguments.force || !host.is_configured_by_hand,
+        "{} has no configuration from `tribune init` or `tribune join`, so nothing was removed. To delete the agent's \
+         data in {} anyway: sudo tribune reset -force",
+        setup.config_dir.display(),
+        host.data_dir.display()
+    );
+
+    let has_left = host.is_running() && leave(arguments, &host)?;
+    ensure!(
+        arguments.force || !host.may_be_needed(),
+        "this server is stopped, and its datacenter may need its vote or its data, so nothing was removed. Start it \
+         (sudo systemctl start tribune) and run this again. If it cannot start, or its datacenter has removed it or is \
+         gone: sudo tribune reset -force"
+    );
+    if has_default_dir && systemctl(&["cat"]).is_ok() {
+        systemctl(&["disable", "--now"]).context("failed to stop the agent, so nothing was removed")?;
+    }
+    let deadline = Instant::now() + EXIT_TIMEOUT;
+    while host.is_running() && Instant::now() < deadline {
+        std::thread::sleep(EXIT_POLL_INTERVAL);
+    }
+
+    for kept in host.erase(arguments.force)? {
+        print(format!("Kept {}\n", kept.display()))?;
+    }
+    if !has_left && host.settings.tls.files.is_some() && !host.is_configured_by_hand {
+        let node = &host.settings.identity.name;
+        let role = if host.settings.cluster.is_server() { "server" } else { "client" };
+        print(format!(
+            "The name {node} may still be taken. To join under it again, create the invitation on a server with:\n    \
+             sudo tribune invite -{role} -replace={node}\n"
+        ))?;
+    }
+    succeed_with("This host was reset, and is ready for `tribune join` or `tribune init`.\n")
+}
+
+/// Returns whether the running agent has left. Fails if the reset must not go on.
+fn leave(arguments: &ResetArguments, host: &InstalledHost) -> anyhow::Result<bool> {
+    let connection = &arguments.connection;
+    let datacenter = &host.settings.datacenter;
+    let may_erase = || arguments.force || !host.may_be_needed();
+    let outcome = match connection.query("Error querying agent", agent::info()) {
+        Ok(own) => {
+            ensure!(
+                host.has_node_id(&own.config.node_id),
+                "the agent that responded is not this host's, so nothing was changed. Check -http-addr and \
+                 CONSUL_HTTP_ADDR"
+            );
+            let peers = own.stats.get("raft").and_then(|raft| raft.get("num_peers"));
+            ensure!(
+                may_erase() || peers.is_some_and(|count| count != "0"),
+                "this is the only server of datacenter {datacenter}, so nothing was changed. To delete the datacenter \
+                 with its data, its CA and the secret of its backups: sudo tribune reset -force"
+            );
+            // The leader refuses this unless the other servers have a quorum by themselves.
+            connection.send("Error leaving", async |client| client.leave_datacenter().await)
+        }
+        Err(error) => Err(error),
+    };
+    match &outcome {
+        Ok(()) => print(format!("Left datacenter {datacenter}.\n"))?,
+        Err(error) if may_erase() => eprintln!("{error:#}\nResetting this host nevertheless."),
+        Err(error) => bail!(
+            "{error:#}\nNothing was removed, because datacenter {datacenter} may need this server. Start its other \
+             servers and run this again. If it has removed this server, or is gone: sudo tribune reset -force"
+        ),
+    }
+    Ok(outcome.is_ok())
+}

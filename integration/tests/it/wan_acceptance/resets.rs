@@ -1,0 +1,92 @@
+//! Starting over: `tribune reset`, and `tribune init` on a server that was reinstalled.
+
+use std::fs;
+use std::process::Output;
+
+use anyhow::{Context as _, Result, ensure};
+use regex::Regex;
+
+use crate::enrollment::machine::{AGENT_FILE, CA_KEY_FILE, Machine, OVERRIDES_FILE, succeeded, tribune};
+use crate::wan_acceptance::agent::contains;
+use crate::wan_acceptance::step::{step, wait};
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn a_reset_costs_neither_the_leader_nor_the_only_copy() {
+    let mut first = Machine::new("server-1").initialized();
+    let mut second = Machine::new("server-2").joined(&first.invite("-server"));
+    let mut client = Machine::new("client-1").joined(&first.invite("-client"));
+    wait("both servers vote", || first.has_voters(2));
+    step("reset a client", || resets(&mut client, "reset"));
+    step("repeat that", || resets(&mut client, "reset"));
+    step("its name is free", || client.join("", &first.invite("-client")));
+
+    second.kill();
+    step("a stopped voter stays", || refuses(&second, "may need its vote"));
+    step("so does the last running one", || refuses(&first, "may need this server"));
+    second.start();
+    wait("the datacenter recovers", || first.operator().run("status").map(drop));
+
+    step("an error advises the reset", || second.fails_to_join("", &first.invite("-client"), "sudo tribune reset"));
+    step("reset the second server", || resets(&mut second, "reset"));
+    first.wait_for_management();
+    wait("the first server votes alone", || first.has_voters(1));
+    step("the only server stays", || refuses(&first, "the only server"));
+    first.wait_for_management();
+    step("unless it is forced", || resets(&mut first, "reset -force"));
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn a_datacenter_notices_a_second_init_and_its_advice_brings_the_server_back() {
+    let mut first = Machine::new("server-1").initialized();
+    let invitation = first.invite("-server -uses=2");
+    let second = Machine::new("server-2").joined(&invitation);
+    let _third = Machine::new("server-3").joined(&invitation);
+    wait("all servers vote", || first.has_voters(3));
+    let operator = second.with_token(&first.management_token());
+
+    first.kill();
+    fs::remove_dir_all(first.path("data")).unwrap();
+    fs::remove_file(first.path(AGENT_FILE)).unwrap();
+    let mut first = first.initialized();
+    let mut report = String::new();
+    wait("the real datacenter notices", || {
+        report = operator.try_run("status")?.1;
+        contains(&report, &["server-1 now runs another datacenter"])
+    });
+    assert!(!report.contains("Restart it"), "{report}");
+
+    step("reset as advised", || resets(&mut first, &find(&report, "reset -[a-z]+")?));
+    let mut invitation = String::new();
+    wait("invite as advised", || {
+        let output = operator.run(&find(&report, "invite -server -replace=[a-z0-9-]+")?)?;
+        invitation = find(&output, r"^\S+")?;
+        Ok(())
+    });
+    let _first = first.joined(&invitation);
+    wait("the datacenter is healthy", || operator.run("status").map(drop));
+}
+
+fn find(text: &str, pattern: &str) -> Result<String> {
+    Ok(Regex::new(pattern)?.find(text).with_context(|| format!("no {pattern} in: {text}"))?.as_str().to_owned())
+}
+
+fn run_on(machine: &Machine, arguments: &str) -> Result<Output> {
+    Ok(tribune(arguments).arg(format!("-config-dir={}", machine.path("config").display())).output()?)
+}
+
+/// Checks that a command succeeds, and leaves only the operator's own file.
+fn resets(machine: &mut Machine, arguments: &str) -> Result<()> {
+    let output = succeeded(run_on(machine, arguments)?)?;
+    machine.kill();
+    let kept: Vec<_> = machine.files().into_keys().collect();
+    ensure!(kept == [machine.path(OVERRIDES_FILE)], "{kept:?} remain after: {output}");
+    Ok(())
+}
+
+fn refuses(machine: &Machine, reason: &str) -> Result<()> {
+    let output = run_on(machine, "reset")?;
+    ensure!(output.status.code() == Some(1) && machine.path(CA_KEY_FILE).exists(), "{output:?}");
+    contains(&String::from_utf8_lossy(&output.stderr), &[reason])
+}
