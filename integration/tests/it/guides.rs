@@ -24,9 +24,11 @@ const PRODUCTION: &[&str] = &[
     "operations/federation.md",
     "operations/acls.md",
     "operations/dns-forwarding.md",
+    "operations/failed-checks.md",
     "operations/tls.md",
     "operations/backup.md",
 ];
+const SERVER_LOSS: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/server-loss.md"];
 const ENROLLMENT: &[&str] = &["operations/deployment.md", "operations/enrollment.md"];
 const EXTERNAL_PKI: &[&str] = &["operations/external-pki.md"];
 const UPGRADE: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/upgrades.md"];
@@ -67,8 +69,18 @@ fn an_assertion_cannot_change_the_cluster() {
 
 #[test]
 fn every_shell_block_is_run_or_has_a_skip_reason() {
-    let guides =
-        [README, TUTORIAL, HTTP_API, PRODUCTION, ENROLLMENT, EXTERNAL_PKI, UPGRADE, MIGRATION, OFFLINE_MIGRATION];
+    let guides = [
+        README,
+        TUTORIAL,
+        HTTP_API,
+        PRODUCTION,
+        SERVER_LOSS,
+        ENROLLMENT,
+        EXTERNAL_PKI,
+        UPGRADE,
+        MIGRATION,
+        OFFLINE_MIGRATION,
+    ];
     for page in guides.concat() {
         assert!(!page::read(page).is_empty(), "{page} has no steps");
     }
@@ -96,6 +108,12 @@ fn the_requests_in_the_http_api_guide_work() {
 #[ignore = "needs root and network namespaces; run .ci/docs"]
 fn two_datacenters_are_deployed_secured_and_restored() {
     follow("production", &format!("{DC1} {DC2}"), BINARY, PRODUCTION);
+}
+
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/docs"]
+fn the_first_server_is_replaced_without_a_token() {
+    follow_required("server-loss", &format!("{DC1} {DC2}"), SERVER_LOSS);
 }
 
 #[test]

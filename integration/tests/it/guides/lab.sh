@@ -2,7 +2,7 @@
 #
 # Runs as the init process of new PID, mount and network namespaces. Each host has its own name, network stack and
 # copy-on-write view of /etc, /usr and /var, with Tribune installed as by the Debian package. Steps run as the
-# unprivileged user "reader". The scripts in bin/ stand in for scp, ssh, sudo and systemctl.
+# unprivileged user "reader". The scripts in bin/ stand in for journalctl, scp, ssh, sudo and systemctl.
 set -euo pipefail
 [ $$ = 1 ] || { echo "lab.sh must run in namespaces of its own" >&2; exit 1; }
 export lab=$1 here PATH=/usr/sbin:/usr/bin

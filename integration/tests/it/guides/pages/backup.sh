@@ -11,10 +11,6 @@ state_has_changed() {
     tribune kv put drill/canary overwritten
 }
 
-one_server_is_lost() {
-    destroy server3
-}
-
 quorum_is_lost() {
     destroy server2 server3
     eventually only_dns_works
@@ -40,16 +36,13 @@ later_instance_resolves() {
     ssh server1 dig +short @127.0.0.1 -p 8600 web.service.consul SRV | grep 8081
 }
 
-replacement_serves_dns() {
-    ssh server3 dig +short @127.0.0.1 -p 8600 web.service.consul | grep 10.0.1.21
-}
-
 only_dns_works() {
     [[ $(tribune kv get drill/canary 2>&1) = *'No cluster leader'* ]]
     service_resolves
 }
 
 replacement_has_the_data() {
+    [ "$(tribune operator raft list-peers | grep -c true)" = 3 ]
     tribune kv get -http-addr=https://10.0.1.12:8501 -stale drill/recovered
 }
 

@@ -1,4 +1,4 @@
-# The assertions for docs/operations/external-pki.md. See ../page.rs.
+# The hidden steps and the assertions for docs/operations/external-pki.md. See ../page.rs.
 
 secured() {
     for address in 10.0.1.11 10.0.1.21 10.0.2.11; do tribune status -http-addr="https://$address:8501" >/dev/null; done
@@ -6,6 +6,10 @@ secured() {
     fails tribune members -http-addr=http://10.0.1.11:8500
     fails ssh server1 tribune kv get -datacenter=dc2 site/name
     fails ssh web1 cat /etc/tribune.d/agent-key.pem
+}
+
+old_certificate_is_recorded() {
+    cp server1/agent.pem previous.pem
 }
 
 new_certificate_is_served() {

@@ -1,4 +1,4 @@
-# The assertions for docs/operations/federation.md. See ../page.rs.
+# The hidden steps and the assertions for docs/operations/federation.md. See ../page.rs.
 
 plain_names_are_local() {
     ssh server6 dig @127.0.0.1 -p 8600 db.service.consul | grep NXDOMAIN
@@ -30,6 +30,23 @@ secrets_stay_in_the_primary() {
 datacenters_are_separate() {
     [ "$(in_dc2 tribune kv get site/name)" = frankfurt ]
     fails tribune kv get site/name
+}
+
+remote_name_resolves() {
+    ssh server4 dig +short @127.0.0.1 -p 8600 web.service.dc1.consul SRV | grep web1
+}
+
+link_is_cut() {
+    eventually remote_name_resolves
+    for host in server4 server5 server6; do ssh "$host" sudo ip route add blackhole 10.0.1.0/24; done
+}
+
+an_application_writes() {
+    in_dc2 tribune kv put -token-file=site.token site/link down
+}
+
+link_is_back() {
+    for host in server4 server5 server6; do ssh "$host" sudo ip route del blackhole 10.0.1.0/24; done
 }
 
 primary_is_unreachable() {

@@ -1,7 +1,11 @@
-# The fixture and the assertions for docs/consul/offline-migration.md. See ../page.rs.
+# The hidden steps and the assertions for docs/consul/offline-migration.md. See ../page.rs.
 
 fixture() {
     bash "$LAB/consul.sh"
+}
+
+an_application_writes() {
+    eventually tribune kv put migration/canary written-in-tribune
 }
 
 intact_in_tribune() {
