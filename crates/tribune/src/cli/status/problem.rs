@@ -207,6 +207,13 @@ fn unmonitored_nodes(status: &ClusterStatus) -> Option<Problem> {
 }
 
 fn failed(status: &ClusterStatus, server: &ServerStatus, now: Timestamp) -> Problem {
+    // Raft knows only IDs, so a server has no name once its successor has taken that in gossip.
+    if server.name.is_empty() {
+        let what = format!("Raft still lists a former server at {}.", server.address);
+        let next = "The leader removes it once its replacement is stable. If this persists, find its ID with tribune \
+                    operator raft list-peers, and run on a server: tribune operator raft remove-peer -id=ID";
+        return problem(what, next.to_owned());
+    }
     let ago = server.since.map(|since| format!(" {} ago", format_age(since, now))).unwrap_or_default();
     let outlook = match status.failure_tolerance {
         Some(0) => format!(" {} loses quorum if one more fails.", status.datacenter),

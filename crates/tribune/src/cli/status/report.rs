@@ -383,6 +383,15 @@ mod tests {
     }
 
     #[test]
+    fn a_replaced_server_is_named_by_its_address() {
+        let mut status = at_three_in_the_morning();
+        status.servers[2].name.clear();
+        let report = report(&status);
+        assert!(report.contains("Raft still lists a former server at 10.0.0.3."), "{report}");
+        assert!(!report.contains("force-leave"), "{report}");
+    }
+
+    #[test]
     fn problems_are_listed_first_with_advice() {
         let report = report(&at_three_in_the_morning());
         // The first line and the times of day depend on the time zone.
