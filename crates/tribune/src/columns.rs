@@ -19,9 +19,13 @@ pub(crate) fn align_columns(rows: &[Vec<String>]) -> String {
 /// Wraps text at word boundaries to `width` columns. A longer word gets its own line.
 pub(crate) fn wrap_text(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
-    for word in text.split_whitespace() {
+    let words: Vec<&str> = text.split_whitespace().collect();
+    for (position, &word) in words.iter().enumerate() {
+        // A quoted command starts a new line if it then fits, so that it can be copied.
+        let quotation = quotation_width(&words[position..]).filter(|quotation| *quotation <= width);
+        let needed = quotation.unwrap_or_else(|| word.chars().count());
         match lines.last_mut() {
-            Some(line) if line.chars().count() + 1 + word.chars().count() <= width => {
+            Some(line) if line.chars().count() + 1 + needed <= width => {
                 line.push(' ');
                 line.push_str(word);
             }
@@ -29,6 +33,16 @@ pub(crate) fn wrap_text(text: &str, width: usize) -> Vec<String> {
         }
     }
     lines
+}
+
+/// Returns the width of the text in backticks that starts with the first word and continues after it, if there is one.
+fn quotation_width(words: &[&str]) -> Option<usize> {
+    let (first, rest) = words.split_first()?;
+    if first.trim_start_matches('(').rfind('`') != Some(0) {
+        return None;
+    }
+    let last = rest.iter().position(|word| word.contains('`'))?;
+    Some(first.chars().count() + rest[..=last].iter().map(|word| 1 + word.chars().count()).sum::<usize>())
 }
 
 #[cfg(test)]
@@ -42,6 +56,7 @@ mod tests {
     #[test]
     fn lines_break_between_words() {
         assert_eq!(wrap_text(" aa bb  cc dddddd e ", 5), ["aa bb", "cc", "dddddd", "e"]);
+        assert_eq!(wrap_text("run `a b`, or `c d e f g`", 8), ["run", "`a b`,", "or `c d", "e f g`"]);
         assert!(wrap_text("", 5).is_empty());
     }
 
