@@ -1,6 +1,7 @@
 //! Body of `/v1/tribune/datacenters`: the state of each datacenter, and the problems of the federation.
 
 mod problems;
+mod remedies;
 
 use std::collections::BTreeSet;
 
@@ -13,6 +14,7 @@ use tribune_core::{DatacenterName, Timestamp};
 use crate::timestamp::format_rfc3339;
 
 pub use problems::primary_disagreement;
+pub use remedies::invitation_steps;
 
 /// The server tag that holds its version.
 const VERSION_TAG: &str = "tribune";
@@ -127,7 +129,7 @@ impl FederationBody {
         };
         Self {
             datacenters: status.datacenters.iter().map(describe).collect(),
-            problems: problems::find(status, now, disclosure),
+            problems: problems::find(status, now, primary, disclosure),
         }
     }
 }

@@ -110,7 +110,7 @@ impl WanExit {
         debug!(dc = %to, reason, "refusing a request that only a trusted datacenter may receive");
         ForwardError::Denied(format!(
             "Permission denied: datacenter {to} is {reason}, and receives no tokens, writes or ACL requests; \
-             send this request to one of its own agents, or trust it with `tribune {command}`"
+             send this request to one of its own agents, or trust it with `tribune {command} {to}` in the primary"
         ))
     }
 

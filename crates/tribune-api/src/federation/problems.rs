@@ -10,6 +10,7 @@ use tribune_core::federation::{
 };
 use tribune_core::{DatacenterName, Timestamp};
 
+use super::remedies::FederationRemedies;
 use super::{FederationDisclosure, FederationProblem, first_certificate_end, list_distinct, printable};
 use crate::timestamp::format_rfc3339;
 
@@ -92,20 +93,28 @@ fn is_disagreement_remote(status: &FederationStatus) -> bool {
 pub(super) fn find(
     status: &FederationStatus,
     now: Timestamp,
+    primary: Option<&DatacenterName>,
     disclosure: FederationDisclosure,
 ) -> Vec<FederationProblem> {
+    // A server that has not loaded its directory yet knows no datacenter.
+    let local = status.datacenters.iter().find(|it| it.state == LinkState::Local);
+    let remedies = local.map(|local| FederationRemedies { status, local, primary });
     let members = || status.datacenters.iter().filter(|it| !it.entry.is_removed);
-    let others = members().filter(|it| it.state != LinkState::Local).count();
+    let others = members().filter(|it| it.state != LinkState::Local && !it.entry.is_awaited).count();
     let cut_off: Vec<_> = members().filter(|it| !it.state.is_reachable() && !it.entry.is_awaited).collect();
-    let mut problems: Vec<String> = match cut_off.len() == others && has_common_cause(&cut_off) {
-        true => vec![describe_isolation(&cut_off, disclosure)],
-        false => cut_off.iter().map(|it| describe_cut_off(it, disclosure)).collect(),
-    };
-    problems.extend(describe_awaited(status));
+    let mut problems: Vec<String> = Vec::new();
+    if let Some(remedies) = &remedies {
+        if cut_off.len() == others && has_common_cause(&cut_off) {
+            problems.push(describe_isolation(&cut_off, &remedies.for_isolation(&cut_off), disclosure));
+        } else {
+            problems.extend(cut_off.iter().map(|it| describe_cut_off(it, &remedies.for_cut_off(it), disclosure)));
+        }
+        problems.extend(describe_awaited(status, remedies));
+    }
     let conflicts = status.conflicts.iter().filter(|it| !cut_off.iter().any(|row| is_reason_of(it, row)));
     problems.extend(conflicts.map(|conflict| describe_conflict(conflict, disclosure)));
     problems.extend(status.join_failure.as_deref().map(|error| describe_join_failure(error, disclosure)));
-    problems.extend(describe_unadmitted(status, disclosure));
+    problems.extend(remedies.and_then(|remedies| describe_unadmitted(status, &remedies, disclosure)));
     problems.extend(describe_dangling_groups(status, disclosure));
 
     let plain = |text: &String| FederationProblem { text: printable(text), ..FederationProblem::default() };
@@ -126,15 +135,14 @@ pub(super) fn find(
 }
 
 /// Describes the datacenters that are known only from a restored snapshot.
-fn describe_awaited(status: &FederationStatus) -> Option<String> {
-    let awaited = status.datacenters.iter().filter(|it| it.entry.is_awaited);
-    let names: Vec<&str> = awaited.map(|it| it.entry.name.as_str()).collect();
-    let first = names.first()?;
+fn describe_awaited(status: &FederationStatus, remedies: &FederationRemedies<'_>) -> Option<String> {
+    let awaited = || status.datacenters.iter().filter(|it| it.entry.is_awaited).map(|it| &it.entry.name);
+    // The primary brings back the others.
+    let first = awaited().find(|name| Some(*name) == remedies.primary).or_else(|| awaited().next())?;
     Some(format!(
-        "These datacenters have been unreachable since this one was rebuilt from a snapshot: {}. Reconnect each one \
-         with `tribune invite -datacenter={first}` and `tribune join -wan` (with an external PKI, set retry_join_wan), \
-         or, if it is gone for good, run `tribune federation remove {first}`.",
-        names.join(", ")
+        "These datacenters have been unreachable since this one was rebuilt from a snapshot: {}. {}",
+        list_distinct(awaited().map(DatacenterName::as_str)),
+        remedies.for_awaited(first)
     ))
 }
 
@@ -157,29 +165,20 @@ fn has_common_cause(cut_off: &[&DatacenterStatus]) -> bool {
 }
 
 /// Describes the loss of all other datacenters. The reason is that of the one that was lost last.
-fn describe_isolation(cut_off: &[&DatacenterStatus], disclosure: FederationDisclosure) -> String {
+fn describe_isolation(cut_off: &[&DatacenterStatus], next: &str, disclosure: FederationDisclosure) -> String {
     let Some(last) = cut_off.iter().max_by_key(|it| it.since) else { return String::new() };
     let count = cut_off.len();
     let state = &last.state;
     let since = format_rfc3339(last.since);
     let summary = format!("All {count} other datacenters have been {state} since {since}");
-    let next = "Check the network, port 8302 and the certificates of this datacenter; `tribune federation` lists each \
-                reason.";
     explain(&summary, &last.reason, next, disclosure)
 }
 
-fn describe_cut_off(datacenter: &DatacenterStatus, disclosure: FederationDisclosure) -> String {
+fn describe_cut_off(datacenter: &DatacenterStatus, next: &str, disclosure: FederationDisclosure) -> String {
     let DatacenterStatus { entry, state, reason, .. } = datacenter;
     let name = &entry.name;
     let summary = format!("Datacenter {name} has been {state} since {}", format_rfc3339(datacenter.since));
-    let next = match state {
-        LinkState::Rejected => "Fix the cause on either side; the servers then reconnect by themselves.".to_owned(),
-        _ => format!(
-            "Check its servers and the network to their port 8302, or, if it is gone for good, run `tribune federation \
-             remove {name}`."
-        ),
-    };
-    explain(&summary, reason, &next, disclosure)
+    explain(&summary, reason, next, disclosure)
 }
 
 fn is_reason_of(conflict: &NameConflict, datacenter: &DatacenterStatus) -> bool {
@@ -201,17 +200,24 @@ fn describe_join_failure(error: &str, disclosure: FederationDisclosure) -> Strin
     explain("retry_join_wan has not joined any other datacenter", error, next, disclosure)
 }
 
-fn describe_unadmitted(status: &FederationStatus, disclosure: FederationDisclosure) -> Option<String> {
+fn describe_unadmitted(
+    status: &FederationStatus,
+    remedies: &FederationRemedies<'_>,
+    disclosure: FederationDisclosure,
+) -> Option<String> {
     let first = status.unadmitted.first()?;
     let names = list_distinct(status.unadmitted.iter().map(DatacenterName::as_str));
-    let next = format!("If it is yours, run `tribune federation admit {first}`.");
+    let next = remedies.for_unadmitted(first);
     Some(explain("A secondary datacenter is not admitted, so it cannot replicate tokens", &names, &next, disclosure))
 }
 
 fn describe_dangling_groups(status: &FederationStatus, disclosure: FederationDisclosure) -> Option<String> {
     let first = status.dangling_groups.first()?;
     let names = list_distinct(status.dangling_groups.iter().map(|name| name.as_str()));
-    let next = format!("Join them, or correct its members: `tribune config read -kind=sameness-group -name={first}`.");
+    let next = format!(
+        "Join them, correct its members (`tribune config read -kind=sameness-group -name={first}`), or run `tribune \
+         config delete -kind=sameness-group -name={first}`."
+    );
     Some(explain("A sameness group names only unknown datacenters, so it cannot fail over", &names, &next, disclosure))
 }
 

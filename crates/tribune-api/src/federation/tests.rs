@@ -214,9 +214,45 @@ fn a_drain_is_only_a_warning() {
     assert!(body.datacenters[0].drained && body.problems[0].is_warning);
 }
 
+fn awaited(text: &str) -> DatacenterStatus {
+    let entry = DatacenterEntry { is_awaited: true, ..DatacenterEntry::new(name(text)) };
+    DatacenterStatus { entry, ..datacenter(text, LinkState::Unreachable, "") }
+}
+
+/// The status of `own`, which has the built-in CA.
+fn invited(own: &str, others: impl IntoIterator<Item = DatacenterStatus>) -> FederationStatus {
+    let datacenters = std::iter::once(datacenter(own, LinkState::Local, "")).chain(others).collect();
+    FederationStatus { datacenters, has_builtin_ca: true, ..FederationStatus::default() }
+}
+
 #[test]
-fn the_status_of_a_rebuilt_datacenter_advises_new_invitations() {
-    let mut awaited = datacenter("dc2", LinkState::Unreachable, "");
-    awaited.entry = DatacenterEntry { is_awaited: true, ..DatacenterEntry::new(name("dc2")) };
-    check(&federation([awaited]), &["tribune invite -datacenter=dc2"]);
+fn the_primary_invites_the_secondary_whichever_reports_the_problem() {
+    let invite = "`sudo tribune invite -datacenter=dc2` on a server of dc1";
+    let rejected = |text| datacenter(text, LinkState::Rejected, "unknown CA");
+    check(&invited("dc1", [awaited("dc2")]), &[invite]);
+    check(&invited("dc2", [awaited("a"), awaited("dc1")]), &[invite]);
+    check(&invited("dc1", [rejected("dc2")]), &[invite]);
+    check(&invited("dc2", [rejected("a"), rejected("dc1")]), &[invite]);
+    check(&FederationStatus { unadmitted: vec![name("dc2")], ..invited("dc1", []) }, &[invite]);
+    check(&federation([awaited("dc2")]), &["retry_join_wan"]);
+}
+
+#[test]
+fn an_awaited_datacenter_does_not_hide_an_isolation() {
+    let lost = |text| datacenter(text, LinkState::Unreachable, "timed out");
+    check(&federation([lost("a"), lost("b"), awaited("c")]), &["All 2 other", "from a snapshot: c."]);
+}
+
+#[test]
+fn a_lost_primary_is_replaced_once_and_by_a_trusted_datacenter() {
+    let lost = |text| datacenter(text, LinkState::Unreachable, "timed out");
+    check(&invited("dc2", [lost("dc1")]), &["federation primary dc2` on a server of dc2"]);
+    check(&invited("dc2", [lost("a"), lost("dc1")]), &["only if dc1 is gone for good, promote"]);
+    check(&invited("dc2", [lost("a")]), &["federation remove a` on a server of dc1"]);
+
+    let promoted = with_server(datacenter("a", LinkState::Direct, ""), |server| server.primary = Some(name("a")));
+    check(&invited("dc2", [promoted, lost("dc1")]), &["federation primary NAME", "disagree"]);
+    let mut restricted = invited("shop", [lost("dc1")]);
+    restricted.datacenters[0].trust = DatacenterTrust::Restricted;
+    check(&restricted, &["federation primary NAME"]);
 }

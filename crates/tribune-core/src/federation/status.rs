@@ -28,6 +28,8 @@ pub struct FederationStatus {
     pub dangling_groups: Vec<SmolStr>,
     /// The datacenters whose services this server would not fully know in a partition.
     pub cache_problems: Vec<(DatacenterName, CacheProblem)>,
+    /// Whether this datacenter has the built-in CA. No other shares it, so only invitations can connect them.
+    pub has_builtin_ca: bool,
 }
 
 /// The reason that the cached services of another datacenter are incomplete, outdated or not durable.
@@ -53,6 +55,7 @@ impl FederationStatus {
     /// Finds the admissions and sameness groups in `state` that do not match the known datacenters. `is_primary` is
     /// whether `own` is the primary and has ACLs enabled. Also takes the drains from `state`, because lookups do.
     pub fn compare_with(&mut self, state: &State, own: &DatacenterName, is_primary: bool) {
+        self.has_builtin_ca = state.acl().hosts().next().is_some();
         for DatacenterStatus { entry, .. } in &mut self.datacenters {
             entry.drain = state.federation().datacenter(&entry.name).map(|recorded| recorded.drain).unwrap_or_default();
         }

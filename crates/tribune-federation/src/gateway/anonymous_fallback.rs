@@ -131,7 +131,7 @@ impl AnonymousFallback<'_> {
         } else {
             format!(
                 "the token is local to {origin}, and can only discover services in {own}; use a global token for this \
-                 request"
+                 request, or run it on a server of {own}"
             )
         };
         ForwardError::Denied(format!("Permission denied: {reason}"))

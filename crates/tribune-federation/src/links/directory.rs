@@ -297,8 +297,8 @@ impl DatacenterDirectory {
 
 pub(super) fn removal_reason(name: &DatacenterName) -> String {
     format!(
-        "datacenter {name} was removed from the federation; run `tribune federation admit {name}` in another one \
-         to let it rejoin, or invite it again if it has its own CA"
+        "datacenter {name} was removed from the federation; to let it rejoin, run `tribune invite -datacenter={name}` \
+         in the primary or, if all share one CA, `tribune federation admit {name}`"
     )
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::routing::{delete, put};
 use http::Method;
-use tribune_api::federation::AdmitOutcomeBody;
+use tribune_api::federation::{AdmitOutcomeBody, invitation_steps};
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, AclChange, AclKey, DatacenterAdmission, Resource};
 use tribune_core::federation::{ALL_DATACENTERS, ClusterId, FederationChange, FederationStatus};
@@ -71,6 +71,8 @@ async fn admit_datacenter(
     let state = context.dc.replica.confirmed_state().await?;
     let replaces_acls = context.admission_replaces_acls(&state, &datacenter, is_forced);
     let grants_acls = context.admission_grants_acls(&state, &datacenter);
+    // Nobody shares the built-in CA, and the CA of another datacenter goes with its admission.
+    let lacks_ca = state.acl().hosts().next().is_some() && state.acl().admission(&datacenter).is_none();
     let opens_name = match state.federation().datacenter(&datacenter) {
         Some(entry) if entry.is_removed => true,
         Some(entry) if entry.is_member() => !is_running,
@@ -81,6 +83,11 @@ async fn admit_datacenter(
 
     if grants_acls || replaces_acls {
         context.authority.require(Resource::Acl, "", Access::Write)?;
+    }
+    if grants_acls && lacks_ca {
+        let steps = invitation_steps(&datacenter, &context.dc.config.name);
+        let text = format!("the CA of {datacenter} is not trusted, so it needs an invitation: {steps}");
+        return Err(ApiError::new(409, text).into());
     }
     if replaces_acls {
         // Only the leader replicates, and so learns the origin of the primary.

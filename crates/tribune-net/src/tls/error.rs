@@ -36,7 +36,8 @@ pub(crate) fn describe_alert(alert: AlertDescription) -> &'static str {
              servers"
         }
         AlertDescription::UnknownCA | AlertDescription::DecryptError => {
-            "it does not trust the CA that issued our certificate: its ca_file must contain the CA of our cert_file"
+            "it does not trust the CA that issued our certificate (with an external PKI, its ca_file must contain the \
+             CA of our cert_file)"
         }
         AlertDescription::CertificateExpired => {
             "our certificate has expired or is not valid yet: renew the one in cert_file, and compare the clocks of both \
@@ -70,8 +71,8 @@ pub(crate) fn describe_certificate_error(error: &rustls::CertificateError) -> St
     match error {
         // `BadSignature` means that the issuer is a different CA with the same name as a trusted one.
         UnknownIssuer | BadSignature => {
-            "it was not issued by a trusted CA; ca_file must contain the CA of both sides, and a datacenter with its \
-             own CA needs an invitation (`tribune invite -datacenter=NAME`)"
+            "it was not issued by a trusted CA; with an external PKI, ca_file must contain the CA of both sides, and \
+             a datacenter with its own CA needs an invitation (`tribune invite -datacenter=NAME`)"
                 .to_owned()
         }
         Expired | ExpiredContext { .. } => {

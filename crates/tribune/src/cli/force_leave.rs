@@ -38,7 +38,10 @@ pub(super) fn run(arguments: &ForceLeaveArguments) -> CommandResult {
         let alternative = if wan { ", or use tribune federation remove for its whole datacenter" } else { "" };
         eprintln!("{node} is alive, so force-leave has no effect. Run tribune leave on it{alternative}.");
     } else if let Some((_, datacenter)) = node.rsplit_once('.').filter(|_| wan) {
-        eprintln!("If all of {datacenter} is gone for good, also run: tribune federation remove {datacenter}");
+        eprintln!(
+            "If all of {datacenter} is gone for good, run this in the primary, after promoting another if it was the \
+             primary: tribune federation remove {datacenter}"
+        );
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -189,6 +189,16 @@ async fn create_token(
 ) -> Result<JsonBody, Error> {
     let body = TokenBody::decode(&call.body)?;
     if !body.is_local {
+        // The primary would refuse too, but it may be unreachable, and cannot tell that a local token would work.
+        if !context.may_see_shared_secrets() {
+            let text = format!(
+                "Permission denied: the token is local to {own}, and cannot create a global one; add -local \
+                 (\"Local\": true) for a token of {own}, or run this on a server of {primary}",
+                own = context.dc.name(),
+                primary = context.primary_datacenter()
+            );
+            return Err(ApiError::new(403, text).into());
+        }
         context.forward_unless_primary(call).await?;
     }
     if body.has_expiry() {

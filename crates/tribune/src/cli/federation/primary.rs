@@ -62,7 +62,12 @@ pub(super) fn run(arguments: &FederationPrimaryArguments) -> CommandResult {
         let local = datacenters.iter().find(|datacenter| datacenter.is_local());
         let former_primary = local.and_then(|local| local.details.as_ref()).map(|details| details.primary.as_str());
         let is_complete = outcomes.iter().all(|outcome| outcome.is_settled(former_primary));
-        Ok((describe_promotion(&primary, &outcomes), is_complete))
+        let mut report = describe_promotion(&primary, &outcomes);
+        let former = datacenters.iter().find(|datacenter| Some(datacenter.name.as_str()) == former_primary);
+        if let Some(lost) = former.filter(|former| former.is_cut_off()) {
+            report += &describe_cleanup(&primary, &lost.name);
+        }
+        Ok((report, is_complete))
     })?;
     print(format!("{report}Set primary_datacenter = \"{primary}\" in the configuration files when convenient.\n"))?;
     Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::from(EXIT_PENDING) })
@@ -87,6 +92,16 @@ async fn ask_to_follow(client: &Client, other: &DatacenterBody, primary: &str, i
     FollowOutcome { datacenter: other.name.clone(), failure: failure.filter(|_| !is_following), has_refused }
 }
 
+fn describe_cleanup(primary: &str, lost: &str) -> String {
+    format!(
+        "If the global management token was lost with {lost}, run\n  \
+         `sudo tribune acl token create -policy-name=global-management` on a server of {primary}.\n\
+         If {lost} is gone for good, run\n  \
+         `sudo tribune federation remove {lost}` on a server of {primary}.\n\
+         With an external PKI, use your token in place of sudo. See \"Loss of the primary\" in the manual.\n\n"
+    )
+}
+
 fn describe_promotion(primary: &str, outcomes: &[FollowOutcome]) -> String {
     let mut rows = vec![row([primary, "primary", ""])];
     for FollowOutcome { datacenter, failure, .. } in outcomes {
@@ -100,7 +115,7 @@ fn describe_promotion(primary: &str, outcomes: &[FollowOutcome]) -> String {
     if outcomes.iter().any(|outcome| outcome.failure.is_some()) {
         text += &format!(
             "A pending datacenter gets no ACL changes from {primary}, not even revocations. Run this in each one, \
-             with\nits own management token:\n\n  tribune federation primary {primary}\n\n"
+             as root on\na server or with its own management token:\n\n  tribune federation primary {primary}\n\n"
         );
     }
     text

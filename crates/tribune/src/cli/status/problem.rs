@@ -221,8 +221,11 @@ fn failed(status: &ClusterStatus, server: &ServerStatus, now: Timestamp) -> Prob
         Some(more) => format!(" The cluster can tolerate {more} more failures."),
         None => String::new(),
     };
-    let next =
-        format!("Restart it on {}. If it is permanently lost: tribune force-leave {}", server.address, server.name);
+    let mut next = format!("Restart it on {}.", server.address);
+    // Only a leader can remove a server.
+    if status.has_leader {
+        next += &format!(" If it is permanently lost: tribune force-leave {}", server.name);
+    }
     problem(format!("Server {} failed{ago}.{outlook}", server.name), next)
 }
 
@@ -321,9 +324,8 @@ fn outdated_acl(copy: &AclCopy) -> Option<Problem> {
         let next = "If this persists, check the link with tribune federation.";
         return copy.confirmed.is_none().then(|| problem(what, next.to_owned()));
     };
-    let next = format!(
-        "Tokens deleted in {source} since then still work here. Also check {source}: tribune status -http-addr=ADDRESS"
-    );
+    let next =
+        format!("Tokens deleted in {source} since then still work here. If it is running, check its status too.");
     Some(problem(format!("ACL replication from {source} is failing: {reason}."), next))
 }
 
@@ -339,7 +341,10 @@ fn blocked_node(status: &ClusterStatus) -> Option<Problem> {
     let what = describe_blocked(status, is_node)?;
     Some(problem(
         what,
-        "Give the agent a token for its node: tribune acl setup, or tribune join with a new invitation".to_owned(),
+        "If this client host was invited, run `sudo tribune invite -client` on a server, stop this agent, and run \
+         `sudo tribune join -invite-file=FILE` here. Otherwise give the agent a token for its node: \
+         `tribune acl setup`"
+            .to_owned(),
     ))
 }
 

@@ -201,7 +201,8 @@ fn datacenter_rows(datacenters: &[DatacenterBody], now: Timestamp, columns: usiz
 fn acl_copy_line(copy: &AclCopy, now: Timestamp, style: ReportStyle) -> String {
     let confirmed = match copy.confirmed {
         Some(at) => format!("in sync {} ago", format_age(at, now)),
-        None => "never synced".to_owned(),
+        // Only the leader's memory has the time, so the replica may well be complete.
+        None => "not confirmed by the current leader".to_owned(),
     };
     let mark = if copy.error.is_some() { MARK } else { "  " };
     let line = fit(&format!("{mark}ACL replication from {}: {confirmed}", copy.source), style.columns);

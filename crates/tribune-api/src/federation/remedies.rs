@@ -1,0 +1,122 @@
+//! Chooses what to do about a datacenter that is cut off or not admitted, and says where to do it.
+//!
+//! Only the primary removes and invites, it cannot be removed itself, and only an invitation makes a CA trusted. Each
+//! remedy is one sentence, because `tribune status` prints the last sentence of a problem as its next step.
+
+use tribune_core::DatacenterName;
+use tribune_core::federation::{DatacenterStatus, DatacenterTrust, FederationStatus, LinkState};
+
+/// Returns the steps that exchange the CAs of `site` and its primary, as part of a sentence.
+pub fn invitation_steps(site: &DatacenterName, primary: &DatacenterName) -> String {
+    format!(
+        "run `sudo tribune invite -datacenter={site}` on a server of {primary}, and then `sudo tribune join -wan \
+         -invite-file=FILE` on a server of {site}"
+    )
+}
+
+/// The position in the federation from which an operator acts.
+pub(super) struct FederationRemedies<'a> {
+    pub(super) status: &'a FederationStatus,
+    pub(super) local: &'a DatacenterStatus,
+    /// `None` if ACLs are disabled.
+    pub(super) primary: Option<&'a DatacenterName>,
+}
+
+impl FederationRemedies<'_> {
+    /// Returns the remedy for one datacenter that is unreachable or rejected.
+    pub(super) fn for_cut_off(&self, other: &DatacenterStatus) -> String {
+        if other.state == LinkState::Rejected {
+            let general = "Fix the cause on either side; the servers then reconnect by themselves.";
+            return self.for_rejected_ca(other).unwrap_or_else(|| general.to_owned());
+        }
+        let steps = self.steps_after_loss(&other.entry.name);
+        format!("Check its servers and the network to their port 8302, or, if it is gone for good, {steps}.")
+    }
+
+    /// Returns the remedy if all other datacenters are cut off for the same cause.
+    pub(super) fn for_isolation(&self, others: &[&DatacenterStatus]) -> String {
+        let check = "Check the network, port 8302 and the certificates of this datacenter; `tribune federation` lists \
+                     each reason";
+        let primary = others.iter().find(|other| Some(&other.entry.name) == self.primary);
+        if let Some(rejected) = primary.or(others.first()).filter(|other| other.state == LinkState::Rejected) {
+            return self.for_rejected_ca(rejected).unwrap_or_else(|| format!("{check}."));
+        }
+        // A spoke loses all others with its hub.
+        match primary.map(|primary| &primary.entry.name) {
+            Some(name) => format!("{check}; only if {name} is gone for good, {}.", self.steps_after_loss(name)),
+            None => format!("{check}."),
+        }
+    }
+
+    /// Returns the remedy for a datacenter that is known only from a restored snapshot.
+    pub(super) fn for_awaited(&self, name: &DatacenterName) -> String {
+        let reconnect = match self.inviting_primary() {
+            Some(primary) if primary == name => invitation_steps(&self.local.entry.name, primary),
+            Some(primary) => invitation_steps(name, primary),
+            None => "set retry_join_wan or, if it has another CA, use a new invitation".to_owned(),
+        };
+        format!("If {name} does not reconnect, {reconnect}; if it is gone for good, {}.", self.steps_after_loss(name))
+    }
+
+    /// Returns the remedy for a secondary that this datacenter, the primary, has not admitted.
+    pub(super) fn for_unadmitted(&self, name: &DatacenterName) -> String {
+        match self.inviting_primary() {
+            Some(primary) => format!("If it is yours, {}.", invitation_steps(name, primary)),
+            None => format!("If it is yours, run `tribune federation admit {name}`."),
+        }
+    }
+
+    /// Returns `None` if no invitation would help. A removed datacenter sees only that its CA is rejected.
+    fn for_rejected_ca(&self, other: &DatacenterStatus) -> Option<String> {
+        let primary = self.inviting_primary().filter(|_| other.conflict.is_none())?;
+        let own = &self.local.entry.name;
+        let name = &other.entry.name;
+        Some(if name == primary {
+            let steps = invitation_steps(own, primary);
+            format!("If {own} was removed from the federation, or one of the two has a new CA, {steps}.")
+        } else if own == primary {
+            format!(
+                "If you have promoted another datacenter, see \"Loss of the primary\" in the manual; otherwise, if a \
+                 CA is not trusted, {}.",
+                invitation_steps(name, primary)
+            )
+        } else {
+            format!("The primary decides whom both trust, so {}.", self.run_in("status", primary))
+        })
+    }
+
+    /// Returns the steps for a datacenter that will not return, as part of a sentence.
+    fn steps_after_loss(&self, lost: &DatacenterName) -> String {
+        let own = &self.local.entry.name;
+        if self.primary != Some(lost) {
+            return self.run_in(&format!("federation remove {lost}"), self.primary.unwrap_or(own));
+        }
+        // Any datacenter can claim to be the primary, so the operator must supply that name.
+        if self.local.trust != DatacenterTrust::Trusted || self.has_other_primary() {
+            let follow = self.run_in("federation primary NAME", own);
+            return format!("{follow}, with the name of the trusted datacenter that you have promoted in its place");
+        }
+        let promote = self.run_in(&format!("federation primary {own}"), own);
+        format!("promote one datacenter in its place: to choose this one, {promote}")
+    }
+
+    /// Returns whether a reachable, trusted datacenter regards itself as the primary.
+    fn has_other_primary(&self) -> bool {
+        self.status.datacenters.iter().any(|DatacenterStatus { entry, state, trust, .. }| {
+            let is_primary = entry.current_servers().any(|(_, server)| server.primary.as_ref() == Some(&entry.name));
+            is_primary && state.is_reachable() && *trust == DatacenterTrust::Trusted
+        })
+    }
+
+    fn inviting_primary(&self) -> Option<&DatacenterName> {
+        self.primary.filter(|_| self.status.has_builtin_ca)
+    }
+
+    fn run_in(&self, command: &str, datacenter: &DatacenterName) -> String {
+        if self.status.has_builtin_ca {
+            format!("run `sudo tribune {command}` on a server of {datacenter}")
+        } else {
+            format!("run `tribune {command}` in {datacenter}")
+        }
+    }
+}
