@@ -30,6 +30,7 @@ const PRODUCTION: &[&str] = &[
 ];
 const SERVER_LOSS: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/server-loss.md"];
 const ENROLLMENT: &[&str] = &["operations/deployment.md", "operations/enrollment.md"];
+const PRIMARY_LOSS: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/primary-loss.md"];
 const EXTERNAL_PKI: &[&str] = &["operations/external-pki.md"];
 const UPGRADE: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/upgrades.md"];
 const MIGRATION: &[&str] = &["consul/migration.md"];
@@ -76,6 +77,7 @@ fn every_shell_block_is_run_or_has_a_skip_reason() {
         PRODUCTION,
         SERVER_LOSS,
         ENROLLMENT,
+        PRIMARY_LOSS,
         EXTERNAL_PKI,
         UPGRADE,
         MIGRATION,
@@ -114,6 +116,12 @@ fn two_datacenters_are_deployed_secured_and_restored() {
 #[ignore = "needs root and network namespaces; run .ci/docs"]
 fn the_first_server_is_replaced_without_a_token() {
     follow_required("server-loss", &format!("{DC1} {DC2}"), SERVER_LOSS);
+}
+
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/docs"]
+fn a_secondary_replaces_a_lost_primary() {
+    follow_required("primary-loss", &format!("{DC1} {DC2}"), PRIMARY_LOSS);
 }
 
 #[test]
