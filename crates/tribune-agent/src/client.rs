@@ -13,10 +13,11 @@ use tribune_rpc::{ForwardingConfig, Uplink, UplinkAuthorizerConfig};
 
 use crate::config::settings::Settings;
 use crate::membership;
+use crate::tls::credential_client::RememberedServers;
 use crate::tls::security::NodeSecurity;
 use crate::tls::verified_servers::VerifiedServers;
 
-use cluster_affinity::ClusterAffinity;
+use cluster_affinity::{ClusterAffinity, forget_replaced_servers};
 
 /// Creates a client agent's uplink to the servers discovered through `pool`.
 pub(crate) fn create_uplink(settings: &Settings, pool: &GossipPool, security: &NodeSecurity) -> Uplink {
@@ -25,6 +26,7 @@ pub(crate) fn create_uplink(settings: &Settings, pool: &GossipPool, security: &N
     let discovery = Arc::new(LanDiscovery {
         pool: pool.clone(),
         verified_servers: security.verified_servers.clone(),
+        remembered_servers: security.remembered_servers.clone(),
         own_datacenter: own_datacenter.clone(),
         cluster_affinity: ClusterAffinity::default(),
     });
@@ -48,6 +50,7 @@ pub(crate) fn create_uplink(settings: &Settings, pool: &GossipPool, security: &N
 struct LanDiscovery {
     pool: GossipPool,
     verified_servers: Arc<VerifiedServers>,
+    remembered_servers: Arc<RememberedServers>,
     own_datacenter: DatacenterName,
     cluster_affinity: ClusterAffinity,
 }
@@ -57,7 +60,10 @@ impl EndpointDiscovery for LanDiscovery {
         if *datacenter != self.own_datacenter {
             return Vec::new();
         }
-        let servers = self.verified_servers.select(self.pool.members().servers());
+        let mut servers = self.verified_servers.select(self.pool.members().servers());
+        if servers.iter().any(|server| server.status != MemberStatus::Alive) {
+            forget_replaced_servers(&mut servers, &self.remembered_servers.addresses());
+        }
         let to_gateway = |member: &GossipMember| {
             let endpoint =
                 NodeEndpoint { address: membership::rpc_address(member)?, datacenter: self.own_datacenter.clone() };
