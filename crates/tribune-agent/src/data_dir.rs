@@ -49,6 +49,15 @@ pub(crate) const CA_HISTORY_FILE: &str = "ca-history.json";
 /// The file with the roots of that history which are still trusted, for HTTPS clients.
 pub const ROTATED_ROOTS_FILE: &str = "ca.pem";
 
+/// The file with the secret that encrypts a server's backups.
+pub(crate) const BACKUP_SECRET_FILE: &str = "backup.secret";
+
+/// The file that describes a server's last backup.
+pub(crate) const LAST_BACKUP_FILE: &str = "last-backup.json";
+
+/// The file with the state of a backup, until the server's first start.
+pub(crate) const RESTORED_STATE_FILE: &str = "restored-state.bin";
+
 /// The subdirectory with the configuration of an agent that has enrolled by itself.
 pub(crate) const ENROLLMENT_DIR: &str = "enrollment";
 

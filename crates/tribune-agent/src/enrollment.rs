@@ -7,12 +7,16 @@
 //! No key leaves a host, and no certificate is stored. A client agent gets its certificate with `auto_encrypt`, and a
 //! server signs its own. What only a running server can write to the log waits for it in the setup file.
 
+mod backup_file;
+mod backup_secret;
+mod backup_source;
 mod host;
 mod host_config;
 mod host_files;
 mod installed_host;
 pub(crate) mod messages;
 pub(crate) mod redemption;
+pub(crate) mod restored_state;
 pub(crate) mod setup_file;
 
 use std::time::Duration;
@@ -23,6 +27,10 @@ use crate::config::ConfigSources;
 use crate::config::settings::Settings;
 use crate::data_dir::ENROLLMENT_DIR;
 
+pub use backup_file::{BACKUP_BYTES_MAX, BackupManifest, DatacenterBackup};
+pub use backup_secret::BackupSecret;
+pub use backup_source::{BackupSource, BackupStatus};
+pub use host::restore::RebuildMode;
 pub use host::{HostOutcome, HostSetup};
 pub use host_files::{CA_CERTIFICATE_FILE, FileOwner, MANAGEMENT_TOKEN_FILE};
 pub use installed_host::InstalledHost;

@@ -35,6 +35,7 @@ use tribune_rpc_server::ServiceClientObserver;
 
 use crate::config::settings::{BootstrapMode, NodeRole, Settings};
 use crate::data_dir::RAFT_DIR;
+use crate::enrollment::restored_state::apply_restored_state;
 use crate::enrollment::setup_file::PendingSetup;
 use crate::leader::session_expiry::SessionLeases;
 use crate::leader::{LeaderLoop, SharedHealthReport, announce_leaders, share_registered_addresses};
@@ -129,6 +130,7 @@ impl ServerAgent {
             name: settings.identity.name.clone(),
             address: advertised.rpc.unwrap_or(settings.network.rpc),
         };
+        apply_restored_state(settings, own_info.clone()).await?;
         let setup = settings.data_dir.as_deref().map(PendingSetup::read).transpose()?.unwrap_or_default();
         let config = tribune_raft::Config {
             datacenter: settings.datacenter.clone(),

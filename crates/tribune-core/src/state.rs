@@ -47,6 +47,7 @@ use crate::ids::{DatacenterName, FoldedName, Index};
 use crate::model::Versioned;
 use crate::takeover::TakeoverState;
 
+pub use acl::rebuild::{DatacenterRebuild, RebuildError};
 pub use acl::{
     AccessExplanation, AccessScope, AclCopier, AclDelta, AclDeltaQuery, AclLag, AclLagEffect, AclStamp, AclTable,
     ChangedAccess, GrantSource, GrantedRules, HostTableMarks, HostTableRecord, InvalidAclDelta, RightsChange,

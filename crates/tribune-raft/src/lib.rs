@@ -54,6 +54,7 @@ pub use data_directory::{is_directory_unused, read_cluster_id};
 pub use error::{Error, ReplicaStartError};
 pub use leadership::LeadershipWatch;
 pub use recovery::quorum_recovery::{RecoveryReport, recorded_servers, recover_membership};
+pub use recovery::seeding::seed_cluster;
 pub use replica::{DiscoveryCatalog, LeaderService, Replica, ServeError};
 pub use thread_priority::lower_thread_priority;
 pub use transport::{BODY_BYTES_MAX, RaftMethod, RaftTransport};

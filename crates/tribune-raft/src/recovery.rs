@@ -4,3 +4,4 @@ pub(crate) mod log_recovery;
 pub(crate) mod lost_logs;
 pub(crate) mod quorum_recovery;
 pub(crate) mod refill;
+pub(crate) mod seeding;

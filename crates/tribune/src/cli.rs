@@ -14,6 +14,7 @@ mod unknown;
 
 mod acl;
 mod agent;
+mod backup;
 mod catalog;
 mod completion;
 mod config;
@@ -82,6 +83,8 @@ enum TribuneCommand {
     Acl(acl::AclCommand),
     Agent(agent::AgentArguments),
     #[command(subcommand)]
+    Backup(backup::BackupCommand),
+    #[command(subcommand)]
     Catalog(catalog::CatalogCommand),
     Completion(completion::CompletionArguments),
     #[command(subcommand)]
@@ -144,6 +147,7 @@ impl TribuneCommand {
         match self {
             Self::Acl(command) => acl::run(&command),
             Self::Agent(arguments) => agent::run(arguments),
+            Self::Backup(command) => backup::run(&command),
             Self::Catalog(command) => catalog::run(&command),
             Self::Completion(arguments) => completion::run(&arguments, build_command_tree()),
             Self::Config(command) => config::run(&command),

@@ -1,5 +1,6 @@
 //! Slow or full disks, slow links and restarts, with real processes. `.ci/resilience` runs these tests.
 
+mod backups;
 mod exhaustion;
 mod hostile_datacenter;
 mod replaced_state;

@@ -1,6 +1,8 @@
 //! `init` and `join` on one host: decides from its files what remains to be done, and checks the resulting
 //! configuration before an invitation is used.
 
+pub(super) mod restore;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -10,6 +12,7 @@ use tribune_core::DatacenterName;
 use tribune_core::acl::{InvitedRole, SecretHash, TokenSecret};
 use tribune_net::{TlsCredentials, authorities_hash};
 
+use super::backup_secret::BackupSecret;
 use super::host_config::HostConfig;
 use super::host_files::{
     CA_CERTIFICATE_FILE, FileOwner, HostContent, HostFiles, HostSecrets, MANAGEMENT_TOKEN_FILE, new_secret,
@@ -165,6 +168,8 @@ impl HostSetup {
             config,
             authorities,
             ca: grant.ca,
+            backup_secret: grant.backup_secret,
+            restored_state: None,
             rpc_addresses: grant.rpc_addresses,
             management_token: None,
             setup,
@@ -329,6 +334,8 @@ impl HostPlan {
             rpc_addresses: Vec::new(),
             authorities: vec![secrets.ca.certificate_der()?],
             ca: Some(secrets.ca),
+            backup_secret: Some(BackupSecret::generate()),
+            restored_state: None,
             management_token: Some(management),
             setup: PendingSetup { first_tokens: Some(first_tokens), primary },
         })?;

@@ -13,11 +13,13 @@ use tribune_core::acl::TokenSecret;
 use tribune_fs::{PRIVATE_MODE, rename_durably};
 use tribune_net::{AgentCa, authorities_to_pem};
 
+use super::backup_secret::BackupSecret;
 use super::host_config::HostConfig;
 use super::setup_file::{PendingSetup, SETUP_FILE};
 use crate::config::settings::Settings;
 use crate::data_dir::{
-    CA_FILE, CA_HISTORY_FILE, ENROLLED_CONFIG_FILE, GOSSIP_DIR, ROTATED_ROOTS_FILE, create_directory,
+    BACKUP_SECRET_FILE, CA_FILE, CA_HISTORY_FILE, ENROLLED_CONFIG_FILE, GOSSIP_DIR, LAST_BACKUP_FILE,
+    RESTORED_STATE_FILE, ROTATED_ROOTS_FILE, create_directory,
 };
 use crate::tls::builtin_ca::configured_names;
 use crate::tls::credential_client::SERVERS_FILE;
@@ -58,6 +60,8 @@ pub(super) struct HostContent {
     pub(super) config: HostConfig,
     pub(super) authorities: Vec<Vec<u8>>,
     pub(super) ca: Option<AgentCa>,
+    pub(super) backup_secret: Option<BackupSecret>,
+    pub(super) restored_state: Option<Vec<u8>>,
     pub(super) rpc_addresses: Vec<SocketAddr>,
     pub(super) management_token: Option<TokenSecret>,
     pub(super) setup: PendingSetup,
@@ -121,6 +125,17 @@ impl HostFiles {
             remove_if_present(&self.data_dir.join(name))?;
         }
 
+        // An interrupted restore must not become part of another setup.
+        for name in [BACKUP_SECRET_FILE, LAST_BACKUP_FILE, RESTORED_STATE_FILE] {
+            remove_if_present(&self.data_dir.join(name))?;
+        }
+        if let Some(secret) = &content.backup_secret {
+            self.write_data(BACKUP_SECRET_FILE, secret.expose_secret().as_bytes())?;
+        }
+        if let Some(state) = &content.restored_state {
+            self.write_data(RESTORED_STATE_FILE, state)?;
+        }
+
         match &content.ca {
             Some(ca) => self.write_data(CA_FILE, &serde_json::to_vec(ca)?)?,
             None => remove_if_present(&self.data_dir.join(CA_FILE))?,
@@ -162,7 +177,7 @@ impl HostFiles {
         Ok(())
     }
 
-    fn write_data(&self, name: &str, content: &[u8]) -> anyhow::Result<()> {
+    pub(super) fn write_data(&self, name: &str, content: &[u8]) -> anyhow::Result<()> {
         write_prepared(&self.data_dir.join(name), content, |file| self.give_to_agent(file, true))
     }
 

@@ -13,8 +13,9 @@ use super::host_files::{CA_CERTIFICATE_FILE, MANAGEMENT_TOKEN_FILE, SECRETS_FILE
 use super::setup_file::SETUP_FILE;
 use crate::config::settings::Settings;
 use crate::data_dir::{
-    CA_FILE, CA_HISTORY_FILE, DEPARTED_FILE, ENROLLED_CONFIG_FILE, ENROLLMENT_DIR, GOSSIP_DIR, LOCK_FILE, MARKER_FILE,
-    NODE_ID_FILE, RAFT_DIR, ROTATED_ROOTS_FILE, TAKEOVER_FILE, lock_if_used,
+    BACKUP_SECRET_FILE, CA_FILE, CA_HISTORY_FILE, DEPARTED_FILE, ENROLLED_CONFIG_FILE, ENROLLMENT_DIR, GOSSIP_DIR,
+    LAST_BACKUP_FILE, LOCK_FILE, MARKER_FILE, NODE_ID_FILE, RAFT_DIR, RESTORED_STATE_FILE, ROTATED_ROOTS_FILE,
+    TAKEOVER_FILE, lock_if_used,
 };
 use crate::tls::credential_client::SERVERS_FILE;
 
@@ -22,6 +23,9 @@ use crate::tls::credential_client::SERVERS_FILE;
 /// with the rest. What identifies the directory, or permits its removal, goes last.
 const DATA_ENTRIES: &[&str] = &[
     CA_FILE,
+    BACKUP_SECRET_FILE,
+    LAST_BACKUP_FILE,
+    RESTORED_STATE_FILE,
     RAFT_DIR,
     GOSSIP_DIR,
     "local",

@@ -7,6 +7,8 @@ use tribune_core::acl::{AclId, EnrollmentRefusal, TokenSecret};
 use tribune_core::{DatacenterName, NodeName};
 use tribune_net::AgentCa;
 
+use super::backup_secret::BackupSecret;
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct EnrollmentRequest {
     pub(crate) invitation: AclId,
@@ -42,6 +44,8 @@ pub(crate) struct HostGrant {
     pub(crate) rpc_addresses: Vec<SocketAddr>,
     /// The CA with its key, only for a server.
     pub(crate) ca: Option<AgentCa>,
+    /// Likewise.
+    pub(crate) backup_secret: Option<BackupSecret>,
 }
 
 pub(crate) type EnrollmentDecision = Result<Option<HostGrant>, EnrollmentRefusal>;

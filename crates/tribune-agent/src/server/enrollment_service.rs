@@ -28,6 +28,7 @@ use tribune_rpc::NodeCall;
 use super::host_caller::{gossip_addresses, raft_addresses};
 use super::rpc_server::{RpcRefusal, encode_message, read_message};
 use crate::config::settings::Settings;
+use crate::enrollment::BackupSecret;
 use crate::enrollment::messages::{ApplicantClaims, EnrollmentRequest, EnrollmentResponse, HostGrant};
 use crate::tls::builtin_ca::BuiltinCa;
 
@@ -174,12 +175,16 @@ impl EnrollmentService {
         };
         let primary_datacenter = self.primary_datacenter();
         let rpc_addresses = if self.builtin_ca.is_some() { raft_addresses(&self.replica) } else { Vec::new() };
+        // It is read each time, because `tribune backup secret` replaces it while the server runs.
+        let data_dir = self.settings.data_dir.as_deref().filter(|_| ca.is_some());
+        let backup_secret = data_dir.and_then(|dir| BackupSecret::read(dir).ok());
         Some(HostGrant {
             primary_datacenter,
             gossip_key: self.lan_pool.primary_key()?,
             servers: gossip_addresses(&self.replica, &self.lan_pool),
             rpc_addresses,
             ca,
+            backup_secret,
         })
     }
 

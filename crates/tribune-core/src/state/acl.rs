@@ -9,6 +9,7 @@ mod hosts;
 mod journal;
 mod lag;
 mod origin;
+pub(super) mod rebuild;
 mod replication;
 mod resolution;
 

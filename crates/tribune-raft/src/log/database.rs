@@ -204,6 +204,12 @@ impl LogDatabase {
         self.commit_jobs(&jobs, Some(last), Some(last), u64::MAX).map(drop)
     }
 
+    /// Stores the vote of a server that is not running.
+    pub(crate) fn store_vote(&self, vote: crate::types::Vote) -> Result<(), LogDatabaseError> {
+        let jobs = [LogWriteJob::Vote(vote, tokio::sync::oneshot::channel().0), LogWriteJob::Close];
+        self.commit_jobs(&jobs, None, None, u64::MAX).map(drop)
+    }
+
     /// Compacts the file to free disk space. Takes as long as rewriting the whole log.
     pub(super) fn compact(&self) -> Result<(), redb::CompactionError> {
         self.database.write().compact().map(drop)

@@ -116,7 +116,7 @@ pub fn recorded_servers(directory: &Path, own: &str) -> Result<Vec<(ServerInfo, 
     Ok(membership.nodes().filter_map(|(id, node)| Some((node.server_info()?, is_voter(*id)))).collect())
 }
 
-fn build_membership(servers: &[ServerInfo]) -> Result<Membership, ReplicaStartError> {
+pub(super) fn build_membership(servers: &[ServerInfo]) -> Result<Membership, ReplicaStartError> {
     let nodes: std::collections::BTreeMap<u64, ServerNode> =
         servers.iter().map(|server| (consensus_id(&server.id), server.into())).collect();
     if nodes.len() != servers.len() {

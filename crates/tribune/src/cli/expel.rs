@@ -5,6 +5,7 @@ mod key_rotation;
 use tribune_client::agent;
 use tribune_client::invitation::ExpulsionBody;
 
+use super::backup::SAVE_ADVICE;
 use super::connection::{ConnectionArguments, block_on};
 use super::output::{CommandResult, print, request_failed, succeed_with};
 use super::tls::rotation::wait_for_ca;
@@ -41,6 +42,8 @@ pub(super) fn run(arguments: &ExpelArguments) -> CommandResult {
         if expulsion.server {
             print(wait_for_ca(&arguments.connection, 1).await?)?;
             print("A server has all data of its datacenter. If it was compromised, replace the other tokens too.\n")?;
+        } else {
+            print(format!("Earlier backups still admit this host. {SAVE_ADVICE}\n"))?;
         }
         anyhow::Ok(())
     })?;

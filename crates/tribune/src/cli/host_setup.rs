@@ -11,6 +11,7 @@ use tribune_agent::data_dir::ENROLLED_CONFIG_FILE;
 use tribune_agent::enrollment::{FileOwner, HostOutcome, HostSetup, MANAGEMENT_TOKEN_FILE, is_setup_pending};
 use tribune_agent::shell::withhold_invitations;
 
+use super::backup::schedule::set_up_backups;
 use super::output::{CommandResult, print};
 
 /// The directories, the user and the service of the package.
@@ -83,6 +84,7 @@ impl HostArguments {
             outcome.settings.data_dir.as_deref().map_or(Ok(()), wait_for_setup)?;
             print("The agent is running.\n")?;
         }
+        set_up_backups(outcome, is_packaged && !self.no_start)?;
         print(next)?;
         Ok(ExitCode::SUCCESS)
     }

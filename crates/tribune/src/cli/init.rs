@@ -3,6 +3,7 @@
 use anyhow::{anyhow, ensure};
 use tribune_agent::config::settings::naming::parse_datacenter;
 
+use super::backup::restore::BackupRestoreArguments;
 use super::host_setup::HostArguments;
 use super::output::{CommandResult, print};
 
@@ -25,12 +26,18 @@ pub(super) struct InitDatacenterArguments {
     domain: String,
     #[command(flatten)]
     host: HostArguments,
+    #[command(flatten)]
+    backup: BackupRestoreArguments,
 }
 
 pub(super) fn run(arguments: &InitDatacenterArguments) -> CommandResult {
     let datacenter = parse_datacenter(&arguments.datacenter).map_err(|reason| anyhow!("-datacenter {reason}"))?;
     ensure!(!arguments.domain.is_empty(), "-domain cannot be empty");
     let setup = arguments.host.to_setup()?;
+    if let Some(file) = &arguments.backup.restore {
+        let outcome = arguments.backup.restore_from(file, &setup)?;
+        return arguments.host.finish(&setup, &outcome, NEXT_STEPS);
+    }
     let outcome = setup.init(&datacenter, &arguments.domain)?;
     print(match outcome.is_new {
         true => format!("Initialized datacenter {datacenter}.\n"),

@@ -7,6 +7,7 @@ use anyhow::{Context as _, bail, ensure};
 use tribune_agent::enrollment::InstalledHost;
 use tribune_client::agent;
 
+use super::backup::schedule::switch_timer;
 use super::connection::ConnectionArguments;
 use super::host_setup::{CONFIG_DIR, HostArguments, systemctl};
 use super::output::{CommandResult, print, succeed_with};
@@ -62,6 +63,8 @@ pub(super) fn run(arguments: &ResetArguments) -> CommandResult {
     );
     if has_default_dir && systemctl(&["cat"]).is_ok() {
         systemctl(&["disable", "--now"]).context("failed to stop the agent, so nothing was removed")?;
+        // A manual installation may lack the timer.
+        switch_timer("disable");
     }
     let deadline = Instant::now() + EXIT_TIMEOUT;
     while host.is_running() && Instant::now() < deadline {

@@ -4,6 +4,7 @@
 //!   cluster_status (queries the agent) ─▶ problem (diagnoses) ─▶ report (renders, 80 columns)
 //! ```
 
+mod backups;
 mod cluster_status;
 mod problem;
 mod report;

@@ -17,7 +17,7 @@ strip -o "$lab/tribune-new" "$3"
 chmod 755 "$lab/image/usr/bin/tribune" "$lab/tribune-new"
 install -m 755 "$here"/bin/* "$lab/image/usr/bin/"
 install -m 4755 /usr/bin/setpriv "$lab/image/usr/bin/setpriv-root"
-install -m 644 "$here/../../../../configs/tribune.service" "$lab/image/usr/lib/systemd/system/"
+install -m 644 "$here/../../../../configs/"tribune*.{service,timer} "$lab/image/usr/lib/systemd/system/"
 install -m 644 "$here/../../../../packaging/deb/postinst" "$here"/{consul,shell}.sh "$lab/"
 install -m 644 -D -t "$lab/pages" "$here"/pages/*
 

@@ -11,7 +11,10 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Service commands", &["catalog", "services", "maint", "query", "config", "xds"]),
     ("Key/value and coordination commands", &["kv", "lock", "session", "watch", "event"]),
     ("Agent commands", &["agent", "demo", "validate", "reload", "leave", "force-leave", "reset"]),
-    ("Cluster commands", &["init", "invite", "join", "expel", "operator", "federation", "snapshot", "takeover"]),
+    (
+        "Cluster commands",
+        &["init", "invite", "join", "expel", "operator", "federation", "backup", "snapshot", "takeover"],
+    ),
     ("Security commands", &["acl", "login", "logout", "tls", "keygen", "keyring"]),
     ("Other commands", &["version", "completion", "man"]),
 ];

@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
+use tribune_agent::enrollment::BackupStatus;
 use tribune_agent::membership::{CERTIFICATE_END_TAG, RECOVERY_TAG};
 use tribune_api::GoDuration;
 use tribune_api::acl::ACL_DISABLED;
@@ -28,6 +29,7 @@ use tribune_core::state::LIVENESS_CHECK;
 use tribune_core::takeover::{ActiveRegistry, TRIBUNE_IS_IDLE};
 use tribune_gossip::MemberStatus;
 
+use crate::cli::backup::open_source;
 use crate::cli::connection::in_datacenter;
 use crate::cli::federation::query_federation;
 use crate::cli::output::{error_text, request_failed};
@@ -96,6 +98,9 @@ pub(super) struct ClusterStatus {
     /// Number of enrolled hosts, or `None` if it is not known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) enrolled_hosts: Option<usize>,
+    /// The backups of the queried server, or `None` if its files cannot be read from here.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) backup: Option<BackupStatus>,
     /// The last rotation of the built-in CA, or `None` if there is no such CA or it is not known.
     #[serde(rename = "CA", skip_serializing_if = "Option::is_none")]
     pub(super) ca: Option<CaStatusBody>,
@@ -243,6 +248,7 @@ impl ClusterStatus {
         let xds = own.stats.contains_key("xds").then_some(xds);
         let has_leader = async { fetch(client, status::leader(), None).await.is_ok_and(|address| !address.is_empty()) };
         Ok(Self {
+            backup: open_source(&own).and_then(|source| source.status()).ok(),
             blocked_by_acls: own.stats.remove("blocked_by_acls").unwrap_or_default(),
             foreign_servers: own.stats.remove("foreign_servers").unwrap_or_default(),
             left_out: own.stats.remove("left_out").unwrap_or_default(),

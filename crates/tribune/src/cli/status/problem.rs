@@ -11,6 +11,7 @@ use tribune_api::federation::FederationProblem;
 use tribune_api::node_lease::NodeLeaseBody;
 use tribune_raft::DISK_STALL_MAX;
 
+use super::backups::outdated_backup;
 use super::cluster_status::{AclCopy, ClusterStatus, CriticalCheck, ServerStatus};
 use crate::cli::tls::rotation::describe_outdated;
 
@@ -89,6 +90,7 @@ pub(super) fn warnings(status: &ClusterStatus) -> Vec<Problem> {
         .chain(clocks)
         .chain(federation)
         .chain(old_root(status))
+        .chain(status.backup.as_ref().and_then(|backup| outdated_backup(backup, Timestamp::now())))
         .chain(leases)
         .chain(key_rotation(status))
         .chain(applications.into_iter().flatten())

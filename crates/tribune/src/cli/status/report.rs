@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use tribune_client::federation::DatacenterBody;
 
+use super::backups::backup_line;
 use super::cluster_status::{
     AclCopy, ClusterStatus, CriticalCheck, MaintenanceStatus, NacosStatus, ServerStatus, XdsStatus,
 };
@@ -104,6 +105,7 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
     }
 
     text.extend(status.acl_copy.as_ref().map(|copy| acl_copy_line(copy, now, style)));
+    text.extend(status.backup.as_ref().map(backup_line));
     if let Some(count @ 1..) = status.enrolled_hosts {
         text.push_str(&format!("\n  Enrolled hosts: {count}. To see them: tribune invite hosts\n"));
     }
@@ -321,6 +323,7 @@ mod tests {
     fn healthy_status() -> ClusterStatus {
         ClusterStatus {
             enrolled_hosts: None,
+            backup: None,
             kept_nodes: Vec::new(),
             unmonitored_nodes: Vec::new(),
             datacenter: "dc1".into(),

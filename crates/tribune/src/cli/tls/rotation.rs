@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{bail, ensure};
 use tribune_client::ca::{self, CaStatusBody, OutdatedPeer};
 
+use crate::cli::backup::SAVE_ADVICE;
 use crate::cli::connection::{ConnectionArguments, block_on};
 use crate::cli::output::{CommandResult, replace_controls, request_failed, succeed_with};
 
@@ -104,5 +105,6 @@ fn summary(status: &CaStatusBody) -> String {
         text.push_str(&format!("These may trust it until they connect again: {outdated}.\n"));
     }
     text.push_str("HTTPS clients trust it until you give them ca.pem from the data directory of any agent.\n");
+    text.push_str(&format!("Earlier backups have the old key. {SAVE_ADVICE}\n"));
     text
 }

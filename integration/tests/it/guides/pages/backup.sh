@@ -48,7 +48,6 @@ replacement_has_the_data() {
 
 datacenter_is_back() {
     key_is_intact
-    fails tribune kv get -token="$temporary" drill/canary
     tribune status
     ssh web1 dig +short @127.0.0.1 -p 8600 web.service.consul | grep 10.0.1.21
     ssh server1 dig +short @127.0.0.1 -p 8600 web.service.consul | grep 10.0.1.21

@@ -5,6 +5,7 @@ use crate::acl::HostChange;
 use crate::authority::Authority;
 use crate::membership::{HostAbsences, Liveness, Member, UnknownNodes, reconcile_members};
 use crate::state::acl::hosts::FORMER_HOSTS_MAX;
+use crate::state::{DatacenterRebuild, RebuildError};
 use crate::{InstanceId, ServiceInstance, ServiceName};
 
 impl Inviter {
@@ -213,4 +214,30 @@ fn a_leaving_server_keeps_its_identity_until_it_is_out_of_raft() {
     let view = inviter.0.view(&everything);
     assert!(absences.observe(view, &[FoldedName::new("server2")], Duration::ZERO).is_empty());
     assert_eq!(absences.observe(view, &[], Duration::ZERO), [inviter.id_of("server2")]);
+}
+
+#[test]
+fn rebuild_keeps_client_hosts_and_expulsions_but_no_server_or_invitation() {
+    let mut saved = Inviter::with_db1();
+    for name in ["s1", "s2", "s3"] {
+        assert_eq!(saved.enroll(&host(3, HostApplicant { is_server: true, ..applicant(name, name) })), "applied");
+    }
+    saved.change(AclChange::Host(HostChange::Expel { node: NodeName::new("s3").unwrap(), keeps_invitation: true }));
+    let rebuild_on = |name: &str| {
+        let node = NodeName::new(name).unwrap();
+        let rebuild =
+            DatacenterRebuild { datacenter: dc("dc1"), node, token: hash("new"), now: EXPIRES, is_rehearsal: false };
+        rebuild.build_state(saved.0.records().collect())
+    };
+    assert!(matches!(rebuild_on("DB1"), Err(RebuildError::NameInUse(_))));
+
+    let rebuilt = Inviter(State::from_records(rebuild_on("s1").unwrap().records()).unwrap());
+    assert_eq!(rebuilt.traces(), [true; 3]);
+    assert_eq!(["new", "s1", "s2", "s3"].map(|secret| rebuilt.has_token(secret)), [true, false, false, false]);
+    let acl = &rebuilt.0.acl;
+    assert_eq!((acl.hosts().count(), acl.invitations().count()), (2, 0));
+    assert!(acl.is_expelled_server("s3"));
+    assert_eq!(acl.last_server_expulsion(), saved.0.acl.last_server_expulsion());
+    assert_eq!(rebuilt.0.index_at(DatacenterRebuild::LOG_POSITION), rebuilt.0.index());
+    assert!(rebuilt.0.index() > saved.0.index());
 }

@@ -1,0 +1,75 @@
+//! The data directory of a running server, as `tribune backup save` and `tribune status` read it. They read the files
+//! themselves, so that the CA key crosses no API.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, ensure};
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use tribune_net::AgentCa;
+
+use super::backup_file::BackupManifest;
+use super::backup_secret::{BackupSecret, write_for_agent};
+use crate::data_dir::{BACKUP_SECRET_FILE, LAST_BACKUP_FILE, NODE_ID_FILE};
+use crate::tls::builtin_ca::read_ca_file;
+
+/// A server on this host that can be backed up.
+#[derive(Debug)]
+pub struct BackupSource {
+    data_dir: PathBuf,
+    /// The secret of its backups.
+    pub secret: BackupSecret,
+}
+
+/// How current the backups of a server are.
+#[derive(Debug, Clone, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct BackupStatus {
+    /// When the last one was saved, if any.
+    pub saved: Option<Timestamp>,
+    /// The same, or else when the server was set up.
+    #[serde(skip)]
+    pub unsaved_since: Timestamp,
+    /// Whether the CA has been rotated since the last one.
+    #[serde(rename = "HasOldCA")]
+    pub has_old_ca: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct LastBackup {
+    saved: Timestamp,
+    ca_generation: u32,
+}
+
+impl BackupSource {
+    /// Opens the data directory of the server with this node ID. Fails if that server is on another host.
+    pub fn open(data_dir: &Path, node_id: &str) -> anyhow::Result<Self> {
+        let secret = BackupSecret::read(data_dir)?;
+        let stored_id = std::fs::read_to_string(data_dir.join(NODE_ID_FILE))?;
+        ensure!(stored_id.trim() == node_id, "the agent is on another host; run this there, without an address");
+        Ok(Self { data_dir: data_dir.to_owned(), secret })
+    }
+
+    /// Reads the current CA.
+    pub fn read_ca(&self) -> anyhow::Result<AgentCa> {
+        read_ca_file(&self.data_dir)?.context("the server's CA has been removed")
+    }
+
+    /// Records that a backup has been written.
+    pub fn record(&self, manifest: &BackupManifest) -> anyhow::Result<()> {
+        let last = LastBackup { saved: manifest.saved, ca_generation: manifest.ca.version.generation };
+        write_for_agent(&self.data_dir, LAST_BACKUP_FILE, &serde_json::to_vec(&last)?)
+    }
+
+    /// Compares the last backup with the server's present files.
+    pub fn status(&self) -> anyhow::Result<BackupStatus> {
+        let file = self.data_dir.join(LAST_BACKUP_FILE);
+        if !file.try_exists()? {
+            let set_up = self.data_dir.join(BACKUP_SECRET_FILE).metadata()?.modified()?;
+            return Ok(BackupStatus { saved: None, unsaved_since: Timestamp::try_from(set_up)?, has_old_ca: false });
+        }
+        let last: LastBackup = serde_json::from_slice(&std::fs::read(file)?)?;
+        let has_old_ca = last.ca_generation != self.read_ca()?.version.generation;
+        Ok(BackupStatus { saved: Some(last.saved), unsaved_since: last.saved, has_old_ca })
+    }
+}

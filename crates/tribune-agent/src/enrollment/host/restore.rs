@@ -1,0 +1,91 @@
+//! `init -restore` on one host. Nothing is written until the backup and the configuration have passed all checks.
+
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use anyhow::{bail, ensure};
+use tribune_core::acl::SecretHash;
+use tribune_core::state::{DatacenterRebuild, SnapshotRecord};
+
+use super::{HostOutcome, HostSetup, is_set_up};
+use crate::enrollment::backup_file::BackupManifest;
+use crate::enrollment::backup_secret::BackupSecret;
+use crate::enrollment::host_files::{HostContent, HostSecrets};
+use crate::enrollment::restored_state::encode_state;
+use crate::enrollment::setup_file::PendingSetup;
+
+/// How long a server of the backup has to accept a connection before it counts as lost.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How a restored datacenter relates to the one that was saved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RebuildMode {
+    /// It replaces that one, unless one of its servers responds.
+    Checked,
+    /// It replaces that one.
+    Forced,
+    /// It is a copy with another CA and no addresses of other datacenters, so neither can affect the other.
+    Rehearsal,
+}
+
+impl HostSetup {
+    /// Makes this host the only server of the datacenter in a backup.
+    pub fn restore(
+        &self,
+        manifest: &BackupManifest,
+        records: Vec<SnapshotRecord>,
+        mut secret: BackupSecret,
+        mode: RebuildMode,
+    ) -> anyhow::Result<HostOutcome> {
+        let current = self.current_settings()?;
+        ensure!(!is_set_up(&current), self.already_set_up(&current));
+        let config = self.new_config(&manifest.datacenter, &manifest.primary_datacenter, &manifest.domain, true);
+        let plan = self.plan(config)?;
+        if mode == RebuildMode::Checked {
+            require_lost_servers(manifest)?;
+        }
+
+        let rebuild = DatacenterRebuild {
+            datacenter: manifest.datacenter.clone(),
+            node: plan.settings.identity.name.clone(),
+            token: SecretHash::of(&plan.config.token),
+            now: tribune_clock::now().into(),
+            is_rehearsal: mode == RebuildMode::Rehearsal,
+        };
+        let state = rebuild.build_state(records)?;
+        let mut ca = manifest.ca.clone();
+        if rebuild.is_rehearsal {
+            secret = BackupSecret::generate();
+            ca = HostSecrets::generate(&plan.settings)?.ca;
+            // No expelled server has this key, so it needs no rotation.
+            ca.holders.last_expulsion = state.acl().last_server_expulsion();
+        }
+
+        plan.files.install(&HostContent {
+            config: plan.config,
+            authorities: ca.history()?.trusted_roots(),
+            ca: Some(ca),
+            backup_secret: Some(secret),
+            restored_state: Some(encode_state(&state)?),
+            rpc_addresses: Vec::new(),
+            management_token: None,
+            setup: PendingSetup::default(),
+        })?;
+        Ok(HostOutcome { is_new: true, has_management_token: false, settings: plan.settings })
+    }
+}
+
+/// Two clusters with one CA and one identity would split the hosts and the other datacenters between them.
+fn require_lost_servers(manifest: &BackupManifest) -> anyhow::Result<()> {
+    for address in manifest.servers.iter().filter_map(|address| address.parse::<SocketAddr>().ok()) {
+        if TcpStream::connect_timeout(&address, PROBE_TIMEOUT).is_ok() {
+            bail!(
+                "a server of {} still responds at {address}, so nothing was changed. Its data is newer than the \
+                 backup: add this host with `tribune join`, after `tribune operator raft recover` if there is no \
+                 leader. To test the backup, add -rehearse. If something else has that address now, add -force",
+                manifest.datacenter
+            );
+        }
+    }
+    Ok(())
+}

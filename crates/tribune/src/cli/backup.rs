@@ -1,0 +1,111 @@
+//! `tribune backup`: saves and verifies the files from which `tribune init -restore` rebuilds a datacenter.
+
+pub(super) mod restore;
+mod retention;
+mod save;
+pub(super) mod schedule;
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use tribune_agent::enrollment::{BackupSecret, DatacenterBackup};
+use tribune_core::State;
+
+use super::host_setup::DATA_DIR;
+use super::output::{CommandResult, succeed_with};
+
+pub(super) use save::open_source;
+
+/// What to do when the last backup no longer suffices.
+pub(super) const SAVE_ADVICE: &str = "Run `sudo tribune backup save` on a server, and copy the file to another site.";
+
+/// How much of a secret's file is read, in case it is the backup by mistake.
+const SECRET_FILE_BYTES_MAX: u64 = 1024;
+
+/// Saves and verifies encrypted backups, which restore a datacenter after the loss of all its servers.
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum BackupCommand {
+    Save(save::BackupSaveArguments),
+    Secret(BackupSecretArguments),
+    Verify(BackupVerifyArguments),
+}
+
+/// Prints the secret that encrypts this server's backups. Store it apart from them, because a restore needs both.
+#[derive(Debug, clap::Args)]
+pub(super) struct BackupSecretArguments {
+    /// Replaces the secret on this server with a new one. Earlier backups still need the old one.
+    #[arg(long)]
+    new: bool,
+    /// Replaces the secret on this server with the one in this file; - for standard input.
+    #[arg(long, value_name = "FILE", conflicts_with = "new")]
+    set_file: Option<PathBuf>,
+    /// Directory with the server's state.
+    #[arg(long, value_name = "DIRECTORY", default_value = DATA_DIR)]
+    data_dir: PathBuf,
+}
+
+/// Checks that a backup is intact and that a secret opens it, and describes it. Needs no agent.
+#[derive(Debug, clap::Args)]
+pub(super) struct BackupVerifyArguments {
+    /// The backup.
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// File with the secret; - for standard input. Defaults to the secret of the server on this host.
+    #[arg(long, value_name = "FILE")]
+    secret_file: Option<PathBuf>,
+}
+
+pub(super) fn run(command: &BackupCommand) -> CommandResult {
+    match command {
+        BackupCommand::Save(arguments) => save::run(arguments),
+        BackupCommand::Secret(arguments) => show_secret(arguments),
+        BackupCommand::Verify(arguments) => verify(arguments),
+    }
+}
+
+fn show_secret(arguments: &BackupSecretArguments) -> CommandResult {
+    if let Some(file) = &arguments.set_file {
+        read_secret(file)?.write(&arguments.data_dir)?;
+        return succeed_with("Replaced this server's backup secret. Earlier backups still need the old one.\n");
+    }
+    if arguments.new {
+        BackupSecret::generate().write(&arguments.data_dir)?;
+        eprintln!(
+            "Store the new secret, and pipe it to `sudo tribune backup secret -set-file=-` on each other server."
+        );
+    }
+    succeed_with(format!("{}\n", BackupSecret::read(&arguments.data_dir)?.expose_secret()))
+}
+
+fn verify(arguments: &BackupVerifyArguments) -> CommandResult {
+    let secret = match &arguments.secret_file {
+        Some(file) => read_secret(file)?,
+        None => BackupSecret::read(Path::new(DATA_DIR)).context("pass the secret with -secret-file")?,
+    };
+    let DatacenterBackup { manifest, archive } = DatacenterBackup::read(&arguments.file, &secret)?;
+    let state = State::from_records(tribune_snapshot::read_archive(archive.as_slice())?.records)?;
+    let lines = [
+        "The backup is intact, and the secret opens it.\n".to_owned(),
+        format!("Datacenter:     {}\n", manifest.datacenter),
+        format!("Primary:        {}\n", state.federation().primary(&manifest.primary_datacenter)),
+        format!("Saved:          {:.0}\n", manifest.saved),
+        format!("Servers:        {}\n", manifest.servers.join(", ")),
+        format!("Enrolled hosts: {}\n", state.acl().hosts().count()),
+        format!("CA generation:  {}\n", manifest.ca.version.generation),
+    ];
+    succeed_with(lines.concat())
+}
+
+fn read_secret(file: &Path) -> anyhow::Result<BackupSecret> {
+    let read = || {
+        let input: Box<dyn Read> =
+            if file == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(file)?) };
+        let mut bytes = Vec::new();
+        input.take(SECRET_FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+        BackupSecret::parse(&String::from_utf8_lossy(&bytes))
+    };
+    // The name is not repeated, because it may be the secret itself.
+    read().context("cannot use the file with the secret")
+}

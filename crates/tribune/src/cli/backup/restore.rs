@@ -1,0 +1,54 @@
+//! `tribune init -restore`: rebuilds a datacenter from a backup.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use tribune_agent::enrollment::{DatacenterBackup, HostOutcome, HostSetup, RebuildMode};
+
+use super::read_secret;
+use crate::cli::output::print;
+
+/// The flags of `tribune init` for a restore.
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct BackupRestoreArguments {
+    /// Rebuilds the primary or secondary datacenter in this backup, after the loss of all its servers.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["datacenter", "domain"])]
+    pub(in crate::cli) restore: Option<PathBuf>,
+    /// File with the secret of the backup; - for standard input.
+    #[arg(long, value_name = "FILE", requires = "restore")]
+    secret_file: Option<PathBuf>,
+    /// Restores an isolated copy, which no existing host or datacenter accepts.
+    #[arg(long, requires = "restore")]
+    rehearse: bool,
+    /// Restores even if something responds at the address of a server in the backup.
+    #[arg(long, requires = "restore")]
+    force: bool,
+}
+
+impl BackupRestoreArguments {
+    /// Sets the host up from a backup, and says what the operator must still do.
+    pub(in crate::cli) fn restore_from(&self, file: &Path, setup: &HostSetup) -> anyhow::Result<HostOutcome> {
+        let missing = "-restore needs -secret-file, with the secret that `tribune backup secret` has printed";
+        let secret = read_secret(self.secret_file.as_deref().context(missing)?)?;
+        let DatacenterBackup { manifest, archive } = DatacenterBackup::read(file, &secret)?;
+        let records = tribune_snapshot::read_archive(archive.as_slice())?.records;
+        let mode = match (self.rehearse, self.force) {
+            (true, _) => RebuildMode::Rehearsal,
+            (false, true) => RebuildMode::Forced,
+            (false, false) => RebuildMode::Checked,
+        };
+        let outcome = setup.restore(&manifest, records, secret, mode)?;
+
+        print(format!("Restored datacenter {} as of {:.0}, with its tokens.\n", manifest.datacenter, manifest.saved))?;
+        if self.rehearse {
+            print("This is an isolated copy. To remove it: sudo tribune reset -force\n")?;
+        } else {
+            print(format!(
+                "Its hosts and the other datacenters return once a server has the DNS name or address of a lost one: \
+                 {}\nRepeat every expulsion, removal and token deletion since then, and invite later hosts again.\n",
+                manifest.servers.join(", ")
+            ))?;
+        }
+        Ok(outcome)
+    }
+}

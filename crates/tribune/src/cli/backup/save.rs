@@ -1,0 +1,113 @@
+//! `tribune backup save`: encrypts a snapshot together with the CA. Neither touches the disk unencrypted.
+
+use std::io::{self, IsTerminal as _, Write as _};
+use std::num::NonZeroUsize;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context as _, ensure};
+use futures::StreamExt as _;
+use jiff::Timestamp;
+use serde_json::Value;
+use tribune_agent::data_dir::create_directory;
+use tribune_agent::enrollment::{BACKUP_BYTES_MAX, BackupManifest, BackupSource, DatacenterBackup};
+use tribune_client::Client;
+use tribune_client::agent::{self, AgentSelf};
+use tribune_core::DatacenterName;
+use tribune_fs::{PRIVATE_MODE, PendingFile};
+
+use super::retention::BackupSeries;
+use crate::cli::connection::{ConnectionArguments, block_on};
+use crate::cli::output::{CommandResult, request_failed};
+
+const FAILURE: &str = "Error saving backup";
+
+/// Saves the state and the CA of this datacenter to an encrypted file. Run it as root on a server.
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct BackupSaveArguments {
+    /// The file to write; - for standard output. Defaults to a name with the datacenter and the time.
+    #[arg(value_name = "FILE", conflicts_with_all = ["dir", "keep"])]
+    file: Option<PathBuf>,
+    /// Directory for a file with the default name. Defaults to the current one.
+    #[arg(long, value_name = "DIRECTORY")]
+    dir: Option<PathBuf>,
+    /// Afterward, deletes all but this many backups of this datacenter from that directory.
+    #[arg(long, value_name = "NUMBER")]
+    keep: Option<NonZeroUsize>,
+    /// Saves this server's state even if there is no leader.
+    #[arg(long)]
+    stale: bool,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+pub(super) fn run(arguments: &BackupSaveArguments) -> CommandResult {
+    let client = arguments.connection.build_client()?;
+    let own: AgentSelf = arguments.connection.query(FAILURE, agent::info())?;
+    let source = open_source(&own)?;
+    let archive = block_on(download_snapshot(&client, arguments.stale))?;
+    let meta = tribune_snapshot::inspect_archive(archive.as_slice()).context(FAILURE)?.meta;
+    let manifest = BackupManifest {
+        datacenter: DatacenterName::new(own.config.datacenter.as_str())?,
+        primary_datacenter: DatacenterName::new(own.config.primary_datacenter.as_str())?,
+        domain: setting(&own, "DNSDomain")?.trim_matches('.').to_owned(),
+        servers: meta.configuration.servers.into_iter().map(|server| server.address).collect(),
+        saved: Timestamp::now(),
+        // It is read last, because hosts follow a later CA but reject an earlier one.
+        ca: source.read_ca()?,
+    };
+    let backup = DatacenterBackup { manifest, archive };
+    let manifest = &backup.manifest;
+
+    let dir = arguments.dir.as_deref().unwrap_or(Path::new("."));
+    let series = BackupSeries::new(dir, manifest.datacenter.as_str(), &manifest.ca.id);
+    let file = arguments.file.clone().unwrap_or_else(|| series.file_at(manifest.saved));
+    if arguments.dir.is_some() {
+        create_directory(dir)?;
+    }
+    write_backup(&file, &backup.encrypt(&source.secret)?)
+        .with_context(|| format!("cannot write {}", file.display()))?;
+    eprintln!("Saved a backup of {} at index {} to {}", manifest.datacenter, meta.index, file.display());
+
+    if let Some(keep) = arguments.keep {
+        series.prune(&file, keep).context("failed to delete earlier backups")?;
+    }
+    if let Err(error) = source.record(manifest) {
+        eprintln!("The backup is complete, but `tribune status` will not show it: {error:#}");
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Opens the data directory of an agent, which must be a server on this host.
+pub(in crate::cli) fn open_source(own: &AgentSelf) -> anyhow::Result<BackupSource> {
+    ensure!(own.config.server, "this is a client agent; run this on a server");
+    BackupSource::open(Path::new(setting(own, "DataDir")?), &own.config.node_id)
+}
+
+fn setting<'a>(own: &'a AgentSelf, name: &str) -> anyhow::Result<&'a str> {
+    own.debug_config.get(name).and_then(Value::as_str).with_context(|| format!("the agent does not report its {name}"))
+}
+
+async fn download_snapshot(client: &Client, stale: bool) -> anyhow::Result<Vec<u8>> {
+    let failed = |error| request_failed(FAILURE, &error);
+    let pieces = client.save_snapshot(None, stale).await.map_err(failed)?;
+    let mut pieces = std::pin::pin!(pieces);
+    let mut archive = Vec::new();
+    while let Some(piece) = pieces.next().await {
+        archive.extend_from_slice(&piece.map_err(failed)?);
+        ensure!(archive.len() <= BACKUP_BYTES_MAX, "the snapshot exceeds {BACKUP_BYTES_MAX} bytes");
+    }
+    Ok(archive)
+}
+
+fn write_backup(file: &Path, content: &[u8]) -> anyhow::Result<()> {
+    if file == Path::new("-") {
+        let mut output = io::stdout().lock();
+        ensure!(!output.is_terminal(), "standard output is a terminal; redirect it to a file");
+        output.write_all(content)?;
+        return Ok(output.flush()?);
+    }
+    let is_special = file.symlink_metadata().is_ok_and(|found| !found.is_file());
+    ensure!(!is_special, "it is not a regular file; use -dir for a directory, or - for standard output");
+    Ok(PendingFile::create(file, PRIVATE_MODE)?.commit(content)?)
+}

@@ -1,0 +1,30 @@
+//! The packaged timer that saves backups, and what the setup of a server says about them.
+
+use std::process::{Command, Stdio};
+
+use tribune_agent::enrollment::HostOutcome;
+use tribune_agent::shell::withhold_invitations;
+
+use crate::cli::output::print;
+
+const TIMER: &str = "tribune-backup.timer";
+
+/// On a server, enables the timer if the packaged service was started, and says how to keep the backups safe.
+pub(in crate::cli) fn set_up_backups(outcome: &HostOutcome, is_started: bool) -> anyhow::Result<()> {
+    if outcome.settings.tls.builtin_ca_ttl.is_none() {
+        return Ok(());
+    }
+    if is_started && switch_timer("enable") {
+        print("\nBackups are saved hourly to /var/lib/tribune-backups. Copy them to another site.\n")?;
+    } else {
+        print(format!("\nFor backups, enable {TIMER} or schedule `tribune backup save`.\n"))?;
+    }
+    print("A restore needs the datacenter's backup secret. Store it elsewhere now:\n    sudo tribune backup secret\n")
+}
+
+/// Runs `systemctl enable` or `disable` on the timer. Returns `false` if that fails, as it does without the package.
+pub(in crate::cli) fn switch_timer(verb: &str) -> bool {
+    let mut command = Command::new("systemctl");
+    withhold_invitations(&mut command);
+    command.args([verb, "--now", TIMER]).stdin(Stdio::null()).output().is_ok_and(|output| output.status.success())
+}
