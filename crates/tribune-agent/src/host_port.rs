@@ -31,6 +31,11 @@ pub(crate) fn parse_literal_address(text: &str, default_port: u16) -> Option<Soc
     Some(SocketAddr::new(host.parse::<IpAddr>().ok()?.to_canonical(), port))
 }
 
+/// Returns the addresses whose host is a DNS name.
+pub(crate) fn named_addresses(addresses: &[String]) -> Vec<String> {
+    addresses.iter().filter(|address| address.parse::<SocketAddr>().is_err()).cloned().collect()
+}
+
 /// Resolves an IP address, with or without a zone, or a hostname. The port is optional. The result is not empty.
 pub(crate) async fn resolve_host(text: &str, default_port: u16) -> anyhow::Result<Vec<SocketAddr>> {
     if let Some(address) = parse_literal_address(text, default_port) {

@@ -63,6 +63,15 @@ pub struct DatacenterIdentity {
     pub cluster: ClusterId,
 }
 
+/// The DNS names under which another datacenter has invited this one. They lead to it after its addresses have changed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InviterNames {
+    /// The datacenter that created the invitation.
+    pub datacenter: DatacenterName,
+    /// Its servers, each as `host:port`.
+    pub names: Vec<String>,
+}
+
 /// A change to the federation as one datacenter records it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FederationChange {
@@ -101,6 +110,8 @@ pub enum FederationChange {
         /// `false` ends the drain.
         is_drained: bool,
     },
+    /// Records the DNS names in this datacenter's invitation.
+    SetInviter(InviterNames),
 }
 
 impl fmt::Display for ClusterId {

@@ -134,6 +134,7 @@ fn record_kind(record: &SnapshotRecord) -> &'static str {
         | SnapshotRecord::AclVersion(_)
         | SnapshotRecord::AclPartialVersion(_)
         | SnapshotRecord::Restrictions(_)
+        | SnapshotRecord::Inviter(_)
         | SnapshotRecord::AclOrigin(_) => "Federation",
         SnapshotRecord::ConfigEntry(_) => "ConfigEntry",
         SnapshotRecord::DepartedNode(..) => "DepartedNode",

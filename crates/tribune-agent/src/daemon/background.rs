@@ -55,8 +55,9 @@ impl Daemon {
         let has_leader = Arc::new(move || role.may_have_leader());
         let lan = PoolJoiner { pool, joining, own_address: self.node.parts.advertised.lan, has_leader };
         self.join_tasks.spawn(lan.run(self.stop_serving.clone()));
-        if let RunningRole::Server(_, Some(federation)) = &self.node.parts.role {
-            let wan = WanJoiner::new(Federation::clone(federation), cluster.wan.clone(), self.node.gossip_port(true));
+        if let RunningRole::Server(server, Some(federation)) = &self.node.parts.role {
+            let port = self.node.gossip_port(true);
+            let wan = WanJoiner::new(Federation::clone(federation), server.replica.clone(), cluster.wan.clone(), port);
             self.join_tasks.spawn(wan.run(self.stop_serving.clone()));
         }
     }

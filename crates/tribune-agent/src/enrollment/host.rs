@@ -23,6 +23,7 @@ use super::setup_file::{FirstTokens, InvitingPrimary, PendingSetup};
 use crate::config::settings::{AgentTokenPurpose, Settings};
 use crate::config::{ConfigSource, ConfigSources};
 use crate::data_dir::{CA_FILE, ENROLLED_CONFIG_FILE, RAFT_DIR, check_free_for};
+use crate::host_port::named_addresses;
 use crate::tls::trusted_roots::read_history;
 
 /// A host to set up.
@@ -158,6 +159,7 @@ impl HostSetup {
         let config = HostConfig {
             primary_datacenter: grant.primary_datacenter,
             servers: grant.servers,
+            server_names: named_addresses(&code.addresses),
             gossip_key: grant.gossip_key,
             token: secrets.token,
             ..plan.config
@@ -265,6 +267,7 @@ impl HostSetup {
             data_dir: self.data_dir.clone().or_else(|| self.default_data_dir.clone()),
             ca_file: self.config_dir.join(CA_CERTIFICATE_FILE),
             servers: Vec::new(),
+            server_names: Vec::new(),
             gossip_key: tribune_gossip::generate_key(),
             token: new_secret(),
         }

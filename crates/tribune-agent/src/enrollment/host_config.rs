@@ -1,10 +1,13 @@
 //! The configuration file that `tribune init` and `tribune join` write.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use tribune_core::DatacenterName;
 use tribune_core::acl::{AclId, TokenSecret};
+
+use crate::host_port::split_host_port;
 
 const SERVER_KEYS: &str = r#"
 # This server signs and renews its own certificate, and those of client agents, with the CA in its data directory.
@@ -45,6 +48,8 @@ pub(super) struct HostConfig {
     pub(super) data_dir: Option<PathBuf>,
     pub(super) ca_file: PathBuf,
     pub(super) servers: Vec<SocketAddr>,
+    /// The DNS names in a host's invitation, each as `host:port` of the RPC port.
+    pub(super) server_names: Vec<String>,
     pub(super) gossip_key: String,
     pub(super) token: TokenSecret,
 }
@@ -60,7 +65,7 @@ impl HostConfig {
 
     fn identity_keys(&self) -> String {
         let quote = |text: &str| format!("{text:?}");
-        let servers: Vec<_> = self.servers.iter().map(ToString::to_string).collect();
+        let servers = self.join_addresses();
         let keys = [
             ("datacenter", Some(quote(self.datacenter.as_str()))),
             ("primary_datacenter", Some(quote(self.primary_datacenter.as_str()))),
@@ -72,6 +77,16 @@ impl HostConfig {
             ("retry_join", (!servers.is_empty()).then(|| format!("{servers:?}"))),
         ];
         keys.into_iter().filter_map(|(key, value)| Some(format!("{key:<18} = {}\n", value?))).collect()
+    }
+
+    /// Returns the gossip addresses of the servers, and their names with the same ports.
+    fn join_addresses(&self) -> Vec<String> {
+        let mut named = BTreeSet::new();
+        for name in &self.server_names {
+            let (host, _) = split_host_port(name);
+            named.extend(self.servers.iter().map(|server| format!("{host}:{}", server.port())));
+        }
+        self.servers.iter().map(ToString::to_string).chain(named).collect()
     }
 
     fn security_keys(&self) -> String {

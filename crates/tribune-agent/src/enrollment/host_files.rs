@@ -22,7 +22,7 @@ use crate::data_dir::{
     RESTORED_STATE_FILE, ROTATED_ROOTS_FILE, create_directory,
 };
 use crate::tls::builtin_ca::configured_names;
-use crate::tls::credential_client::SERVERS_FILE;
+use crate::tls::credential_client::{SERVER_NAMES_FILE, SERVERS_FILE};
 
 /// The file with the management token, next to the configuration of a datacenter's first server.
 pub const MANAGEMENT_TOKEN_FILE: &str = "management.token";
@@ -141,6 +141,12 @@ impl HostFiles {
             None => remove_if_present(&self.data_dir.join(CA_FILE))?,
         }
         self.write_data(SERVERS_FILE, &serde_json::to_vec(&content.rpc_addresses)?)?;
+        // A name may still lead to a departed server, which must not get the token of another server.
+        if content.config.is_server || content.config.server_names.is_empty() {
+            remove_if_present(&self.data_dir.join(SERVER_NAMES_FILE))?;
+        } else {
+            self.write_data(SERVER_NAMES_FILE, &serde_json::to_vec(&content.config.server_names)?)?;
+        }
         self.write_setup(&content.setup)?;
         if let Some(token) = &content.management_token {
             self.write_config(MANAGEMENT_TOKEN_FILE, &format!("{}\n", token.expose_secret()), PRIVATE_MODE)?;

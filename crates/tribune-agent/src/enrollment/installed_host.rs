@@ -17,7 +17,7 @@ use crate::data_dir::{
     LAST_BACKUP_FILE, LOCK_FILE, MARKER_FILE, NODE_ID_FILE, RAFT_DIR, RESTORED_STATE_FILE, ROTATED_ROOTS_FILE,
     TAKEOVER_FILE, lock_if_used,
 };
-use crate::tls::credential_client::SERVERS_FILE;
+use crate::tls::credential_client::{SERVER_NAMES_FILE, SERVERS_FILE};
 
 /// The contents of a data directory, in the order of their removal. The CA key goes first, so that no server starts
 /// with the rest. What identifies the directory, or permits its removal, goes last.
@@ -35,6 +35,7 @@ const DATA_ENTRIES: &[&str] = &[
     CA_HISTORY_FILE,
     ROTATED_ROOTS_FILE,
     SERVERS_FILE,
+    SERVER_NAMES_FILE,
     SETUP_FILE,
     TAKEOVER_FILE,
     NODE_ID_FILE,

@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 use tribune_core::federation::LinkState;
 use tribune_core::{Backoff, DatacenterName};
 use tribune_gossip::{ConsulAgentFound, is_consul_agent};
+use tribune_raft::Replica;
 
 use super::Federation;
 use crate::config::settings::JoinSettings;
@@ -58,9 +59,10 @@ impl Federation {
     }
 }
 
-/// Applies `start_join_wan` and `retry_join_wan`.
+/// Applies `start_join_wan`, `retry_join_wan` and the DNS names in this datacenter's invitation.
 pub(crate) struct WanJoiner {
     federation: Federation,
+    replica: Replica,
     joining: JoinSettings,
     /// Default port for addresses without one.
     port: u16,
@@ -82,8 +84,16 @@ struct WanJoinRound {
 }
 
 impl WanJoiner {
-    pub(crate) fn new(federation: Federation, joining: JoinSettings, port: u16) -> Self {
-        Self { federation, joining, port, responded: BTreeSet::new(), datacenters: BTreeMap::new(), warned: None }
+    pub(crate) fn new(federation: Federation, replica: Replica, joining: JoinSettings, port: u16) -> Self {
+        Self {
+            federation,
+            replica,
+            joining,
+            port,
+            responded: BTreeSet::new(),
+            datacenters: BTreeMap::new(),
+            warned: None,
+        }
     }
 
     /// Keeps this datacenter joined until `stop`. Returns the reason when it gives up.
@@ -110,23 +120,32 @@ impl WanJoiner {
 
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         let mut attempts = 0;
-        while !joining.retry_join.is_empty() {
+        let is_configured = !joining.retry_join.is_empty();
+        loop {
             changes.mark_unchanged();
-            if !self.has_work() {
+            let mut names = self.names_of_lost_inviter();
+            if is_configured && self.has_work() {
+                names.extend_from_slice(&joining.retry_join);
+            }
+            if names.is_empty() {
+                // Otherwise the failure is that of a pending invitation.
+                if is_configured || attempts > 0 {
+                    self.federation.join_failure.store(None);
+                }
                 backoff.reset();
                 attempts = 0;
-                self.federation.join_failure.store(None);
-                let _ = changes.changed().await;
+                // The links do not signal that the log has new names.
+                let _ = timeout(PAUSE_MAX, changes.changed()).await;
                 sleep(PAUSE_MIN).await;
                 continue;
             }
 
-            let round = self.try_names(&joining.retry_join).await;
+            let round = self.try_names(&names).await;
             let is_alone = !round.has_joined_other && self.federation.reachability().is_empty();
             let failure = round.failures.iter().next().filter(|_| is_alone);
             self.federation.join_failure.store(failure.map(|(target, reason)| Arc::new(format!("{target}: {reason}"))));
             attempts = if failure.is_some() { attempts + 1 } else { 0 };
-            if joining.retry_max.is_some_and(|max| attempts >= max) {
+            if is_configured && joining.retry_max.is_some_and(|max| attempts >= max) {
                 return Err(format!("failed to join the federation after {attempts} attempts (retry_max)"));
             }
 
@@ -134,7 +153,25 @@ impl WanJoiner {
             backoff.set_max(joining.retry_interval.min(if is_urgent { FIRST_JOIN_PAUSE_MAX } else { PAUSE_MAX }));
             sleep(backoff.next_delay()).await;
         }
-        Ok(())
+    }
+
+    /// Returns the names of the datacenter that has invited this one, while its known addresses fail. A relay is no
+    /// substitute for them, because it does not carry every call.
+    fn names_of_lost_inviter(&self) -> Vec<String> {
+        let state = self.replica.state();
+        let Some(inviter) = state.federation().inviter() else { return Vec::new() };
+        let datacenter = &inviter.datacenter;
+        let links = &self.federation.links;
+        let (_, own) = self.federation.describer.own_server();
+        let may_dial = own.via.is_empty() || own.via.contains(datacenter);
+        let is_removed = links.entry(datacenter).is_some_and(|entry| entry.is_removed);
+        let status = links.status().datacenters.into_iter().find(|status| status.entry.name == *datacenter);
+        let is_linked = status.is_some_and(|status| matches!(status.state, LinkState::Direct | LinkState::InboundOnly));
+        if is_linked || is_removed || !may_dial {
+            return Vec::new();
+        }
+        debug!(%datacenter, "resolving the names in the invitation because there is no direct link");
+        inviter.names.clone()
     }
 
     fn has_work(&self) -> bool {

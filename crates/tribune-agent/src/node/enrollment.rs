@@ -15,6 +15,7 @@ use tribune_core::acl::{
     AclChange, AclId, AclObject, AclRefusal, AclToken, DatacenterAdmission, GLOBAL_MANAGEMENT, HostChange, InvitedRole,
     StoredSecret, TokenSecret,
 };
+use tribune_core::federation::{FederationChange, InviterNames};
 use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal, LogThrottle, Timestamp};
 use tribune_http::{InvitationEndpoint, OperationError};
 use tribune_net::authorities_hash;
@@ -24,7 +25,7 @@ use super::{RunningNode, RunningRole};
 use crate::enrollment::messages::ApplicantClaims;
 use crate::enrollment::redemption::{RedemptionError, redeem};
 use crate::enrollment::setup_file::{FirstTokens, InvitingPrimary, PendingSetup};
-use crate::host_port::resolve_host;
+use crate::host_port::{named_addresses, resolve_host};
 use crate::server::ServerAgent;
 use crate::server::enrollment_service::EnrollmentService;
 
@@ -169,6 +170,7 @@ impl RunningNode {
         }
         if let Some(primary) = setup.primary {
             self.join_primary(&primary).await?;
+            record_inviter(replica, &primary).await?;
             info!(primary = %primary.name, "joined the federation");
             return edit_setup(data_dir, move |setup| drop(setup.primary.take_if(|it| *it == primary))).await;
         }
@@ -227,6 +229,16 @@ async fn edit_setup(data_dir: &Arc<Path>, edit: impl FnOnce(&mut PendingSetup) +
         setup.write(&data_dir)
     });
     editing.await?
+}
+
+/// Writes the DNS names of an invitation to the log, where all present and future servers of this datacenter find them.
+async fn record_inviter(replica: &Replica, primary: &InvitingPrimary) -> anyhow::Result<()> {
+    let names = named_addresses(&primary.addresses);
+    if !names.is_empty() {
+        let change = FederationChange::SetInviter(InviterNames { datacenter: primary.name.clone(), names });
+        replica.propose(&Authority::Unrestricted, Command::from(change)).await?;
+    }
+    Ok(())
 }
 
 async fn put_objects(replica: &Replica, put: Vec<AclObject>) -> anyhow::Result<()> {

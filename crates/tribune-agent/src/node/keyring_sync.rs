@@ -115,9 +115,10 @@ impl RunningNode {
         if is_saved && let Some(rotation) = self.key_rotation() {
             rotation.record_rotation(response.rotated_after).await;
         }
+        let sees_server = client.gossiped_servers().iter().any(|server| response.rpc_addresses.contains(server));
         client.remembered.replace(response.rpc_addresses).await;
-        if was_cut_off {
-            debug!("joining the servers because this agent has missed a rotation of the gossip key");
+        if (was_cut_off || !sees_server) && !self.leave_requested.is_cancelled() {
+            debug!(was_cut_off, "joining the servers because their gossip key or their addresses have changed");
             let _elapsed = timeout(JOIN_WAIT, pool.join(&response.gossip_addresses)).await;
         }
         Ok(())

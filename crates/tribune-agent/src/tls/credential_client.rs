@@ -2,7 +2,7 @@
 //! certificate.
 //!
 //! An enrolled host remembers the addresses that its servers have reported, so it needs no gossip to find them, and
-//! members that pose as servers cannot delay it.
+//! members that pose as servers cannot delay it. If they all fail, a client host resolves the names in its invitation.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -13,6 +13,7 @@ use anyhow::{Context as _, anyhow};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures::StreamExt as _;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use http::{HeaderValue, Request};
 use rand::seq::SliceRandom as _;
@@ -20,7 +21,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
-use tracing::warn;
+use tracing::{debug, warn};
 use tribune_api::headers::TOKEN;
 use tribune_core::acl::TokenSecret;
 use tribune_core::{CallError, DatacenterName};
@@ -30,10 +31,14 @@ use tribune_net::{NodeClient, NodeEndpoint, NodeTransport as _};
 use tribune_rpc::NodeCall;
 
 use crate::data_dir::write_atomically;
+use crate::host_port::resolve_host;
 use crate::membership;
 
 /// The file in the data directory that has the [`RememberedServers`].
 pub(crate) const SERVERS_FILE: &str = "server-addresses.json";
+
+/// The file in the data directory that has the DNS names in a client host's invitation, if there were any.
+pub(crate) const SERVER_NAMES_FILE: &str = "server-names.json";
 
 /// A server's refusal of a token that is not that of a host. Agents recognize it, and repeat it to their operators.
 pub(crate) const NOT_ENROLLED: &str = "this host is no longer enrolled: it was expelled or replaced, has left, or was \
@@ -49,9 +54,14 @@ const HEDGE_DELAY: Duration = Duration::from_millis(300);
 /// Maximum number of addresses that one call takes from gossip, where any member can claim to be a server.
 const GOSSIPED_MAX: usize = 64;
 
+/// Maximum number of addresses that one call takes from a DNS name.
+const RESOLVED_MAX: usize = 16;
+
 /// The RPC addresses of the Raft servers, as one of them last reported. Empty unless they have the built-in CA.
 pub(crate) struct RememberedServers {
     addresses: ArcSwap<Vec<SocketAddr>>,
+    /// The contents of [`SERVER_NAMES_FILE`].
+    names: Vec<String>,
     /// Locked while it is written.
     file: tokio::sync::Mutex<Option<PathBuf>>,
 }
@@ -75,7 +85,8 @@ impl RememberedServers {
         let file = data_dir.map(|dir| dir.join(SERVERS_FILE));
         let content = file.as_ref().and_then(|file| std::fs::read(file).ok()).unwrap_or_default();
         let addresses: Vec<SocketAddr> = serde_json::from_slice(&content).unwrap_or_default();
-        Self { addresses: ArcSwap::from_pointee(addresses), file: tokio::sync::Mutex::new(file) }
+        let names = data_dir.map(read_server_names).unwrap_or_default();
+        Self { addresses: ArcSwap::from_pointee(addresses), names, file: tokio::sync::Mutex::new(file) }
     }
 
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
@@ -143,7 +154,9 @@ impl CredentialClient {
             let request = request.clone();
             async move { client.fetch(&to, request, Instant::now() + RESPONSE_TIMEOUT).await }
         };
-        let response = first_success(servers, send).await;
+        // Any HTTP client can cause a check of its access, and must not be able to cause lookups.
+        let names: &[String] = if call == NodeCall::AgentAccess { &[] } else { &self.remembered.names };
+        let response = first_success_or_by_name(servers, names, send).await;
         if matches!(call, NodeCall::Certificate | NodeCall::GossipKeys) {
             let is_refused = response.as_ref().is_err_and(|error| format!("{error:#}").contains(NOT_ENROLLED));
             if is_refused || response.is_ok() {
@@ -152,6 +165,48 @@ impl CredentialClient {
         }
         rmp_serde::from_slice(&response?).context("failed to decode the response of a server")
     }
+}
+
+fn read_server_names(data_dir: &Path) -> Vec<String> {
+    let file = data_dir.join(SERVER_NAMES_FILE);
+    match std::fs::read(&file).and_then(|content| Ok(serde_json::from_slice::<Vec<String>>(&content)?)) {
+        Ok(names) => names,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+        Err(error) => {
+            warn!(%error, file = %file.display(), "failed to read the server names; join again to restore them");
+            Vec::new()
+        }
+    }
+}
+
+/// Calls `known`, and if that fails, the other addresses to which `names` resolve now.
+async fn first_success_or_by_name<F>(
+    known: Vec<SocketAddr>,
+    names: &[String],
+    send: impl Fn(SocketAddr) -> F,
+) -> anyhow::Result<Bytes>
+where
+    F: Future<Output = Result<Bytes, CallError>>,
+{
+    let mut failure = match first_success(known.clone(), &send).await {
+        Ok(response) => return Ok(response),
+        Err(failure) => failure,
+    };
+
+    let mut resolved = Vec::new();
+    let lookups = join_all(names.iter().map(|name| resolve_host(name, 0))).await;
+    for lookup in lookups {
+        match lookup {
+            Ok(addresses) => resolved.extend(addresses.into_iter().take(RESOLVED_MAX)),
+            Err(error) => failure = anyhow!("{failure:#}; {error}"),
+        }
+    }
+    resolved.retain(|address| !known.contains(address));
+    if resolved.is_empty() {
+        return Err(failure);
+    }
+    debug!(?resolved, "calling the servers by name because their known addresses have failed");
+    first_success(resolved, &send).await.map_err(|error| anyhow!("{failure:#}; by name: {error:#}"))
 }
 
 /// Sends hedged requests: after each failure or [`HEDGE_DELAY`], the number of calls in flight doubles.
@@ -195,6 +250,21 @@ mod tests {
             Ok(Bytes::new())
         };
         timeout(7 * HEDGE_DELAY, first_success(addresses(64), send)).await.unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn names_are_used_only_after_the_known_addresses_have_failed() {
+        let send = |address: SocketAddr| async move {
+            match address.port() {
+                1 => Err(CallError::NotSent("no route".to_owned())),
+                port => Ok(Bytes::from(port.to_string())),
+            }
+        };
+        let names = ["localhost:invalid".to_owned(), "localhost:9".to_owned()];
+        assert_eq!(first_success_or_by_name(addresses(2), &names, send).await.unwrap(), "2");
+        assert_eq!(first_success_or_by_name(addresses(1), &names, send).await.unwrap(), "9");
+        let error = first_success_or_by_name(addresses(1), &names[..1], send).await.unwrap_err().to_string();
+        assert!(error.contains("no route") && error.contains("does not resolve"), "{error}");
     }
 
     #[tokio::test]

@@ -10,8 +10,8 @@ use super::snapshot::SnapshotRecord;
 use super::tables::PersistentMap;
 use super::topic::Topic;
 use crate::federation::{
-    AclVersion, ClusterId, DATACENTERS_MAX, DatacenterEntry, DatacenterIdentity, FederationChange, Promotion,
-    Restrictions,
+    AclVersion, ClusterId, DATACENTERS_MAX, DatacenterEntry, DatacenterIdentity, FederationChange, InviterNames,
+    Promotion, Restrictions,
 };
 use crate::ids::{DatacenterName, Index};
 
@@ -24,6 +24,7 @@ pub struct FederationTable {
     pub(super) acl_origin: Option<ClusterId>,
     pub(super) acl_version: Option<AclVersion>,
     pub(super) restrictions: Arc<Restrictions>,
+    pub(super) inviter: Option<Arc<InviterNames>>,
     pub(super) index: Index,
 }
 
@@ -58,6 +59,11 @@ impl FederationTable {
     /// Returns the restrictions. [`State::trust`] applies them.
     pub fn restrictions(&self) -> &Restrictions {
         &self.restrictions
+    }
+
+    /// Returns the DNS names of the latest invitation that had any.
+    pub fn inviter(&self) -> Option<&InviterNames> {
+        self.inviter.as_deref()
     }
 
     /// Returns the latest promotion.
@@ -96,6 +102,7 @@ impl FederationTable {
     /// undone.
     pub(super) fn take_over_from(&mut self, old: &Self, index: Index) {
         let archived = std::mem::replace(&mut self.datacenters, old.datacenters.clone());
+        self.inviter = old.inviter.clone();
         // Bans have no addresses. Without them, a datacenter that is rebuilt from its backup would admit everybody.
         let is_own = |name: &DatacenterName| old.identity.as_ref().is_some_and(|it| it.datacenter == *name);
         for ban in archived.values().filter(|entry| entry.is_removed && !is_own(&entry.name)) {
@@ -136,6 +143,7 @@ impl FederationTable {
             .chain(restrictions.map(SnapshotRecord::Restrictions))
             .chain(self.identity.iter().map(|identity| SnapshotRecord::Identity(Box::new(identity.clone()))))
             .chain(self.promotion.iter().map(|promotion| SnapshotRecord::Promotion(Box::new(promotion.clone()))))
+            .chain(self.inviter().map(|inviter| SnapshotRecord::Inviter(Box::new(inviter.clone()))))
             .chain(self.acl_origin.iter().cloned().map(SnapshotRecord::AclOrigin))
             .chain(self.acl_version.iter().map(|version| SnapshotRecord::AclVersion(Box::new(version.clone()))))
     }
@@ -193,6 +201,7 @@ impl StateChange<'_> {
             FederationChange::Remove(datacenter) => table.edit_entry(datacenter, DatacenterEntry::remove),
             FederationChange::Admit { datacenter, until } => table.edit_entry(datacenter, |entry| entry.admit(*until)),
             FederationChange::Promote(promotion) => table.promotion = Some(promotion.clone()),
+            FederationChange::SetInviter(inviter) => table.inviter = Some(Arc::new(inviter.clone())),
             FederationChange::SetAclOrigin(origin) => table.acl_origin = Some(origin.clone()),
             FederationChange::SetAclVersion(version) => table.acl_version = Some(version.clone()),
             FederationChange::Restrict { pattern, is_restricted } => {
@@ -245,6 +254,17 @@ mod tests {
         let mut restored = restricting("earlier");
         restored.take_over_from(&restricting("later"), Index(9));
         assert!(restored.restrictions().contains("earlier") && restored.restrictions().contains("later"));
+    }
+
+    #[test]
+    fn the_names_of_the_inviter_are_saved_but_not_restored_into_another_cluster() {
+        let inviter = InviterNames { datacenter: DatacenterName::new("dc1").unwrap(), names: vec!["hub:8302".into()] };
+        let mut state = State::default();
+        state.apply(Index(1), &FederationChange::SetInviter(inviter.clone()).into());
+        let invited = state.federation();
+        assert!(invited.records().any(|record| matches!(record, SnapshotRecord::Inviter(saved) if *saved == inviter)));
+        assert_eq!(restore(FederationTable::default(), invited).inviter(), Some(&inviter));
+        assert_eq!(restore(invited.clone(), &FederationTable::default()).inviter(), None);
     }
 
     #[test]

@@ -18,7 +18,9 @@ use crate::autopilot;
 use crate::config_entry::ConfigEntry;
 use crate::coordinate::NodeCoordinate;
 use crate::feature_level::FeatureLevel;
-use crate::federation::{AclVersion, ClusterId, DatacenterEntry, DatacenterIdentity, Promotion, Restrictions};
+use crate::federation::{
+    AclVersion, ClusterId, DatacenterEntry, DatacenterIdentity, InviterNames, Promotion, Restrictions,
+};
 use crate::ids::{DatacenterName, FoldedName, Index};
 use crate::kv::{KvEntry, KvKey};
 use crate::lease::{Lease, LeaseSpan};
@@ -106,6 +108,8 @@ pub enum SnapshotRecord {
     AclPartialVersion(Box<AclVersion>),
     /// A part of the table of enrolled hosts.
     Host(Box<HostTableRecord>),
+    /// The DNS names in this datacenter's invitation.
+    Inviter(Box<InviterNames>),
 }
 
 /// The record of a restore, which lets clients and agents of the restored datacenter resynchronize.
@@ -167,6 +171,7 @@ impl SnapshotRecord {
             | Self::Datacenter(_)
             | Self::Promotion(_)
             | Self::AclOrigin(_)
+            | Self::Inviter(_)
             | Self::AclVersion(_)
             | Self::AclJournal(_)
             | Self::Host(_)
@@ -431,6 +436,7 @@ impl State {
                     drop(state.federation.datacenters.insert(entry.name.clone(), *entry))
                 }
                 SnapshotRecord::Promotion(promotion) => state.federation.promotion = Some(*promotion),
+                SnapshotRecord::Inviter(inviter) => state.federation.inviter = Some(inviter.into()),
                 SnapshotRecord::AclOrigin(origin) => state.federation.acl_origin = Some(origin),
                 SnapshotRecord::AclVersion(version) => state.federation.acl_version = Some(*version),
                 SnapshotRecord::Restrictions(restrictions) => state.federation.restrictions = restrictions.into(),

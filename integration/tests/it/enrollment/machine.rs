@@ -29,6 +29,8 @@ pub(crate) const MANAGEMENT_FILE: &str = "config/management.token";
 pub(crate) const CA_KEY_FILE: &str = "data/auto-encrypt-ca.json";
 /// The secrets of a join whose outcome is unknown.
 pub(crate) const PENDING_FILE: &str = "data/enrollment.json";
+/// If this file exists, the agent, `init` and `join` see it as `/etc/hosts`.
+pub(crate) const HOSTS_FILE: &str = "hosts";
 /// The test's own configuration, which overrides the generated one.
 pub(crate) const OVERRIDES_FILE: &str = "config/50-test.json";
 
@@ -102,7 +104,7 @@ impl Machine {
 
     /// Returns `init` or `join` with these space-separated arguments and the flags that describe this host.
     pub(crate) fn host_command(&self, arguments: &str) -> Command {
-        let mut command = tribune(arguments);
+        let mut command = self.resolving_command(arguments);
         command.arg(format!("-config-dir={}", self.path("config").display()));
         command.arg(format!("-data-dir={}", self.path("data").display()));
         command.args([format!("-node={}", self.name), format!("-advertise={}", self.address)]).arg("-no-start");
@@ -178,7 +180,7 @@ impl Machine {
     pub(crate) fn start_with_environment(&mut self, variables: &[(&str, &str)]) {
         assert!(self.process.is_none(), "{} is already running", self.name);
         let log = File::options().create(true).append(true).open(self.path("log")).unwrap();
-        let mut command = tribune("agent");
+        let mut command = self.resolving_command("agent");
         command.arg(format!("-config-dir={}", self.path("config").display())).envs(variables.iter().copied());
         self.process = Some(command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
     }
@@ -287,6 +289,18 @@ impl Machine {
 
     pub(crate) fn wan(&self) -> SocketAddr {
         self.socket(self.ports.serf_wan)
+    }
+
+    /// Returns a command that resolves names with [`HOSTS_FILE`], if there is one.
+    fn resolving_command(&self, arguments: &str) -> Command {
+        let plain = tribune(arguments);
+        if !self.path(HOSTS_FILE).exists() {
+            return plain;
+        }
+        let mut command = Command::new("unshare");
+        command.args(["--map-root-user", "--mount", "sh", "-c", r#"mount --bind "$0" /etc/hosts && exec "$@""#]);
+        command.arg(self.path(HOSTS_FILE)).arg(plain.get_program()).args(plain.get_args()).stdin(Stdio::null());
+        command
     }
 
     fn socket(&self, port: u16) -> SocketAddr {
