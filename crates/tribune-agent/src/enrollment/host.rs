@@ -17,7 +17,7 @@ use super::host_config::HostConfig;
 use super::host_files::{
     CA_CERTIFICATE_FILE, FileOwner, HostContent, HostFiles, HostSecrets, MANAGEMENT_TOKEN_FILE, new_secret,
 };
-use super::messages::ApplicantClaims;
+use super::messages::{ApplicantClaims, check_node_labels};
 use super::redemption::{Redemption, RedemptionError, redeem};
 use super::setup_file::{FirstTokens, InvitingPrimary, PendingSetup};
 use crate::config::settings::{AgentTokenPurpose, Settings};
@@ -301,6 +301,7 @@ impl HostSetup {
             files.data_dir.display()
         );
         check_free_for(&files.data_dir, &config.datacenter)?;
+        check_node_labels(&settings.identity.name)?;
         // The token is for this name, even if the host is renamed.
         config.node = Some(settings.identity.name.to_string());
         Ok(HostPlan { config, settings: Box::new(settings), files })

@@ -52,3 +52,12 @@ pub(crate) type EnrollmentDecision = Result<Option<HostGrant>, EnrollmentRefusal
 
 /// The error is why the outcome is unknown, such as the loss of the leader.
 pub(crate) type EnrollmentResponse = Result<EnrollmentDecision, String>;
+
+/// Refuses a node name with an empty label, because `web1.` would pass for `web1` in DNS and in certificates.
+pub(crate) fn check_node_labels(node: &NodeName) -> Result<(), EnrollmentRefusal> {
+    if node.as_str().split('.').any(str::is_empty) {
+        let reason = "a node name must not start or end with a dot, or have two in a row: set -node";
+        return Err(EnrollmentRefusal::Invalid(reason.to_owned()));
+    }
+    Ok(())
+}

@@ -29,7 +29,9 @@ use super::host_caller::{gossip_addresses, raft_addresses};
 use super::rpc_server::{RpcRefusal, encode_message, read_message};
 use crate::config::settings::Settings;
 use crate::enrollment::BackupSecret;
-use crate::enrollment::messages::{ApplicantClaims, EnrollmentRequest, EnrollmentResponse, HostGrant};
+use crate::enrollment::messages::{
+    ApplicantClaims, EnrollmentRequest, EnrollmentResponse, HostGrant, check_node_labels,
+};
 use crate::tls::builtin_ca::BuiltinCa;
 
 /// Maximum total size of a datacenter's CA certificates, which every other datacenter stores. An RSA one has 1.5 kB.
@@ -208,6 +210,9 @@ impl EnrollmentService {
 fn to_enrollment(request: EnrollmentRequest, own: &DatacenterName) -> Result<Enrollment, EnrollmentRefusal> {
     let invalid = |reason: &str| Err(EnrollmentRefusal::Invalid(reason.to_owned()));
     let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    if let ApplicantClaims::Host { node, .. } = &request.applicant {
+        check_node_labels(node)?;
+    }
     let applicant = match request.applicant {
         ApplicantClaims::Host { node, .. } if !node.as_str().chars().all(is_plain) => {
             return invalid("a node name may contain only letters, digits, '-', '_' and '.': set -node");
@@ -239,4 +244,24 @@ fn to_enrollment(request: EnrollmentRequest, own: &DatacenterName) -> Result<Enr
 
 fn are_within_limits(authorities: &[Vec<u8>]) -> bool {
     (1..=AUTHORITIES_MAX).contains(&authorities.len()) && authorities.concat().len() <= AUTHORITIES_BYTES_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use tribune_core::NodeName;
+    use tribune_core::acl::{AclId, TokenSecret};
+
+    use super::*;
+
+    #[test]
+    fn a_node_name_with_an_empty_label_is_refused() {
+        for (name, is_valid) in [("n22", true), ("n22.lan", true), ("n22.", false), (".n22", false), ("a..b", false)] {
+            let secret = TokenSecret::new("6d4a2f3c-0b1e-4c5d-8f7a-9e0b1c2d3e4f");
+            let node = NodeName::new(name).unwrap();
+            let applicant =
+                ApplicantClaims::Host { node, is_server: false, token: secret.clone(), previous_token: None };
+            let request = EnrollmentRequest { invitation: AclId::from_bytes([1; 16]), secret, applicant };
+            assert_eq!(to_enrollment(request, &DatacenterName::new("dc1").unwrap()).is_ok(), is_valid, "{name}");
+        }
+    }
 }
