@@ -10,7 +10,7 @@ use super::sources::{ParsedSource, nest_at_path};
 const LOCAL_CONFIG: &str = "CONSUL_LOCAL_CONFIG";
 const CONFIG_DIR: &str = "CONSUL_CONFIG_DIR";
 /// Sets `encrypt`. Surrounding whitespace is ignored, because a Kubernetes Secret often ends with a newline.
-const GOSSIP_KEY: &str = "TRIBUNE_GOSSIP_KEY";
+const GOSSIP_KEY: &str = tribune_local::GOSSIP_KEY_VARIABLE;
 
 /// Sets `invitation`.
 pub const INVITATION_VARIABLE: &str = "TRIBUNE_INVITATION";

@@ -74,6 +74,8 @@ fn an_agent_shows_its_invitation_to_no_child_process_log_or_client() {
     client.start_with_environment(&[
         ("TRIBUNE_INVITATION", invitation.as_str()),
         ("USER_DATA", user_data.as_str()),
+        // Empty, because an enrollment refuses a key of the host's own.
+        ("TRIBUNE_GOSSIP_KEY", ""),
         ("UNRELATED", "kept"),
     ]);
     client.wait_for_dns();
@@ -85,6 +87,7 @@ fn an_agent_shows_its_invitation_to_no_child_process_log_or_client() {
             Ok(())
         });
         assert_hidden(&invitation, child, &client.read(child));
+        assert!(!client.read(child).contains("TRIBUNE_GOSSIP_KEY"), "{child} inherits the gossip key");
     }
     // These and the log are what `tribune debug` collects.
     let operator = client.with_token(&server.management_token());
