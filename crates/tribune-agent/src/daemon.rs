@@ -42,7 +42,7 @@ use crate::listeners::listener_context::NodeListenerContext;
 use crate::listeners::sockets::{BoundSockets, bind_all};
 use crate::listeners::unix_socket::UnixSocketFile;
 use crate::logging::LogHandle;
-use crate::node::{NacosFrontend, RunningNode, RunningParts, RunningRole, TakeoverParts, serve_xds};
+use crate::node::{NacosFrontend, RunningNode, RunningParts, RunningRole, TakeoverParts, serve_metrics, serve_xds};
 use crate::server::UncertifiedServices;
 use crate::start_context::StartContext;
 use crate::task_set::TaskSet;
@@ -356,6 +356,11 @@ impl Daemon {
         if !xds.is_empty() {
             let serving = serve_xds(self.node.clone(), xds, self.stop_serving.clone());
             self.tasks.spawn_on(serving.map(|()| "the xDS server"), &self.request_runtime);
+        }
+
+        if let Some(listener) = bound.metrics {
+            let serving = serve_metrics(self.node.clone(), listener, self.stop_serving.clone())?;
+            self.tasks.spawn_on(serving.map(|()| "the metrics server"), &self.request_runtime);
         }
 
         let secured_dns = |listener| security.dns_acceptor(acceptor(listener));

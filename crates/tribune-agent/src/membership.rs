@@ -43,6 +43,9 @@ pub(crate) const ACCESS_CONTROL_TAG: &str = "acls";
 /// The tag of an agent that stands in front of a Consul agent.
 pub(crate) const TAKEOVER_TAG: &str = "takeover";
 
+/// The tag with a member's metrics port, if it has one.
+pub(crate) const METRICS_PORT_TAG: &str = "metrics_port";
+
 /// The tags with a member's Tribune version and feature level.
 const RELEASE: &str = "tribune";
 const FEATURE_LEVEL: &str = "feature_level";
@@ -61,6 +64,8 @@ pub(crate) struct AdvertisedAddresses {
     pub(crate) wan: Option<SocketAddr>,
     /// The local port behind `wan`.
     pub(crate) wan_bind_port: Option<u16>,
+    /// The metrics port, at the address of `lan`.
+    pub(crate) metrics_port: Option<u16>,
 }
 
 pub(crate) fn own_node_record(settings: &Settings, id: &str) -> Node {
@@ -95,6 +100,9 @@ pub(crate) fn gossip_tags(
     put("dc", settings.datacenter.to_string());
     put("id", id.to_owned());
     put("segment", String::new());
+    if let Some(port) = advertised.metrics_port {
+        put(METRICS_PORT_TAG, port.to_string());
+    }
     if settings.takeover.agent.is_some() {
         put(TAKEOVER_TAG, "1".to_owned());
     }

@@ -14,6 +14,7 @@ pub(crate) mod host_name;
 mod keyring_sync;
 mod local_agent;
 mod login;
+mod metrics_port;
 pub(crate) mod nacos;
 mod operator;
 mod provisional;
@@ -71,6 +72,7 @@ use crate::tls::security::NodeSecurity;
 use crate::watch::ConfiguredWatches;
 use crate::{telemetry, version};
 
+pub(crate) use metrics_port::serve_metrics;
 pub(crate) use nacos::NacosFrontend;
 pub(crate) use role::RunningRole;
 pub(crate) use takeover::TakeoverParts;

@@ -20,7 +20,8 @@ addresses {
   https = "0.0.0.0"
 }
 ports {
-  https = 8501
+  https   = 8501
+  metrics = 8303
 }
 ui_config {
   enabled = true
@@ -31,6 +32,11 @@ const CLIENT_KEYS: &str = r#"
 # The servers issue and renew this agent's certificate.
 auto_encrypt {
   tls = true
+}
+
+# Metrics are served to the network over HTTPS, and need a token. The API and DNS are served to this host only.
+ports {
+  metrics = 8303
 }
 
 leave_on_terminate = false # a restart keeps this host's services and locks
@@ -96,6 +102,12 @@ impl HostConfig {
         format!(
             r#"dns_config {{
   enable_truncate = true # without it, many resolvers see only three instances of a service
+}}
+
+telemetry {{
+  prometheus_retention_time = "24h"
+  disable_hostname          = true
+  "disable_compat_1.9"      = true
 }}
 
 encrypt = {gossip_key:?}

@@ -9,7 +9,7 @@ use anyhow::anyhow;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
-use tracing::info;
+use tracing::{info, warn};
 use tribune_nacos::GRPC_PORT_OFFSET;
 use tribune_net::Listener;
 
@@ -37,6 +37,7 @@ pub(crate) struct BoundSockets {
     pub(crate) nacos: Vec<NacosListeners>,
     pub(crate) xds: Vec<Listener>,
     pub(crate) xds_tls: Vec<Listener>,
+    pub(crate) metrics: Option<Listener>,
     /// RPCs from the datacenter's other nodes. Servers only.
     pub(crate) rpc: Option<TcpListener>,
     /// Calls from other datacenters. Servers only.
@@ -125,6 +126,8 @@ pub(crate) fn bind_all(
     let wan = network.wan.filter(|_| is_server && with_wan);
     let wan = wan.map(|address| listen_tcp("WAN traffic", "ports.serf_wan", address, false)).transpose()?;
     let lan = bind_gossip(network.lan)?;
+    // Last, because this port yields to all others.
+    let metrics = network.metrics.map(|address| bind_metrics(address, requests)).transpose()?;
     let wan_bind_port = wan.as_ref().and_then(|socket| socket.local_addr().ok()).map(|address| address.port());
     let advertised = AdvertisedAddresses {
         rpc: rpc.as_ref().and_then(|socket| advertised_address(network.advertise, socket)),
@@ -132,9 +135,24 @@ pub(crate) fn bind_all(
         wan: wan_bind_port
             .map(|port| SocketAddr::new(network.advertise_wan, network.advertise_wan_port.unwrap_or(port))),
         wan_bind_port,
+        metrics_port: metrics.as_ref().and_then(|socket| socket.local_addr().ok()).map(|address| address.port()),
     };
     Ok((
-        BoundSockets { http, https, socket_files, dns, dns_tls, dns_https, nacos, xds, xds_tls, rpc, wan, advertised },
+        BoundSockets {
+            http,
+            https,
+            socket_files,
+            dns,
+            dns_tls,
+            dns_https,
+            nacos,
+            xds,
+            xds_tls,
+            metrics,
+            rpc,
+            wan,
+            advertised,
+        },
         lan,
     ))
 }
@@ -175,6 +193,16 @@ fn bind_gossip(address: SocketAddr) -> anyhow::Result<GossipSockets> {
             Err(_) => {}
         }
     }
+}
+
+/// Falls back to a free port. Scrapers discover the port, so a conflict is no reason to keep the agent from starting.
+fn bind_metrics(address: SocketAddr, requests: &Handle) -> anyhow::Result<Listener> {
+    let _for_requests = requests.enter();
+    let listener = listen_tcp("metrics", "ports.metrics", address, false).or_else(|error| {
+        warn!(%error, "serving metrics on a free port instead, which a firewall may block");
+        listen_tcp("metrics", "ports.metrics", SocketAddr::new(address.ip(), 0), false)
+    })?;
+    Ok(listener.into())
 }
 
 fn bind_nacos(address: SocketAddr, only_v6: bool) -> anyhow::Result<NacosListeners> {

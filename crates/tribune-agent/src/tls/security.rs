@@ -170,8 +170,10 @@ impl NodeSecurity {
     ) -> Option<CertificateRenewal> {
         let credentials = self.rpc.clone().filter(|_| settings.tls.awaits_certificate)?;
         let network = &settings.network;
-        let is_served = [&network.https, &network.dns_tls, &network.dns_https].iter().any(|it| !it.is_empty())
-            || !network.https_sockets.is_empty();
+        let is_served =
+            [&network.https, &network.dns_tls, &network.dns_https, &network.xds_tls].iter().any(|it| !it.is_empty())
+                || !network.https_sockets.is_empty()
+                || network.metrics.is_some();
         Some(CertificateRenewal {
             node: settings.identity.name.clone(),
             tokens,
@@ -313,6 +315,14 @@ impl NodeSecurity {
             Some(tls) => acceptor.with_tls(tls.clone(), ClientAuth::None),
             None => Ok(acceptor),
         }
+    }
+
+    /// Adds TLS to the metrics port. A server keeps to the built-in CA there even if the web UI has a certificate of its
+    /// own, so that one root verifies all agents.
+    pub(crate) fn metrics_acceptor(&self, acceptor: Acceptor) -> anyhow::Result<Acceptor> {
+        let credentials = if self.builtin_ca.is_some() { &self.rpc } else { &self.https };
+        let Some(tls) = credentials else { anyhow::bail!("ports.metrics needs a certificate") };
+        Ok(acceptor.with_tls(tls.clone(), ClientAuth::None)?)
     }
 
     /// Reloads the certificate files, whose paths may have changed. New connections use the new contents.

@@ -103,6 +103,7 @@ impl From<PolicyTemplate> for TemplateJson {
                 PolicyTemplate::NomadServer => "Grants the permissions that a Nomad server requires",
                 PolicyTemplate::NomadClient => "Grants the permissions that a Nomad client requires",
                 PolicyTemplate::ApiGateway => "Grants the permissions that an API gateway requires",
+                PolicyTemplate::Metrics => "Allows scraping the metrics port of every agent, and nothing else",
             },
         }
     }
@@ -193,6 +194,8 @@ fn template_id(template: PolicyTemplate) -> &'static str {
         PolicyTemplate::NomadServer => "00000000-0000-0000-0000-000000000006",
         PolicyTemplate::ApiGateway => "00000000-0000-0000-0000-000000000008",
         PolicyTemplate::NomadClient => "00000000-0000-0000-0000-000000000009",
+        // Far from the IDs that Consul may assign next.
+        PolicyTemplate::Metrics => "00000000-0000-0000-0000-000000001000",
     }
 }
 

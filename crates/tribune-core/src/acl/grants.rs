@@ -82,12 +82,18 @@ pub enum PolicyTemplate {
     NomadClient,
     /// An API gateway.
     ApiGateway,
+    /// A scraper of the metrics port. Consul has no such template.
+    Metrics,
 }
 
 impl PolicyTemplate {
+    /// The name of the `agent` rule that grants access to the metrics port of all agents. It is no host's name, so the
+    /// rule grants nothing else.
+    pub const METRICS_AGENT: &'static str = "_metrics";
+
     /// All templates, sorted by name.
-    pub const ALL: [Self; 6] =
-        [Self::ApiGateway, Self::Dns, Self::Node, Self::NomadClient, Self::NomadServer, Self::Service];
+    pub const ALL: [Self; 7] =
+        [Self::ApiGateway, Self::Dns, Self::Metrics, Self::Node, Self::NomadClient, Self::NomadServer, Self::Service];
 
     /// Returns the name used in the API.
     pub fn as_str(self) -> &'static str {
@@ -98,6 +104,7 @@ impl PolicyTemplate {
             Self::NomadServer => "builtin/nomad-server",
             Self::NomadClient => "builtin/nomad-client",
             Self::ApiGateway => "builtin/api-gateway",
+            Self::Metrics => "builtin/metrics",
         }
     }
 
@@ -127,6 +134,7 @@ impl PolicyTemplate {
             Self::Dns => vec![all(Node, Read), all(Service, Read), all(Query, Read)],
             Self::NomadServer => vec![all(Acl, Write), all(Agent, Read), all(Node, Read), all(Service, Write)],
             Self::NomadClient => vec![all(Agent, Read), all(Node, Read), all(Key, Read), all(Service, Write)],
+            Self::Metrics => vec![Rule::exact(Agent, Self::METRICS_AGENT, Read)],
             Self::ApiGateway => {
                 vec![all(Mesh, Read), all(Node, Read), all(Service, Read), Rule::exact(Service, name, Write)]
             }

@@ -442,7 +442,7 @@ async fn templated_policies_are_listed_and_previewed() {
     let node = start().await;
     let root = bootstrap(&node).await;
     let templates = root.get("acl/templated-policies").await.json();
-    assert_eq!(templates.as_object().unwrap().len(), 6);
+    assert_eq!(templates.as_object().unwrap().len(), 7);
     assert_eq!(root.get("acl/templated-policy/name/builtin/service").await.json(), templates["builtin/service"]);
     let preview =
         root.request("POST", "acl/templated-policy/preview/builtin/service", json!({"Name": "api"})).await.json();

@@ -14,6 +14,9 @@ use tribune_integration::{
     long_election_timeout,
 };
 
+use crate::enrollment::machine::{CA_FILE, Machine, succeeded};
+use crate::wan_acceptance::step::wait;
+
 const GUIDE: &str = include_str!("../../../../docs/operations/monitoring.md");
 const METRICS_REFERENCE: &str = include_str!("../../../../docs/reference/metrics.md");
 const ALERTS: &str = include_str!("../../../../configs/monitoring/alerts.yml");
@@ -70,6 +73,61 @@ fn the_dashboard_has_data_and_alerts_follow_outages() {
 
     primary.kill(if current == leader { followers[0] } else { leader }).unwrap();
     prometheus.wait_for_alerts("dc2", &["TribuneDatacenterUnreachable"]);
+}
+
+#[test]
+#[ignore = "slow; run .ci/docs"]
+fn one_token_scrapes_all_enrolled_hosts_and_reads_nothing_else() {
+    let server = Machine::new("server1").initialized();
+    let client = Machine::new("web1");
+    // Discovery must also find an agent whose usual port is taken.
+    let _taken = std::net::TcpListener::bind((client.address, 8303)).unwrap();
+    let client = client.joined(&server.invite("-client"));
+
+    let directory = tempfile::tempdir().unwrap();
+    let run = |script: &str| {
+        let script = script
+            .replace("sudo tribune", "\"$0\"")
+            .replace("sudo ", "")
+            .replace("/etc/tribune.d/ca.pem", server.path(CA_FILE).to_str().unwrap())
+            .replace("10.0.1.11", &server.address.to_string());
+        let mut command = Command::new("bash");
+        command.args(["-e", "-o", "pipefail", "-c", &script]).arg(Program::Tribune.path().unwrap());
+        command.env("CONSUL_HTTP_ADDR", server.http().to_string()).env("CONSUL_HTTP_TOKEN", server.management_token());
+        succeeded(command.env("no_proxy", "*").current_dir(directory.path()).output().unwrap())
+    };
+    run(code_block("sh", "sudo tribune acl")).unwrap();
+    let discovery = format!("{}grep web1 dc1-targets.json", code_block("sh", "curl "));
+    wait("the client is a target", || run(&discovery).map(drop));
+
+    // Discovery from a file works in every version of Prometheus.
+    let (job, _) = code_block("yaml", "rule_files:").split_once("http_sd_configs:").unwrap();
+    let configuration = job.replace("15s", "2s") + "file_sd_configs: [{files: [dc1-targets.json]}]\n";
+    let prometheus = Prometheus::start(&Client::find("prometheus").unwrap(), directory.path(), &configuration);
+    let query = |role| format!(r#"consul_members_servers{{job="tribune", dc="dc1", role="{role}"}} == 1"#);
+    prometheus.wait_for_data(&["server", "client"].map(query), || ());
+
+    let token = fs::read_to_string(directory.path().join("dc1.token")).unwrap();
+    let thief = server.with_token(token.trim());
+    for target in ["/v1/agent/self", "/v1/agent/monitor", "/v1/kv/ready"] {
+        thief.fails("GET", target, 403, "Permission denied").unwrap();
+    }
+    assert_eq!(thief.get("/v1/catalog/nodes").unwrap().json().unwrap(), json!([]));
+
+    let management = server.management_token();
+    let node_token = client.node_token();
+    server.operator().ok("PUT", "/v1/agent/token/default", &json!({"Token": management})).unwrap();
+    for (token, path, status) in [
+        ("", "metrics", "403"),
+        ("", "targets", "403"),
+        ("unknown", "metrics", "403"),
+        (node_token.as_str(), "metrics", "403"),
+        (management.as_str(), "v1/agent/self", "404"),
+    ] {
+        let curl = "curl -sS --cacert dc1-ca.pem -w '%{http_code}'";
+        let output = run(&format!("{curl} -H 'X-Consul-Token: {token}' https://10.0.1.11:8303/{path}")).unwrap();
+        assert!(output.ends_with(status), "{path} with {token:?}: {output}");
+    }
 }
 
 /// Starts two datacenters with mTLS, default-deny ACLs and the telemetry settings of the guide.

@@ -63,6 +63,8 @@ pub struct NetworkSettings {
     pub is_xds_optional: bool,
     /// Listen addresses for xDS over TLS, empty if disabled. With port 0, the OS chooses.
     pub xds_tls: Vec<SocketAddr>,
+    /// Listen address of the metrics port, or `None` if disabled. With port 0, the OS chooses.
+    pub metrics: Option<SocketAddr>,
     /// The client addresses, shown in the startup banner.
     pub client: Vec<IpAddr>,
 }
@@ -83,12 +85,13 @@ pub(super) fn read_networks(config: &mut Config, key: &str, description: &'stati
     networks
 }
 
-/// Rejects the ports for encrypted DNS and xDS. Called when no certificate is configured.
+/// Rejects the ports for encrypted DNS, xDS and metrics. Called when no certificate is configured.
 pub(super) fn refuse_tls_ports(config: &mut Config, network: &NetworkSettings) {
     for (key, addresses) in [
         ("ports.dns_tls", &network.dns_tls),
         ("ports.dns_https", &network.dns_https),
         ("ports.xds_tls", &network.xds_tls),
+        ("ports.metrics", &Vec::from_iter(network.metrics)),
     ] {
         if !addresses.is_empty() {
             let reason = "needs a certificate: set cert_file and key_file (`tribune tls cert create` generates them)";
@@ -172,6 +175,8 @@ impl NetworkResolver<'_> {
         let rpc_port = self.required_port("ports.server", 8300, is_server, "server RPC port");
         let lan_port = self.required_port("ports.serf_lan", 8301, true, "LAN gossip port");
         let wan_port = self.port("ports.serf_wan", 8302, "port for traffic between datacenters; -1 or 0 disables it");
+        let description = "HTTPS port for Prometheus, on `bind_addr`; if it is taken, a free one is announced instead";
+        let metrics_port = self.port("ports.metrics", 0, description);
         NetworkSettings {
             rpc: node_socket(bind, advertise, rpc_port),
             lan: node_socket(lan.unwrap_or(bind), advertise, lan_port),
@@ -195,6 +200,7 @@ impl NetworkResolver<'_> {
             xds,
             is_xds_optional,
             xds_tls,
+            metrics: metrics_port.map(|port| node_socket(bind, advertise, port)),
             client,
         }
     }

@@ -1,0 +1,133 @@
+//! The metrics port: this agent's metrics and the datacenter's scrape targets, for Prometheus.
+//!
+//! It is separate from the HTTP API because every client host serves it to the network. There, the API would lend the
+//! agent's default token to anyone, and would show each host a token that can read the logs of the servers.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::response::{IntoResponse as _, Response};
+use http::header::CONTENT_TYPE;
+use http::request::Parts;
+use http::{Method, Request, StatusCode};
+use serde_json::{Value, json};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+use tribune_api::QueryParameters;
+use tribune_api::request_token::token_or_anonymous;
+use tribune_core::AuthorizeError;
+use tribune_core::acl::{Access, PolicyTemplate, Resource, TokenSecret};
+use tribune_gossip::{GossipMember, MemberStatus};
+use tribune_http::AgentOperations as _;
+use tribune_net::{Acceptor, AcceptorLimits, Listener, RequestBody};
+
+use super::RunningNode;
+use crate::membership::METRICS_PORT_TAG;
+
+/// Connections to the port. They are counted apart, so that they cannot displace clients of the API.
+const CONNECTIONS_MAX: usize = 32;
+
+/// Concurrent lookups of tokens that are not cached. Those of a client host count against its budget at the servers.
+const LOOKUPS_MAX: usize = 2;
+
+const DENIED: &str =
+    "Permission denied: send a token from `tribune acl token create -local -templated-policy=builtin/metrics`\n";
+
+/// The request handler of the port.
+struct MetricsPort {
+    node: Arc<RunningNode>,
+    lookups: Semaphore,
+}
+
+/// Returns a future that serves the metrics port until `stop`.
+pub(crate) fn serve_metrics(
+    node: Arc<RunningNode>,
+    listener: Listener,
+    stop: CancellationToken,
+) -> anyhow::Result<impl Future<Output = ()> + Send> {
+    let limits = AcceptorLimits { connections_max: CONNECTIONS_MAX, ..node.settings.load().client_limits.clone() };
+    let acceptor = Acceptor::new(listener, limits).with_grace_end(stop.clone());
+    let acceptor = node.parts.security.metrics_acceptor(acceptor)?;
+    let port = Arc::new(MetricsPort { node, lookups: Semaphore::new(LOOKUPS_MAX) });
+    let service = tower::service_fn(move |request: Request<RequestBody>| {
+        let port = Arc::clone(&port);
+        let (head, _) = request.into_parts();
+        async move { Ok::<_, Infallible>(port.respond(head).await) }
+    });
+    Ok(async move {
+        acceptor.serve(service, stop.cancelled_owned()).await;
+    })
+}
+
+impl MetricsPort {
+    async fn respond(&self, head: Parts) -> Response {
+        let path = head.uri.path();
+        if head.method != Method::GET || !["/metrics", "/targets"].contains(&path) {
+            return (StatusCode::NOT_FOUND, "this port serves only GET /metrics and GET /targets\n").into_response();
+        }
+
+        let token = token_or_anonymous(&QueryParameters::default(), &head.headers);
+        match self.may_scrape(&token).await {
+            Ok(true) => {}
+            Ok(false) | Err(AuthorizeError::UnknownToken) => {
+                debug!("rejecting a scrape because its token is unknown or may not read metrics");
+                return (StatusCode::FORBIDDEN, DENIED).into_response();
+            }
+            Err(AuthorizeError::Call(error)) => {
+                debug!(%error, "rejecting a scrape because its token cannot be resolved");
+                return (StatusCode::SERVICE_UNAVAILABLE, "no server can check the token; try again\n").into_response();
+            }
+        }
+
+        if path == "/targets" {
+            // Unlike the catalog, gossip is available without a leader, when monitoring matters most.
+            let members = self.node.parts.lan_pool.members();
+            let targets: Value = members.iter().filter_map(scrape_target).collect();
+            return ([(CONTENT_TYPE, "application/json")], targets.to_string()).into_response();
+        }
+        match self.node.prometheus_metrics() {
+            Some(text) => ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response(),
+            None => {
+                let advice = "set telemetry.prometheus_retention_time on this agent, and reload it\n";
+                (StatusCode::UNSUPPORTED_MEDIA_TYPE, advice).into_response()
+            }
+        }
+    }
+
+    async fn may_scrape(&self, token: &TokenSecret) -> Result<bool, AuthorizeError> {
+        let authorizer = &self.node.parts.authorizer;
+        if authorizer.default_policy().is_none() {
+            return Ok(true);
+        }
+        let authority = match authorizer.cached(token) {
+            Some(authority) => authority,
+            None => {
+                let _permit = self.lookups.acquire().await;
+                authorizer.authorize(token).await?
+            }
+        };
+        Ok(authority.allows(Resource::Agent, PolicyTemplate::METRICS_AGENT, Access::Read))
+    }
+}
+
+/// Returns a member in the format of Prometheus's HTTP and file discovery. A failed one stays, so that alerts fire.
+fn scrape_target(member: &GossipMember) -> Option<Value> {
+    if member.status == MemberStatus::Left {
+        return None;
+    }
+    let port: u16 = member.tags.get(METRICS_PORT_TAG)?.parse().ok()?;
+    // The alerts derive the quorum from the number of servers.
+    let role = if !member.is_server() {
+        "client"
+    } else if member.tags.contains_key("read_replica") {
+        "replica"
+    } else {
+        "server"
+    };
+    let address = SocketAddr::new(member.address.ip(), port).to_string();
+    Some(
+        json!({"targets": [address], "labels": {"dc": member.datacenter.as_str(), "role": role, "agent": member.name}}),
+    )
+}
