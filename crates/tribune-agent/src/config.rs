@@ -21,6 +21,7 @@ pub mod settings;
 mod sources;
 mod unenforced;
 mod value;
+mod written_keys;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

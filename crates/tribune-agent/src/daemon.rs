@@ -10,6 +10,7 @@
 
 mod background;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +32,7 @@ use tribune_rpc_server::RpcService;
 
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::acl::token_authority::TokenAuthorities;
-use crate::config::settings::{AgentTokenPurpose, Settings};
+use crate::config::settings::{AgentTokenPurpose, LeaveSettings, Settings};
 use crate::data_dir::DataDir;
 use crate::gossip::start_lan_pool;
 use crate::leader::{AclDuties, AclDutiesConfig, ReplicaAdmissionWriter};
@@ -205,8 +206,13 @@ impl Daemon {
         &self.node.record.id
     }
 
-    /// Reloads the configuration and applies the reloadable settings.
-    pub fn reload(&self) -> BoxFuture<'_, anyhow::Result<()>> {
+    /// Returns whether signals make the node leave, as of the last reload.
+    pub fn leave_settings(&self) -> LeaveSettings {
+        self.node.settings.load().leaving
+    }
+
+    /// Reloads the configuration. Returns the changes that were not applied, each with the remedy or the reason.
+    pub fn reload(&self) -> BoxFuture<'_, anyhow::Result<BTreeMap<String, String>>> {
         Box::pin(async move { self.node.reload().await })
     }
 

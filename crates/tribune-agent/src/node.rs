@@ -416,7 +416,7 @@ impl AgentOperations for RunningNode {
         }
     }
 
-    fn reload_config(&self) -> BoxFuture<'_, Result<(), OperationError>> {
+    fn reload_config(&self) -> BoxFuture<'_, Result<BTreeMap<String, String>, OperationError>> {
         Box::pin(async move { RunningNode::reload(self).await.map_err(host_error) })
     }
 

@@ -16,9 +16,17 @@ pub use tribune_api::health::HealthCheck;
 pub use tribune_core::HealthStatus;
 
 use crate::api_query::ApiQuery;
-use crate::client::Client;
+use crate::api_query_response::ResponseSource;
+use crate::client::{Client, decode_response};
 use crate::error::Error;
 use crate::request::ApiRequest;
+
+/// The response to a reload that has not applied every change.
+#[derive(serde::Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ReloadResponse {
+    not_applied: BTreeMap<String, String>,
+}
 
 /// Reads the agent's configuration, member entry and statistics.
 pub fn info() -> ApiQuery<AgentSelf> {
@@ -150,9 +158,14 @@ impl Client {
         self.send_change(&with_maintenance(request, reason)).await
     }
 
-    /// Reloads the agent's configuration files.
-    pub async fn reload_agent(&self) -> Result<(), Error> {
-        self.send_change(&ApiRequest::put(&["agent", "reload"])).await
+    /// Reloads the agent's configuration files. Returns the keys and definitions that were not applied, each with the
+    /// remedy or the reason.
+    pub async fn reload_agent(&self) -> Result<BTreeMap<String, String>, Error> {
+        let reply = self.send_with_retries(&ApiRequest::put(&["agent", "reload"])).await?;
+        if reply.body.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        Ok(decode_response::<ReloadResponse>(&reply, ResponseSource::Agent)?.value.not_applied)
     }
 
     /// Makes the agent leave its datacenter and shut down.

@@ -46,7 +46,8 @@ pub trait AgentOperations: Send + Sync + 'static {
     fn stream_logs(&self, level: Level, json: bool) -> BoxStream<'static, Bytes>;
 
     /// Reloads the configuration files and applies the settings that can change at run time.
-    fn reload_config(&self) -> BoxFuture<'_, Result<(), OperationError>>;
+    /// Returns the keys and definitions that were not applied, each with the remedy or the reason.
+    fn reload_config(&self) -> BoxFuture<'_, Result<BTreeMap<String, String>, OperationError>>;
 
     /// Returns the token used for requests that carry none.
     fn default_token(&self) -> Option<TokenSecret>;

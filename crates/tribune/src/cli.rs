@@ -120,8 +120,7 @@ enum TribuneCommand {
     Operator(operator::OperatorCommand),
     #[command(subcommand)]
     Query(query::QuerySubcommand),
-    /// Reloads the agent's configuration files, like SIGHUP.
-    Reload(ConnectionArguments),
+    Reload(reload::ReloadArguments),
     Reset(reset::ResetArguments),
     Rtt(rtt::RttArguments),
     #[command(subcommand)]
@@ -176,7 +175,7 @@ impl TribuneCommand {
             Self::Monitor(arguments) => monitor::run(&arguments),
             Self::Operator(command) => operator::run(&command),
             Self::Query(command) => query::run(&command),
-            Self::Reload(connection) => reload::run(&connection),
+            Self::Reload(arguments) => reload::run(&arguments),
             Self::Reset(arguments) => reset::run(&arguments),
             Self::Rtt(arguments) => rtt::run(&arguments),
             Self::Services(command) => services::run(&command),

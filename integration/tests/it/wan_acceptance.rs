@@ -21,6 +21,7 @@ mod lost_primary;
 mod matrix;
 mod membership;
 mod reenrollment;
+mod reloads;
 mod remedies;
 mod renewal;
 mod resets;

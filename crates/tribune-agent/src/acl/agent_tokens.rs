@@ -147,22 +147,17 @@ impl AgentTokenStore {
     }
 
     /// Applies the tokens of a reloaded configuration. A changed token overrides one set through the API, unless
-    /// persistence is enabled.
-    pub(crate) fn reconfigure(&self, configured: AgentTokenSet) {
+    /// persistence is enabled. Returns the changed tokens that have no effect for that reason.
+    pub(crate) fn reconfigure(&self, configured: AgentTokenSet) -> Vec<AgentTokenPurpose> {
         let mut sources = self.sources.lock();
-        for kind in self.overruled(&sources, &configured) {
-            warn!(
-                token = kind.name(),
-                "the configured token changed, but the persisted token set through the API takes precedence; also \
-                 set the new one with tribune acl set-agent-token"
-            );
-        }
+        let overruled = self.overruled(&sources, &configured);
         if self.file.is_none() {
             let old = std::mem::take(&mut sources.configured);
             sources.set.retain(|kind, _| old.get(*kind) == configured.get(*kind));
         }
         sources.configured = configured;
         self.apply(&sources);
+        overruled
     }
 
     /// Returns the tokens whose configuration change has no effect because a persisted token overrides it.

@@ -28,6 +28,7 @@ mod ui;
 mod unix_sockets;
 mod watches;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -40,6 +41,7 @@ use tribune_local::{AlertConfig, CheckSettings, FileDefinitions};
 use tribune_net::AcceptorLimits;
 use tribune_raft::RaftSettings;
 
+use crate::config::written_keys::WrittenKeys;
 use crate::config::{Config, ConfigError, ConfigSources, Diagnostic};
 use crate::logging::LoggingSettings;
 use crate::telemetry::TelemetrySettings;
@@ -140,6 +142,10 @@ pub struct Settings {
     pub(crate) watches: Vec<WatchDefinition>,
     /// Errors of the services, checks and watches that were skipped as invalid.
     pub(crate) left_out: Vec<Diagnostic>,
+    /// The values of the keys that are in effect, with which a reload compares the new ones.
+    pub(crate) written: WrittenKeys,
+    /// The changed keys that the last reload could not apply, each with what to do about it.
+    pub(crate) unapplied: BTreeMap<String, String>,
 }
 
 /// Whether a signal makes the node leave its datacenter.
@@ -255,6 +261,9 @@ impl Settings {
             http,
             dns,
             named_recursors,
+            unapplied: BTreeMap::new(),
+            // Last, because a key is known only once it has been read.
+            written: WrittenKeys::of(config),
         }
     }
 }

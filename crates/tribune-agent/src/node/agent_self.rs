@@ -88,6 +88,7 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
         ("foreign_servers", foreign_servers),
         ("blocked_by_acls", node.parts.local_agent.denied_registrations()),
         ("left_out", left_out_definitions(node, settings)),
+        ("unapplied_keys", settings.unapplied.clone()),
         ("without_token", services_without_token(node, settings)),
     ];
     let named = named.into_iter().filter(|(_, entries)| !entries.is_empty());
@@ -129,7 +130,7 @@ fn pool_section<'a>(
 }
 
 /// Lists the definitions that were skipped as invalid, by location or ID, with the reason.
-fn left_out_definitions(node: &RunningNode, settings: &Settings) -> StatsSection {
+pub(super) fn left_out_definitions(node: &RunningNode, settings: &Settings) -> StatsSection {
     let written = settings.left_out.iter().map(|fault| (fault.location.to_string(), fault.text.clone()));
     written.chain(node.parts.local_agent.orphaned_checks()).collect()
 }

@@ -1,11 +1,13 @@
-//! Configuration reload: applies the reloadable settings and warns about those that need a restart.
+//! Configuration reload: applies the reloadable settings and reports the other changes.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
 use tracing::{info, warn};
 
 use super::RunningNode;
+use super::agent_self::left_out_definitions;
 use crate::config::settings::Settings;
 use crate::membership;
 
@@ -13,9 +15,11 @@ const STOPPING: &str = "the agent is stopping";
 
 impl RunningNode {
     /// Rereads all sources and applies the reloadable settings. On error, the node keeps its previous configuration.
-    pub(crate) async fn reload(&self) -> anyhow::Result<()> {
+    ///
+    /// Returns the keys and definitions that were not applied, each with the remedy or the reason.
+    pub(crate) async fn reload(&self) -> anyhow::Result<BTreeMap<String, String>> {
         let _one_at_a_time = self.reload_permit.acquire().await.context(STOPPING)?;
-        let Some(sources) = &self.parts.sources else { return Ok(()) };
+        let Some(sources) = &self.parts.sources else { return Ok(BTreeMap::new()) };
         let sources = sources.clone();
         // Configuration directories may be large or on a slow disk.
         let reading = tokio::task::spawn_blocking(move || Settings::read(&sources));
@@ -30,9 +34,7 @@ impl RunningNode {
         let old = self.settings.load_full();
         let mut new = Settings::clone(&old);
         let tls = read.tls.clone();
-        for key in new.apply_reloadable(read) {
-            warn!(key, "this key was changed; restart the agent to apply it");
-        }
+        new.apply_reloadable(read);
 
         // Run the fallible steps first. Otherwise a retry would see the new settings as current although only half were
         // applied.
@@ -49,7 +51,16 @@ impl RunningNode {
             .await
             .map_err(|error| anyhow!("failed to reload the configured services and checks: {error}"))?;
         self.settings.store(new.clone());
-        self.parts.tokens.reconfigure(new.acl.tokens.clone());
+        let mut unapplied = new.unapplied.clone();
+        for purpose in self.parts.tokens.reconfigure(new.acl.tokens.clone()) {
+            let advice = "a persisted token takes precedence; also set the new one with tribune acl set-agent-token";
+            unapplied.insert(purpose.key().to_owned(), advice.to_owned());
+        }
+        for (key, advice) in &unapplied {
+            warn!(%key, %advice, "this key was changed, but a reload cannot apply it");
+        }
+        unapplied.extend(left_out_definitions(self, &new));
+
         if new.named_recursors.is_empty() {
             self.parts.dns_config.replace(new.dns.clone());
         }
@@ -60,6 +71,7 @@ impl RunningNode {
         if old.http != new.http
             || old.api != new.api
             || old.entry != new.entry
+            || old.dns.zone.alt_domain != new.dns.zone.alt_domain
             || old.rates != new.rates
             || old.ui_session_ttl != new.ui_session_ttl
         {
@@ -79,7 +91,7 @@ impl RunningNode {
             "configuration reloaded: log level, services, checks, watches, tokens, node_meta, DNS and HTTP \
              settings, metrics filter"
         );
-        Ok(())
+        Ok(unapplied)
     }
 
     /// Advertises the expiry of the current certificate to the other members.

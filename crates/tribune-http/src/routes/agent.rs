@@ -145,8 +145,13 @@ async fn wait_for_lost_access(context: Authorized<AgentContext>) {
     }
 }
 
-async fn reload_config(context: Authorized<AgentContext>) -> Result<(), Error> {
-    Ok(context.operations.reload_config().await?)
+async fn reload_config(context: Authorized<AgentContext>, query: Query) -> Result<Response, Error> {
+    let unapplied = context.operations.reload_config().await?;
+    if unapplied.is_empty() {
+        // Consul's response has no body.
+        return Ok(().into_response());
+    }
+    Ok(JsonBody::from(json::to_vec(&serde_json::json!({"NotApplied": unapplied}), query.layout)?).into_response())
 }
 
 async fn leave_pool(context: Authorized<AgentContext>) -> Result<(), Error> {

@@ -104,8 +104,8 @@ impl AgentOperations for Process {
         Box::pin(futures::stream::poll_fn(move |cx| receiver.poll_recv(cx)))
     }
 
-    fn reload_config(&self) -> BoxFuture<'_, Result<(), OperationError>> {
-        Box::pin(async move { Ok(()) })
+    fn reload_config(&self) -> BoxFuture<'_, Result<BTreeMap<String, String>, OperationError>> {
+        Box::pin(async move { Ok(BTreeMap::new()) })
     }
 
     fn default_token(&self) -> Option<TokenSecret> {

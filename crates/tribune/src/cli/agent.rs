@@ -150,8 +150,8 @@ async fn run_until_shutdown(mut daemon: Daemon, settings: &Settings, signals: &m
             signal = signals.next() => match signal {
                 Signal::SIGHUP => reload_config(&daemon).await,
                 Signal::SIGUSR1 => eprint!("{}", telemetry::render_text(telemetry::metrics(), &settings.telemetry)),
-                Signal::SIGINT => break (format!("caught {signal}"), settings.leaving.on_interrupt),
-                _ => break (format!("caught {signal}"), settings.leaving.on_terminate),
+                Signal::SIGINT => break (format!("caught {signal}"), daemon.leave_settings().on_interrupt),
+                _ => break (format!("caught {signal}"), daemon.leave_settings().on_terminate),
             },
             ending = daemon.wait_for_exit() => match ending {
                 DaemonExit::Leave => break ("leave requested through the API".to_owned(), true),
@@ -178,11 +178,12 @@ async fn next_stop_signal(signals: &mut HandledSignals) -> Signal {
 
 async fn reload_config(daemon: &Daemon) {
     info!("caught SIGHUP, reloading configuration");
-    notify_systemd("RELOADING=1");
-    if let Err(error) = daemon.reload().await {
+    let result = daemon.reload().await;
+    if let Err(error) = &result {
         error!(%error, "reload failed");
     }
-    notify_systemd("READY=1");
+    // Not announced with READY=1, on which systemd would end the reload as a success before ExecReload has exited.
+    super::reload::publish_result(&result);
 }
 
 /// Returns the timeout of a shutdown. It must not end a server's removal from Raft halfway.

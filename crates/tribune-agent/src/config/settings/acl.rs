@@ -77,13 +77,6 @@ const DEPRECATED_KEYS: [(&str, &str); 12] = [
     ("acl.tokens.master", "acl.tokens.initial_management"),
 ];
 
-impl AclSettings {
-    /// Returns whether the settings are equal except for the tokens, the only part that a reload can change.
-    pub(crate) fn differs_in_tokens_only(&self, other: &Self) -> bool {
-        Self { tokens: other.tokens.clone(), ..self.clone() } == *other
-    }
-}
-
 pub(super) fn resolve_acl(config: &mut Config) -> AclSettings {
     for (old, key) in DEPRECATED_KEYS {
         config.replace_deprecated(old, key);

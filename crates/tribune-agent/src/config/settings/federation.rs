@@ -32,14 +32,6 @@ pub struct WanSettings {
     pub has_configured_primary: bool,
 }
 
-impl WanSettings {
-    /// Returns whether `other` differs in a key that a reload does not apply.
-    pub(super) fn needs_restart_for(&self, other: &Self) -> bool {
-        (&self.via, &self.replicate_from, self.max_stale) != (&other.via, &other.replicate_from, other.max_stale)
-            || self.replicates_trusted != other.replicates_trusted
-    }
-}
-
 pub(super) fn resolve_federation(config: &mut Config, own: &DatacenterName, is_server: bool) -> WanSettings {
     let description = "the only datacenters that this server connects to; they relay to the others. Empty means all";
     let texts = config.get(VIA, Vec::<String>::new(), description);
@@ -132,11 +124,5 @@ mod tests {
             let settings = read(&format!("federation {{\n{block}\n}}")).unwrap().federation;
             assert_eq!((settings.replicates_trusted, settings.replicate_from.len()), expected, "{block}");
         }
-    }
-
-    #[test]
-    fn a_reload_reports_a_change() {
-        let mut settings = read("").unwrap();
-        assert_eq!(settings.apply_reloadable(read(r#"federation { max_stale = "1h" }"#).unwrap()).len(), 1);
     }
 }

@@ -1,9 +1,17 @@
-//! Defines which settings a reload applies. The decision is made per group of settings, not per key.
+//! Defines which settings a reload applies. A change to any other key is reported, so a new key needs no entry here.
 
 use std::time::SystemTime;
 
-use super::Settings;
+use super::{AgentTokenPurpose, Settings};
 use crate::config::Config;
+
+/// The keys that [`Settings::apply_reloadable`] applies, besides tokens and TLS files. A trailing dot means a section.
+const RELOADABLE_KEYS: &str = "alt_domain check checks default_query_time discovery_max_stale dns_config. \
+    enable_agent_tls_for_checks http_config.allow_write_http_from http_config.allowed_hosts \
+    http_config.block_endpoints http_config.response_headers http_config.use_cache limits.kv_max_value_size \
+    limits.request_limits. limits.rpc_max_burst limits.rpc_rate limits.txn_max_req_len locality. log_level \
+    max_query_time node_meta recursors server_name service services session_ttl_min telemetry. \
+    ui_config.session_ttl watches";
 
 /// Returns the current time if later changes to files are to be applied automatically.
 pub(super) fn resolve_auto_reload(config: &mut Config) -> Option<SystemTime> {
@@ -12,9 +20,22 @@ pub(super) fn resolve_auto_reload(config: &mut Config) -> Option<SystemTime> {
 }
 
 impl Settings {
-    /// Applies the reloadable settings of `new`. Returns the names of other changed settings, which need a restart.
-    pub(crate) fn apply_reloadable(&mut self, new: Self) -> Vec<&'static str> {
-        let unapplied = self.keys_needing_restart(&new);
+    /// Applies the reloadable settings of `new`, and lists its other changes in `unapplied`.
+    pub(crate) fn apply_reloadable(&mut self, new: Self) {
+        self.unapplied.clear();
+        for key in self.written.changed_in(&new.written) {
+            if self.can_apply(&key, &new) {
+                self.written.adopt(&key, &new.written);
+            } else {
+                let advice = advice_for(&key).to_owned();
+                self.unapplied.insert(key, advice);
+            }
+        }
+
+        if self.has_leave_defaults_of(&new) {
+            self.leaving = new.leaving;
+        }
+        let domain = self.dns.zone.domain.clone();
         self.identity.meta = new.identity.meta;
         self.identity.locality = new.identity.locality;
         self.acl.tokens = new.acl.tokens;
@@ -29,6 +50,9 @@ impl Settings {
         // Restore the fields derived from settings that need a restart.
         self.api.name.clone_from(&self.datacenter);
         self.api.requires_key_list = self.acl.enabled && self.acl.requires_key_list;
+        self.api.acl_down_policy = self.acl.down_policy.as_str().to_owned();
+        self.dns.translate_wan_addrs = self.cluster.translate_wan_addrs;
+        self.dns.zone.domain = domain;
         self.dns.zone.datacenter.clone_from(&self.datacenter);
         self.dns.zone.node = Some(self.identity.name.folded());
         if self.tls.changes_files_only(&new.tls) {
@@ -36,46 +60,46 @@ impl Settings {
         }
 
         self.telemetry = new.telemetry;
+        self.telemetry.node_name = self.identity.name.to_string();
         self.logging.level = new.logging.level;
         self.definitions = new.definitions;
         self.watches = new.watches;
         self.left_out = new.left_out;
-        self.leaving = new.leaving;
-        unapplied
     }
 
-    fn keys_needing_restart(&self, new: &Self) -> Vec<&'static str> {
-        let pairs = [
-            ("node_name", self.identity.name != new.identity.name),
-            ("node_id", self.identity.id != new.identity.id),
-            ("datacenter", self.datacenter != new.datacenter),
-            ("data_dir", self.data_dir != new.data_dir),
-            ("addresses and ports", self.network != new.network),
-            (
-                "connection and handshake limits",
-                (&self.client_limits, &self.node_limits) != (&new.client_limits, &new.node_limits),
-            ),
-            ("cluster settings: server, joining, bootstrap, encrypt", self.cluster != new.cluster),
-            ("TLS settings, except certificate files", !self.tls.changes_files_only(&new.tls)),
-            ("config_entries", self.config_entries != new.config_entries),
-            ("federation settings", self.federation.needs_restart_for(&new.federation)),
-            ("takeover", self.takeover != new.takeover),
-            ("autopilot", self.autopilot != new.autopilot),
-            ("primary_datacenter", self.primary_datacenter != new.primary_datacenter),
-            ("ACL settings, except acl.tokens", !self.acl.differs_in_tokens_only(&new.acl)),
-            ("check settings", self.checks != new.checks),
-            ("alerts", self.alerts != new.alerts),
-            ("raft settings", self.raft != new.raft),
-            ("ui_config.enabled and content_path", self.ui_path != new.ui_path),
-            ("auto_reload_config", self.auto_reload_since.is_some() != new.auto_reload_since.is_some()),
-            ("pid_file", self.pid_file != new.pid_file),
-            ("mass_failure_timeout", self.mass_failure_timeout != new.mass_failure_timeout),
-            ("provisional_catalog", self.provisional_catalog != new.provisional_catalog),
-            ("restored_node_timeout", self.restored_node_timeout != new.restored_node_timeout),
-            ("log_json and log_file", (self.logging.form, &self.logging.file) != (new.logging.form, &new.logging.file)),
-            ("enable_syslog and syslog_facility", self.logging.syslog != new.logging.syslog),
-        ];
-        pairs.into_iter().filter(|(_, differs)| *differs).map(|(key, _)| key).collect()
+    fn can_apply(&self, key: &str, new: &Self) -> bool {
+        let tls_key = if key.starts_with("tls.") { key.rsplit('.').next().unwrap_or(key) } else { key };
+        if ["ca_file", "ca_path", "cert_file", "key_file"].contains(&tls_key) {
+            return self.tls.changes_files_only(&new.tls);
+        }
+        match key {
+            "leave_on_terminate" | "skip_leave_on_interrupt" => self.has_leave_defaults_of(new),
+            // These only matter at the start, and operators remove the secrets afterward.
+            "invitation" | "invitation_file" | "acl.tokens.initial_management" => !new.written.contains(key),
+            _ => {
+                let is_token = AgentTokenPurpose::ALL.iter().any(|purpose| purpose.key() == key);
+                is_token || RELOADABLE_KEYS.split(' ').any(|entry| covers(entry, key))
+            }
+        }
+    }
+
+    /// A running server must not start to leave on SIGTERM because its files now describe a client agent.
+    fn has_leave_defaults_of(&self, new: &Self) -> bool {
+        self.cluster.is_server() == new.cluster.is_server() && self.network.nacos == new.network.nacos
+    }
+}
+
+fn covers(entry: &str, key: &str) -> bool {
+    key == entry || (entry.ends_with('.') && key.starts_with(entry))
+}
+
+/// Returns how to apply a key. Some only provide the initial value of stored state, which a restart keeps.
+fn advice_for(key: &str) -> &'static str {
+    match key {
+        "encrypt" => "change a stored keyring with tribune keyring, and restart the agent",
+        "config_entries.bootstrap" => "change existing entries with tribune config write, and restart the agent",
+        _ if covers("autopilot.", key) => "set it with tribune operator autopilot set-config, and restart the agent",
+        _ => "restart the agent",
     }
 }
 
@@ -84,21 +108,66 @@ mod tests {
     use super::*;
     use crate::config::{ConfigSource, ConfigSources};
 
+    fn read(text: &str) -> Settings {
+        let sources = ConfigSources { files: vec![ConfigSource::Fragment(text.into())], ..Default::default() };
+        Settings::read_keys_only(&sources).unwrap().0
+    }
+
+    fn reload(settings: &mut Settings, text: &str) -> Vec<String> {
+        settings.apply_reloadable(read(text));
+        settings.unapplied.keys().cloned().collect()
+    }
+
     #[test]
-    fn a_change_that_is_not_applied_is_reported() {
-        let read = |text: &str| {
-            let sources = ConfigSources { files: vec![ConfigSource::Fragment(text.into())], ..Default::default() };
-            Settings::read_keys_only(&sources).unwrap().0
-        };
-        for text in [
-            "ui_config { enabled = true }",
-            r#"pid_file = "pid""#,
-            r#"mass_failure_timeout = "7m""#,
-            "provisional_catalog = false",
-            "auto_reload_config = true",
-            r#"restored_node_timeout = "7m""#,
+    fn a_change_that_is_not_applied_is_reported_until_it_is_reverted() {
+        for (text, key) in [
+            ("ui_config { enabled = true }", "ui_config.enabled"),
+            ("ui = true", "ui_config.enabled"),
+            (r#"pid_file = "pid""#, "pid_file"),
+            (r#"mass_failure_timeout = "7m""#, "mass_failure_timeout"),
+            ("provisional_catalog = false", "provisional_catalog"),
+            ("auto_reload_config = true", "auto_reload_config"),
+            (r#"restored_node_timeout = "7m""#, "restored_node_timeout"),
+            (r#"federation { max_stale = "7m" }"#, "federation.max_stale"),
+            (r#"http_config { idle_timeout = "7m" }"#, "http_config.idle_timeout"),
+            (r#"domain = "example""#, "domain"),
+            (r#"retry_join = ["a"]"#, "retry_join"),
+            (r#"tagged_addresses { a = "192.0.2.1" }"#, "tagged_addresses"),
+            ("ports { https = 8501 }", "ports.https"),
         ] {
-            assert_eq!(read("").apply_reloadable(read(text)).len(), 1, "{text}");
+            let mut settings = read("");
+            assert_eq!(reload(&mut settings, text), [key]);
+            assert_eq!(reload(&mut settings, text), [key]);
+            assert!(reload(&mut settings, "").is_empty(), "{text}");
+            assert_eq!(reload(&mut read(text), ""), [key]);
+        }
+    }
+
+    #[test]
+    fn applied_keys_and_explicit_defaults_are_not_reported() {
+        for text in [
+            r#"log_level = "warn" acl { tokens { agent = "a" } }"#,
+            r#"dns_config { soa { min_ttl = 3 } } service { name = "web" }"#,
+            "leave_on_terminate = false",
+            "server = false retry_join = [] ports { http = 8500 }",
+        ] {
+            assert_eq!(reload(&mut read(""), text), Vec::<String>::new(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_reported_key_has_no_partial_effect() {
+        let mut settings = read("server = true");
+        reload(&mut settings, r#"domain = "example" translate_wan_addrs = true"#);
+        assert_eq!(settings.dns.zone.domain.to_string(), "consul.");
+        assert!(!settings.dns.translate_wan_addrs && !settings.leaving.on_terminate);
+    }
+
+    #[test]
+    fn reloadable_keys_exist() {
+        let keys = Settings::describe_keys();
+        for entry in RELOADABLE_KEYS.split(' ') {
+            assert!(keys.iter().any(|[key, ..]| covers(entry, key)), "{entry}");
         }
     }
 }

@@ -81,6 +81,8 @@ pub(super) struct ClusterStatus {
     /// This agent's registrations that ACLs deny, with the reasons.
     #[serde(rename = "BlockedByACLs")]
     pub(super) blocked_by_acls: BTreeMap<String, String>,
+    /// Changed keys that a reload of this agent could not apply, with the remedy.
+    pub(super) unapplied_keys: BTreeMap<String, String>,
     /// Invalid definitions that this agent skipped, as a map from source location to reason.
     pub(super) left_out: BTreeMap<String, String>,
     /// The failed servers at whose address another datacenter responds, with that address.
@@ -251,6 +253,7 @@ impl ClusterStatus {
             backup: open_source(&own).and_then(|source| source.status()).ok(),
             blocked_by_acls: own.stats.remove("blocked_by_acls").unwrap_or_default(),
             foreign_servers: own.stats.remove("foreign_servers").unwrap_or_default(),
+            unapplied_keys: own.stats.remove("unapplied_keys").unwrap_or_default(),
             left_out: own.stats.remove("left_out").unwrap_or_default(),
             nacos,
             xds,

@@ -91,6 +91,7 @@ pub(super) fn warnings(status: &ClusterStatus) -> Vec<Problem> {
         .chain(federation)
         .chain(old_root(status))
         .chain(status.backup.as_ref().and_then(|backup| outdated_backup(backup, Timestamp::now())))
+        .chain(unapplied_keys(status))
         .chain(leases)
         .chain(key_rotation(status))
         .chain(applications.into_iter().flatten())
@@ -373,6 +374,19 @@ fn describe_blocked(status: &ClusterStatus, is_selected: fn(&str) -> bool) -> Op
 /// Returns " and N more" for all but the first of `count` items.
 fn and_more(count: usize) -> String {
     if count > 1 { format!(" and {} more", count - 1) } else { String::new() }
+}
+
+/// Returns one warning for each remedy.
+fn unapplied_keys(status: &ClusterStatus) -> Vec<Problem> {
+    let remedies: BTreeSet<&String> = status.unapplied_keys.values().collect();
+    let mut warnings = Vec::new();
+    for remedy in remedies {
+        let affected = status.unapplied_keys.iter().filter(|(_, other)| *other == remedy);
+        let keys: Vec<&str> = affected.map(|(key, _)| key.as_str()).collect();
+        let what = format!("A reload could not apply these changed keys: {}.", keys.join(", "));
+        warnings.push(problem(what, format!("On {}, {remedy}.", status.node)));
+    }
+    warnings
 }
 
 fn left_out_definitions(status: &ClusterStatus) -> Option<Problem> {

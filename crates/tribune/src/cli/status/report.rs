@@ -322,6 +322,7 @@ mod tests {
 
     fn healthy_status() -> ClusterStatus {
         ClusterStatus {
+            foreign_servers: Default::default(),
             enrolled_hosts: None,
             backup: None,
             kept_nodes: Vec::new(),
@@ -338,6 +339,7 @@ mod tests {
             critical_checks: Vec::new(),
             maintenance: Vec::new(),
             blocked_by_acls: Default::default(),
+            unapplied_keys: Default::default(),
             left_out: Default::default(),
             acl_copy: None,
             nacos: None,
