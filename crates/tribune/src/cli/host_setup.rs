@@ -1,5 +1,7 @@
 //! What `tribune init` and `tribune join -invite-file` share: their flags, and starting the agent afterward.
 
+mod web_ui;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
@@ -85,6 +87,9 @@ impl HostArguments {
             print("The agent is running.\n")?;
         }
         set_up_backups(outcome, is_packaged && !self.no_start)?;
+        if let Some(text) = web_ui::describe_web_ui(&outcome.settings, &setup.config_dir) {
+            print(text)?;
+        }
         print(next)?;
         Ok(ExitCode::SUCCESS)
     }
