@@ -1,9 +1,11 @@
 //! The generations of a built-in CA, and the names to which each is constrained.
 
+use std::time::UNIX_EPOCH;
+
 use rustls_pki_types::DnsName;
 
 use super::{AgentCa, KeyHolders, normalize_name};
-use crate::tls::ca::{self, AuthorityError, CaRequest};
+use crate::tls::ca::{self, AuthorityError, CaRequest, CertificateAndKey};
 use crate::tls::ca_history::{CaHistory, CaPredecessor, CaVersion, PREDECESSORS_MAX, ROOT_BYTES_MAX};
 
 impl AgentCa {
@@ -11,7 +13,14 @@ impl AgentCa {
     /// them. It has the longest possible validity, so that no datacenter fails because nobody has rotated it.
     pub fn generate_builtin(id: String, domain: &str, names: &[String]) -> Result<Self, AuthorityError> {
         let request = builtin_request(&id, domain, names);
-        Ok(Self { permitted_names: ca::permitted_names(&request), ..Self::new(id, ca::create_ca(&request)?) })
+        let key = ca::fresh_key()?;
+        let mut params = ca::authority_params(&request, &key)?;
+        // A start date protects nothing here. It would lock out hosts whose clocks are behind, and this one too if its
+        // clock is ahead and is corrected later.
+        params.not_before = UNIX_EPOCH.into();
+        let root = params.self_signed(&key).map_err(ca::generation_error)?;
+        let pem = CertificateAndKey { certificate: root.pem(), key: key.serialize_pem() };
+        Ok(Self { permitted_names: ca::permitted_names(&request), ..Self::new(id, pem) })
     }
 
     /// Generates the next generation, with a new key for which this one vouches. The current root stays trusted until
