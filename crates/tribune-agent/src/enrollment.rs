@@ -10,11 +10,14 @@
 mod backup_file;
 mod backup_secret;
 mod backup_source;
+pub(crate) mod clock_check;
 mod host;
+mod host_address;
 mod host_config;
 mod host_files;
 mod installed_host;
 pub(crate) mod messages;
+pub(crate) mod port_check;
 pub(crate) mod redemption;
 pub(crate) mod restored_state;
 pub(crate) mod setup_file;
@@ -32,6 +35,7 @@ pub use backup_secret::BackupSecret;
 pub use backup_source::{BackupSource, BackupStatus};
 pub use host::restore::RebuildMode;
 pub use host::{HostOutcome, HostSetup};
+pub use host_address::own_addresses;
 pub use host_files::{CA_CERTIFICATE_FILE, FileOwner, MANAGEMENT_TOKEN_FILE};
 pub use installed_host::InstalledHost;
 pub use redemption::RedemptionError;
@@ -55,6 +59,8 @@ pub fn awaited_enrollment(sources: &ConfigSources) -> Option<(HostSetup, Invitat
         advertise: None,
         owner: None,
         patience: STARTUP_PATIENCE,
+        // Nobody is there to correct anything, and the agent joins as soon as it can.
+        verifies: false,
     };
     Some((setup, code))
 }

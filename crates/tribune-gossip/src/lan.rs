@@ -20,6 +20,7 @@ use tracing::{debug, warn};
 use tribune_core::{CallError, LogThrottle};
 
 use crate::consul::{self, ConsulAgentFound};
+use crate::echo::echo_response;
 use crate::pool::GossipPool;
 use crate::transport::{EXCHANGE_BYTES_MAX, GossipTransport};
 use connection_slots::{ConnectionSlot, ConnectionSlots};
@@ -116,7 +117,11 @@ async fn receive_packets(pool: GossipPool, udp: Arc<UdpSocket>, stop: Cancellati
         };
         match received {
             Ok((_, from)) if !pool.shared.allowed_networks.admits(from.ip()) => {}
-            Ok((length, _)) => pool.receive_packet(&buffer[..length]),
+            Ok((length, from)) => match echo_response(&buffer[..length]) {
+                // The sender repeats its request if this fails.
+                Some(response) => drop(udp.try_send_to(response, from)),
+                None => pool.receive_packet(&buffer[..length]),
+            },
             Err(error) => {
                 debug!(%error, "failed to receive packet");
                 sleep(ERROR_PAUSE).await;

@@ -261,6 +261,7 @@ impl RpcService {
                 | NodeCall::HttpsCertificate
                 | NodeCall::AgentAccess
                 | NodeCall::Authorities
+                | NodeCall::CheckPorts
                 | NodeCall::Enroll
                 | NodeCall::BootstrapVote
                 | NodeCall::AgentCa

@@ -2,8 +2,9 @@
 //!
 //! [`page`] describes the comments that annotate the blocks, and `lab.sh` builds the hosts. The tests need root,
 //! overlayfs, and the Debian packages binutils, consul, curl, dns-root-data, dnsmasq, dnsutils, iproute2, jq,
-//! openssl, python3 and unbound.
+//! nftables, openssl, python3 and unbound.
 
+mod join_checks;
 mod lab;
 mod page;
 mod shortest_path;

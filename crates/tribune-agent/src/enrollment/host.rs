@@ -3,6 +3,7 @@
 
 pub(super) mod restore;
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -13,12 +14,14 @@ use tribune_core::acl::{InvitedRole, SecretHash, TokenSecret};
 use tribune_net::{TlsCredentials, authorities_hash};
 
 use super::backup_secret::BackupSecret;
+use super::host_address::{address_toward, require_own_address, with_address};
 use super::host_config::HostConfig;
 use super::host_files::{
     CA_CERTIFICATE_FILE, FileOwner, HostContent, HostFiles, HostSecrets, MANAGEMENT_TOKEN_FILE, new_secret,
 };
 use super::messages::{ApplicantClaims, check_node_labels};
-use super::redemption::{Redemption, RedemptionError, redeem};
+use super::port_check::PortCheck;
+use super::redemption::{JoinChecks, Redemption, RedemptionError, check_and_redeem};
 use super::setup_file::{FirstTokens, InvitingPrimary, PendingSetup};
 use crate::config::settings::{AgentTokenPurpose, Settings};
 use crate::config::{ConfigSource, ConfigSources};
@@ -39,12 +42,14 @@ pub struct HostSetup {
     pub default_data_dir: Option<PathBuf>,
     /// The node name, unless it is the host name.
     pub node: Option<String>,
-    /// The address to advertise, unless it is the only private one.
+    /// The address to advertise, if the user has chosen one.
     pub advertise: Option<String>,
     /// The user that runs the agent, unless it is the current one.
     pub owner: Option<FileOwner>,
     /// How long to try while no server responds.
     pub patience: Duration,
+    /// Whether to check the host's address, ports and clock first.
+    pub verifies: bool,
 }
 
 /// The result of setting up a host.
@@ -52,6 +57,8 @@ pub struct HostSetup {
 pub struct HostOutcome {
     /// Whether anything was done. `false` if the host had been set up in this way before.
     pub is_new: bool,
+    /// Whether the address of a host that was set up before has changed, so that its agent must restart.
+    pub has_new_address: bool,
     /// Whether a management token was written.
     pub has_management_token: bool,
     /// The host's settings.
@@ -124,12 +131,12 @@ impl HostSetup {
         }
     }
 
-    /// Returns the outcome of a repeated command, unless it asks for other values.
+    /// Returns the outcome of a repeated command, which may change the address and nothing else.
     fn unchanged(&self, settings: Box<Settings>) -> anyhow::Result<HostOutcome> {
         let file = self.config_dir.join(ENROLLED_CONFIG_FILE);
         let generated = std::fs::read_to_string(&file).unwrap_or_default();
         let data_dir = self.data_dir.as_ref().map(|dir| dir.to_string_lossy().into_owned());
-        for (flag, value) in [("-node", &self.node), ("-advertise", &self.advertise), ("-data-dir", &data_dir)] {
+        for (flag, value) in [("-node", &self.node), ("-data-dir", &data_dir)] {
             let is_kept = value.as_ref().is_none_or(|value| generated.contains(&format!(" = {value:?}\n")));
             ensure!(
                 is_kept,
@@ -137,7 +144,44 @@ impl HostSetup {
                 file.display()
             );
         }
-        Ok(HostOutcome { is_new: false, has_management_token: false, settings })
+        let outcome = HostOutcome { is_new: false, has_new_address: false, has_management_token: false, settings };
+        let Some(address) = &self.advertise else { return Ok(outcome) };
+        ensure!(!generated.is_empty(), "this host was set up by hand: set advertise_addr instead of -advertise");
+
+        let corrected = with_address(&generated, address);
+        let sources = ConfigSources { base: Some(corrected.clone()), text_only: true, ..self.sources.clone() };
+        let (settings, _) = Settings::read(&sources)?;
+        let effective = settings.network.advertise;
+        let is_overridden = address.parse::<IpAddr>().is_ok_and(|chosen| chosen != effective);
+        ensure!(!is_overridden, "another file in {} sets advertise_addr: change it there", self.config_dir.display());
+        if effective == outcome.settings.network.advertise {
+            return Ok(outcome);
+        }
+        self.check_chosen_address(&settings)?;
+        self.files(&settings)?.replace_config(&corrected)?;
+        Ok(HostOutcome { has_new_address: true, settings: Box::new(settings), ..outcome })
+    }
+
+    fn check_chosen_address(&self, settings: &Settings) -> anyhow::Result<()> {
+        if self.verifies && self.advertise.is_some() {
+            require_own_address(settings.network.advertise)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the address to write: the user's, or else the one from which this host reaches the servers.
+    async fn choose_address(&self, code: &InvitationCode) -> anyhow::Result<Option<String>> {
+        let keys = ["advertise_addr", "advertise_addr_ipv4", "advertise_addr_ipv6"];
+        let is_configured = keys.into_iter().any(|key| self.sources.read().is_written(key));
+        let current = self.current_settings()?;
+        if !self.verifies || self.advertise.is_some() || is_configured || !current.network.rpc.ip().is_unspecified() {
+            return Ok(self.advertise.clone());
+        }
+        // The default is not written, so that it follows the host if its address changes. A loopback address may only
+        // stand for the lack of a default.
+        let reached = Box::pin(address_toward(code)).await;
+        let differing = reached.filter(|address| *address != current.network.advertise || address.is_loopback());
+        Ok(differing.map(|address| address.to_string()))
     }
 
     async fn join_as_host(
@@ -147,7 +191,8 @@ impl HostSetup {
     ) -> anyhow::Result<HostOutcome> {
         let is_server = code.role == InvitedRole::Server;
         let config = self.new_config(&code.datacenter, &code.datacenter, &code.domain, is_server);
-        let plan = self.plan(HostConfig { invitation: Some(code.id.clone()), ..config })?;
+        let advertise = self.choose_address(code).await?;
+        let plan = self.plan(HostConfig { invitation: Some(code.id.clone()), advertise, ..config })?;
         let node = plan.settings.identity.name.clone();
         let claims = |secrets: &HostSecrets| {
             Ok(ApplicantClaims::Host { node, is_server, token: secrets.token.clone(), previous_token })
@@ -176,7 +221,7 @@ impl HostSetup {
             management_token: None,
             setup,
         })?;
-        Ok(HostOutcome { is_new: true, has_management_token: false, settings: plan.settings })
+        Ok(HostOutcome { is_new: true, has_new_address: false, has_management_token: false, settings: plan.settings })
     }
 
     async fn join_as_datacenter(
@@ -186,7 +231,8 @@ impl HostSetup {
         is_restricted: bool,
     ) -> anyhow::Result<HostOutcome> {
         let config = self.new_config(name, &code.datacenter, &code.domain, true);
-        let plan = self.plan_first_server(HostConfig { invitation: Some(code.id.clone()), ..config })?;
+        let advertise = self.choose_address(code).await?;
+        let plan = self.plan_first_server(HostConfig { invitation: Some(code.id.clone()), advertise, ..config })?;
         ensure!(plan.settings.network.wan.is_some(), "a datacenter needs its WAN port: remove ports.serf_wan");
         let claims = |secrets: &HostSecrets| {
             let authorities = vec![secrets.ca.certificate_der()?];
@@ -223,7 +269,7 @@ impl HostSetup {
         let primary = Some(InvitingPrimary::new(code, redemption.authorities));
         files.write_setup(&PendingSetup { primary, ..pending })?;
         files.forget_secrets()?;
-        Ok(HostOutcome { is_new: true, has_management_token: false, settings: current })
+        Ok(HostOutcome { is_new: true, has_new_address: false, has_management_token: false, settings: current })
     }
 
     /// Stores the host's secrets before the request, and removes them again if that has had no effect.
@@ -233,8 +279,12 @@ impl HostSetup {
         settings: &Settings,
         claims: impl FnOnce(&HostSecrets) -> anyhow::Result<ApplicantClaims>,
     ) -> anyhow::Result<(HostSecrets, Redemption)> {
+        // A site needs no open port, because its link can carry requests in both directions.
+        let is_site = matches!(code.role, InvitedRole::Datacenter { .. });
+        let ports = if self.verifies && !is_site { PortCheck::bind(settings).await? } else { None };
+        let checks = JoinChecks { compares_clocks: self.verifies, ports: ports.as_ref() };
         let stored = self.files(settings)?.store_secrets(settings)?;
-        match Box::pin(redeem(code, claims(&stored.secrets)?, self.patience)).await {
+        match Box::pin(check_and_redeem(code, claims(&stored.secrets)?, self.patience, checks)).await {
             Ok(redemption) => Ok((stored.secrets, redemption)),
             Err(error @ RedemptionError::Unreachable { may_have_arrived: true, .. }) => Err(error.into()),
             Err(error) => {
@@ -282,7 +332,9 @@ impl HostSetup {
              join` with an invitation for a server. Otherwise save {MANAGEMENT_TOKEN_FILE}, run `sudo tribune reset`, \
              and repeat this command"
         );
-        self.plan(config)
+        let plan = self.plan(config)?;
+        self.check_chosen_address(&plan.settings)?;
+        Ok(plan)
     }
 
     /// Validates a configuration together with the other sources, and checks that the data directory suits it.
@@ -343,7 +395,7 @@ impl HostPlan {
             management_token: Some(management),
             setup: PendingSetup { first_tokens: Some(first_tokens), primary },
         })?;
-        Ok(HostOutcome { is_new: true, has_management_token: true, settings: self.settings })
+        Ok(HostOutcome { is_new: true, has_new_address: false, has_management_token: true, settings: self.settings })
     }
 }
 

@@ -156,6 +156,10 @@ impl HostFiles {
         self.forget_secrets()
     }
 
+    pub(super) fn replace_config(&self, text: &str) -> anyhow::Result<()> {
+        self.write_config(ENROLLED_CONFIG_FILE, text, CONFIG_MODE)
+    }
+
     pub(super) fn forget_secrets(&self) -> anyhow::Result<()> {
         remove_if_present(&self.data_dir.join(SECRETS_FILE))
     }

@@ -9,7 +9,29 @@ use tribune_net::AgentCa;
 
 use super::backup_secret::BackupSecret;
 
+use super::clock_check::DatacenterTime;
+use super::port_check::{ApplicantPorts, PortReport};
+
+/// What a server tells anyone who asks.
 #[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct OfferedAuthorities {
+    /// The CA certificates, in DER.
+    pub(crate) certificates: Vec<Vec<u8>>,
+    /// `None` while the server has no agreed time.
+    pub(crate) time: Option<DatacenterTime>,
+}
+
+/// Asks a server to connect back to a host, provided that it would accept its enrollment.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PortCheckRequest {
+    pub(crate) enrollment: EnrollmentRequest,
+    pub(crate) ports: ApplicantPorts,
+}
+
+/// The outer error is why this server cannot tell.
+pub(crate) type PortCheckResponse = Result<Result<PortReport, EnrollmentRefusal>, String>;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct EnrollmentRequest {
     pub(crate) invitation: AclId,
     pub(crate) secret: TokenSecret,
@@ -17,7 +39,7 @@ pub(crate) struct EnrollmentRequest {
 }
 
 /// What an applicant says about itself.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum ApplicantClaims {
     /// The secrets are sent instead of their hashes, which the holder of a snapshot knows.
     Host {

@@ -6,12 +6,18 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use tribune_api::invitation::InvitationCode;
+use tribune_api::timestamp::format_rfc3339;
 use tribune_core::acl::{EnrollmentRefusal, InvitedRole};
 use tribune_core::{Backoff, CallError, DatacenterName, Timestamp};
 use tribune_net::{NodeClient, NodeEndpoint, TlsCredentials, authorities_hash};
 use tribune_rpc::NodeCall;
 
-use super::messages::{ApplicantClaims, EnrollmentRequest, EnrollmentResponse, HostGrant};
+use super::clock_check::ClockComparison;
+use super::messages::{
+    ApplicantClaims, EnrollmentRequest, EnrollmentResponse, HostGrant, OfferedAuthorities, PortCheckRequest,
+    PortCheckResponse,
+};
+use super::port_check::PortCheck;
 use crate::host_port::resolve_host;
 
 /// Timeout of one call. An enrollment may wait for an election.
@@ -43,6 +49,9 @@ pub enum RedemptionError {
         /// The datacenter that created the invitation.
         datacenter: DatacenterName,
     },
+    /// The host's agent could not work, because of a closed port or a wrong clock.
+    #[error("{0}. Then run this again; this attempt has not used the invitation")]
+    CheckFailed(String),
     /// No server decided the request.
     #[error("no server of the invitation responded: {reason}. {advice}")]
     Unreachable {
@@ -62,10 +71,20 @@ pub(crate) struct Redemption {
     pub(crate) grant: Option<HostGrant>,
 }
 
+/// What is checked before an invitation is used.
+#[derive(Clone, Copy, Default)]
+pub(super) struct JoinChecks<'a> {
+    pub(super) compares_clocks: bool,
+    pub(super) ports: Option<&'a PortCheck>,
+}
+
 /// The state of the attempts to redeem one invitation.
 struct Redeemer<'a> {
     code: &'a InvitationCode,
     request: EnrollmentRequest,
+    checks: JoinChecks<'a>,
+    /// From the last server that has offered the invitation's CA.
+    clocks: Option<ClockComparison>,
     may_have_arrived: bool,
 }
 
@@ -75,8 +94,18 @@ pub(crate) async fn redeem(
     applicant: ApplicantClaims,
     patience: Duration,
 ) -> Result<Redemption, RedemptionError> {
+    Box::pin(check_and_redeem(code, applicant, patience, JoinChecks::default())).await
+}
+
+/// Like [`redeem`], but leaves the invitation unused if a check fails.
+pub(super) async fn check_and_redeem(
+    code: &InvitationCode,
+    applicant: ApplicantClaims,
+    patience: Duration,
+    checks: JoinChecks<'_>,
+) -> Result<Redemption, RedemptionError> {
     let request = EnrollmentRequest { invitation: code.id.clone(), secret: code.secret.clone(), applicant };
-    let mut redeemer = Redeemer { code, request, may_have_arrived: false };
+    let mut redeemer = Redeemer { code, request, checks, clocks: None, may_have_arrived: false };
     let started = Instant::now();
     let mut backoff = BACKOFF;
     loop {
@@ -84,8 +113,18 @@ pub(crate) async fn redeem(
             Ok(redemption) => return Ok(redemption),
             Err(error) => error,
         };
-        let has_expired = Timestamp::from(tribune_clock::now()) >= code.expires;
+        let now = redeemer.clocks.map_or_else(own_time, |clocks| clocks.datacenter.now);
+        let has_expired = now >= code.expires;
         let limit = match &error {
+            RedemptionError::Unreachable { reason, may_have_arrived: false, .. }
+                if has_expired && checks.compares_clocks && redeemer.clocks.is_none() =>
+            {
+                return Err(RedemptionError::CheckFailed(format!(
+                    "no server responded ({reason}), and by this host's clock, which shows {}, the invitation has \
+                     expired. Create a new one, or correct the clock and check the port",
+                    format_rfc3339(now)
+                )));
+            }
             RedemptionError::Unreachable { .. } | RedemptionError::Refused(EnrollmentRefusal::Unknown(_))
                 if has_expired && !redeemer.may_have_arrived =>
             {
@@ -93,7 +132,9 @@ pub(crate) async fn redeem(
             }
             RedemptionError::Unreachable { .. } => patience,
             RedemptionError::Refused(EnrollmentRefusal::Unknown(_)) => UNKNOWN_PATIENCE,
-            RedemptionError::Refused(_) | RedemptionError::Foreign { .. } => Duration::ZERO,
+            RedemptionError::Refused(_) | RedemptionError::Foreign { .. } | RedemptionError::CheckFailed(_) => {
+                Duration::ZERO
+            }
         };
         if started.elapsed() >= limit {
             return Err(error);
@@ -119,7 +160,7 @@ impl Redeemer<'_> {
 
         let failure = failures.into_iter().max_by_key(|error| match error {
             RedemptionError::Unreachable { may_have_arrived: true, .. } => 3,
-            RedemptionError::Refused(_) => 2,
+            RedemptionError::Refused(_) | RedemptionError::CheckFailed(_) => 2,
             RedemptionError::Foreign { .. } => 1,
             RedemptionError::Unreachable { .. } => 0,
         });
@@ -130,6 +171,15 @@ impl Redeemer<'_> {
         let to = NodeEndpoint { address, datacenter: self.code.datacenter.clone() };
         let authorities = Box::pin(self.find_authorities(&to)).await?;
         let client = self.client(&authorities)?;
+        if let Some(check) = self.checks.ports {
+            tokio::select! {
+                checked = Box::pin(self.check_ports(check, &client, &to)) => checked?,
+                never = Box::pin(check.respond()) => match never {},
+            }
+        }
+        // The request may use the invitation, after which a check must not keep the host from repeating it.
+        self.checks = JoinChecks::default();
+
         let response: Result<EnrollmentResponse, _> =
             client.call(&to, NodeCall::Enroll.path(), &self.request, Instant::now() + RESPONSE_TIMEOUT).await;
         match response.and_then(|response| response.map_err(CallError::Unknown)) {
@@ -141,24 +191,62 @@ impl Redeemer<'_> {
         }
     }
 
-    /// Returns the current CA certificates of a server, if the invitation vouches for them.
-    async fn find_authorities(&self, to: &NodeEndpoint) -> Result<Vec<Vec<u8>>, RedemptionError> {
-        let mut offered = self.fetch_authorities(self.client(&[])?.unverified(), to).await?;
-        if authorities_hash(&offered) == self.code.ca_hash {
-            return Ok(offered);
+    async fn check_ports(
+        &self,
+        check: &PortCheck,
+        client: &NodeClient,
+        to: &NodeEndpoint,
+    ) -> Result<(), RedemptionError> {
+        let request = PortCheckRequest { enrollment: self.request.clone(), ports: check.ports };
+        let response: Result<PortCheckResponse, _> =
+            client.call(to, NodeCall::CheckPorts.path(), &request, Instant::now() + RESPONSE_TIMEOUT).await;
+        match response.and_then(|response| response.map_err(CallError::Unknown)) {
+            Ok(Ok(report)) => check.complete(&report).await.map_err(RedemptionError::CheckFailed),
+            Ok(Err(refusal)) => Err(RedemptionError::Refused(refusal)),
+            Err(error) => Err(self.unreachable(error.reason().to_owned())),
         }
+    }
 
-        // After a rotation, a server lists its roots, newest first. The invitation's root verifies that list.
-        offered.retain(|root| authorities_hash(std::slice::from_ref(root)) == self.code.ca_hash);
+    fn check_clocks(&self) -> Result<(), RedemptionError> {
+        if !self.checks.compares_clocks {
+            return Ok(());
+        }
+        let clocks = self.clocks.ok_or_else(|| self.unreachable(tribune_clock::NoAgreedTime.to_string()))?;
+        match clocks.describe() {
+            Some(difference) if !clocks.is_safe_for(&self.code.role) => Err(RedemptionError::CheckFailed(difference)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the current CA certificates of a server, if the invitation vouches for them.
+    async fn find_authorities(&mut self, to: &NodeEndpoint) -> Result<Vec<Vec<u8>>, RedemptionError> {
+        let started = own_time();
+        let OfferedAuthorities { certificates: mut offered, time } =
+            self.fetch_authorities(self.client(&[])?.unverified(), to).await?;
+        let is_current = authorities_hash(&offered) == self.code.ca_hash;
+        if !is_current {
+            // After a rotation, a server lists its roots, newest first. The invitation's root verifies that list.
+            offered.retain(|root| authorities_hash(std::slice::from_ref(root)) == self.code.ca_hash);
+        }
         if offered.is_empty() {
             return Err(RedemptionError::Foreign { address: to.address, datacenter: self.code.datacenter.clone() });
         }
-        let mut verified = self.fetch_authorities(self.client(&offered)?, to).await?;
+
+        self.clocks = time.map(|time| ClockComparison::new(time, started..=own_time()));
+        self.check_clocks()?;
+        if is_current {
+            return Ok(offered);
+        }
+        let mut verified = self.fetch_authorities(self.client(&offered)?, to).await?.certificates;
         verified.truncate(1);
         Ok(verified)
     }
 
-    async fn fetch_authorities(&self, client: NodeClient, to: &NodeEndpoint) -> Result<Vec<Vec<u8>>, RedemptionError> {
+    async fn fetch_authorities(
+        &self,
+        client: NodeClient,
+        to: &NodeEndpoint,
+    ) -> Result<OfferedAuthorities, RedemptionError> {
         let fetched = client.call(to, NodeCall::Authorities.path(), &(), Instant::now() + RESPONSE_TIMEOUT).await;
         fetched.map_err(|error| self.unreachable(error.reason().to_owned()))
     }
@@ -174,9 +262,15 @@ impl Redeemer<'_> {
                 "Check that this host reaches their WAN port, which is open to it only while their datacenter has an \
                  invitation that has not expired, and run this again"
             }
-            InvitedRole::Client | InvitedRole::Server => "Check that this host reaches their port, and run this again",
+            InvitedRole::Client | InvitedRole::Server => {
+                "Check that this host reaches their port, and run this again. If the address is wrong, repeat `init` \
+                 or `join` on that server with -advertise, and create a new invitation"
+            }
         };
-        let reason = reason.chars().filter(|c| !c.is_control()).take(REASON_CHARS_MAX).collect();
+        let mut reason: String = reason.chars().filter(|c| !c.is_control()).take(REASON_CHARS_MAX).collect();
+        if let Some(difference) = self.clocks.and_then(ClockComparison::describe) {
+            reason = format!("{reason}. Note that {difference}");
+        }
         RedemptionError::Unreachable { reason, advice, may_have_arrived: self.may_have_arrived }
     }
 }
@@ -187,8 +281,16 @@ impl RedemptionError {
         matches!(self, Self::Unreachable { .. } | Self::Refused(EnrollmentRefusal::NameInUse { .. }))
     }
 
-    /// Returns whether every other server of the datacenter would respond the same.
+    /// Returns whether there is no point in trying another server.
     fn is_decision(&self) -> bool {
-        matches!(self, Self::Refused(refusal) if !matches!(refusal, EnrollmentRefusal::Unknown(_)))
+        match self {
+            Self::Refused(refusal) => !matches!(refusal, EnrollmentRefusal::Unknown(_)),
+            Self::CheckFailed(_) => true,
+            Self::Foreign { .. } | Self::Unreachable { .. } => false,
+        }
     }
+}
+
+fn own_time() -> Timestamp {
+    tribune_clock::now().into()
 }

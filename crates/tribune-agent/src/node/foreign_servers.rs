@@ -14,6 +14,7 @@ use tribune_net::NodeEndpoint;
 use tribune_rpc::NodeCall;
 
 use super::{RunningNode, RunningRole};
+use crate::enrollment::messages::OfferedAuthorities;
 use crate::membership::rpc_address;
 
 /// The pauses between two rounds. Client agents are many, so they ask less often.
@@ -76,8 +77,9 @@ impl RunningNode {
         let own = security.roots.history().map_or_else(|| tls.authority_certificates(), |history| history.roots());
         let client = security.client_trusting(tls).unverified();
         let to = NodeEndpoint { address, datacenter: self.settings.load().datacenter.clone() };
-        let offered: Result<Vec<Vec<u8>>, _> =
+        let offered: Result<OfferedAuthorities, _> =
             client.call(&to, NodeCall::Authorities.path(), &(), Instant::now() + RESPONSE_TIMEOUT).await;
-        offered.is_ok_and(|roots| !roots.is_empty() && !roots.iter().any(|root| own.contains(root)))
+        let Ok(OfferedAuthorities { certificates: roots, .. }) = offered else { return false };
+        !roots.is_empty() && !roots.iter().any(|root| own.contains(root))
     }
 }

@@ -100,7 +100,9 @@ impl RunningNode {
             };
             let Err(failure) = Box::pin(redeem(&code, claims, Duration::ZERO)).await else { return };
             match failure {
-                RedemptionError::Unreachable { .. } => debug!(%failure, "cannot check this host's enrollment yet"),
+                RedemptionError::Unreachable { .. } | RedemptionError::CheckFailed(_) => {
+                    debug!(%failure, "cannot check this host's enrollment yet")
+                }
                 // These say nothing about the host, which may well be enrolled.
                 RedemptionError::Foreign { .. }
                 | RedemptionError::Refused(EnrollmentRefusal::Unknown(_) | EnrollmentRefusal::Expired) => {

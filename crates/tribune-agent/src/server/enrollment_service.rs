@@ -12,15 +12,16 @@ use std::sync::Arc;
 use axum::extract::Request;
 use http::{Method, StatusCode};
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 use tribune_core::acl::{
     AUTHORITIES_MAX, AclChange, AclRefusal, Applicant, DatacenterApplicant, Enrollment, EnrollmentRefusal,
     HostApplicant, InvitedRole, SecretHash,
 };
 use tribune_core::{Authority, ChangeAuthor, Command, CommandOutcome, CommandRefusal, DatacenterName, LogThrottle};
 use tribune_federation::Links;
-use tribune_gossip::GossipPool;
+use tribune_gossip::{GossipPool, MemberStatus};
 use tribune_net::{CaHistory, ClientAddress, TlsCredentials};
 use tribune_raft::Replica;
 use tribune_rpc::NodeCall;
@@ -29,13 +30,20 @@ use super::host_caller::{gossip_addresses, raft_addresses};
 use super::rpc_server::{RpcRefusal, encode_message, read_message};
 use crate::config::settings::Settings;
 use crate::enrollment::BackupSecret;
+use crate::enrollment::clock_check::DatacenterTime;
 use crate::enrollment::messages::{
-    ApplicantClaims, EnrollmentRequest, EnrollmentResponse, HostGrant, check_node_labels,
+    ApplicantClaims, EnrollmentRequest, EnrollmentResponse, HostGrant, OfferedAuthorities, PortCheckRequest,
+    PortCheckResponse, check_node_labels,
 };
+use crate::enrollment::port_check::{PortReport, ServerPorts};
+use crate::membership;
 use crate::tls::builtin_ca::BuiltinCa;
 
 /// Maximum total size of a datacenter's CA certificates, which every other datacenter stores. An RSA one has 1.5 kB.
 const AUTHORITIES_BYTES_MAX: usize = 8 << 10;
+
+/// Limits the sockets that joining hosts make this server open, at two for each check.
+static PORT_CHECKS: Semaphore = Semaphore::const_new(64);
 
 /// The port at which a request has arrived.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -79,7 +87,7 @@ impl EnrollmentService {
         Err(format!("an invitation for a {role} needs {missing}"))
     }
 
-    /// Responds to [`NodeCall::Authorities`] or [`NodeCall::Enroll`].
+    /// Responds to [`NodeCall::Authorities`], [`NodeCall::CheckPorts`] or [`NodeCall::Enroll`].
     pub(crate) async fn respond(
         &self,
         call: NodeCall,
@@ -91,20 +99,62 @@ impl EnrollmentService {
         }
         if call == NodeCall::Authorities {
             // An invitation from before a rotation has the hash of an earlier root.
-            return encode_message(&self.rotated_ca().map_or_else(|| self.authorities(), |history| history.roots()));
+            let certificates = self.rotated_ca().map_or_else(|| self.authorities(), |history| history.roots());
+            let is_confirmed = self.replica.cluster().servers.len() >= 3;
+            let time = tribune_clock::agreed_time().ok().map(|now| DatacenterTime { now, is_confirmed });
+            return encode_message(&OfferedAuthorities { certificates, time });
         }
 
         let source = request.extensions().get::<ClientAddress>().map(|client| client.0);
+        if call == NodeCall::CheckPorts {
+            let request: PortCheckRequest = read_message(call, request).await?;
+            let response = Box::pin(self.check_ports(request)).await;
+            if let Ok(Err(refusal)) = &response {
+                self.report_refusal(refusal, source);
+            }
+            return encode_message(&response);
+        }
         let request: EnrollmentRequest = read_message(call, request).await?;
         let response = self.enroll(request, port, source).await;
         if let Ok(Err(refusal)) = &response {
-            metrics::counter!("tribune.enrollment.refused", "reason" => refusal.label()).increment(1);
-            let admitted = self.refusal_throttle.lock().admit((), Instant::now());
-            if let Some(more) = admitted {
-                warn!(?source, reason = %refusal, more, "rejected an invitation");
-            }
+            self.report_refusal(refusal, source);
         }
         encode_message(&response)
+    }
+
+    fn report_refusal(&self, refusal: &EnrollmentRefusal, source: Option<IpAddr>) {
+        metrics::counter!("tribune.enrollment.refused", "reason" => refusal.label()).increment(1);
+        let admitted = self.refusal_throttle.lock().admit((), Instant::now());
+        if let Some(more) = admitted {
+            warn!(?source, reason = %refusal, more, "rejected an invitation");
+        }
+    }
+
+    async fn check_ports(&self, request: PortCheckRequest) -> PortCheckResponse {
+        tribune_clock::agreed_time().map_err(|error| error.to_string())?;
+        if let Err(refusal) = self.check(request.enrollment, EnrollmentPort::Rpc) {
+            return Ok(Err(refusal));
+        }
+        // The wait is limited by the lifetime of a connection without a certificate.
+        let _permit = PORT_CHECKS.acquire().await.map_err(|error| error.to_string())?;
+        let closed = request.ports.find_closed(self.settings.network.lan.ip()).await;
+        debug!(?closed, "checked the ports of a joining host");
+
+        let in_raft = gossip_addresses(&self.replica, &self.lan_pool);
+        let members = self.lan_pool.members();
+        let mut reporter = None;
+        let mut other_servers = Vec::new();
+        for member in members.servers().iter().filter(|member| member.status == MemberStatus::Alive) {
+            let Some(server) = membership::server_info(member) else { continue };
+            let ports = ServerPorts { rpc: server.address, gossip: member.address };
+            if member.name == self.settings.identity.name.as_str() {
+                reporter = Some(ports);
+            } else if in_raft.contains(&member.address) {
+                other_servers.push(ports);
+            }
+        }
+        let reporter = reporter.ok_or("the server is leaving its datacenter")?;
+        Ok(Ok(PortReport { closed, reporter, other_servers }))
     }
 
     async fn enroll(

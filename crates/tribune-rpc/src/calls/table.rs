@@ -124,8 +124,10 @@ node_calls! {
     /// Returns the leader's gossip keys to the holder of an enrolled host's token.
     GossipKeys: "/rpc/gossip-keys", NODES_AND_UNCERTIFIED, Read, KIB;
 
-    /// Returns the datacenter's CA certificates. The WAN port serves it too, to callers without a certificate.
+    /// Returns the datacenter's CA certificates and time. The WAN port serves it too, to callers without a certificate.
     Authorities: "/rpc/authorities", NODES_AND_UNCERTIFIED, Read, KIB;
+    /// Connects back to a host that is about to redeem an invitation, which stays unused.
+    CheckPorts: "/rpc/check-ports", NODES_AND_UNCERTIFIED, Read, 4 * KIB;
     /// Redeems an invitation. The WAN port serves it too, to callers without a certificate.
     Enroll: "/rpc/enroll", NODES_AND_UNCERTIFIED, Read, 32 * KIB;
     /// Returns the roots of the built-in CA, and how far its rotations have come.

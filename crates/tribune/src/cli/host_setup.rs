@@ -1,5 +1,6 @@
 //! What `tribune init` and `tribune join -invite-file` share: their flags, and starting the agent afterward.
 
+mod membership_check;
 mod web_ui;
 
 use std::path::{Path, PathBuf};
@@ -10,11 +11,15 @@ use anyhow::{Context as _, bail, ensure};
 use nix::unistd::{Uid, User};
 use tribune_agent::config::{ConfigSource, ConfigSources};
 use tribune_agent::data_dir::ENROLLED_CONFIG_FILE;
-use tribune_agent::enrollment::{FileOwner, HostOutcome, HostSetup, MANAGEMENT_TOKEN_FILE, is_setup_pending};
+use tribune_agent::enrollment::{
+    FileOwner, HostOutcome, HostSetup, MANAGEMENT_TOKEN_FILE, is_setup_pending, own_addresses,
+};
 use tribune_agent::shell::withhold_invitations;
 
 use super::backup::schedule::set_up_backups;
+use super::connection::block_on;
 use super::output::{CommandResult, print};
+use membership_check::{agent_client, wait_for_membership};
 
 /// The directories, the user and the service of the package.
 pub(super) const CONFIG_DIR: &str = "/etc/tribune.d";
@@ -24,9 +29,11 @@ const PACKAGE_NAME: &str = "tribune";
 /// How long to try while no server of an invitation responds.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// How long to wait for a server to create its first tokens and to reach the primary.
+/// How long to wait for a server to create its first tokens and to reach the primary, and then for its membership.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
 const SETUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+const UNVERIFIED: &str = "Its membership has not been verified. To do that, run `sudo tribune status`.\n";
 
 #[derive(Debug, Default, PartialEq, clap::Args)]
 pub(super) struct HostArguments {
@@ -39,12 +46,16 @@ pub(super) struct HostArguments {
     /// Name of this node [default: the host name].
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
-    /// Address at which other nodes reach this one. Needed unless the host has exactly one private IPv4 address.
+    /// Address at which other nodes reach this one. Defaults to the one from which `join` reaches the servers, or else
+    /// to a private one. To correct it, repeat the command.
     #[arg(long, value_name = "ADDRESS")]
     advertise: Option<String>,
     /// Does not start the packaged service.
     #[arg(long)]
     no_start: bool,
+    /// Does not detect or check the address, and checks neither the ports, the clock nor the membership.
+    #[arg(long)]
+    no_verify: bool,
 }
 
 impl HostArguments {
@@ -65,33 +76,80 @@ impl HostArguments {
             advertise: self.advertise.clone(),
             owner: user.map(|user| FileOwner { user: user.uid.as_raw(), group: user.gid.as_raw() }),
             patience: PATIENCE,
+            verifies: !self.no_verify,
         })
     }
 
-    /// Lists the files, starts the packaged service or says how to start the agent, and prints `next`.
-    pub(super) fn finish(&self, setup: &HostSetup, outcome: &HostOutcome, next: &str) -> CommandResult {
+    /// Lists the files, starts the packaged service or says how to start the agent, and prints `next`. If it starts
+    /// the service, it prints `success` only once the agent works.
+    pub(super) fn finish(&self, setup: &HostSetup, outcome: &HostOutcome, success: &str, next: &str) -> CommandResult {
+        let is_packaged = setup.config_dir == Path::new(CONFIG_DIR) && systemctl(&["cat"]).is_ok();
+        let starts = is_packaged && !self.no_start;
+        if !starts {
+            print(success)?;
+        }
         let dir = setup.config_dir.display();
         if outcome.has_management_token {
             print(format!("Management token: {dir}/{MANAGEMENT_TOKEN_FILE} (the only copy; store another safely)\n"))?;
         }
         print(format!("Configuration:    {dir}\n"))?;
+        print(self.describe_address(outcome))?;
 
-        let is_packaged = setup.config_dir == Path::new(CONFIG_DIR) && systemctl(&["cat"]).is_ok();
+        if !starts && outcome.has_new_address {
+            print("\nThe address has changed, so stop the agent if it is running.\n")?;
+        }
         if !is_packaged {
             print(format!("\nStart the agent, unless it is running:\n    tribune agent -config-dir={dir}\n"))?;
         } else if self.no_start {
             print(format!("\nStart the agent, unless it is running:\n    systemctl enable --now {PACKAGE_NAME}\n"))?;
         } else {
-            systemctl(&["enable", "--now"]).context("failed to start the agent; see `journalctl -u tribune`")?;
-            outcome.settings.data_dir.as_deref().map_or(Ok(()), wait_for_setup)?;
-            print("The agent is running.\n")?;
+            self.start_agent(outcome)?;
+            print(success)?;
         }
-        set_up_backups(outcome, is_packaged && !self.no_start)?;
+        if !starts {
+            print(UNVERIFIED)?;
+        }
+        set_up_backups(outcome, starts)?;
         if let Some(text) = web_ui::describe_web_ui(&outcome.settings, &setup.config_dir) {
             print(text)?;
         }
         print(next)?;
         Ok(ExitCode::SUCCESS)
+    }
+
+    fn describe_address(&self, outcome: &HostOutcome) -> String {
+        let address = outcome.settings.network.advertise;
+        let mut others = own_addresses();
+        others.retain(|other| *other != address && other.is_ipv4() == address.is_ipv4());
+        // Only the address of a first server has not been tried by another host.
+        if others.is_empty() || self.advertise.is_some() || !outcome.has_management_token {
+            return format!("Address:          {address}\n");
+        }
+        format!(
+            "Address:          {address} (if other hosts cannot reach it, run this again with -advertise and one of \
+             {others:?})\n"
+        )
+    }
+
+    fn start_agent(&self, outcome: &HostOutcome) -> anyhow::Result<()> {
+        let settings = &outcome.settings;
+        let failed = "failed to start the agent; see `journalctl -u tribune`";
+        if outcome.has_new_address {
+            systemctl(&["restart"]).context(failed)?;
+        }
+        systemctl(&["enable", "--now"]).context(failed)?;
+        settings.data_dir.as_deref().map_or(Ok(()), wait_for_setup)?;
+
+        match agent_client(settings)? {
+            Some(client) if !self.no_verify => {
+                block_on(wait_for_membership(&client, settings))?;
+                print(format!("The agent is running, and is a member of {}.\n", settings.datacenter))?;
+            }
+            _ => {
+                print(format!("The agent is running. {UNVERIFIED}"))?;
+            }
+        }
+        Ok(())
     }
 }
 

@@ -13,7 +13,7 @@ use tribune_core::acl::InvitedRole;
 use super::connection::{ConnectionArguments, block_on};
 use super::host_setup::HostArguments;
 use super::init::NEXT_STEPS;
-use super::output::{CommandResult, print};
+use super::output::CommandResult;
 
 /// Maximum size of an invitation file, far more than any invitation has.
 const FILE_BYTES_MAX: u64 = 64 << 10;
@@ -68,16 +68,18 @@ fn join_by_invitation(arguments: &JoinArguments, code: &InvitationCode) -> Comma
     let outcome = block_on(Box::pin(setup.join(code, arguments.force)))?;
     let node = &outcome.settings.identity.name;
     let verb = if outcome.is_new { "has joined" } else { "has already joined" };
-    print(match role {
+    let success = match role {
+        InvitedRole::Datacenter { name, .. } if !outcome.is_new => format!(
+            "Datacenter {name} {verb} {}. If it was removed since, as `sudo tribune status` would show, it needs a new \
+             invitation.\n",
+            code.datacenter
+        ),
         InvitedRole::Datacenter { name, .. } => format!("Datacenter {name} {verb} {}.\n", code.datacenter),
         InvitedRole::Client | InvitedRole::Server => {
             format!("{node} {verb} datacenter {} as a {role}.\n", code.datacenter)
         }
-    })?;
-    if !outcome.is_new {
-        print("No server was contacted. If this host was expelled or removed since, it needs a new invitation.\n")?;
-    }
-    arguments.host.finish(&setup, &outcome, if outcome.has_management_token { NEXT_STEPS } else { "" })
+    };
+    arguments.host.finish(&setup, &outcome, &success, if outcome.has_management_token { NEXT_STEPS } else { "" })
 }
 
 fn read_invitation(file: &Path) -> std::io::Result<String> {

@@ -9,8 +9,9 @@ use crate::wan_acceptance::step::{step, wait};
 
 /// The calls of `join`, on both ports.
 const ENROLLMENT_CALLS: [NodeCall; 2] = [NodeCall::Authorities, NodeCall::Enroll];
-/// The calls of `auto_encrypt`, which need a token instead of a certificate.
-const CERTIFICATE_CALLS: [NodeCall; 6] = [
+/// The calls of `auto_encrypt` and the port check, which need a secret instead of a certificate.
+const CERTIFICATE_CALLS: [NodeCall; 7] = [
+    NodeCall::CheckPorts,
     NodeCall::CaHistory,
     NodeCall::CaKey,
     NodeCall::Certificate,

@@ -33,10 +33,12 @@ impl InterruptedJoin {
         let upstream = Upstream { client: TlsClient::new(server, None), address, cut_after: None };
         let cutting = Upstream { cut_after: Some(secret_of(&invitation)), ..upstream.clone() };
 
+        // The check of the ports has the secret too, and would be cut instead.
+        let flags = format!("{flags} -no-verify");
         let host = Machine::new(name);
         std::thread::scope(|scope| {
             let interceptor = Interceptor::start(proxy, &identity, cutting);
-            let join = scope.spawn(|| host.fails_to_join(flags, &invitation, "no server of the invitation responded"));
+            let join = scope.spawn(|| host.fails_to_join(&flags, &invitation, "no server of the invitation responded"));
             wait("the servers accept the request", || server.lists(&invitation, "used", 1));
             drop(interceptor);
             step("the join fails", || join.join().unwrap());

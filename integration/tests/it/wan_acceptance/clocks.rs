@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 use tribune_integration::ShiftedClock;
 
-use crate::enrollment::machine::Machine;
+use crate::enrollment::machine::{Machine, succeeded};
 use crate::wan_acceptance::agent::{Token, contains};
 use crate::wan_acceptance::step::{step, wait};
 
@@ -59,4 +59,37 @@ fn one_wrong_clock_neither_revives_nor_ends_a_credential() {
     wait("status reports the disagreement", || contains(&operator.try_run("status")?.1, &["not agreed on the time"]));
     step("correct the clock", || clock.shift(0));
     wait("the token works again", || operator.accepts(&token));
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn join_tolerates_a_harmless_clock_and_names_a_harmful_one() {
+    let clock = step("build the clock", ShiftedClock::create);
+    let server = Machine::new("server-1").initialized();
+    // The server is last, because the datacenter loses its quorum when that host is dropped.
+    for (name, role, arguments, harmful, harmless) in [
+        ("behind", "-client", "join", -180 * MINUTE, -10 * MINUTE),
+        ("ahead", "-client", "join", MONTH, 180 * MINUTE),
+        ("dc2-1", "-datacenter=dc2", "join -wan", 180 * MINUTE, 10 * MINUTE),
+        ("server-2", "-server", "join", -10 * MINUTE, 0),
+    ] {
+        let mut host = Machine::new(name);
+        let invitation = server.invite(role);
+        let mut join = host.host_command(arguments);
+        join.envs(clock.environment()).env("TRIBUNE_INVITATION", &invitation);
+
+        clock.shift(harmful).unwrap();
+        let error = succeeded(join.output().unwrap()).unwrap_err().to_string();
+        let direction = if harmful > 0 { "ahead of the server's" } else { "behind the server's" };
+        step(name, || contains(&error, &["this host's clock is", direction]));
+        step("the invitation is unused", || server.lists(&invitation, "open", 0));
+
+        clock.shift(harmless).unwrap();
+        step(name, || succeeded(join.output()?));
+        host.start_with_environment(&clock.environment());
+        host.wait_for_dns();
+        if arguments == "join -wan" {
+            wait("the datacenter is federated", || server.operator().reaches("dc2"));
+        }
+    }
 }

@@ -41,6 +41,7 @@ impl HostSetup {
         ensure!(!is_set_up(&current), self.already_set_up(&current));
         let config = self.new_config(&manifest.datacenter, &manifest.primary_datacenter, &manifest.domain, true);
         let plan = self.plan(config)?;
+        self.check_chosen_address(&plan.settings)?;
         if mode == RebuildMode::Checked {
             require_lost_servers(manifest)?;
         }
@@ -71,7 +72,7 @@ impl HostSetup {
             management_token: None,
             setup: PendingSetup::default(),
         })?;
-        Ok(HostOutcome { is_new: true, has_management_token: false, settings: plan.settings })
+        Ok(HostOutcome { is_new: true, has_new_address: false, has_management_token: false, settings: plan.settings })
     }
 }
 

@@ -1,0 +1,79 @@
+//! Waits until an agent that `init` or `join` has started is a member of its datacenter.
+//!
+//! The questions go through that agent to the leader, with the host's own token, so a response also proves the token,
+//! the certificate and the RPC port.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, ensure};
+use tokio::time::{sleep, timeout};
+use tribune_agent::config::settings::{AgentTokenPurpose, Settings};
+use tribune_client::circuit_breaker::BreakerThresholds;
+use tribune_client::retry::RetryPolicy;
+use tribune_client::{AgentAddress, Client, Config, SecretString, catalog, health};
+
+use super::{SETUP_POLL_INTERVAL, SETUP_TIMEOUT};
+
+/// The check in which the leader records whether gossip reaches a node.
+const LIVENESS_CHECK: &str = "serfHealth";
+
+/// Timeout of one question. It is longer than an agent holds a request without a leader, so that the reason arrives.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Returns a client for the agent, unless it has no token or serves plain HTTP at no known address.
+pub(super) fn agent_client(settings: &Settings) -> anyhow::Result<Option<Client>> {
+    let Some(token) = settings.acl.tokens.get(AgentTokenPurpose::Agent) else { return Ok(None) };
+    let listener = settings.network.http.iter().find(|address| address.port() != 0);
+    let address = match (settings.network.http_sockets.first(), listener) {
+        (Some(path), _) => format!("unix://{}", path.display()),
+        (None, Some(any)) if any.ip().is_unspecified() => {
+            SocketAddr::from((Ipv4Addr::LOCALHOST, any.port())).to_string()
+        }
+        (None, Some(address)) => address.to_string(),
+        (None, None) => return Ok(None),
+    };
+    Ok(Some(Client::new(Config {
+        addresses: vec![address.parse::<AgentAddress>()?],
+        token: Some(SecretString::new(token.expose_secret())),
+        retry: RetryPolicy::without_retries(),
+        breaker: BreakerThresholds::disabled(),
+        request_timeout: REQUEST_TIMEOUT,
+        fallback_responses_max: 0,
+        ..Config::default()
+    })?))
+}
+
+pub(super) async fn wait_for_membership(client: &Client, settings: &Settings) -> anyhow::Result<()> {
+    let mut failure = anyhow!("it does not respond");
+    let polling = async {
+        while let Err(error) = Box::pin(check_membership(client, settings)).await {
+            failure = error;
+            sleep(SETUP_POLL_INTERVAL).await;
+        }
+    };
+    let is_member = timeout(SETUP_TIMEOUT, polling).await.is_ok();
+    ensure!(
+        is_member,
+        "the agent is running, but is not a working member of {}: {failure:#}. Check `journalctl -u tribune`, the \
+         address {} (-advertise), and that ports {} (TCP and UDP) and {} (TCP) are open, and run this again. If this \
+         host was expelled, it needs a new invitation",
+        settings.datacenter,
+        settings.network.advertise,
+        settings.network.lan.port(),
+        settings.network.rpc.port()
+    );
+    Ok(())
+}
+
+async fn check_membership(client: &Client, settings: &Settings) -> anyhow::Result<()> {
+    let name = settings.identity.name.as_str();
+    let checks = client.query(&health::node(name)).await?.value;
+    let is_alive = checks.iter().any(|check| check.check_id == LIVENESS_CHECK && check.status == "passing");
+    ensure!(is_alive, "the leader does not see it in gossip");
+
+    let entry = client.query(&catalog::node(name)).await?.value.context("it is not in the catalog")?;
+    let address = entry.node.address;
+    ensure!(address == settings.network.advertise.to_string(), "the catalog still has the address {address}");
+    Ok(())
+}
