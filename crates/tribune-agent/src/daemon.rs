@@ -337,7 +337,11 @@ impl Daemon {
         let secured = bound.https.into_iter().map(acceptor);
         let secured = secured.map(|acceptor| security.https_acceptor(acceptor)).collect::<Result<Vec<_>, _>>()?;
         let secured = secured.into_iter().map(|acceptor| (acceptor, frontend.clone().over_tls()));
-        for (acceptor, frontend) in plain.chain(secured) {
+        // The operator has its own connection limit, so that an overloaded agent can be diagnosed.
+        let operator = bound.operator.map(|listener| {
+            (acceptor(listener).with_limiter(&ConnectionLimiter::new(&limits)), frontend.clone().for_operator())
+        });
+        for (acceptor, frontend) in plain.chain(secured).chain(operator) {
             let stop = self.stop_serving.clone();
             let serving = async move {
                 acceptor.serve(frontend.into_service(), stop.cancelled_owned()).await;

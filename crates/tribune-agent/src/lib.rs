@@ -11,6 +11,7 @@
 pub mod data_dir;
 mod host_port;
 pub mod logging;
+pub mod operator_socket;
 pub mod runtimes;
 pub mod shell;
 mod task_set;

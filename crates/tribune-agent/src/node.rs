@@ -261,8 +261,9 @@ impl RunningNode {
         let tokens = self.parts.tokens.clone();
         let name = &settings.identity.name;
         let renewal = self.parts.security.certificate_renewal(&settings, &self.parts.lan_pool, tokens.clone());
+        let is_server = settings.cluster.is_server();
         let agent_authorizer: Arc<dyn Authorizer> =
-            Arc::new(AgentAuthorizer::new(authorizer.clone(), tokens, name).with_renewal(renewal));
+            Arc::new(AgentAuthorizer::new(authorizer.clone(), tokens, name, is_server).with_renewal(renewal));
         let local_agent = self.parts.local_agent.clone();
         let router = tribune_http::agent_router(local_agent, me.clone(), agent_authorizer.clone(), node)
             .merge(tribune_http::event_router(me.clone()));

@@ -14,6 +14,7 @@ mod change;
 mod delegation;
 mod grants;
 mod host;
+mod host_operator;
 mod invitation;
 mod jwt;
 mod kubernetes;
@@ -36,6 +37,8 @@ pub use grants::{
     Grants, NodeIdentity, PolicyTemplate, ServiceIdentity, TemplatedPolicy, is_identity_name, is_node_identity_name,
 };
 pub use host::{EnrolledHost, FormerHost, HostChange, HostEnd};
+pub(crate) use host_operator::HostOperator;
+pub use host_operator::{OPERATOR_SECRET_PREFIX, agent_operator_rules};
 pub(crate) use invitation::INVITATION_RETENTION;
 pub use invitation::{
     AUTHORITIES_MAX, Applicant, DatacenterApplicant, Enrollment, EnrollmentRefusal, HostApplicant, INVITATIONS_MAX,

@@ -113,6 +113,12 @@ impl Authority {
         matches!(self.source(), Some(TokenSource::Delegated(_)))
     }
 
+    /// Returns whether this agent has recognized the caller as its own operator, without asking a server.
+    pub fn is_agent_operator(&self) -> bool {
+        self.source() == Some(&TokenSource::Configuration)
+            && self.secret().and_then(TokenSecret::operated_host).is_some()
+    }
+
     /// Returns whether the caller may read every node and service. It reports nothing to the observer.
     pub fn may_read_whole_catalog(&self) -> bool {
         let Self::Token(token) = self else { return true };

@@ -238,6 +238,16 @@ impl LocalAgent {
 
     /// Enables or disables maintenance mode for a service or the whole node. Maintenance excludes it from discovery.
     pub async fn set_maintenance(&self, service: Option<&InstanceId>, enable: bool, reason: &str) -> Result<(), Error> {
+        self.apply_maintenance(self.maintenance_check(service, enable, reason)?, enable).await
+    }
+
+    /// Like [`Self::set_maintenance`], but the change is written to the catalog with the token of the service.
+    pub async fn set_adopted_maintenance(&self, service: &InstanceId, enable: bool, reason: &str) -> Result<(), Error> {
+        let spec = CheckSpec { is_adopted: true, ..self.maintenance_check(Some(service), enable, reason)? };
+        self.apply_maintenance(spec, enable).await
+    }
+
+    fn maintenance_check(&self, service: Option<&InstanceId>, enable: bool, reason: &str) -> Result<CheckSpec, Error> {
         let snapshot = self.snapshot();
         if let Some(id) = service
             && snapshot.service(id.as_str()).is_none()
@@ -249,9 +259,12 @@ impl LocalAgent {
             Some(id) => Error::UnknownService(id.clone()),
             None => unreachable!("the ID of the node's check is valid"),
         });
-        let spec = request?.spec;
+        Ok(request?.spec)
+    }
+
+    async fn apply_maintenance(&self, spec: CheckSpec, enable: bool) -> Result<(), Error> {
         // Maintenance mode is a critical check with a reserved ID.
-        let is_enabled = snapshot.check(spec.id.as_str()).is_some();
+        let is_enabled = self.snapshot().check(spec.id.as_str()).is_some();
         if is_enabled == enable {
             return Ok(());
         }

@@ -4,6 +4,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use tokio::net::unix::UCred;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::either::Either;
 use tracing::debug;
@@ -20,6 +21,8 @@ pub enum Listener {
     Tcp(TcpListener),
     /// A Unix socket. All its clients count as a single client with the loopback address.
     Unix(UnixListener),
+    /// A Unix socket that closes a connection before reading from it, unless the function admits its process.
+    GuardedUnix(UnixListener, fn(&UCred) -> bool),
 }
 
 /// An accepted connection.
@@ -30,7 +33,9 @@ impl Listener {
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Self::Tcp(listener) => listener.local_addr(),
-            Self::Unix(_) => Err(io::Error::new(io::ErrorKind::Unsupported, "a Unix socket has no IP address")),
+            Self::Unix(_) | Self::GuardedUnix(..) => {
+                Err(io::Error::new(io::ErrorKind::Unsupported, "a Unix socket has no IP address"))
+            }
         }
     }
 
@@ -45,6 +50,14 @@ impl Listener {
                 Ok((Either::Left(stream), client.ip()))
             }
             Self::Unix(listener) => Ok((Either::Right(listener.accept().await?.0), Ipv4Addr::LOCALHOST.into())),
+            Self::GuardedUnix(listener, admits) => loop {
+                let (stream, _) = listener.accept().await?;
+                let peer = stream.peer_cred();
+                if peer.as_ref().is_ok_and(*admits) {
+                    break Ok((Either::Right(stream), Ipv4Addr::LOCALHOST.into()));
+                }
+                debug!(?peer, "closing the connection because its process may not use this socket");
+            },
         }
     }
 }

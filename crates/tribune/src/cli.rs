@@ -238,7 +238,11 @@ fn misuse_code(words: &[OsString]) -> ExitCode {
 fn end_with(result: CommandResult) -> ExitCode {
     result.unwrap_or_else(|error| {
         // The error may quote a file or standard input.
-        eprintln!("{}", hide_invitations(&format!("{error:#}")));
+        let text = format!("{error:#}");
+        eprintln!("{}", hide_invitations(&text));
+        if text.contains("code: 403") || text.contains("Permission denied:") {
+            connection::suggest_sudo();
+        }
         ExitCode::FAILURE
     })
 }

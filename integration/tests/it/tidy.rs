@@ -62,11 +62,12 @@ const EDGES: &[(&str, &[&str])] = &[
     ("tribune", &["core", "fs", "api", "snapshot", "net", "raft", "gossip", "client", "agent"]),
 ];
 /// The top-level modules of `tribune-agent`. Each may use only those before it.
-const AGENT_MODULES: [&str; 25] = [
+const AGENT_MODULES: [&str; 26] = [
     "fuzzer",
     "data_dir",
     "host_port",
     "logging",
+    "operator_socket",
     "runtimes",
     "shell",
     "task_set",

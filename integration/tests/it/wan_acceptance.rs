@@ -20,6 +20,7 @@ mod links;
 mod lost_primary;
 mod matrix;
 mod membership;
+mod operator_socket;
 mod reenrollment;
 mod reloads;
 mod remedies;

@@ -116,6 +116,11 @@ impl AgentTokenStore {
         self.in_force.load()
     }
 
+    /// Returns the secret of this host's operator. Servers accept it only if the host is enrolled.
+    pub(crate) fn operator_secret(&self) -> Option<TokenSecret> {
+        self.load().get(AgentTokenPurpose::Agent).map(TokenSecret::to_operator)
+    }
+
     /// Returns a receiver that is notified whenever a token changes.
     pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
         self.changed.subscribe()

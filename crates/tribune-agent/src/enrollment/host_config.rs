@@ -2,12 +2,16 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use tribune_core::DatacenterName;
 use tribune_core::acl::{AclId, TokenSecret};
 
 use crate::host_port::split_host_port;
+use crate::operator_socket::{DEFAULT_OPERATOR_SOCKET, OPERATOR_SOCKET_FILE};
+
+/// Where the packaged agent's files are written: by `init` and `join`, or by the agent if it enrolls by itself.
+const PACKAGE_CONFIG_DIRS: [&str; 2] = ["/etc/tribune.d", "/var/lib/tribune/enrollment"];
 
 const SERVER_KEYS: &str = r#"
 # This server signs and renews its own certificate, and those of client agents, with the CA in its data directory.
@@ -99,6 +103,9 @@ impl HostConfig {
         let gossip_key = &self.gossip_key;
         let ca_file = self.ca_file.to_string_lossy();
         let token = self.token.expose_secret();
+        // Other agents on this machine must not take the socket that commands use by default.
+        let is_packaged = PACKAGE_CONFIG_DIRS.iter().any(|dir| self.ca_file.parent() == Some(Path::new(dir)));
+        let socket = if is_packaged { DEFAULT_OPERATOR_SOCKET } else { OPERATOR_SOCKET_FILE };
         format!(
             r#"dns_config {{
   enable_truncate = true # without it, many resolvers see only three instances of a service
@@ -121,6 +128,11 @@ tls {{
     verify_incoming        = true
     verify_server_hostname = true
   }}
+}}
+
+# Through this socket, root and the agent's user run commands without a token.
+operator_socket {{
+  path = {socket:?}
 }}
 
 acl {{

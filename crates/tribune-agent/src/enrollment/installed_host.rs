@@ -17,6 +17,7 @@ use crate::data_dir::{
     LAST_BACKUP_FILE, LOCK_FILE, MARKER_FILE, NODE_ID_FILE, RAFT_DIR, RESTORED_STATE_FILE, ROTATED_ROOTS_FILE,
     TAKEOVER_FILE, lock_if_used,
 };
+use crate::operator_socket::OPERATOR_SOCKET_FILE;
 use crate::tls::credential_client::{SERVER_NAMES_FILE, SERVERS_FILE};
 
 /// The contents of a data directory, in the order of their removal. The CA key goes first, so that no server starts
@@ -37,6 +38,7 @@ const DATA_ENTRIES: &[&str] = &[
     SERVERS_FILE,
     SERVER_NAMES_FILE,
     SETUP_FILE,
+    OPERATOR_SOCKET_FILE,
     TAKEOVER_FILE,
     NODE_ID_FILE,
     DEPARTED_FILE,

@@ -33,8 +33,10 @@ use tracing::debug;
 use tribune_api::error::MISPLACED_INVITATION;
 use tribune_api::in_process::InProcessAgent;
 use tribune_api::query_parameters::routed_path;
+use tribune_api::request_token::find_token;
 use tribune_api::routes::ServedBy;
-use tribune_api::{ApiRoute, headers};
+use tribune_api::{ApiRoute, QueryParameters, headers};
+use tribune_core::acl::{OPERATOR_SECRET_PREFIX, TokenSecret};
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{Authorizer, contains_invitation};
 use tribune_http::{BehindResponse, CrossSiteGuard, LeaderlessResponse, move_token_to_header, restore_in_redirect};
@@ -57,6 +59,7 @@ const ACCESS_RESTRICTED: &str = "Access is restricted";
 const NOT_FOR_NODES: &str = "agent endpoints are not served to other nodes: use the agent's HTTP port";
 const UI_DISABLED: &str = "The web UI is disabled on this agent. To enable it, add `ui_config { enabled = true }` to its configuration and \
      restart it.\n";
+const ONLY_FOR_OPERATOR: &str = "Permission denied: this token is accepted only on the operator socket";
 const AGENT_STARTING: &str = "the agent is starting; try again";
 
 /// Rules for rejecting requests.
@@ -94,6 +97,8 @@ enum ListenerKind {
     Https,
     /// Local processes with access to the socket file. Web pages cannot connect.
     UnixSocket,
+    /// Root and the agent's user, who need no token.
+    OperatorSocket,
     /// Other nodes, which may not use the agent endpoints.
     Nodes,
     /// The servers of other datacenters, which are treated like nodes.
@@ -104,6 +109,8 @@ enum ListenerKind {
 struct ActiveBackend {
     rules: HttpAccessRules,
     rates: RateLimits,
+    /// The value of `operator_socket.token`.
+    operator_token: Option<TokenSecret>,
     backend: Backend,
     ui: Option<WebInterface>,
     /// Routes requests during a migration from Consul.
@@ -135,6 +142,11 @@ impl HttpFrontend {
     /// Adapts the front end for a Unix socket listener.
     pub(crate) fn over_unix_socket(self) -> Self {
         Self { listener: ListenerKind::UnixSocket, ..self }
+    }
+
+    /// Adapts the front end for the operator socket.
+    pub(crate) fn for_operator(self) -> Self {
+        Self { listener: ListenerKind::OperatorSocket, ..self }
     }
 
     /// Adapts the front end for requests from other nodes.
@@ -251,7 +263,9 @@ impl HttpFrontend {
     ) {
         let rules = HttpAccessRules::new(settings);
         let rates = RateLimits::new(settings);
-        self.active.store(Some(Arc::new(ActiveBackend { rules, rates, backend, ui, takeover, idle_guard })));
+        let operator_token = settings.network.operator_socket.as_ref().and_then(|socket| socket.token.clone());
+        let active = ActiveBackend { rules, rates, operator_token, backend, ui, takeover, idle_guard };
+        self.active.store(Some(Arc::new(active)));
     }
 
     /// Runs the pipeline in this file's header.
@@ -323,7 +337,7 @@ impl HttpFrontend {
             // The web UI has its own sessions. Its API requests run through this pipeline from the start.
             page.await
         } else {
-            let parameter = move_token_to_header(request, self.tokens.load().get(AgentTokenPurpose::Default));
+            let parameter = self.settle_token(active, request);
             let mut response = self.send_within_limits(active, request).await;
             restore_in_redirect(&mut response, parameter);
             response
@@ -339,8 +353,24 @@ impl HttpFrontend {
         response
     }
 
+    /// Gives a request without a token that of this listener. Returns the `token` parameter, if it had one.
+    fn settle_token(&self, active: &ActiveBackend, request: &mut Request) -> Option<String> {
+        if matches!(self.listener, ListenerKind::OperatorSocket)
+            && let Some(secret) = active.operator_token.clone().or_else(|| self.tokens.operator_secret())
+        {
+            return move_token_to_header(request, Some(&secret));
+        }
+        move_token_to_header(request, self.tokens.load().get(AgentTokenPurpose::Default))
+    }
+
     /// The end of the pipeline, for API requests of clients and nodes alike.
     async fn send_within_limits(&self, active: &ActiveBackend, request: &mut Request) -> Response {
+        // A node forwards the requests of its own operator.
+        if !matches!(self.listener, ListenerKind::OperatorSocket | ListenerKind::Nodes) && claims_operator(request) {
+            debug!("rejecting the request because it has an operator's token, but is not from the operator socket");
+            return refusal_response(StatusCode::FORBIDDEN, ONLY_FOR_OPERATOR.into());
+        }
+
         // 8. Choose the destination, on which the limits depend.
         let destination = active.backend.choose_destination(request);
         let is_forwarded = !matches!(destination, RequestDestination::Local);
@@ -419,6 +449,11 @@ fn has_invitation_in_head(request: &Request) -> bool {
     contains_invitation(&*routed_path(uri.path()))
         || uri.query().is_some_and(contains_invitation)
         || request.headers().values().any(contains_invitation)
+}
+
+fn claims_operator(request: &Request) -> bool {
+    find_token(&QueryParameters::default(), request.headers())
+        .is_some_and(|token| token.starts_with(OPERATOR_SECRET_PREFIX))
 }
 
 /// Turns a handler's markers into the headers that make the calling node try another server.

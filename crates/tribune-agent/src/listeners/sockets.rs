@@ -30,6 +30,7 @@ const PORT_PAIRS_TRIED: usize = 16;
 pub(crate) struct BoundSockets {
     pub(crate) http: Vec<Listener>,
     pub(crate) https: Vec<Listener>,
+    pub(crate) operator: Option<Listener>,
     pub(crate) socket_files: Vec<UnixSocketFile>,
     pub(crate) dns: Vec<tribune_dns::DnsSockets>,
     pub(crate) dns_tls: Vec<Listener>,
@@ -128,6 +129,12 @@ pub(crate) fn bind_all(
     let lan = bind_gossip(network.lan)?;
     // Last, because this port yields to all others.
     let metrics = network.metrics.map(|address| bind_metrics(address, requests)).transpose()?;
+    // After the ports, so that a second agent with the same ones fails before it replaces the file.
+    let (operator, operator_file) = {
+        let _for_requests = requests.enter();
+        settings.operator_socket_path().and_then(|path| unix_socket::listen_for_operator(&path)).unzip()
+    };
+    socket_files.extend(operator_file);
     let wan_bind_port = wan.as_ref().and_then(|socket| socket.local_addr().ok()).map(|address| address.port());
     let advertised = AdvertisedAddresses {
         rpc: rpc.as_ref().and_then(|socket| advertised_address(network.advertise, socket)),
@@ -141,6 +148,7 @@ pub(crate) fn bind_all(
         BoundSockets {
             http,
             https,
+            operator,
             socket_files,
             dns,
             dns_tls,

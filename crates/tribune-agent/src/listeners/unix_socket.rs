@@ -10,9 +10,13 @@ use anyhow::{Context, anyhow, bail};
 use nix::unistd::{Group, User};
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::UnixListener;
+use tracing::warn;
+use tribune_fs::PRIVATE_MODE;
+use tribune_net::Listener;
 
 use super::sockets::BACKLOG;
 use crate::config::settings::UnixSocketSettings;
+use crate::operator_socket::is_operator;
 
 /// The file of a socket that this process listens on. Removed on drop.
 pub(crate) struct UnixSocketFile {
@@ -43,6 +47,29 @@ pub(crate) fn listen(path: &Path, settings: &UnixSocketSettings) -> anyhow::Resu
     open_socket(path, settings).map_err(|reason| {
         anyhow!("cannot listen on the Unix socket {} (keys addresses and unix_sockets): {reason:#}", path.display())
     })
+}
+
+/// Listens on the operator socket. A failure is only logged, because the agent's clients do not depend on it.
+pub(super) fn listen_for_operator(path: &Path) -> Option<(Listener, UnixSocketFile)> {
+    let open = || -> anyhow::Result<(UnixListener, UnixSocketFile)> {
+        // Without systemd, nothing else creates the directory in /run.
+        if let Some(directory) = path.parent() {
+            fs::create_dir_all(directory).context("cannot create its directory")?;
+        }
+        open_socket(path, &UnixSocketSettings { mode: Some(PRIVATE_MODE), ..UnixSocketSettings::default() })
+    };
+    match open() {
+        Ok((listener, file)) => Some((Listener::GuardedUnix(listener, is_operator), file)),
+        Err(error) => {
+            warn!(
+                path = %path.display(),
+                why = format!("{error:#}"),
+                "failed to create the operator socket, so root needs a token: set operator_socket.path to a short path \
+                 that the agent can write"
+            );
+            None
+        }
+    }
 }
 
 fn open_socket(path: &Path, settings: &UnixSocketSettings) -> anyhow::Result<(UnixListener, UnixSocketFile)> {

@@ -1,11 +1,12 @@
 //! Authorization for the agent's own endpoints. Accepts the datacenter's tokens and the agent's recovery token, which
-//! needs no server. Servers do not know the recovery token, so it grants no other access.
+//! needs no server. Servers do not know the recovery token, so it grants no other access. The host's operator is
+//! also recognized without a server, so that it can diagnose an agent that is cut off.
 
 use std::future::pending;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use tribune_core::acl::{AccessLevel, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
+use tribune_core::acl::{AccessLevel, DefaultPolicy, Resource, Rights, Rule, TokenSecret, agent_operator_rules};
 use tribune_core::{Authority, AuthorizeError, Authorizer, CallError, NodeName, TokenAuthority, TokenSource};
 
 use crate::acl::agent_tokens::AgentTokenStore;
@@ -18,18 +19,28 @@ pub(crate) struct AgentAuthorizer {
     tokens: Arc<AgentTokenStore>,
     /// Permissions of the recovery token.
     recovery: Arc<Rights>,
+    /// Permissions of the host's operator, unless this is a server that finds its own record.
+    operator: Arc<Rights>,
+    is_server: bool,
     /// With `auto_encrypt`, an agent needs its token before it can resolve tokens in the usual way.
     renewal: Option<CertificateRenewal>,
 }
 
 impl AgentAuthorizer {
     /// Creates the authorizer for the agent on `node`.
-    pub(crate) fn new(datacenter: Arc<dyn Authorizer>, tokens: Arc<AgentTokenStore>, node: &NodeName) -> Self {
+    pub(crate) fn new(
+        datacenter: Arc<dyn Authorizer>,
+        tokens: Arc<AgentTokenStore>,
+        node: &NodeName,
+        is_server: bool,
+    ) -> Self {
         let rules = [
             Rule::exact(Resource::Agent, node.as_str(), AccessLevel::Write),
             Rule::prefix(Resource::Node, "", AccessLevel::Read),
         ];
-        Self { datacenter, tokens, recovery: Arc::new(Rights::new(DefaultPolicy::Deny, &rules)), renewal: None }
+        let recovery = Arc::new(Rights::new(DefaultPolicy::Deny, &rules));
+        let operator = Arc::new(Rights::new(DefaultPolicy::Deny, &agent_operator_rules(node)));
+        Self { datacenter, tokens, recovery, operator, is_server, renewal: None }
     }
 
     /// Lets tokens with `agent:write` manage this agent while it waits for its first certificate.
@@ -59,6 +70,13 @@ impl AgentAuthorizer {
         Ok(authority)
     }
 
+    fn authorize_operator(&self, secret: &TokenSecret) -> Option<Authority> {
+        let host_secret = secret.operated_host()?;
+        self.datacenter.default_policy()?;
+        let is_own = self.tokens.load().get(AgentTokenPurpose::Agent)?.is_same(&host_secret);
+        is_own.then(|| bearer_of(secret, Arc::clone(&self.operator)))
+    }
+
     fn authorize_recovery(&self, secret: &TokenSecret) -> Option<Authority> {
         self.datacenter.default_policy()?;
         let tokens = self.tokens.load();
@@ -78,6 +96,11 @@ impl Authorizer for AgentAuthorizer {
     }
 
     fn cached(&self, secret: &TokenSecret) -> Option<Authority> {
+        if !self.is_server
+            && let Some(authority) = self.authorize_operator(secret)
+        {
+            return Some(authority);
+        }
         self.authorize_recovery(secret).or_else(|| self.datacenter.cached(secret))
     }
 
@@ -85,6 +108,12 @@ impl Authorizer for AgentAuthorizer {
         Box::pin(async move {
             if let Some(authority) = self.authorize_recovery(secret) {
                 return Ok(authority);
+            }
+            if let Some(limited) = self.authorize_operator(secret) {
+                if !self.is_server {
+                    return Ok(limited);
+                }
+                return Ok(self.datacenter.authorize(secret).await.unwrap_or(limited));
             }
             match Box::pin(self.authorize_without_certificate(secret)).await {
                 Some(authority) => Ok(authority),
@@ -97,6 +126,9 @@ impl Authorizer for AgentAuthorizer {
         Box::pin(async move {
             let mut tokens = self.tokens.subscribe();
             let Authority::Token(token) = authority else { return pending().await };
+            if authority.is_agent_operator() {
+                return pending().await;
+            }
             if !Arc::ptr_eq(&token.rights, &self.recovery) {
                 return self.datacenter.wait_for_change(authority).await;
             }
@@ -139,7 +171,8 @@ mod tests {
         let mut tokens = AgentTokenSet::default();
         tokens.set(AgentTokenPurpose::AgentRecovery, Some(TokenSecret::new("r")));
         let store = Arc::new(AgentTokenStore::open(tokens, None).unwrap());
-        let authorizer = AgentAuthorizer::new(Arc::new(RejectingAuthorizer), store, &NodeName::new("n1").unwrap());
+        let authorizer =
+            AgentAuthorizer::new(Arc::new(RejectingAuthorizer), store, &NodeName::new("n1").unwrap(), false);
         let bearer = authorizer.cached(&TokenSecret::new("r")).unwrap();
         for (resource, name, access, expected) in [
             (Resource::Agent, "n1", Access::Write, true),

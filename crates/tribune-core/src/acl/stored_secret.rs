@@ -57,6 +57,9 @@ impl From<TokenSecret> for StoredSecret {
 }
 
 impl SecretHash {
+    /// A hash for which no secret can be found.
+    pub(super) const UNMATCHABLE: Self = Self { sha256: [0; 32] };
+
     /// Hashes a secret.
     pub fn of(secret: &TokenSecret) -> Self {
         Self { sha256: Sha256::digest(secret.expose_secret()).into() }

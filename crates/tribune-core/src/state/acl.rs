@@ -26,7 +26,8 @@ use super::catalog::StateChange;
 use super::tables::{PersistentMap, PersistentSet};
 use crate::acl::{
     ANONYMOUS_TOKEN, AclChange, AclId, AclJournalEntry, AclKey, AclObject, AclPolicy, AclRefusal, AclRole, AclToken,
-    AuthMethod, BindingRule, DefaultPolicy, Grants, HostEnd, PolicyTemplate, Rule, SecretHash, TokenSecret,
+    AuthMethod, BindingRule, DefaultPolicy, Grants, HostEnd, HostOperator, PolicyTemplate, Rule, SecretHash,
+    TokenSecret,
 };
 use crate::authority::TokenAuthority;
 use crate::federation::AclVersion;
@@ -144,12 +145,19 @@ impl AclTable {
         let keys = old.objects.diff(&self.objects).map(|item| match item {
             DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. } => key.clone(),
         });
-        keys.collect()
+        let operators = old.hosts.operators.diff(&self.hosts.operators).map(|item| match item {
+            DiffItem::Add(id, _) | DiffItem::Remove(id, _) | DiffItem::Update { new: (id, _), .. } => id.clone(),
+        });
+        keys.chain(operators.map(AclKey::Token)).collect()
     }
 
-    /// One object.
+    /// Returns one object. Unlike [`Self::objects`], this also finds the token of a host's operator.
     pub fn object(&self, key: &AclKey) -> Option<&Versioned<AclObject>> {
-        self.objects.get(key).map(Arc::as_ref)
+        if let Some(object) = self.objects.get(key) {
+            return Some(object.as_ref());
+        }
+        let AclKey::Token(accessor) = key else { return None };
+        self.hosts.operators.get(accessor).map(|operator| &operator.token)
     }
 
     /// Returns the policy with this ID.
@@ -188,6 +196,10 @@ impl AclTable {
 
     /// Returns the token with this secret, even if it has expired.
     pub fn token_by_secret(&self, secret: &TokenSecret) -> Option<&AclToken> {
+        if let Some(host_secret) = secret.operated_host() {
+            let host = self.host(self.secrets.get(&SecretHash::of(&host_secret))?)?;
+            return self.token(&HostOperator::accessor_of(&host.id));
+        }
         self.token(self.secrets.get(&SecretHash::of(secret))?)
     }
 
@@ -237,6 +249,12 @@ impl AclTable {
 
     /// All rules that a token has in a datacenter, with their sources.
     pub fn rules_of<'a>(&'a self, token: &'a AclToken, datacenter: &'a str) -> Vec<GrantedRules<'a>> {
+        if token.is_local
+            && let Some(operator) = self.hosts.operators.get(&token.accessor)
+        {
+            let rules = Cow::Borrowed(operator.policy.rules.as_slice());
+            return vec![GrantedRules { role: None, source: GrantSource::Policy(&operator.policy), rules }];
+        }
         let roles = token.roles.iter().filter_map(|id| self.role(id));
         let of_roles = roles.flat_map(|role| self.rules_granted_by(Some(role), &role.grants, datacenter));
         self.rules_granted_by(None, &token.grants, datacenter).chain(of_roles).collect()
@@ -333,6 +351,7 @@ impl AclTable {
                 let holder = holder(NamedKind::Role, &role.name);
                 holder.filter(|id| **id != role.id).map(|_| AclRefusal::RoleNameTaken(role.name.clone()))
             }
+            AclObject::Token(token) if self.is_host_operator(&token.accessor) => Some(AclRefusal::AccessorTaken),
             AclObject::Token(token) => {
                 let holder = self.secrets.get(&token.secret.hash());
                 let is_taken = holder.is_some_and(|accessor| *accessor != token.accessor);

@@ -3,26 +3,26 @@
 use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Context;
 use serde::de::DeserializeOwned;
-use tribune_agent::data_dir::ROTATED_ROOTS_FILE;
-use tribune_agent::enrollment::{CA_CERTIFICATE_FILE, MANAGEMENT_TOKEN_FILE};
+use tribune_agent::operator_socket::{DEFAULT_OPERATOR_SOCKET, probe_operator_socket};
 use tribune_client::circuit_breaker::BreakerThresholds;
 use tribune_client::{AgentAddress, ApiQuery, ApiQueryResponse, Client, ClientTls, Config, Error, SecretString, retry};
 use tribune_core::parse_bool;
 
-use super::host_setup::{CONFIG_DIR, DATA_DIR};
 use super::output::{OutputFormat, request_failed};
 
-/// The HTTPS address that `tribune init` configures.
-const LOCAL_HTTPS_ADDRESS: &str = "https://127.0.0.1:8501";
+/// Whether this command has fallen back to no token, because only root may open the operator socket.
+static NEEDS_ROOT: AtomicBool = AtomicBool::new(false);
 
 /// Flags of every command that sends requests to an agent.
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "HTTP API Options")]
 pub(super) struct ConnectionArguments {
-    /// Address and port of the agent: host:port, http://…, https://… or unix:///path/to/socket.
+    /// Address and port of the agent: host:port, http://…, https://… or unix:///path/to/socket. Without an address and a
+    /// token, root uses the agent's operator socket, and needs no token.
     #[arg(long, env = "CONSUL_HTTP_ADDR", value_name = "ADDRESS")]
     http_addr: Option<String>,
     /// Token to send with requests.
@@ -46,6 +46,8 @@ pub(super) struct ConnectionArguments {
     /// Name expected in the agent's certificate.
     #[arg(long, env = "CONSUL_TLS_SERVER_NAME", value_name = "NAME")]
     tls_server_name: Option<String>,
+    #[arg(skip)]
+    operator_socket: Option<PathBuf>,
 }
 
 /// Flags of every command that is served by the servers.
@@ -109,27 +111,23 @@ impl ScopeArguments {
 }
 
 impl ConnectionArguments {
-    /// Falls back to this host's management token, if it is readable. It is never sent to an address that was chosen,
-    /// and only over HTTPS, because any local user could listen on the port of an agent that is not running.
-    pub(super) fn or_management_token(&self) -> Self {
-        self.or_token_in(Path::new(CONFIG_DIR))
+    /// Uses this operator socket in place of the default one, for a command that has read the agent's configuration.
+    pub(super) fn with_operator_socket(&self, operator_socket: Option<PathBuf>) -> Self {
+        Self { operator_socket, ..self.clone() }
     }
 
-    fn or_token_in(&self, config_dir: &Path) -> Self {
-        let file = config_dir.join(MANAGEMENT_TOKEN_FILE);
-        let is_unset = |value: &Option<String>| value.as_deref().is_none_or(str::is_empty);
-        let has_no_token = is_unset(&self.token) && non_empty_path(self.token_file.as_ref()).is_none();
-        if !has_no_token || !is_unset(&self.http_addr) || std::fs::File::open(&file).is_err() {
-            return self.clone();
+    /// Returns the operator socket, if neither a token nor an address was given and this process may use it.
+    fn usable_operator_socket(&self) -> Option<PathBuf> {
+        let is_set = |value: &Option<String>| value.as_deref().is_some_and(|text| !text.is_empty());
+        if is_set(&self.http_addr) || is_set(&self.token) || non_empty_path(self.token_file.as_ref()).is_some() {
+            return None;
         }
-        // After a rotation, the root next to the configuration is a retired one.
-        let rotated = Path::new(DATA_DIR).join(ROTATED_ROOTS_FILE);
-        Self {
-            http_addr: Some(LOCAL_HTTPS_ADDRESS.to_owned()),
-            token_file: Some(file),
-            ca_file: Some(if rotated.exists() { rotated } else { config_dir.join(CA_CERTIFICATE_FILE) }),
-            ..self.clone()
+        let path = self.operator_socket.as_deref().unwrap_or(Path::new(DEFAULT_OPERATOR_SOCKET));
+        if let Err(error) = probe_operator_socket(path) {
+            NEEDS_ROOT.store(error.kind() == std::io::ErrorKind::PermissionDenied, Ordering::Relaxed);
+            return None;
         }
+        Some(path.to_owned())
     }
 
     /// Runs a query against the agent. `failure` prefixes any error.
@@ -161,8 +159,12 @@ impl ConnectionArguments {
                 anyhow::bail!("Error: namespaces and partitions are not supported: unset {variable}");
             }
         }
+        let address = match self.usable_operator_socket() {
+            Some(path) => AgentAddress::Unix(path),
+            None => self.agent_address(is_env_true("CONSUL_HTTP_SSL"))?,
+        };
         Ok(Config {
-            addresses: vec![self.agent_address(is_env_true("CONSUL_HTTP_SSL"))?],
+            addresses: vec![address],
             token: self.read_token()?,
             credentials: parse_credentials(std::env::var("CONSUL_HTTP_AUTH").ok().as_deref()),
             tls: self.read_tls_config(std::env::var("CONSUL_HTTP_SSL_VERIFY").ok().as_deref())?,
@@ -232,6 +234,13 @@ const REQUEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 /// How long a command waits for an agent that responds to pings: the largest snapshot at 1 Mbit/s.
 const SLOW_RESPONSE_MAX: std::time::Duration = std::time::Duration::from_secs(3600);
 
+/// Follows a denial or an empty list with the advice to use sudo, if that would have given the command a credential.
+pub(super) fn suggest_sudo() {
+    if NEEDS_ROOT.load(Ordering::Relaxed) {
+        eprintln!("This command ran without a token. Run it with sudo, or set CONSUL_HTTP_TOKEN.");
+    }
+}
+
 /// Runs the asynchronous part of a command on this thread.
 pub(super) fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let mut output = None;
@@ -290,6 +299,7 @@ mod tests {
             client_cert: None,
             client_key: None,
             tls_server_name: None,
+            operator_socket: None,
         }
     }
 
@@ -319,20 +329,6 @@ mod tests {
         assert_eq!(connection.read_token().unwrap(), Some(SecretString::new("direct")));
         std::fs::remove_file(&file).unwrap();
         assert!(connection.read_token().unwrap_err().to_string().contains("Error loading token file"));
-    }
-
-    #[test]
-    fn the_management_token_is_used_only_without_a_token_and_an_address() {
-        let directory = tempfile::tempdir().unwrap();
-        let file = directory.path().join("management.token");
-        let token_of = |connection: ConnectionArguments| connection.or_token_in(directory.path()).read_token().unwrap();
-        assert_eq!(token_of(connection()), None);
-        std::fs::write(&file, "root\n").unwrap();
-        assert_eq!(token_of(connection()), Some(SecretString::new("root")));
-        assert_eq!(connection().or_token_in(directory.path()).http_addr.as_deref(), Some(LOCAL_HTTPS_ADDRESS));
-        assert_eq!(token_of(ConnectionArguments { http_addr: Some("h:1".into()), ..connection() }), None);
-        let own = ConnectionArguments { token: Some("own".into()), ..connection() };
-        assert_eq!(token_of(own), Some(SecretString::new("own")));
     }
 
     #[test]

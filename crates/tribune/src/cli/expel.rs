@@ -12,8 +12,6 @@ use super::tls::rotation::wait_for_ca;
 
 /// Locks out a host that joined with an invitation, and frees its name. A server is also removed from Raft, and the CA
 /// is rotated. To see the progress, send the command to the agent of another host.
-///
-/// Without a token and an address, this command uses /etc/tribune.d/management.token if it can read that file.
 #[derive(Debug, clap::Args)]
 pub(super) struct ExpelArguments {
     /// Name of the host.
@@ -27,7 +25,7 @@ pub(super) struct ExpelArguments {
 }
 
 pub(super) fn run(arguments: &ExpelArguments) -> CommandResult {
-    let client = arguments.connection.or_management_token().build_client()?;
+    let client = arguments.connection.build_client()?;
     block_on(async {
         let own_name = client.query(&agent::info()).await.map(|info| info.value.config.node_name);
         let expelled = client.expel_host(&arguments.node, arguments.keep_invitation).await;

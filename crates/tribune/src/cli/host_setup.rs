@@ -14,6 +14,7 @@ use tribune_agent::data_dir::ENROLLED_CONFIG_FILE;
 use tribune_agent::enrollment::{
     FileOwner, HostOutcome, HostSetup, MANAGEMENT_TOKEN_FILE, is_setup_pending, own_addresses,
 };
+use tribune_agent::operator_socket::DEFAULT_OPERATOR_SOCKET;
 use tribune_agent::shell::withhold_invitations;
 
 use super::backup::schedule::set_up_backups;
@@ -94,6 +95,11 @@ impl HostArguments {
         }
         print(format!("Configuration:    {dir}\n"))?;
         print(self.describe_address(outcome))?;
+        if let Some(socket) = outcome.settings.operator_socket_path()
+            && socket != Path::new(DEFAULT_OPERATOR_SOCKET)
+        {
+            print(format!("Commands:         export CONSUL_HTTP_ADDR=unix://{}\n", socket.display()))?;
+        }
 
         if !starts && outcome.has_new_address {
             print("\nThe address has changed, so stop the agent if it is running.\n")?;

@@ -10,8 +10,7 @@ use super::output::{CommandResult, OutputFormat, format_table, print, row, succe
 
 /// Prints an invitation with which a server, a client or a datacenter joins.
 ///
-/// The invitation is one line that contains a secret, and it is shown only once. Without a token and an address, this
-/// command uses /etc/tribune.d/management.token if it can read that file.
+/// The invitation is one line that contains a secret, and it is shown only once.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(super) struct InviteArguments {
@@ -84,7 +83,7 @@ pub(super) fn run(arguments: &InviteArguments) -> CommandResult {
 
 fn create(arguments: &InviteArguments) -> CommandResult {
     let request = arguments.to_request()?;
-    let connection = arguments.connection.or_management_token();
+    let connection = &arguments.connection;
     let created =
         connection.send("Error creating invitation", async |client| client.create_invitation(&request).await)?;
     print(format!("{}\n", created.code))?;
@@ -93,7 +92,7 @@ fn create(arguments: &InviteArguments) -> CommandResult {
 }
 
 fn list(arguments: &InviteListArguments) -> CommandResult {
-    let connection = arguments.connection.or_management_token();
+    let connection = &arguments.connection;
     let invitations = connection.query("Error listing invitations", invitation::list())?;
     if invitations.is_empty() && !arguments.format.is_json() {
         eprintln!("No invitations found. To create one: tribune invite -client");
@@ -103,7 +102,7 @@ fn list(arguments: &InviteListArguments) -> CommandResult {
 }
 
 fn list_hosts(arguments: &InviteListArguments) -> CommandResult {
-    let hosts = arguments.connection.or_management_token().query("Error listing hosts", invitation::hosts())?;
+    let hosts = arguments.connection.query("Error listing hosts", invitation::hosts())?;
     arguments.format.print(&hosts, |hosts| format_hosts(hosts))
 }
 
@@ -111,7 +110,7 @@ fn revoke(arguments: &InviteRevokeArguments) -> CommandResult {
     let id = &arguments.id;
     // Not even a part of an invitation may reach a URL or an error message.
     ensure!(tribune_core::acl::AclId::new(id).is_ok(), "Specify the ID of the invitation: see tribune invite list");
-    let connection = arguments.connection.or_management_token();
+    let connection = &arguments.connection;
     connection.send("Error revoking invitation", async |client| client.revoke_invitation(id).await)?;
     succeed_with(format!("Revoked invitation {id}. The hosts that have already used it stay members.\n"))
 }

@@ -59,6 +59,9 @@ pub(super) fn run(arguments: &MembersArguments) -> CommandResult {
         );
     }
 
+    if members.is_empty() {
+        super::connection::suggest_sudo();
+    }
     members.retain(|member| status.is_match(status_name(member)));
     if arguments.format.is_json() {
         return succeed_with_json(&members)

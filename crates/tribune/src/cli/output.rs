@@ -83,6 +83,7 @@ pub(super) fn note_missing_results(noun: &str, count: usize, is_filtered: bool) 
         eprintln!("Some {noun} are hidden, because the token may not read them.");
     } else if count == 0 {
         eprintln!("No {noun} found. With ACLs, only those that the token may read are listed.");
+        super::connection::suggest_sudo();
     }
 }
 

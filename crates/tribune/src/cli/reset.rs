@@ -87,7 +87,7 @@ pub(super) fn run(arguments: &ResetArguments) -> CommandResult {
 
 /// Returns whether the running agent has left. Fails if the reset must not go on.
 fn leave(arguments: &ResetArguments, host: &InstalledHost) -> anyhow::Result<bool> {
-    let connection = &arguments.connection;
+    let connection = arguments.connection.with_operator_socket(host.settings.operator_socket_path());
     let datacenter = &host.settings.datacenter;
     let may_erase = || arguments.force || !host.may_be_needed();
     let outcome = match connection.query("Error querying agent", agent::info()) {

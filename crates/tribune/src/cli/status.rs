@@ -60,13 +60,13 @@ pub(super) struct StatusArguments {
 }
 
 pub(super) fn run(arguments: &StatusArguments) -> CommandResult {
-    let client = arguments.connection.build_client()?;
     let as_json = arguments.format.is_json();
     let datacenter = arguments.datacenter.as_deref().filter(|name| !name.is_empty());
     if arguments.watch {
+        let client = arguments.connection.build_client()?;
         return block_on(watch(&client, datacenter, as_json));
     }
-    let status = block_on(wait_until_healthy(&client, datacenter, arguments.wait.unwrap_or_default()))?;
+    let status = block_on(wait_until_healthy(&arguments.connection, datacenter, arguments.wait.unwrap_or_default()))?;
     print(describe(&status, as_json))?;
     let is_well = problem::find(&status, Timestamp::now()).is_empty();
     Ok(if is_well { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNHEALTHY) })
@@ -74,14 +74,16 @@ pub(super) fn run(arguments: &StatusArguments) -> CommandResult {
 
 /// Returns the first healthy status, or the last result once `wait` has passed. Prints each new obstacle.
 async fn wait_until_healthy(
-    client: &Client,
+    connection: &ConnectionArguments,
     datacenter: Option<&str>,
     wait: Duration,
 ) -> anyhow::Result<ClusterStatus> {
     let started = Instant::now();
     let mut printed = String::new();
     loop {
-        let result = ClusterStatus::query(client, datacenter).await;
+        // An agent that is still starting has no operator socket yet.
+        let client = connection.build_client()?;
+        let result = ClusterStatus::query(&client, datacenter).await;
         let obstacle = match &result {
             Ok(status) => problem::find(status, Timestamp::now()).into_iter().next().map(|problem| problem.what),
             Err(error) => Some(error.to_string()),

@@ -27,6 +27,8 @@ pub(crate) const CA_FILE: &str = "config/ca.pem";
 pub(crate) const MANAGEMENT_FILE: &str = "config/management.token";
 /// A server's copy of the CA, with its key.
 pub(crate) const CA_KEY_FILE: &str = "data/auto-encrypt-ca.json";
+/// The operator socket.
+pub(crate) const SOCKET_FILE: &str = "data/operator.sock";
 /// The secrets of a join whose outcome is unknown.
 pub(crate) const PENDING_FILE: &str = "data/enrollment.json";
 /// If this file exists, the agent, `init` and `join` see it as `/etc/hosts`.
@@ -142,6 +144,12 @@ impl Machine {
     /// Runs a command against this agent with the management token. It must succeed.
     pub(crate) fn run(&self, arguments: &str) -> Result<String> {
         succeeded(self.operator_command(arguments).output()?)
+    }
+
+    /// Runs a command through the operator socket, without a token. It must succeed.
+    pub(crate) fn run_as_root(&self, arguments: &str) -> Result<String> {
+        let address = format!("unix://{}", self.path(SOCKET_FILE).display());
+        succeeded(tribune(arguments).env("CONSUL_HTTP_ADDR", address).output()?)
     }
 
     /// Runs `invite` with these flags and returns the invitation.

@@ -189,7 +189,7 @@ fn read_policy<T: Copy, const N: usize>(
     })
 }
 
-fn read_token(config: &mut Config, key: &str, description: &'static str) -> Option<TokenSecret> {
+pub(super) fn read_token(config: &mut Config, key: &str, description: &'static str) -> Option<TokenSecret> {
     let SecretText(text) = config.get(key, SecretText::default(), description);
     (!text.is_empty()).then(|| TokenSecret::new(text))
 }

@@ -8,6 +8,7 @@ use tribune_gossip::AllowedNetworks;
 use tribune_nacos::GRPC_PORT_OFFSET;
 
 use super::address::{self, HostAddresses};
+use super::operator_socket::{OperatorSocketSettings, resolve_operator_socket};
 use super::unix_sockets::{self, UnixSocketSettings};
 use crate::config::{Config, ConfiguredPort, TextMap};
 
@@ -48,6 +49,8 @@ pub struct NetworkSettings {
     pub https_sockets: Vec<PathBuf>,
     /// Ownership and permissions of the Unix sockets.
     pub unix_sockets: UnixSocketSettings,
+    /// The socket on which root needs no token, if there is one.
+    pub operator_socket: Option<OperatorSocketSettings>,
     /// DNS listen addresses, empty if disabled. With port 0, the OS chooses.
     pub dns: Vec<SocketAddr>,
     /// DNS over TLS listen addresses, empty if disabled. With port 0, the OS chooses.
@@ -193,6 +196,7 @@ impl NetworkResolver<'_> {
             http_sockets,
             https_sockets,
             unix_sockets: unix_sockets::resolve_unix_sockets(self.config),
+            operator_socket: resolve_operator_socket(self.config),
             dns,
             dns_tls,
             dns_https,

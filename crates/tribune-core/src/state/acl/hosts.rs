@@ -6,10 +6,14 @@
 //!
 //! The tombstone keeps gossip and restores from bringing the host back, and lets an operator expel it afterward.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use super::AclTable;
-use crate::acl::{AclId, AclKey, AclObject, AclToken, EnrolledHost, FormerHost, HostChange, HostEnd, Invitation};
+use crate::acl::{
+    AclId, AclKey, AclObject, AclToken, EnrolledHost, FormerHost, HostChange, HostEnd, HostOperator, Invitation,
+};
 use crate::command::{DeregistrationTarget, Registration};
 use crate::ids::{FoldedName, Index, NodeName};
 use crate::state::catalog::{LIVENESS_CHECK, StateChange};
@@ -25,6 +29,8 @@ pub(super) const FORMER_HOSTS_MAX: usize = 8192;
 pub(in crate::state) struct HostTable {
     by_id: PersistentMap<AclId, EnrolledHost>,
     by_name: PersistentMap<FoldedName, AclId>,
+    /// The operator of each host, by its own accessor ID.
+    pub(super) operators: PersistentMap<AclId, Arc<HostOperator>>,
     former: PersistentMap<FoldedName, FormerHost>,
     marks: HostTableMarks,
 }
@@ -58,6 +64,11 @@ impl AclTable {
     /// Returns the host that owns this node name, ignoring case.
     pub fn host_named(&self, name: &str) -> Option<&EnrolledHost> {
         self.host(self.hosts.by_name.get(&FoldedName::new(name))?)
+    }
+
+    /// Returns whether this is the accessor ID of a host's operator, whose token can be neither changed nor deleted.
+    pub fn is_host_operator(&self, accessor: &AclId) -> bool {
+        self.hosts.operators.contains_key(accessor)
     }
 
     /// Returns all enrolled hosts, ordered by ID.
@@ -109,12 +120,14 @@ impl HostTable {
     }
 
     fn insert(&mut self, host: EnrolledHost) {
+        self.operators.insert(HostOperator::accessor_of(&host.id), Arc::new(HostOperator::of(&host)));
         self.by_name.insert(host.node.folded(), host.id.clone());
         self.by_id.insert(host.id.clone(), host);
     }
 
     fn remove(&mut self, id: &AclId) -> Option<EnrolledHost> {
         let host = self.by_id.remove(id)?;
+        self.operators.remove(&HostOperator::accessor_of(id));
         self.by_name.remove(&host.node.folded());
         Some(host)
     }

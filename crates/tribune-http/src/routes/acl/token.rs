@@ -276,6 +276,11 @@ async fn forward_unless_local_token(
     call: ForwardedCall,
 ) -> Result<(), Error> {
     let state = context.dc.replica.confirmed_state().await?;
+    if state.acl().is_host_operator(accessor) {
+        let text =
+            "this token stands for the operator socket of a host. It is fixed, and ends with: tribune expel NODE";
+        return Err(ApiError::bad_request(text).into());
+    }
     if state.acl().token(accessor).is_some_and(|token| token.is_local) {
         return Ok(());
     }

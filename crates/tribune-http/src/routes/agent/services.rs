@@ -115,8 +115,13 @@ async fn set_maintenance(context: Authorized<AgentContext>, id: PathTail, query:
     let id = service_id(&id)?;
     let enable = query.parse_enable()?;
     let reason = query.get("reason").unwrap_or_default();
-    context.registration_access().change_service(id.as_str())?;
-    let set = context.registrar().set_maintenance(Some(&id), enable, reason).await;
+    let set = if context.authority.is_agent_operator() {
+        // The operator of a client host may drain its instances, although it may write no service.
+        context.agent.set_adopted_maintenance(&id, enable, reason).await
+    } else {
+        context.registration_access().change_service(id.as_str())?;
+        context.registrar().set_maintenance(Some(&id), enable, reason).await
+    };
     set.map_err(|error| match error {
         tribune_local::Error::UnknownService(id) => {
             ApiError::not_found(format!("No service registered with ID \"{id}\"")).into()

@@ -48,6 +48,7 @@ pub(super) fn run(arguments: &CatalogNodesArguments) -> CommandResult {
     }
     if nodes.is_empty() {
         eprintln!("No nodes match the given query - try expanding your search.");
+        crate::cli::connection::suggest_sudo();
         return Ok(ExitCode::SUCCESS);
     }
     succeed_with(format_nodes(&nodes, arguments.detailed))

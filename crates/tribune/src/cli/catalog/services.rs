@@ -50,6 +50,7 @@ pub(super) fn run(arguments: &CatalogServicesArguments) -> CommandResult {
     }
     if services.is_empty() {
         eprintln!("No services match the given query - try expanding your search.");
+        crate::cli::connection::suggest_sudo();
         return Ok(ExitCode::SUCCESS);
     }
     succeed_with(format_services(services, arguments.tags))

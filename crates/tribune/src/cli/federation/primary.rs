@@ -46,7 +46,7 @@ impl FollowOutcome {
 pub(super) fn run(arguments: &FederationPrimaryArguments) -> CommandResult {
     let primary = arguments.member.name.to_lowercase();
     let failure = format!("Failed to make {primary} the primary");
-    let client = arguments.member.connection.or_management_token().build_client()?;
+    let client = arguments.member.connection.build_client()?;
     let (report, is_complete) = block_on(async {
         // This comes first, because the token may not survive the change.
         let status = client.query(&federation::status()).await.map_err(|error| request_failed(&failure, &error))?;

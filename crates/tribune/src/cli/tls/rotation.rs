@@ -23,8 +23,6 @@ const NAMES_MAX: usize = 5;
 
 /// Replaces the CA of a datacenter that `tribune init` or `tribune join` has set up, without interrupting requests.
 /// Hosts and datacenters that are offline follow when they return.
-///
-/// Without a token and an address, this command uses /etc/tribune.d/management.token if it can read that file.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct CaRotateArguments {
     #[command(flatten)]
@@ -32,7 +30,7 @@ pub(in crate::cli) struct CaRotateArguments {
 }
 
 pub(super) fn run(arguments: &CaRotateArguments) -> CommandResult {
-    let client = arguments.connection.or_management_token().build_client()?;
+    let client = arguments.connection.build_client()?;
     let summary = block_on(async {
         let started = client.rotate_ca().await.map_err(|error| request_failed("Error rotating the CA", &error))?;
         wait_for_ca(&arguments.connection, started.generation).await
@@ -48,7 +46,7 @@ pub(in crate::cli) async fn wait_for_ca(connection: &ConnectionArguments, genera
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         // A new client reads this host's roots again. A failure, as during an election, does not stop the rotation.
-        let client = connection.or_management_token().build_client()?;
+        let client = connection.build_client()?;
         let status = match client.query(&ca::status()).await {
             Ok(response) => response.value,
             Err(_) if started.elapsed() < RETIREMENT_WAIT => continue,

@@ -241,3 +241,33 @@ fn rebuild_keeps_client_hosts_and_expulsions_but_no_server_or_invitation() {
     assert_eq!(rebuilt.0.index_at(DatacenterRebuild::LOG_POSITION), rebuilt.0.index());
     assert!(rebuilt.0.index() > saved.0.index());
 }
+
+#[test]
+fn an_operator_has_the_rights_of_its_role_for_as_long_as_its_host_is_enrolled() {
+    let rights = |inviter: &Inviter, secret: TokenSecret| {
+        let scope = AccessScope { datacenter: dc("dc1"), default: DefaultPolicy::Deny };
+        let rights = inviter.0.authorize(&secret, &scope, Timestamp(1))?.rights;
+        Some([rights.allows(Resource::Operator, "", Access::Read), rights.allows(Resource::Acl, "", Access::Write)])
+    };
+    let operator = |secret: &str| TokenSecret::new(secret).to_operator();
+    let mut inviter = Inviter::with_db1();
+    inviter.enroll(&host(3, HostApplicant { is_server: true, ..applicant("s1", "server") }));
+
+    // This archive does not even have the built-in policies.
+    inviter.restore(&Inviter::default());
+    assert_eq!(rights(&inviter, operator("server")), Some([true, true]));
+    assert_eq!(rights(&inviter, operator("db")), Some([true, false]));
+    assert_eq!(rights(&inviter, TokenSecret::new("server")), Some([false, false]));
+    for secret in [operator(""), operator("anonymous"), operator("server").to_operator()] {
+        assert_eq!(rights(&inviter, secret), None);
+    }
+
+    let before = inviter.clone();
+    let object = AclObject::Token(before.0.acl.token_by_secret(&operator("db")).unwrap().clone());
+    let key = object.key();
+    assert!(matches!(inviter.change(AclChange::Put { object, is_new: false }), CommandOutcome::Refused(_)));
+    inviter.apply(expel(false));
+    assert!(inviter.0.acl.keys_changed_since(&before.0.acl).contains(&key));
+    inviter.restore(&before);
+    assert_eq!(rights(&inviter, operator("db")), None);
+}

@@ -1,0 +1,89 @@
+//! The operator of an enrolled host: whoever can open the operator socket of its agent.
+//!
+//! Its token is derived from the host's record and never stored, so it cannot be lost, changed or restored apart from
+//! the host. Its secret is the host's, with a prefix. A server gains nothing by that, because its own secret already
+//! obtains the key of the CA.
+
+use sha2::{Digest, Sha256};
+
+use super::grants::Grants;
+use super::host::EnrolledHost;
+use super::object::{AclId, AclObject, AclPolicy, AclToken, TokenSecret};
+use super::rule::{AccessLevel, Resource, Rule};
+use super::stored_secret::{SecretHash, StoredSecret};
+use crate::ids::{Index, NodeName};
+use crate::model::Versioned;
+use crate::time::Timestamp;
+
+/// What precedes the secret of a host in that of its operator.
+pub const OPERATOR_SECRET_PREFIX: &str = "tribune-operator:";
+
+/// The token and the permissions of a host's operator.
+#[derive(Debug, PartialEq)]
+pub(crate) struct HostOperator {
+    pub(crate) token: Versioned<AclObject>,
+    /// Not a built-in policy, which a secondary can lack while its primary is unreachable.
+    pub(crate) policy: AclPolicy,
+}
+
+impl HostOperator {
+    pub(crate) fn of(host: &EnrolledHost) -> Self {
+        let accessor = Self::accessor_of(&host.id);
+        let rules = if host.is_server {
+            Resource::ALL.into_iter().map(|resource| Rule::for_all(resource, AccessLevel::Write)).collect()
+        } else {
+            agent_operator_rules(&host.node)
+        };
+        let policy = AclPolicy {
+            id: accessor.clone(),
+            name: "builtin/operator-socket".into(),
+            description: String::new(),
+            text: String::new(),
+            rules,
+            datacenters: Vec::new(),
+        };
+        let token = AclToken {
+            accessor,
+            secret: StoredSecret::Hashed(SecretHash::UNMATCHABLE),
+            description: format!("Operator socket of {}", host.node),
+            roles: Vec::new(),
+            grants: Grants::default(),
+            is_local: true,
+            auth_method: None,
+            created: Timestamp(0),
+            expires: None,
+        };
+        Self { token: Versioned { value: AclObject::Token(token), created: Index(0), modified: Index(0) }, policy }
+    }
+
+    /// Returns the accessor ID of the operator of the host with this ID.
+    pub(crate) fn accessor_of(host: &AclId) -> AclId {
+        let digest = Sha256::new().chain_update(OPERATOR_SECRET_PREFIX).chain_update(host.as_str()).finalize();
+        AclId::from_bytes(std::array::from_fn(|at| digest[at]))
+    }
+}
+
+impl TokenSecret {
+    /// Returns the secret of the operator of the host that has this secret.
+    #[must_use]
+    pub fn to_operator(&self) -> Self {
+        Self::new(format!("{OPERATOR_SECRET_PREFIX}{}", self.expose_secret()))
+    }
+
+    /// Returns the secret of the host, if this has the form of an operator's secret.
+    pub fn operated_host(&self) -> Option<Self> {
+        self.expose_secret().strip_prefix(OPERATOR_SECRET_PREFIX).map(Self::new)
+    }
+}
+
+/// Returns the rules with which an operator diagnoses the datacenter, and operates only the agent of `node`.
+pub fn agent_operator_rules(node: &NodeName) -> Vec<Rule> {
+    vec![
+        Rule::exact(Resource::Agent, node.as_str(), AccessLevel::Write),
+        Rule::exact(Resource::Node, node.as_str(), AccessLevel::Write),
+        Rule::for_all(Resource::Node, AccessLevel::Read),
+        Rule::for_all(Resource::Service, AccessLevel::Read),
+        Rule::for_all(Resource::Query, AccessLevel::Read),
+        Rule::for_all(Resource::Operator, AccessLevel::Read),
+    ]
+}

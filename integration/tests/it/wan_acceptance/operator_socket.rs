@@ -1,0 +1,92 @@
+//! What root can do without a token on hosts that `init` and `join` have set up.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+
+use anyhow::{Result, bail};
+use serde_json::{Value, json};
+use tribune_integration::Program;
+
+use super::agent::contains;
+use super::step::{step, wait};
+use crate::enrollment::machine::{Machine, SOCKET_FILE};
+
+fn shows(machine: &Machine, arguments: &str, text: &str) -> Result<()> {
+    contains(&machine.run_as_root(arguments)?, &[text])
+}
+
+fn fails(machine: &Machine, arguments: &str, text: &str) -> Result<()> {
+    match machine.run_as_root(arguments) {
+        Ok(output) => bail!("{arguments} has succeeded: {output}"),
+        Err(error) => contains(&error.to_string(), &[text]),
+    }
+}
+
+fn create_token(machine: &Machine, flags: &str) -> String {
+    let output = step(flags, || machine.run_as_root(&format!("acl token create -format=json {flags}")));
+    let token: Value = step(&output, || Ok(serde_json::from_str(&output)?));
+    token["SecretID"].as_str().unwrap().to_owned()
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn root_administers_only_its_site_and_replaces_a_lost_management_token() {
+    let mut primary = Machine::new("server1").initialized();
+    let follower = Machine::new("server2").joined(&primary.invite("-server"));
+    let secondary = Machine::new("server4").federated(&primary.invite("-datacenter=dc2"));
+
+    step("a follower writes", || follower.run_as_root("kv put owner root"));
+    wait("the audit trail says who", || shows(&primary, "history -format=json", "Operator socket of server2"));
+    step("a given token wins", || fails(&follower, "kv put -token=wrong owner other", "403"));
+    let global = create_token(&follower, "-policy-name=global-management");
+    wait("the new token works in dc2", || secondary.with_token(&global).get("/v1/acl/tokens").map(drop));
+
+    wait("dc2 discovers dc1", || shows(&secondary, "catalog nodes -datacenter=dc1", "server1"));
+    step("dc2 cannot write there", || fails(&secondary, "kv put -datacenter=dc1 owner other", "403"));
+    step("or create a global token", || fails(&secondary, "acl token create -policy-name=global-management", "403"));
+
+    primary.kill();
+    wait("no leader is needed", || shows(&follower, "kv get -stale owner", "root"));
+    let local = create_token(&secondary, "-local -policy-name=global-management");
+    step("no primary is needed", || secondary.with_token(&local).ok("PUT", "/v1/kv/owner", &json!(1)));
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn root_on_a_client_host_diagnoses_and_operates_only_its_agent() {
+    let mut server = Machine::new("server1").initialized();
+    let token = create_token(&server, "-service-identity=web");
+    let service = json!({"services": [{"name": "web", "port": 80, "token": token}]});
+    let client = Machine::new("web1").configured(&service).joined(&server.invite("-client"));
+
+    wait("status works", || shows(&client, "status", "server1"));
+    wait("the service resolves", || server.agent().resolves("web.service", &[&client.address.to_string()]));
+    step("maintenance works", || client.run_as_root("maint -enable -service=web -reason=patching"));
+    wait("and reaches the catalog", || shows(&server, "status -format=json", "patching"));
+    for command in ["kv put a b", "acl token list", "invite -server", "services register -name=db", "keyring -list"] {
+        step(command, || fails(&client, command, "Permission denied"));
+    }
+
+    server.kill();
+    step("members needs no server", || shows(&client, "members", "web1"));
+    step("nor does the list of checks", || shows(&client, "maint", "patching"));
+    step("nor does a reload", || client.run_as_root("reload"));
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn neither_a_check_nor_a_tcp_client_acts_as_the_operator() {
+    let server = Machine::new("server1").configured(&json!({"enable_script_checks": true})).initialized();
+    let socket = server.path(SOCKET_FILE);
+    assert_eq!(fs::metadata(&socket).unwrap().mode() & 0o777, 0o600);
+
+    let address = format!("-http-addr=unix://{}", socket.display());
+    let program = Program::Tribune.path().unwrap();
+    let check = json!({"Name": "write", "Args": [program, "kv", "put", address, "stolen", "1"], "Interval": "1s"});
+    step("register the check", || server.operator().ok("PUT", "/v1/agent/check/register", &check));
+    wait("it fails", || contains(&server.operator().get("/v1/agent/checks")?.json()?.to_string(), &["Failed writing"]));
+
+    let over_tcp = server.with_token(&format!("tribune-operator:{}", server.node_token()));
+    step("the secret is refused over TCP", || over_tcp.fails("PUT", "/v1/kv/stolen", 403, "operator socket"));
+    step("nothing was written", || fails(&server, "kv get stolen", "No key exists"));
+}
