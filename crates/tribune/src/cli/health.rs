@@ -1,5 +1,6 @@
 //! `tribune health`: the health of all services, or of the instances of one.
 
+mod agent_checks;
 mod instances;
 mod services;
 
@@ -82,9 +83,13 @@ pub(super) fn run(HealthArguments { service, surplus, format, scope }: &HealthAr
     }
     let is_federated = scope.datacenter().is_some_and(|name| name.eq_ignore_ascii_case(ALL_DATACENTERS));
     let verdict = match service {
-        Some(service) => instances::show(service, is_federated, format, scope)?,
+        Some(service) => instances::show(service, is_federated, format, scope),
         None if is_federated => bail!("-datacenter=_all requires a service: tribune health -datacenter=_all SERVICE"),
-        None => services::show(format, scope)?,
+        None => services::show(format, scope),
     };
-    Ok(verdict.exit_code())
+    match verdict {
+        Ok(verdict) => Ok(verdict.exit_code()),
+        Err(error) if scope.datacenter().is_some() => Err(error),
+        Err(error) => Err(agent_checks::append_to(error, service.as_deref(), &scope.connection)),
+    }
 }

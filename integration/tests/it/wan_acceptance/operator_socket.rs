@@ -70,6 +70,9 @@ fn root_on_a_client_host_diagnoses_and_operates_only_its_agent() {
     server.kill();
     step("members needs no server", || shows(&client, "members", "web1"));
     step("nor does the list of checks", || shows(&client, "maint", "patching"));
+    step("nor does a new check", || client.run_as_root("maint -enable -reason=unplugged"));
+    wait("or its cause", || fails(&client, "health", "unplugged"));
+    wait("also for one service", || fails(&client, "health web", "unplugged"));
     step("nor does a reload", || client.run_as_root("reload"));
 }
 

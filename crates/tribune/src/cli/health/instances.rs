@@ -103,7 +103,7 @@ async fn query_times(client: &Client, datacenters: BTreeSet<&String>) -> Federat
 }
 
 /// Returns the status that a check gives to an instance. A passing maintenance check is about to be removed.
-fn effect_of(check: &HealthCheck) -> &str {
+pub(super) fn effect_of(check: &HealthCheck) -> &str {
     if is_maintenance_check(&check.check_id) && check.status != "passing" { MAINTENANCE } else { &check.status }
 }
 
@@ -137,7 +137,7 @@ fn evaluate(entry: HealthEntry, times: &FederatedCheckTimes, unreachable: &[Stri
 }
 
 /// Returns the cause, followed by what was probed or else by the check's name.
-fn cause_of(check: &HealthCheck) -> String {
+pub(super) fn cause_of(check: &HealthCheck) -> String {
     if is_maintenance_check(&check.check_id) {
         let reason = Some(maintenance_reason(&check.notes)).filter(|reason| !reason.is_empty());
         let extent = if check.service_id.is_empty() { " (whole node)" } else { "" };
