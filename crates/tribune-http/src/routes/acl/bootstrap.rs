@@ -48,6 +48,12 @@ async fn bootstrap(context: Authorized<ServerContext>, query: Query, call: Forwa
     }
     let state = context.dc.replica.confirmed_state().await?;
     let done = state.acl().bootstrap_reset_index(now());
+    // Root needs no token, so a promoted or restored datacenter can be in use without any that closes the bootstrap.
+    if done.is_none() && state.acl().hosts().any(|host| host.is_server) {
+        let text = "Permission denied: ACL bootstrap is not allowed in a datacenter with enrolled servers: run \
+                    `sudo tribune acl token create -policy-name=global-management` on one of them";
+        return Err(ApiError::new(403, text).into());
+    }
     let reset = context.server.bootstrap_reset().await;
     if let Some((reset, done)) = reset.zip(done).filter(|(reset, done)| reset != done) {
         let text = format!("Invalid bootstrap reset index (specified {reset}, reset index: {done})");
