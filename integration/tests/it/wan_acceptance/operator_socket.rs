@@ -53,6 +53,27 @@ fn root_administers_only_its_site_and_replaces_a_lost_management_token() {
 
 #[test]
 #[ignore = "slow; run .ci/federation"]
+fn a_site_without_management_tokens_can_be_promoted_but_not_bootstrapped() {
+    let mut primary = Machine::new("server1").initialized();
+    let secondary = Machine::new("server4").federated(&primary.invite("-datacenter=dc2"));
+    wait("dc2 replicates", || shows(&secondary, "acl token list", "Management token of dc1"));
+    for machine in [&primary, &secondary] {
+        step("delete the management token", || {
+            let token = machine.operator().get("/v1/acl/token/self")?.json()?;
+            machine.run_as_root(&format!("acl token delete -accessor-id={}", token["AccessorID"].as_str().unwrap()))
+        });
+    }
+    create_token(&primary, "-description=afterward -service-identity=web");
+    wait("dc2 has the deletion", || shows(&secondary, "acl token list", "afterward"));
+
+    primary.kill();
+    wait("root promotes dc2", || shows(&secondary, "federation primary -force dc2", "is now the primary"));
+    step("nobody can bootstrap", || fails(&secondary, "acl bootstrap -token=anonymous", "not allowed"));
+    create_token(&secondary, "-policy-name=global-management");
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
 fn root_on_a_client_host_diagnoses_and_operates_only_its_agent() {
     let mut server = Machine::new("server1").initialized();
     let token = create_token(&server, "-service-identity=web");

@@ -75,11 +75,18 @@ impl Authorized<ServerContext> {
             }
         } else if state.trust(primary, Some(&self.dc.config.primary_datacenter)) == DatacenterTrust::Restricted {
             return Err(bad_request(format!("{primary} is restricted: promote a trusted datacenter")));
-        } else if !state.acl().management_tokens(tribune_clock::now().into()).any(|token| token.value.is_global()) {
+        } else if !self.could_manage_global_acls(&state) {
             return Err(bad_request(format!(
                 "{primary} has no global management token: promote a datacenter that has replicated the ACLs"
             )));
         }
         Ok(state)
+    }
+
+    /// Returns whether this datacenter has the global ACLs and somebody to manage them, who may be root on a server.
+    fn could_manage_global_acls(&self, state: &State) -> bool {
+        let has_acls = self.is_primary() || state.federation().acl_version().is_some();
+        (has_acls && state.acl().hosts().any(|host| host.is_server))
+            || state.acl().management_tokens(tribune_clock::now().into()).any(|token| token.value.is_global())
     }
 }
