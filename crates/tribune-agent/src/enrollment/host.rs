@@ -308,6 +308,7 @@ impl HostSetup {
     fn new_config(&self, own: &DatacenterName, primary: &DatacenterName, domain: &str, is_server: bool) -> HostConfig {
         HostConfig {
             invitation: None,
+            backup: None,
             datacenter: own.clone(),
             primary_datacenter: primary.clone(),
             domain: domain.to_owned(),

@@ -49,6 +49,8 @@ leave_on_terminate = false # a restart keeps this host's services and locks
 /// The values of the file.
 pub(super) struct HostConfig {
     pub(super) invitation: Option<AclId>,
+    /// Identifies the backup from which this server was restored, so that the command can be repeated.
+    pub(super) backup: Option<String>,
     pub(super) datacenter: DatacenterName,
     pub(super) primary_datacenter: DatacenterName,
     pub(super) domain: String,
@@ -67,6 +69,7 @@ pub(super) struct HostConfig {
 impl HostConfig {
     pub(super) fn to_hcl(&self) -> String {
         let origin = self.invitation.as_ref().map_or("`tribune init`".to_owned(), |id| format!("invitation {id}"));
+        let origin = self.backup.clone().unwrap_or(origin);
         let header =
             format!("# Written for {origin}. To change a key, set it in another file, which overrides this one.");
         let role = if self.is_server { SERVER_KEYS } else { CLIENT_KEYS };

@@ -64,6 +64,10 @@ fn a_refused_restore_changes_nothing_and_a_rehearsal_has_another_ca() {
 
     save(&server);
     step("rehearse", || restore(&new, &server, "-rehearse"));
+    let repeated = step("repeat it", || restore(&new, &server, "-rehearse"));
+    assert!(repeated.contains("already restored"), "{repeated}");
+    let error = restore(&new, &server, "-force").unwrap_err().to_string();
+    assert!(error.contains("already a server"), "a rehearsal must not pass for a restore: {error}");
     new.start();
     wait("the copy has the data", || new.with_token(&server.management_token()).get("/v1/kv/ready").map(drop));
     assert!(!new.stores(&server.signing_key_line()) && !new.stores(&backup_secret(&server)));

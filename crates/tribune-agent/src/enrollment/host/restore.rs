@@ -8,8 +8,10 @@ use tribune_core::acl::SecretHash;
 use tribune_core::state::{DatacenterRebuild, SnapshotRecord};
 
 use super::{HostOutcome, HostSetup, is_set_up};
+use crate::data_dir::ENROLLED_CONFIG_FILE;
 use crate::enrollment::backup_file::BackupManifest;
 use crate::enrollment::backup_secret::BackupSecret;
+use crate::enrollment::host_config::HostConfig;
 use crate::enrollment::host_files::{HostContent, HostSecrets};
 use crate::enrollment::restored_state::encode_state;
 use crate::enrollment::setup_file::PendingSetup;
@@ -38,9 +40,16 @@ impl HostSetup {
         mode: RebuildMode,
     ) -> anyhow::Result<HostOutcome> {
         let current = self.current_settings()?;
-        ensure!(!is_set_up(&current), self.already_set_up(&current));
+        let purpose = if mode == RebuildMode::Rehearsal { "rehearsal" } else { "restore" };
+        let backup = format!("a {purpose} of {} as of {}", manifest.datacenter, manifest.saved);
+        if is_set_up(&current) {
+            let generated = std::fs::read_to_string(self.config_dir.join(ENROLLED_CONFIG_FILE)).unwrap_or_default();
+            ensure!(generated.contains(&backup), self.already_set_up(&current));
+            return self.unchanged(current);
+        }
+
         let config = self.new_config(&manifest.datacenter, &manifest.primary_datacenter, &manifest.domain, true);
-        let plan = self.plan(config)?;
+        let plan = self.plan(HostConfig { backup: Some(backup), ..config })?;
         self.check_chosen_address(&plan.settings)?;
         if mode == RebuildMode::Checked {
             require_lost_servers(manifest)?;

@@ -38,6 +38,10 @@ impl BackupRestoreArguments {
             (false, false) => RebuildMode::Checked,
         };
         let outcome = setup.restore(&manifest, records, secret, mode)?;
+        if !outcome.is_new {
+            print("This host was already restored from this backup, and keeps its current data.\n")?;
+            return Ok(outcome);
+        }
 
         print(format!("Restored datacenter {} as of {:.0}, with its tokens.\n", manifest.datacenter, manifest.saved))?;
         if self.rehearse {
