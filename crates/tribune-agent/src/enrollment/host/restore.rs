@@ -1,6 +1,6 @@
 //! `init -restore` on one host. Nothing is written until the backup and the configuration have passed all checks.
 
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
@@ -11,6 +11,7 @@ use super::{HostOutcome, HostSetup, is_set_up};
 use crate::data_dir::ENROLLED_CONFIG_FILE;
 use crate::enrollment::backup_file::BackupManifest;
 use crate::enrollment::backup_secret::BackupSecret;
+use crate::enrollment::host_address::own_addresses;
 use crate::enrollment::host_config::HostConfig;
 use crate::enrollment::host_files::{HostContent, HostSecrets};
 use crate::enrollment::restored_state::encode_state;
@@ -49,7 +50,14 @@ impl HostSetup {
         }
 
         let config = self.new_config(&manifest.datacenter, &manifest.primary_datacenter, &manifest.domain, true);
-        let plan = self.plan(HostConfig { backup: Some(backup), ..config })?;
+        let mut plan = self.plan(HostConfig { backup: Some(backup), ..config })?;
+        let detects_address = self.verifies && self.advertise.is_none() && current.network.rpc.ip().is_unspecified();
+        if detects_address
+            && let Some(address) = reused_address(&manifest.servers, &own_addresses())
+            && address != plan.settings.network.advertise
+        {
+            plan = self.plan(HostConfig { advertise: Some(address.to_string()), ..plan.config })?;
+        }
         self.check_chosen_address(&plan.settings)?;
         if mode == RebuildMode::Checked {
             require_lost_servers(manifest)?;
@@ -85,6 +93,13 @@ impl HostSetup {
     }
 }
 
+/// Returns the address that this host has taken over from a lost server. Hosts are known to reach it, whereas the
+/// default one may be that of a NAT interface.
+fn reused_address(servers: &[String], own: &[IpAddr]) -> Option<IpAddr> {
+    let addresses = servers.iter().filter_map(|server| server.parse::<SocketAddr>().ok());
+    addresses.map(|address| address.ip()).find(|address| own.contains(address))
+}
+
 /// Two clusters with one CA and one identity would split the hosts and the other datacenters between them.
 fn require_lost_servers(manifest: &BackupManifest) -> anyhow::Result<()> {
     for address in manifest.servers.iter().filter_map(|address| address.parse::<SocketAddr>().ok()) {
@@ -98,4 +113,17 @@ fn require_lost_servers(manifest: &BackupManifest) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_address_of_a_lost_server_is_preferred() {
+        let servers = ["192.168.56.11:8300", "192.168.56.12:8300"].map(str::to_owned);
+        let own = [IpAddr::from([10, 0, 2, 15]), IpAddr::from([192, 168, 56, 12])];
+        assert_eq!(reused_address(&servers, &own), Some(own[1]));
+        assert_eq!(reused_address(&servers, &own[..1]), None);
+    }
 }
