@@ -40,6 +40,10 @@ pub(super) fn run(arguments: &ExpelArguments) -> CommandResult {
         if expulsion.server {
             print(wait_for_ca(&arguments.connection, 1).await?)?;
             print("A server has all data of its datacenter. If it was compromised, replace the other tokens too.\n")?;
+            print(
+                "It also has the backup secret, and could take the new key from a backup. Before you copy another one, \
+                 run `sudo tribune backup secret -new` on a server.\n",
+            )?;
         } else {
             print(format!("Earlier backups still admit this host. {SAVE_ADVICE}\n"))?;
         }
