@@ -28,7 +28,7 @@ mod renewal;
 mod resets;
 mod responses;
 mod restarts;
-mod server_names;
+pub(crate) mod server_names;
 mod site_copy;
 mod site_tokens;
 mod stale_clients;

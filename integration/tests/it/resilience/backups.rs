@@ -2,10 +2,11 @@
 
 use std::fs;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use serde_json::json;
 
 use crate::enrollment::machine::{AGENT_FILE, CA_FILE, Machine, succeeded, tribune};
+use crate::wan_acceptance::server_names::{NAME, point_name_at, renumbered};
 use crate::wan_acceptance::step::{step, wait};
 
 #[test]
@@ -24,11 +25,7 @@ fn hosts_and_sites_return_to_a_restored_primary_and_secondary() {
 
     follower.kill();
     for server in [&mut dc1, &mut dc2] {
-        server.kill();
-        fs::remove_dir_all(server.path("data")).unwrap();
-        for file in [AGENT_FILE, CA_FILE] {
-            fs::remove_file(server.path(file)).unwrap();
-        }
+        destroy(server);
         step("restore", || restore(server, server, ""));
         server.start();
         wait("the old token reads the old data", || server.operator().get("/v1/kv/ready").map(drop));
@@ -71,6 +68,40 @@ fn a_refused_restore_changes_nothing_and_a_rehearsal_has_another_ca() {
     new.start();
     wait("the copy has the data", || new.with_token(&server.management_token()).get("/v1/kv/ready").map(drop));
     assert!(!new.stores(&server.signing_key_line()) && !new.stores(&backup_secret(&server)));
+}
+
+#[test]
+#[ignore = "slow; run .ci/resilience"]
+fn hosts_and_sites_find_a_restored_server_by_its_name_alone() {
+    let mut server = Machine::new("server-1").initialized();
+    let [client, site] = ["client-1", "site-1"].map(Machine::new);
+    point_name_at(&server, [&client, &site]);
+    let client = client.joined(&server.invite(&format!("-client -address={NAME}:{}", server.rpc().port())));
+    let site = site.federated(&server.invite(&format!("-datacenter=dc2 -address={NAME}:{}", server.wan().port())));
+    let application = client.with_token(&server.management_token());
+    wait("the site has completed its setup", || {
+        ensure!(!site.path("data/setup.json").exists(), "the setup file remains");
+        server.operator().reaches("dc2")
+    });
+    save(&server);
+    destroy(&mut server);
+
+    // The site moves too, so that the server cannot call it, as if it were behind NAT.
+    let [mut server, mut site] = [server, site].map(renumbered);
+    site.start();
+    step("restore", || restore(&server, &server, ""));
+    server.start();
+    point_name_at(&server, [&client, &site]);
+    wait("the client writes", || application.ok("PUT", "/v1/kv/after", &json!(1)).map(drop));
+    wait("also to dc2", || application.ok("PUT", "/v1/kv/after?dc=dc2", &json!(1)).map(drop));
+}
+
+fn destroy(server: &mut Machine) {
+    server.kill();
+    fs::remove_dir_all(server.path("data")).unwrap();
+    for file in [AGENT_FILE, CA_FILE] {
+        fs::remove_file(server.path(file)).unwrap();
+    }
 }
 
 fn backup_secret(server: &Machine) -> String {

@@ -9,16 +9,16 @@ use tribune_integration::Host;
 use crate::enrollment::machine::{HOSTS_FILE, Machine};
 use crate::wan_acceptance::step::wait;
 
-const NAME: &str = "servers.example.test";
+pub(crate) const NAME: &str = "servers.example.test";
 
-fn point_name_at(server: &Machine, resolvers: [&Machine; 2]) {
+pub(crate) fn point_name_at(server: &Machine, resolvers: [&Machine; 2]) {
     for machine in resolvers {
         fs::write(machine.path(HOSTS_FILE), format!("{} {NAME}\n", server.address)).unwrap();
     }
 }
 
 /// Kills a host's agent, and gives the host another address.
-fn renumbered(mut machine: Machine) -> Machine {
+pub(crate) fn renumbered(mut machine: Machine) -> Machine {
     machine.kill();
     let address = Host::loopback().address;
     machine.address = address;
