@@ -1,6 +1,6 @@
 //! Programs given on the command line or in the configuration: their argument lists and their processes.
 
-pub use tribune_local::{OwnedChild, withhold_invitations};
+pub use tribune_local::{OwnedChild, withhold_secrets};
 
 /// With `with_shell`, joins the arguments into one command line for `$SHELL`.
 pub fn words(words: &[String], with_shell: bool) -> Vec<String> {

@@ -8,7 +8,7 @@ use tribune_core::contains_invitation;
 pub const GOSSIP_KEY_VARIABLE: &str = "TRIBUNE_GOSSIP_KEY";
 
 /// Keeps a command from inheriting the gossip key, and the variables that contain an invitation, whatever their names.
-pub fn withhold_invitations(command: &mut Command) {
+pub fn withhold_secrets(command: &mut Command) {
     for (name, value) in std::env::vars_os() {
         if name == GOSSIP_KEY_VARIABLE || contains_invitation(value.as_encoded_bytes()) {
             command.env_remove(name);

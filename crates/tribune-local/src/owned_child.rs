@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::time::{sleep, timeout};
 
-use crate::child_environment::withhold_invitations;
+use crate::child_environment::withhold_secrets;
 
 /// Grace period between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
@@ -56,7 +56,7 @@ impl OwnedChild {
 
     fn spawn_guarded(mut command: Command, target_of: fn(i32) -> i32) -> io::Result<Self> {
         let mut guardian = ChildGuardian::start().ok();
-        withhold_invitations(command.as_std_mut());
+        withhold_secrets(command.as_std_mut());
         let child = command.spawn()?;
         let target = child.id().map(|id| Pid::from_raw(target_of(id.cast_signed())));
         if let (Some(guardian), Some(target)) = (&mut guardian, target) {
@@ -128,7 +128,7 @@ impl ChildGuardian {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", GUARDIAN_SCRIPT, "child-guardian", &(GRACE.as_millis() / 100).to_string()]);
         command.stdin(input).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).kill_on_drop(true);
-        withhold_invitations(command.as_std_mut());
+        withhold_secrets(command.as_std_mut());
         Ok(Self { _process: command.spawn()?, pipe })
     }
 }

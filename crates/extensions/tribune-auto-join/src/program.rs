@@ -6,7 +6,7 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::process::{Child, Command};
-use tribune_local::withhold_invitations;
+use tribune_local::withhold_secrets;
 
 use crate::arguments::split_words;
 
@@ -36,7 +36,7 @@ pub(crate) async fn run(command: &[String]) -> Result<Vec<String>, String> {
     let program = &command[0];
     let mut builder = Command::new(program);
     builder.args(&command[1..]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
-    withhold_invitations(builder.as_std_mut());
+    withhold_secrets(builder.as_std_mut());
 
     let mut group = ProgramGroup(builder.spawn().map_err(|error| format!("failed to run {program}: {error}"))?);
     let child = &mut group.0;

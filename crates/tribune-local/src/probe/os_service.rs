@@ -6,11 +6,11 @@ use std::process::Stdio;
 use tokio::process::Command;
 
 use super::ProbeResult;
-use crate::child_environment::withhold_invitations;
+use crate::child_environment::withhold_secrets;
 
 pub(super) async fn probe(service: &str) -> ProbeResult {
     let mut command = Command::new("systemctl");
-    withhold_invitations(command.as_std_mut());
+    withhold_secrets(command.as_std_mut());
     let result = command.args(["is-active", "--", service]).stdin(Stdio::null()).kill_on_drop(true).output().await;
 
     let response = match result {

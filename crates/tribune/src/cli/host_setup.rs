@@ -15,7 +15,7 @@ use tribune_agent::enrollment::{
     FileOwner, HostOutcome, HostSetup, MANAGEMENT_TOKEN_FILE, is_setup_pending, own_addresses,
 };
 use tribune_agent::operator_socket::DEFAULT_OPERATOR_SOCKET;
-use tribune_agent::shell::withhold_invitations;
+use tribune_agent::shell::withhold_secrets;
 
 use super::backup::schedule::set_up_backups;
 use super::connection::block_on;
@@ -174,7 +174,7 @@ fn other_files(dir: &Path) -> anyhow::Result<Vec<ConfigSource>> {
 
 pub(super) fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
     let mut command = Command::new("systemctl");
-    withhold_invitations(&mut command);
+    withhold_secrets(&mut command);
     let output = command.args(arguments).arg(PACKAGE_NAME).stdin(Stdio::null()).output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(())

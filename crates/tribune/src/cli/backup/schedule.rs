@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 
 use tribune_agent::enrollment::HostOutcome;
-use tribune_agent::shell::withhold_invitations;
+use tribune_agent::shell::withhold_secrets;
 
 use crate::cli::output::print;
 
@@ -25,6 +25,6 @@ pub(in crate::cli) fn set_up_backups(outcome: &HostOutcome, is_started: bool) ->
 /// Runs `systemctl enable` or `disable` on the timer. Returns `false` if that fails, as it does without the package.
 pub(in crate::cli) fn switch_timer(verb: &str) -> bool {
     let mut command = Command::new("systemctl");
-    withhold_invitations(&mut command);
+    withhold_secrets(&mut command);
     command.args([verb, "--now", TIMER]).stdin(Stdio::null()).output().is_ok_and(|output| output.status.success())
 }
