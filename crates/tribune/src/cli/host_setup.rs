@@ -16,11 +16,12 @@ use tribune_agent::enrollment::{
 };
 use tribune_agent::operator_socket::DEFAULT_OPERATOR_SOCKET;
 use tribune_agent::shell::withhold_secrets;
+use tribune_core::DatacenterName;
 
 use super::backup::schedule::set_up_backups;
 use super::connection::block_on;
 use super::output::{CommandResult, print};
-use membership_check::{agent_client, wait_for_membership};
+use membership_check::{agent_client, wait_for_link, wait_for_membership};
 
 /// The directories, the user and the service of the package.
 pub(super) const CONFIG_DIR: &str = "/etc/tribune.d";
@@ -59,6 +60,23 @@ pub(super) struct HostArguments {
     no_verify: bool,
 }
 
+/// What a command claims once the agent works.
+#[derive(Clone, Copy)]
+pub(super) struct SetupClaim<'a> {
+    pub(super) verified: &'a str,
+    /// What is true without a check of the running agent.
+    pub(super) unverified: &'a str,
+    /// The datacenter that this one must reach.
+    pub(super) inviter: Option<&'a DatacenterName>,
+}
+
+impl<'a> SetupClaim<'a> {
+    /// Returns a claim that says nothing about other hosts.
+    pub(super) fn local(text: &'a str) -> Self {
+        Self { verified: text, unverified: text, inviter: None }
+    }
+}
+
 impl HostArguments {
     pub(super) fn in_directories(config_dir: Option<PathBuf>, data_dir: Option<PathBuf>) -> Self {
         Self { config_dir, data_dir, ..Self::default() }
@@ -82,12 +100,18 @@ impl HostArguments {
     }
 
     /// Lists the files, starts the packaged service or says how to start the agent, and prints `next`. If it starts
-    /// the service, it prints `success` only once the agent works.
-    pub(super) fn finish(&self, setup: &HostSetup, outcome: &HostOutcome, success: &str, next: &str) -> CommandResult {
+    /// the service, it prints `claim` only once the agent works.
+    pub(super) fn finish(
+        &self,
+        setup: &HostSetup,
+        outcome: &HostOutcome,
+        claim: SetupClaim<'_>,
+        next: &str,
+    ) -> CommandResult {
         let is_packaged = setup.config_dir == Path::new(CONFIG_DIR) && systemctl(&["cat"]).is_ok();
         let starts = is_packaged && !self.no_start;
         if !starts {
-            print(success)?;
+            print(claim.unverified)?;
         }
         let dir = setup.config_dir.display();
         if outcome.has_management_token {
@@ -109,8 +133,7 @@ impl HostArguments {
         } else if self.no_start {
             print(format!("\nStart the agent, unless it is running:\n    systemctl enable --now {PACKAGE_NAME}\n"))?;
         } else {
-            self.start_agent(outcome)?;
-            print(success)?;
+            self.start_agent(outcome, claim)?;
         }
         if !starts {
             print(UNVERIFIED)?;
@@ -137,7 +160,7 @@ impl HostArguments {
         )
     }
 
-    fn start_agent(&self, outcome: &HostOutcome) -> anyhow::Result<()> {
+    fn start_agent(&self, outcome: &HostOutcome, claim: SetupClaim<'_>) -> anyhow::Result<()> {
         let settings = &outcome.settings;
         let failed = "failed to start the agent; see `journalctl -u tribune`";
         if outcome.has_new_address {
@@ -149,9 +172,14 @@ impl HostArguments {
         match agent_client(settings)? {
             Some(client) if !self.no_verify => {
                 block_on(wait_for_membership(&client, settings))?;
+                if let Some(inviter) = claim.inviter {
+                    block_on(wait_for_link(&client, inviter))?;
+                }
                 print(format!("The agent is running, and is a member of {}.\n", settings.datacenter))?;
+                print(claim.verified)?;
             }
             _ => {
+                print(claim.unverified)?;
                 print(format!("The agent is running. {UNVERIFIED}"))?;
             }
         }

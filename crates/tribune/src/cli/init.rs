@@ -4,7 +4,7 @@ use anyhow::{anyhow, ensure};
 use tribune_agent::config::settings::naming::parse_datacenter;
 
 use super::backup::restore::BackupRestoreArguments;
-use super::host_setup::HostArguments;
+use super::host_setup::{HostArguments, SetupClaim};
 use super::output::CommandResult;
 
 /// What to do on the first server of a datacenter.
@@ -36,12 +36,12 @@ pub(super) fn run(arguments: &InitDatacenterArguments) -> CommandResult {
     let setup = arguments.host.to_setup()?;
     if let Some(file) = &arguments.backup.restore {
         let outcome = arguments.backup.restore_from(file, &setup)?;
-        return arguments.host.finish(&setup, &outcome, "", NEXT_STEPS);
+        return arguments.host.finish(&setup, &outcome, SetupClaim::local(""), NEXT_STEPS);
     }
     let outcome = setup.init(&datacenter, &arguments.domain)?;
     let success = match outcome.is_new {
         true => format!("Initialized datacenter {datacenter}.\n"),
         false => format!("Datacenter {datacenter} is already initialized on this host.\n"),
     };
-    arguments.host.finish(&setup, &outcome, &success, if outcome.is_new { NEXT_STEPS } else { "" })
+    arguments.host.finish(&setup, &outcome, SetupClaim::local(&success), if outcome.is_new { NEXT_STEPS } else { "" })
 }

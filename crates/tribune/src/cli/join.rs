@@ -11,7 +11,7 @@ use tribune_api::invitation::InvitationCode;
 use tribune_core::acl::InvitedRole;
 
 use super::connection::{ConnectionArguments, block_on};
-use super::host_setup::HostArguments;
+use super::host_setup::{HostArguments, SetupClaim};
 use super::init::NEXT_STEPS;
 use super::output::CommandResult;
 
@@ -67,19 +67,17 @@ fn join_by_invitation(arguments: &JoinArguments, code: &InvitationCode) -> Comma
     eprintln!("Joining with the invitation of datacenter {}...", code.datacenter);
     let outcome = block_on(Box::pin(setup.join(code, arguments.force)))?;
     let node = &outcome.settings.identity.name;
-    let verb = if outcome.is_new { "has joined" } else { "has already joined" };
-    let success = match role {
-        InvitedRole::Datacenter { name, .. } if !outcome.is_new => format!(
-            "Datacenter {name} {verb} {}. If it was removed since, as `sudo tribune status` would show, it needs a new \
-             invitation.\n",
-            code.datacenter
-        ),
+    let describe = |verb: &str| match role {
         InvitedRole::Datacenter { name, .. } => format!("Datacenter {name} {verb} {}.\n", code.datacenter),
         InvitedRole::Client | InvitedRole::Server => {
             format!("{node} {verb} datacenter {} as a {role}.\n", code.datacenter)
         }
     };
-    arguments.host.finish(&setup, &outcome, &success, if outcome.has_management_token { NEXT_STEPS } else { "" })
+    let verified = describe(if outcome.is_new { "has joined" } else { "has already joined" });
+    let unverified = describe(if outcome.is_new { "is set up to join" } else { "is already set up to join" });
+    let inviter = arguments.wan.then_some(&code.datacenter);
+    let claim = SetupClaim { verified: &verified, unverified: &unverified, inviter };
+    arguments.host.finish(&setup, &outcome, claim, if outcome.has_management_token { NEXT_STEPS } else { "" })
 }
 
 fn read_invitation(file: &Path) -> std::io::Result<String> {

@@ -129,7 +129,7 @@ fn a_removed_datacenter_returns_only_with_a_new_invitation() {
     wait("its key is rejected everywhere", || accepts_old_key(false));
     step("its open invitation is revoked", || new.is_refused("-wan", &spare, "the invitation was revoked"));
     for invitation in [&invitation, &spare] {
-        // The host may report that it has already joined.
+        // The host may report that it is already set up.
         step("the site repeats its join", || old.try_join("-wan", invitation));
         step("its key is still rejected", || accepts_old_key(false));
     }

@@ -210,6 +210,6 @@ fn a_server_without_its_data_directory_joins_again_but_starts_no_datacenter() {
     // Without flags, it keeps its name, address and data directory.
     let mut join = tribune(&format!("join -config-dir={}", lost.path("config").display()));
     let joined = join.env("TRIBUNE_INVITATION", first.invite("-server")).output().unwrap();
-    assert!(joined.stdout.starts_with(b"server-2 has joined"), "{joined:?}");
+    assert!(joined.stdout.starts_with(b"server-2 is set up to join"), "{joined:?}");
     assert!(lost.read(AGENT_FILE).contains(&lost.address.to_string()) && lost.path(CA_KEY_FILE).exists());
 }

@@ -59,6 +59,21 @@ fn a_wrong_address_is_avoided_rejected_or_corrected() {
     Lab::start("wrong-address", HOSTS, BINARY).follow("join-checks", &steps);
 }
 
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/docs"]
+fn a_repeated_join_of_a_site_checks_its_link() {
+    let join = format!("{JOIN} -wan");
+    let steps = [
+        passes("sudo tribune init; sudo tribune invite -datacenter=dc2 >invitation", "Initialized"),
+        passes(&join, "dc2 has joined"),
+        passes(&join, "dc2 has already joined"),
+        passes("sudo systemctl stop tribune", ""),
+        Step { retry: true, ..fails("ssh new sudo tribune status", "unreachable") },
+        fails(&join, "has no link to dc1"),
+    ];
+    Lab::start("repeated-site", HOSTS, BINARY).follow("join-checks", &steps);
+}
+
 /// Joins the lines of the output, which the CLI may have wrapped.
 fn passes(script: &str, expected: &str) -> Step {
     let script = format!("{{\n{script}\n}} 2>&1 | tr -s '[:space:]' ' '");

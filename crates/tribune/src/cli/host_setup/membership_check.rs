@@ -6,12 +6,13 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use tokio::time::{sleep, timeout};
 use tribune_agent::config::settings::{AgentTokenPurpose, Settings};
 use tribune_client::circuit_breaker::BreakerThresholds;
 use tribune_client::retry::RetryPolicy;
-use tribune_client::{AgentAddress, Client, Config, SecretString, catalog, health};
+use tribune_client::{AgentAddress, Client, Config, SecretString, catalog, federation, health};
+use tribune_core::DatacenterName;
 
 use super::{SETUP_POLL_INTERVAL, SETUP_TIMEOUT};
 
@@ -45,16 +46,8 @@ pub(super) fn agent_client(settings: &Settings) -> anyhow::Result<Option<Client>
 }
 
 pub(super) async fn wait_for_membership(client: &Client, settings: &Settings) -> anyhow::Result<()> {
-    let mut failure = anyhow!("it does not respond");
-    let polling = async {
-        while let Err(error) = Box::pin(check_membership(client, settings)).await {
-            failure = error;
-            sleep(SETUP_POLL_INTERVAL).await;
-        }
-    };
-    let is_member = timeout(SETUP_TIMEOUT, polling).await.is_ok();
-    ensure!(
-        is_member,
+    let Err(failure) = repeat_check(|| check_membership(client, settings)).await else { return Ok(()) };
+    bail!(
         "the agent is running, but is not a working member of {}: {failure:#}. Check `journalctl -u tribune`, the \
          address {} (-advertise), and that ports {} (TCP and UDP) and {} (TCP) are open, and run this again. If this \
          host was expelled, it needs a new invitation",
@@ -62,7 +55,36 @@ pub(super) async fn wait_for_membership(client: &Client, settings: &Settings) ->
         settings.network.advertise,
         settings.network.lan.port(),
         settings.network.rpc.port()
-    );
+    )
+}
+
+pub(super) async fn wait_for_link(client: &Client, inviter: &DatacenterName) -> anyhow::Result<()> {
+    let Err(failure) = repeat_check(|| check_link(client, inviter)).await else { return Ok(()) };
+    bail!(
+        "the agent is running, but has no link to {inviter}: {failure:#}. `sudo tribune status` shows why. If this \
+         datacenter was removed, it needs a new invitation"
+    )
+}
+
+/// Repeats a check until it passes or the time is up, and returns its last result.
+async fn repeat_check<F: Future<Output = anyhow::Result<()>>>(check: impl Fn() -> F) -> anyhow::Result<()> {
+    let mut failure = anyhow!("it does not respond");
+    let polling = async {
+        while let Err(error) = Box::pin(check()).await {
+            failure = error;
+            sleep(SETUP_POLL_INTERVAL).await;
+        }
+    };
+    let has_passed = timeout(SETUP_TIMEOUT, polling).await.is_ok();
+    if has_passed { Ok(()) } else { Err(failure) }
+}
+
+/// An inviter that has been removed since is not cut off, because no link to it is needed.
+async fn check_link(client: &Client, inviter: &DatacenterName) -> anyhow::Result<()> {
+    let datacenters = client.query(&federation::status()).await?.value.datacenters;
+    let found = datacenters.iter().find(|datacenter| datacenter.name == inviter.as_str());
+    let datacenter = found.context("that datacenter is unknown")?;
+    ensure!(!datacenter.is_cut_off(), "that datacenter is {}", datacenter.state);
     Ok(())
 }
 
