@@ -50,6 +50,8 @@ pub struct HostSetup {
     pub patience: Duration,
     /// Whether to check the host's address, ports and clock first.
     pub verifies: bool,
+    /// Whether the running server follows another datacenter, whatever its configuration names as the primary.
+    pub follows_other_primary: bool,
 }
 
 /// The result of setting up a host.
@@ -253,10 +255,11 @@ impl HostSetup {
         let is_invited = current.cluster.is_server() && current.datacenter == *name;
         ensure!(is_invited && has_domain(&current, &code.domain), self.already_set_up(&current));
         ensure!(
-            current.acl.enabled && current.primary_datacenter != *name,
-            "{name} is its own primary datacenter. If it is new, undo `tribune init` with `sudo tribune reset \
-             -force`, and run only this command. Otherwise enable ACLs, set primary_datacenter = \"{}\" on its \
-             servers, and restart them",
+            current.acl.enabled && (current.primary_datacenter != *name || self.follows_other_primary),
+            "{name} is its own primary datacenter. If {0} was promoted in its place, first run `sudo tribune \
+             federation primary -force {0}` on a server of {name}, and keep this one running. If {name} is new, undo \
+             `tribune init` with `sudo tribune reset -force`, and run only this command. Otherwise enable ACLs, set \
+             primary_datacenter = \"{0}\" on its servers, and restart them",
             code.datacenter
         );
 

@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use tribune_agent::config::INVITATION_VARIABLE;
+use tribune_agent::enrollment::{HostSetup, InstalledHost};
 use tribune_api::invitation::InvitationCode;
+use tribune_client::agent;
 use tribune_core::acl::InvitedRole;
 
 use super::connection::{ConnectionArguments, block_on};
@@ -63,7 +65,8 @@ fn join_by_invitation(arguments: &JoinArguments, code: &InvitationCode) -> Comma
         _ => {}
     }
 
-    let setup = arguments.host.to_setup()?;
+    let mut setup = arguments.host.to_setup()?;
+    setup.follows_other_primary = arguments.wan && follows_other_primary(&setup, &arguments.connection);
     eprintln!("Joining with the invitation of datacenter {}...", code.datacenter);
     let outcome = block_on(Box::pin(setup.join(code, arguments.force)))?;
     let node = &outcome.settings.identity.name;
@@ -78,6 +81,14 @@ fn join_by_invitation(arguments: &JoinArguments, code: &InvitationCode) -> Comma
     let inviter = arguments.wan.then_some(&code.datacenter);
     let claim = SetupClaim { verified: &verified, unverified: &unverified, inviter };
     arguments.host.finish(&setup, &outcome, claim, if outcome.has_management_token { NEXT_STEPS } else { "" })
+}
+
+/// Asks this host's agent, because `tribune federation primary` changes the Raft log and not the configuration.
+fn follows_other_primary(setup: &HostSetup, connection: &ConnectionArguments) -> bool {
+    let Some(host) = InstalledHost::find(setup).ok().flatten().filter(InstalledHost::is_running) else { return false };
+    let connection = connection.with_operator_socket(host.settings.operator_socket_path());
+    let Ok(own) = connection.query("Error querying agent", agent::info()) else { return false };
+    host.has_node_id(&own.config.node_id) && own.config.primary_datacenter != host.settings.datacenter.as_str()
 }
 
 fn read_invitation(file: &Path) -> std::io::Result<String> {

@@ -27,6 +27,14 @@ fn the_remedies_for_a_lost_primary_work_as_printed() {
     let promotion = step("promote", || follow(&report, &[&dc2]));
     step("the next steps work", || contains(&follow(&promotion, &[&dc2])?, &["Local: false", "dc1 is removed"]));
     wait_until_healthy(&dc2);
+
+    dc1.start();
+    dc1.wait_for_management();
+    let invitation = dc2.invite("-datacenter=dc1");
+    let refusal = dc1.join("-wan", &invitation).unwrap_err().to_string();
+    step("follow what the former primary is told", || follow(&refusal, &[&dc1]));
+    step("it joins with its configuration unchanged", || dc1.join("-wan", &invitation));
+    wait("it is federated", || dc2.operator().reaches("dc1"));
 }
 
 #[test]
