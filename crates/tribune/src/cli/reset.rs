@@ -35,7 +35,21 @@ pub(super) struct ResetArguments {
     connection: ConnectionArguments,
 }
 
+impl ResetArguments {
+    /// Returns this command with `-force`. Without the directories, it would erase the packaged agent instead.
+    fn forced_command(&self) -> String {
+        let mut command = "sudo tribune reset -force".to_owned();
+        for (flag, dir) in [("-config-dir", &self.config_dir), ("-data-dir", &self.data_dir)] {
+            if let Some(dir) = dir {
+                command.push_str(&format!(" {flag}={}", dir.display()));
+            }
+        }
+        command
+    }
+}
+
 pub(super) fn run(arguments: &ResetArguments) -> CommandResult {
+    let forced = arguments.forced_command();
     let mut setup =
         HostArguments::in_directories(arguments.config_dir.clone(), arguments.data_dir.clone()).to_setup()?;
     let has_default_dir = setup.config_dir == Path::new(CONFIG_DIR);
@@ -49,7 +63,7 @@ pub(super) fn run(arguments: &ResetArguments) -> CommandResult {
     ensure!(
         arguments.force || !host.is_configured_by_hand,
         "{} has no configuration from `tribune init` or `tribune join`, so nothing was removed. To delete the agent's \
-         data in {} anyway: sudo tribune reset -force",
+         data in {} anyway: {forced}",
         setup.config_dir.display(),
         host.data_dir.display()
     );
@@ -59,7 +73,7 @@ pub(super) fn run(arguments: &ResetArguments) -> CommandResult {
         arguments.force || !host.may_be_needed(),
         "this server is stopped, and its datacenter may need its vote or its data, so nothing was removed. Start it \
          (sudo systemctl start tribune) and run this again. If it cannot start, or its datacenter has removed it or is \
-         gone: sudo tribune reset -force"
+         gone: {forced}"
     );
     if has_default_dir && systemctl(&["cat"]).is_ok() {
         systemctl(&["disable", "--now"]).context("failed to stop the agent, so nothing was removed")?;
@@ -89,6 +103,7 @@ pub(super) fn run(arguments: &ResetArguments) -> CommandResult {
 fn leave(arguments: &ResetArguments, host: &InstalledHost) -> anyhow::Result<bool> {
     let connection = arguments.connection.with_operator_socket(host.settings.operator_socket_path());
     let datacenter = &host.settings.datacenter;
+    let forced = arguments.forced_command();
     let may_erase = || arguments.force || !host.may_be_needed();
     let outcome = match connection.query("Error querying agent", agent::info()) {
         Ok(own) => {
@@ -101,7 +116,7 @@ fn leave(arguments: &ResetArguments, host: &InstalledHost) -> anyhow::Result<boo
             ensure!(
                 may_erase() || peers.is_some_and(|count| count != "0"),
                 "this is the only server of datacenter {datacenter}, so nothing was changed. To delete the datacenter \
-                 with its data, its CA and the secret of its backups: sudo tribune reset -force"
+                 with its data, its CA and the secret of its backups: {forced}"
             );
             // The leader refuses this unless the other servers have a quorum by themselves.
             connection.send("Error leaving", async |client| client.leave_datacenter().await)
@@ -113,7 +128,7 @@ fn leave(arguments: &ResetArguments, host: &InstalledHost) -> anyhow::Result<boo
         Err(error) if may_erase() => eprintln!("{error:#}\nResetting this host nevertheless."),
         Err(error) => bail!(
             "{error:#}\nNothing was removed, because datacenter {datacenter} may need this server. Start its other \
-             servers and run this again. If it has removed this server, or is gone: sudo tribune reset -force"
+             servers and run this again. If it has removed this server, or is gone: {forced}"
         ),
     }
     Ok(outcome.is_ok())

@@ -88,5 +88,5 @@ fn resets(machine: &mut Machine, arguments: &str) -> Result<()> {
 fn refuses(machine: &Machine, reason: &str) -> Result<()> {
     let output = run_on(machine, "reset")?;
     ensure!(output.status.code() == Some(1) && machine.path(CA_KEY_FILE).exists(), "{output:?}");
-    contains(&String::from_utf8_lossy(&output.stderr), &[reason])
+    contains(&String::from_utf8_lossy(&output.stderr), &[reason, "reset -force -config-dir="])
 }

@@ -45,7 +45,8 @@ impl BackupRestoreArguments {
 
         print(format!("Restored datacenter {} as of {:.0}, with its tokens.\n", manifest.datacenter, manifest.saved))?;
         if self.rehearse {
-            print("This is an isolated copy. To remove it: sudo tribune reset -force\n")?;
+            let dir = setup.config_dir.display();
+            print(format!("This is an isolated copy. To remove it: sudo tribune reset -force -config-dir={dir}\n"))?;
         } else {
             print(format!(
                 "Its hosts and the other datacenters return once a server has the DNS name or address of a lost one: \
