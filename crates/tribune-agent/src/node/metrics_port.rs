@@ -6,6 +6,7 @@
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::response::{IntoResponse as _, Response};
 use http::header::CONTENT_TYPE;
@@ -17,8 +18,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use tribune_api::QueryParameters;
 use tribune_api::request_token::token_or_anonymous;
-use tribune_core::AuthorizeError;
 use tribune_core::acl::{Access, PolicyTemplate, Resource, TokenSecret};
+use tribune_core::{Authority, AuthorizeError, Authorizer, CallError, TokenSource};
 use tribune_gossip::{GossipMember, MemberStatus};
 use tribune_http::AgentOperations as _;
 use tribune_net::{Acceptor, AcceptorLimits, Listener, RequestBody};
@@ -29,8 +30,11 @@ use crate::membership::METRICS_PORT_TAG;
 /// Connections to the port. They are counted apart, so that they cannot displace clients of the API.
 const CONNECTIONS_MAX: usize = 32;
 
-/// Concurrent lookups of tokens that are not cached. Those of a client host count against its budget at the servers.
-const LOOKUPS_MAX: usize = 2;
+/// Concurrent requests on one connection. A flood can thus delay a lookup by 3.2 s, well within a scrape's timeout.
+const STREAMS_MAX: u32 = 2;
+
+/// Minimum time between lookups of tokens that are not cached. An unknown one costs a consistent read at the leader.
+const LOOKUP_INTERVAL: Duration = Duration::from_millis(50);
 
 const DENIED: &str =
     "Permission denied: send a token from `tribune acl token create -local -templated-policy=builtin/metrics`\n";
@@ -38,7 +42,7 @@ const DENIED: &str =
 /// The request handler of the port.
 struct MetricsPort {
     node: Arc<RunningNode>,
-    lookups: Semaphore,
+    lookup_turns: Semaphore,
 }
 
 /// Returns a future that serves the metrics port until `stop`.
@@ -47,10 +51,14 @@ pub(crate) fn serve_metrics(
     listener: Listener,
     stop: CancellationToken,
 ) -> anyhow::Result<impl Future<Output = ()> + Send> {
-    let limits = AcceptorLimits { connections_max: CONNECTIONS_MAX, ..node.settings.load().client_limits.clone() };
+    let limits = AcceptorLimits {
+        connections_max: CONNECTIONS_MAX,
+        http2_streams_max: STREAMS_MAX,
+        ..node.settings.load().client_limits.clone()
+    };
     let acceptor = Acceptor::new(listener, limits).with_grace_end(stop.clone());
     let acceptor = node.parts.security.metrics_acceptor(acceptor)?;
-    let port = Arc::new(MetricsPort { node, lookups: Semaphore::new(LOOKUPS_MAX) });
+    let port = Arc::new(MetricsPort { node, lookup_turns: Semaphore::new(1) });
     let service = tower::service_fn(move |request: Request<RequestBody>| {
         let port = Arc::clone(&port);
         let (head, _) = request.into_parts();
@@ -69,7 +77,7 @@ impl MetricsPort {
         }
 
         let token = token_or_anonymous(&QueryParameters::default(), &head.headers);
-        match self.may_scrape(&token).await {
+        match may_scrape(&*self.node.parts.authorizer, &self.lookup_turns, &token).await {
             Ok(true) => {}
             Ok(false) | Err(AuthorizeError::UnknownToken) => {
                 debug!("rejecting a scrape because its token is unknown or may not read metrics");
@@ -95,21 +103,34 @@ impl MetricsPort {
             }
         }
     }
+}
 
-    async fn may_scrape(&self, token: &TokenSecret) -> Result<bool, AuthorizeError> {
-        let authorizer = &self.node.parts.authorizer;
-        if authorizer.default_policy().is_none() {
-            return Ok(true);
-        }
-        let authority = match authorizer.cached(token) {
-            Some(authority) => authority,
-            None => {
-                let _permit = self.lookups.acquire().await;
-                authorizer.authorize(token).await?
-            }
-        };
-        Ok(authority.allows(Resource::Agent, PolicyTemplate::METRICS_AGENT, Access::Read))
+/// Returns whether a token may read the metrics. Anyone can send unknown tokens, so their lookups take `turns`.
+async fn may_scrape(
+    authorizer: &dyn Authorizer,
+    turns: &Semaphore,
+    token: &TokenSecret,
+) -> Result<bool, AuthorizeError> {
+    if authorizer.default_policy().is_none() {
+        return Ok(true);
     }
+    let authority = match authorizer.cached(token) {
+        Some(authority) => authority,
+        None => {
+            // The turn ends before the lookup, so a slow one delays no other, and canceling one gains nothing.
+            let turn = turns.acquire().await;
+            tokio::time::sleep(LOOKUP_INTERVAL).await;
+            drop(turn);
+            authorizer.authorize(token).await?
+        }
+    };
+    if authority.allows(Resource::Agent, PolicyTemplate::METRICS_AGENT, Access::Read) {
+        return Ok(true);
+    }
+    if matches!(&authority, Authority::Token(resolved) if resolved.source == TokenSource::DownPolicy) {
+        return Err(CallError::NotSent("no server has resolved the token".to_owned()).into());
+    }
+    Ok(false)
 }
 
 /// Returns a member in the format of Prometheus's HTTP and file discovery. A failed one stays, so that alerts fire.
@@ -130,4 +151,53 @@ fn scrape_target(member: &GossipMember) -> Option<Value> {
     Some(
         json!({"targets": [address], "labels": {"dc": member.datacenter.as_str(), "role": role, "agent": member.name}}),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use futures::future::{BoxFuture, join_all};
+    use tokio::time::{Instant, sleep};
+    use tribune_core::TokenAuthority;
+    use tribune_core::acl::{DefaultPolicy, Rights};
+
+    use super::*;
+
+    const HOLD_TIME: Duration = Duration::from_secs(7);
+
+    /// The authorizer of a client agent that reaches no server.
+    struct CutOffAuthorizer;
+
+    impl Authorizer for CutOffAuthorizer {
+        fn default_policy(&self) -> Option<DefaultPolicy> {
+            Some(DefaultPolicy::Deny)
+        }
+
+        fn cached(&self, _: &TokenSecret) -> Option<Authority> {
+            None
+        }
+
+        fn authorize<'a>(&'a self, secret: &'a TokenSecret) -> BoxFuture<'a, Result<Authority, AuthorizeError>> {
+            Box::pin(async move {
+                sleep(HOLD_TIME).await;
+                let token = TokenAuthority::configured(secret.clone(), Arc::new(Rights::new(DefaultPolicy::Deny, [])));
+                Ok(Authority::Token(Arc::new(TokenAuthority { source: TokenSource::DownPolicy, ..token })))
+            })
+        }
+
+        fn wait_for_change<'a>(&'a self, _: &'a Authority) -> BoxFuture<'a, ()> {
+            Box::pin(pending())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lookups_are_paced_and_an_outage_is_not_a_denial() {
+        let turns = Semaphore::new(1);
+        let token = TokenSecret::ANONYMOUS;
+        let started = Instant::now();
+        let results = join_all((0..64).map(|_| may_scrape(&CutOffAuthorizer, &turns, &token))).await;
+        assert_eq!(started.elapsed().as_secs(), (64 * LOOKUP_INTERVAL + HOLD_TIME).as_secs());
+        assert!(results.iter().all(|result| matches!(result, Err(AuthorizeError::Call(_)))), "{results:?}");
+    }
 }
