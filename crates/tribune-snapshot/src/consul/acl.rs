@@ -170,7 +170,9 @@ fn write_grants<'a>(grants: &'a Grants, acl: &'a AclTable) -> ConsulValue<'a> {
     });
     let nodes = grants.node_identities.iter().map(|it| record! {"NodeName": &it.node, "Datacenter": &it.datacenter});
 
-    let templated = grants.templated_policies.iter().map(|it| {
+    // Consul has neither that template nor the port that it opens.
+    let known = grants.templated_policies.iter().filter(|policy| policy.template != PolicyTemplate::Metrics);
+    let templated = known.map(|it| {
         record! {
             "TemplateName": it.template.as_str(),
             "TemplateVariables": record! {"Name": &it.name},
@@ -214,5 +216,20 @@ pub(super) fn write_binding_rule(rule: &BindingRule) -> ConsulValue<'_> {
         "BindType": rule.bind_type.as_str(),
         "BindName": &rule.bind_name,
         "BindVars": record! {"Name": &rule.template_variable},
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_export_omits_the_template_that_consul_lacks() {
+        let policy = |template| TemplatedPolicy { template, name: Default::default(), datacenters: Vec::new() };
+        let grants = Grants { templated_policies: PolicyTemplate::ALL.map(policy).to_vec(), ..Grants::default() };
+        let mut encoded = Vec::new();
+        msgpack::encode(&write_grants(&grants, &AclTable::default()), &mut encoded);
+        let text = String::from_utf8_lossy(&encoded);
+        assert!(text.contains("builtin/dns") && !text.contains("builtin/metrics"), "{text}");
     }
 }
