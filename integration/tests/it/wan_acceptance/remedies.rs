@@ -25,6 +25,7 @@ fn the_remedies_for_a_lost_primary_work_as_printed() {
     let report = wait_for_problem(&dc2, "gone for good");
     assert!(!report.contains("never synced"), "{report}");
     let promotion = step("promote", || follow(&report, &[&dc2]));
+    step("repeat it", || contains(&follow(&report, &[&dc2])?, &["federation remove dc1"]));
     step("the next steps work", || contains(&follow(&promotion, &[&dc2])?, &["Local: false", "dc1 is removed"]));
     wait_until_healthy(&dc2);
 

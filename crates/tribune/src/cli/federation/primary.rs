@@ -59,8 +59,7 @@ pub(super) fn run(arguments: &FederationPrimaryArguments) -> CommandResult {
         let others = datacenters.iter().filter(|other| !other.is_local() && !other.removed);
         let requests = others.map(|other| ask_to_follow(&client, other, &primary, arguments.force));
         let outcomes: Vec<FollowOutcome> = stream::iter(requests).buffered(REQUESTS_MAX).collect().await;
-        let local = datacenters.iter().find(|datacenter| datacenter.is_local());
-        let former_primary = local.and_then(|local| local.details.as_ref()).map(|details| details.primary.as_str());
+        let former_primary = find_former_primary(&datacenters, &primary);
         let is_complete = outcomes.iter().all(|outcome| outcome.is_settled(former_primary));
         let mut report = describe_promotion(&primary, &outcomes);
         let former = datacenters.iter().find(|datacenter| Some(datacenter.name.as_str()) == former_primary);
@@ -69,8 +68,21 @@ pub(super) fn run(arguments: &FederationPrimaryArguments) -> CommandResult {
         }
         Ok((report, is_complete))
     })?;
-    print(format!("{report}Set primary_datacenter = \"{primary}\" in the configuration files when convenient.\n"))?;
+    print(format!("{report}Set primary_datacenter = \"{primary}\" in the configuration files at the next restart.\n"))?;
     Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::from(EXIT_PENDING) })
+}
+
+/// Returns the primary that `promoted` replaces.
+fn find_former_primary<'a>(datacenters: &'a [DatacenterBody], promoted: &str) -> Option<&'a str> {
+    let local = datacenters.iter().find(|datacenter| datacenter.is_local())?;
+    let followed = local.details.as_ref()?.primary.as_str();
+    if followed != promoted {
+        return Some(followed);
+    }
+    // The command is being repeated. A lost primary was last seen following itself.
+    let mut lost = datacenters.iter().filter(|other| other.is_cut_off());
+    let former = lost.find(|other| other.details.as_ref().is_some_and(|details| details.primary == other.name))?;
+    Some(former.name.as_str())
 }
 
 async fn ask_to_follow(client: &Client, other: &DatacenterBody, primary: &str, is_forced: bool) -> FollowOutcome {
