@@ -158,8 +158,8 @@ impl fmt::Display for NameConflict {
         write!(
             f,
             "two datacenters are called '{datacenter}': cluster {owner} ({}) owns the name, and cluster {claimant} \
-             ({}) is rejected; if it replaces the owner, run `tribune federation admit {datacenter}` in another \
-             datacenter, or else rename it",
+             ({}) is rejected; if it replaces the owner, run `tribune federation admit {datacenter}` on a server of \
+             the primary (of the other datacenters if {datacenter} is the primary or ACLs are off), or else rename it",
             list(&self.owner_addresses),
             list(&self.claimant_addresses),
         )

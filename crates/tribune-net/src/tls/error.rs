@@ -71,8 +71,8 @@ pub(crate) fn describe_certificate_error(error: &rustls::CertificateError) -> St
     match error {
         // `BadSignature` means that the issuer is a different CA with the same name as a trusted one.
         UnknownIssuer | BadSignature => {
-            "it was not issued by a trusted CA; with an external PKI, ca_file must contain the CA of both sides, and \
-             a datacenter with its own CA needs an invitation (`tribune invite -datacenter=NAME`)"
+            "it was not issued by a trusted CA; with an external PKI, ca_file must contain the CA of both sides; \
+             otherwise the host or datacenter needs an invitation: see this error in the troubleshooting guide"
                 .to_owned()
         }
         Expired | ExpiredContext { .. } => {
