@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use regex::Regex;
+use serde_json::json;
 
 use crate::enrollment::machine::Machine;
 use crate::wan_acceptance::agent::contains;
@@ -36,6 +37,31 @@ fn the_remedies_for_a_lost_primary_work_as_printed() {
     step("follow what the former primary is told", || follow(&refusal, &[&dc1]));
     step("it joins with its configuration unchanged", || dc1.join("-wan", &invitation));
     wait("it is federated", || dc2.operator().reaches("dc1"));
+    let token = step("create a global token", || dc2.operator().create_token("returned", ""));
+    wait("it replicates from the new primary", || dc1.agent().accepts(&token));
+    step("it has kept its keys", || dc1.run_as_root("kv get ready"));
+    wait_until_healthy(&dc2);
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn the_remedy_for_a_lost_server_works_as_printed() {
+    // Autopilot would otherwise remove the server before the remedy does.
+    let server = |name: &str| Machine::new(name).configured(&json!({"autopilot": {"cleanup_dead_servers": false}}));
+    let first = server("server1").initialized();
+    let second = server("server2").joined(&first.invite("-server"));
+    let mut third = server("server3").joined(&first.invite("-server"));
+    wait("all servers vote", || first.has_voters(3));
+
+    third.kill();
+    let report = wait_for_problem(&first, "force-leave server3");
+    let remedy = Regex::new(r"permanently lost: tribune (\S+ \S+)").unwrap().captures(&report).expect(&report);
+    step("follow it without a token", || second.run_as_root(&remedy[1]));
+    wait("the server has left Raft", || {
+        let peers = first.run("operator raft list-peers")?;
+        ensure!(!peers.contains(&third.rpc().to_string()), "{peers}");
+        Ok(())
+    });
 }
 
 #[test]
