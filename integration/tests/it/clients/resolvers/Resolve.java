@@ -1,4 +1,5 @@
 import java.util.Collections;
+import java.util.Hashtable;
 import java.util.List;
 import javax.naming.NamingException;
 import javax.naming.directory.InitialDirContext;
@@ -12,6 +13,10 @@ public class Resolve {
     }
 
     private static List<?> lookUp(String url, String type) throws NamingException {
-        return Collections.list(new InitialDirContext().getAttributes(url, new String[] {type}).get(type).getAll());
+        // JNDI returns the truncated response if its retry over TCP exceeds this timeout, by default one second.
+        Hashtable<String, String> settings = new Hashtable<>();
+        settings.put("com.sun.jndi.dns.timeout.initial", "10000");
+        InitialDirContext context = new InitialDirContext(settings);
+        return Collections.list(context.getAttributes(url, new String[] {type}).get(type).getAll());
     }
 }
