@@ -3,7 +3,6 @@
 //! The questions go through that agent to the leader, with the host's own token, so a response also proves the token,
 //! the certificate and the RPC port.
 
-use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -22,18 +21,12 @@ const LIVENESS_CHECK: &str = "serfHealth";
 /// Timeout of one question. It is longer than an agent holds a request without a leader, so that the reason arrives.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Returns a client for the agent, unless it has no token or serves plain HTTP at no known address.
+/// Returns a client for the agent, unless it has no token or no operator socket.
 pub(super) fn agent_client(settings: &Settings) -> anyhow::Result<Option<Client>> {
     let Some(token) = settings.acl.tokens.get(AgentTokenPurpose::Agent) else { return Ok(None) };
-    let listener = settings.network.http.iter().find(|address| address.port() != 0);
-    let address = match (settings.network.http_sockets.first(), listener) {
-        (Some(path), _) => format!("unix://{}", path.display()),
-        (None, Some(any)) if any.ip().is_unspecified() => {
-            SocketAddr::from((Ipv4Addr::LOCALHOST, any.port())).to_string()
-        }
-        (None, Some(address)) => address.to_string(),
-        (None, None) => return Ok(None),
-    };
+    // If the agent exits, any local user can take its TCP port, and would then receive the token.
+    let Some(socket) = settings.operator_socket_path() else { return Ok(None) };
+    let address = format!("unix://{}", socket.display());
     Ok(Some(Client::new(Config {
         addresses: vec![address.parse::<AgentAddress>()?],
         token: Some(SecretString::new(token.expose_secret())),
