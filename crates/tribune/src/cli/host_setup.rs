@@ -18,7 +18,7 @@ use tribune_agent::operator_socket::DEFAULT_OPERATOR_SOCKET;
 use tribune_agent::shell::withhold_secrets;
 use tribune_core::DatacenterName;
 
-use super::backup::schedule::set_up_backups;
+use super::backup::schedule::{set_up_backups, switch_timer};
 use super::connection::block_on;
 use super::output::{CommandResult, print};
 use membership_check::{agent_client, wait_for_link, wait_for_membership};
@@ -168,6 +168,10 @@ impl HostArguments {
             systemctl(&["restart"]).context(failed)?;
         }
         systemctl(&["enable", "--now"]).context(failed)?;
+        // The server needs backups even if it becomes a member only after this command has given up.
+        if settings.tls.builtin_ca_ttl.is_some() {
+            switch_timer("enable");
+        }
         settings.data_dir.as_deref().map_or(Ok(()), wait_for_setup)?;
 
         match agent_client(settings)? {

@@ -1,16 +1,16 @@
 //! Waits until an agent that `init` or `join` has started is a member of its datacenter.
 //!
-//! The questions go through that agent to the leader, with the host's own token, so a response also proves the token,
-//! the certificate and the RPC port.
+//! The questions go through the operator socket to the leader. The agent derives their credential from the host's
+//! token, so a response also proves that token, the certificate and the RPC port.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use tokio::time::{sleep, timeout};
-use tribune_agent::config::settings::{AgentTokenPurpose, Settings};
+use tribune_agent::config::settings::Settings;
 use tribune_client::circuit_breaker::BreakerThresholds;
 use tribune_client::retry::RetryPolicy;
-use tribune_client::{AgentAddress, Client, Config, SecretString, catalog, federation, health};
+use tribune_client::{AgentAddress, Client, Config, catalog, federation, health};
 use tribune_core::DatacenterName;
 
 use super::{SETUP_POLL_INTERVAL, SETUP_TIMEOUT};
@@ -21,15 +21,12 @@ const LIVENESS_CHECK: &str = "serfHealth";
 /// Timeout of one question. It is longer than an agent holds a request without a leader, so that the reason arrives.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Returns a client for the agent, unless it has no token or no operator socket.
+/// Returns a client for the agent, unless it has no operator socket.
 pub(super) fn agent_client(settings: &Settings) -> anyhow::Result<Option<Client>> {
-    let Some(token) = settings.acl.tokens.get(AgentTokenPurpose::Agent) else { return Ok(None) };
-    // If the agent exits, any local user can take its TCP port, and would then receive the token.
     let Some(socket) = settings.operator_socket_path() else { return Ok(None) };
     let address = format!("unix://{}", socket.display());
     Ok(Some(Client::new(Config {
         addresses: vec![address.parse::<AgentAddress>()?],
-        token: Some(SecretString::new(token.expose_secret())),
         retry: RetryPolicy::without_retries(),
         breaker: BreakerThresholds::disabled(),
         request_timeout: REQUEST_TIMEOUT,
