@@ -166,6 +166,11 @@ fn lost_leader(status: &ClusterStatus) -> Option<Problem> {
              servers are running."
                 .to_owned()
         }
+        all if alive == 0 => format!(
+            "Start servers until {} of {all} are running. If all are permanently lost, see \"Rebuild a datacenter\" \
+             in the manual, or: tribune init -h",
+            all / 2 + 1
+        ),
         all => format!(
             "Start servers until {} of {all} are running. Only if they are permanently lost: tribune operator raft \
              recover -h",
