@@ -50,7 +50,7 @@ pub(crate) struct DeltaReceiver {
 pub(super) struct RebuiltResponse;
 
 /// The reason why a delta produced no response.
-enum RebuildError {
+enum DeltaFailure {
     /// The delta was interrupted, or there is no memory for it.
     Unavailable,
     /// The delta does not fit the base.
@@ -90,11 +90,11 @@ impl DeltaReceiver {
                     metrics::counter!("tribune.stream.deltas").increment(1);
                     return Ok(response);
                 }
-                Err(RebuildError::Mismatch) => {
+                Err(DeltaFailure::Mismatch) => {
                     metrics::counter!("tribune.stream.mismatches").increment(1);
                     debug!(%datacenter, "fetching the whole response because the delta does not fit the cached one");
                 }
-                Err(RebuildError::Unavailable) => {
+                Err(DeltaFailure::Unavailable) => {
                     debug!(%datacenter, "fetching the whole response because the delta was interrupted or too large");
                 }
             }
@@ -115,10 +115,10 @@ impl DeltaReceiver {
         &self,
         response: Response<RemoteBody>,
         base: Arc<ForwardedResponse>,
-    ) -> Result<Response<RemoteBody>, RebuildError> {
+    ) -> Result<Response<RemoteBody>, DeltaFailure> {
         let (mut head, body) = response.into_parts();
         let delta = collect_body(body, RESPONSE_BYTES_MAX, BODY_STALL_MAX).await;
-        let delta = delta.map_err(|_| RebuildError::Unavailable)?;
+        let delta = delta.map_err(|_| DeltaFailure::Unavailable)?;
         let (body, is_gzip) = if !delta.is_empty() {
             let wants_gzip = head.headers.get(DELTA) == Some(&GZIP);
             (self.apply(base, delta, wants_gzip).await?, wants_gzip)
@@ -126,7 +126,7 @@ impl DeltaReceiver {
             // An empty delta stands for the base itself.
             (base.body.clone(), is_compressed(&base))
         } else {
-            return Err(RebuildError::Mismatch);
+            return Err(DeltaFailure::Mismatch);
         };
 
         if is_gzip {
@@ -137,19 +137,19 @@ impl DeltaReceiver {
     }
 
     /// Applies a delta within the memory budget.
-    async fn apply(&self, base: Arc<ForwardedResponse>, delta: Bytes, wants_gzip: bool) -> Result<Bytes, RebuildError> {
+    async fn apply(&self, base: Arc<ForwardedResponse>, delta: Bytes, wants_gzip: bool) -> Result<Bytes, DeltaFailure> {
         let inflated = if is_compressed(&base) { inflated_bytes(&base.body) } else { 0 };
-        let bytes = inflated + rebuilt_bytes(&delta).ok_or(RebuildError::Mismatch)?;
-        let permit = reserve(&self.room, bytes).ok_or(RebuildError::Unavailable)?;
+        let bytes = inflated + rebuilt_bytes(&delta).ok_or(DeltaFailure::Mismatch)?;
+        let permit = reserve(&self.room, bytes).ok_or(DeltaFailure::Unavailable)?;
         let work = move || {
             // A blocking task outlasts a canceled request, so it must own the permit.
             let _permit = permit;
-            rebuild_body(&base, &delta, wants_gzip).ok_or(RebuildError::Mismatch)
+            rebuild_body(&base, &delta, wants_gzip).ok_or(DeltaFailure::Mismatch)
         };
         if bytes <= INLINE_BYTES_MAX {
             return work();
         }
-        tokio::task::spawn_blocking(work).await.map_err(|_| RebuildError::Unavailable)?
+        tokio::task::spawn_blocking(work).await.map_err(|_| DeltaFailure::Unavailable)?
     }
 }
 
