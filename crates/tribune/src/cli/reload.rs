@@ -22,7 +22,7 @@ use super::output::{CommandResult, print, replace_controls};
 const RESULT_TIMEOUT: Duration = Duration::from_secs(60);
 const RESULT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Reloads the agent's configuration files, and lists the changes that were not applied.
+/// Reloads the agent's configuration files, and warns of changes that were not applied.
 #[derive(Debug, clap::Args)]
 pub(super) struct ReloadArguments {
     /// For ExecReload in a systemd unit: sends SIGHUP to this process instead of calling the API. If the unit has a
