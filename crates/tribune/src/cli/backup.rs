@@ -27,7 +27,7 @@ const SECRET_FILE_BYTES_MAX: u64 = 1024;
 /// Saves and verifies encrypted backups, which restore a datacenter after the loss of all its servers.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum BackupCommand {
-    Save(save::BackupSaveArguments),
+    Save(Box<save::BackupSaveArguments>),
     Secret(BackupSecretArguments),
     Verify(BackupVerifyArguments),
 }
