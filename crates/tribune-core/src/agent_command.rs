@@ -1,9 +1,8 @@
 //! The commands that an agent may propose for its own node. Servers accept no others from client agents, so an agent
 //! cannot propose commands reserved for the leader or the API.
 //!
-//! Certificates carry no node name, so a server cannot verify which node an agent writes to. However, the agent can do
-//! no more to another node than any caller of `/v1/catalog/register`. Each catalog change has the same wire format as
-//! the corresponding [`Command`].
+//! The token, not the certificate, decides which node an agent may write to, so it can do no more to another node than
+//! any caller of `/v1/catalog/register`. Each catalog change has the same wire format as the corresponding [`Command`].
 
 use serde::{Deserialize, Serialize};
 
