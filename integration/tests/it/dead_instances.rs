@@ -48,11 +48,16 @@ fn a_mass_failure_keeps_only_the_instances_of_services_that_would_have_none() {
         Ok(nodes_in_dns(cluster, 0, "web") == [1])
     })
     .unwrap();
-    assert_eq!(nodes_in_dns(cluster, 0, "db"), [2, 3]);
-    assert!(cluster.node(0).log().contains("mass-failure guard engaged"));
-    assert!(cluster.get(0, "/v1/agent/metrics").unwrap().text().contains("mass_failure_guard\",\"Value\":1"));
-    let status = status_output(cluster);
-    assert!(status.contains("The mass-failure guard keeps dc1-client-1 and 1 more"), "{status}");
+    // Another thread writes the log, so a line can appear after the effect that it describes.
+    let mut status = String::new();
+    let reported = eventually("the guard is reported", DETECTION_LIMIT, || {
+        assert_eq!(nodes_in_dns(cluster, 0, "db"), [2, 3]);
+        status = status_output(cluster);
+        Ok(cluster.node(0).log().contains("mass-failure guard engaged")
+            && cluster.get(0, "/v1/agent/metrics")?.text().contains("mass_failure_guard\",\"Value\":1")
+            && status.contains("The mass-failure guard keeps dc1-client-1 and 1 more"))
+    });
+    assert!(reported.is_ok(), "{status}\n{}", cluster.node(0).log_tail());
 
     failing.into_iter().try_for_each(|node| cluster.restart(node)).unwrap();
     eventually("all instances are back", DETECTION_LIMIT, || Ok(nodes_in_dns(cluster, 0, "web").len() == 4)).unwrap();
