@@ -24,8 +24,8 @@ jobs:
       fail-fast: false
       matrix:
         script:
-          [cloud, consul, deny, docs, entry-points, faults, federation, fuzz, go-client, kubernetes, nacos, packages,
-           resilience, simulations, soak, upgrades]
+          [cloud, consul, deny, docs, entry-points, faults, federation, fuzz, go-client, kubernetes, load, nacos,
+           packages, resilience, simulations, soak, upgrades]
         include:
           # These need namespaces and mounts. The volumes are there because an overlay file system cannot keep its
           # upper layer on the container's own overlay.
