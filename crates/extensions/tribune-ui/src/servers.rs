@@ -26,13 +26,19 @@ const FREE_PERCENT_MIN: u64 = 10;
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct OwnAgent {
-    debug_config: LogSettings,
+    debug_config: OwnAgentSettings,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct OwnAgentSettings {
+    node_name: String,
+    logging: LogSettings,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct LogSettings {
-    node_name: String,
     log_level: String,
 }
 
@@ -164,14 +170,14 @@ async fn log(request: &PageRequest) -> Markup {
     } else {
         request.api.get_or_default(ApiTarget::new("/v1/agent/self")).await
     };
-    let LogSettings { node_name, log_level } = &own.debug_config;
+    let OwnAgentSettings { node_name, logging } = &own.debug_config;
     let body = html! {
         div.padded {
-            p { (node_name) " logs at level " (log_level) ". To stream debug logs without a restart:" }
+            p { (node_name) " logs at level " (logging.log_level) ". To stream debug logs without a restart:" }
             (copyable("tribune monitor -log-level=debug"))
         }
     };
-    html! { @if !log_level.is_empty() { (panel("Log", html! {}, body)) } }
+    html! { @if !logging.log_level.is_empty() { (panel("Log", html! {}, body)) } }
 }
 
 /// Lists the keys of the LAN pool. The WAN entry only repeats them.

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use tribune_api::GoDuration;
 use tribune_gossip::EncryptionStage;
 use tribune_local::ScriptPolicy;
+use tribune_net::TlsFiles;
 
 use super::RunningNode;
 use crate::config::settings::{NodeRole, Settings};
@@ -17,16 +18,8 @@ use crate::logging::LogFormat;
 use crate::telemetry::{SinkProtocol, TelemetrySettings};
 use crate::version;
 
-/// Consul lists these fields but never reveals whether they are set.
-const HIDDEN_FIELDS: [&str; 7] = [
-    "ACLAgentMasterToken",
-    "ACLAgentToken",
-    "ACLMasterToken",
-    "ACLReplicationToken",
-    "ACLToken",
-    "EncryptKey",
-    "KeyFile",
-];
+/// The value of a secret field, whether or not it is set.
+const HIDDEN: &str = "hidden";
 
 type DebugFields = Vec<(&'static str, Value)>;
 
@@ -35,10 +28,10 @@ pub(super) fn debug_config(node: &RunningNode, settings: &Settings) -> BTreeMap<
         node_fields(node, settings),
         address_fields(node, settings),
         cluster_fields(settings),
-        security_fields(settings),
+        acl_fields(settings),
+        encryption_fields(settings),
         http_fields(settings),
         dns_fields(settings),
-        HIDDEN_FIELDS.map(|name| (name, json!("hidden"))).into(),
     ];
     groups.into_iter().flatten().map(|(name, value)| (name.to_owned(), value)).collect()
 }
@@ -66,7 +59,6 @@ fn node_fields(node: &RunningNode, settings: &Settings) -> DebugFields {
         ("EnableLocalScriptChecks", json!(checks.scripts != ScriptPolicy::Nobody)),
         ("EnableRemoteScriptChecks", json!(checks.scripts == ScriptPolicy::Anyone)),
         ("LeaveOnTerm", json!(settings.leaving.on_terminate)),
-        ("LogLevel", json!(logging.level.as_str())),
         ("Logging", log),
         ("NodeID", json!(node.record.id)),
         ("NodeMeta", json!(settings.identity.meta)),
@@ -78,6 +70,7 @@ fn node_fields(node: &RunningNode, settings: &Settings) -> DebugFields {
         ("SkipLeaveOnInt", json!(!settings.leaving.on_interrupt)),
         ("Telemetry", telemetry_fields(&settings.telemetry)),
         ("Version", json!(version::CONSUL)),
+        ("VersionMetadata", json!("")),
         ("VersionPrerelease", json!("")),
     ]
 }
@@ -96,7 +89,6 @@ fn telemetry_fields(telemetry: &TelemetrySettings) -> Value {
         "FilterDefault": telemetry.filter_default,
         "MetricsPrefix": telemetry.prefix,
         "PrometheusOpts": {"Expiration": go_duration(telemetry.prometheus_retention.unwrap_or_default())},
-        "PrometheusRetentionTime": go_duration(telemetry.prometheus_retention.unwrap_or_default()),
         "StatsdAddr": "",
         "StatsiteAddr": "",
     });
@@ -131,6 +123,7 @@ fn address_fields(node: &RunningNode, settings: &Settings) -> DebugFields {
         ("DNSPort", json!(first_port(&served.dns))),
         ("GRPCAddrs", json!([])),
         ("GRPCPort", json!(-1)),
+        ("GRPCTLSAddrs", json!([])),
         // Nomad reads this instead of `GRPCPort` if it uses HTTPS and the version is at least 1.14.
         ("GRPCTLSPort", json!(-1)),
         ("HTTPAddrs", json!(http_urls(&served.http, &network.http_sockets))),
@@ -160,7 +153,7 @@ fn cluster_fields(settings: &Settings) -> DebugFields {
     let autopilot = &settings.autopilot;
     // The arguments of a cloud auto-join entry may be credentials.
     let addresses =
-        |all: &[String]| all.iter().map(|it| if it.contains('=') { "hidden" } else { it.as_str() }).collect::<Value>();
+        |all: &[String]| all.iter().map(|it| if it.contains('=') { HIDDEN } else { it.as_str() }).collect::<Value>();
     vec![
         ("AutopilotCleanupDeadServers", json!(autopilot.cleanup_dead_servers)),
         ("AutopilotLastContactThreshold", json!(go_duration(autopilot.last_contact_threshold))),
@@ -170,7 +163,7 @@ fn cluster_fields(settings: &Settings) -> DebugFields {
         ("Bootstrap", json!(cluster.bootstraps_alone() && !settings.is_dev)),
         ("BootstrapExpect", json!(cluster.bootstrap_expect())),
         ("DisableCoordinates", json!(!cluster.measures_distances)),
-        ("NonVotingServer", json!(matches!(cluster.role, NodeRole::Server { votes: false, .. }))),
+        ("ReadReplica", json!(matches!(cluster.role, NodeRole::Server { votes: false, .. }))),
         ("RPCHoldTimeout", json!(go_duration(raft.rpc_hold_timeout))),
         ("RaftProtocol", json!(3)),
         ("RaftSnapshotInterval", json!(go_duration(raft.snapshot_interval))),
@@ -185,50 +178,81 @@ fn cluster_fields(settings: &Settings) -> DebugFields {
         ("RetryJoinMaxAttemptsWAN", json!(cluster.wan.retry_max.unwrap_or(0))),
         ("RetryJoinWAN", addresses(&cluster.wan.retry_join)),
         ("ServerMode", json!(cluster.is_server())),
-        ("StartJoinAddrsLAN", addresses(&cluster.lan.start_join)),
-        ("StartJoinAddrsWAN", addresses(&cluster.wan.start_join)),
     ]
 }
 
-fn security_fields(settings: &Settings) -> DebugFields {
+fn acl_fields(settings: &Settings) -> DebugFields {
     let acl = &settings.acl;
-    let tls = &settings.tls;
-    let stage = settings.cluster.encryption_stage;
-    let files = tls.files.as_ref().or(tls.https_files.as_ref()).cloned().unwrap_or_default();
+    let resolver = json!({
+        "ACLDefaultPolicy": acl.default_policy.as_str(),
+        "ACLDownPolicy": acl.down_policy.as_str(),
+        "ACLTokenTTL": go_duration(acl.token_ttl),
+        "ACLsEnabled": acl.enabled,
+        "Datacenter": settings.datacenter.as_str(),
+        "NodeName": settings.identity.name.as_str(),
+    });
+    let tokens = json!({
+        "ACLAgentRecoveryToken": HIDDEN,
+        "ACLAgentToken": HIDDEN,
+        "ACLConfigFileRegistrationToken": HIDDEN,
+        "ACLDNSToken": HIDDEN,
+        "ACLDefaultToken": HIDDEN,
+        "ACLReplicationToken": HIDDEN,
+        "EnablePersistence": acl.persists_tokens,
+    });
     vec![
-        ("ACLDatacenter", json!(settings.primary_datacenter.as_str())),
-        ("ACLDefaultPolicy", json!(acl.default_policy.as_str())),
-        ("ACLDownPolicy", json!(acl.down_policy.as_str())),
         ("ACLEnableKeyListPolicy", json!(acl.requires_key_list)),
-        ("ACLEnableTokenPersistence", json!(acl.persists_tokens)),
+        ("ACLInitialManagementToken", json!(HIDDEN)),
+        ("ACLResolverSettings", resolver),
         ("ACLTokenReplication", json!(acl.replicates_tokens)),
-        ("ACLTokenTTL", json!(go_duration(acl.token_ttl))),
+        ("ACLTokens", tokens),
         ("ACLsEnabled", json!(acl.enabled)),
+    ]
+}
+
+fn encryption_fields(settings: &Settings) -> DebugFields {
+    let tls = &settings.tls;
+    let mut rpc = tls_file_fields(tls.files.as_ref());
+    rpc["VerifyIncoming"] = json!(tls.verify_incoming_rpc);
+    rpc["VerifyOutgoing"] = json!(tls.files.is_some() && !tls.is_optional_for_rpc);
+    rpc["VerifyServerHostname"] = json!(tls.files.is_some() && !tls.accepts_host_names);
+    let mut https = tls_file_fields(tls.https_files.as_ref());
+    https["VerifyIncoming"] = json!(tls.verify_incoming_https);
+
+    let stage = settings.cluster.encryption_stage;
+    let gossip = json!({
+        "EncryptVerifyIncoming": stage == EncryptionStage::Enforced,
+        "EncryptVerifyOutgoing": stage != EncryptionStage::SendsPlaintext,
+    });
+    vec![
         ("AutoEncryptAllowTLS", json!(tls.issues_certificates)),
         ("AutoEncryptTLS", json!(tls.awaits_certificate)),
-        ("CAFile", path_text(files.ca_file.as_ref())),
-        ("CAPath", path_text(files.ca_path.as_ref())),
-        ("CertFile", path_text(files.cert_file.as_ref())),
         ("DisableKeyringFile", json!(!settings.cluster.persists_keyring)),
         ("EnableAgentTLSForChecks", json!(tls.shows_certificate_to_checks)),
-        ("EncryptVerifyIncoming", json!(stage == EncryptionStage::Enforced)),
-        ("EncryptVerifyOutgoing", json!(stage != EncryptionStage::SendsPlaintext)),
+        ("EncryptKey", json!(HIDDEN)),
         ("ServerName", json!(tls.server_name.as_deref().unwrap_or_default())),
-        ("VerifyIncoming", json!(tls.verify_incoming_rpc && tls.verify_incoming_https)),
-        ("VerifyIncomingHTTPS", json!(tls.verify_incoming_https)),
-        ("VerifyIncomingRPC", json!(tls.verify_incoming_rpc)),
-        ("VerifyOutgoing", json!(tls.files.is_some() && !tls.is_optional_for_rpc)),
-        ("VerifyServerHostname", json!(tls.files.is_some() && !tls.accepts_host_names)),
+        ("StaticRuntimeConfig", gossip),
+        ("TLS", json!({"AutoTLS": tls.awaits_certificate, "HTTPS": https, "InternalRPC": rpc})),
     ]
+}
+
+fn tls_file_fields(files: Option<&TlsFiles>) -> Value {
+    let files = files.cloned().unwrap_or_default();
+    json!({
+        "CAFile": path_text(files.ca_file.as_ref()),
+        "CAPath": path_text(files.ca_path.as_ref()),
+        "CertFile": path_text(files.cert_file.as_ref()),
+        "KeyFile": HIDDEN,
+    })
 }
 
 fn http_fields(settings: &Settings) -> DebugFields {
     let api = &settings.api;
     let entry = &settings.entry;
+    let ui_path = settings.ui_path.as_deref();
     vec![
         ("DefaultQueryTime", json!(go_duration(api.waits.default))),
         ("DiscoveryMaxStale", json!(go_duration(entry.discovery_max_stale.unwrap_or_default()))),
-        ("EnableUI", json!(settings.ui_path.is_some())),
         ("HTTPBlockEndpoints", json!(settings.http.block_endpoints)),
         ("HTTPMaxConnsPerClient", json!(settings.client_limits.per_client_max.unwrap_or(0))),
         ("HTTPUseCache", json!(entry.use_cache)),
@@ -236,7 +260,7 @@ fn http_fields(settings: &Settings) -> DebugFields {
         ("MaxQueryTime", json!(go_duration(api.waits.max))),
         ("SessionTTLMin", json!(go_duration(api.session_ttl_min))),
         ("TxnMaxReqLen", json!(entry.txn_bytes_max)),
-        ("UIContentPath", json!(settings.ui_path.as_deref().unwrap_or_default())),
+        ("UIConfig", json!({"ContentPath": ui_path.unwrap_or_default(), "Enabled": ui_path.is_some()})),
     ]
 }
 

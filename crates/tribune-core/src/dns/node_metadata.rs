@@ -49,7 +49,7 @@ mod tests {
 
     #[test]
     fn default_metadata_of_an_agent_adds_no_records() {
-        let meta = [(AGENT_META_KEY.into(), "".into()), (VERSION_META_KEY.into(), "2.0.0".into())];
+        let meta = [(AGENT_META_KEY.into(), "".into()), (VERSION_META_KEY.into(), "1.21.4".into())];
         let node =
             Node { meta: meta.into_iter().collect(), ..Node::new(crate::NodeName::new("one").unwrap(), "10.0.0.1") };
         assert_eq!(unrequested_txt_records(&node, RecordOwner::Question, 0).count(), 0);

@@ -438,7 +438,7 @@ fn offline_commands_work_without_an_agent() {
     assert_eq!((key.code, key.out.len()), (0, 45), "32 bytes in base64 and a line feed: {key:?}");
     assert_ne!(key.out, run("keygen").out);
     assert_eq!(run("-v").out, run("version").out);
-    assert!(run("version -format=json").out.contains(r#""Version": "2.0.0""#));
+    assert!(run("version -format=json").out.contains(r#""Version": "1.21.4""#));
     for (shell, flag) in [("bash", " -detailed "), ("zsh", "-detailed"), ("fish", " -o detailed ")] {
         let script = run(&format!("completion {shell}"));
         assert!(script.code == 0 && script.out.contains("datacenters"), "{shell}: {}", script.err);

@@ -47,7 +47,8 @@ pub(super) fn run(arguments: &AclSetupArguments) -> CommandResult {
 /// Lists the steps that the agent needs besides its tokens.
 fn describe_remaining_steps(info: &AgentSelf) -> String {
     let mut text = String::new();
-    if info.debug_config.get("ACLEnableTokenPersistence") == Some(&Value::Bool(false)) {
+    let persists_tokens = info.debug_config.get("ACLTokens").and_then(|tokens| tokens.get("EnablePersistence"));
+    if persists_tokens == Some(&Value::Bool(false)) {
         text.push_str(
             "   The tokens are lost on restart: set acl.enable_token_persistence = true on this agent, restart it and \
              run this command again.\n",
