@@ -80,6 +80,6 @@ telemetry {
 
 log_level            = "info"
 log_json             = false
-log_file             = "/var/log/tribune/"
+log_file             = "/var/log/tribune/tribune.log"
 log_rotate_bytes     = 104857600
 log_rotate_max_files = 10

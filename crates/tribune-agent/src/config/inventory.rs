@@ -57,6 +57,13 @@ fn http_timeouts_apply_only_to_clients() {
 }
 
 #[test]
+fn log_directory_and_zero_duration_use_defaults() {
+    let file = settings_with("log_file", r#""logs/" log_rotate_duration = "0s""#).logging.file.unwrap();
+    assert_eq!(file.path.to_str(), Some("logs/consul.log"));
+    assert_eq!(file.duration, Duration::from_secs(24 * 3600));
+}
+
+#[test]
 fn zero_keeps_the_default() {
     let default = settings_with("server", "true");
     for (key, zero) in [

@@ -2,13 +2,17 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// Lets a log collector in the agent's group read the file.
+const FILE_MODE: u32 = 0o640;
 
 /// Location and rotation settings of the log file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogFileSettings {
-    /// Base path. The creation time is added to the name (`name-<nanoseconds>.log`).
+    /// The file being written. Rotation adds the time to its name (`name-<nanoseconds>.log`).
     pub path: PathBuf,
     /// Age at which the file is rotated.
     pub duration: Duration,
@@ -22,39 +26,53 @@ pub struct LogFileSettings {
 pub(super) struct RotatingLogFile {
     rules: LogFileSettings,
     file: File,
-    opened_at: Instant,
+    created_at: SystemTime,
     written: u64,
 }
 
 impl RotatingLogFile {
+    /// Opens the file for appending. Its size and age count, so that an agent that restarts often still rotates it.
     pub(super) fn open(rules: LogFileSettings) -> io::Result<Self> {
-        let file = rules.open_new_file()?;
-        Ok(Self { rules, file, opened_at: Instant::now(), written: 0 })
+        fs::create_dir_all(rules.directory())?;
+        let file = OpenOptions::new().create(true).append(true).mode(FILE_MODE).open(&rules.path)?;
+        let metadata = file.metadata()?;
+        // Not every file system records the time of creation.
+        let created_at = metadata.created().or_else(|_| metadata.modified())?.min(SystemTime::now());
+        Ok(Self { rules, file, created_at, written: metadata.len() })
     }
 
     pub(super) fn write(&mut self, line: &[u8]) -> io::Result<()> {
         let is_full = self.rules.bytes.is_some_and(|bytes| self.written >= bytes);
-        if is_full || self.opened_at.elapsed() >= self.rules.duration {
-            self.file = self.rules.open_new_file()?;
-            self.opened_at = Instant::now();
+        let is_old = self.created_at.elapsed().unwrap_or_default() >= self.rules.duration;
+        if is_full || is_old {
+            if let Err(error) = self.rotate() {
+                // The file may be writable although its directory is not.
+                let _ = writeln!(io::stderr(), "failed to rotate {}: {error}", self.rules.path.display());
+            }
+            self.created_at = SystemTime::now();
             self.written = 0;
-            self.rules.remove_old_files()?;
         }
         self.file.write_all(line)?;
         self.written += line.len() as u64;
         Ok(())
     }
+
+    fn rotate(&mut self) -> io::Result<()> {
+        let path = &self.rules.path;
+        // Another program may have moved the file, and a link or device such as `/dev/stderr` must stay in place.
+        if fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_file()) {
+            let nanos = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
+            let (stem, extension) = self.rules.name_parts();
+            fs::rename(path, path.with_file_name(format!("{stem}-{nanos}{extension}")))?;
+        }
+        *self = Self::open(self.rules.clone())?;
+        self.rules.remove_old_files()
+    }
 }
 
 impl LogFileSettings {
-    fn open_new_file(&self) -> io::Result<File> {
-        let nanos = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-        let (stem, extension) = self.name_parts();
-        if let Some(dir) = self.path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
-            fs::create_dir_all(dir)?;
-        }
-        let path = self.path.with_file_name(format!("{stem}-{nanos}{extension}"));
-        OpenOptions::new().create(true).append(true).open(path)
+    fn directory(&self) -> &Path {
+        self.path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
     }
 
     fn name_parts(&self) -> (String, String) {
@@ -66,10 +84,9 @@ impl LogFileSettings {
     /// Removes the oldest files beyond `files_max`; the one being written does not count.
     fn remove_old_files(&self) -> io::Result<()> {
         let Some(files_max) = self.files_max else { return Ok(()) };
-        let dir = self.path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let (stem, extension) = self.name_parts();
         let mut ours: Vec<(u128, PathBuf)> = Vec::new();
-        for entry in fs::read_dir(dir)? {
+        for entry in fs::read_dir(self.directory())? {
             let path = entry?.path();
             let name = path.file_name().map(|it| it.to_string_lossy().into_owned()).unwrap_or_default();
             let nanos = name.strip_prefix(&format!("{stem}-")).and_then(|it| it.strip_suffix(&extension));
@@ -79,7 +96,7 @@ impl LogFileSettings {
         }
 
         ours.sort_unstable();
-        let surplus = ours.len().saturating_sub(files_max + 1);
+        let surplus = ours.len().saturating_sub(files_max);
         ours.into_iter().take(surplus).try_for_each(|(_, path)| fs::remove_file(path))
     }
 }
@@ -105,7 +122,8 @@ mod tests {
         let mut left: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|it| it.unwrap().path()).collect();
         left.sort();
         assert_eq!(left.len(), 3, "the file being written and two older ones");
-        assert_eq!(fs::read_to_string(&left[2]).unwrap(), "line number 9\n");
+        assert_eq!(fs::read_to_string(&left[1]).unwrap(), "line number 8\n");
+        assert_eq!(fs::read_to_string(dir.path().join("agent.log")).unwrap(), "line number 9\n");
     }
 
     #[test]
@@ -121,7 +139,44 @@ mod tests {
             fs::read_dir(dir.path()).unwrap().count() - before
         };
         assert_eq!(count(Duration::from_secs(3600)), 1);
-        assert_eq!(count(Duration::ZERO), 3, "each line is older than no time");
+        assert_eq!(count(Duration::ZERO), 2, "each line is older than no time");
+    }
+
+    fn rotating_after_eight_bytes(path: &Path) -> RotatingLogFile {
+        let rules = LogFileSettings { path: path.to_owned(), duration: Duration::MAX, bytes: Some(8), files_max: None };
+        RotatingLogFile::open(rules).unwrap()
+    }
+
+    #[test]
+    fn restart_appends_and_counts_the_existing_size() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("agent");
+        for (line, expected) in [("one\n", "one\n"), ("two\n", "one\ntwo\n"), ("three\n", "three\n")] {
+            rotating_after_eight_bytes(&path).write(line.as_bytes()).unwrap();
+            assert_eq!(fs::read_to_string(&path).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn rotation_recreates_a_removed_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("agent.log");
+        let mut file = rotating_after_eight_bytes(&path);
+        file.write(b"a long line\n").unwrap();
+        fs::remove_file(&path).unwrap();
+        file.write(b"next\n").unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), "next\n");
+    }
+
+    #[test]
+    fn rotation_leaves_a_link_in_place() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("agent.log");
+        std::os::unix::fs::symlink("/dev/null", &path).unwrap();
+        let mut file = rotating_after_eight_bytes(&path);
+        file.write(b"a long line\n").unwrap();
+        file.write(b"next\n").unwrap();
+        assert!(path.is_symlink());
     }
 
     #[test]

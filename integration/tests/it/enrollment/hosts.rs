@@ -55,8 +55,11 @@ fn invited_hosts_form_a_secure_datacenter_that_survives_its_first_server() {
     let second = Machine::new("server-2").joined(&for_servers);
     let third = Machine::new("server-3").joined(&for_servers);
     let for_client = first.invite("-client");
-    let client = Machine::new("client-1").joined(&for_client);
+    let client = Machine::new("client-1");
+    let log_file = client.path("named.log");
+    let client = client.configured(&json!({"log_file": log_file})).joined(&for_client);
     wait("all servers vote", || first.has_voters(3));
+    wait("the log has the configured name", || contains(&fs::read_to_string(&log_file)?, &["INFO"]));
 
     for machine in [&first, &second, &third, &client] {
         assert_eq!(mode(machine, AGENT_FILE), 0o640);

@@ -22,16 +22,17 @@ pub(super) fn resolve_logging(config: &mut Config) -> LoggingSettings {
     });
 
     let is_json = config.get("log_json", false, "write the log as JSON");
-    let description = "also write the log to this file; a path ending in `/` is a directory";
+    let description = "also write the log to this file; a path ending in `/` means `consul.log` in that directory";
     let path = config.get("log_file", String::new(), description);
     let bytes = config.get("log_rotate_bytes", 0_u64, "rotate the log file after this many bytes; 0 means no limit");
     let mut files_kept = 0_i64;
     let description = "number of rotated log files to keep: 0 keeps all, -1 none";
     config.read_within("log_rotate_max_files", -1..=i64::MAX, &mut files_kept, description);
 
+    let duration = config.get("log_rotate_duration", LOG_ROTATE_DEFAULT, "rotate the log file after this time");
     let file = LogFileSettings {
-        path: if path.ends_with('/') { PathBuf::from(&path).join("tribune.log") } else { path.clone().into() },
-        duration: config.get("log_rotate_duration", LOG_ROTATE_DEFAULT, "rotate the log file after this time"),
+        path: if path.ends_with('/') { PathBuf::from(&path).join("consul.log") } else { path.clone().into() },
+        duration: if duration.is_zero() { LOG_ROTATE_DEFAULT } else { duration },
         bytes: Some(bytes).filter(|bytes| *bytes > 0),
         files_max: (files_kept != 0).then(|| usize::try_from(files_kept).unwrap_or(0)),
     };
