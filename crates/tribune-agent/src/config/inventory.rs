@@ -64,6 +64,12 @@ fn log_directory_and_zero_duration_use_defaults() {
 }
 
 #[test]
+fn start_join_is_retried() {
+    let settings = settings_with("start_join", r#"["b"] retry_join = ["a"]"#);
+    assert_eq!(settings.cluster.lan.retry_join, ["a", "b"]);
+}
+
+#[test]
 fn zero_keeps_the_default() {
     let default = settings_with("server", "true");
     for (key, zero) in [

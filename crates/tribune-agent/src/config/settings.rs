@@ -454,7 +454,7 @@ mod tests {
         assert_eq!(settings.dns.zone.domain, plain.dns.zone.domain);
         assert_eq!(settings.primary_datacenter, plain.datacenter);
         assert_eq!((settings.dns.recursors, settings.http.block_endpoints), (Vec::new(), Vec::new()));
-        assert_eq!((settings.cluster.lan.retry_join, settings.cluster.wan.start_join), (vec!["a".into()], Vec::new()));
+        assert_eq!((settings.cluster.lan.retry_join, settings.cluster.wan.retry_join), (vec!["a".into()], Vec::new()));
         for (key, reason) in [("bind_addr", "bind_addr cannot be empty"), ("datacenter", "datacenter cannot be empty")]
         {
             let refused = with(&format!("\n{key} = \"\"")).unwrap_err().to_string();

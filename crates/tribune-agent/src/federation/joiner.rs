@@ -59,7 +59,7 @@ impl Federation {
     }
 }
 
-/// Applies `start_join_wan`, `retry_join_wan` and the DNS names in this datacenter's invitation.
+/// Applies `retry_join_wan` and the DNS names in this datacenter's invitation.
 pub(crate) struct WanJoiner {
     federation: Federation,
     replica: Replica,
@@ -78,7 +78,6 @@ pub(crate) struct WanJoiner {
 #[derive(Default)]
 struct WanJoinRound {
     has_joined_other: bool,
-    has_found_own: bool,
     /// The reason for each name or address that failed.
     failures: BTreeMap<String, String>,
 }
@@ -110,12 +109,6 @@ impl WanJoiner {
         // A datacenter joins under its cluster ID, which exists once it is bootstrapped.
         while links.entry(&own).is_none() {
             let _ = changes.changed().await;
-        }
-        if !joining.start_join.is_empty() {
-            let round = self.try_names(&joining.start_join).await;
-            if !round.has_joined_other && !round.has_found_own && self.federation.reachability().is_empty() {
-                return Err("failed to join any start_join address (WAN); use retry_join to keep trying".to_owned());
-            }
         }
 
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
@@ -223,7 +216,6 @@ impl WanJoiner {
                     if !is_own && names.iter().any(|name| !self.responded.contains(name)) {
                         info!(pool = "WAN", %address, "Join completed");
                     }
-                    round.has_found_own |= is_own;
                     round.has_joined_other |= !is_own;
                     self.responded.extend(names);
                     self.datacenters.insert(address, datacenter);

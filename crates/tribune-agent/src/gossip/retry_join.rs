@@ -42,9 +42,6 @@ impl PoolJoiner {
 
     /// Returns only when it gives up, with the reason.
     async fn keep_joined(&self) -> String {
-        if !self.joining.start_join.is_empty() && !self.try_addresses(&self.joining.start_join).await {
-            return "failed to join any start_join address (LAN); use retry_join to keep trying".to_owned();
-        }
         self.warn_of_former_cluster().await;
         let mut searched = Instant::now();
         loop {

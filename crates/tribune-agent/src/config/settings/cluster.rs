@@ -67,8 +67,6 @@ pub enum BootstrapMode {
 /// Settings for joining a datacenter or the federation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinSettings {
-    /// Addresses (`host` or `host:port`) that are tried once at startup.
-    pub start_join: Vec<String>,
     /// Addresses that are retried until one responds.
     pub retry_join: Vec<String>,
     /// Maximum delay between attempts.
@@ -186,13 +184,12 @@ fn resolve_joining(config: &mut Config, suffix: &str, rejoin_after_leave: bool) 
     let mut retries = 0;
     config.read_within(&retry_max, -1..=i64::MAX, &mut retries, description);
 
+    let description = "nodes to join, retried until one responds: `host`, `host:port`, `provider=…` or `exec=…`";
+    let mut addresses = read_join_list(config, &retry_join, description);
+    addresses.extend(read_join_list(config, &start_join, "further nodes for `retry_join` or `retry_join_wan`"));
+
     let joining = JoinSettings {
-        start_join: read_join_list(config, &start_join, "nodes to join once at startup: `host` or `host:port`"),
-        retry_join: read_join_list(
-            config,
-            &retry_join,
-            "nodes to join, retried until one responds; also `provider=…` and `exec=…`",
-        ),
+        retry_join: addresses,
         retry_interval: config.get(&retry_interval, RETRY_INTERVAL, "maximum delay between join attempts"),
         retry_max: u64::try_from(retries).ok().filter(|max| *max > 0),
         rejoin_after_leave,

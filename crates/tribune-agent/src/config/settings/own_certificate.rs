@@ -67,7 +67,6 @@ fn check_server(tls: &TlsCredentials, settings: &Settings) -> Option<ExpectedRej
 
     let error = check(ClientAuth::Server(None)).filter(|_| settings.network.wan.is_some())?;
     let is_federated = !settings.cluster.wan.retry_join.is_empty()
-        || !settings.cluster.wan.start_join.is_empty()
         || !settings.takeover.datacenters.is_empty()
         || settings.primary_datacenter != *datacenter
         || tls.names_several_datacenters();
