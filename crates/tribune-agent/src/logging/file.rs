@@ -63,7 +63,8 @@ impl RotatingLogFile {
         if fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_file()) {
             let nanos = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
             let (stem, extension) = self.rules.name_parts();
-            fs::rename(path, path.with_file_name(format!("{stem}-{nanos}{extension}")))?;
+            self.file.sync_data()?;
+            tribune_fs::rename_durably(path, &self.rules.directory().join(format!("{stem}-{nanos}{extension}")))?;
         }
         *self = Self::open(self.rules.clone())?;
         self.rules.remove_old_files()
