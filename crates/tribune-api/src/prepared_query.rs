@@ -48,7 +48,6 @@ struct QueryTemplateJson<'a> {
 #[serde(rename_all = "PascalCase")]
 struct ServiceQueryJson<'a> {
     service: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
     sameness_group: &'a str,
     failover: QueryFailoverJson<'a>,
     only_passing: bool,
@@ -66,8 +65,7 @@ struct ServiceQueryJson<'a> {
 struct QueryFailoverJson<'a> {
     nearest_n: u64,
     datacenters: Option<&'a [String]>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    targets: Vec<FailoverTargetJson<'a>>,
+    targets: Option<Vec<FailoverTargetJson<'a>>>,
 }
 
 #[derive(Debug, Serialize)]
@@ -165,7 +163,7 @@ impl<'a> From<&'a PreparedQueryDefinition> for PreparedQueryJson<'a> {
                 failover: QueryFailoverJson {
                     nearest_n: service.nearest_n,
                     datacenters: list(&service.datacenters),
-                    targets: targets.collect(),
+                    targets: (!service.targets.is_empty()).then(|| targets.collect()),
                 },
                 only_passing: service.only_passing,
                 ignore_check_ids: list(&service.ignore_check_ids),

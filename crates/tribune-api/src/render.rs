@@ -86,6 +86,7 @@ impl Serialize for ServiceJson<'_> {
         }
         out.serialize_field("Proxy", &ProxyJson(service))?;
         out.serialize_field("Connect", &connect_json(service))?;
+        out.serialize_field("PeerName", "")?;
         out.serialize_field("CreateIndex", &created.0)?;
         out.serialize_field("ModifyIndex", &modified.0)?;
         out.end()
@@ -129,16 +130,12 @@ impl Serialize for CatalogServiceJson<'_> {
         if !service.named_ports.is_empty() {
             out.serialize_field("ServicePorts", &ports_json(service))?;
         }
-        if !service.socket_path.is_empty() {
-            out.serialize_field("ServiceSocketPath", &service.socket_path)?;
-        }
 
+        out.serialize_field("ServiceSocketPath", &service.socket_path)?;
         out.serialize_field("ServiceEnableTagOverride", &service.enable_tag_override)?;
         out.serialize_field("ServiceProxy", &ProxyJson(service))?;
         out.serialize_field("ServiceConnect", &connect_json(service))?;
-        if let Some(locality) = &service.locality {
-            out.serialize_field("ServiceLocality", locality)?;
-        }
+        out.serialize_field("ServiceLocality", &service.locality)?;
         out.serialize_field("CreateIndex", &created.0)?;
         out.serialize_field("ModifyIndex", &modified.0)?;
         out.end()
@@ -253,14 +250,9 @@ impl CheckJson<'_> {
         out.serialize_field("ServiceName", self.service.map_or("", |service| service.name.as_str()))?;
         out.serialize_field("ServiceTags", &tags)?;
         out.serialize_field("Type", &check.kind)?;
-        if !check.interval.is_empty() {
-            out.serialize_field("Interval", &check.interval)?;
-        }
-
-        if !check.timeout.is_empty() {
-            out.serialize_field("Timeout", &check.timeout)?;
-        }
-
+        out.serialize_field("Interval", &check.interval)?;
+        out.serialize_field("Timeout", &check.timeout)?;
+        out.serialize_field("ExposedPort", &0)?;
         out.serialize_field("Definition", &CheckDefinitionJson(check.definition.as_deref(), self.secrets))?;
         out.serialize_field("CreateIndex", &self.indexes.0)?;
         out.serialize_field("ModifyIndex", &self.indexes.1)?;
@@ -516,7 +508,12 @@ impl Serialize for ProxyJson<'_> {
         match self.0.mesh.as_deref() {
             Some(role) => ProxyBody::of(Some(role)).serialize(serializer),
             None => {
-                serializer.collect_map(["MeshGateway", "Expose"].map(|part| (part, MapJson::new(None::<(&str, &str)>))))
+                let mut out = serializer.serialize_struct("Proxy", 3)?;
+                out.serialize_field("Mode", "")?;
+                for part in ["MeshGateway", "Expose"] {
+                    out.serialize_field(part, &MapJson::new(None::<(&str, &str)>))?;
+                }
+                out.end()
             }
         }
     }

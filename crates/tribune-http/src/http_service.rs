@@ -167,10 +167,9 @@ impl HttpService {
     /// ones.
     fn insert_common_headers(&self, headers: &mut HeaderMap, entered_here: bool) {
         headers.insert(VARY, HeaderValue::from_static("Accept-Encoding"));
-        if let Some(policy) = self.context.authorizer.default_policy() {
-            // The policy of the server that decided takes precedence.
-            headers.entry(DEFAULT_ACL_POLICY).or_insert(HeaderValue::from_static(policy.as_str()));
-        }
+        let policy = self.context.authorizer.default_policy().map_or("allow", |policy| policy.as_str());
+        // The policy of the server that decided takes precedence.
+        headers.entry(DEFAULT_ACL_POLICY).or_insert(HeaderValue::from_static(policy));
 
         if !entered_here {
             return;

@@ -154,7 +154,8 @@ mod tests {
     fn prepared_query_round_trips() {
         let body = br#"{"ID":"ABC","Name":"q","Session":"","Token":"t",
             "Template":{"Type":"name_prefix_match","Regexp":"^(.*)$","RemoveEmptyTags":true},
-            "Service":{"Service":"web","Failover":{"NearestN":2,"Datacenters":["dc2"]},"OnlyPassing":true,
+            "Service":{"Service":"web","SamenessGroup":"",
+            "Failover":{"NearestN":2,"Datacenters":["dc2"],"Targets":null},"OnlyPassing":true,
             "IgnoreCheckIDs":["c"],"Near":"_agent","Tags":["a","!b"],"NodeMeta":{"r":"1"},"ServiceMeta":null,
             "Connect":false},"DNS":{"TTL":"10s"},"CreateIndex":7,"ModifyIndex":9}"#;
         let query = decode_prepared_query(body).unwrap();

@@ -55,7 +55,16 @@ fn local_services() -> BTreeMap<String, ServiceSpec> {
 }
 
 /// Check fields that were added after the reference Consul version.
-const YOUNGER_FIELDS: [&str; 3] = ["\"Datacenter\"", "\"Interval\": ", "\"Timeout\": "];
+const YOUNGER_FIELDS: [&str; 8] = [
+    "\"Datacenter\"",
+    "\"ExposedPort\"",
+    "\"Mode\"",
+    "\"PeerName\"",
+    "\"ServiceLocality\"",
+    "\"ServiceSocketPath\"",
+    "\"Interval\": ",
+    "\"Timeout\": ",
+];
 
 #[track_caller]
 fn assert_golden(name: &str, actual: Vec<u8>) {

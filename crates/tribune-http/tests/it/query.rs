@@ -38,7 +38,8 @@ async fn queries_are_created_updated_and_deleted() {
         one.json(),
         json!([{"ID": id, "Name": "q1", "Session": "", "Token": "<hidden>",
                 "Template": {"Type": "", "Regexp": "", "RemoveEmptyTags": false},
-                "Service": {"Service": "web", "Failover": {"NearestN": 0, "Datacenters": null},
+                "Service": {"Service": "web", "SamenessGroup": "",
+                            "Failover": {"NearestN": 0, "Datacenters": null, "Targets": null},
                             "OnlyPassing": false, "IgnoreCheckIDs": null, "Near": "", "Tags": null,
                             "NodeMeta": null, "ServiceMeta": null, "Connect": false},
                 "DNS": {"TTL": ""}, "CreateIndex": index, "ModifyIndex": index}])
