@@ -91,15 +91,18 @@ fn from_replica(error: tribune_raft::Error) -> ApiError {
     }
 }
 
+/// The error for a check that this agent does not have.
+pub(crate) fn unknown_check(id: &str) -> ApiError {
+    ApiError::not_found(format!("Unknown check ID \"{id}\". Ensure that the check ID is passed, not the check name."))
+}
+
 fn from_agent(error: tribune_local::Error) -> ApiError {
     use tribune_local::Error as Local;
     match error {
         Local::UnknownService(id) => ApiError::not_found(format!(
             "Unknown service ID \"{id}\". Ensure that the service ID is passed, not the service name."
         )),
-        Local::UnknownCheck(id) => ApiError::not_found(format!(
-            "Unknown check ID \"{id}\". Ensure that the check ID is passed, not the check name."
-        )),
+        Local::UnknownCheck(id) => unknown_check(id.as_str()),
         Local::NotTtl(id) => ApiError::server_error(format!("CheckID \"{id}\" does not have associated TTL")),
         Local::RemoteScriptsDisabled => ApiError::bad_request(
             "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true",

@@ -81,8 +81,11 @@ impl Authorized<ServerContext> {
         Ok(render(stored, state.acl(), layout)?.into())
     }
 
-    /// Deletes an object. A missing object is not an error, because clients retry until they receive `true`.
-    async fn remove_acl_object(&self, key: AclKey, layout: Layout) -> Result<JsonBody, Error> {
+    /// Deletes an object. If it is missing, the error calls it a `kind`.
+    async fn remove_acl_object(&self, key: AclKey, kind: &str, layout: Layout) -> Result<JsonBody, Error> {
+        if self.dc.replica.confirmed_state().await?.acl().object(&key).is_none() {
+            return Err(ApiError::not_found(format!("Cannot find {kind} to delete")).into());
+        }
         self.apply_and_confirm(Command::Acl(Box::new(AclChange::Remove(vec![key]))), layout).await
     }
 }

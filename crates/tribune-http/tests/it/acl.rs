@@ -178,8 +178,8 @@ async fn policies_are_written_read_and_removed() {
     assert_eq!(names, ["builtin/global-read-only", "global-management", "team/ops"]);
     assert_eq!((&list[2]["Datacenters"], list[2].get("Rules")), (&Value::Null, None));
 
-    for _ in 0..2 {
-        assert_eq!(root.request("DELETE", &format!("acl/policy/{id}"), "").await.status_and_text(), (200, "true"));
+    for expected in [(200, "true"), (404, "Cannot find policy to delete")] {
+        assert_eq!(root.request("DELETE", &format!("acl/policy/{id}"), "").await.status_and_text(), expected);
     }
     let missing = root.get(&format!("acl/policy/{id}")).await;
     assert_eq!(missing.status_and_text(), (404, "Requested policy does not exist: ACL not found"));
@@ -269,8 +269,8 @@ async fn tokens_are_written_read_and_removed() {
     assert_eq!((&changed["SecretID"], changed.get("Policies")), (&created["SecretID"], None));
     assert_eq!(changed["ExpirationTime"], created["ExpirationTime"]);
 
-    for _ in 0..2 {
-        assert_eq!(root.request("DELETE", &path, "").await.status_and_text(), (200, "true"));
+    for expected in [(200, "true"), (404, "Cannot find token to delete")] {
+        assert_eq!(root.request("DELETE", &path, "").await.status_and_text(), expected);
     }
     assert_eq!(root.get(&path).await.status_and_text(), (403, "token does not exist: ACL not found"));
     assert_eq!(

@@ -36,13 +36,13 @@ async fn invalid_agent_requests_return_consul_errors() {
     for (uri, body, status, text) in [
         ("/v1/agent/service/deregister/x", "", 404, "Unknown service ID \"x\". Ensure that the service ID is passed"),
         ("/v1/agent/check/deregister/x", "", 404, "Unknown check ID \"x\""),
-        ("/v1/agent/check/pass/x", "", 500, "CheckID \"x\" does not have associated TTL"),
+        ("/v1/agent/check/pass/x", "", 404, "Unknown check ID \"x\""),
         ("/v1/agent/check/warn/port", "", 500, "CheckID \"port\" does not have associated TTL"),
         ("/v1/agent/check/update/port", r#"{"Status":"fine"}"#, 400, "Invalid check status: 'fine'"),
         (
             "/v1/agent/check/register",
             r#"{"Name":"c","ServiceID":"x","TTL":"1m"}"#,
-            500,
+            404,
             "ServiceID \"x\" does not exist",
         ),
         (

@@ -148,8 +148,8 @@ async fn auth_methods_are_written_read_and_removed_with_their_dependents() {
     let token = log_in(&node, "j", &issuer.sign(json!({"aud": "tribune"}))).await.json();
     let own = Caller { node: &node, token: token["SecretID"].as_str().unwrap().to_owned() };
     assert_eq!(own.get("acl/token/self").await.status, 200);
-    for _ in 0..2 {
-        assert_eq!(root.request("DELETE", "acl/auth-method/j", "").await.status_and_text(), (200, "true"));
+    for expected in [(200, "true"), (404, "Cannot find auth method to delete")] {
+        assert_eq!(root.request("DELETE", "acl/auth-method/j", "").await.status_and_text(), expected);
     }
     assert_eq!(own.get("acl/token/self").await.status_and_text(), (403, "ACL not found"));
     assert_eq!(root.get(&path).await.status_and_text(), (404, "Requested binding rule does not exist: ACL not found"));

@@ -5,7 +5,8 @@ use axum::Router;
 use axum::routing::{delete, get};
 use tribune_api::acl::AdmissionBody;
 use tribune_api::{ApiError, json};
-use tribune_core::acl::AclKey;
+use tribune_core::Command;
+use tribune_core::acl::{AclChange, AclKey};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
@@ -43,5 +44,6 @@ async fn withdraw_admission(
         ))
         .into());
     }
-    context.remove_acl_object(AclKey::Admission(datacenter), query.layout).await
+    let removal = AclChange::Remove(vec![AclKey::Admission(datacenter)]);
+    context.apply_and_confirm(Command::Acl(Box::new(removal)), query.layout).await
 }

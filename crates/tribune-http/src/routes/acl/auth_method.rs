@@ -88,5 +88,5 @@ async fn put_method(
 /// Deletes an auth method together with its binding rules and the tokens it created.
 async fn delete_method(context: Authorized<ServerContext>, name: PathTail, query: Query) -> Result<JsonBody, Error> {
     let name = FoldedName::new(name.require(MISSING_NAME)?);
-    context.remove_acl_object(AclKey::AuthMethod(name), query.layout).await
+    context.remove_acl_object(AclKey::AuthMethod(name), "auth method", query.layout).await
 }

@@ -71,5 +71,5 @@ async fn put_rule(
 
 async fn delete_rule(context: Authorized<ServerContext>, id: PathTail, query: Query) -> Result<JsonBody, Error> {
     let id = parse_acl_id(id.require(MISSING_ID)?)?;
-    context.remove_acl_object(AclKey::BindingRule(id), query.layout).await
+    context.remove_acl_object(AclKey::BindingRule(id), "binding rule", query.layout).await
 }

@@ -154,5 +154,5 @@ async fn delete_policy(
     context.forward_unless_primary(call).await?;
     let state = context.dc.replica.confirmed_state().await?;
     state.acl().policy(&id).map_or(Ok(()), refuse_policy_delete)?;
-    context.remove_acl_object(AclKey::Policy(id), query.layout).await
+    context.remove_acl_object(AclKey::Policy(id), "policy", query.layout).await
 }

@@ -109,5 +109,5 @@ async fn delete_role(
 ) -> Result<JsonBody, Error> {
     let id = parse_acl_id(id.require("Missing role ID")?)?;
     context.forward_unless_primary(call).await?;
-    context.remove_acl_object(AclKey::Role(id), query.layout).await
+    context.remove_acl_object(AclKey::Role(id), "role", query.layout).await
 }

@@ -266,7 +266,7 @@ async fn delete_token(
         let text = format!("this token is the identity of a server. To remove that: tribune expel {}", server.node);
         return Err(ApiError::bad_request(text).into());
     }
-    context.remove_acl_object(AclKey::Token(accessor), query.layout).await
+    context.remove_acl_object(AclKey::Token(accessor), "token", query.layout).await
 }
 
 /// Forwards a token write to the primary datacenter unless the token is local.

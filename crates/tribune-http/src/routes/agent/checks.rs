@@ -11,7 +11,7 @@ use tribune_core::{Check, CheckId, CheckSpec, HealthStatus, ServiceInstance};
 use tribune_local::{AgentSnapshot, RegisteredCheck};
 
 use super::{AgentContext, respond_filtered};
-use crate::error::Error;
+use crate::error::{Error, unknown_check};
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::read::selection::CompiledFilter;
 use crate::response::JsonBody;
@@ -75,7 +75,7 @@ async fn register_check(context: Authorized<AgentContext>, body: Bytes) -> Resul
     context.registration_access().put_check(&spec)?;
     context.registrar().register_check(spec).await.map_err(|error| match error {
         tribune_local::Error::UnknownService(id) => {
-            ApiError::server_error(format!("ServiceID \"{id}\" does not exist")).into()
+            ApiError::not_found(format!("ServiceID \"{id}\" does not exist")).into()
         }
         other => Error::from(other),
     })
@@ -101,18 +101,14 @@ async fn run_check(context: Authorized<AgentContext>, PathTail(id): PathTail) ->
     if is_probed { Ok(()) } else { Err(unknown().into()) }
 }
 
-/// Updates a TTL check. Any other check is an error, and a missing check gets the same error, as in Consul.
+/// Updates a TTL check. Any other check is an error.
 async fn update_ttl(
     context: &Authorized<AgentContext>,
     PathTail(id): &PathTail,
     status: HealthStatus,
     output: &str,
 ) -> Result<(), Error> {
-    let not_ttl = || ApiError::server_error(format!("CheckID \"{id}\" does not have associated TTL"));
-    let id = CheckId::new(id.as_str()).map_err(|_| not_ttl())?;
+    let id = CheckId::new(id.as_str()).map_err(|_| unknown_check(id))?;
     context.registration_access().change_check(id.as_str())?;
-    context.agent.update_ttl(&id, status, output).await.map_err(|error| match error {
-        tribune_local::Error::UnknownCheck(_) | tribune_local::Error::NotTtl(_) => not_ttl().into(),
-        other => Error::from(other),
-    })
+    Ok(context.agent.update_ttl(&id, status, output).await?)
 }
