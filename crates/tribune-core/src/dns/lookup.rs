@@ -206,8 +206,8 @@ impl<'a> DnsLookup<'a> {
     ) -> AnswerDraft {
         let draft = match self.question.record_type {
             RecordType::SRV => self.answer_srv(instances, port, ttl, depends),
-            RecordType::A | RecordType::AAAA | RecordType::ANY => self.answer_addresses(instances, ttl, depends),
-            _ => return self.no_data(depends),
+            // An alias answers a question of any type (RFC 1034).
+            _ => self.answer_addresses(instances, ttl, depends),
         };
         if draft.sets.iter().all(Vec::is_empty) {
             return AnswerDraft { unusable: draft.unusable, ..self.no_data(draft.dependencies) };
@@ -223,12 +223,12 @@ impl<'a> DnsLookup<'a> {
         examined.filter(move |instance| instance.status() <= worst)
     }
 
-    /// Address records, each address once. Aliases only when no instance has an address.
+    /// Address records of the requested type, each once. Aliases only when no instance has an address.
     fn answer_addresses(self, instances: &[InstanceView<'a>], ttl: u32, mut depends: DraftDependencies) -> AnswerDraft {
         let mut units = Vec::new();
         let mut aliases = Vec::new();
         let mut unusable = Vec::new();
-        let mut has_ipv4 = false;
+        let mut would_hide_addresses = false;
         let mut seen = BTreeSet::new();
         for instance in instances {
             match self.instance_address(instance) {
@@ -236,7 +236,7 @@ impl<'a> DnsLookup<'a> {
                     units.push(RecordBundle::from_record(address_record(RecordOwner::Question, ttl, ip)));
                 }
                 Some(RegisteredAddress::Host(host)) => aliases.push(host),
-                Some(RegisteredAddress::Ip(ip)) => has_ipv4 |= ip.is_ipv4(),
+                Some(RegisteredAddress::Ip(_)) => would_hide_addresses = true,
                 Some(RegisteredAddress::Invalid(text)) => unusable.push(self.unusable_instance(instance, Some(text))),
                 None => {}
             }
@@ -247,8 +247,9 @@ impl<'a> DnsLookup<'a> {
             return AnswerDraft { records_max, unusable, ..AnswerDraft::shuffled(units, depends) };
         }
 
-        // A resolver applies an alias to all record types, so one in an AAAA answer would hide the IPv4 instances.
-        if has_ipv4 {
+        // A resolver applies an alias to all record types, so one in an AAAA or HTTPS answer would hide the other
+        // instances. Only a question for IPv4 addresses still gets it, because its client may be unable to use IPv6.
+        if would_hide_addresses && self.question.record_type != RecordType::A {
             aliases.clear();
         }
         aliases.sort();

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use super::answer_draft::{AnswerDraft, DraftDependencies};
 use super::extended_error::ExtendedDnsError;
-use super::record::{RecordData, ResponseCode};
+use super::record::{RecordData, RecordType, ResponseCode};
 use super::subject::parse_subject;
 use super::zone::Zone;
 use super::{DnsQuestion, draft_from_slice};
@@ -57,6 +57,17 @@ pub fn draft_from_records(
         authority: vec![zone.soa_record(domain)],
         ..AnswerDraft::empty(absent, DraftDependencies::Everything)
     });
+
+    // A resolver applies an alias to all record types, so that of one datacenter would hide the addresses of another.
+    let is_alias = !draft.shuffled && !draft.sets.is_empty();
+    if is_alias && records.parts.len() > 1 && question.record_type != RecordType::A {
+        let for_ipv4 = DnsQuestion { record_type: RecordType::A, ..question.clone() };
+        let addresses = draft_from_records(&for_ipv4, records, zone, translates_wan, client);
+        if addresses.is_some_and(|addresses| addresses.shuffled) {
+            draft.sets.clear();
+            draft.authority = vec![zone.soa_record(domain)];
+        }
+    }
 
     // Resolvers cache a negative answer whatever its extended error, so only current data may give one.
     if draft.code == ResponseCode::NxDomain && (!records.unreachable.is_empty() || records.age().is_some()) {

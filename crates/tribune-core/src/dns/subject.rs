@@ -146,7 +146,7 @@ fn locate_subject(mut subject: DnsSubject, mut after: &[&str]) -> Option<Located
 
 /// Returns `None` if `keyword` is not a keyword, and `Some(None)` if the preceding labels are invalid for it.
 fn parse_keyword(keyword: &str, before: &[&str]) -> Option<Option<DnsSubject>> {
-    let is_protocol = matches!(before, [label] if ["_tcp", "_udp"].iter().any(|it| it.eq_ignore_ascii_case(label)));
+    let is_protocol = matches!(before, [label] if is_protocol_label(label));
     Some(match keyword {
         // The parent of RFC 2782 names must not depend on a lookup, which can fail while theirs are cached.
         "service" | "connect" | "query" if is_protocol => None,
@@ -173,15 +173,19 @@ fn parse_service(before: &[&str], connect: bool) -> Option<DnsSubject> {
     Some(DnsSubject::Service { name: (*name).into(), tag, connect, port: None })
 }
 
-/// Parses a query name, which may contain dots except in the single-label RFC 2782 form.
+/// Parses a query name, which may contain dots, also in the form of RFC 2782: `_a.b._tcp`.
 fn parse_prepared_query(before: &[&str]) -> Option<DnsSubject> {
-    if let [name, transport] = before
-        && let (Some(name), Some("tcp" | "udp")) =
-            (name.strip_prefix('_'), transport.to_ascii_lowercase().strip_prefix('_'))
+    let (last, others) = before.split_last()?;
+    if is_protocol_label(last)
+        && let Some(name) = others.join(".").strip_prefix('_')
     {
         return (!name.is_empty()).then(|| DnsSubject::Query(name.into()));
     }
-    (!before.is_empty()).then(|| DnsSubject::Query(before.join(".").into()))
+    Some(DnsSubject::Query(before.join(".").into()))
+}
+
+fn is_protocol_label(label: &str) -> bool {
+    label.eq_ignore_ascii_case("_tcp") || label.eq_ignore_ascii_case("_udp")
 }
 
 fn parse_address(before: &[&str]) -> Option<DnsSubject> {
@@ -315,6 +319,9 @@ mod tests {
         here("x.query", DnsSubject::Query("x".into()));
         here("a.b.QUERY", DnsSubject::Query("a.b".into()));
         here("_x._TCP.query", DnsSubject::Query("x".into()));
+        here("_a.b._tcp.query", DnsSubject::Query("a.b".into()));
+        here("_a._b.c._udp.query", DnsSubject::Query("a._b.c".into()));
+        here("a.b._tcp.query", DnsSubject::Query("a.b._tcp".into()));
         here("x.virtual", DnsSubject::Unsupported);
     }
 

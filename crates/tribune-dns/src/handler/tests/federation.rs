@@ -179,6 +179,18 @@ async fn answers_about_an_unreachable_datacenter_are_marked() {
 }
 
 #[tokio::test]
+async fn a_remote_alias_answers_any_type_unless_it_would_hide_addresses() {
+    for mut server in FederatedServer::both() {
+        server.script(vec![part("ams", &["10.2.0.1"]), part("fra", &["db.example"])], &[]);
+        for kind in [RecordType::HTTPS, RecordType::CNAME, RecordType::AAAA] {
+            assert_eq!(answers(&server.send("web.service.fra", kind).await), ["db.example."]);
+            let united = server.send("web.service._all", kind).await;
+            assert_eq!((united[3] & 0x0f, answers(&united).len()), (0, 0), "{kind:?}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn remote_drafts_are_cached_by_datacenter_and_version() {
     let [mut server, _] = FederatedServer::both();
     for (datacenter, version, address, expected) in [
