@@ -93,8 +93,7 @@ impl RecursorClient {
         self.query_once(config, client, recursors, packet, transport).await
     }
 
-    /// Resolves a host name to the address records relevant to a query of type `record_type`, or none on failure. They
-    /// only supplement a local answer, so recursors that timed out recently are skipped.
+    /// Resolves a host name to the address records relevant to a query of type `record_type`, or none on failure.
     pub(crate) async fn resolve_addresses(
         &self,
         config: &Config,
@@ -111,7 +110,11 @@ impl RecursorClient {
 
         for kind in kinds {
             let Some(packet) = recursive_query(name, *kind) else { continue };
-            let (recursors, _) = self.recursor_order(config);
+            let (mut recursors, silent) = self.recursor_order(config);
+            // A silent recursor may have recovered. That is worth a wait only if the client asked for the addresses.
+            if *kind == record_type {
+                recursors.extend(silent);
+            }
             let answer = self.query_once(config, client, recursors, &packet, DnsTransport::Udp).await;
             for record in answer.map(|answer| address_records(&answer)).unwrap_or_default() {
                 if !records.contains(&record) {
@@ -146,6 +149,7 @@ impl RecursorClient {
         transport: DnsTransport,
     ) -> Option<Vec<u8>> {
         let Some(flight) = self.flights.join(client, packet, transport, *recursors.first()?) else {
+            debug!("not forwarding the query because it has just failed or may be in a loop");
             metrics::counter!("dns.recursion_suppressed").increment(1);
             return None;
         };

@@ -4,7 +4,9 @@
 //! comes back while it is still being forwarded. Three rules follow from that.
 //!
 //! - Identical packets share one flight. A looped packet waits for its own answer, and nothing more is sent.
-//! - When a shared flight fails, the failure is cached (RFC 9520), so that late copies cannot restart the loop.
+//! - When a shared flight fails, a circuit breaker trips: only one probe at a time is forwarded, and other copies fail
+//!   at once. A probe that comes back thus fails without leaving late copies that would restart the loop, while one
+//!   that is answered ends an outage of the recursors immediately.
 //! - A forwarder that changes the packet on every lap hits a limit on one client's flights for one question: on
 //!   concurrent flights if laps are fast, and on overlapping failures if they are slow.
 
@@ -26,8 +28,12 @@ use crate::convert::HEADER_BYTES;
 /// How long a flight may take. It ends just before its first client gives up, so that its failure is recorded.
 const FLIGHT_TIMEOUT: Duration = Duration::from_millis(4900);
 
-/// How long the failure of a shared flight is cached: longer than the flights that it has caused on other agents.
+/// How long a failure trips the breaker, unless a probe succeeds: longer than the flights that it has caused on other
+/// agents.
 const FAILURE_TTL: Duration = Duration::from_secs(10);
+
+/// Time between a failure and the next probe. It covers a forwarder's immediate retries.
+const PROBE_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long the failures of a packet are counted after the last one.
 const FAILURE_MEMORY: Duration = Duration::from_secs(60);
@@ -38,7 +44,7 @@ const FAILURES_MAX: usize = 4096;
 /// Maximum number of flights per client and question. Their packets differ in EDNS options, such as cookies.
 const VARIANTS_MAX: usize = 64;
 
-/// After this many failures in a row of such flights, each while another was in progress, the failure is cached.
+/// After this many failures in a row of such flights, each while another was in progress, the breaker trips.
 const OVERLAPPING_FAILURES_MAX: usize = 8;
 
 /// The questions that are being forwarded, and those that failed recently.
@@ -69,7 +75,7 @@ struct FlightEntry {
 struct RecentFailure {
     at: Instant,
     count: usize,
-    is_cached: bool,
+    trips_breaker: bool,
 }
 
 /// One attempt to get an answer from the recursors, for all clients that sent the same packet.
@@ -81,6 +87,8 @@ pub(super) struct RecursorFlight {
     deadline: Instant,
     /// Number of recent failures of this packet.
     pub(super) failures: usize,
+    /// Whether it started while the breaker was tripped.
+    is_probe: bool,
     is_shared: AtomicBool,
     answer: OnceCell<Option<Vec<u8>>>,
 }
@@ -99,8 +107,14 @@ impl RecursorFlights {
         let client_question_hash = self.hasher.hash_one((client, &packet[question]));
         let mut table = self.table.lock();
         let now = Instant::now();
-        if table.is_failure_cached(packet_hash, now) || table.is_failure_cached(client_question_hash, now) {
-            return None;
+        let mut is_probe = false;
+        for hash in [packet_hash, client_question_hash] {
+            if table.is_tripped(hash, now) {
+                if !table.request_probe(hash, now) {
+                    return None;
+                }
+                is_probe = true;
+            }
         }
 
         table.flights.retain(|entry| entry.flight.strong_count() > 0);
@@ -122,6 +136,7 @@ impl RecursorFlights {
             client_question_hash,
             deadline: now + FLIGHT_TIMEOUT,
             failures: table.failure_count(packet_hash, now),
+            is_probe,
             is_shared: AtomicBool::new(false),
             answer: OnceCell::new(),
         });
@@ -164,33 +179,47 @@ impl FlightTable {
         self.flights.iter().filter(is_variant).filter(|entry| entry.flight.strong_count() > 0).count()
     }
 
+    /// Returns whether a tripped breaker lets a probe start now.
+    fn request_probe(&self, hash: u64, now: Instant) -> bool {
+        let entries = self.flights.iter().filter(|it| it.packet_hash == hash || it.client_question_hash == hash);
+        let mut flights = entries.filter_map(|entry| entry.flight.upgrade());
+        if let Some(flight) = flights.find(|flight| !flight.answer.initialized()) {
+            if flight.is_probe {
+                // Other clients fail until it is answered, so its datagram is sent again if it is lost.
+                flight.is_shared.store(true, Ordering::Relaxed);
+            }
+            return false;
+        }
+        self.failures.get(&hash).is_none_or(|failure| now >= failure.at + PROBE_PAUSE)
+    }
+
     fn finish_flight(&mut self, flight: &RecursorFlight, is_answered: bool, now: Instant) {
         let client_question = flight.client_question_hash;
         if is_answered {
             self.failures.remove(&flight.packet_hash);
-            if !self.is_failure_cached(client_question, now) {
+            if flight.is_probe || !self.is_tripped(client_question, now) {
                 self.failures.remove(&client_question);
             }
             return;
         }
         self.record_failure(flight.packet_hash, flight.is_shared(), now);
-        if self.variant_count(client_question) > 1 {
-            let is_cached = self.failure_count(client_question, now) + 1 >= OVERLAPPING_FAILURES_MAX;
-            self.record_failure(client_question, is_cached, now);
+        if self.variant_count(client_question) > 1 || self.is_tripped(client_question, now) {
+            let trips_breaker = self.failure_count(client_question, now) + 1 >= OVERLAPPING_FAILURES_MAX;
+            self.record_failure(client_question, trips_breaker, now);
         }
     }
 
-    fn is_failure_cached(&self, hash: u64, now: Instant) -> bool {
-        self.failures.get(&hash).is_some_and(|failure| failure.is_cached && now < failure.at + FAILURE_TTL)
+    fn is_tripped(&self, hash: u64, now: Instant) -> bool {
+        self.failures.get(&hash).is_some_and(|failure| failure.trips_breaker && now < failure.at + FAILURE_TTL)
     }
 
     fn failure_count(&self, hash: u64, now: Instant) -> usize {
         self.failures.get(&hash).filter(|failure| now < failure.at + FAILURE_MEMORY).map_or(0, |failure| failure.count)
     }
 
-    fn record_failure(&mut self, hash: u64, is_cached: bool, now: Instant) {
-        let is_cached = is_cached || self.is_failure_cached(hash, now);
-        let failure = RecentFailure { at: now, count: self.failure_count(hash, now) + 1, is_cached };
+    fn record_failure(&mut self, hash: u64, trips_breaker: bool, now: Instant) {
+        let trips_breaker = trips_breaker || self.is_tripped(hash, now);
+        let failure = RecentFailure { at: now, count: self.failure_count(hash, now) + 1, trips_breaker };
         if self.failures.len() >= FAILURES_MAX {
             // The hashes are random, so the neighbor of the new entry is an arbitrary one.
             let neighbor = self.failures.range(hash..).chain(&self.failures).next().map(|(hash, _)| *hash);
@@ -231,8 +260,8 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn only_the_failure_of_a_shared_flight_is_cached() {
+    #[tokio::test(start_paused = true)]
+    async fn only_the_failure_of_a_shared_flight_trips_the_breaker() {
         let flights = RecursorFlights::default();
         flights.wait_for_answer(&join(&flights, 1, QUESTION).unwrap(), async { None }).await;
         let retry = join(&flights, 1, QUESTION).unwrap();
@@ -240,15 +269,35 @@ mod tests {
         assert_eq!(retry.failures, 1);
         flights.wait_for_answer(&retry, async { None }).await;
         assert!(join(&flights, 3, QUESTION).is_none());
-        assert!(!flights.table.lock().is_failure_cached(retry.packet_hash, Instant::now() + FAILURE_TTL));
+        assert!(!flights.table.lock().is_tripped(retry.packet_hash, Instant::now() + FAILURE_TTL));
     }
 
-    #[test]
-    fn a_client_with_too_many_variants_blocks_only_itself() {
+    #[tokio::test(start_paused = true)]
+    async fn one_probe_at_a_time_is_forwarded_until_one_is_answered() {
+        let flights = RecursorFlights::default();
+        let [shared, _] = [1, 2].map(|client| join(&flights, client, QUESTION).unwrap());
+        flights.wait_for_answer(&shared, async { None }).await;
+        for answer in [None, Some(Vec::new())] {
+            assert!(join(&flights, 1, QUESTION).is_none(), "a retry right after a failure");
+            tokio::time::advance(PROBE_PAUSE).await;
+            let probe = join(&flights, 1, QUESTION).unwrap();
+            assert!(join(&flights, 2, QUESTION).is_none(), "the probe has come back");
+            flights.wait_for_answer(&probe, async { answer }).await;
+        }
+        assert!([1, 2].map(|client| join(&flights, client, QUESTION)).iter().all(Option::is_some));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_with_too_many_variants_blocks_only_itself() {
         let flights = RecursorFlights::default();
         let variant = |number: usize| [QUESTION, &number.to_be_bytes()].concat();
         let held: Vec<_> = (0..=VARIANTS_MAX).filter_map(|number| join(&flights, 1, &variant(number))).collect();
         assert_eq!(held.len(), VARIANTS_MAX);
         assert!(join(&flights, 1, QUESTION).is_none() && join(&flights, 2, QUESTION).is_some());
+
+        drop(held);
+        tokio::time::advance(PROBE_PAUSE).await;
+        flights.wait_for_answer(&join(&flights, 1, QUESTION).unwrap(), async { Some(Vec::new()) }).await;
+        assert!([0, 1].map(|number| join(&flights, 1, &variant(number))).iter().all(Option::is_some));
     }
 }

@@ -359,6 +359,21 @@ async fn external_cnames_are_resolved() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_alias_is_resolved_at_a_recursor_that_has_just_timed_out() {
+    let silent = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    silent.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let mut settings = with_recursors(vec![silent.local_addr().unwrap()]);
+    settings.recursor_timeout = Duration::from_millis(200);
+    let server = Server::start(settings);
+    server.catalog.register("host", 1, "www.example.com");
+    for _ in 0..2 {
+        server.client(|client| client.udp(&question("host.service.consul.", RecordType::A))).await;
+        silent.recv_from(&mut [0; 512]).expect("the recursor was skipped");
+    }
+    server.stop().await;
+}
+
 /// A query without recursion (RD=0) is answered from local data only.
 #[tokio::test(flavor = "multi_thread")]
 async fn recursion_requires_rd_flag() {
