@@ -148,6 +148,7 @@ pub(crate) struct RunningNode {
 
 impl RunningNode {
     pub(crate) fn new(settings: Settings, record: tribune_core::Node, parts: RunningParts) -> Arc<Self> {
+        parts.role.apply_max_stale(&settings.dns);
         let node = Arc::new_cyclic(|me| Self {
             weak_self: me.clone(),
             settings: ArcSwap::from_pointee(settings),

@@ -204,7 +204,8 @@ impl QueryParameters {
         Ok(span.to_positive_duration().unwrap_or(limits.default).min(limits.max))
     }
 
-    pub(crate) fn parse_max_stale(&self) -> Result<Option<Duration>, ApiError> {
+    /// Returns `max_stale`, unless it is absent or not positive.
+    pub fn parse_max_stale(&self) -> Result<Option<Duration>, ApiError> {
         let Some(text) = self.get_non_empty("max_stale") else { return Ok(None) };
         let span: Result<GoDuration, _> = text.parse();
         span.map(GoDuration::to_positive_duration)

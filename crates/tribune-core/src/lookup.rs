@@ -63,7 +63,8 @@ pub struct Lookup {
     /// empty result. A name that refers to nothing is then empty instead of an error.
     #[serde(default)]
     pub with_fallbacks: bool,
-    /// The age after which the cached records of an unreachable datacenter are omitted.
+    /// The age after which the cached records of an unreachable datacenter are omitted. Without `with_fallbacks`, a
+    /// server that is further behind its leader also fails the lookup of another node.
     #[serde(default)]
     pub max_stale: Option<Duration>,
 }

@@ -102,6 +102,11 @@ impl CatalogCache {
         RemoteCatalog { datacenter, cache: self.clone() }
     }
 
+    /// Sets the staleness that readers accept. Entries are confirmed twice in that time, and are stale otherwise.
+    pub fn set_max_stale(&self, max_stale: Option<Duration>) {
+        self.0.table.lock().set_max_stale(max_stale);
+    }
+
     pub(crate) fn transport(&self) -> &dyn DatacenterTransport {
         &*self.0.transport
     }
@@ -220,7 +225,7 @@ impl CatalogCacheInner {
         match classify(&key, fetched) {
             Ok(content) => {
                 let records = content.records();
-                let follower = spawn_follower(FetchTiming::OnChange);
+                let follower = spawn_follower(FetchTiming::OnChange(table.refresh_wait()));
                 table.insert(key.clone(), content, follower, Instant::now());
                 Ok(records)
             }
@@ -305,7 +310,7 @@ async fn follow(
         match classify(&key, fetched) {
             Ok(content) => {
                 backoff.reset();
-                timing = FetchTiming::OnChange;
+                timing = FetchTiming::OnChange(table.lock().refresh_wait());
                 table.lock().update(&key, content, Instant::now());
                 sleep(UPDATE_INTERVAL_MIN).await;
             }

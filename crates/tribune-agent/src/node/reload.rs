@@ -65,6 +65,7 @@ impl RunningNode {
             self.parts.dns_config.replace(new.dns.clone());
         }
 
+        self.parts.role.apply_max_stale(&new.dns);
         self.dns_changed.notify_one();
         self.parts.log.set_level(new.logging.level);
         self.parts.watches.replace(new.watches.clone());

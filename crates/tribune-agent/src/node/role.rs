@@ -53,6 +53,13 @@ impl RunningRole {
         }
     }
 
+    /// Makes a client agent confirm its cached records often enough for `dns_config.max_stale`.
+    pub(crate) fn apply_max_stale(&self, dns: &tribune_dns::Config) {
+        if let Self::Client(uplink) = self {
+            uplink.catalog_cache().set_max_stale(dns.max_stale);
+        }
+    }
+
     /// Returns whether a server knows a leader. A client agent can tell only whether it knows a live server.
     pub(crate) fn may_have_leader(&self) -> bool {
         match self {

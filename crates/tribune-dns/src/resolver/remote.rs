@@ -10,6 +10,7 @@ use tribune_core::dns::{
     draft_from_records,
 };
 use tribune_core::federation::FederatedRecords;
+use tribune_core::lookup::Lookup;
 use tribune_core::{CallError, FoldedName};
 
 use super::{AnswerOrLookup, DeferredLookup, DeferredQuery, DnsQueryScope, DnsResolver, catalog_unavailable};
@@ -34,6 +35,16 @@ impl RemoteDnsQuestion {
         let mut draft = self.unknown.clone();
         draft.mark(ExtendedDnsError::NoReachableAuthority);
         Some(draft)
+    }
+
+    /// Returns the lookup for a question from `client`, or `None` if the subject has no records.
+    fn to_lookup(&self, config: &Config, client: IpAddr) -> Option<Lookup> {
+        let mut lookup = self.target.to_lookup(&config.zone, client)?;
+        // Local records have no age, so only the server that reads them can tell that they are too stale.
+        if matches!(self.target, RemoteDnsTarget::Search(_)) || lookup.scope.is_local(&config.zone.datacenter) {
+            lookup.max_stale = config.max_stale;
+        }
+        Some(lookup)
     }
 
     fn is_prepared_query(&self) -> bool {
@@ -61,7 +72,7 @@ impl DnsResolver {
         }
 
         // This runs on the thread that reads queries, so it may use only records that need no wait.
-        let wanted = lookup.target.to_lookup(&config.zone, scope.source());
+        let wanted = lookup.to_lookup(config, scope.source());
         let cached = wanted.and_then(|wanted| self.sources.remote.cached(&wanted, &config.authority));
         let Some(records) = cached else { return Err(Box::new(DeferredLookup::AskRemote(lookup))) };
         let records = usable_records(records, config);
@@ -91,7 +102,7 @@ impl DnsResolver {
             debug!("cannot answer because the DNS token has not been resolved");
             return AnswerDraft::unreachable();
         }
-        let Some(wanted) = lookup.target.to_lookup(&config.zone, deferred.source) else {
+        let Some(wanted) = lookup.to_lookup(config, deferred.source) else {
             return lookup.unknown.clone();
         };
         let fetched = self.sources.remote.resolve(&wanted, &config.authority).await;

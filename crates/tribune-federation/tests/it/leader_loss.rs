@@ -10,11 +10,13 @@ use http_body_util::Full;
 use tokio::time::{Instant, sleep};
 use tribune_api::QueryParameters;
 use tribune_api::query_parameters::WaitLimits;
+use tribune_core::lookup::Lookup;
 use tribune_core::state::ProvisionalCatalog;
 use tribune_core::{Authority, Catalog, FoldedName, NoAccessControl, NodeName, ReadConsistency, Topic};
 use tribune_rpc::{ForwardingConfig, Uplink};
 use tribune_rpc_server::RpcService;
 
+use crate::mirror::query_lookup;
 use crate::world::{FakeStore, Link, World, dc, get, no_leader, ok_response, read};
 
 /// Two servers, each with its own state. API requests wait for their `wait` and return the name of the server.
@@ -153,6 +155,33 @@ async fn a_cached_slice_follows_the_server_with_a_leader() {
         assert_eq!(instances().await, 2);
         sleep(Duration::from_secs(1)).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn cached_records_exceed_max_stale_in_time() {
+    const MAX_STALE: Duration = Duration::from_secs(5);
+    let servers = Servers::start().await;
+    servers.uplink.catalog_cache().set_max_stale(Some(MAX_STALE));
+    let catalog = servers.uplink.catalog();
+    let authority = Authority::unrestricted();
+    let topic = Topic::Service(FoldedName::new("web"));
+    let query = Lookup { max_stale: Some(MAX_STALE), ..query_lookup("dc1", "any") };
+    catalog.read(&topic, ReadConsistency::Stale, &authority).await.unwrap();
+
+    for has_leader in [true, true, false, true] {
+        for server in ["near", "far"] {
+            servers.set_leader(server, has_leader);
+        }
+        sleep(MAX_STALE).await;
+        assert_eq!(catalog.staleness(&topic, &authority) <= MAX_STALE, has_leader);
+        assert_eq!(tribune_core::lookup::Resolver::resolve(&catalog, &query, &authority).await.is_ok(), has_leader);
+    }
+
+    // A refresh is held while the servers are silent, so it fails too late.
+    servers.world.link("near", Link::Cut);
+    servers.world.link("far", Link::Cut);
+    sleep(MAX_STALE + Duration::from_secs(1)).await;
+    assert!(catalog.staleness(&topic, &authority) > MAX_STALE);
 }
 
 #[tokio::test(start_paused = true)]

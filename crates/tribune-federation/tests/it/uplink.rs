@@ -56,6 +56,18 @@ async fn uplink_forwards_requests_unchanged() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_last_response_is_served_only_within_max_stale() {
+    let (world, _, uplink) = world();
+    let status = async |uri| read(uplink.handle(get(uri)).await).await.0;
+    let strict = "/v1/catalog/nodes?max_stale=5s";
+    let lenient = "/v1/catalog/nodes?max_stale=5m";
+    assert_eq!([status(strict).await, status(lenient).await], [200, 200]);
+    world.link("dc1", Link::Cut);
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    assert_eq!([status(strict).await, status(lenient).await], [500, 200]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn proposal_is_sent_once_and_reports_outcome() {
     let (world, store, uplink) = world();
     let command = registration("web", "n1");

@@ -240,6 +240,14 @@ impl ServerResolver {
 
     async fn evaluate_here(&self, lookup: &Lookup, caller: &Authority) -> Result<LookupOutcome, LookupFailure> {
         let state = self.newest_state(caller)?;
+        if let Some(max_stale) = lookup.max_stale
+            && !lookup.with_fallbacks
+            && self.catalog.staleness(&Topic::Catalog, caller) > max_stale
+        {
+            // After `NotSent`, an agent would keep serving its last result.
+            debug!(?max_stale, "failing a lookup because this server's catalog is older than the caller accepts");
+            return Err(CallError::Unknown("the server's catalog is older than dns_config.max_stale".to_owned()).into());
+        }
         if lookup.subject == LookupSubject::ServiceNames {
             return Ok(list_services(&state, caller));
         }

@@ -14,7 +14,6 @@ use tribune_core::{Authority, CallError, DatacenterName, FoundRecords, Index, St
 use crate::calls::{self, SliceRequest, SliceResponse};
 use crate::followed_lookup::{Fetched, FollowedLookup};
 use crate::followed_slice::{FOLLOWED_BYTES_MAX, FollowedSlice};
-use crate::forward::cache_refresher::QUERY_WAIT;
 use crate::forward::fetcher::DatacenterTransport;
 
 /// Time after its last use for which a name of other datacenters is followed, and the wait of each call. It is short,
@@ -59,8 +58,8 @@ pub(crate) struct CatalogSlice {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FetchTiming {
     Immediate,
-    /// When it has a newer version than the caller, or after a maximum wait.
-    OnChange,
+    /// When it has a newer version than the caller, or after this wait.
+    OnChange(Duration),
 }
 
 impl SliceKey {
@@ -114,22 +113,22 @@ impl SliceKey {
                 };
                 let wait = match timing {
                     FetchTiming::Immediate => Duration::ZERO,
-                    FetchTiming::OnChange if self.is_remote_name() => REMOTE_FOLLOW_MAX,
-                    FetchTiming::OnChange => QUERY_WAIT,
+                    FetchTiming::OnChange(wait) if self.is_remote_name() => wait.min(REMOTE_FOLLOW_MAX),
+                    FetchTiming::OnChange(wait) => wait,
                 };
                 let next = base.next(transport, &self.datacenter, lookup, &self.authority, wait).await?;
                 Ok(next.map(CachedContent::Lookup))
             }
             SliceSubject::Topic(topic) => {
                 let mut request = SliceRequest::new(topic);
-                let base = match known {
-                    Some(CachedContent::Slice(known)) if timing == FetchTiming::OnChange => {
+                let base = match (known, timing) {
+                    (Some(CachedContent::Slice(known)), FetchTiming::OnChange(wait)) => {
                         // A topic that never changed has no index. The lowest valid index is 1.
-                        request = request.blocking(known.index.max(Index(1)), QUERY_WAIT);
+                        request = request.blocking(known.index.max(Index(1)), wait);
                         known.followed
                     }
                     // The servers may have been replaced while the slice was not followed.
-                    Some(CachedContent::Slice(known)) => known.followed.unverified(),
+                    (Some(CachedContent::Slice(known)), FetchTiming::Immediate) => known.followed.unverified(),
                     _ => FollowedSlice::default(),
                 };
                 Ok(request_slice(transport, self, request, base).await?.map(CachedContent::Slice))

@@ -11,9 +11,14 @@ use tribune_core::federation::FederatedRecords;
 
 use super::CatalogCacheConfig;
 use super::entry::{CachedContent, REMOTE_FOLLOW_MAX, SliceKey};
+use crate::forward::cache_refresher::QUERY_WAIT;
 
 /// Time without confirmation after which an entry is stale and the remote side is presumed unreachable.
 const UNCONFIRMED_MAX: Duration = Duration::from_secs(40);
+
+/// The lowest limit on staleness that is enforced. A server counts as current for as long, and a lower one would cause
+/// constant calls.
+const MAX_STALE_MIN: Duration = Duration::from_secs(5);
 
 /// Maximum length of a remembered error. Another node chooses the text, and it is not counted as part of the entry.
 const FAILURE_CHARS_MAX: usize = 256;
@@ -23,12 +28,16 @@ pub(super) struct SliceTable {
     config: CatalogCacheConfig,
     entries: HashMap<SliceKey, SliceTableEntry>,
     bytes: usize,
+    /// The staleness that the readers accept.
+    max_stale: Duration,
 }
 
 #[derive(Debug)]
 struct SliceTableEntry {
     content: CachedContent,
     confirmed_at: Instant,
+    /// The limit at that time, from which the pending refresh has its wait. A reload may have lowered it since.
+    max_stale: Duration,
     /// The error of the last refresh, if it failed.
     failure: Option<String>,
     /// Whether it is no longer refreshed, and so is not served before a server has been asked.
@@ -61,13 +70,22 @@ pub(crate) enum SliceMiss {
 impl SliceTableEntry {
     /// Returns whether the entry may have missed a change.
     fn is_unconfirmed(&self, now: Instant) -> bool {
-        self.failure.is_some() || now.saturating_duration_since(self.confirmed_at) > UNCONFIRMED_MAX
+        self.failure.is_some() || now.saturating_duration_since(self.confirmed_at) > self.max_stale.min(UNCONFIRMED_MAX)
     }
 }
 
 impl SliceTable {
     pub(super) fn new(config: CatalogCacheConfig) -> Self {
-        Self { config, entries: HashMap::new(), bytes: 0 }
+        Self { config, entries: HashMap::new(), bytes: 0, max_stale: Duration::MAX }
+    }
+
+    pub(super) fn set_max_stale(&mut self, max_stale: Option<Duration>) {
+        self.max_stale = max_stale.unwrap_or(Duration::MAX).max(MAX_STALE_MIN);
+    }
+
+    /// Returns how long a refresh may block. Only its response tells that the server has lost its leader.
+    pub(super) fn refresh_wait(&self) -> Duration {
+        QUERY_WAIT.min(self.max_stale / 2)
     }
 
     /// Returns the number of entries and their size in bytes.
@@ -103,8 +121,15 @@ impl SliceTable {
     pub(super) fn insert(&mut self, key: SliceKey, content: CachedContent, follower: AbortHandle, now: Instant) {
         self.remove(&key);
         self.bytes += content.bytes();
-        let entry =
-            SliceTableEntry { content, confirmed_at: now, failure: None, is_paused: false, last_use: now, follower };
+        let entry = SliceTableEntry {
+            content,
+            confirmed_at: now,
+            max_stale: self.max_stale,
+            failure: None,
+            is_paused: false,
+            last_use: now,
+            follower,
+        };
         self.entries.insert(key, entry);
         self.make_room();
     }
@@ -112,6 +137,7 @@ impl SliceTable {
     pub(super) fn update(&mut self, key: &SliceKey, content: CachedContent, now: Instant) {
         let Some(entry) = self.entries.get_mut(key) else { return };
         entry.confirmed_at = now;
+        entry.max_stale = self.max_stale;
         entry.failure = None;
         self.bytes = self.bytes - entry.content.bytes() + content.bytes();
         entry.content = content;

@@ -443,7 +443,13 @@ impl ResponseFetcher {
         }
 
         let is_delegated = self.is_cached_by_server(forwarded);
-        let stale_limits = if accepts_cached { cache_control(&forwarded.headers)? } else { CacheControl::default() };
+        let mut stale_limits = CacheControl::default();
+        if accepts_cached {
+            stale_limits = cache_control(&forwarded.headers)?;
+        } else if let Ok(Some(max_stale)) = query.parse_max_stale() {
+            // A server enforces this limit, so the response that stands in for a server must respect it too.
+            stale_limits.stale_if_error = Some(max_stale.min(self.config.stale_max));
+        }
         let mode = if accepts_cached && version.is_some() && !is_delegated {
             FetchMode::Cached(stale_limits)
         } else if waits || query.has_flag("stale") || query.get_non_empty("max_stale").is_some() {

@@ -1,13 +1,16 @@
-//! Servers that lag behind their leader or have just started, as their clients see them.
+//! Servers that lag behind their leader or have just started, and recursors that recover, as their clients see them.
 
+use std::net::UdpSocket;
 use std::thread;
+use std::time::Duration;
 
 use anyhow::Result;
-use hickory_proto::op::ResponseCode;
-use hickory_proto::rr::RecordType;
+use hickory_proto::op::{Message, Query, ResponseCode};
+use hickory_proto::rr::{Name, RecordType};
 use serde_json::{Value, json};
 use tribune_integration::{
-    ClusterSettings, DnsProbe, Federation, Member, Request, SmallDisk, TestCluster, TestNode, eventually,
+    ClusterSettings, DnsProbe, Federation, FederationSettings, Member, Request, SmallDisk, TestCluster, TestNode,
+    eventually,
 };
 
 use crate::LIMIT;
@@ -44,6 +47,10 @@ fn stall(cluster: &TestCluster, server: usize, disk: &SmallDisk) {
         Ok(cluster.node(server).log().contains("falling behind"))
     })
     .unwrap();
+}
+
+fn enroll(member: Member) -> Federation {
+    Federation::start_invited(FederationSettings::linked(vec![member])).unwrap()
 }
 
 fn limited_staleness() -> Value {
@@ -97,18 +104,70 @@ fn follower_with_a_full_disk_is_stale_and_avoided() {
 #[test]
 #[ignore = "slow; run .ci/resilience"]
 fn client_agent_applies_dns_max_stale_without_a_quorum() {
-    let settings = ClusterSettings { clients: 1, configuration: limited_staleness(), ..ClusterSettings::default() };
-    let mut cluster = TestCluster::start_with(settings).unwrap();
-    let wait_for = |cluster: &TestCluster, expected| {
-        let is_expected = || Ok(resolve(cluster.node(3), 0).is_ok_and(|found| found == expected));
-        eventually(&format!("DNS returns {expected:?}"), 3 * LIMIT, is_expected).unwrap();
+    /// Shorter than the wait of an idle blocking call, at whose end an agent notices in any case.
+    const NOTICE_LIMIT: Duration = Duration::from_secs(20);
+
+    let mut federation = enroll(Member::new("dc1", 3, 1).configured(&limited_staleness()));
+    let cluster = federation.dc_mut(0);
+    let probe = DnsProbe::new(cluster.node(3).dns());
+    let wait_for = |code: ResponseCode, limit| {
+        let names = ["web.query.consul.", "web-0.service._all.consul.", "web-0.service.consul."];
+        let mut codes = [None; 3];
+        let waited = eventually(&format!("DNS returns {code}"), limit, || {
+            codes = names.map(|name| Some(probe.query(name, RecordType::A).ok()?.metadata.response_code));
+            Ok(codes == [Some(code); 3])
+        });
+        assert!(waited.is_ok(), "{waited:?}: {names:?} return {codes:?}");
     };
     register(cluster.node(0), 0, "passing");
-    wait_for(&cluster, Some(1));
+    let query = json!({"Name": "web", "Service": {"Service": "web-0"}});
+    cluster.send_until_ok(0, &Request::new("POST", "/v1/query").body(query.to_string())).unwrap();
+    wait_for(ResponseCode::NoError, LIMIT);
     (0..2).for_each(|server| cluster.kill(server).unwrap());
-    wait_for(&cluster, None);
+    wait_for(ResponseCode::ServFail, NOTICE_LIMIT);
     cluster.node_mut(0).relaunch().unwrap();
-    wait_for(&cluster, Some(1));
+    wait_for(ResponseCode::NoError, LIMIT);
+}
+
+#[test]
+#[ignore = "slow; run .ci/resilience"]
+fn a_failure_does_not_outlast_the_outage_of_a_recursor() {
+    /// Shorter than the ten seconds after which a failure is forgotten in any case.
+    const RECOVERY_LIMIT: Duration = Duration::from_secs(5);
+
+    let [recursor, client] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+    let configuration = json!({"recursors": [recursor.local_addr().unwrap()]});
+    let federation = enroll(Member::new("dc1", 1, 0).configured(&configuration));
+    client.connect(federation.dc(0).node(0).dns()).unwrap();
+    client.set_read_timeout(Some(LIMIT)).unwrap();
+    let mut question = Message::query();
+    question.metadata.recursion_desired = true;
+    question.add_query(Query::query(Name::from_ascii("www.example.").unwrap(), RecordType::A));
+    let send = || client.send(&question.to_vec().unwrap()).unwrap();
+    let receive = || {
+        let mut buffer = [0; 512];
+        let length = client.recv(&mut buffer).unwrap();
+        Message::from_vec(&buffer[..length]).unwrap().metadata.response_code
+    };
+
+    // Two identical questions that time out together look like a loop.
+    send();
+    send();
+    assert_eq!([receive(), receive()], [ResponseCode::ServFail; 2]);
+
+    thread::spawn(move || {
+        let mut buffer = [0; 512];
+        while let Ok((length, agent)) = recursor.recv_from(&mut buffer) {
+            // With this flag, the question is an answer without records.
+            buffer[2] |= 0x80;
+            recursor.send_to(&buffer[..length], agent).unwrap();
+        }
+    });
+    eventually("the name no longer returns SERVFAIL", RECOVERY_LIMIT, || {
+        send();
+        Ok(receive() == ResponseCode::NoError)
+    })
+    .unwrap();
 }
 
 #[test]
