@@ -9,9 +9,6 @@ pub use tribune_core::check::is_maintenance_check;
 /// The starts of the outputs that name their target before a colon and a space.
 const TARGET_PREFIXES: [&str; 5] = ["HTTP ", "TCP connect ", "UDP connect ", "gRPC check ", "HTTP2 ping "];
 
-/// The layers of the HTTP client, which add nothing to the error below them.
-const WRAPPERS: [&str; 4] = ["error sending request", "client error (", "tcp connect error", "dns error"];
-
 /// The start of the reason that agents store for maintenance mode if none was given.
 const NO_REASON: &str = "Maintenance mode is enabled for this ";
 
@@ -69,12 +66,11 @@ fn describe_response(status: &str, body: &str) -> String {
 }
 
 fn describe_error(chain: &str) -> String {
-    let parts = chain.split(": ").filter(|part| !WRAPPERS.iter().any(|wrapper| part.starts_with(wrapper)));
-    let parts = parts.map(|part| match part.split_once(" (os error ") {
+    let parts = chain.split(": ").map(|part| match part.split_once(" (os error ") {
         Some((error, _)) => error.to_lowercase(),
         None => part.to_owned(),
     });
-    Some(parts.collect::<Vec<_>>().join(": ")).filter(|cause| !cause.is_empty()).unwrap_or_else(|| chain.to_owned())
+    parts.collect::<Vec<_>>().join(": ")
 }
 
 #[cfg(test)]
@@ -85,8 +81,7 @@ mod tests {
     fn the_cause_comes_before_the_target() {
         let check = |output, expected| assert_eq!(FailureCause::of(output).to_string(), expected);
         check(
-            "HTTP GET http://127.0.0.1:9000/: error sending request: client error (Connect): tcp connect error: \
-             Connection refused (os error 111)",
+            "HTTP GET http://127.0.0.1:9000/: Connection refused (os error 111)",
             "connection refused (GET http://127.0.0.1:9000/)",
         );
 
@@ -97,7 +92,7 @@ mod tests {
 
         check("HTTP GET http://a/: 502 Bad Gateway Output: <html>", "502 Bad Gateway (GET http://a/)");
         check("HTTP GET http://a/: 503 Service Unavailable Output: ", "503 Service Unavailable (GET http://a/)");
-        check("HTTP GET http://a/: error sending request", "error sending request (GET http://a/)");
+        check("HTTP GET http://a/: stopped after 10 redirects", "stopped after 10 redirects (GET http://a/)");
         check("TCP connect [::1]:5432: Connection refused (os error 111)", "connection refused ([::1]:5432)");
         check("TCP connect db:5432: TLS handshake: UnknownIssuer", "TLS handshake: UnknownIssuer (db:5432)");
         check("HTTP CRITICAL: socket timeout\nsecond", "HTTP CRITICAL: socket timeout");

@@ -1,7 +1,9 @@
 //! Health check probes. Each check kind has its own module; this file holds the dispatch and the shared limits.
 
 pub(crate) mod alias;
+mod api_client;
 mod credentials;
+mod dial;
 pub(crate) mod docker;
 mod grpc;
 mod h2ping;
@@ -51,7 +53,7 @@ pub(crate) struct ProbeResult {
 
 /// Runs probes with concurrency limits and timeouts.
 pub(crate) struct Prober {
-    http: http::HttpProbe,
+    webhook_client: reqwest::Client,
     docker: docker::DockerProbe,
     tls: ProbeTls,
     catalog: Arc<dyn Catalog>,
@@ -89,7 +91,9 @@ impl Prober {
     ) -> Result<Self, Error> {
         let tls = ProbeTls::new(credentials);
         Ok(Self {
-            http: http::HttpProbe::new(&tls)?,
+            webhook_client: api_client::client_builder(&tls)
+                .and_then(api_client::build_client)
+                .map_err(Error::Probes)?,
             docker: docker::DockerProbe::new(&tls, docker::SOCKET.as_ref()).map_err(Error::Probes)?,
             tls,
             catalog,
@@ -102,7 +106,7 @@ impl Prober {
 
     /// Returns an HTTP client for webhook requests.
     pub(crate) fn webhook_client(&self) -> reqwest::Client {
-        self.http.verifying.redirecting.clone()
+        self.webhook_client.clone()
     }
 
     /// Runs one probe. Returns within the check's timeout or, for aliases of other nodes, shortly after the watch
@@ -142,7 +146,7 @@ impl Prober {
         let definition: &CheckDefinition = &spec.definition;
         let bytes_max = spec.output_bytes_max(self.output_bytes_max);
         match kind {
-            CheckKind::Http => self.http.probe(definition, &self.tls, bytes_max, time).await,
+            CheckKind::Http => http::probe(definition, &self.tls, bytes_max, time).await,
             CheckKind::Tcp => tcp::probe(definition, &self.tls).await,
             CheckKind::Udp => udp::probe(definition, time).await,
             CheckKind::Grpc => grpc::probe(definition, &self.tls).await,

@@ -3,6 +3,7 @@
 mod backups;
 mod exhaustion;
 mod hostile_datacenter;
+mod irregular_servers;
 mod replaced_state;
 mod restarts;
 mod returning_quorum;

@@ -136,7 +136,7 @@ const SHARED_TYPE_NAMES: [&str; 2] = ["Config", "Error"];
 /// Code that suggests a copy of a shared mechanism, what to use instead, and the files in `crates` that may contain it.
 const SHARED_MECHANISMS: [(&[&str], &str, &[&str]); 3] = [
     (&["* 2).min(", "* 2).clamp("], "tribune_core::Backoff", &["tribune-core/src/backoff.rs"]),
-    (&["\"%{", "AsciiSet"], "PercentEncoded", &["tribune-api/src/query_parameters.rs"]),
+    (&["\"%{", "AsciiSet"], "PercentEncoded", &["probe/http/url.rs", "tribune-api/src/query_parameters.rs"]),
     (
         &["fs::rename("],
         "tribune_fs",

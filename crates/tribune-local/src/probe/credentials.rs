@@ -54,9 +54,7 @@ impl ProbeCredentials {
 
     /// Returns a TLS configuration for requests other than probes. It trusts the same CAs but presents no certificate.
     pub fn client_config(&self, any_certificate: bool) -> Result<ClientConfig, String> {
-        let mut config = ProbeTls::new(self.clone()).client_config(any_certificate, &[b"h2", b"http/1.1"])?;
-        config.client_auth_cert_resolver = Arc::new(Self::default());
-        Ok(config)
+        ProbeTls::new(self.clone()).without_certificate().client_config(any_certificate, &[b"h2", b"http/1.1"])
     }
 }
 

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use reqwest::{Client, Method, Response, Url};
+use reqwest::{Client, Method, Response, Url, redirect};
 use serde_json::{Value, json};
 use tribune_core::{CheckDefinition, CheckKind};
 
-use super::http::{build_client, client_builder};
+use super::api_client::{build_client, client_builder};
 use super::script::result_of;
 use super::tls::ProbeTls;
 use super::{ProbeResult, error_chain};
@@ -29,7 +29,7 @@ pub(crate) fn find_obstacle(kind: CheckKind) -> Option<String> {
 
 impl DockerProbe {
     pub(super) fn new(tls: &ProbeTls, socket: &Path) -> Result<Self, String> {
-        Ok(Self { daemon: build_client(client_builder(tls, false, true)?.unix_socket(socket))? })
+        Ok(Self { daemon: build_client(client_builder(tls)?.redirect(redirect::Policy::none()).unix_socket(socket))? })
     }
 
     /// Runs a check's command. On timeout the command keeps running, because the daemon cannot kill it.

@@ -1,15 +1,10 @@
 //! HTTP/2 ping checks, and the connection that gRPC checks use as well.
 
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
-use tribune_core::{CheckDefinition, fill_empty_host};
+use tribune_core::CheckDefinition;
 
 use super::ProbeResult;
-use super::tls::{ProbeTls, host_of};
-
-/// A plaintext or TLS byte stream.
-pub(super) trait ProbeStream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> ProbeStream for T {}
+use super::dial::{self, ProbeStream};
+use super::tls::ProbeTls;
 
 pub(super) async fn probe(definition: &CheckDefinition, tls: &ProbeTls) -> ProbeResult {
     let address = definition.h2ping.as_str();
@@ -21,7 +16,7 @@ pub(super) async fn probe(definition: &CheckDefinition, tls: &ProbeTls) -> Probe
 
 async fn send_ping(definition: &CheckDefinition, tls: &ProbeTls) -> Result<(), String> {
     let tls = definition.h2ping_use_tls.then_some(tls);
-    let stream = connect_stream(&fill_empty_host(&definition.h2ping), definition, tls).await?;
+    let stream = connect_stream(&definition.h2ping, definition, tls).await?;
     let (_requests, mut connection) = h2::client::handshake(stream).await.map_err(|error| error.to_string())?;
     let mut pings = connection.ping_pong().ok_or("the connection does not support pings")?;
     tokio::select! {
@@ -39,9 +34,8 @@ pub(super) async fn connect_stream(
     definition: &CheckDefinition,
     tls: Option<&ProbeTls>,
 ) -> Result<Box<dyn ProbeStream>, String> {
-    let stream = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
-    Ok(match tls {
-        Some(tls) => Box::new(tls.connect(stream, definition, host_of(address), &[b"h2"]).await?),
-        None => Box::new(stream),
-    })
+    let stream = dial::connect(address).await.map_err(|error| error.to_string())?;
+    let Some(tls) = tls else { return Ok(Box::new(stream)) };
+    let stream = tls.connect(stream, definition, address, &[b"h2"]).await?;
+    Ok(stream)
 }

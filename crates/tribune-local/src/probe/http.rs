@@ -1,21 +1,25 @@
 //! HTTP checks: 2xx passes, 429 warns, everything else is critical.
 //!
-//! Each probe opens a new connection, because a pooled one would pass even if the server had stopped accepting
-//! connections. Only same-host redirects are followed, so that a check cannot be used to reach other hosts.
+//! Redirects are followed to any host. The checked service chooses their target, so another host gets an anonymous
+//! `GET` or `HEAD`, and only its status is reported. Otherwise the service could pass on the check's credentials, or
+//! use the agent to read and write where only the agent can connect, such as its own API or a cloud's metadata service.
+
+mod exchange;
+mod url;
 
 use std::net::SocketAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
-use reqwest::header::{ACCEPT, HOST, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
-use reqwest::{Client, ClientBuilder, Method, Response, StatusCode, Url, redirect};
-use tokio::time::{Instant, timeout_at};
-use tribune_core::check::PROBE_HEADER;
-use tribune_core::{CheckDefinition, fill_empty_host};
+use http::{HeaderName, HeaderValue, Method, StatusCode};
+use tokio::time::timeout;
+use tracing::debug;
+use tribune_core::CheckDefinition;
 
 use super::tls::ProbeTls;
-use super::{ProbeResult, error_chain};
-use crate::error::Error;
+use super::{ProbeResult, dial, error_chain};
+use exchange::{ProbeRequest, ProbeResponse, exchange_http1, exchange_http2};
+use url::ProbeUrl;
 
 /// Prefix of the headers reserved for node-to-node requests.
 const NODE_HEADERS: &str = "x-tribune-";
@@ -23,155 +27,169 @@ const NODE_HEADERS: &str = "x-tribune-";
 /// Maximum number of redirects to follow. More are treated as a loop.
 const REDIRECTS_MAX: usize = 10;
 
-/// Runs HTTP probes, with one shared client per combination of certificate and redirect policy.
-pub(super) struct HttpProbe {
-    pub(super) verifying: RedirectClients,
-    any_certificate: RedirectClients,
+/// Headers that any host may receive. Every other header could be a credential.
+const PUBLIC_HEADERS: &[&str] = &["accept", "accept-encoding", "accept-language", "user-agent"];
+
+/// Headers that are bound to the host name of the check, and are not sent after a downgrade from HTTPS.
+const LOGIN_HEADERS: &[&str] = &["authorization", "cookie", "proxy-authorization"];
+
+/// One run of an HTTP check. What a redirect removes from the request stays removed, even if another one leads back.
+struct HttpProbe<'a> {
+    definition: &'a CheckDefinition,
+    tls: ProbeTls,
+    /// The URL of the check itself.
+    origin: ProbeUrl,
+    has_left_host: bool,
+    request: ProbeRequest<'a>,
+    response: ProbeResponse,
 }
 
-pub(super) struct RedirectClients {
-    pub(super) redirecting: Client,
-    non_redirecting: Client,
-}
-
-impl HttpProbe {
-    pub(super) fn new(tls: &ProbeTls) -> Result<Self, Error> {
-        let pair = |any_certificate| -> Result<RedirectClients, String> {
-            let [redirecting, non_redirecting] = [false, true]
-                .map(|disable_redirects| build_client(client_builder(tls, any_certificate, disable_redirects)?));
-            Ok(RedirectClients { redirecting: redirecting?, non_redirecting: non_redirecting? })
-        };
-        let verifying = pair(false).map_err(Error::Probes)?;
-        Ok(Self { verifying, any_certificate: pair(true).map_err(Error::Probes)? })
-    }
-
-    pub(super) async fn probe(
-        &self,
-        definition: &CheckDefinition,
-        tls: &ProbeTls,
-        bytes_max: usize,
-        time: Duration,
-    ) -> ProbeResult {
-        let until = Instant::now() + time;
-        let method = if definition.method.is_empty() { "GET" } else { definition.method.as_str() };
-        let called = format!("HTTP {method} {}", definition.http);
-        match timeout_at(until, self.send_request(definition, tls, method)).await {
-            Ok(Ok(response)) => evaluate_response(&called, response, bytes_max, until).await,
-            Ok(Err(error)) => ProbeResult::critical(format!("{called}: {error}")),
-            Err(_) => ProbeResult::silent(time),
-        }
-    }
-
-    async fn send_request(
-        &self,
-        definition: &CheckDefinition,
-        tls: &ProbeTls,
-        method: &str,
-    ) -> Result<Response, String> {
-        let url = Url::parse(&fill_empty_host(definition.http.expose_secret())).map_err(|error| error.to_string())?;
-        let method = Method::from_str(method).map_err(|error| error.to_string())?;
-        let headers = request_headers(definition)?;
-        let named = url.scheme() == "https" && !definition.tls_server_name.is_empty();
-        let request = if named {
-            let (client, url, host) = client_for_server_name(definition, tls, &url).await?;
-            let request = client.request(method, url);
-            if headers.contains_key(HOST) { request } else { request.header(HOST, host) }
-        } else {
-            self.shared_client(definition).request(method, url)
-        };
-        let request = request.headers(headers).body(definition.body.to_string());
-        request.send().await.map_err(|error| error_chain(&error.without_url()))
-    }
-
-    fn shared_client(&self, definition: &CheckDefinition) -> &Client {
-        let pair = if definition.tls_skip_verify { &self.any_certificate } else { &self.verifying };
-        if definition.disable_redirects { &pair.non_redirecting } else { &pair.redirecting }
-    }
-}
-
-/// Builds a client that verifies the certificate against `tls_server_name`: the URL uses that name, which resolves to
-/// the check's host. Returns the client, the URL, and the original host for the `Host` header.
-async fn client_for_server_name(
+pub(super) async fn probe(
     definition: &CheckDefinition,
     tls: &ProbeTls,
-    url: &Url,
-) -> Result<(Client, Url, String), String> {
-    let host = url.host_str().ok_or("the URL has no host")?;
-    let target = (host.trim_matches(['[', ']']), url.port_or_known_default().unwrap_or(443));
-    let addresses = tokio::net::lookup_host(target).await.map_err(|error| error.to_string())?;
-    let mut renamed = url.clone();
-    renamed.set_host(Some(&definition.tls_server_name)).map_err(|error| error.to_string())?;
-    let shown = url.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"));
-    let builder = client_builder(tls, definition.tls_skip_verify, definition.disable_redirects)?;
-    let addresses: Vec<SocketAddr> = addresses.collect();
-    Ok((build_client(builder.resolve_to_addrs(&definition.tls_server_name, &addresses))?, renamed, shown))
+    bytes_max: usize,
+    time: Duration,
+) -> ProbeResult {
+    let method = if definition.method.is_empty() { "GET" } else { definition.method.as_str() };
+    let called = format!("HTTP {method} {}", definition.http);
+    let request = match first_request(definition, method, bytes_max) {
+        Ok(request) => request,
+        Err(error) => return ProbeResult::critical(format!("{called}: {error}")),
+    };
+    let origin = request.url.clone();
+    let mut probe = HttpProbe {
+        definition,
+        tls: tls.clone(),
+        origin,
+        has_left_host: false,
+        request,
+        response: ProbeResponse::default(),
+    };
+    let ended = timeout(time, Box::pin(probe.follow_redirects())).await;
+
+    let address = &probe.request.url.address;
+    let detour = if *address == probe.origin.address { String::new() } else { format!("redirected to {address}: ") };
+
+    // Only the status matters. Many simple servers close without a proper TLS or HTTP shutdown, and some never end.
+    match (probe.response.status, ended) {
+        (Some(status), _) => evaluate_response(&called, status, &probe.describe_body()),
+        (None, Ok(Err(error))) => ProbeResult::critical(format!("{called}: {detour}{error}")),
+        (None, _) => ProbeResult::critical(format!("{detour}{}", ProbeResult::silent(time).output)),
+    }
 }
 
-pub(super) fn client_builder(
-    tls: &ProbeTls,
-    any_certificate: bool,
-    disable_redirects: bool,
-) -> Result<ClientBuilder, String> {
-    let config = tls.client_config(any_certificate, &[b"h2", b"http/1.1"])?;
-    let mut headers = HeaderMap::new();
-    headers.insert(USER_AGENT, HeaderValue::from_static("Consul Health Check"));
-    headers.insert(ACCEPT, HeaderValue::from_static("text/plain, text/*, */*"));
-    headers.insert(PROBE_HEADER, HeaderValue::from_static("1"));
-    Ok(Client::builder()
-        .redirect(if disable_redirects { redirect::Policy::none() } else { same_host_redirects() })
-        .tls_backend_preconfigured(config)
-        .default_headers(headers)
-        .pool_max_idle_per_host(0)
-        .referer(false)
-        .no_proxy())
-}
-
-pub(super) fn build_client(builder: ClientBuilder) -> Result<Client, String> {
-    builder.build().map_err(|error| error_chain(&error))
-}
-
-fn same_host_redirects() -> redirect::Policy {
-    redirect::Policy::custom(|attempt| {
-        let first = attempt.previous().first().and_then(|url| url.host_str());
-        if attempt.previous().len() > REDIRECTS_MAX || attempt.url().host_str() != first {
-            return attempt.stop();
+impl HttpProbe<'_> {
+    async fn follow_redirects(&mut self) -> Result<(), String> {
+        for _ in 0..=REDIRECTS_MAX {
+            let sent = self.send_request().await;
+            let Some(location) = self.response.redirect().filter(|_| !self.definition.disable_redirects) else {
+                return sent;
+            };
+            let redirect = std::mem::take(&mut self.response);
+            if !matches!(redirect.status, Some(StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT)) {
+                self.make_read_only();
+            }
+            self.request.url = self.request.url.join(&location).map_err(|error| format!("bad redirect: {error}"))?;
         }
-        attempt.follow()
-    })
+        Err(format!("stopped after {REDIRECTS_MAX} redirects"))
+    }
+
+    async fn send_request(&mut self) -> Result<(), String> {
+        let stream = dial::connect(&self.request.url.address).await.map_err(|error| error.to_string())?;
+        self.withhold_credentials(stream.peer_addr().ok());
+
+        let url = &self.request.url;
+        let exchanged = if url.is_https {
+            let stream = self.tls.connect(stream, self.definition, &url.address, &[b"h2", b"http/1.1"]).await?;
+            let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2".as_slice());
+            if is_http2 {
+                exchange_http2(stream, &self.request, &mut self.response).await
+            } else {
+                exchange_http1(stream, &self.request, &mut self.response).await
+            }
+        } else {
+            exchange_http1(Box::new(stream), &self.request, &mut self.response).await
+        };
+        exchanged.map_err(|error| error_chain(&error))
+    }
+
+    /// Removes what the server at `peer` may not receive. The connection decides, because a second lookup could differ.
+    fn withhold_credentials(&mut self, peer: Option<SocketAddr>) {
+        let url = &self.request.url;
+        let is_same_name = url.host().eq_ignore_ascii_case(self.origin.host());
+        let is_downgrade = self.origin.is_https && !url.is_https;
+        if !is_same_name || is_downgrade {
+            self.request.headers.retain(|(name, _)| !is_listed(LOGIN_HEADERS, name));
+        }
+        if is_same_name || peer.is_some_and(|peer| self.is_checked_server(peer)) {
+            return;
+        }
+
+        debug!(address = %url.address, "following a redirect to another host without the check's credentials");
+        self.make_read_only();
+        self.request.headers.retain(|(name, _)| is_listed(PUBLIC_HEADERS, name));
+        self.has_left_host = true;
+        self.tls = self.tls.without_certificate();
+    }
+
+    /// Returns whether the check's URL has the IP address and port of `peer`. If its `Host` header selects a virtual
+    /// host there, then other names are other hosts.
+    fn is_checked_server(&self, peer: SocketAddr) -> bool {
+        let (virtual_host, _) = dial::split_host_port(&self.origin.authority);
+        self.origin.address.parse::<SocketAddr>() == Ok(peer)
+            && is_listed(&[self.origin.host(), self.request.url.host()], virtual_host)
+    }
+
+    fn make_read_only(&mut self) {
+        if self.request.method != Method::HEAD {
+            self.request.method = Method::GET;
+        }
+        self.request.body = "";
+    }
+
+    fn describe_body(&self) -> String {
+        if self.response.redirect().is_some() {
+            return "(the redirect was not followed)".to_owned();
+        }
+        if self.has_left_host {
+            return format!("(redirected to {} without credentials)", self.request.url.address);
+        }
+        String::from_utf8_lossy(&self.response.body).into_owned()
+    }
 }
 
-fn request_headers(definition: &CheckDefinition) -> Result<HeaderMap, String> {
-    let mut headers = HeaderMap::new();
+fn first_request<'a>(
+    definition: &'a CheckDefinition,
+    method: &str,
+    output_bytes_max: usize,
+) -> Result<ProbeRequest<'a>, String> {
+    let mut url = ProbeUrl::parse(definition.http.expose_secret())?;
+    let method = Method::from_str(method).map_err(|error| error.to_string())?;
+    let mut headers = Vec::new();
     for (name, values) in definition.header.expose_secret().iter() {
         let known = HeaderName::from_str(name).map_err(|error| format!("header {name}: {error}"))?;
         if known.as_str().starts_with(NODE_HEADERS) {
             return Err(format!("header {name}: reserved for node-to-node requests"));
         }
-        for value in values {
-            let value = HeaderValue::from_str(value).map_err(|error| format!("header {name}: {error}"))?;
-            headers.append(known.clone(), value);
+        for (position, value) in values.iter().enumerate() {
+            HeaderValue::from_str(value).map_err(|error| format!("header {name}: {error}"))?;
+            match known.as_str() {
+                "host" if position == 0 && !value.is_empty() => url.authority = value.to_string(),
+                // With false framing, the body could pose as a second request that is not marked as a probe.
+                "host" | "content-length" | "transfer-encoding" => {}
+                _ => headers.push((name.as_str(), value.trim())),
+            }
         }
     }
-    Ok(headers)
+    Ok(ProbeRequest { method, url, headers, body: &definition.body, output_bytes_max })
 }
 
-async fn evaluate_response(called: &str, mut response: Response, bytes_max: usize, until: Instant) -> ProbeResult {
-    let status = response.status();
-    let mut body: Vec<u8> = Vec::new();
-    // Only the status matters. Many simple servers close without a proper TLS or HTTP shutdown, and some stream
-    // forever. The rest of a long body is not read; dropping the response closes the connection.
-    while body.len() < bytes_max
-        && let Ok(Ok(Some(chunk))) = timeout_at(until, response.chunk()).await
-    {
-        body.extend_from_slice(&chunk);
-    }
+fn is_listed(names: &[&str], name: &str) -> bool {
+    names.iter().any(|listed| listed.eq_ignore_ascii_case(name))
+}
 
-    body.truncate(bytes_max);
-    let mut output = format!("{called}: {status} Output: {}", String::from_utf8_lossy(&body));
-    if status.is_redirection() && response.headers().contains_key("location") {
-        output.push_str(" (the redirect was not followed)");
-    }
-
+fn evaluate_response(called: &str, status: StatusCode, body: &str) -> ProbeResult {
+    let output = format!("{called}: {status} Output: {body}");
     match status {
         StatusCode::TOO_MANY_REQUESTS => ProbeResult::warning(output),
         _ if status.is_success() => ProbeResult::passing(output),

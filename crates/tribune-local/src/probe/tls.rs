@@ -1,5 +1,6 @@
 //! TLS for probes. Verifies against the agent's trusted CAs unless the check sets `tls_skip_verify`.
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use rustls::ClientConfig;
@@ -14,16 +15,27 @@ use tribune_core::CheckDefinition;
 use tribune_trust_store::AnyServerVerifier;
 
 use super::credentials::ProbeCredentials;
+use super::dial::split_host_port;
 
 #[derive(Debug, Clone)]
 pub(super) struct ProbeTls {
     provider: Arc<CryptoProvider>,
     credentials: Arc<ProbeCredentials>,
+    presents_certificate: bool,
 }
 
 impl ProbeTls {
     pub(super) fn new(credentials: ProbeCredentials) -> Self {
-        Self { provider: Arc::new(rustls::crypto::ring::default_provider()), credentials: Arc::new(credentials) }
+        Self {
+            provider: Arc::new(rustls::crypto::ring::default_provider()),
+            credentials: Arc::new(credentials),
+            presents_certificate: true,
+        }
+    }
+
+    /// Returns a copy that trusts the same CAs but presents no client certificate.
+    pub(super) fn without_certificate(&self) -> Self {
+        Self { presents_certificate: false, ..self.clone() }
     }
 
     /// Returns a client configuration that offers these ALPN protocols.
@@ -36,10 +48,11 @@ impl ProbeTls {
             false => self.credentials.clone(),
         };
 
-        let mut config = versions
-            .dangerous()
-            .with_custom_certificate_verifier(verifier)
-            .with_client_cert_resolver(self.credentials.clone());
+        let builder = versions.dangerous().with_custom_certificate_verifier(verifier);
+        let mut config = match self.presents_certificate {
+            true => builder.with_client_cert_resolver(self.credentials.clone()),
+            false => builder.with_no_client_auth(),
+        };
 
         // Disable resumption so that every probe verifies the current certificate.
         config.resumption = Resumption::disabled();
@@ -47,27 +60,27 @@ impl ProbeTls {
         Ok(config)
     }
 
-    /// Completes a handshake using the check's TLS options.
+    /// Completes a handshake with the server at `host:port`, using the check's TLS options.
     pub(super) async fn connect(
         &self,
         stream: TcpStream,
         definition: &CheckDefinition,
-        host: &str,
+        address: &str,
         protocols: &[&[u8]],
-    ) -> Result<TlsStream<TcpStream>, String> {
+    ) -> Result<Box<TlsStream<TcpStream>>, String> {
         let name = match definition.tls_server_name.as_str() {
-            "" => host,
+            // Certificates do not name the zone of an IPv6 address.
+            "" => split_host_port(address).0.split('%').next().unwrap_or_default(),
             name => name,
         };
-        let name = ServerName::try_from(name.to_owned()).map_err(|error| error.to_string())?;
+        let name = match ServerName::try_from(name.to_owned()) {
+            Ok(name) => name,
+            // The name would only be sent as SNI, which is omitted for any IP address.
+            Err(_) if definition.tls_skip_verify => ServerName::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
+            Err(error) => return Err(format!("{error}: set tls_server_name to a name in the server's certificate")),
+        };
         let config = self.client_config(definition.tls_skip_verify, protocols)?;
         let connector = TlsConnector::from(Arc::new(config));
-        connector.connect(name, stream).await.map_err(|error| error.to_string())
+        connector.connect(name, stream).await.map(Box::new).map_err(|error| error.to_string())
     }
-}
-
-/// Returns the host part of `host:port`, without IPv6 brackets.
-pub(super) fn host_of(address: &str) -> &str {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    host.trim_start_matches('[').trim_end_matches(']')
 }

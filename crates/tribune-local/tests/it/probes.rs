@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::{HeaderMap, StatusCode, header};
-use axum::response::{IntoResponse, Redirect};
+use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::response::Redirect;
 use axum::routing::{any, get};
 use bytes::Bytes;
 use rustls::pki_types::CertificateDer;
@@ -71,10 +71,7 @@ async fn http_status_code_sets_check_status() {
             .route("/bad", get(async || (StatusCode::INTERNAL_SERVER_ERROR, "oops")))
             .route("/echo", any(echo))
             .route("/near", get(async || Redirect::to("/ok")))
-            .route(
-                "/far",
-                get(async || (StatusCode::FOUND, [(header::LOCATION, "http://other.test/")]).into_response()),
-            )
+            .route("/loop", get(async || Redirect::to("/loop")))
             .route("/long", get(async || "x".repeat(100_000))),
     )
     .await;
@@ -101,11 +98,60 @@ async fn http_status_code_sets_check_status() {
     assert_eq!(probe_once(&agent, check("near", http("/near"))).await.0, HealthStatus::Passing);
     let staying = CheckDefinition { disable_redirects: true, ..http("/near") };
     assert_eq!(probe_once(&agent, check("stay", staying)).await.0, HealthStatus::Critical);
-    let (status, output) = probe_once(&agent, check("far", http("/far"))).await;
-    assert_eq!((status, output.contains("302 Found")), (HealthStatus::Critical, true), "{output}");
+    let (status, output) = probe_once(&agent, check("loop", http("/loop"))).await;
+    assert_eq!((status, output.contains("after 10 redirects")), (HealthStatus::Critical, true), "{output}");
     let (_, output) =
         probe_once(&agent, check("long", CheckDefinition { output_max_size: Some(50), ..http("/long") })).await;
     assert!(output.len() < 120, "{output}");
+    running.stop().await;
+}
+
+/// Redirects to the query of the request, keeping the method and the body.
+async fn redirect_to_query(uri: Uri) -> Redirect {
+    Redirect::temporary(uri.query().unwrap())
+}
+
+#[tokio::test]
+async fn a_redirect_carries_credentials_only_to_the_checked_host() {
+    // The path says what should arrive, because the page of another host is not reported.
+    async fn compare(uri: Uri, headers: HeaderMap, method: axum::http::Method, body: String) -> (StatusCode, String) {
+        assert!(headers.contains_key(PROBE_HEADER), "internal ports would accept the probe");
+        let names = ["authorization", "cookie", "x-key"].into_iter().filter(|name| headers.contains_key(*name));
+        let seen = format!("/{method},{body},{}", names.collect::<Vec<_>>().join(","));
+        (if uri.path() == seen { StatusCode::OK } else { StatusCode::CONFLICT }, format!("saw {seen}"))
+    }
+    let router = Router::new().route("/", any(redirect_to_query)).fallback(compare);
+    let (address, _server) = serve(router.clone()).await;
+    let (other, _other_server) = serve(router).await;
+    let named = format!("localhost:{}", address.port());
+    let foreign = format!("localhost:{}", other.port());
+    let cases = [
+        ("", "/PUT,body,authorization,cookie,x-key".to_owned()),
+        ("", format!("http://{other}/PUT,body,cookie,x-key")),
+        ("", format!("http://{named}/PUT,body,x-key")),
+        ("web.test", format!("http://{named}/GET,,")),
+        ("", format!("//{foreign}/GET,,")),
+        ("", format!("http://{foreign}/?http://{address}/GET,,")),
+    ];
+
+    let (agent, running) = agent().await;
+    let mut probes = Vec::new();
+    for (position, (host, location)) in cases.iter().enumerate() {
+        let headers = [("Host", *host), ("Cookie", "c"), ("X-Key", "k"), ("Content-Length", "0")];
+        let headers = headers.map(|(name, value)| (SmolStr::from(name), vec![SmolStr::from(value)].into_boxed_slice()));
+        let definition = CheckDefinition {
+            http: format!("http://u:p@{address}/?{location}").into(),
+            header: headers.into_iter().collect(),
+            method: "PUT".into(),
+            body: "body".into(),
+            ..every_second()
+        };
+        probes.push(probe_once(&agent, check(&format!("c{position}"), definition)));
+    }
+    for ((_, location), (status, output)) in cases.iter().zip(futures::future::join_all(probes).await) {
+        assert_eq!(status, HealthStatus::Passing, "{location}: {output}");
+        assert_eq!(output.contains("saw "), location.contains("PUT"), "{location}: {output}");
+    }
     running.stop().await;
 }
 
@@ -341,7 +387,15 @@ async fn probe_presents_agent_certificate() {
     let (status, output) = probe_once(&agent, check("with", https.clone())).await;
     assert_eq!(status, HealthStatus::Passing, "{output}");
     let skip = CheckDefinition { tls_skip_verify: true, ..https };
-    assert_eq!(probe_once(&agent, check("skip", skip)).await.0, HealthStatus::Passing);
+    let (front, _front) = serve(Router::new().route("/", get(redirect_to_query))).await;
+    let redirected = |host: &str| CheckDefinition {
+        http: format!("http://{front}/?https://{host}:{}/", address.port()).into(),
+        ..skip.clone()
+    };
+    let same = Box::pin(probe_once(&agent, check("same", redirected("127.0.0.1"))));
+    let other = Box::pin(probe_once(&agent, check("other", redirected("localhost"))));
+    let (same, other) = tokio::join!(same, other);
+    assert_eq!((same.0, other.0), (HealthStatus::Passing, HealthStatus::Critical), "{same:?} {other:?}");
     running.stop().await;
 }
 

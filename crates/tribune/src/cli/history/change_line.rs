@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn the_cause_comes_before_the_target() {
-        let output = "HTTP GET http://a/: error sending request: Connection refused (os error 111)";
+        let output = "HTTP GET http://a/: Connection refused (os error 111)";
         let change = json!({"Kind": "check", "Node": "n1", "CheckID": "web", "To": "critical", "Output": output});
         assert_eq!(render(json!([change])), "n1  new, critical  web: connection refused (GET http://a/)\n");
     }
