@@ -177,6 +177,8 @@ fn first_request<'a>(
                 "host" if position == 0 && !value.is_empty() => url.authority = value.to_string(),
                 // With false framing, the body could pose as a second request that is not marked as a probe.
                 "host" | "content-length" | "transfer-encoding" => {}
+                // With HTTP/2, hyper removes the headers that this one lists, which could include that mark.
+                "connection" => {}
                 _ => headers.push((name.as_str(), value.trim())),
             }
         }
@@ -194,5 +196,22 @@ fn evaluate_response(called: &str, status: StatusCode, body: &str) -> ProbeResul
         StatusCode::TOO_MANY_REQUESTS => ProbeResult::warning(output),
         _ if status.is_success() => ProbeResult::passing(output),
         _ => ProbeResult::critical(output),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use smol_str::SmolStr;
+    use tribune_core::check::PROBE_HEADER;
+
+    use super::*;
+
+    #[test]
+    fn a_check_cannot_remove_the_probe_header() {
+        let headers = [("Connection", PROBE_HEADER), ("Content-Length", "0"), ("X-Key", "k")];
+        let headers = headers.map(|(name, value)| (SmolStr::from(name), vec![SmolStr::from(value)].into_boxed_slice()));
+        let header = headers.into_iter().collect();
+        let definition = CheckDefinition { http: "https://web/".into(), header, ..CheckDefinition::default() };
+        assert_eq!(first_request(&definition, "GET", 0).unwrap().headers, [("X-Key", "k")]);
     }
 }
