@@ -13,6 +13,7 @@ mod policy;
 mod role;
 mod setup;
 mod status;
+mod template_arguments;
 mod templated_policy;
 mod token;
 mod why;

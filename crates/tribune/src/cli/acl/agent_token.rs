@@ -3,7 +3,7 @@
 use anyhow::bail;
 use tribune_client::agent::AgentTokenKind;
 
-use crate::cli::connection::ConnectionArguments;
+use crate::cli::connection::ScopeArguments;
 use crate::cli::output::{CommandResult, succeed_with};
 
 /// Token type names on the command line. The last is Consul's former name for the recovery token.
@@ -19,7 +19,8 @@ const KINDS: [(&str, AgentTokenKind); 7] = [
 
 /// Sets the token that an agent uses for its own operations, for DNS, or for requests without a token.
 ///
-/// The token is lost on restart unless acl.enable_token_persistence is set.
+/// The token is lost on restart unless acl.enable_token_persistence is set. Only the queried agent is changed,
+/// regardless of -datacenter.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct SetAgentTokenArguments {
     /// The token type, then the secret. An empty secret clears the token. Types: `default` (requests without a token),
@@ -28,7 +29,7 @@ pub(in crate::cli) struct SetAgentTokenArguments {
     #[arg(value_name = "TYPE TOKEN")]
     words: Vec<String>,
     #[command(flatten)]
-    connection: ConnectionArguments,
+    scope: ScopeArguments,
 }
 
 pub(super) fn run(arguments: &SetAgentTokenArguments) -> CommandResult {
@@ -40,6 +41,6 @@ pub(super) fn run(arguments: &SetAgentTokenArguments) -> CommandResult {
     };
     let Some((_, kind)) = KINDS.into_iter().find(|(known, _)| known == name) else { bail!("Unknown token type") };
     let failure = format!("Failed to set ACL token {name:?}");
-    arguments.connection.send(&failure, async |client| client.set_agent_token(kind, secret).await)?;
+    arguments.scope.connection.send(&failure, async |client| client.set_agent_token(kind, secret).await)?;
     succeed_with(format!("ACL token {name:?} set successfully\n"))
 }

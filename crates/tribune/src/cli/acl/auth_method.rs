@@ -188,12 +188,10 @@ impl PrintableObject for AuthMethodEntry {
     fn describe(&self, meta: bool) -> ObjectText {
         let text = ObjectText::default().field("Name", &self.name).field("Type", &self.method_type);
         let text = text.field_if_set("DisplayName", Some(&self.display_name)).field("Description", &self.description);
+        // The entries of a list have no configuration, and omit the settings for tokens too.
+        let Some(config) = &self.config else { return text.meta_if(meta, "", self.create_index, self.modify_index) };
         let text = text.field_if_set("MaxTokenTTL", self.max_token_ttl.as_deref());
         let text = text.field_if_set("TokenLocality", Some(&self.token_locality));
-        let text = text.meta_if(meta, "", self.create_index, self.modify_index);
-        match &self.config {
-            Some(config) => text.ending_json("Config", config),
-            None => text,
-        }
+        text.meta_if(meta, "", self.create_index, self.modify_index).ending_json("Config", config)
     }
 }

@@ -3,10 +3,10 @@
 use anyhow::bail;
 use tribune_client::acl::{self, BindingRuleEntry};
 
-use super::grants::parse_variables;
 use super::object::{self, ManagedObject, set_if_given};
 use super::object_arguments::{ById, DeleteArguments, ListArguments, ObjectFormat, ReadArguments};
 use super::object_text::{ObjectText, PrintableObject};
+use super::template_arguments::parse_variables;
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::{CommandResult, row};
 
@@ -34,12 +34,12 @@ struct BindingRuleContent {
     /// Name to bind to. ${…} interpolates values from the credential.
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     bind_name: String,
-    /// A variable of the templated policy, such as name:web.
-    #[arg(long, value_name = "VARIABLE:VALUE")]
+    /// A variable of the templated policy, such as name=web.
+    #[arg(long, value_name = "VARIABLE=VALUE")]
     bind_vars: Vec<String>,
     /// Expression that the credential must match. By default the rule applies to every login.
-    #[arg(long, value_name = "EXPRESSION", default_value = "", hide_default_value = true)]
-    selector: String,
+    #[arg(long, value_name = "EXPRESSION")]
+    selector: Option<String>,
 }
 
 /// Creates a binding rule.
@@ -125,9 +125,14 @@ impl BindingRuleContent {
         set_if_given(&mut rule.description, &self.description);
         set_if_given(&mut rule.bind_type, &self.bind_type);
         set_if_given(&mut rule.bind_name, &self.bind_name);
-        set_if_given(&mut rule.selector, &self.selector);
+        if let Some(selector) = &self.selector {
+            rule.selector.clone_from(selector);
+        }
         if !self.bind_vars.is_empty() {
-            rule.bind_vars = parse_variables(&self.bind_vars)?;
+            rule.bind_vars = parse_variables(&self.bind_vars, '=')?;
+        } else if rule.bind_type != "templated-policy" {
+            // The servers reject variables for every other type.
+            rule.bind_vars = None;
         }
         for (flag, value) in [("bind-name", &rule.bind_name), ("bind-type", &rule.bind_type)] {
             if value.is_empty() {
@@ -154,8 +159,8 @@ impl PrintableObject for BindingRuleEntry {
         let text = ObjectText::default().field("ID", &self.id).field("AuthMethod", &self.auth_method);
         let text = text.field("Description", &self.description).field("BindType", &self.bind_type);
         let text = text.field("BindName", &self.bind_name);
-        let variables = self.bind_vars.as_ref().map(|variables| format!("name:{}", variables.name));
-        let text = text.field_if_set("BindVars", variables).field("Selector", &self.selector);
+        let variables = self.bind_vars.as_ref().map(|variables| format!("Name: {}", variables.name));
+        let text = text.item_if_set("BindVars", variables).field("Selector", &self.selector);
         text.meta_if(meta, "", self.create_index, self.modify_index)
     }
 }

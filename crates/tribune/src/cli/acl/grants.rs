@@ -1,17 +1,14 @@
 //! Flags and output for the grants of tokens and roles: policies, roles, identities and templated policies.
 
 use anyhow::bail;
-use tribune_client::acl::{
-    AclLink, GrantsEntry, NodeIdentityBody, PolicyEntry, RoleEntry, ServiceIdentityBody, TemplatedPolicyEntry,
-    TemplatedPolicyVariables,
-};
+use tribune_client::acl::{AclLink, GrantsEntry, NodeIdentityBody, PolicyEntry, RoleEntry, ServiceIdentityBody};
 
 use super::object::{self, ManagedObject};
 use super::object_text::ObjectText;
 use crate::cli::connection::ScopeArguments;
 
 /// The grants to attach to a token or role.
-#[derive(Debug, Default, clap::Args)]
+#[derive(Debug, clap::Args)]
 pub(super) struct GrantArguments {
     /// ID or unique ID prefix of a policy. Can be repeated.
     #[arg(long, value_name = "ID")]
@@ -25,16 +22,10 @@ pub(super) struct GrantArguments {
     /// Grants the permissions that this node's agent needs. Can be repeated.
     #[arg(long, value_name = "NODE:DATACENTER")]
     node_identity: Vec<String>,
-    /// Name of a templated policy, such as builtin/service.
-    #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
-    templated_policy: String,
-    /// A variable of the templated policy, such as name:web.
-    #[arg(long, value_name = "VARIABLE:VALUE")]
-    var: Vec<String>,
 }
 
 /// The roles to attach to a token.
-#[derive(Debug, Default, clap::Args)]
+#[derive(Debug, clap::Args)]
 pub(super) struct RoleLinkArguments {
     /// ID or unique ID prefix of a role. Can be repeated.
     #[arg(long, value_name = "ID")]
@@ -67,30 +58,24 @@ pub(super) struct AppendedGrantArguments {
     append_node_identity: Vec<String>,
 }
 
-/// The existing grants that a token keeps on update.
-#[derive(Debug, clap::Args)]
-pub(super) struct MergeArguments {
-    /// Keeps the token's existing policies.
-    #[arg(long)]
+/// How an update treats the existing grants of each kind that it names. The other kinds never change.
+#[derive(Debug, Default, clap::Args)]
+pub(super) struct GrantUpdate {
+    /// Adds the given policies. Deprecated in favor of the -append flags, like the flags below.
+    #[arg(long, hide = true)]
     merge_policies: bool,
-    /// Keeps the token's existing roles.
-    #[arg(long)]
+    /// Adds the given roles.
+    #[arg(long, hide = true)]
     merge_roles: bool,
-    /// Keeps the token's existing service identities.
-    #[arg(long)]
+    /// Adds the given service identities.
+    #[arg(long, hide = true)]
     merge_service_identities: bool,
-    /// Keeps the token's existing node identities.
-    #[arg(long)]
+    /// Adds the given node identities.
+    #[arg(long, hide = true)]
     merge_node_identities: bool,
 }
 
 impl GrantArguments {
-    pub(super) fn is_empty(&self) -> bool {
-        let Self { policy_id, policy_name, service_identity, node_identity, templated_policy, var: _ } = self;
-        [policy_id, policy_name, service_identity, node_identity].iter().all(|list| list.is_empty())
-            && templated_policy.is_empty()
-    }
-
     /// Returns the grants specified by the flags, with ID prefixes resolved.
     pub(super) fn resolve(&self, scope: &ScopeArguments) -> anyhow::Result<GrantsEntry> {
         let service_identities = self.service_identity.iter().map(|text| parse_service_identity(text));
@@ -98,30 +83,13 @@ impl GrantArguments {
         Ok(GrantsEntry {
             service_identities: service_identities.collect::<Result<_, _>>()?,
             node_identities: node_identities.collect::<Result<_, _>>()?,
-            templated_policies: self.read_templated_policy()?.into_iter().collect(),
             policies: resolve_links::<PolicyEntry>(scope, &self.policy_name, &self.policy_id)?,
-            roles: Vec::new(),
+            ..GrantsEntry::default()
         })
-    }
-
-    fn read_templated_policy(&self) -> anyhow::Result<Option<TemplatedPolicyEntry>> {
-        let template_variables = parse_variables(&self.var)?;
-        if self.templated_policy.is_empty() {
-            if template_variables.is_some() {
-                bail!("-var requires -templated-policy");
-            }
-            return Ok(None);
-        }
-        let template_name = self.templated_policy.clone();
-        Ok(Some(TemplatedPolicyEntry { template_name, template_variables, datacenters: Vec::new() }))
     }
 }
 
 impl RoleLinkArguments {
-    pub(super) fn is_empty(&self) -> bool {
-        self.role_id.is_empty() && self.role_name.is_empty()
-    }
-
     pub(super) fn resolve(&self, scope: &ScopeArguments) -> anyhow::Result<Vec<AclLink>> {
         resolve_links::<RoleEntry>(scope, &self.role_name, &self.role_id)
     }
@@ -135,53 +103,33 @@ impl AppendedGrantArguments {
             policy_name: self.append_policy_name.clone(),
             service_identity: self.append_service_identity.clone(),
             node_identity: self.append_node_identity.clone(),
-            ..GrantArguments::default()
         };
         let roles = resolve_links::<RoleEntry>(scope, &self.append_role_name, &self.append_role_id)?;
         Ok(GrantsEntry { roles, ..grants.resolve(scope)? })
     }
 }
 
-impl MergeArguments {
-    /// Returns the kinds of grants to keep: those with a merge flag and those being appended to.
-    pub(super) fn kept(&self, appended: &GrantsEntry) -> KeptGrants {
-        KeptGrants {
-            policies: self.merge_policies || !appended.policies.is_empty(),
-            roles: self.merge_roles || !appended.roles.is_empty(),
-            service_identities: self.merge_service_identities || !appended.service_identities.is_empty(),
-            node_identities: self.merge_node_identities || !appended.node_identities.is_empty(),
-        }
-    }
-}
+impl GrantUpdate {
+    /// Adds grants and removes none.
+    pub(super) const MERGE: Self =
+        Self { merge_policies: true, merge_roles: true, merge_service_identities: true, merge_node_identities: true };
 
-/// The kinds of grants that an update keeps. Templated policies have no merge flag, so they are kept unless replaced.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct KeptGrants {
-    policies: bool,
-    roles: bool,
-    service_identities: bool,
-    node_identities: bool,
-}
-
-impl KeptGrants {
-    pub(super) const ALL: Self = Self { policies: true, roles: true, service_identities: true, node_identities: true };
-
-    /// Merges `more` into `grants`.
-    pub(super) fn add(self, grants: &mut GrantsEntry, more: GrantsEntry) {
+    /// Updates `grants` with `more`.
+    pub(super) fn apply(&self, grants: &mut GrantsEntry, more: GrantsEntry) {
         let same_link =
             |a: &AclLink, b: &AclLink| (!a.id.is_empty() && a.id == b.id) || (!a.name.is_empty() && a.name == b.name);
-        merge(&mut grants.policies, more.policies, self.policies, same_link);
-        merge(&mut grants.roles, more.roles, self.roles, same_link);
+        merge(&mut grants.policies, more.policies, self.merge_policies, same_link);
+        merge(&mut grants.roles, more.roles, self.merge_roles, same_link);
         let same_service = |a: &ServiceIdentityBody, b: &ServiceIdentityBody| a.service_name == b.service_name;
-        merge(&mut grants.service_identities, more.service_identities, self.service_identities, same_service);
-        merge(&mut grants.node_identities, more.node_identities, self.node_identities, PartialEq::eq);
+        merge(&mut grants.service_identities, more.service_identities, self.merge_service_identities, same_service);
+        merge(&mut grants.node_identities, more.node_identities, self.merge_node_identities, PartialEq::eq);
         merge(&mut grants.templated_policies, more.templated_policies, true, PartialEq::eq);
     }
 }
 
-/// Adds `new` entries to `list`, replacing matching ones. Clears the list first unless `keep` is set.
+/// Adds `new` entries to `list`, replacing matching ones. If there are any, the others stay only with `keep`.
 fn merge<T>(list: &mut Vec<T>, new: Vec<T>, keep: bool, is_same: impl Fn(&T, &T) -> bool) {
-    if !keep {
+    if !keep && !new.is_empty() {
         list.clear();
     }
     for entry in new {
@@ -192,20 +140,20 @@ fn merge<T>(list: &mut Vec<T>, new: Vec<T>, keep: bool, is_same: impl Fn(&T, &T)
     }
 }
 
-/// Warns on standard error about grants that a token loses implicitly.
-pub(super) fn warn_of_losses(before: &GrantsEntry, after: &GrantsEntry) {
-    let policies = (before.policies.len(), after.policies.len(), "policies");
-    let roles = (before.roles.len(), after.roles.len(), "roles");
-    let services = (before.service_identities.len(), after.service_identities.len(), "service-identities");
-    let nodes = (before.node_identities.len(), after.node_identities.len(), "node-identities");
-    for (before, after, description) in [policies, roles, services, nodes] {
-        if before > 0 && after == 0 {
-            eprintln!(
-                "warning: this update removes the token's {}; use -merge-{description} to keep them",
-                description.replace('-', " ")
-            );
+/// Rejects an update that both replaces and appends to one kind of grant, because its intent is unclear.
+pub(super) fn check_no_overlap(replacing: &GrantsEntry, appended: &GrantsEntry) -> anyhow::Result<()> {
+    let kinds = [
+        ("policies", replacing.policies.len(), appended.policies.len()),
+        ("roles", replacing.roles.len(), appended.roles.len()),
+        ("service identities", replacing.service_identities.len(), appended.service_identities.len()),
+        ("node identities", replacing.node_identities.len(), appended.node_identities.len()),
+    ];
+    for (kind, replacing, appended) in kinds {
+        if replacing > 0 && appended > 0 {
+            bail!("Cannot both append and replace {kind}: use only the -append flags to keep the existing ones");
         }
     }
+    Ok(())
 }
 
 /// Returns links for `names`, followed by links for `ids`.
@@ -243,20 +191,6 @@ fn parse_node_identity(text: &str) -> anyhow::Result<NodeIdentityBody> {
         }
         _ => bail!("Malformed -node-identity argument: {text:?}"),
     }
-}
-
-/// Parses `name:web`, the only variable that templates support.
-pub(super) fn parse_variables(texts: &[String]) -> anyhow::Result<Option<TemplatedPolicyVariables>> {
-    let mut found = None;
-    for text in texts {
-        match text.split_once(':') {
-            Some((variable, value)) if variable.eq_ignore_ascii_case("name") && !value.is_empty() => {
-                found = Some(TemplatedPolicyVariables { name: value.to_owned() });
-            }
-            _ => bail!("invalid templated policy variable {text:?}: expected name:VALUE"),
-        }
-    }
-    Ok(found)
 }
 
 /// Lists grants on one line. Policies are named as they are, and the other kinds have a prefix.
@@ -309,8 +243,6 @@ mod tests {
         }
         assert_eq!(parse_node_identity("n:a").unwrap().datacenter, "a");
         assert!(parse_node_identity("n").is_err() && parse_node_identity("a:b:c").is_err());
-        assert_eq!(parse_variables(&["name:web".into()]).unwrap().unwrap().name, "web");
-        assert!(parse_variables(&["nme:web".into()]).is_err());
     }
 
     #[test]
@@ -332,9 +264,14 @@ mod tests {
             service_identities: vec![service("web", "dc2")],
             ..GrantsEntry::default()
         };
-        KeptGrants { roles: false, ..KeptGrants::ALL }.add(&mut grants, more);
+        GrantUpdate::MERGE.apply(&mut grants, more);
         assert_eq!(grants.policies, [link("a"), link("b")]);
         assert_eq!(grants.service_identities, [service("web", "dc2")]);
-        assert!(grants.roles.is_empty());
+
+        let replacing = GrantsEntry { policies: vec![link("c")], ..GrantsEntry::default() };
+        assert!(check_no_overlap(&replacing, &grants).is_err());
+        let expected = GrantsEntry { policies: vec![link("c")], roles: vec![link("r")], ..grants.clone() };
+        GrantUpdate::default().apply(&mut grants, replacing);
+        assert_eq!(grants, expected);
     }
 }

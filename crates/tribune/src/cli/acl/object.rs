@@ -21,6 +21,8 @@ pub(in crate::cli) trait ManagedObject: AclEntry + PrintableObject {
     const NOUN: &'static str;
     /// The name of the key field in messages.
     const KEY_NAME: &'static str = "ID";
+    /// The flag that selects an object by its ID.
+    const ID_FLAG: &'static str = "id";
     /// An alias for a built-in object, and that object's ID.
     const ALIAS: Option<(&'static str, &'static str)> = None;
     /// The column headings of a table of such objects.
@@ -61,7 +63,7 @@ pub(super) fn determine_id<T: ManagedObject>(scope: &ScopeArguments, start: &str
 /// Resolves the `-id` flag of an update, where it is required.
 pub(super) fn determine_id_for_update<T: ManagedObject>(scope: &ScopeArguments, start: &str) -> anyhow::Result<String> {
     if start.is_empty() {
-        bail!("Cannot update a {} without specifying the -id parameter", T::NOUN);
+        bail!("Cannot update a {} without specifying the -{} parameter", T::NOUN, T::ID_FLAG);
     }
     determine_id::<T>(scope, start)
 }

@@ -61,8 +61,8 @@ pub(in crate::cli) trait ObjectSelector: clap::Args {
 /// Selects an object by ID.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct ById {
-    /// ID (for a token, the accessor ID) or a unique prefix.
-    #[arg(long, alias = "accessor-id", value_name = "ID", default_value = "", hide_default_value = true)]
+    /// ID of the object, or a unique prefix.
+    #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
     id: String,
 }
 

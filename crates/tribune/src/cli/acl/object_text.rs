@@ -58,6 +58,14 @@ impl ObjectText {
         }
     }
 
+    /// Adds a field whose value is a bulleted item on the next line, unless it is missing.
+    pub(super) fn item_if_set(mut self, label: &'static str, item: Option<String>) -> Self {
+        if let Some(item) = item {
+            self.fields.push((label, format!("\n{INDENT}- {}", replace_controls(&item))));
+        }
+        self
+    }
+
     /// Adds the hash and indexes if `enabled` is set. Not every object has a hash.
     pub(super) fn meta_if(self, enabled: bool, hash: &str, created: u64, modified: u64) -> Self {
         if !enabled {
@@ -97,7 +105,8 @@ impl ObjectText {
 
     /// Formats a single object, with values starting at column `width`.
     pub(super) fn format(&self, width: usize) -> String {
-        self.lines(width, None) + &self.ending
+        // Consul indents a bulleted item further here than in a list.
+        self.lines(width, None).replace(&format!("\n{INDENT}- "), &format!("\n{INDENT}  - ")) + &self.ending
     }
 
     /// Formats a list entry under the value of the `heading` field.

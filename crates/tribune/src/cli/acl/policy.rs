@@ -29,11 +29,11 @@ pub(in crate::cli) enum AclPolicyCommand {
 #[derive(Debug, clap::Args)]
 struct PolicyContent {
     /// Description of the policy.
-    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
-    description: String,
+    #[arg(long, value_name = "TEXT")]
+    description: Option<String>,
     /// The rules as text, @file, or - for standard input.
-    #[arg(long, value_name = "RULES", default_value = "", hide_default_value = true)]
-    rules: String,
+    #[arg(long, value_name = "RULES")]
+    rules: Option<String>,
     /// Datacenter in which the policy applies. Defaults to all. Can be repeated.
     #[arg(long, value_name = "DATACENTER")]
     valid_datacenter: Vec<String>,
@@ -103,9 +103,11 @@ fn update(arguments: &PolicyUpdateArguments) -> CommandResult {
 
 impl PolicyContent {
     fn apply_to(&self, policy: &mut PolicyEntry) -> anyhow::Result<()> {
-        set_if_given(&mut policy.description, &self.description);
-        if !self.rules.is_empty() {
-            policy.rules = Some(read_text("Error loading rules:", &self.rules)?);
+        if let Some(description) = &self.description {
+            policy.description.clone_from(description);
+        }
+        if let Some(rules) = &self.rules {
+            policy.rules = Some(read_text("Error loading rules:", rules)?);
         }
         if !self.valid_datacenter.is_empty() {
             policy.datacenters = Some(self.valid_datacenter.clone());

@@ -1,12 +1,13 @@
 //! `tribune acl role`: manages roles, which are named sets of grants.
 
 use anyhow::bail;
-use tribune_client::acl::{self, RoleEntry};
+use tribune_client::acl::{self, GrantsEntry, RoleEntry};
 
-use super::grants::{GrantArguments, KeptGrants, summarize_grants};
+use super::grants::{GrantArguments, GrantUpdate, summarize_grants};
 use super::object::{self, ManagedObject, set_if_given};
 use super::object_arguments::{ByIdOrName, DeleteArguments, ListArguments, ObjectFormat, ReadArguments};
 use super::object_text::{ObjectText, PrintableObject};
+use super::template_arguments::{TemplateArguments, TemplateUpdateArguments};
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::{CommandResult, row};
 
@@ -35,6 +36,8 @@ pub(in crate::cli) struct RoleCreateArguments {
     #[command(flatten)]
     grants: GrantArguments,
     #[command(flatten)]
+    templates: TemplateArguments,
+    #[command(flatten)]
     format: ObjectFormat,
     #[command(flatten)]
     scope: ScopeArguments,
@@ -54,6 +57,8 @@ pub(in crate::cli) struct RoleUpdateArguments {
     description: String,
     #[command(flatten)]
     grants: GrantArguments,
+    #[command(flatten)]
+    templates: TemplateUpdateArguments,
     /// Clears omitted fields.
     #[arg(long)]
     no_merge: bool,
@@ -74,19 +79,20 @@ pub(super) fn run(command: &AclRoleCommand) -> CommandResult {
 }
 
 fn create(arguments: &RoleCreateArguments) -> CommandResult {
-    let RoleCreateArguments { name, description, grants, format, scope } = arguments;
+    let RoleCreateArguments { name, description, grants, templates, format, scope } = arguments;
     if name.is_empty() {
         bail!("Missing require '-name' flag");
     }
-    if grants.is_empty() {
+    let grants = GrantsEntry { templated_policies: templates.read()?, ..grants.resolve(scope)? };
+    if grants == GrantsEntry::default() {
         bail!(
-            "Cannot create a role without specifying -policy-name, -policy-id, -service-identity, or -node-identity at \
-             least once"
+            "Cannot create a role without specifying -policy-name, -policy-id, -service-identity, -node-identity, \
+             -templated-policy-file or -templated-policy at least once"
         );
     }
     let name = name.clone();
     let description = description.clone();
-    let role = RoleEntry { name, description, grants: grants.resolve(scope)?, ..RoleEntry::default() };
+    let role = RoleEntry { name, description, grants, ..RoleEntry::default() };
     object::create(scope, format, &role)
 }
 
@@ -101,7 +107,7 @@ fn read(arguments: &ReadArguments<ByIdOrName>) -> CommandResult {
 }
 
 fn update(arguments: &RoleUpdateArguments) -> CommandResult {
-    let RoleUpdateArguments { id, name, description, grants, no_merge, format, scope } = arguments;
+    let RoleUpdateArguments { id, name, description, grants, templates, no_merge, format, scope } = arguments;
     let id = object::determine_id_for_update::<RoleEntry>(scope, id)?;
     let mut role = match no_merge {
         true => RoleEntry { id, ..RoleEntry::default() },
@@ -109,7 +115,8 @@ fn update(arguments: &RoleUpdateArguments) -> CommandResult {
     };
     set_if_given(&mut role.name, name);
     set_if_given(&mut role.description, description);
-    KeptGrants::ALL.add(&mut role.grants, grants.resolve(scope)?);
+    GrantUpdate::MERGE.apply(&mut role.grants, grants.resolve(scope)?);
+    templates.apply_to(&mut role.grants)?;
     object::update(scope, format, &role)
 }
 

@@ -6,9 +6,9 @@ use anyhow::bail;
 use serde_json::Value;
 use tribune_client::acl::{self, PolicyTemplateBody};
 
-use super::grants::parse_variables;
 use super::object_arguments::ObjectFormat;
 use super::object_text::{ObjectText, PrintableObject};
+use super::template_arguments::read_templated_policies;
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::CommandResult;
 
@@ -35,6 +35,9 @@ pub(in crate::cli) struct TemplatePreviewArguments {
     /// The template, such as builtin/service.
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     name: String,
+    /// File with one templated policy and its variables, in HCL or JSON.
+    #[arg(long, value_name = "FILE", default_value = "", hide_default_value = true)]
+    file: String,
     /// A variable, such as name:web.
     #[arg(long, value_name = "VARIABLE:VALUE")]
     var: Vec<String>,
@@ -72,11 +75,14 @@ pub(super) fn run(command: &AclTemplatedPolicyCommand) -> CommandResult {
 }
 
 fn preview(arguments: &TemplatePreviewArguments) -> CommandResult {
-    let TemplatePreviewArguments { name, var, format, scope } = arguments;
-    require_name(name)?;
-    let variables = parse_variables(var)?.unwrap_or_default();
+    let TemplatePreviewArguments { name, file, var, format, scope } = arguments;
+    let policies = read_templated_policies(name, file, var)?;
+    let [policy] = policies.as_slice() else {
+        bail!("Must specify exactly one templated policy, with -name or -file");
+    };
+    let variables = policy.template_variables.clone().unwrap_or_default();
     let preview = async |client: tribune_client::Client| {
-        client.preview_templated_policy(name, &variables, scope.datacenter()).await
+        client.preview_templated_policy(&policy.template_name, &variables, scope.datacenter()).await
     };
     format.print(&scope.connection.send("Failed to generate the templated policy preview", preview)?)
 }

@@ -3,15 +3,15 @@
 use anyhow::bail;
 use jiff::Timestamp;
 use tribune_api::GoDuration;
-use tribune_client::acl::{self, ExpandedTokenEntry, TokenEntry};
+use tribune_client::acl::{self, ExpandedTokenEntry, GrantsEntry, TokenEntry};
 
 use super::grants::{
-    AppendedGrantArguments, GrantArguments, KeptGrants, MergeArguments, RoleLinkArguments, summarize_grants,
-    warn_of_losses,
+    AppendedGrantArguments, GrantArguments, GrantUpdate, RoleLinkArguments, check_no_overlap, summarize_grants,
 };
 use super::object::{self, ManagedObject, set_if_given};
-use super::object_arguments::{ById, DeleteArguments, ListArguments, ObjectFormat, ObjectSelector, ReadArguments};
+use super::object_arguments::{DeleteArguments, ListArguments, ObjectFormat, ObjectSelector, ReadArguments};
 use super::object_text::{ObjectText, PrintableObject};
+use super::template_arguments::{TemplateArguments, TemplateUpdateArguments};
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::{CommandResult, row};
 
@@ -21,7 +21,7 @@ pub(in crate::cli) enum AclTokenCommand {
     Clone(TokenCloneArguments),
     Create(TokenCreateArguments),
     /// Deletes a token. It becomes invalid immediately.
-    Delete(DeleteArguments<ById>),
+    Delete(DeleteArguments<ByAccessor>),
     /// Lists all tokens.
     List(ListArguments),
     Read(TokenReadArguments),
@@ -32,7 +32,7 @@ pub(in crate::cli) enum AclTokenCommand {
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct TokenCloneArguments {
     /// Accessor ID of the token to clone, or a unique prefix.
-    #[arg(long, alias = "accessor-id", value_name = "ID", default_value = "", hide_default_value = true)]
+    #[arg(long = "accessor-id", alias = "id", value_name = "ID", default_value = "", hide_default_value = true)]
     id: String,
     /// Description of the new token. Defaults to that of the original.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
@@ -59,6 +59,8 @@ pub(in crate::cli) struct TokenCreateArguments {
     grants: GrantArguments,
     #[command(flatten)]
     roles: RoleLinkArguments,
+    #[command(flatten)]
+    templates: TemplateArguments,
     /// Creates a token that is local to this datacenter.
     #[arg(long)]
     local: bool,
@@ -81,14 +83,15 @@ pub(in crate::cli) struct TokenReadArguments {
     #[arg(long)]
     expanded: bool,
     #[command(flatten)]
-    which: ReadArguments<ById>,
+    which: ReadArguments<ByAccessor>,
 }
 
-/// Updates a token. The given policies, roles and identities replace the existing ones unless they are merged.
+/// Updates a token. Only what the flags name changes: -policy-name replaces the policies and keeps the roles and
+/// identities, and -append-policy-name keeps the other policies too.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct TokenUpdateArguments {
     /// Accessor ID of the token, or a unique prefix.
-    #[arg(long, alias = "accessor-id", value_name = "ID", default_value = "", hide_default_value = true)]
+    #[arg(long = "accessor-id", alias = "id", value_name = "ID", default_value = "", hide_default_value = true)]
     id: String,
     /// Description of the token. Unchanged if omitted.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
@@ -100,11 +103,30 @@ pub(in crate::cli) struct TokenUpdateArguments {
     #[command(flatten)]
     appended: AppendedGrantArguments,
     #[command(flatten)]
-    merge: MergeArguments,
+    templates: TemplateUpdateArguments,
+    #[command(flatten)]
+    merge: GrantUpdate,
     #[command(flatten)]
     format: ObjectFormat,
     #[command(flatten)]
     scope: ScopeArguments,
+}
+
+/// Selects a token.
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct ByAccessor {
+    /// Accessor ID of the token, or a unique prefix.
+    #[arg(long, alias = "id", value_name = "ID", default_value = "", hide_default_value = true)]
+    accessor_id: String,
+}
+
+impl ObjectSelector for ByAccessor {
+    fn find<T: ManagedObject>(&self, scope: &ScopeArguments) -> anyhow::Result<String> {
+        if self.accessor_id.is_empty() {
+            bail!("Must specify the -accessor-id parameter");
+        }
+        object::determine_id::<T>(scope, &self.accessor_id)
+    }
 }
 
 pub(super) fn run(command: &AclTokenCommand) -> CommandResult {
@@ -127,15 +149,16 @@ fn clone(arguments: &TokenCloneArguments) -> CommandResult {
 
 fn create(arguments: &TokenCreateArguments) -> CommandResult {
     let TokenCreateArguments { grants, roles, format, scope, .. } = arguments;
-    if grants.is_empty() && roles.is_empty() {
+    let mut resolved = grants.resolve(scope)?;
+    resolved.roles = roles.resolve(scope)?;
+    resolved.templated_policies = arguments.templates.read()?;
+    if resolved == GrantsEntry::default() {
         bail!(
             "Cannot create a token without specifying -policy-name, -policy-id, -role-name, -role-id, \
-             -service-identity, or -node-identity at least once"
+             -service-identity, -node-identity, -templated-policy, or -templated-policy-file at least once"
         );
     }
 
-    let mut resolved = grants.resolve(scope)?;
-    resolved.roles = roles.resolve(scope)?;
     let token = TokenEntry {
         accessor_id: arguments.accessor.clone(),
         secret_id: arguments.secret.clone().filter(|secret| !secret.is_empty()),
@@ -162,22 +185,23 @@ fn read(arguments: &TokenReadArguments) -> CommandResult {
 }
 
 fn update(arguments: &TokenUpdateArguments) -> CommandResult {
-    let TokenUpdateArguments { id, description, grants, roles, appended, merge, format, scope } = arguments;
+    let TokenUpdateArguments { id, description, grants, roles, appended, templates, merge, format, scope } = arguments;
     let id = object::determine_id_for_update::<TokenEntry>(scope, id)?;
     let mut token: TokenEntry = object::read_current(scope, &id)?;
     set_if_given(&mut token.description, description);
     let mut given = grants.resolve(scope)?;
     given.roles = roles.resolve(scope)?;
     let appended = appended.resolve(scope)?;
-    let before = token.grants.clone();
-    merge.kept(&appended).add(&mut token.grants, given);
-    KeptGrants::ALL.add(&mut token.grants, appended);
-    warn_of_losses(&before, &token.grants);
+    check_no_overlap(&given, &appended)?;
+    merge.apply(&mut token.grants, given);
+    GrantUpdate::MERGE.apply(&mut token.grants, appended);
+    templates.apply_to(&mut token.grants)?;
     object::update(scope, format, &token)
 }
 
 impl ManagedObject for TokenEntry {
     const NOUN: &'static str = "token";
+    const ID_FLAG: &'static str = "accessor-id";
     const ALIAS: Option<(&'static str, &'static str)> = Some(("anonymous", object::ANONYMOUS_ID));
     const COLUMNS: &'static [&'static str] = &["AccessorID", "Description", "Scope", "Expires", "Grants"];
 
