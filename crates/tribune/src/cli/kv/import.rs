@@ -15,7 +15,7 @@ use crate::cli::output::{CommandResult, print, request_failed};
 /// Imports keys from JSON in the format of `kv export`.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct KvImportArguments {
-    /// Prefix to prepend to every key.
+    /// Directory to import into: with -prefix=a, the key k becomes a/k.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     prefix: String,
     /// The JSON itself, @file, or - for standard input.
@@ -37,7 +37,7 @@ pub(super) fn run(arguments: &KvImportArguments) -> CommandResult {
     let client = arguments.scope.connection.build_client()?;
     block_on(async {
         for entry in entries {
-            let key = format!("{}{}", arguments.prefix, entry.key);
+            let key = join_key(&arguments.prefix, &entry.key);
             let value = STANDARD
                 .decode(&entry.value)
                 .map_err(|reason| anyhow!("Error base 64 decoding value for key {key}: {reason}"))?;
@@ -49,4 +49,28 @@ pub(super) fn run(arguments: &KvImportArguments) -> CommandResult {
         }
         Ok(ExitCode::SUCCESS)
     })
+}
+
+/// Joins a prefix and a key with one slash. The rest of the key is not normalized, because `a//b` and `a/b` are
+/// different keys, and `../b` must not leave the prefix.
+fn join_key(prefix: &str, key: &str) -> String {
+    let mut segments: Vec<&str> = prefix.split('/').filter(|segment| !matches!(*segment, "" | ".")).collect();
+    if segments.is_empty() {
+        return key.to_owned();
+    }
+    segments.push(key.trim_start_matches('/'));
+    segments.join("/")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_prefix_is_a_directory() {
+        for prefix in ["a", "a/", "a//", "/a", "./a"] {
+            assert_eq!(["k", "/k", "k/"].map(|key| join_key(prefix, key)), ["a/k", "a/k", "a/k/"], "{prefix}");
+        }
+        assert_eq!(join_key("", "a//b"), "a//b");
+    }
 }
