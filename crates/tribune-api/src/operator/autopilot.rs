@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use tribune_core::autopilot::{AutopilotReport, Config, ServerHealth};
 use tribune_core::membership::Liveness;
-use tribune_core::reconcile::SERVER_INSTANCE;
 use tribune_core::{Authority, State, Versioned};
 
 use crate::decode::{ObjectDecoder, or_default, parse_body};
@@ -271,12 +270,11 @@ pub struct VitalsBody {
 }
 
 impl AutopilotState {
-    /// Combines a report with the servers' metadata from the catalog.
+    /// Combines a report with the metadata of the servers' nodes in the catalog.
     pub fn new(report: &AutopilotReport, state: &State) -> Self {
         let view = state.view(&Authority::Unrestricted);
         let meta = |name: &str| {
-            let instance = view.node(name)?.instance(SERVER_INSTANCE)?;
-            let meta = instance.service.value.meta.iter();
+            let meta = view.node(name)?.node().value.meta.iter();
             Some(meta.map(|(key, value)| (key.to_string(), value.to_string())).collect())
         };
 
