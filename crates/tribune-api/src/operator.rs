@@ -16,7 +16,7 @@ pub use autopilot::{
     AutopilotConfiguration, AutopilotHealth, AutopilotServer, AutopilotState, GossipKeyStage, ServerHealthBody,
     VitalsBody, decode_autopilot_configuration,
 };
-pub use usage::CatalogUsageBody;
+pub use usage::{CatalogUsage, CatalogUsageBody};
 
 /// Body of `/v1/operator/raft/configuration`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,8 +4,8 @@ use http::Method;
 
 pub use tribune_api::history::StatusSinceBody;
 pub use tribune_api::operator::{
-    AclReplicationBody, AutopilotConfiguration, AutopilotServer, AutopilotState, GossipKeyStage, KeyringPool,
-    RaftConfigurationBody, RaftServerBody,
+    AclReplicationBody, AutopilotConfiguration, AutopilotServer, AutopilotState, CatalogUsage, CatalogUsageBody,
+    GossipKeyStage, KeyringPool, RaftConfigurationBody, RaftServerBody,
 };
 
 use tribune_api::headers::SKIPPED_DATACENTERS;
@@ -29,6 +29,11 @@ pub fn autopilot_configuration() -> ApiQuery<AutopilotConfiguration> {
 /// Reads autopilot's view of server health.
 pub fn autopilot_state() -> ApiQuery<AutopilotState> {
     ApiQuery::new(ApiRequest::get(&["operator", "autopilot", "state"]))
+}
+
+/// Counts the nodes, services and instances of a datacenter.
+pub fn usage() -> ApiQuery<CatalogUsageBody> {
+    ApiQuery::new(ApiRequest::get(&["operator", "usage"]))
 }
 
 /// Lists the time of the last status change for each non-passing check, as recorded by the responding server.

@@ -53,6 +53,7 @@ mod snapshot;
 mod status;
 mod takeover;
 mod tls;
+mod troubleshoot;
 mod validate;
 mod version;
 mod watch;
@@ -134,6 +135,8 @@ enum TribuneCommand {
     Takeover(takeover::TakeoverCommand),
     #[command(subcommand)]
     Tls(tls::TlsCommand),
+    #[command(subcommand)]
+    Troubleshoot(troubleshoot::TroubleshootCommand),
     Validate(validate::ValidateArguments),
     Version(version::VersionArguments),
     Watch(watch::WatchArguments),
@@ -185,6 +188,7 @@ impl TribuneCommand {
             Self::Takeover(command) => takeover::run(&command),
             Self::Xds(command) => xds::run(&command),
             Self::Tls(command) => tls::run(&command),
+            Self::Troubleshoot(command) => troubleshoot::run(&command),
             Self::Validate(arguments) => validate::run(&arguments),
             Self::Version(arguments) => version::run(&arguments),
             Self::Watch(arguments) => watch::run(&arguments),

@@ -3,6 +3,12 @@
 /// Formats rows as left-aligned columns separated by two spaces, without trailing whitespace. The first row is the
 /// header.
 pub(crate) fn align_columns(rows: &[Vec<String>]) -> String {
+    align_columns_with_gap(rows, 2)
+}
+
+/// Like [`align_columns`], with `gap` spaces between the columns.
+pub(crate) fn align_columns_with_gap(rows: &[Vec<String>], gap: usize) -> String {
+    let gap = " ".repeat(gap);
     let count = rows.iter().map(Vec::len).max().unwrap_or(0);
     let length = |cell: Option<&String>| cell.map_or(0, |text| text.chars().count());
     let widths: Vec<usize> =
@@ -10,7 +16,7 @@ pub(crate) fn align_columns(rows: &[Vec<String>]) -> String {
     let mut text = String::new();
     for row in rows {
         let cells = row.iter().zip(&widths).map(|(cell, &width)| format!("{cell:width$}"));
-        text.push_str(cells.collect::<Vec<_>>().join("  ").trim_end());
+        text.push_str(cells.collect::<Vec<_>>().join(gap.as_str()).trim_end());
         text.push('\n');
     }
     text

@@ -30,6 +30,8 @@ pub struct WatchSubject {
     pub key: String,
     /// The key prefix, for type keyprefix.
     pub prefix: String,
+    /// A filter expression, for the types services, nodes, service and checks.
+    pub filter: String,
 }
 
 impl WatchSubject {
@@ -60,7 +62,12 @@ impl WatchSubject {
             }
             (kind, _) => bail!("Unsupported watch type: {kind}"),
         };
-        Ok(query)
+        let Some(filter) = non_empty(&self.filter) else { return Ok(query) };
+        // The other endpoints would ignore the filter, and run the handler for everything.
+        if !matches!(self.kind.as_str(), "services" | "nodes" | "service" | "checks") {
+            bail!("Only watches of type services, nodes, service and checks can have a filter");
+        }
+        Ok(query.filter(filter))
     }
 
     /// Returns the output format for this type of watch.
@@ -106,6 +113,7 @@ mod tests {
         assert_eq!(error_of(subject("agent_service")), "Must specify a single service_id to watch");
         let both = WatchSubject { service: "a".into(), state: "b".into(), ..subject("checks") };
         assert_eq!(error_of(both), "Cannot specify service and state");
+        assert!(error_of(WatchSubject { filter: "a == b".into(), ..subject("event") }).ends_with("can have a filter"));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tribune_core::config_entry::SERVER_SERVICE;
 use tribune_core::{Authority, ServiceInstance, State};
 
@@ -13,38 +13,44 @@ const MESH_KINDS: [&str; 6] =
     ["api-gateway", NATIVE, "connect-proxy", "ingress-gateway", "mesh-gateway", "terminating-gateway"];
 
 /// The numbers of nodes, services and instances, by datacenter.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct CatalogUsageBody<'a> {
-    usage: BTreeMap<&'a str, CatalogUsage>,
+pub struct CatalogUsageBody {
+    /// The counts, by the name of the datacenter.
+    pub usage: BTreeMap<String, CatalogUsage>,
 }
 
-#[derive(Debug, Default, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct CatalogUsage {
-    services: usize,
-    service_instances: usize,
-    connect_service_instances: BTreeMap<&'static str, usize>,
+/// The size of one datacenter's catalog.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct CatalogUsage {
+    /// Distinct service names.
+    pub services: usize,
+    /// Instances of all kinds.
+    pub service_instances: usize,
+    /// Mesh instances, by kind.
+    pub connect_service_instances: BTreeMap<String, usize>,
     /// Instances other than proxies, gateways and the servers.
-    billable_service_instances: usize,
-    nodes: usize,
+    pub billable_service_instances: usize,
+    /// Nodes, with or without an agent.
+    pub nodes: usize,
 }
 
-impl<'a> CatalogUsageBody<'a> {
+impl CatalogUsageBody {
     /// Counts the whole catalog, whatever the caller may read of it.
-    pub fn new(datacenter: &'a str, state: &State) -> Self {
+    pub fn new(datacenter: &str, state: &State) -> Self {
         let everything = Authority::unrestricted();
         let view = state.view(&everything);
         let mut usage = CatalogUsage {
             services: view.services().count(),
-            connect_service_instances: MESH_KINDS.map(|kind| (kind, 0)).into(),
+            connect_service_instances: MESH_KINDS.map(|kind| (kind.to_owned(), 0)).into(),
             nodes: view.nodes().count(),
             ..CatalogUsage::default()
         };
         for instance in view.nodes().flat_map(|node| node.instances()) {
             usage.count_instance(&instance.service.value);
         }
-        Self { usage: BTreeMap::from([(datacenter, usage)]) }
+        Self { usage: BTreeMap::from([(datacenter.to_owned(), usage)]) }
     }
 }
 

@@ -46,6 +46,9 @@ pub(super) struct ConnectionArguments {
     /// Name expected in the agent's certificate.
     #[arg(long, env = "CONSUL_TLS_SERVER_NAME", value_name = "NAME")]
     tls_server_name: Option<String>,
+    /// Accepted because scripts for Consul Enterprise specify the default namespace.
+    #[arg(long, alias = "partition", hide = true, value_parser = parse_namespace)]
+    namespace: Option<()>,
     #[arg(skip)]
     operator_socket: Option<PathBuf>,
 }
@@ -62,9 +65,6 @@ pub(super) struct ScopeArguments {
     /// Allows any server to respond, not only the leader.
     #[arg(long)]
     pub(super) stale: bool,
-    /// Accepted because scripts for Consul Enterprise specify the default namespace.
-    #[arg(long, alias = "partition", hide = true, value_parser = parse_namespace)]
-    namespace: Option<()>,
 }
 
 /// Flags of a command that lists what the servers hold and needs no other flags.
@@ -299,6 +299,7 @@ mod tests {
             client_cert: None,
             client_key: None,
             tls_server_name: None,
+            namespace: None,
             operator_socket: None,
         }
     }

@@ -14,6 +14,15 @@ use super::connection::ScopeArguments;
 use super::flag::parse_pair;
 use super::output::CommandResult;
 
+/// Consul's settings for the aws-iam auth method, other than the region.
+const AWS_FLAGS: [&str; 5] = [
+    "aws-access-key-id",
+    "aws-secret-access-key",
+    "aws-server-id-header-value",
+    "aws-session-token",
+    "aws-sts-endpoint",
+];
+
 /// Exchanges a credential, such as a JWT, for a token and writes it to a file. `tribune logout` destroys the token.
 #[derive(Debug, clap::Args)]
 pub(super) struct LoginArguments {
@@ -32,11 +41,21 @@ pub(super) struct LoginArguments {
     /// Type of the auth method. Ignored, because the servers know it.
     #[arg(long = "type", value_name = "TYPE", hide = true)]
     _method_type: Option<String>,
+    /// Recognized only to explain that the auth method is not supported.
+    #[arg(long, alias = "aws-include-entity", hide = true)]
+    aws_auto_bearer_token: bool,
+    /// Any other setting of that auth method.
+    #[arg(long = "aws-region", aliases = AWS_FLAGS, hide = true)]
+    aws_setting: Option<String>,
     #[command(flatten)]
     scope: ScopeArguments,
 }
 
 pub(super) fn run(arguments: &LoginArguments) -> CommandResult {
+    // Not left to a value parser, whose error would repeat the secret.
+    if arguments.aws_auto_bearer_token || arguments.aws_setting.is_some() {
+        bail!("The aws-iam auth method is not supported: use a jwt or kubernetes method with -bearer-token-file");
+    }
     let LoginArguments { method, token_sink_file, bearer_token_file, meta, scope, .. } = arguments;
     let is_pod_token = bearer_token_file.is_empty() && Path::new(POD_TOKEN_FILE).exists();
     let bearer_token_file = &if is_pod_token { POD_TOKEN_FILE.to_owned() } else { bearer_token_file.clone() };

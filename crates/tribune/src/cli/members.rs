@@ -94,7 +94,7 @@ fn format_members(mut members: Vec<MemberBody>, detailed: bool) -> String {
     members.sort_by(|a, b| (tag_value(a, "segment"), &a.name).cmp(&(tag_value(b, "segment"), &b.name)));
     let header = match detailed {
         true => row(["Node", "Address", "Status", "Tags"]),
-        false => row(["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Segment"]),
+        false => row(["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Partition", "Segment"]),
     };
     let rows = members.iter().map(if detailed { detailed_row } else { plain_row });
     align_columns(&std::iter::once(header).chain(rows).collect::<Vec<_>>())
@@ -120,6 +120,7 @@ fn plain_row(member: &MemberBody) -> Vec<String> {
         build,
         tag_value(member, "vsn"),
         tag_value(member, "dc"),
+        "default",
         tag_value(member, "segment"),
     ])
 }
@@ -173,10 +174,10 @@ mod tests {
     #[test]
     fn servers_come_first() {
         let expected = "\
-Node   Address         Status  Type     Build  Protocol  DC   Segment
-alpha  127.0.0.1:8301  alive   server   0.1.0  2         dc1  <all>
-beta   [::1]:8301      failed  client   1.8.7  2         dc1  <default>
-odd    10.0.0.9:8301   none    unknown  < 0.3                 <default>
+Node   Address         Status  Type     Build  Protocol  DC   Partition  Segment
+alpha  127.0.0.1:8301  alive   server   0.1.0  2         dc1  default    <all>
+beta   [::1]:8301      failed  client   1.8.7  2         dc1  default    <default>
+odd    10.0.0.9:8301   none    unknown  < 0.3                 default    <default>
 ";
         assert_eq!(format_members(three(), false), expected);
     }

@@ -2,6 +2,7 @@
 
 mod autopilot;
 mod raft;
+mod usage;
 
 use super::output::CommandResult;
 
@@ -12,11 +13,14 @@ pub(super) enum OperatorCommand {
     Autopilot(autopilot::OperatorAutopilotCommand),
     #[command(subcommand)]
     Raft(raft::OperatorRaftCommand),
+    #[command(subcommand)]
+    Usage(usage::OperatorUsageCommand),
 }
 
 pub(super) fn run(command: &OperatorCommand) -> CommandResult {
     match command {
         OperatorCommand::Autopilot(command) => autopilot::run(command),
         OperatorCommand::Raft(command) => raft::run(command),
+        OperatorCommand::Usage(command) => usage::run(command),
     }
 }

@@ -1,9 +1,12 @@
 //! `tribune snapshot`: saves, inspects and restores snapshots of a datacenter's state.
 
+mod decode;
 mod inspect;
 mod restore;
 mod save;
 
+use std::fs::File;
+use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow};
@@ -14,6 +17,7 @@ use super::output::CommandResult;
 /// Saves, inspects and restores snapshots of a datacenter's state.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum SnapshotCommand {
+    Decode(decode::SnapshotDecodeArguments),
     Inspect(inspect::SnapshotInspectArguments),
     Restore(restore::SnapshotRestoreArguments),
     Save(save::SnapshotSaveArguments),
@@ -21,10 +25,15 @@ pub(super) enum SnapshotCommand {
 
 pub(super) fn run(command: &SnapshotCommand) -> CommandResult {
     match command {
+        SnapshotCommand::Decode(arguments) => decode::run(arguments),
         SnapshotCommand::Inspect(arguments) => inspect::run(arguments),
         SnapshotCommand::Restore(arguments) => restore::run(arguments),
         SnapshotCommand::Save(arguments) => save::run(arguments),
     }
+}
+
+fn open_archive(file: &Path) -> anyhow::Result<BufReader<File>> {
+    File::open(file).map(BufReader::new).map_err(|error| open_failed(file, &error))
 }
 
 /// Builds the error for a file that cannot be opened, with Consul's wording.

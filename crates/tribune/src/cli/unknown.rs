@@ -9,8 +9,8 @@ use super::output::replace_controls;
 /// Exit code for an unknown command, as in Consul and in shells.
 pub(super) const EXIT_CODE: u8 = 127;
 
-/// Consul commands for features that this version does not support.
-const UNSUPPORTED: [&str; 7] = ["connect", "exec", "intention", "peering", "resource", "troubleshoot", "license"];
+/// Consul commands and subcommands for features that this version does not support.
+const UNSUPPORTED: &[&str] = &["connect", "exec", "intention", "peering", "resource", "proxy", "upstreams", "license"];
 
 /// Returns the message for `name`, which is not a subcommand of `tree`. It lists them unless one is similar.
 pub(super) fn message(tree: &Command, name: &str) -> String {

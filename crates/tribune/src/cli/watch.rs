@@ -65,6 +65,9 @@ struct SubjectArguments {
     /// The key prefix, for type keyprefix.
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
+    /// Only results that match this filter expression, for the types services, nodes, service and checks.
+    #[arg(long, value_name = "EXPRESSION")]
+    filter: Option<String>,
 }
 
 pub(super) fn run(arguments: &WatchArguments) -> CommandResult {
@@ -96,6 +99,7 @@ impl SubjectArguments {
             name: text(&self.name),
             key: text(&self.key),
             prefix: text(&self.prefix),
+            filter: text(&self.filter),
         })
     }
 }

@@ -122,8 +122,12 @@ fn read_commands_match_consuls_output() {
     let members = node.run("members");
     // Columns are as wide as the port that the system chose.
     let words: Vec<&str> = members.out.split_whitespace().collect();
-    assert_eq!(words[..9].join(" "), "Node Address Status Type Build Protocol DC Segment alpha", "{members:?}");
-    assert!(words[9].starts_with("127.0.0.1:"), "{members:?}");
+    assert_eq!(
+        words[..10].join(" "),
+        "Node Address Status Type Build Protocol DC Partition Segment alpha",
+        "{members:?}"
+    );
+    assert!(words[10].starts_with("127.0.0.1:"), "{members:?}");
     node.check("members -status=left", 2, "", "");
     node.check("members -status=(", 1, "", "Failed to compile status regexp");
     node.check("catalog datacenters", 0, "dc1\n", "");

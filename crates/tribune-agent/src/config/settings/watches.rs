@@ -72,6 +72,7 @@ fn read_watch(node: &ConfigNode) -> Result<WatchDefinition, String> {
         name: fields.take("name")?,
         key: fields.take("key")?,
         prefix: fields.take("prefix")?,
+        filter: fields.take("filter")?,
     };
     subject.build_query().map_err(|error| error.to_string())?;
 

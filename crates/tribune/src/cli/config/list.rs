@@ -12,6 +12,9 @@ pub(in crate::cli) struct ConfigListArguments {
     /// The kind: sameness-group or exported-services.
     #[arg(long)]
     kind: Option<String>,
+    /// Passed to the servers, which reject it: as in Consul, the supported kinds cannot be filtered.
+    #[arg(long, value_name = "EXPRESSION", default_value = "", hide = true)]
+    filter: String,
     #[command(flatten)]
     format: OutputFormat,
     #[command(flatten)]
@@ -21,9 +24,13 @@ pub(in crate::cli) struct ConfigListArguments {
 pub(super) fn run(arguments: &ConfigListArguments) -> CommandResult {
     let kind = require_flag("kind", arguments.kind.as_deref())?;
     let failure = format!("Error listing config entries for kind {kind:?}");
-    if arguments.format.is_json() {
-        return succeed_with_json(&arguments.scope.query(&failure, config_entry::list(kind).raw())?);
+    let mut query = config_entry::list(kind);
+    if !arguments.filter.is_empty() {
+        query = query.filter(&arguments.filter);
     }
-    let entries = arguments.scope.query(&failure, config_entry::list(kind))?;
+    if arguments.format.is_json() {
+        return succeed_with_json(&arguments.scope.query(&failure, query.raw())?);
+    }
+    let entries = arguments.scope.query(&failure, query)?;
     succeed_with(entries.into_iter().map(|entry| entry.name + "\n").collect::<String>())
 }

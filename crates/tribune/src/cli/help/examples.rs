@@ -12,6 +12,7 @@ const EXAMPLES: &[&str] = &[
     "acl token create -description=web -service-identity=web",
     "acl token list -format=table",
     "acl token read -self -expanded",
+    "acl token update -accessor-id=5f6a4fa9 -append-policy-name=billing",
     "acl why key:write app/limit",
     "acl why -accessor=5f6a4fa9 service:read web",
     "agent -dev",
@@ -76,6 +77,7 @@ const EXAMPLES: &[&str] = &[
     "tls ca create",
     "tls ca rotate",
     "tls cert create -server -dc=dc1",
+    "troubleshoot ports -host=10.0.1.11",
     "validate /etc/tribune.d",
     "watch -type=key -key=app/limit ./reload.sh",
 ];

@@ -7,7 +7,10 @@ use crate::columns::wrap_text;
 
 /// The headings and their commands, most used first.
 const GROUPS: [(&str, &[&str]); 7] = [
-    ("Diagnostic commands", &["status", "health", "history", "members", "monitor", "info", "rtt", "debug"]),
+    (
+        "Diagnostic commands",
+        &["status", "health", "history", "members", "monitor", "info", "rtt", "debug", "troubleshoot"],
+    ),
     ("Service commands", &["catalog", "services", "maint", "query", "config", "xds"]),
     ("Key/value and coordination commands", &["kv", "lock", "session", "watch", "event"]),
     ("Agent commands", &["agent", "demo", "validate", "reload", "leave", "force-leave", "reset"]),
@@ -20,7 +23,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
 ];
 
 /// Width of the column of names, including the indentation and the gap.
-const NAME_COLUMNS: usize = 15;
+const NAME_COLUMNS: usize = 16;
 
 /// Width of the help without a terminal or `COLUMNS`, as in clap.
 const COLUMNS_DEFAULT: usize = 100;
@@ -55,6 +58,6 @@ mod tests {
         grouped.sort_unstable();
         assert_eq!(grouped, all);
         let help = crate::cli::help::text(tree, &[]);
-        assert!(help.contains("\n\nDiagnostic commands:\n  status       Shows "), "{help}");
+        assert!(help.contains("\n\nDiagnostic commands:\n  status        Shows "), "{help}");
     }
 }

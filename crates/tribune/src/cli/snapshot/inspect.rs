@@ -1,20 +1,35 @@
 //! `tribune snapshot inspect`: verifies and summarizes a snapshot file.
 
-use std::fs::File;
-use std::io::BufReader;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::Context;
-use serde_json::json;
-use tribune_snapshot::ArchiveInspection;
+use serde_json::{Value, json};
+use tribune_core::state::SnapshotRecord;
+use tribune_snapshot::{ArchiveInspection, RecordKindSize};
 
-use super::single_file;
+use super::{open_archive, single_file};
 use crate::cli::conversion::format_conversion;
-use crate::cli::output::{CommandResult, OutputFormat, align_columns, indent_json, row, succeed_with};
+use crate::cli::output::{
+    CommandResult, OutputFormat, align_columns, replace_controls, row, succeed_with, succeed_with_json,
+};
+
+/// The numbers and sizes of records, by their kind or key prefix.
+type SizesByName = BTreeMap<String, RecordKindSize>;
 
 /// Verifies a snapshot file and summarizes its contents. For one of Consul, shows what a restore would import and skip.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct SnapshotInspectArguments {
+    /// Also shows the number of keys under each prefix, and the bytes of their names and values.
+    #[arg(long)]
+    kvdetails: bool,
+    /// Number of path segments in a prefix, for -kvdetails.
+    #[arg(long, value_name = "COUNT", default_value_t = 2)]
+    kvdepth: usize,
+    /// Counts only the keys that start with this text, for -kvdetails.
+    #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
+    kvfilter: String,
     #[command(flatten)]
     format: OutputFormat,
     /// The file to inspect.
@@ -24,9 +39,33 @@ pub(in crate::cli) struct SnapshotInspectArguments {
 
 pub(in crate::cli) fn run(arguments: &SnapshotInspectArguments) -> CommandResult {
     let file = single_file(&arguments.files)?;
-    let opened = File::open(file).map_err(|error| super::open_failed(file, &error))?;
-    let inspection = tribune_snapshot::inspect_archive(BufReader::new(opened)).context("Error verifying snapshot")?;
-    succeed_with(if arguments.format.is_json() { format_json(&inspection) } else { format_text(&inspection) })
+    let failure = "Error verifying snapshot";
+    let inspection = tribune_snapshot::inspect_archive(open_archive(file)?).context(failure)?;
+    let mut text = format_text(&inspection);
+    let mut document = to_json(&inspection);
+    if arguments.kvdetails {
+        let contents = tribune_snapshot::read_archive(open_archive(file)?).context(failure)?;
+        let prefixes = measure_keys(&contents.records, arguments);
+        text += &format!("\n{}", format_sizes("Key Name", &prefixes));
+        document["StatsKV"] = sizes_to_json(&prefixes);
+        document["TotalSizeKV"] = total_bytes(&prefixes).into();
+    }
+    if arguments.format.is_json() { succeed_with_json(&document) } else { succeed_with(text) }
+}
+
+fn measure_keys(records: &[SnapshotRecord], arguments: &SnapshotInspectArguments) -> SizesByName {
+    let mut prefixes = SizesByName::new();
+    for record in records {
+        let SnapshotRecord::Kv(entry) = record else { continue };
+        let key = entry.value.key.as_str();
+        if key.starts_with(&arguments.kvfilter) {
+            let segments: Vec<&str> = key.split('/').take(arguments.kvdepth).collect();
+            let size = prefixes.entry(segments.join("/")).or_default();
+            size.count += 1;
+            size.bytes += (key.len() + entry.value.value.as_bytes().len()) as u64;
+        }
+    }
+    prefixes
 }
 
 fn format_text(inspection: &ArchiveInspection) -> String {
@@ -43,30 +82,44 @@ fn format_text(inspection: &ArchiveInspection) -> String {
     if let Some(report) = &inspection.conversion {
         return format!("{fields}{:<13}Consul\n\n{}", "Format", format_conversion(report, "imported"));
     }
-
-    let mut rows = vec![row(["Type", "Count", "Size"])];
-    rows.extend(
-        inspection.kinds.iter().map(|(name, kind)| row([name, &kind.count.to_string(), &kind.bytes.to_string()])),
-    );
-    let bytes: u64 = inspection.kinds.values().map(|kind| kind.bytes).sum();
-    rows.push(row(["Total", "", &bytes.to_string()]));
-    format!("{fields}\n{}", align_columns(&rows))
+    format!("{fields}\n{}", format_sizes("Type", &inspection.kinds))
 }
 
-fn format_json(inspection: &ArchiveInspection) -> String {
-    if let Some(report) = &inspection.conversion {
-        return indent_json(&json!({"Meta": inspection.meta, "Conversion": report}).to_string());
+fn format_sizes(heading: &str, sizes: &SizesByName) -> String {
+    let mut rows = vec![row([heading, "Count", "Size"])];
+    for (name, size) in largest_first(sizes) {
+        rows.push(vec![replace_controls(name), size.count.to_string(), size.bytes.to_string()]);
     }
-    let kinds = inspection.kinds.iter();
-    let stats: Vec<_> =
-        kinds.map(|(name, kind)| json!({"Name": name, "Count": kind.count, "Sum": kind.bytes})).collect();
-    let bytes: u64 = inspection.kinds.values().map(|kind| kind.bytes).sum();
-    indent_json(&json!({"Meta": inspection.meta, "Stats": stats, "TotalSize": bytes}).to_string())
+    rows.push(row(["Total", "", &total_bytes(sizes).to_string()]));
+    align_columns(&rows)
+}
+
+fn to_json(inspection: &ArchiveInspection) -> Value {
+    let ArchiveInspection { meta, kinds, conversion } = inspection;
+    match conversion {
+        Some(report) => json!({"Meta": meta, "Conversion": report}),
+        None => json!({"Meta": meta, "Stats": sizes_to_json(kinds), "TotalSize": total_bytes(kinds)}),
+    }
+}
+
+fn sizes_to_json(sizes: &SizesByName) -> Value {
+    let sorted = largest_first(sizes).into_iter();
+    sorted.map(|(name, size)| json!({"Name": name, "Count": size.count, "Sum": size.bytes})).collect()
+}
+
+fn largest_first(sizes: &SizesByName) -> Vec<(&String, &RecordKindSize)> {
+    let mut sorted: Vec<_> = sizes.iter().collect();
+    sorted.sort_by_key(|(_, size)| Reverse(size.bytes));
+    sorted
+}
+
+fn total_bytes(sizes: &SizesByName) -> u64 {
+    sizes.values().map(|size| size.bytes).sum()
 }
 
 #[cfg(test)]
 mod tests {
-    use tribune_snapshot::{ArchiveMeta, RecordKindSize};
+    use tribune_snapshot::ArchiveMeta;
 
     use super::*;
 

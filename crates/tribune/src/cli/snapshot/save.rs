@@ -29,6 +29,9 @@ pub(in crate::cli) struct SnapshotSaveArguments {
     /// The product that can restore the file.
     #[arg(long, default_value = "tribune", value_parser = ["tribune", "consul"])]
     format: String,
+    /// Adds details of the queried agent to the file name, before its extension. Separate several with commas.
+    #[arg(long, value_name = "DETAILS", value_delimiter = ',', value_parser = ["version", "dc", "node", "status"])]
+    append_filename: Vec<String>,
     #[command(flatten)]
     scope: ScopeArguments,
 }
@@ -39,6 +42,7 @@ pub(in crate::cli) fn run(arguments: &SnapshotSaveArguments) -> CommandResult {
         return save_to(arguments, || Ok(io::stdout().lock()));
     }
 
+    let file = &append_details(file, arguments)?;
     // Do not replace a device, pipe or symlink by renaming over it.
     if fs::symlink_metadata(file).is_ok_and(|found| !found.is_file()) {
         return save_to(arguments, || {
@@ -56,6 +60,29 @@ pub(in crate::cli) fn run(arguments: &SnapshotSaveArguments) -> CommandResult {
     fs::rename(&unverified, file)
         .with_context(|| format!("Error renaming {:?} to {:?}", unverified.display(), file.display()))?;
     succeed_with(saved_message(&meta))
+}
+
+/// Applies `-append-filename`. As in Consul, the order of the details is fixed: `a-1.21.4-dc1-node1-leader.snap`.
+fn append_details(file: &Path, arguments: &SnapshotSaveArguments) -> anyhow::Result<PathBuf> {
+    if arguments.append_filename.is_empty() {
+        return Ok(file.to_owned());
+    }
+    let info = arguments.scope.connection.query("Error querying Consul agent", agent::info())?;
+    let leader = info.stats.get("consul").and_then(|stats| stats.get("leader"));
+    let details = [
+        ("version", info.config.version.as_str()),
+        ("dc", arguments.scope.datacenter().unwrap_or(&info.config.datacenter)),
+        ("node", info.config.node_name.as_str()),
+        ("status", if leader.is_some_and(|value| value == "true") { "leader" } else { "follower" }),
+    ];
+    let mut name = file.file_stem().unwrap_or_default().to_owned();
+    for (detail, value) in details {
+        if arguments.append_filename.iter().any(|wanted| wanted == detail) {
+            // A node name must not select another directory.
+            name.push(format!("-{}", value.replace('/', "_")));
+        }
+    }
+    Ok(file.with_file_name(name).with_added_extension(file.extension().unwrap_or_default()))
 }
 
 fn saved_message(meta: &ArchiveMeta) -> String {

@@ -21,7 +21,7 @@ pub(in crate::cli) fn run(arguments: &AutopilotStateArguments) -> CommandResult 
     if arguments.format.is_json() {
         return succeed_with(indent_json(arguments.scope.query(failure, operator::autopilot_state().raw())?.get()));
     }
-    succeed_with(format_state(&arguments.scope.query(failure, operator::autopilot_state())?))
+    succeed_with(format_state(&arguments.scope.query(failure, operator::autopilot_state())?) + "\n")
 }
 
 fn format_state(state: &AutopilotState) -> String {

@@ -11,9 +11,6 @@ const UNKNOWN: &str = "unknown";
 /// Lists the Raft peers.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct RaftListPeersArguments {
-    /// Also shows the last log index of each server.
-    #[arg(long)]
-    detailed: bool,
     #[command(flatten)]
     format: OutputFormat,
     #[command(flatten)]
@@ -22,23 +19,28 @@ pub(in crate::cli) struct RaftListPeersArguments {
 
 pub(in crate::cli) fn run(arguments: &RaftListPeersArguments) -> CommandResult {
     let configuration = arguments.scope.query("Error getting peers", operator::raft_configuration())?;
-    arguments.format.print(&configuration.servers, |servers| format_peers(servers, arguments.detailed))
+    arguments.format.print(&configuration.servers, |servers| format_peers(servers))
 }
 
-fn format_peers(servers: &[RaftServerBody], detailed: bool) -> String {
+fn format_peers(servers: &[RaftServerBody]) -> String {
     let furthest = servers.iter().find(|server| server.leader).and_then(|leader| leader.last_index);
-    let mut rows = vec![row(["Node", "ID", "Address", "State", "Voter", "RaftProtocol"])];
-    rows.extend(servers.iter().map(|server| {
+    let mut rows =
+        vec![row(["Node", "ID", "Address", "State", "Voter", "RaftProtocol", "Commit Index", "Trails Leader By"])];
+    for server in servers {
         let state = if server.leader { "leader" } else { "follower" };
         let voter = server.voter.to_string();
-        row([&server.node, &server.id, &server.address, state, &voter, &server.protocol_version])
-    }));
-    if detailed {
-        rows[0].extend(row(["Commit Index", "Trails Leader By"]));
-        for (line, server) in rows[1..].iter_mut().zip(servers) {
-            let last_index = server.last_index.map_or_else(|| UNKNOWN.to_owned(), |index| index.to_string());
-            line.extend([last_index, format_lag(server, furthest)]);
-        }
+        let index = server.last_index.map_or_else(|| UNKNOWN.to_owned(), |index| index.to_string());
+        let lag = format_lag(server, furthest);
+        rows.push(row([
+            &server.node,
+            &server.id,
+            &server.address,
+            state,
+            &voter,
+            &server.protocol_version,
+            &index,
+            &lag,
+        ]));
     }
     align_columns(&rows)
 }
@@ -46,7 +48,7 @@ fn format_peers(servers: &[RaftServerBody], detailed: bool) -> String {
 fn format_lag(server: &RaftServerBody, furthest: Option<u64>) -> String {
     let behind = furthest.zip(server.last_index).map(|(furthest, last)| furthest.saturating_sub(last));
     match behind {
-        _ if server.leader => "_".to_owned(),
+        _ if server.leader => "-".to_owned(),
         None => UNKNOWN.to_owned(),
         Some(1) => "1 commit".to_owned(),
         Some(behind) => format!("{behind} commits"),
@@ -69,19 +71,16 @@ mod tests {
     fn peers_are_listed_in_columns() {
         let servers = [server("alpha", true, Some(20)), server("b", false, Some(19)), server("c", false, Some(7))];
         let expected = "\
-Node   ID        Address        State     Voter  RaftProtocol
-alpha  id-alpha  10.0.0.1:8300  leader    true   3
-b      id-b      10.0.0.1:8300  follower  false  3
-c      id-c      10.0.0.1:8300  follower  false  3
+Node   ID        Address        State     Voter  RaftProtocol  Commit Index  Trails Leader By
+alpha  id-alpha  10.0.0.1:8300  leader    true   3             20            -
+b      id-b      10.0.0.1:8300  follower  false  3             19            1 commit
+c      id-c      10.0.0.1:8300  follower  false  3             7             13 commits
 ";
-        assert_eq!(format_peers(&servers, false), expected);
+        assert_eq!(format_peers(&servers), expected);
 
-        let detailed = format_peers(&servers, true);
-        assert!(detailed.contains("leader    true   3             20            _\n"), "{detailed}");
-        assert!(detailed.contains("19            1 commit\n") && detailed.contains("7             13 commits\n"));
         // Only the leader knows the replication progress of the followers.
-        let follower_output = format_peers(&[server("alpha", true, None), server("b", false, Some(19))], true);
-        assert!(follower_output.contains("leader    true   3             unknown       _\n"), "{follower_output}");
+        let follower_output = format_peers(&[server("alpha", true, None), server("b", false, Some(19))]);
+        assert!(follower_output.contains("leader    true   3             unknown       -\n"), "{follower_output}");
         assert!(follower_output.contains("19            unknown\n"), "{follower_output}");
     }
 }
