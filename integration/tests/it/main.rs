@@ -41,6 +41,7 @@ mod nacos;
 mod orchestration;
 mod outages;
 mod partitions;
+mod recorded_commands;
 mod reference;
 mod rejoin;
 mod remote_commands;

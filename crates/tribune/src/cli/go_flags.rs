@@ -257,11 +257,10 @@ mod tests {
     }
 
     /// The flags that `consul COMMAND -h` lists, except the connection flags in [`HTTP`] and [`SCOPE`].
-    const FLAGS_OF_CONSUL: &[(&str, &str)] = &[
-        (
-            // Includes the flags that were added up to 1.22.7.
-            "agent",
-            "advertise advertise-wan allow-write-http-from alt-domain auto-reload-config bind bootstrap \
+    const FLAGS_OF_CONSUL: &[(&str, &str)] = &[(
+        // Includes the flags that were added up to 1.22.7.
+        "agent",
+        "advertise advertise-wan allow-write-http-from alt-domain auto-reload-config bind bootstrap \
              bootstrap-expect check_output_max_size client config-dir config-file config-format data-dir datacenter \
              default-query-time dev disable-host-node-id disable-keyring-file dns-port domain \
              enable-local-script-checks enable-script-checks encrypt grpc-port grpc-tls-port hcl http-port https-port \
@@ -270,46 +269,7 @@ mod tests {
              read-replica recursor rejoin retry-interval retry-interval-wan retry-join retry-join-wan retry-max \
              retry-max-wan segment serf-lan-allowed-cidrs serf-lan-bind serf-lan-port serf-wan-allowed-cidrs \
              serf-wan-bind serf-wan-port server server-port syslog ui ui-content-path ui-dir",
-        ),
-        ("catalog datacenters", "SCOPE"),
-        ("catalog nodes", "SCOPE detailed filter near node-meta service"),
-        ("catalog services", "SCOPE namespace node node-meta tags"),
-        ("debug", "HTTP archive capture duration interval output"),
-        ("event", "HTTP name node service tag"),
-        ("force-leave", "HTTP prune"),
-        ("info", "HTTP"),
-        ("join", "HTTP wan"),
-        ("keyring", "HTTP install list list-primary local-only relay-factor remove use"),
-        ("kv delete", "SCOPE cas modify-index namespace recurse"),
-        ("kv export", "SCOPE namespace"),
-        ("kv get", "SCOPE base64 detailed keys namespace recurse separator"),
-        ("kv import", "SCOPE namespace"),
-        ("kv put", "SCOPE acquire base64 cas flags modify-index namespace release session"),
-        ("leave", "HTTP"),
-        ("lock", "SCOPE child-exit-code monitor-retry n name pass-stdin shell timeout try verbose"),
-        ("maint", "HTTP disable enable reason service"),
-        ("members", "HTTP detailed segment status wan"),
-        ("monitor", "HTTP log-json log-level"),
-        ("operator autopilot get-config", "SCOPE"),
-        (
-            "operator autopilot set-config",
-            "SCOPE cleanup-dead-servers disable-upgrade-migration last-contact-threshold max-trailing-logs min-quorum \
-             redundancy-zone-tag server-stabilization-time upgrade-version-tag",
-        ),
-        ("operator raft list-peers", "SCOPE"),
-        ("operator raft remove-peer", "SCOPE address id"),
-        ("reload", "HTTP"),
-        ("rtt", "HTTP wan"),
-        ("services register", "SCOPE address id kind meta name namespace port tag tagged-address"),
-        ("services deregister", "SCOPE id namespace"),
-        ("snapshot save", "SCOPE"),
-        ("snapshot restore", "SCOPE"),
-        ("tls ca create", "additional-name-constraint days domain name-constraint"),
-        ("tls cert create", "additional-dnsname additional-ipaddress ca cli client days dc domain key node server"),
-        ("validate", "config-format quiet"),
-        ("version", "format"),
-        ("watch", "SCOPE key name passingonly prefix service shell state tag type"),
-    ];
+    )];
     const HTTP: &str = "ca-file ca-path client-cert client-key http-addr tls-server-name token token-file";
     const SCOPE: &str = "datacenter stale";
 
@@ -317,8 +277,10 @@ mod tests {
     fn every_flag_of_consuls_commands_is_known() {
         let tree = build_command_tree();
         let mut missing = Vec::new();
-        for (path, flags) in FLAGS_OF_CONSUL {
-            let command = path.split(' ').fold(&tree, |command, name| command.find_subcommand(name).unwrap());
+        // Recorded from Consul 1.21.4, for the commands that Tribune has.
+        let recorded = include_str!("go_flags/consul_flags.txt").lines().map(|line| line.split_once(':').unwrap());
+        for (path, flags) in FLAGS_OF_CONSUL.iter().copied().chain(recorded) {
+            let command = path.split(' ').fold(&tree, |command, name| command.find_subcommand(name).expect(path));
             let flags = flags.replace("SCOPE", &format!("HTTP {SCOPE}")).replace("HTTP", HTTP);
             let unknown = flags.split_whitespace().filter(|flag| find_flag(command, flag).is_none());
             missing.extend(unknown.map(|flag| format!("{path} -{flag}")));

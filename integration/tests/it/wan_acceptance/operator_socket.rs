@@ -114,3 +114,23 @@ fn neither_a_check_nor_a_tcp_client_acts_as_the_operator() {
     step("the secret is refused over TCP", || over_tcp.fails("PUT", "/v1/kv/stolen", 403, "operator socket"));
     step("nothing was written", || fails(&server, "kv get stolen", "No key exists"));
 }
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn token_update_keeps_other_grants_and_import_prefix_is_a_directory() {
+    let server = Machine::new("server1").initialized();
+    let accessor = "00000001-1111-4222-8333-000000000001";
+    for command in
+        ["policy create -name=first", "policy create -name=second", "role create -name=team -policy-name=first"]
+    {
+        step(command, || server.run_as_root(&format!("acl {command}")));
+    }
+    create_token(&server, &format!("-accessor={accessor} -policy-name=first -role-name=team -service-identity=web"));
+    for flag in ["-append-policy-name=second", "-description=x"] {
+        let output = step(flag, || server.run_as_root(&format!("acl token update -accessor-id={accessor} {flag}")));
+        step("the token has all grants", || contains(&output, &["- first", "- second", "- team", "web ("]));
+    }
+
+    step("import", || server.run_as_root(r#"kv import -prefix=a [{"key":"k","value":"eA=="}]"#));
+    step("the prefix is a directory", || shows(&server, "kv get -recurse a", "a/k:x"));
+}
