@@ -11,6 +11,8 @@ import tomllib
 from pathlib import Path
 
 CONFIG = Path(".config/nextest.toml")
+# The scripts that run several profiles, by the first word of those profiles.
+SCRIPTS = {"gate": "run", "consul": "consul"}
 LIST = ["cargo", "nextest", "list", "--message-format=json"]
 
 
@@ -41,7 +43,7 @@ def find_problems(build):
         if profile == "default":
             continue
 
-        script = Path(".ci", "run" if profile.startswith("gate") else profile)
+        script = Path(".ci", SCRIPTS.get(profile.split("-")[0], profile))
         if not script.exists() or not re.search(rf"(nextest|opt_in_tests) {profile}\s", script.read_text()):
             yield f"{script} does not run the profile {profile}"
 

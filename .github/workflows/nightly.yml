@@ -27,6 +27,9 @@ jobs:
           [cloud, consul, deny, docs, entry-points, faults, federation, fuzz, go-client, kubernetes, load, nacos,
            packages, resilience, simulations, soak, upgrades]
         include:
+          # The other parts need a binary of Consul 1.21.4.
+          - script: consul
+            arguments: migration
           # These need namespaces and mounts. The volumes are there because an overlay file system cannot keep its
           # upper layer on the container's own overlay.
           - script: docs
@@ -50,4 +53,4 @@ jobs:
         with:
           go-version: stable
       - uses: mamba-org/setup-micromamba@v2
-      - run: .ci/${{ matrix.script }}
+      - run: .ci/${{ matrix.script }} ${{ matrix.arguments }}

@@ -87,7 +87,7 @@ fn configurations_validate_as_the_table_specifies() {
 }
 
 #[test]
-#[ignore = "needs Consul; run .ci/run"]
+#[ignore = "needs Consul; run .ci/consul"]
 fn consul_validates_configurations_as_the_table_specifies() {
     let consul = std::env::var("TRIBUNE_TEST_PEER").expect("set TRIBUNE_TEST_PEER to a Consul binary");
     let dir = prepare_files();
