@@ -33,6 +33,9 @@
 //! `${node}` and `${address}` are the name and address of the agent at the entry point. `${run}` differs in each run,
 //! for names that outlive a scenario. `expect` describes the expected bodies, `parse` the request bodies that a text
 //! file cannot hold, and `dns` the DNS steps.
+//!
+//! The expected responses are those of Consul 1.21.4, unless a step is `tribune only`. The files named `recorded*` were
+//! recorded from it, and run only at a single server.
 
 mod access_control;
 mod dns;
@@ -110,6 +113,11 @@ impl Scenario {
     /// Whether the file has a `# config:`.
     pub fn has_configuration(&self) -> bool {
         self.configuration.as_object().is_some_and(|keys| !keys.is_empty())
+    }
+
+    /// Whether the scenario applies to a datacenter with several servers.
+    pub fn runs_in_cluster(&self) -> bool {
+        !self.skip_if.contains(&Condition::Cluster)
     }
 
     /// Runs all steps against a fresh server, which has ACLs only if the scenario needs them. The error names the line

@@ -89,6 +89,7 @@ const NODE: &[FilterField] = &[
     field("TaggedAddresses", FilterFieldType::Map),
     field("Meta", FilterFieldType::Map),
     field("Locality", FilterFieldType::Object(LOCALITY)),
+    field("Partition", FilterFieldType::Text),
     field("PeerName", FilterFieldType::Text),
 ];
 
@@ -171,6 +172,7 @@ impl Filterable for NodeJson<'_> {
             "Address" => probe(FilterValue::Text(&node.address)),
             "Datacenter" => probe(FilterValue::Text(self.datacenter)),
             "TaggedAddresses" => match_pairs(&node.tagged_addresses, rest, probe),
+            "Partition" => probe(FilterValue::Text("")),
             "Meta" => match_pairs(&node.meta, rest, probe),
             "Locality" => match_locality(node.locality.as_deref(), rest, probe),
             "PeerName" => probe(FilterValue::Text("")),

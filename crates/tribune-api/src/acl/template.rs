@@ -111,7 +111,8 @@ impl From<PolicyTemplate> for TemplateJson {
 
 /// Renders a template with the variables in `body`. The resulting policy is not stored.
 pub fn preview_template(name: &str, body: &[u8]) -> Result<AclPolicy, ApiError> {
-    let template = PolicyTemplate::parse(name).ok_or_else(|| unknown_template(name))?;
+    let unknown = || ApiError::bad_request(format!("templated policy {name:?} does not exist"));
+    let template = PolicyTemplate::parse(name).ok_or_else(unknown)?;
     // A template without variables needs no body.
     let variables = if body.is_empty() { Ok(String::new()) } else { parse_body(body).and_then(decode_variables) };
     let variables =

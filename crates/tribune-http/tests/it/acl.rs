@@ -448,7 +448,7 @@ async fn templated_policies_are_listed_and_previewed() {
         root.request("POST", "acl/templated-policy/preview/builtin/service", json!({"Name": "api"})).await.json();
     assert!(preview["Rules"].as_str().unwrap().contains("service \"api-sidecar-proxy\" {"));
     let refused = root.request("POST", "acl/templated-policy/preview/x", json!({})).await;
-    assert_eq!(refused.status_and_text(), (500, "no such ACL templated policy with Name \"x\""));
+    assert_eq!(refused.status_and_text(), (400, "templated policy \"x\" does not exist"));
 
     let on_token = json!([{"TemplateName": "builtin/service", "TemplateVariables": {"Name": "api"}}]);
     let token = root.put("acl/token", json!({"TemplatedPolicies": on_token})).await.json();

@@ -7,7 +7,7 @@ use crate::scenarios::selected_scenarios;
 /// Runs the scenarios that have a `# config:` in one deployment, or all others in another.
 fn check(has_configuration: bool, has_acl: bool) {
     let mut scenarios = selected_scenarios();
-    scenarios.retain(|scenario| scenario.has_configuration() == has_configuration);
+    scenarios.retain(|scenario| scenario.runs_in_cluster() && scenario.has_configuration() == has_configuration);
     if scenarios.is_empty() {
         return;
     }

@@ -27,7 +27,7 @@ async fn list_templates(query: Query) -> Result<JsonBody, Error> {
 
 async fn get_template(name: PathTail, query: Query) -> Result<JsonBody, Error> {
     let name = name.require("Missing templated policy Name")?;
-    let missing = || ApiError::not_found(format!("Invalid templated policy Name: {name}"));
+    let missing = || ApiError::bad_request(format!("Invalid templated policy Name: {name}"));
     let template = PolicyTemplate::parse(name).ok_or_else(missing)?;
     Ok(json::to_vec(&TemplateJson::from(template), query.layout)?.into())
 }
