@@ -7,6 +7,7 @@ pub(crate) mod retry_join;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use tribune_core::membership::SyncLag;
 use tribune_gossip::{CLUSTER_TAG, Config, GossipPool, GossipTasks, GossipTiming};
 
 use crate::data_dir::{self, DataDir, GOSSIP_DIR};
@@ -28,6 +29,7 @@ pub(crate) async fn start_lan_pool(
     let mut config = Config::new(name, id, settings.datacenter.clone(), advertised.lan);
     config.tags = membership::gossip_tags(settings, id, advertised, security.uses_tls());
     config.tags.extend(security.certificate_end_tag());
+    config.tags.insert(SyncLag::TAG.to_owned(), SyncLag::Pending.as_str().to_owned());
 
     // Advertise the ID from the first message on, so that no node of another cluster joins while the log is being read.
     config.tags.extend(stored_cluster_id(context)?.map(|cluster| (CLUSTER_TAG.to_owned(), cluster)));

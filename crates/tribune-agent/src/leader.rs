@@ -25,6 +25,7 @@ mod node_expiry;
 mod restored_nodes;
 pub(crate) mod session_expiry;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -32,8 +33,8 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use tribune_core::config_entry::ConfigEntry;
-use tribune_core::membership::{Member, UnknownNodes, reconcile_members};
-use tribune_core::{Authority, Command, CommandOutcome, Index, Node, State, Topic};
+use tribune_core::membership::{Member, SyncLag, UnknownNodes, UnsyncedAgents, reconcile_members};
+use tribune_core::{Authority, Command, CommandOutcome, FoldedName, Index, Node, State, Topic};
 use tribune_gossip::{GossipMember, GossipPool};
 use tribune_net::NodeClient;
 use tribune_raft::{RaftRole, Replica};
@@ -159,6 +160,7 @@ impl LeaderLoop {
                 self.autopilot.health_report.store(None);
                 self.autopilot.mass_failure_guard.reset();
                 member_restriction::record_unverified(0);
+                record_stalled(0);
             }
         }
         metrics::gauge!("server.isLeader").set(f64::from(u8::from(role != RaftRole::Other)));
@@ -169,12 +171,16 @@ impl LeaderLoop {
         let mut quorum = GossipQuorum::default();
         let mut restored_nodes = RestoredNodes::new(self.restored_node_timeout);
         let mut restriction = MemberRestriction::new();
+        let mut unsynced = UnsyncedAgents::default();
+        let elected = Instant::now();
         loop {
             changes.borrow_and_update();
             let suspicions = self.pool.suspicions();
             let gossiped = self.certified_servers.trusted_members();
             let guard = self.autopilot.mass_failure_guard.update(&gossiped, &suspicions, Instant::now());
             let mut members = self.catalog_members(&gossiped);
+            let lags = sync_lags(&gossiped);
+            record_stalled(lags.values().filter(|lag| **lag == SyncLag::Stalled).count());
             let unknown_nodes = self.unknown_node_policy(&mut quorum, &members, &guard);
             let state = self.replica.state();
             let now = tribune_clock::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
@@ -184,6 +190,11 @@ impl LeaderLoop {
                 restriction.apply(&mut members, &servers, unknown_nodes, state.view(&self.authority));
             }
             self.propose_commands(term, restored_nodes.retire_servers(state.view(&self.authority))).await;
+            let withheld = unsynced.withhold(&mut members, &lags, state.view(&self.authority), elected.elapsed());
+            match withheld {
+                Ok(commands) => self.propose_commands(term, commands).await,
+                Err(error) => warn!(%error, "failed to take the instances of stalled agents out of service"),
+            }
             self.propose_commands(term, self.apply_guard(&guard, &mut members, &state)).await;
 
             let seen = self.reconcile_once(term, &members, unknown_nodes, &state).await;
@@ -191,8 +202,9 @@ impl LeaderLoop {
             drop(state);
             sleep(ROUND_PAUSE).await;
 
-            // The guard and the first seconds of a quorum end on a timer, without an event.
+            // The guard, the grace periods of agents and the first seconds of a quorum end on a timer, without an event.
             if guard != GuardState::Off
+                || !lags.is_empty()
                 || (unknown_nodes == UnknownNodes::Keep && quorum.has_majority())
                 || restriction.awaits_raft_address()
             {
@@ -273,4 +285,14 @@ impl LeaderLoop {
         }
         futures::future::select_all(waits).await;
     }
+}
+
+fn sync_lags(members: &[GossipMember]) -> BTreeMap<FoldedName, SyncLag> {
+    let named_lag =
+        |member: &GossipMember| membership::sync_lag(member).map(|lag| (FoldedName::new(&member.name), lag));
+    members.iter().filter_map(named_lag).collect()
+}
+
+fn record_stalled(count: usize) {
+    metrics::gauge!("tribune.members.stalled").set(count as f64);
 }

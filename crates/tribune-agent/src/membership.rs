@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use smol_str::SmolStr;
 use tribune_api::agent::MemberBody as Listed;
 use tribune_api::servers::ServerBody;
 use tribune_api::timestamp::format_rfc3339;
-use tribune_core::membership::{AGENT_META_KEY, Liveness, Member, ServerRegistration, VERSION_META_KEY};
+use tribune_core::membership::{AGENT_META_KEY, Liveness, Member, ServerRegistration, SyncLag, VERSION_META_KEY};
 use tribune_core::state::ProvisionalStatus;
 use tribune_core::{FeatureLevel, InvalidName, Node, NodeName, SmallMap, Timestamp};
 use tribune_gossip::{CLUSTER_TAG, GossipMember as Gossiped, MemberSnapshot, MemberStatus, ROLE_TAG, SERVER_ROLE};
@@ -52,6 +53,9 @@ const FEATURE_LEVEL: &str = "feature_level";
 
 /// The tags that determine whether and where a member is called as a server, and its role in Raft.
 pub(crate) const ROLE_TAGS: &[&str] = &[ROLE_TAG, "port", "read_replica", CLUSTER_TAG, FEATURE_LEVEL, WAN_ADDRESS_TAG];
+
+/// How long after a member's return its tags may still be those of its previous process. They travel separately.
+const TAG_DELAY: Duration = Duration::from_secs(1);
 
 /// This node's advertised addresses, with automatically chosen ports resolved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -169,6 +173,15 @@ pub(crate) fn feature_level(member: &Gossiped) -> FeatureLevel {
 /// Returns the status of a server's provisional catalog, if it announces one.
 pub(crate) fn provisional_status(member: &Gossiped) -> Option<ProvisionalStatus> {
     member.tags.get(ProvisionalStatus::TAG)?.parse().ok()
+}
+
+/// Returns why the catalog may have outdated check results of a live member.
+pub(crate) fn sync_lag(member: &Gossiped) -> Option<SyncLag> {
+    if member_liveness(member.status, true) != Liveness::Alive {
+        return None;
+    }
+    let has_just_returned = member.since.elapsed() < TAG_DELAY;
+    SyncLag::from_tags(&member.tags).or(has_just_returned.then_some(SyncLag::Pending))
 }
 
 /// Returns a server's RPC address.

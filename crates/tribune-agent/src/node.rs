@@ -22,6 +22,7 @@ mod readiness;
 mod recursors;
 mod reload;
 mod role;
+mod sync_lag;
 mod sync_requests;
 mod takeover;
 mod xds;

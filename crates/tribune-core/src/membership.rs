@@ -8,6 +8,7 @@ mod host_absences;
 mod mass_failure;
 mod ownership;
 pub(crate) mod reachability;
+mod unsynced;
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +27,8 @@ pub(crate) use ownership::is_agent_record;
 pub use ownership::{AGENT_META_KEY, VERSION_META_KEY};
 use ownership::{has_liveness_check, is_node_of_agent};
 pub use reachability::REACHABLE_PREFIX;
+use unsynced::STALLED_OUTPUT;
+pub use unsynced::{SYNC_STAGGER_PER_MEMBER, SyncLag, UnsyncedAgents};
 
 /// The human-readable name of the liveness check.
 pub const LIVENESS_NAME: &str = "Serf Health Status";
@@ -54,8 +57,8 @@ pub enum Liveness {
     Failed,
     /// The member left gracefully.
     Left,
-    /// The member seems to have failed together with many others, so the fault may be on the observer's side. Its
-    /// catalog entry is left unchanged.
+    /// The member seems to have failed together with many others, so the fault may be on the observer's side, or it
+    /// has yet to deliver its check results. Its catalog entry is left unchanged.
     Unconfirmed,
 }
 
@@ -107,7 +110,7 @@ pub fn reconcile_members(
                 }) => {}
             Liveness::Alive => {
                 commands.extend(release_name(member, known, members, unknown_nodes)?);
-                // The mass-failure guard adds checks only to nodes that are not simply alive.
+                // The leader adds checks only to nodes that are not simply alive.
                 if let Some(known) = known.filter(|known| !is_marked_alive(known)) {
                     commands.extend(mass_failure::remove_marks(known, known.checks().map(|it| &it.check.value)));
                 }
@@ -194,9 +197,12 @@ fn register_member(member: &Member, known: Option<NodeView<'_>>) -> Result<Optio
     })))
 }
 
-fn is_marked_alive(node: &NodeView<'_>) -> bool {
+/// Returns whether a leader has recorded the node as alive, and neither as kept after a mass failure nor as stalled.
+pub fn is_marked_alive(node: &NodeView<'_>) -> bool {
     let check = node.check(LIVENESS_CHECK).map(|it| &it.check.value);
-    check.is_some_and(|check| check.status == HealthStatus::Passing && *check.output != *KEPT_OUTPUT)
+    check.is_some_and(|check| {
+        check.status == HealthStatus::Passing && ![KEPT_OUTPUT, STALLED_OUTPUT].contains(&&*check.output)
+    })
 }
 
 /// Marks a node as failed. It keeps its services, which the critical check excludes from results. Nodes that are not in

@@ -11,6 +11,7 @@ use crate::agent_command::{AgentCommand, AgentDeregistrationTarget};
 use crate::check::MaintenanceRequest;
 use crate::command::Registration;
 use crate::ids::FoldedName;
+use crate::membership::{UNREACHABLE_PREFIX, is_marked_alive};
 use crate::model::{Check, Node, ServiceInstance};
 use crate::state::{LIVENESS_CHECK, NodeView, View};
 
@@ -148,9 +149,12 @@ fn removal_commands<'a>(
         .filter(|id| id.as_str() != SERVER_INSTANCE && !services.contains(&id.folded()))
         .collect();
     let removed_instances: BTreeSet<FoldedName> = gone.iter().map(|id| id.folded()).collect();
+    // The leader removes its marks once the results have arrived. Until then it would only add them again.
+    let keeps_marks = remote.check(LIVENESS_CHECK).is_some() && !is_marked_alive(&remote);
     let stray = remote.checks().map(|check| &check.check.value).filter(move |check| {
         let owner = check.service_id.as_ref().map(|id| id.folded());
         let leaders = check.id.as_str() == LIVENESS_CHECK
+            || (keeps_marks && check.id.as_str().starts_with(UNREACHABLE_PREFIX))
             || check.service_id.as_ref().is_some_and(|id| id.as_str() == SERVER_INSTANCE);
         let is_kept = leaders || awaits_adoption(check) || checks.contains(&check.id.folded());
         !is_kept && !owner.is_some_and(|owner| removed_instances.contains(&owner))

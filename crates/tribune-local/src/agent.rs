@@ -23,7 +23,7 @@ use crate::probe::Prober;
 use crate::registry::{ExistingChecks, PutResult, RegistryKey, TtlRenewal};
 use crate::snapshot::{AgentSnapshot, RegisteredService, Registrar, RegistrationOrigin};
 use crate::store::{RegistrationStore, StoreWriter};
-use crate::sync::ProvisionalTargets;
+use crate::sync::{ProvisionalTargets, SyncProgress};
 use crate::sync_authorizer::{OwnAuthority, SyncAuthorizer};
 use crate::{check_runner, sync};
 
@@ -330,6 +330,14 @@ impl LocalAgent {
     /// Runs a full sync now: compares all registrations with the catalog and corrects the catalog.
     pub async fn sync_now(&self) -> Result<(), CallError> {
         self.state.sync_all().await
+    }
+
+    /// Returns whether the catalog has this agent's results. While the sync is suspended, none are due.
+    pub fn sync_progress(&self) -> SyncProgress {
+        if self.state.is_suspended.load(Ordering::Acquire) {
+            return SyncProgress::COMPLETE;
+        }
+        *self.state.sync_progress.lock()
     }
 
     /// Pauses the sync with the catalog.

@@ -23,7 +23,7 @@ use crate::jitter::NodeJitter;
 use crate::registry::{ExistingChecks, LocalRegistry, PutResult, RegistryKey};
 use crate::snapshot::{AgentSnapshot, RegisteredCheck, Registrar, RegistrationOrigin};
 use crate::store::{PendingWrite, RegistrationStore, SavedRegistrations, StoreOperation, StorePermit};
-use crate::sync::{ProvisionalTargets, RestartGrace};
+use crate::sync::{ProvisionalTargets, RestartGrace, SyncProgress};
 use crate::sync_authorizer::SyncAuthorizer;
 
 /// Maximum number of changes left unsaved by disk errors before new registrations are rejected.
@@ -72,6 +72,7 @@ pub(crate) struct AgentState {
     /// Since when there have been provisional targets and no write has reached the log.
     pub(crate) outage_since: watch::Sender<Option<Instant>>,
     pub(crate) restart_grace: RestartGrace,
+    pub(crate) sync_progress: Mutex<SyncProgress>,
     alerts: AlertQueue,
     registry: Mutex<LocalRegistry>,
     published: ArcSwap<AgentSnapshot>,
@@ -135,6 +136,7 @@ impl AgentState {
             provisional_targets: watch::Sender::default(),
             outage_since: watch::Sender::default(),
             restart_grace: RestartGrace::default(),
+            sync_progress: Mutex::default(),
             alerts,
             registry: Mutex::new(registry),
             published: ArcSwap::default(),
@@ -193,6 +195,7 @@ impl AgentState {
         definitions: FileDefinitions,
     ) -> Result<(), Error> {
         self.update_registry(|registry, now| {
+            registry.boot_id.clone_from(&self.config.boot_id);
             registry.states_to_resume = list.states.into_iter().collect();
             for (service, token) in list.services {
                 registry.put_service(&service, &[], &Registrar::client(token), ExistingChecks::Keep, now);

@@ -29,6 +29,8 @@ pub struct Config {
     /// Whether the sync waits for [`LocalAgent::set_sync_suspended`](crate::LocalAgent::set_sync_suspended). Off by
     /// default.
     pub starts_suspended: bool,
+    /// Identifies the current boot of the host, if the system can tell. Check results of another boot are discarded.
+    pub boot_id: Option<String>,
 }
 
 impl Config {
@@ -41,6 +43,7 @@ impl Config {
             alerts: AlertConfig::default(),
             probe_credentials: ProbeCredentials::default(),
             starts_suspended: false,
+            boot_id: None,
         }
     }
 }

@@ -57,5 +57,5 @@ pub use owned_child::OwnedChild;
 pub use probe::{ProbeCertificate, ProbeCredentials, TrustedAuthorities};
 pub use program::run_program;
 pub use snapshot::{AgentSnapshot, RegisteredCheck, RegisteredService, RegistrationOrigin};
-pub use sync::ProvisionalTargets;
+pub use sync::{ProvisionalTargets, SYNC_STALL_TIMEOUT, SyncProgress};
 pub use sync_authorizer::{OwnAuthority, SyncAuthorizer, SyncToken};

@@ -61,6 +61,8 @@ pub(crate) struct LocalRegistry {
     pub(crate) has_unsaved_status: bool,
     /// The saved states of the checks that have not been restored yet. Empty after startup.
     pub(crate) states_to_resume: BTreeMap<FoldedName, SavedCheckState>,
+    /// See [`Config::boot_id`](crate::Config::boot_id).
+    pub(crate) boot_id: Option<String>,
     /// Registrations whose disk write failed.
     pub(crate) unsaved: BTreeSet<RegistryKey>,
     generations: u64,
@@ -79,6 +81,8 @@ struct ScheduledMachine {
     /// The last logged status, or `None` before the first result.
     logged: Option<HealthStatus>,
     saved_until: Timestamp,
+    /// Whether the status is a healthy one from before the restart, which no probe has confirmed or replaced yet.
+    is_resumed: bool,
 }
 
 /// Side effects to perform after a change.
@@ -125,6 +129,7 @@ impl LocalRegistry {
             unsaved_states: BTreeSet::new(),
             has_unsaved_status: false,
             states_to_resume: BTreeMap::new(),
+            boot_id: None,
             unsaved: BTreeSet::new(),
             generations: 0,
             pending: RegistryEffects::default(),
@@ -206,8 +211,8 @@ impl LocalRegistry {
             owned.filter(|key| self.view.checks.get(*key).is_some_and(|check| goes(check))).cloned().collect();
         for key in gone {
             self.remove_check_entry(&key, &mut put.ops);
-            self.dirty.insert(RegistryKey::Check(key));
-            self.pending.sync = true;
+            // With the service in the same round, its new checks reach the catalog before this one is removed.
+            self.mark_dirty([RegistryKey::Service(service.clone()), RegistryKey::Check(key)]);
             put.changed = true;
         }
     }

@@ -40,6 +40,8 @@ pub(crate) struct SavedCheckState {
     pub(crate) output: String,
     /// The wall-clock time until which the status is valid.
     pub(crate) expires: Timestamp,
+    /// The boot of the host in which the status was obtained, if known.
+    pub(crate) boot_id: Option<String>,
 }
 
 /// A change to the persisted registrations.

@@ -9,6 +9,7 @@
 mod commands;
 mod failing_checks;
 mod maintenance;
+mod progress;
 mod provisional;
 mod restart_grace;
 
@@ -22,6 +23,7 @@ use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
+use tribune_core::membership::is_marked_alive;
 use tribune_core::reconcile::{self, DesiredCheck, DesiredNode, ReconcilePlan};
 use tribune_core::state::View;
 use tribune_core::{
@@ -36,6 +38,7 @@ use commands::{
     SyncCommand, build_commands, in_write_order, is_node_record, keys_of, log_command, report_denial, same_but_outputs,
 };
 
+pub use progress::{SYNC_STALL_TIMEOUT, SyncProgress};
 pub use provisional::ProvisionalTargets;
 pub(crate) use provisional::run_provisional_sync;
 pub(crate) use restart_grace::RestartGrace;
@@ -270,9 +273,16 @@ impl AgentState {
         // Read the catalog before the snapshot. Anything registered in between is then in the snapshot and is never
         // removed as stale.
         let reader = self.authorizer.reader();
+        self.sync_progress.lock().note_read();
         let state = self.read_own_node(&self.catalog, &reader).await?;
+        self.sync_progress.lock().note_answer();
         let node = self.node.load_full();
-        let mut keys = self.adopt_maintenance(state.view(&reader).node(node.name.as_str()), &reader).await?;
+        let known = state.view(&reader).node(node.name.as_str());
+        if !known.as_ref().is_some_and(is_marked_alive) {
+            self.update_registry(|registry, now| registry.distrust_resumed_states(known, now));
+        }
+
+        let mut keys = self.adopt_maintenance(known, &reader).await?;
         let snapshot = self.snapshot();
         let mut plan = self.plan_full_sync(&snapshot, &node, state.view(&reader));
         self.restart_grace.apply(&mut plan, state.view(&reader));
@@ -397,6 +407,10 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
         let number = state.round_started.fetch_add(1, Ordering::SeqCst) + 1;
         let round = run_round(state, scope);
         let Some(synced) = stop.run_until_cancelled(round).await else { return };
+        // One registration that the servers will never accept must not keep the whole node out of service.
+        if scope == SyncScope::Full && !state.is_paused() && matches!(synced, Ok(()) | Err(CallError::Refused(_))) {
+            state.sync_progress.lock().note_full_sync();
+        }
         state.round_ended.send_replace(number);
         match synced {
             Ok(()) if scope == SyncScope::Changes => {}

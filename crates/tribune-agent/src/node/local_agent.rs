@@ -22,6 +22,9 @@ const LOCAL_AGENT_DIR: &str = "local";
 /// The file that exists once Consul's registrations have been imported.
 const IMPORTED_FILE: &str = "consul-imported";
 
+/// The file in which Linux has an ID that changes with every boot.
+const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
+
 impl StartContext<'_> {
     /// Starts the local agent, which manages this node's services and checks.
     pub(crate) async fn start_local_agent(
@@ -44,6 +47,7 @@ impl StartContext<'_> {
             checks: settings.checks,
             alerts: settings.alerts.clone(),
             probe_credentials: self.probe_credentials.clone(),
+            boot_id: std::fs::read_to_string(BOOT_ID_FILE).ok(),
             starts_suspended: imports || settings.takeover.agent.is_some(),
             ..tribune_local::Config::new(record, store)
         };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use tribune_core::SyncTarget;
-use tribune_core::membership::Member;
+use tribune_core::membership::{Liveness, Member};
 use tribune_core::state::ProvisionalStatus;
 use tribune_gossip::{GossipMember, MemberStatus};
 use tribune_local::ProvisionalTargets;
@@ -43,7 +43,14 @@ impl RunningNode {
 
     fn catalog_members(&self) -> Vec<Member> {
         let members = self.parts.lan_pool.members();
-        members.iter().filter_map(|it| membership::catalog_member(it, &self.record).ok()).collect()
+        let convert = |gossiped: &GossipMember| {
+            let mut member = membership::catalog_member(gossiped, &self.record).ok()?;
+            if membership::sync_lag(gossiped).is_some() {
+                member.liveness = Liveness::Unconfirmed;
+            }
+            Some(member)
+        };
+        members.iter().filter_map(convert).collect()
     }
 
     /// Tells the local agent which provisional catalogs to sync with.

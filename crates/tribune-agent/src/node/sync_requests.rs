@@ -3,26 +3,67 @@
 //!
 //! A request carries no data and no authority: the agent reads the catalog with its own tokens.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tracing::debug;
 use tribune_core::NodeName;
+use tribune_core::membership::{SYNC_STAGGER_PER_MEMBER, SyncLag};
 use tribune_gossip::{CLUSTER_TAG, GossipMember, MemberStatus};
 
 use super::RunningNode;
-use crate::membership::RESTORED_TAG;
+use crate::membership::{RESTORED_TAG, sync_lag};
 
 /// Minimum interval between requested syncs, because any gossip member can request them. Those in between are merged.
 const REQUESTED_SYNC_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The time over which the syncs after a replaced state are spread, per member: 200 agents sync per second.
-const STAGGER_PER_MEMBER: Duration = Duration::from_millis(5);
+/// Minimum interval between scans of the members for stalled agents.
+const STALL_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
 impl RunningNode {
-    /// Starts a full sync whenever another member requests one. Never returns.
+    /// Starts a full sync whenever another member requests one, and tells them when the sync lags. Never returns.
     pub(crate) async fn follow_sync_requests(&self) {
-        tokio::join!(self.follow_direct_requests(), self.follow_replaced_states());
+        tokio::join!(
+            self.follow_direct_requests(),
+            self.follow_replaced_states(),
+            self.follow_stalled_agents(),
+            self.announce_sync_lag()
+        );
+    }
+
+    /// Tests this agent's own connection whenever another one stalls. The leader must learn whether most agents share
+    /// the fault before it acts, and an idle agent would not notice for minutes.
+    async fn follow_stalled_agents(&self) {
+        let pool = &self.parts.lan_pool;
+        let mut changes = pool.changes();
+        let mut known = BTreeSet::new();
+        loop {
+            changes.borrow_and_update();
+            let stalled = self.stalled_members();
+            if !stalled.is_subset(&known) {
+                self.request_staggered_sync("an agent has stalled").await;
+            }
+            known = stalled;
+            tokio::time::sleep(STALL_SCAN_INTERVAL).await;
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn stalled_members(&self) -> BTreeSet<String> {
+        let members = self.parts.lan_pool.members();
+        let stalled = members.iter().filter(|member| sync_lag(member) == Some(SyncLag::Stalled));
+        stalled.map(|member| member.name.clone()).collect()
+    }
+
+    /// Starts a full sync after a random delay, because all agents have the same reason for one.
+    async fn request_staggered_sync(&self, reason: &str) {
+        let members = self.parts.lan_pool.members().len();
+        let delay = SYNC_STAGGER_PER_MEMBER.mul_f64(members as f64 * rand::random::<f64>());
+        debug!(?delay, reason, "scheduling a full sync");
+        tokio::time::sleep(delay).await;
+        self.parts.local_agent.request_full_sync();
     }
 
     async fn follow_replaced_states(&self) {
@@ -35,10 +76,7 @@ impl RunningNode {
             let is_replaced = announced.iter().any(|(cluster, restored)| known.get(cluster) != Some(restored));
             // The sync at startup covers the first state.
             if !known.is_empty() && is_replaced {
-                let delay = STAGGER_PER_MEMBER.mul_f64(pool.members().len() as f64 * rand::random::<f64>());
-                debug!(?delay, "the servers' state was replaced, scheduling a full sync");
-                tokio::time::sleep(delay).await;
-                self.parts.local_agent.request_full_sync();
+                self.request_staggered_sync("the servers' state was replaced").await;
             }
             if !announced.is_empty() {
                 known = announced;

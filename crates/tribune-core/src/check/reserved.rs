@@ -10,7 +10,7 @@ use crate::state::LIVENESS_CHECK;
 pub enum ReservedCheck {
     /// The liveness or maintenance check of a node. It needs `node:write` and belongs to no service.
     Node,
-    /// A check by which the mass-failure guard takes an instance out of service. It needs `node:write`.
+    /// A check by which the leader takes an instance out of service. It needs `node:write`.
     Unreachable,
     /// The maintenance check of the instance with this id.
     ServiceMaintenance(FoldedName),

@@ -17,7 +17,7 @@ use crate::state::{InstanceView, LIVENESS_CHECK, NodeView, View};
 /// The output of the passing liveness check of a failed node that the guard keeps.
 pub const KEPT_OUTPUT: &str = "Agent not live or unreachable, kept by the mass-failure guard";
 
-/// The prefix of the id of the critical check that takes one instance of a kept node out of service.
+/// The prefix of the id of the critical check that takes one instance of a kept or stalled node out of service.
 pub(crate) const UNREACHABLE_PREFIX: &str = "tribune-unreachable:";
 
 /// The members that are part of a mass failure, by name.
@@ -45,7 +45,7 @@ impl MassFailure {
             let (last, others): (Vec<_>, Vec<_>) = node.instances().partition(|it| survivors.depends_on(it));
             if !last.is_empty() {
                 member.liveness = Liveness::Unconfirmed;
-                commands.extend(mark_kept(node, &others)?);
+                commands.extend(mark_unreachable(node, &others, KEPT_OUTPUT, super::NOT_ALIVE_OUTPUT)?);
                 let marks = last.iter().flat_map(InstanceView::own_checks).map(|check| &check.value);
                 commands.extend(remove_marks(node, marks));
             }
@@ -82,16 +82,21 @@ fn is_mark(check: &Check) -> bool {
     check.id.as_str().starts_with(UNREACHABLE_PREFIX)
 }
 
-/// Records that a node is kept, and takes these instances of it out of service.
-fn mark_kept(node: NodeView<'_>, instances: &[InstanceView<'_>]) -> Result<Vec<Command>, InvalidName> {
-    let is_recorded = node.check(LIVENESS_CHECK).is_some_and(|it| *it.check.value.output == *KEPT_OUTPUT);
-    let mut checks = if is_recorded { Vec::new() } else { vec![liveness_check(HealthStatus::Passing, KEPT_OUTPUT)?] };
+/// Gives a node a passing liveness check with `node_output`, and takes these instances of it out of service.
+pub(super) fn mark_unreachable(
+    node: NodeView<'_>,
+    instances: &[InstanceView<'_>],
+    node_output: &str,
+    instance_output: &str,
+) -> Result<Vec<Command>, InvalidName> {
+    let is_recorded = node.check(LIVENESS_CHECK).is_some_and(|it| *it.check.value.output == *node_output);
+    let mut checks = if is_recorded { Vec::new() } else { vec![liveness_check(HealthStatus::Passing, node_output)?] };
     for instance in instances.iter().filter(|instance| instance.status() != HealthStatus::Critical) {
         let id = &instance.service.value.id;
         // An instance whose id leaves no room for the prefix stays in service until the guard is released.
         let Ok(check_id) = CheckId::new(format!("{UNREACHABLE_PREFIX}{id}")) else { continue };
         let check = Check::new(check_id, "Node Unreachable", HealthStatus::Critical);
-        checks.push(Check { service_id: Some(id.clone()), output: super::NOT_ALIVE_OUTPUT.into(), ..check });
+        checks.push(Check { service_id: Some(id.clone()), output: instance_output.into(), ..check });
     }
 
     let register = |checks: &[Check]| {

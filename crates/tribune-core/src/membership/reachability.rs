@@ -19,7 +19,8 @@ pub const REACHABLE_PREFIX: &str = "tribune-reachable:";
 
 /// Returns the nodes whose member has failed or left.
 pub(crate) fn unreachable_hosts(members: &[Member], view: View<'_>) -> BTreeSet<FoldedName> {
-    let (alive, gone): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.liveness == Liveness::Alive);
+    let is_gone = |member: &&Member| matches!(member.liveness, Liveness::Failed | Liveness::Left);
+    let (gone, alive): (Vec<_>, Vec<_>) = members.iter().partition(is_gone);
     let mut hosts: BTreeSet<_> = gone.iter().filter_map(|it| node_of(it, view)).map(|it| it.name().folded()).collect();
     // A host that lost its disk returns under its name with a new ID.
     for member in alive {
@@ -62,7 +63,7 @@ pub(crate) fn mark_instances(service: &FoldedName, unreachable: &BTreeSet<Folded
 
 /// Returns whether the liveness checks in the catalog agree with the members.
 pub(crate) fn agrees_with(members: &[Member], view: View<'_>) -> bool {
-    members.iter().all(|member| {
+    members.iter().filter(|member| member.liveness != Liveness::Unconfirmed).all(|member| {
         let node = node_of(member, view).filter(has_liveness_check);
         node.is_none_or(|node| is_marked_alive(&node) == (member.liveness == Liveness::Alive))
     })
@@ -73,7 +74,7 @@ pub(crate) fn is_from_gossip(check: &Check) -> bool {
     check.id.as_str() == LIVENESS_CHECK || is_mark(check) || check.id.as_str().starts_with(UNREACHABLE_PREFIX)
 }
 
-fn node_of<'a>(member: &Member, view: View<'a>) -> Option<NodeView<'a>> {
+pub(super) fn node_of<'a>(member: &Member, view: View<'a>) -> Option<NodeView<'a>> {
     view.node(member.node.name.as_str()).filter(|node| node.node().value.id == member.node.id)
 }
 

@@ -69,6 +69,7 @@ impl LocalRegistry {
         let offset = self.first_probe_offset(&spec, schedule);
         let mut machine = CheckMachine::new(&spec, schedule, now, offset);
         let replaced = self.machines.get(&key);
+        let is_resumed = self.states_to_resume.contains_key(&key) || replaced.is_some_and(|old| old.is_resumed);
         let (alerted, logged) = replaced.map_or((false, None), |machine| (machine.alerted, machine.logged));
         if let Some(old) = &old {
             if old.spec.fault.is_none() {
@@ -106,6 +107,7 @@ impl LocalRegistry {
             alerted,
             logged,
             saved_until: saved_until.unwrap_or_default(),
+            is_resumed: is_resumed && kind.is_probed() && status != HealthStatus::Critical,
         };
 
         self.machines.insert(key.clone(), machine);
@@ -171,6 +173,9 @@ impl LocalRegistry {
         let status = seen.status;
         let output = seen.output.clone();
         let change = machine.machine.record_result(now, seen);
+        if status != HealthStatus::Critical || machine.machine.status() == HealthStatus::Critical {
+            machine.is_resumed = false;
+        }
         if change.is_none() && machine.machine.status() == status {
             // A first failure with empty output changes nothing, but must still be logged.
             self.log_status(key, status, &output);

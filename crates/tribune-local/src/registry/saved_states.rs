@@ -1,15 +1,19 @@
 //! Carries the status of checks across a restart, so that the catalog never sees a healthy check's initial status.
 //!
 //! A probed check resumes with its last status if the agent was down only briefly. Holding back the sync until the
-//! first results would instead depend on the slowest probe, and would bypass the thresholds.
+//! first results would instead depend on the slowest probe, and would bypass the thresholds. A resumed status only
+//! keeps an instance in service. It never brings one back, and no status outlasts a reboot.
 //!
 //! A TTL check is saved with one TTL more than it has, which covers the next renewals without a write. After a crash it
 //! can therefore expire up to one TTL late, but never early. A graceful stop saves the exact time.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tribune_core::check::CheckEvent;
+use tracing::debug;
+use tribune_core::check::{CheckEvent, ReservedCheck};
+use tribune_core::state::{LIVENESS_CHECK, NodeView};
 use tribune_core::{CheckKind, CheckMachine, FoldedName, HealthStatus, Timestamp};
 
 use super::LocalRegistry;
@@ -25,14 +29,55 @@ const RESUMED_PROBE_SPREAD: Duration = Duration::from_secs(1);
 impl LocalRegistry {
     /// Gives a check's new state machine the status from before the restart.
     pub(super) fn resume_check(&mut self, machine: &mut CheckMachine, saved: SavedCheckState, now: Timestamp) {
-        let SavedCheckState { status, output, expires } = saved;
-        if !machine.is_probed() {
-            return machine.restore_renewal(status, Arc::from(output), expires, now);
-        }
-        if expires > now || status == HealthStatus::Critical {
+        let SavedCheckState { status, output, expires, boot_id } = saved;
+        let has_rebooted = boot_id.is_some() && self.boot_id.is_some() && boot_id != self.boot_id;
+        let is_outdated = has_rebooted || (machine.is_probed() && expires <= now);
+        if is_outdated && status != HealthStatus::Critical {
+            // The initial status in the definition is no result either.
+            machine.report(now, HealthStatus::Critical, Arc::default());
+        } else if machine.is_probed() {
             machine.report(now, status, Arc::from(output));
+        } else {
+            machine.restore_renewal(status, Arc::from(output), expires, now);
         }
         machine.probe_now(now.saturating_add(self.jitter.random_part(RESUMED_PROBE_SPREAD)));
+    }
+
+    /// Lets the next probe alone decide each resumed status, because the agent may have been gone for long. Where
+    /// `known`, this node in a catalog, shows that the instance is out of service, the check is critical until then.
+    pub(crate) fn distrust_resumed_states(&mut self, known: Option<NodeView<'_>>, now: Timestamp) {
+        let mut has_failed = false;
+        let mut unreachable = BTreeSet::new();
+        for check in known.iter().flat_map(NodeView::checks).map(|it| &it.check.value) {
+            has_failed |= check.id.as_str() == LIVENESS_CHECK && check.status == HealthStatus::Critical;
+            if ReservedCheck::of(check.id.as_str()) == Some(ReservedCheck::Unreachable) {
+                unreachable.extend(check.service_id.as_ref().map(|id| id.folded()));
+            }
+        }
+
+        let checks = self.view.checks.clone();
+        for (key, check) in &checks {
+            let Some(scheduled) = self.machines.get_mut(key).filter(|it| it.is_resumed) else { continue };
+            let service = check.spec.service_id.as_ref();
+            let is_out_of_service = has_failed || service.is_some_and(|id| unreachable.contains(&id.folded()));
+            debug!(check = %key, is_out_of_service, "not relying on the status from before the restart");
+            scheduled.machine.waive_thresholds_once();
+            if is_out_of_service {
+                scheduled.is_resumed = false;
+                let change = scheduled.machine.report(now, HealthStatus::Critical, Arc::default());
+                self.apply_check_change(key, change, now);
+            }
+            self.probe_now(key, now);
+        }
+
+        // Like an initial status, this is no failure that deserves an alert or a warning.
+        self.pending.transitions.clear();
+        for (check, _) in std::mem::take(&mut self.pending.status_changes) {
+            if let Some(scheduled) = self.machines.get_mut(&check.spec.id.folded()) {
+                scheduled.alerted = false;
+                scheduled.logged = None;
+            }
+        }
     }
 
     /// Expires the TTLs that ran out while the agent was down. Returns the operations that delete the states of checks
@@ -92,7 +137,12 @@ impl LocalRegistry {
             true => now.saturating_add(2 * STATUS_REFRESH_INTERVAL),
             false => machine.expires_at().unwrap_or_default(),
         };
-        Some(SavedCheckState { status: machine.status(), output: machine.output().to_string(), expires })
+        Some(SavedCheckState {
+            status: machine.status(),
+            output: machine.output().to_string(),
+            expires,
+            boot_id: self.boot_id.clone(),
+        })
     }
 
     fn keys_where(&self, is_wanted: impl Fn(&CheckMachine) -> bool) -> Vec<FoldedName> {

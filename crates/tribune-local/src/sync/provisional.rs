@@ -98,6 +98,8 @@ impl ProvisionalSync {
         }
         self.send(&reader).await?;
         self.unsent.clear();
+        // The first round is a full one.
+        self.state.sync_progress.lock().has_synced = true;
         Ok(())
     }
 
@@ -109,6 +111,12 @@ impl ProvisionalSync {
         self.unsent.extend(state.update_registry(|registry, _| registry.departed_keys()));
 
         let known = state.read_own_node(&*self.target, reader).await?;
+        // No leader was there to mark this node as failed, so a passing liveness check proves nothing.
+        let own = known.view(reader).node(node.name.as_str());
+        state.update_registry(|registry, now| registry.distrust_resumed_states(own, now));
+        let last = std::mem::replace(&mut self.snapshot, state.snapshot());
+        self.unsent.extend(changed_keys(&last, &self.snapshot));
+
         let mut plan = state.plan_full_sync(&self.snapshot, &node, known.view(reader));
         self.restart_grace.apply(&mut plan, known.view(reader));
         for command in plan.commands {

@@ -6,10 +6,12 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tribune_core::HealthStatus::{Critical, Passing};
-use tribune_core::{CheckDefinition, CheckId, CheckSpec};
-use tribune_local::{FileDefinitions, LocalAgent, LocalAgentTasks};
+use tribune_core::reconcile::registration_command;
+use tribune_core::state::LIVENESS_CHECK;
+use tribune_core::{Check, CheckDefinition, CheckId, CheckSpec};
+use tribune_local::{Config, FileDefinitions, LocalAgent, LocalAgentTasks};
 
-use crate::datacenter::{Datacenter, NODE};
+use crate::datacenter::{Datacenter, NODE, node};
 use crate::registrations::on_disk;
 use crate::{check, eventually, instance, memory, service, start, ttl};
 
@@ -65,6 +67,40 @@ async fn probed_checks_resume_their_status_unless_the_node_left() {
     let (agent, running) = start_probing(&crashed, &catalog, &target).await;
     eventually(&agent, "tcp", |status, _| status == Critical).await;
     running.stop().await;
+}
+
+/// Returns a service whose checks start as passing. The probed one keeps that status although its probes fail.
+fn tolerant_service() -> FileDefinitions {
+    let interval = Some(Duration::from_secs(600));
+    let tcp = check("tcp", CheckDefinition { tcp: "127.0.0.1:1".into(), interval, ..Default::default() });
+    let checks = [CheckSpec { failures_before_critical: 3, ..tcp }, ttl("ttl", 600)];
+    let checks = Vec::from(checks.map(|spec| CheckSpec { status: Passing, ..spec }));
+    FileDefinitions { services: vec![(service("web"), checks)], ..Default::default() }
+}
+
+#[tokio::test]
+async fn saved_status_is_discarded_after_a_reboot_or_a_failure_of_the_node() {
+    let cases = [
+        ("first", Passing, [Passing, Passing]),
+        ("first", Critical, [Critical, Passing]),
+        ("second", Passing, [Critical, Critical]),
+    ];
+    for (boot, liveness, expected) in cases {
+        let directory = tempfile::tempdir().unwrap();
+        let catalog = Datacenter::new();
+        let start_in = |boot: &str| {
+            let config = Config { boot_id: Some(boot.to_owned()), ..on_disk(&directory) };
+            LocalAgent::start(config, catalog.clone(), || 1, tolerant_service())
+        };
+        start_in("first").await.unwrap().1.stop().await;
+        let mark = Check::new(CheckId::new(LIVENESS_CHECK).unwrap(), "alive", liveness);
+        catalog.apply(registration_command(&node(), true, None, vec![mark]));
+
+        let (agent, running) = start_in(boot).await.unwrap();
+        agent.wait_for_sync().await;
+        assert_eq!(["tcp", "ttl"].map(|id| catalog.status(id).unwrap()), expected, "{boot} boot, {liveness} node");
+        running.stop().await;
+    }
 }
 
 /// Lets time pass for the running agent. The next one starts at the wall-clock time again.

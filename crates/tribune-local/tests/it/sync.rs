@@ -251,3 +251,28 @@ async fn sync_interval_scales_with_cluster_size() {
     assert!((60..=121).contains(&compared(128).await));
     assert!((15..=31).contains(&compared(1024).await));
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_agent_stalls_until_its_results_are_delivered() {
+    let catalog = Datacenter::new();
+    let (agent, running) = start(memory(), &catalog).await;
+    agent.register_check(ttl("c", 3600)).await.unwrap();
+    sleep(Duration::from_secs(30)).await;
+    assert!(agent.sync_progress().has_synced && !agent.sync_progress().is_stalled());
+
+    catalog.leaderless.store(true, Ordering::Relaxed);
+    sleep(Duration::from_secs(130)).await;
+    assert!(agent.sync_progress().is_stalled());
+
+    agent.update_ttl(&id("c"), HealthStatus::Passing, "").await.unwrap();
+    sleep(Duration::from_secs(30)).await;
+    catalog.is_holding.send_replace(true);
+    catalog.leaderless.store(false, Ordering::Relaxed);
+    sleep(Duration::from_secs(30)).await;
+    assert!(agent.sync_progress().is_stalled(), "only the read has succeeded");
+
+    catalog.is_holding.send_replace(false);
+    agent.wait_for_sync().await;
+    assert!(!agent.sync_progress().is_stalled());
+    running.stop().await;
+}

@@ -24,7 +24,7 @@ use tribune_client::health::{self, HealthCheck};
 use tribune_client::operator::{self, AclReplicationBody, AutopilotServer, AutopilotState, GossipKeyStage};
 use tribune_client::takeover::{self, TakeoverRoute};
 use tribune_client::{ApiQuery, Client, Error, invitation, status};
-use tribune_core::membership::{AGENT_META_KEY, KEPT_OUTPUT};
+use tribune_core::membership::{AGENT_META_KEY, KEPT_OUTPUT, SyncLag};
 use tribune_core::state::LIVENESS_CHECK;
 use tribune_core::takeover::{ActiveRegistry, TRIBUNE_IS_IDLE};
 use tribune_gossip::MemberStatus;
@@ -74,6 +74,9 @@ pub(super) struct ClusterStatus {
     pub(super) maintenance: Vec<MaintenanceStatus>,
     /// Failed nodes that the mass-failure guard keeps in service.
     pub(super) kept_nodes: Vec<String>,
+    /// Live agents that announce that their check results do not reach the servers.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) stalled_nodes: Vec<String>,
     /// Nodes that an agent has registered but that have no liveness check, so that their failure would go unnoticed.
     pub(super) unmonitored_nodes: Vec<String>,
     /// The status of ACL replication from the primary datacenter, or `None` if this datacenter does not replicate.
@@ -327,6 +330,7 @@ impl ClusterStatus {
             maintenance: maintenance(&checks, &since),
             critical_checks: critical_checks(checks, &since),
             kept_nodes: kept.into_iter().map(|check| check.node).collect(),
+            stalled_nodes: members.iter().filter(|member| is_stalled(member)).map(|it| it.name.clone()).collect(),
             unmonitored_nodes,
             acl_copy: acl_copy.and_then(read_acl_copy),
             // Consul has no leases.
@@ -438,6 +442,10 @@ fn tag<'a>(member: &'a MemberBody, name: &str) -> Option<&'a str> {
 
 fn is_alive(member: &MemberBody) -> bool {
     MemberStatus::from_number(member.status) == Some(MemberStatus::Alive)
+}
+
+fn is_stalled(member: &MemberBody) -> bool {
+    is_alive(member) && SyncLag::from_tags(&member.tags) == Some(SyncLag::Stalled)
 }
 
 /// Returns the servers that have not left.

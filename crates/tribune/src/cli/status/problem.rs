@@ -59,6 +59,7 @@ pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
         damaged(server).or_else(|| recovering(server)).or_else(|| unhealthy(server)).or_else(|| joining(status, server))
     }));
     problems.extend(missing_servers(status));
+    problems.extend(stalled_nodes(status));
     problems.extend(unmonitored_nodes(status));
     problems.extend(federation(status, now));
     problems.extend(status.acl_copy.as_ref().and_then(outdated_acl));
@@ -203,6 +204,17 @@ fn mass_failure(status: &ClusterStatus) -> Option<Problem> {
     let next =
         "Check the network with tribune members. The guard ends when they return, or after mass_failure_timeout.";
     Some(problem(what, next.to_owned()))
+}
+
+fn stalled_nodes(status: &ClusterStatus) -> Option<Problem> {
+    let first = status.stalled_nodes.first()?;
+    let more = and_more(status.stalled_nodes.len());
+    let what = format!(
+        "The agent of {first}{more} cannot deliver check results. Its instances leave DNS, unless most agents are \
+         affected."
+    );
+    let next = format!("On {first}, check the clock, the agent's log, and the connection to the servers' RPC port.");
+    Some(problem(what, next))
 }
 
 fn unmonitored_nodes(status: &ClusterStatus) -> Option<Problem> {

@@ -326,6 +326,7 @@ mod tests {
             enrolled_hosts: None,
             backup: None,
             kept_nodes: Vec::new(),
+            stalled_nodes: Vec::new(),
             unmonitored_nodes: Vec::new(),
             datacenter: "dc1".into(),
             node: "alpha".into(),
