@@ -27,7 +27,8 @@ use tribune_core::membership::is_marked_alive;
 use tribune_core::reconcile::{self, DesiredCheck, DesiredNode, ReconcilePlan};
 use tribune_core::state::View;
 use tribune_core::{
-    AgentCommand, Authority, Backoff, CallError, CommandOutcome, CommandRefusal, Node, State, SyncTarget,
+    AgentCommand, Authority, Backoff, CallError, CheckKind, CommandOutcome, CommandRefusal, HealthStatus, Node, State,
+    SyncTarget,
 };
 
 use crate::agent_state::AgentState;
@@ -35,7 +36,8 @@ use crate::registry::RegistryKey;
 use crate::snapshot::AgentSnapshot;
 use crate::sync_authorizer::SyncToken;
 use commands::{
-    SyncCommand, build_commands, in_write_order, is_node_record, keys_of, log_command, report_denial, same_but_outputs,
+    SyncCommand, build_commands, in_write_order, is_node_record, keys_of, log_command, needs_earlier_batches,
+    report_denial, same_but_outputs,
 };
 
 pub use progress::{SYNC_STALL_TIMEOUT, SyncProgress};
@@ -110,7 +112,16 @@ impl AgentState {
             let node = self.node.load_full();
             let mut failed = None;
             let reader = &self.authorizer.reader();
-            for commands in in_write_order(self.build_commands(&node, &unsynced.keys)) {
+            let missing = self.missing_node_checks(&unsynced.keys, reader).await;
+            match missing {
+                Ok(missing) => unsynced.keys.extend(missing),
+                Err(error) => failed = Some(error),
+            }
+            for mut commands in in_write_order(self.build_commands(&node, &unsynced.keys)) {
+                // What the servers have refused may never arrive, so it holds back nothing.
+                if matches!(failed, Some(CallError::NotSent(_) | CallError::Unknown(_))) {
+                    commands.retain(|sync| !needs_earlier_batches(&sync.command));
+                }
                 let mut responses = stream::iter(commands)
                     .map(|sync| async move {
                         let response = self.propose_with_token(&self.catalog, reader, &sync).await;
@@ -149,6 +160,34 @@ impl AgentState {
             self.schedule_sync_retry();
             Err(error)
         })
+    }
+
+    /// Returns the failing checks of the node that the catalog must get before the services among `keys`. They may be
+    /// waiting for another round, or the catalog may have lost them. Reads nothing while the node is healthy.
+    async fn missing_node_checks(
+        &self,
+        keys: &BTreeSet<RegistryKey>,
+        reader: &Authority,
+    ) -> Result<Vec<RegistryKey>, CallError> {
+        let snapshot = self.snapshot();
+        let failing: Vec<_> = snapshot.node_checks().filter(|check| check.status != HealthStatus::Passing).collect();
+        let has_service =
+            keys.iter().any(|key| matches!(key, RegistryKey::Service(id) if snapshot.services.contains_key(id)));
+        if failing.is_empty() || !has_service {
+            return Ok(Vec::new());
+        }
+
+        let state = self.read_own_node(&self.catalog, reader).await?;
+        let known = state.view(reader).node(self.node.load().name.as_str());
+        let mut missing = Vec::new();
+        for check in failing {
+            let stored = known.and_then(|node| node.check(check.spec.id.as_str()));
+            // A maintenance check that differs is a request, which the next full sync adopts.
+            if stored.is_none_or(|it| it.check.value.status < check.status && check.kind != CheckKind::Maintenance) {
+                missing.push(RegistryKey::Check(check.spec.id.folded()));
+            }
+        }
+        Ok(missing)
     }
 
     /// Has [`run_sync`] start a full sync after a backoff.
@@ -324,7 +363,7 @@ impl AgentState {
         Ok(())
     }
 
-    /// Returns the checks omitted from their service's registration because they use other tokens.
+    /// Returns the checks that may be omitted from their service's registration because they use other tokens.
     fn checks_with_other_tokens(&self, snapshot: &AgentSnapshot, command: &AgentCommand) -> Vec<RegistryKey> {
         let AgentCommand::Register(put) = command else { return Vec::new() };
         let Some(instance) = &put.service else { return Vec::new() };

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tracing::{info, warn};
 use tribune_core::reconcile::{self, CHECKS_PER_COMMAND};
-use tribune_core::{AgentCommand, AgentDeregistrationTarget, CallError, Check, CheckId, FoldedName, InstanceId, Node};
+use tribune_core::{
+    AgentCommand, AgentDeregistrationTarget, CallError, Check, CheckId, FoldedName, HealthStatus, InstanceId, Node,
+};
 
 use crate::registry::RegistryKey;
 use crate::snapshot::AgentSnapshot;
@@ -16,17 +18,33 @@ pub(super) struct SyncCommand {
     pub(super) token: SyncToken,
 }
 
-/// Splits commands into two batches, because a check with a different token than its service is written after it.
-pub(super) fn in_write_order(commands: Vec<SyncCommand>) -> [Vec<SyncCommand>; 2] {
-    let mut others = Vec::new();
-    let mut checks = Vec::new();
+/// Splits commands into batches that are written one after another, so that no instance is ever in the catalog without
+/// the checks of its node, or between an old check and its replacement.
+pub(super) fn in_write_order(commands: Vec<SyncCommand>) -> [Vec<SyncCommand>; 4] {
+    let mut node_checks = Vec::new();
+    let mut services = Vec::new();
+    let mut service_checks = Vec::new();
+    let mut removed_checks = Vec::new();
     for sync in commands {
-        match &sync.command {
-            AgentCommand::Register(put) if put.service.is_none() => checks.push(sync),
-            _ => others.push(sync),
-        }
+        let batch = match &sync.command {
+            AgentCommand::Register(put) if put.service.is_some() => &mut services,
+            AgentCommand::Register(put) if put.checks.iter().all(|it| it.service_id.is_none()) => &mut node_checks,
+            AgentCommand::Register(_) => &mut service_checks,
+            AgentCommand::Deregister { target: AgentDeregistrationTarget::Check(_), .. } => &mut removed_checks,
+            _ => &mut services,
+        };
+        batch.push(sync);
     }
-    [others, checks]
+    [node_checks, services, service_checks, removed_checks]
+}
+
+/// Returns whether a command could show an instance as healthy if a batch before its own is missing.
+pub(super) fn needs_earlier_batches(command: &AgentCommand) -> bool {
+    match command {
+        AgentCommand::Register(put) => put.service.is_some(),
+        AgentCommand::Deregister { target, .. } => matches!(target, AgentDeregistrationTarget::Check(_)),
+        AgentCommand::PutCoordinates(_) | AgentCommand::Leave(_) => false,
+    }
 }
 
 pub(super) fn is_node_record(command: &AgentCommand) -> bool {
@@ -40,7 +58,8 @@ pub(super) fn build_commands(
     keys: &BTreeMap<RegistryKey, SyncToken>,
 ) -> Vec<SyncCommand> {
     let mut commands = Vec::new();
-    let mut checks: BTreeMap<&SyncToken, Vec<Check>> = BTreeMap::new();
+    let has_services = keys.keys().any(|key| matches!(key, RegistryKey::Service(_)));
+    let mut checks: BTreeMap<(&SyncToken, bool), Vec<Check>> = BTreeMap::new();
     for (key, token) in keys {
         match key {
             RegistryKey::Service(id) => {
@@ -50,7 +69,8 @@ pub(super) fn build_commands(
             }
             RegistryKey::Check(id) => {
                 if let Some(check) = snapshot.checks.get(id) {
-                    checks.entry(token).or_default().push(check.to_check());
+                    let precedes_services = has_services && check.spec.service_id.is_none();
+                    checks.entry((token, precedes_services)).or_default().push(check.to_check());
                 } else if let Ok(removed) = CheckId::new(id.as_str()) {
                     let command = deregister_command(node, AgentDeregistrationTarget::Check(removed));
                     commands.push(SyncCommand { command, token: token.clone() });
@@ -60,7 +80,7 @@ pub(super) fn build_commands(
     }
 
     // Checks with the same token share commands, so that many simultaneous results need few log entries.
-    for (token, checks) in checks {
+    for ((token, _), checks) in checks {
         for chunk in checks.chunks(CHECKS_PER_COMMAND) {
             let command = reconcile::registration_command(node, true, None, chunk.to_vec());
             commands.push(SyncCommand { command, token: token.clone() });
@@ -88,8 +108,11 @@ fn service_command(snapshot: &AgentSnapshot, node: &Node, id: &FoldedName) -> Op
         let id = InstanceId::new(id.as_str()).ok()?;
         return Some(deregister_command(node, AgentDeregistrationTarget::Instance(id)));
     };
-    // Checks registered with another token must not gain this token's permissions.
-    let own = snapshot.checks_of(id.as_str()).filter(|check| check.has_token_of(service));
+    // Checks registered with another token must not gain this token's permissions, except to report a failure: the
+    // instance would otherwise be passing until they follow.
+    let own = snapshot
+        .checks_of(id.as_str())
+        .filter(|check| check.has_token_of(service) || check.status != HealthStatus::Passing);
     let checks = own.map(|check| check.to_check()).collect();
     Some(reconcile::registration_command(node, true, Some(service.instance.clone()), checks))
 }

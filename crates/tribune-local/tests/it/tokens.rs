@@ -69,12 +69,32 @@ async fn each_registration_is_written_with_its_token() {
     bearer(&agent, "b").register_check(of_service(ttl("other", 600), "web")).await.unwrap();
     assert_eq!(proposals(&catalog), ["default: +plain", "a: +web +c", "b: +other"]);
 
-    // A check that was registered with another token does not use the service's token.
+    // A check that was registered with another token uses the service's token only while it fails.
+    agent.update_ttl(&CheckId::new("c").unwrap(), HealthStatus::Passing, "").await.unwrap();
+    agent.wait_for_sync().await;
+    proposals(&catalog);
     bearer(&agent, "new").register_service(service("web"), vec![], false).await.unwrap();
-    assert_eq!(proposals(&catalog), ["new: +web"]);
+    assert_eq!(proposals(&catalog), ["new: +web +other"]);
     agent.deregister_check(&CheckId::new("other").unwrap()).await.unwrap();
     agent.deregister_service(&instance("web")).await.unwrap();
     assert_eq!(proposals(&catalog), ["b: -other", "new: -web"]);
+    running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_checks_precede_a_service_and_replaced_checks_follow_it() {
+    let catalog = Datacenter::new();
+    let (agent, running) = start(memory(), &catalog).await;
+    agent.register_service(service("web"), vec![ttl("old", 600)], false).await.unwrap();
+    agent.wait_for_sync().await;
+    proposals(&catalog);
+
+    let pause = agent.pause_sync();
+    agent.register_check(ttl("disk", 600)).await.unwrap();
+    agent.register_service(service("web"), vec![ttl("new", 600)], true).await.unwrap();
+    drop(pause);
+    agent.wait_for_sync().await;
+    assert_eq!(proposals(&catalog), ["default: +disk", "default: +web +new", "default: -old"]);
     running.stop().await;
 }
 
