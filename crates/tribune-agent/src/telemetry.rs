@@ -36,12 +36,13 @@ const SERIES_MAX: usize = 2_000;
 
 /// Unlabeled gauges that describe a lasting state and are written only when it may have changed. They are refreshed in
 /// every interval, because idle series expire. Their writers must reset them when the state ends.
-const STATE_GAUGES: [&str; 6] = [
+const STATE_GAUGES: [&str; 7] = [
     "raft.recovering",
     "server.isLeader",
     "tribune.acl.secret_erasure_failing",
     "tribune.client.verified_servers",
     "tribune.leader.mass_failure_guard",
+    "tribune.members.stalled",
     "tribune.members.unverified",
 ];
 

@@ -11,4 +11,5 @@ mod slow_servers;
 mod slow_transfers;
 mod staleness;
 mod stream_floods;
+mod undelivered_results;
 mod watch_floods;

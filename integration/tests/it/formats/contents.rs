@@ -54,7 +54,8 @@ fn write_catalog(agent: &Agent, name: &str) -> Result<()> {
     agent.ok("PUT", "/v1/catalog/register", &json!({"Node": "removed", "Address": "10.1.0.3"}))?;
     agent.ok("PUT", "/v1/catalog/deregister", &json!({"Node": "removed"}))?;
 
-    let local = json!({"Name": name, "Port": 80, "Tags": ["v1"], "Check": {"TTL": "876000h", "Status": "passing"}});
+    // A healthy status would be discarded when the directory is read after another boot.
+    let local = json!({"Name": name, "Port": 80, "Tags": ["v1"], "Check": {"TTL": "876000h", "Status": "critical"}});
     agent.ok("PUT", "/v1/agent/service/register", &local).map(drop)
 }
 
