@@ -162,6 +162,9 @@ fn lost_leader(status: &ClusterStatus) -> Option<Problem> {
     let next = match status.servers.len() {
         _ if status.is_remote => "Run tribune status against one of its agents to see its servers.".to_owned(),
         0 => "This agent knows no servers. Join one with tribune join ADDRESS, or check this agent's log.".to_owned(),
+        all if alive > all / 2 && status.stalled_nodes.contains(&status.node) => {
+            "There may be one that only this agent does not reach. Run tribune status on another host.".to_owned()
+        }
         all if alive > all / 2 => {
             "Wait a few seconds, then check the server logs. A new datacenter elects a leader once bootstrap_expect \
              servers are running."
