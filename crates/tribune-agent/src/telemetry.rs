@@ -53,6 +53,8 @@ pub struct TelemetrySettings {
     pub prefix: String,
     /// The node's name, which some metrics have as a label.
     pub node_name: String,
+    /// The node's datacenter, which some metrics have as a label.
+    pub datacenter: String,
     /// Hostname included in gauge names, unless disabled.
     pub host_name: Option<String>,
     /// How long an idle metric is still exported to Prometheus. `None` disables the Prometheus format.
@@ -61,8 +63,6 @@ pub struct TelemetrySettings {
     pub filter: Vec<(String, bool)>,
     /// Whether to include metrics that match no prefix.
     pub filter_default: bool,
-    /// Whether labeled series are also exported under their legacy unlabeled names, as in Consul 1.8.
-    pub has_older_names: bool,
     /// The sinks that receive each interval.
     pub sinks: Vec<MetricsSink>,
 }
@@ -72,11 +72,11 @@ impl Default for TelemetrySettings {
         Self {
             prefix: "consul".to_owned(),
             node_name: String::new(),
+            datacenter: String::new(),
             host_name: None,
             prometheus_retention: None,
             filter: Vec::new(),
             filter_default: true,
-            has_older_names: true,
             sinks: Vec::new(),
         }
     }

@@ -170,7 +170,10 @@ fn tokens_keys_lookups_and_a_lost_leader_are_measured() {
     wait_for(cluster.node(leader), &counts);
     cluster.node(followers[0]).json("/v1/kv/only?consistent").unwrap();
     cluster.kill(leader).unwrap();
-    wait_for(cluster.node(followers[0]), &["consul_autopilot_healthy 0\n", "consul_state_kv_entries 1\n"]);
+    wait_for(
+        cluster.node(followers[0]),
+        &["consul_autopilot_healthy 0\n", "consul_state_kv_entries{datacenter=\"dc1\"} 1\n"],
+    );
 }
 
 /// Sends all requests to one agent and queries its DNS server.

@@ -21,6 +21,7 @@ const DURATION: TypeCheck = check_type::<Duration>;
 pub(super) const INERT_KEYS: &[(KeyEffect, TypeCheck, &str)] = &[
     (Silent, BOOL, "disable_anonymous_signature disable_host_node_id disable_update_check dns_config.use_cache"),
     (Silent, DURATION, "acl.disabled_ttl acl_disabled_ttl dns_config.cache_max_age performance.leave_drain_time"),
+    (AlwaysTrue("requests are measured only as consul.api.http"), BOOL, "telemetry.disable_compat_1.9"),
     (AlwaysTrue("there is no remote execution"), BOOL, "disable_remote_exec"),
     (AlwaysTrue("any server may answer a DNS query, not only the leader"), BOOL, "dns_config.allow_stale"),
     // 0 stands for the default.

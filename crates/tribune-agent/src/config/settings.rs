@@ -243,7 +243,7 @@ impl Settings {
             provisional_catalog: cluster::resolve_provisional_catalog(config),
             autopilot: raft::resolve_autopilot(config),
             config_entries: config_entries::resolve_config_entries(config),
-            telemetry: logging::resolve_telemetry(config, &identity),
+            telemetry: logging::resolve_telemetry(config, &identity, datacenter.as_str()),
             logging: logging::resolve_logging(config),
             pid_file: pid_file.map(PathBuf::from),
             auto_reload_since: reload::resolve_auto_reload(config),
@@ -489,7 +489,6 @@ mod tests {
         let tagged = SinkProtocol::Dogstatsd(vec!["a:b".to_owned()]);
         assert_eq!(settings.telemetry.sinks, [sink(SinkProtocol::Statsd, "old:1"), sink(tagged, "dog")]);
         assert_eq!(settings.telemetry.filter, [("consul.a".to_owned(), false)]);
-        assert!(!settings.telemetry.has_older_names);
         assert!(warnings.iter().any(|warning| warning.text.contains("\"x\" is ignored")), "{warnings:?}");
     }
 

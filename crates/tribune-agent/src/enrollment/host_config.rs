@@ -117,7 +117,6 @@ impl HostConfig {
 telemetry {{
   prometheus_retention_time = "24h"
   disable_hostname          = true
-  "disable_compat_1.9"      = true
 }}
 
 encrypt = {gossip_key:?}

@@ -19,6 +19,9 @@ const QUANTILES: [(&str, f64); 3] = [("0.5", 0.5), ("0.9", 0.9), ("0.99", 0.99)]
 /// Name prefixes of the metrics that have a `node` label.
 const PREFIXES_WITH_NODE: [&str; 3] = ["client.api.", "dns.domain_query", "dns.ptr_query"];
 
+/// Name prefixes of the metrics that have a `datacenter` label.
+const PREFIXES_WITH_DATACENTER: [&str; 2] = ["members.", "state."];
+
 /// A series prepared for export.
 #[derive(Debug, Clone)]
 pub(super) struct VisibleSeries {
@@ -36,18 +39,9 @@ impl VisibleSeries {
         labels.fold(self.name.clone(), |name, (_, value)| name + "." + value)
     }
 
-    /// Returns the series under its legacy unlabeled name, which older dashboards query.
-    fn under_older_name(&self) -> Option<Self> {
-        let label = |name: &str| self.labels.get(name);
-        let name = match self.name.strip_suffix("api.http") {
-            Some(prefix) => {
-                let method = label("method")?;
-                let path = label("path")?;
-                let (path, rest) = path.strip_suffix('_').map_or((path.as_str(), ""), |path| (path, "._"));
-                format!("{prefix}http.{method}.{}{rest}", path.replace('_', "."))
-            }
-            None => format!("{}.{}", self.name, label("peer_id")?),
-        };
+    /// Returns a series of one Raft peer with the peer's ID in its name. Consul exports both forms.
+    fn named_after_peer(&self) -> Option<Self> {
+        let name = format!("{}.{}", self.name, self.labels.get("peer_id")?);
         Some(Self { name, labels: BTreeMap::new(), ..self.clone() })
     }
 }
@@ -177,9 +171,12 @@ fn select_series(
         if PREFIXES_WITH_NODE.iter().any(|prefix| key.name().starts_with(prefix)) {
             labels.insert("node".to_owned(), settings.node_name.clone());
         }
+        if PREFIXES_WITH_DATACENTER.iter().any(|prefix| key.name().starts_with(prefix)) {
+            labels.insert("datacenter".to_owned(), settings.datacenter.clone());
+        }
         let name = full_name(key.name(), series.kind(), settings);
         let series = VisibleSeries { name, labels, kind: series.kind(), summary };
-        visible.extend(series.under_older_name().filter(|_| settings.has_older_names));
+        visible.extend(series.named_after_peer());
         visible.push(series);
     }
 
@@ -334,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn labeled_series_also_get_legacy_names() {
+    fn only_series_of_peers_get_a_second_name() {
         let metrics: &'static MetricsRegistry = Box::leak(Box::default());
         let by_peer = Key::from_parts("raft.replication.heartbeat", vec![Label::new("peer_id", "4f-1a")]);
         metrics.register_histogram(&by_peer, &METADATA).record(1.0);
@@ -343,22 +340,16 @@ mod tests {
             metrics.register_histogram(&by_path, &METADATA).record(1.0);
         }
 
-        let names = |settings: &TelemetrySettings| -> Vec<String> {
-            visible_series(metrics, settings).into_iter().map(|series| series.name).collect()
-        };
-        let labelled = ["consul.api.http", "consul.api.http", "consul.raft.replication.heartbeat"];
-        let older =
-            ["consul.http.GET.v1.agent.self", "consul.http.PUT.v1.kv._", "consul.raft.replication.heartbeat.4f-1a"];
-        let both = [labelled[0], labelled[1], older[0], older[1], labelled[2], older[2]];
-        assert_eq!(names(&settings()), both);
-        assert_eq!(names(&TelemetrySettings { has_older_names: false, ..settings() }), labelled);
+        let names: Vec<_> = visible_series(metrics, &settings()).into_iter().map(|series| series.name).collect();
+        assert_eq!(names[..2], ["consul.api.http"; 2]);
+        assert_eq!(names[2..], ["consul.raft.replication.heartbeat", "consul.raft.replication.heartbeat.4f-1a"]);
     }
 
     #[test]
     fn text_dump_matches_consuls_sigusr1_format() {
         let metrics = filled();
         metrics.close_interval(SystemTime::UNIX_EPOCH + Duration::from_secs(25));
-        let text = render_text(metrics, &TelemetrySettings { has_older_names: false, ..settings() });
+        let text = render_text(metrics, &settings());
         let time = "[1970-01-01 00:00:20 +0000 UTC]";
         let expected = format!(
             "{time}[G] 'consul.box.runtime.alloc_bytes': 7.000\n\

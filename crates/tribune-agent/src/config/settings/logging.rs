@@ -58,7 +58,11 @@ fn resolve_syslog_facility(config: &mut Config) -> SyslogFacility {
     })
 }
 
-pub(super) fn resolve_telemetry(config: &mut Config, identity: &IdentitySettings) -> TelemetrySettings {
+pub(super) fn resolve_telemetry(
+    config: &mut Config,
+    identity: &IdentitySettings,
+    datacenter: &str,
+) -> TelemetrySettings {
     let mut filter = Vec::new();
     let description = "`+prefix` includes and `-prefix` excludes metrics; the longest matching prefix wins";
     for rule in config.get("telemetry.prefix_filter", Vec::new(), description) {
@@ -75,12 +79,11 @@ pub(super) fn resolve_telemetry(config: &mut Config, identity: &IdentitySettings
     let hides_host = config.get("telemetry.disable_hostname", false, "omit the hostname from gauge names");
     let description = "how long an idle metric is still exported to Prometheus; 0s disables the Prometheus format";
     let retention = config.get("telemetry.prometheus_retention_time", Duration::ZERO, description);
-    let description = "omit the legacy names of labeled metrics, such as consul.http.GET.v1.kv._";
-    let hides_older_names = config.get("telemetry.disable_compat_1.9", false, description);
     let default = TelemetrySettings::default();
     TelemetrySettings {
         prefix: config.get("telemetry.metrics_prefix", default.prefix, "prefix of every metric name"),
         node_name: identity.name.to_string(),
+        datacenter: datacenter.to_owned(),
         host_name: (!hides_host).then(|| identity.host_name.clone()),
         prometheus_retention: Some(retention).filter(|span| !span.is_zero()),
         filter,
@@ -89,7 +92,6 @@ pub(super) fn resolve_telemetry(config: &mut Config, identity: &IdentitySettings
             default.filter_default,
             "whether to include metrics that match no prefix",
         ),
-        has_older_names: !hides_older_names,
         sinks: resolve_sinks(config),
     }
 }
