@@ -5,20 +5,15 @@
 //! Deserialized types own their fields, and their names end in Body (`NodeBody`) where the core has a type with the
 //! plain name.
 //!
-//! The reference version is Consul 1.8.7. Field names and order, `null` and omitted fields, and error texts follow it,
+//! The reference version is Consul 1.21.4. Field names and order, `null` and omitted fields, and error texts follow it,
 //! and `testdata` contains its responses for comparison. The deliberate differences are:
 //!
-//! - Incomplete catalog registrations get 400, as in later versions. The reference returns 500, which makes clients
-//!   retry.
-//! - Fields of later versions are decoded where they have a meaning here. They are serialized only when set
-//!   (`SocketPath`) or in bodies that no old client compares (`/v1/agent/self`).
+//! - Fields of later versions are decoded where they have a meaning here, and serialized only when set (`Ports`).
 //! - Checks have the same form in all lists. The reference uses a different one in `/v1/agent/health/…`.
 //! - A key given in two capitalizations, a number too large for its field and invalid UTF-8 are rejected. The reference
 //!   picks one key, truncates the number and replaces the invalid bytes.
 //! - Namespaces and partitions are accepted if they name the default.
 //! - The service mesh fields of services are stored and returned, although there is no mesh.
-//! - In filters, a missing map key matches no regular expression, and strings can be tested for emptiness, as in later
-//!   versions.
 
 pub mod error;
 pub mod headers;

@@ -46,7 +46,7 @@ pub struct RaftServerBody {
     pub protocol_version: String,
     /// Whether the server is a voter.
     pub voter: bool,
-    /// Index of the server's last log entry, if known. Added in later Consul versions.
+    /// Index of the server's last log entry, if known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_index: Option<u64>,
 }
@@ -96,7 +96,7 @@ pub struct KeyringPool {
     /// Number of members that have each key installed.
     #[serde(deserialize_with = "or_default")]
     pub keys: BTreeMap<String, usize>,
-    /// Number of members that use each key as their primary key. Added in later Consul versions.
+    /// Number of members that use each key as their primary key.
     #[serde(deserialize_with = "or_default")]
     pub primary_keys: BTreeMap<String, usize>,
     /// Number of members queried.

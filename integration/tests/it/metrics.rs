@@ -132,7 +132,7 @@ fn metric_names_match_consul_dashboards() {
 #[ignore = "slow; run .ci/run"]
 fn tokens_keys_lookups_and_a_lost_leader_are_measured() {
     if Program::under_test().is_consul() {
-        return skip("1.8.7 lacks some of these");
+        return skip("the test expects Tribune's counts");
     }
     let mut configuration = NodeSettings::with_access_control().configuration;
     configuration["telemetry"] = json!({"prometheus_retention_time": "10m", "disable_hostname": true});

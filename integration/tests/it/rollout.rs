@@ -116,7 +116,7 @@ fn certificates_and_their_ca_are_replaced_on_disk() {
     const NEW_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
     if Program::under_test().is_consul() {
-        return skip("1.8.7 has no auto_reload_config");
+        return skip("the test follows Tribune's procedure");
     }
     let [old, new] = [(); 2].map(|()| CertificateAuthority::create(&Program::under_test()).unwrap());
     let mut configuration = long_election_timeout();

@@ -32,8 +32,8 @@ pub(super) struct VisibleSeries {
 }
 
 impl VisibleSeries {
-    /// Returns the name with label values appended, for sinks without labels. As in Consul 1.8, `network=lan` is
-    /// omitted.
+    /// Returns the name with label values appended, for sinks without labels. It omits `network=lan`, because
+    /// there is no other gossip pool.
     pub(super) fn flat_name(&self) -> String {
         let labels = self.labels.iter().filter(|(name, value)| (name.as_str(), value.as_str()) != ("network", "lan"));
         labels.fold(self.name.clone(), |name, (_, value)| name + "." + value)

@@ -161,7 +161,7 @@ fn serf_status_text(liveness: Option<Liveness>) -> &'static str {
     }
 }
 
-/// Body of `/v1/operator/autopilot/state`, which was added in later Consul versions.
+/// Body of `/v1/operator/autopilot/state`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AutopilotState {

@@ -8,7 +8,7 @@ use crate::LIMIT;
 #[test]
 fn rate_limits_apply_after_a_reload() {
     if Program::under_test().is_consul() {
-        return skip("Consul 1.8 has no request_limits");
+        return skip("the test depends on how Tribune counts requests");
     }
     let mut cluster = TestCluster::start(1, 1).unwrap();
     let of_server = json!({"mode": "enforcing", "write_rate": 0.001});
