@@ -99,7 +99,8 @@ pub(crate) fn gossip_tags(
         tags.insert(key.to_owned(), value);
     };
     put(ACCESS_CONTROL_TAG, u8::from(settings.acl.enabled).to_string());
-    put("build", version::CONSUL.to_owned());
+    // Nomad finds the version only if a colon follows it.
+    put("build", format!("{}:{:.8}", version::CONSUL, version::REVISION));
     put(RELEASE, version::TRIBUNE.to_owned());
     put("dc", settings.datacenter.to_string());
     put("id", id.to_owned());
@@ -229,8 +230,13 @@ fn node_record(member: &Gossiped) -> Result<Node, InvalidName> {
     })
 }
 
+/// Returns the Consul version that a member reports, without the revision.
+pub(crate) fn consul_version(member: &Gossiped) -> Option<&str> {
+    member.tags.get("build")?.split(':').next()
+}
+
 fn server_registration(member: &Gossiped) -> ServerRegistration {
-    let version = member.tags.get("build").map_or(version::CONSUL, String::as_str);
+    let version = consul_version(member).unwrap_or(version::CONSUL);
     let replica = if is_voter(member) { "false" } else { "true" };
     let meta = [
         ("non_voter", replica),

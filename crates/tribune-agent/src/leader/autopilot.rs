@@ -159,7 +159,7 @@ fn autopilot_member(member: &Gossiped, is_confirmed: bool) -> AutopilotMember {
         id: member.id.as_str().into(),
         name: member.name.as_str().into(),
         address: address.into(),
-        version: member.tags.get("build").map_or("", String::as_str).into(),
+        version: membership::consul_version(member).unwrap_or_default().into(),
         release: membership::release(member).into(),
         feature_level: membership::feature_level(member),
         liveness: membership::member_liveness(member.status, is_confirmed),
