@@ -254,6 +254,7 @@ impl Daemon {
             self.running_agent.stop_checks().await;
             self.stop_serving.cancel();
             self.node.parts.log.end_monitors();
+            self.node.stop_metrics_streams.cancel();
             self.node.received_events().close();
             self.node.parts.frontend.drain.run().await;
             match has_left {

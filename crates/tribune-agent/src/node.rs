@@ -35,7 +35,7 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::future::join_all;
-use futures::stream::{self, BoxStream};
+use futures::stream::{self, BoxStream, StreamExt as _};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::{Notify, Semaphore, watch};
@@ -131,6 +131,8 @@ pub(crate) struct RunningNode {
     dns_changed: Notify,
     /// Canceled when a leave is requested.
     pub(crate) leave_requested: CancellationToken,
+    /// Ends the streams of metrics, which would otherwise delay shutdown.
+    pub(crate) stop_metrics_streams: CancellationToken,
     /// Set once this node has stopped and saved its data. The error is why it did not leave the datacenter first.
     pub(crate) has_left: watch::Sender<Option<Result<(), String>>>,
     /// Why this host has kept its name although it has left.
@@ -158,6 +160,7 @@ impl RunningNode {
             reload_permit: Semaphore::new(1),
             dns_changed: Notify::new(),
             leave_requested: CancellationToken::new(),
+            stop_metrics_streams: CancellationToken::new(),
             has_left: watch::Sender::new(None),
             release_failure: Mutex::default(),
             foreign_servers: Mutex::default(),
@@ -405,6 +408,11 @@ impl AgentOperations for RunningNode {
 
     fn metrics(&self) -> AgentMetrics {
         telemetry::render_json(telemetry::metrics(), &self.settings.load().telemetry)
+    }
+
+    fn metrics_intervals(&self) -> BoxStream<'static, ()> {
+        let stopped = self.stop_metrics_streams.clone().cancelled_owned();
+        Box::pin(telemetry::metrics().closed_intervals().take_until(stopped))
     }
 
     fn prometheus_metrics(&self) -> Option<String> {

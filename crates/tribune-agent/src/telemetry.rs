@@ -18,7 +18,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwap;
+use futures::stream::{self, Stream};
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
+use tokio::sync::watch;
 use tracing::warn;
 
 pub use process::ProcessUsage;
@@ -89,6 +91,7 @@ type Table = HashMap<Key, Arc<MetricSeries>>;
 pub struct MetricsRegistry {
     series: ArcSwap<Table>,
     last: ArcSwap<Option<ClosedInterval>>,
+    interval_closed: watch::Sender<()>,
     is_full: AtomicBool,
 }
 
@@ -123,6 +126,15 @@ impl MetricsRegistry {
         }
         let summaries = series.iter().map(|(key, series)| (key.clone(), series.finish_interval())).collect();
         self.last.store(Arc::new(Some(ClosedInterval { end: now, summaries })));
+        self.interval_closed.send_replace(());
+    }
+
+    /// Returns a stream that yields whenever an interval has been closed. A slow reader misses intervals.
+    pub(crate) fn closed_intervals(&self) -> impl Stream<Item = ()> + use<> {
+        stream::unfold(self.interval_closed.subscribe(), |mut closed| async move {
+            closed.changed().await.ok()?;
+            Some(((), closed))
+        })
     }
 
     fn find_or_add_series(&self, key: &Key, kind: MetricKind) -> Option<Arc<MetricSeries>> {

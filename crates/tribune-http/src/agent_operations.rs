@@ -38,6 +38,9 @@ pub trait AgentOperations: Send + Sync + 'static {
     /// Returns the metrics of the last complete interval.
     fn metrics(&self) -> AgentMetrics;
 
+    /// Returns a stream that yields whenever an interval of metrics is complete. It ends when the agent stops.
+    fn metrics_intervals(&self) -> BoxStream<'static, ()>;
+
     /// Returns the metrics in Prometheus text format, or `None` if that is disabled.
     fn prometheus_metrics(&self) -> Option<String>;
 

@@ -56,6 +56,8 @@ fn node_fields(node: &RunningNode, settings: &Settings) -> DebugFields {
         ("DevMode", json!(settings.is_dev)),
         ("DisableRemoteExec", json!(true)),
         ("DiscardCheckOutput", json!(checks.discard_output)),
+        // `consul debug` aborts without it.
+        ("EnableDebug", json!(false)),
         ("EnableLocalScriptChecks", json!(checks.scripts != ScriptPolicy::Nobody)),
         ("EnableRemoteScriptChecks", json!(checks.scripts == ScriptPolicy::Anyone)),
         ("LeaveOnTerm", json!(settings.leaving.on_terminate)),

@@ -85,6 +85,7 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/agent/version"                         AGENT   [Open];
     "/v1/agent/self"                            AGENT   [AGENT_READ] subject: Identity;
     "/v1/agent/metrics"                         AGENT   [AGENT_READ] subject: Process;
+    "/v1/agent/metrics/stream"                  AGENT   [AGENT_READ];
     "/v1/agent/monitor"                         AGENT   [AGENT_READ];
     "/v1/agent/host"                            AGENT   [OPERATOR_READ];
     "/v1/agent/members"                         AGENT   [ByName];

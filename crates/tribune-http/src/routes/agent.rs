@@ -68,6 +68,7 @@ pub(crate) fn routes() -> Router<Guarded<AgentContext>> {
         .route("/v1/agent/host", get(get_host))
         .route("/v1/agent/members", get(list_members))
         .route("/v1/agent/metrics", get(get_metrics))
+        .route("/v1/agent/metrics/stream", get(stream_metrics))
         .route("/v1/agent/monitor", get(stream_logs))
         .route("/v1/agent/reload", put(reload_config))
         .route("/v1/agent/leave", put(leave_pool))
@@ -126,6 +127,18 @@ async fn get_metrics(context: Authorized<AgentContext>, query: Query, headers: H
             Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE.as_u16(), text).into())
         }
     }
+}
+
+/// Sends one line of JSON for each interval. `consul debug` records them.
+async fn stream_metrics(context: Authorized<AgentContext>) -> Response {
+    let operations = Arc::clone(&context.operations);
+    let lines = context.operations.metrics_intervals().map(move |()| -> serde_json::Result<Vec<u8>> {
+        let mut line = serde_json::to_vec(&operations.metrics())?;
+        line.push(b'\n');
+        Ok(line)
+    });
+    let lines = lines.take_until(wait_for_lost_access(context));
+    ([(CONTENT_TYPE, TEXT)], Body::from_stream(lines)).into_response()
 }
 
 async fn stream_logs(context: Authorized<AgentContext>, query: Query) -> Result<Response, Error> {

@@ -40,6 +40,7 @@ const AGENT: &[Row] = &[
     ("GET /v1/agent/version", "", "", Open),
     ("GET /v1/agent/self", "", "agent:n1 r", Refused),
     ("GET /v1/agent/metrics", "", "agent:n1 r", Refused),
+    ("GET /v1/agent/metrics/stream", "", "agent:n1 r", Refused),
     ("GET /v1/agent/monitor", "", "agent:n1 r", Refused),
     ("GET /v1/agent/host", "", "operator: r", Refused),
     ("GET /v1/agent/members", "", "node:n1 r", Hidden("n1")),

@@ -158,6 +158,13 @@ async fn agent_endpoints_describe_the_local_process() {
 }
 
 #[tokio::test]
+async fn metrics_stream_has_a_line_for_each_interval() {
+    let node = TestNode::start().await;
+    let line = format!("{}\n", node.get("/v1/agent/metrics").await.text());
+    assert_eq!(node.get("/v1/agent/metrics/stream").await.text(), line.repeat(2));
+}
+
+#[tokio::test]
 async fn check_runs_on_demand() {
     let node = TestNode::start().await;
     node.put_ok("/v1/agent/check/register", r#"{"Name":"port","TCP":"127.0.0.1:9","Interval":"24h"}"#).await;

@@ -89,6 +89,10 @@ impl AgentOperations for Process {
         AgentMetrics::default()
     }
 
+    fn metrics_intervals(&self) -> futures::stream::BoxStream<'static, ()> {
+        Box::pin(futures::stream::iter([(), ()]))
+    }
+
     fn prometheus_metrics(&self) -> Option<String> {
         None
     }
