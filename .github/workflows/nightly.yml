@@ -24,8 +24,8 @@ jobs:
       fail-fast: false
       matrix:
         script:
-          [cloud, consul, deny, docs, entry-points, faults, federation, fuzz, go-client, kubernetes, load, nacos,
-           packages, resilience, simulations, soak, upgrades]
+          [cloud, consul, deny, docs, entry-points, faults, federation, fuzz, go-client, hashicorp, kubernetes, load,
+           nacos, packages, resilience, simulations, soak, upgrades]
         include:
           # The other parts need a binary of Consul 1.21.4.
           - script: consul
@@ -33,6 +33,8 @@ jobs:
           # These need namespaces and mounts. The volumes are there because an overlay file system cannot keep its
           # upper layer on the container's own overlay.
           - script: docs
+            options: --privileged --volume /tmp
+          - script: hashicorp
             options: --privileged --volume /tmp
           - script: kubernetes
             options: --privileged --volume /tmp
@@ -48,7 +50,7 @@ jobs:
         with:
           # .ci/upgrades builds older commits.
           fetch-depth: 0
-      - if: contains(fromJSON('["cloud", "federation", "go-client", "nacos"]'), matrix.script)
+      - if: contains(fromJSON('["cloud", "federation", "go-client", "hashicorp", "nacos"]'), matrix.script)
         uses: actions/setup-go@v5
         with:
           go-version: stable

@@ -9,7 +9,7 @@ use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use nix::sys::signal::Signal;
 use serde_json::json;
-use tribune_integration::{Client, DnsProbe, NodeSettings, Program, Ready, TestNode, eventually};
+use tribune_integration::{DnsProbe, NodeSettings, Program, Ready, TestNode, eventually};
 
 use super::LIMIT;
 
@@ -17,7 +17,7 @@ use super::LIMIT;
 const ROOT: &str = "b1c5a6f0-0000-4000-8000-00000000000a";
 
 #[test]
-#[ignore = "needs Consul; run .ci/run"]
+#[ignore = "slow; run .ci/run"]
 fn setup_assigns_working_agent_and_dns_tokens() {
     let node = start_with_access_control();
     let dns = DnsProbe::new(node.dns());
@@ -90,21 +90,13 @@ fn denied_registrations_are_reported_without_blocking_setup() {
     reading.join().unwrap().unwrap();
 }
 
-/// Starts Consul with a default-deny policy.
+/// Starts a server with a default-deny policy.
 fn start_with_access_control() -> TestNode {
-    let program = match Program::under_test() {
-        Program::Tribune | Program::Build(_) => Program::Consul(Client::find("consul").unwrap()),
-        consul => consul,
-    };
+    let program = Program::Tribune;
     let configuration = json!({"acl": {"enabled": true, "default_policy": "deny"}});
     let settings = NodeSettings { program, configuration, ready: Ready::Responding, ..NodeSettings::default() };
     let node = TestNode::start_with(settings).unwrap();
-    eventually("access control is ready", LIMIT, || {
-        // Until then, Consul reports that it has no leader or that ACLs are in legacy mode.
-        let response = node.get("/v1/acl/token/self")?;
-        Ok(response.status == 403 && node.log().contains("Created ACL anonymous token"))
-    })
-    .unwrap();
+    eventually("there is a leader", LIMIT, || Ok(node.get("/v1/catalog/nodes?consistent")?.status == 200)).unwrap();
     node
 }
 

@@ -3,13 +3,17 @@
 //!
 //! Times are printed but never asserted.
 
+mod acl_api;
+mod acl_commands;
 mod archives;
+mod command_line;
 mod data_dir;
 mod datacenters;
 mod faults;
 mod in_charge;
 mod lab;
 mod live;
+pub(crate) mod logins;
 mod service_files;
 mod wakeups;
 mod workload;

@@ -5,8 +5,6 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-mod acl_api;
-mod acl_commands;
 mod acl_setup;
 mod agent_tokens;
 mod battery;
@@ -33,9 +31,9 @@ mod field_policies;
 mod flood;
 mod formats;
 mod guides;
+mod hashicorp;
 mod history;
 mod leases;
-mod logins;
 mod metrics;
 mod nacos;
 mod orchestration;

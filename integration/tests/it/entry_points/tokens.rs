@@ -9,7 +9,7 @@ use tribune_integration::{
 };
 
 use crate::LIMIT;
-use crate::logins::{KEY, PROOF};
+use crate::consul::logins::{KEY, PROOF};
 
 /// How often a write at the leader is followed by a request to a follower, which may not have applied it yet.
 const ROUNDS: usize = 20;

@@ -10,7 +10,9 @@ use std::process::Command;
 
 use regex::Regex;
 use serde_json::json;
-use tribune_integration::{Client, NodeSettings, Program, TestNode};
+use tribune_integration::{NodeSettings, Program, TestNode};
+
+use super::lab::consul;
 
 /// Command lines in order. `name = …` stores the first ID in the output as `{name}`. `=` marks read-only commands, and
 /// `~` those for which Tribune prints more on standard error.
@@ -127,12 +129,9 @@ acl auth-method delete -name m
 "#;
 
 #[test]
-#[ignore = "needs Consul; run .ci/run"]
+#[ignore = "needs Consul; run .ci/consul"]
 fn acl_commands_match_consul() {
-    let peer = match Program::under_test() {
-        Program::Consul(path) => path,
-        _ => Client::find("consul").unwrap(),
-    };
+    let peer = consul().path().unwrap();
     let mut theirs = Side::start(&peer, &peer);
     let mut ours = Side::start(&peer, &Program::Tribune.path().unwrap());
     let mut differences = Vec::new();

@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 
 use regex::Regex;
 use serde_json::json;
-use tribune_integration::{Client, NodeSettings, Program, Request, TestNode, skip};
+use tribune_integration::{NodeSettings, Program, Request, TestNode};
 
+use super::lab::consul;
 use crate::LIMIT;
 
 /// Requests in order. `name = …` stores the first ID in the response as `{name}`. `~` marks requests for which Tribune
@@ -87,19 +88,15 @@ DELETE policy/{ops}
 "#;
 
 #[test]
-#[ignore = "needs Consul; run .ci/run"]
+#[ignore = "needs Consul; run .ci/consul"]
 fn acl_api_matches_consul() {
     compare(REQUESTS, &[]);
 }
 
 /// Sends requests to both agents, substituting the names in braces.
 pub(crate) fn compare(requests: &str, names: &[(&str, &str)]) {
-    let peer = match Program::under_test() {
-        Program::Consul(_) => return skip("there is nothing to compare Consul with"),
-        _ => Program::Consul(Client::find("consul").unwrap()),
-    };
-    let mut theirs = Side::start(peer);
-    let mut ours = Side::start(Program::under_test());
+    let mut theirs = Side::start(consul());
+    let mut ours = Side::start(Program::Tribune);
     for side in [&mut theirs, &mut ours] {
         side.names.extend(names.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())));
     }

@@ -1,6 +1,6 @@
-//! Compares auth methods, binding rules and logins with Consul, in the same way as [`crate::acl_api`].
+//! Compares auth methods, binding rules and logins with Consul, in the same way as [`super::acl_api`].
 
-use crate::acl_api::compare;
+use super::acl_api::compare;
 
 /// A JSON-escaped public key whose private key was discarded.
 pub(crate) const KEY: &str = r"-----BEGIN PUBLIC KEY-----\nMIIBIjANBgkqhkiG9w0BAQEFAAOCAQ8AMIIBCgKCAQEAxOmodaSGrpeQjoCfJufj\npvcI6KSQABnvH4h7Di/rrVl9iNN/Cmeobh08gAolj3VSE7vl4pkqnwSX1C4N5iSO\nC/QGZseTUz+LsZmOZgIfoooGr9o5LmDzeDUnCo29u/zD38j/PcPPKlwF7wnkbNGR\nEOVzy3nsAmujTY0C92oaI4eA5JZQGkL6z685IfsGvE8BzRjL3VRvKM8wwHrwqNIv\niXUiAoItsjuz8RWhlsh1XhmWE0LSkOfcKt7t3Fp/kK40wBzflee6ZyfgKeDvx56x\nPSnenTIw1/uG4rkYFooz9PBtGjXFac7S+4n5pEiMWPMK+WAS3sVbW64fPJf5eKfC\ncQIDAQAB\n-----END PUBLIC KEY-----\n";
@@ -70,7 +70,7 @@ GET tokens?authmethod=j
 "#;
 
 #[test]
-#[ignore = "needs Consul; run .ci/run"]
+#[ignore = "needs Consul; run .ci/consul"]
 fn logins_match_consul() {
     compare(REQUESTS, &[("key", KEY), ("proof", PROOF)]);
 }
