@@ -44,14 +44,19 @@ async fn create_session(context: Authorized<ServerContext>, query: Query, body: 
 }
 
 async fn destroy_session(context: Authorized<ServerContext>, id: PathTail, query: Query) -> Result<JsonBody, Error> {
-    let command = Command::Session(Box::new(SessionChange::Destroy(session_id(&id)?)));
+    let Ok(id) = SessionId::new(id.require(MISSING_SESSION)?) else {
+        // No session has a malformed ID, and destroying a missing session succeeds.
+        return Ok(json::to_vec(&true, query.layout)?.into());
+    };
+    let command = Command::Session(Box::new(SessionChange::Destroy(id)));
     context.apply_and_confirm(command, query.layout).await
 }
 
 /// Resets a session's TTL. The leader tracks TTLs in memory, so nothing is written to the log.
 async fn renew_session(context: Authorized<ServerContext>, id: PathTail, query: Query) -> Result<JsonBody, Error> {
-    let id = session_id(&id)?;
-    let gone = || ApiError::not_found(format!("Session id '{id}' not found"));
+    let text = id.require(MISSING_SESSION)?;
+    let gone = || ApiError::not_found(format!("Session id '{text}' not found"));
+    let id = SessionId::new(text).map_err(|_| gone())?;
     let state = context.dc.replica.confirmed_state().await?;
     let session = state.view(&Authority::Unrestricted).session(&id).ok_or_else(gone)?;
     let caller = context.dc.current_authority(&state, &context.authority).await?;

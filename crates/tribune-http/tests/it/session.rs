@@ -75,7 +75,8 @@ async fn invalid_sessions_return_consul_errors() {
         (node.get("/v1/session/node/").await, (400, "Missing node name")),
         (node.put("/v1/session/renew/", "").await, (400, "Missing session")),
         (node.put("/v1/session/destroy/", "").await, (400, "Missing session")),
-        (node.put("/v1/session/destroy/x", "").await, (500, NO_ID)),
+        (node.put("/v1/session/destroy/x", "").await, (200, "true")),
+        (node.put("/v1/session/renew/x", "").await, (404, "Session id 'x' not found")),
         (node.get("/v1/session/info/x").await, (500, NO_ID)),
     ] {
         assert_eq!(response.status_and_text(), expected);
