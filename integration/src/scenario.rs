@@ -51,8 +51,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use crate::host::free_port;
 use crate::http::{Request, Response};
 use crate::node::{NodeSettings, TestNode, merge_json};
 use crate::program::Program;
@@ -133,6 +134,11 @@ impl Scenario {
         let mut configuration = self.configuration.clone();
         if has_acl {
             merge_json(&mut configuration, &access_control::configuration());
+        }
+        if program.is_consul() {
+            // By default, Consul enables its service mesh and listens on a fixed port for gRPC.
+            let ports = json!({"grpc_tls": -1, "serf_wan": free_port()?});
+            merge_json(&mut configuration, &json!({"connect": {"enabled": false}, "ports": ports}));
         }
 
         let node =
