@@ -4,6 +4,7 @@
 //! the requested name ([`QueryTemplate`]). [`select_instances`] returns the matching instances, and
 //! [`failover_datacenters`] the datacenters to try in order if there are none.
 
+mod interpolation;
 mod select;
 mod template;
 
@@ -67,7 +68,7 @@ pub struct QueryTemplateSpec {
 }
 
 /// The instance selection criteria of a prepared query. In a template, strings may contain `${name.full}`,
-/// `${name.prefix}`, `${name.suffix}` and `${match(1)}`.
+/// `${name.prefix}`, `${name.suffix}`, `${match(1)}` and conditions on them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceQuery {

@@ -1,5 +1,6 @@
-//! Interpolation of `${…}` in prepared query templates.
+//! Prepared query templates, whose fields are rendered from the requested name.
 
+use super::interpolation::TemplateVariables;
 use super::{
     FailoverTarget, PreparedQueryDefinition, QueryRefusal, QueryTemplateSpec, ServiceQuery, TEMPLATE_NAME_BYTES_MAX,
     TEXT_BYTES_MAX,
@@ -15,18 +16,6 @@ pub struct QueryTemplate {
     remove_empty_tags: bool,
 }
 
-/// A part of a template string.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum TemplatePart<'a> {
-    Text(&'a str),
-    Full,
-    Prefix,
-    Suffix,
-    Group(usize),
-    /// Network segments are not supported: always empty.
-    Segment,
-}
-
 impl QueryTemplate {
     pub(super) fn new(query: &PreparedQueryDefinition, spec: &QueryTemplateSpec) -> Result<Self, String> {
         let regexp = match spec.regexp.as_str() {
@@ -36,8 +25,11 @@ impl QueryTemplate {
                 Some(compiled.map_err(|error| format!("Bad Regexp: error parsing regexp: {error}"))?)
             }
         };
+        let mut bytes_left = TEXT_BYTES_MAX;
         for (field, text) in template_texts(&query.service) {
-            parse_parts(text).map_err(|parse_error| parse_error.message(text, &field))?;
+            TemplateVariables::default()
+                .interpolate(text, &mut bytes_left)
+                .map_err(|error| error.message(text, &field))?;
         }
         let prefix = query.name.to_string();
         Ok(Self { regexp, prefix, remove_empty_tags: spec.remove_empty_tags })
@@ -49,30 +41,15 @@ impl QueryTemplate {
             return Err(QueryRefusal::FilledTooLong);
         }
 
-        let groups = self.regexp.as_ref().and_then(|regexp| regexp.captures(name));
-        let group = |number: usize| {
-            let found = groups.as_ref().and_then(|groups| groups.get(number));
-            found.map_or("", |found| found.as_str())
-        };
+        let mut variables = TemplateVariables { name, prefix: &self.prefix, groups: Vec::new() };
+        if let Some(groups) = self.regexp.as_ref().and_then(|regexp| regexp.captures(name)) {
+            variables.groups = groups.iter().map(|group| group.map_or("", |group| group.as_str())).collect();
+        }
 
         let mut bytes_left = TEXT_BYTES_MAX;
-        let mut fill = |text: &str| -> Result<String, QueryRefusal> {
-            let mut filled = String::new();
-            // All strings were validated when the template was compiled.
-            for part in parse_parts(text).unwrap_or_default() {
-                let part = match part {
-                    TemplatePart::Text(text) => text,
-                    TemplatePart::Full => name,
-                    TemplatePart::Prefix => &self.prefix,
-                    TemplatePart::Suffix => name.strip_prefix(&self.prefix).unwrap_or(name),
-                    TemplatePart::Group(number) => group(number),
-                    TemplatePart::Segment => "",
-                };
-                bytes_left = bytes_left.checked_sub(part.len()).ok_or(QueryRefusal::FilledTooLong)?;
-                filled.push_str(part);
-            }
-            Ok(filled)
-        };
+        // Every other error was ruled out when the template was compiled.
+        let mut fill =
+            |text: &str| variables.interpolate(text, &mut bytes_left).map_err(|_| QueryRefusal::FilledTooLong);
         let mut list = |texts: &[String]| texts.iter().map(|text| fill(text)).collect::<Result<Vec<_>, _>>();
         let datacenters = list(&service.datacenters)?;
         let ignore_check_ids = list(&service.ignore_check_ids)?;
@@ -130,62 +107,6 @@ fn template_texts(service: &ServiceQuery) -> Vec<(String, &str)> {
         texts.extend(pairs.iter().map(|(key, text)| (format!("Service.{name}[{key}]"), text.as_str())));
     }
     texts
-}
-
-/// An error in a template string.
-#[derive(Debug, PartialEq, Eq)]
-enum TemplateError {
-    Syntax,
-    Variable(String),
-}
-
-impl TemplateError {
-    fn message(&self, text: &str, field: &str) -> String {
-        match self {
-            Self::Syntax => format!("Bad format '{text}' in {field}: parse error: syntax error"),
-            Self::Variable(name) => {
-                format!("Bad evaluation for '{text}' in {field}: 1:3: unknown variable accessed: {name}")
-            }
-        }
-    }
-}
-
-/// Parses a template string. `$${` escapes `${`.
-fn parse_parts(text: &str) -> Result<Vec<TemplatePart<'_>>, TemplateError> {
-    let mut parts = Vec::new();
-    let mut rest = text;
-    while let Some(at) = rest.find("${") {
-        let (before, after) = rest.split_at(at);
-        if let Some(before) = before.strip_suffix('$') {
-            parts.extend([TemplatePart::Text(before), TemplatePart::Text("${")]);
-            rest = &after[2..];
-            continue;
-        }
-        parts.push(TemplatePart::Text(before));
-        let (inside, behind) = after[2..].split_once('}').ok_or(TemplateError::Syntax)?;
-        parts.push(parse_variable(inside.trim())?);
-        rest = behind;
-    }
-
-    parts.push(TemplatePart::Text(rest));
-    Ok(parts)
-}
-
-fn parse_variable(text: &str) -> Result<TemplatePart<'static>, TemplateError> {
-    Ok(match text {
-        "name.full" => TemplatePart::Full,
-        "name.prefix" => TemplatePart::Prefix,
-        "name.suffix" => TemplatePart::Suffix,
-        "agent.segment" => TemplatePart::Segment,
-        other => match other.strip_prefix("match(").and_then(|rest| rest.strip_suffix(')')) {
-            Some(number) => TemplatePart::Group(number.trim().parse().map_err(|_| TemplateError::Syntax)?),
-            None => {
-                let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-                let is_name = !other.is_empty() && other.chars().all(plain);
-                return Err(if is_name { TemplateError::Variable(other.to_owned()) } else { TemplateError::Syntax });
-            }
-        },
-    })
 }
 
 #[cfg(test)]
