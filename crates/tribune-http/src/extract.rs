@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use axum::extract::{FromRequestParts, Path};
 use http::request::Parts;
+use tribune_api::query_parameters::decode_path_segment;
 use tribune_api::{AddressTranslation, ApiError, Layout, OriginAgent, QueryParameters};
 use tribune_core::Authority;
 
@@ -108,6 +109,12 @@ impl PathTail {
             return Err(ApiError::bad_request(missing));
         }
         Ok(&self.0)
+    }
+
+    /// Like [`Self::require`], for the name of an ACL object, which Consul's Go client escapes twice. No such name
+    /// contains a `%`, so one that is escaped once is read correctly too.
+    pub(crate) fn require_acl_name(&self, missing: &str) -> Result<String, ApiError> {
+        decode_path_segment(self.require(missing)?)
     }
 }
 

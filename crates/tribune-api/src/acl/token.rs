@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use tribune_core::acl::{ANONYMOUS_TOKEN, AclId, AclKey, AclObject, AclRole, AclToken, DefaultPolicy, TokenSecret};
+use tribune_core::acl::{
+    ANONYMOUS_TOKEN, AclId, AclKey, AclObject, AclRole, AclToken, DefaultPolicy, PolicyTemplate, TokenSecret,
+};
 use tribune_core::state::{AccessScope, AclTable, GrantSource};
 use tribune_core::{Timestamp, Versioned};
 
@@ -53,7 +55,7 @@ pub struct TokenFilter {
     pub role: Option<String>,
     /// Matches tokens created by this auth method.
     pub auth_method: Option<String>,
-    /// Matches tokens with an identity for this service.
+    /// Matches tokens with an identity or a `builtin/service` templated policy for this service.
     pub service: Option<String>,
 }
 
@@ -289,13 +291,20 @@ impl TokenFilter {
         if given <= 1 { Ok(()) } else { Err(refusal()) }
     }
 
-    /// Returns whether the token passes the filter.
+    /// Returns whether the token passes the filter. Names and IDs are compared regardless of case.
     pub fn matches(&self, token: &AclToken) -> bool {
         let links = |ids: &[AclId], id: &str| ids.iter().any(|it| it.as_str().eq_ignore_ascii_case(id));
-        let has_service = |name: &str| token.grants.service_identities.iter().any(|it| it.service == name);
+        let has_service = |name: &str| {
+            let identities = token.grants.service_identities.iter().map(|identity| &identity.service);
+            let templated =
+                token.grants.templated_policies.iter().filter(|policy| policy.template == PolicyTemplate::Service);
+            identities.chain(templated.map(|policy| &policy.name)).any(|service| service.eq_ignore_ascii_case(name))
+        };
+        let has_method =
+            |name: &str| token.auth_method.as_deref().is_some_and(|method| method.eq_ignore_ascii_case(name));
         self.policy.as_deref().is_none_or(|id| links(&token.grants.policies, id))
             && self.role.as_deref().is_none_or(|id| links(&token.roles, id))
-            && self.auth_method.as_deref().is_none_or(|name| token.auth_method.as_deref() == Some(name))
+            && self.auth_method.as_deref().is_none_or(has_method)
             && self.service.as_deref().is_none_or(has_service)
     }
 }

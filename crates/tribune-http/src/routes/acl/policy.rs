@@ -57,7 +57,7 @@ async fn get_policy(PathTail(id): PathTail, read: DatacenterRead) -> Result<Resp
 }
 
 async fn get_policy_by_name(name: PathTail, read: DatacenterRead) -> Result<Response, Error> {
-    let name = name.require("Missing policy Name")?.to_lowercase();
+    let name = name.require_acl_name("Missing policy Name")?.to_lowercase();
     let query = acl_query("/v1/acl/policy/name/", &name);
     let render = move |view: View<'_>, layout| {
         let acl = view.state().acl();

@@ -52,7 +52,7 @@ async fn get_role(PathTail(id): PathTail, read: DatacenterRead) -> Result<Respon
 }
 
 async fn get_role_by_name(name: PathTail, read: DatacenterRead) -> Result<Response, Error> {
-    let name = name.require("Missing role Name")?.to_lowercase();
+    let name = name.require_acl_name("Missing role Name")?.to_lowercase();
     let query = acl_query("/v1/acl/role/name/", &name);
     let render = move |view: View<'_>, layout| {
         let acl = view.state().acl();

@@ -26,14 +26,14 @@ async fn list_templates(query: Query) -> Result<JsonBody, Error> {
 }
 
 async fn get_template(name: PathTail, query: Query) -> Result<JsonBody, Error> {
-    let name = name.require("Missing templated policy Name")?;
+    let name = name.require_acl_name("Missing templated policy Name")?;
     let missing = || ApiError::bad_request(format!("Invalid templated policy Name: {name}"));
-    let template = PolicyTemplate::parse(name).ok_or_else(missing)?;
+    let template = PolicyTemplate::parse(&name).ok_or_else(missing)?;
     Ok(json::to_vec(&TemplateJson::from(template), query.layout)?.into())
 }
 
 async fn preview(name: PathTail, query: Query, body: Bytes) -> Result<JsonBody, Error> {
-    let name = name.require("Missing templated policy Name")?;
-    let policy = preview_template(name, &body)?;
+    let name = name.require_acl_name("Missing templated policy Name")?;
+    let policy = preview_template(&name, &body)?;
     Ok(json::to_vec(&PolicyJson::from_synthetic(&policy), query.layout)?.into())
 }
