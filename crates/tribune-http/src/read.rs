@@ -8,6 +8,7 @@ pub(crate) mod datacenter_read;
 pub(crate) mod fair_queue;
 pub(crate) mod federated;
 pub(crate) mod federated_wait;
+pub(crate) mod list_filter;
 pub(crate) mod live_entries;
 pub(crate) mod lookup_counters;
 pub(crate) mod options;

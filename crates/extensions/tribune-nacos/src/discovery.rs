@@ -129,7 +129,9 @@ pub(crate) async fn list_services(
 ) -> Result<(usize, Vec<String>), Error> {
     let services: BTreeMap<String, IgnoredAny> = decode(&api.get_latest("/v1/catalog/services", token).await?)?;
     if services.is_empty() {
-        api.authorize(token).await?.require_any_read(Resource::Service)?;
+        let authority = api.authorize(token).await?;
+        authority.require_any_read(Resource::Service)?;
+        authority.require_any_read(Resource::Node)?;
     }
     let mut names: Vec<&str> = services.keys().filter_map(|service| group.member_name(service)).collect();
     names.sort_unstable();

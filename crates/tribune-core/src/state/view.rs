@@ -1,6 +1,7 @@
 //! Read access to the state. All reads go through a [`View`], which exposes only the records that its authority may
 //! read.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,8 +34,11 @@ pub struct NodeView<'a> {
 /// A service by name.
 #[derive(Debug, Clone, Copy)]
 pub struct ServiceView<'a> {
+    view: View<'a>,
     name: &'a ServiceName,
     entry: &'a ServiceRow,
+    /// Whether the caller is known to see every instance, so that they need not be visited.
+    is_whole: bool,
 }
 
 /// An instance with its node and its checks.
@@ -151,9 +155,17 @@ impl<'a> View<'a> {
         found.find_map(|(service, node)| self.node(node.as_str()).and(self.service(service.as_str())))
     }
 
-    /// All services by folded name.
+    /// All services whose names the caller may read, by folded name.
     pub fn services(self) -> impl Iterator<Item = ServiceView<'a>> {
-        self.state.services.values().filter_map(move |entry| self.visible_service(entry))
+        let is_whole = self.authority.may_read_whole_catalog();
+        let services = self.state.services.values().filter_map(move |entry| self.visible_service(entry));
+        services.map(move |service| ServiceView { is_whole, ..service })
+    }
+
+    /// The services of which the caller sees an instance, which requires reading its node too.
+    pub fn services_with_instances(self) -> impl Iterator<Item = ServiceView<'a>> {
+        self.services()
+            .filter(move |service| service.is_whole || self.instances(service.name.as_str()).next().is_some())
     }
 
     /// One service by name, in any letter case.
@@ -167,7 +179,7 @@ impl<'a> View<'a> {
 
     fn visible_service(self, entry: &'a ServiceRow) -> Option<ServiceView<'a>> {
         let name = entry.names().find(|name| self.may_read_service(name))?;
-        Some(ServiceView { name, entry })
+        Some(ServiceView { view: self, name, entry, is_whole: false })
     }
 
     /// The instances of a service, ordered by node and instance id; none when there is no such service.
@@ -261,12 +273,19 @@ impl<'a> ServiceView<'a> {
         self.name
     }
 
-    /// The tags that at least one instance carries, sorted.
+    /// The tags that at least one visible instance carries, sorted.
     pub fn tags(&self) -> impl Iterator<Item = &'a SmolStr> + use<'a> {
-        self.entry.tags()
+        let mut visible: BTreeSet<&'a SmolStr> = BTreeSet::new();
+        if !self.is_whole {
+            for instance in self.view.instances(self.name.as_str()) {
+                visible.extend(instance.service.value.tags.iter());
+            }
+        }
+        let all = if self.is_whole { Some(self.entry.tags()) } else { None };
+        all.into_iter().flatten().chain(visible)
     }
 
-    /// Returns the number of instances, healthy or not.
+    /// Returns the number of instances, including unhealthy and hidden ones.
     pub fn instance_count(&self) -> usize {
         self.entry.instances.len()
     }

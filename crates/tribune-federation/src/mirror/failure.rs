@@ -46,6 +46,8 @@ pub(super) enum MirrorReadError {
     Denied,
     #[error("the other datacenter has too many services and tags to cache; read it over HTTP without ?cached")]
     Oversized,
+    #[error("the token may read only some nodes, and not all instances are cached; read the list without ?cached")]
+    MissingInstances,
     #[error("the token may have lost rights that ACL replication has not delivered yet; run `tribune status`")]
     UnknownLag,
     #[error("the cache is disabled or partial, or the source responds without confirming it")]
@@ -67,7 +69,9 @@ impl From<MirrorReadError> for CallError {
         match error {
             MirrorReadError::Token(error) => error,
             MirrorReadError::Denied => Self::Denied(error.to_string()),
-            MirrorReadError::Oversized | MirrorReadError::UnknownLag => Self::NotSent(error.to_string()),
+            MirrorReadError::Oversized | MirrorReadError::MissingInstances | MirrorReadError::UnknownLag => {
+                Self::NotSent(error.to_string())
+            }
             MirrorReadError::UnknownDatacenter => ForwardError::UnknownDatacenter.into(),
             MirrorReadError::NoRoute
             | MirrorReadError::NoResponse

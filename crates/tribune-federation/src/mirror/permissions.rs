@@ -109,8 +109,7 @@ pub(super) fn require_read(authority: &Authority, topic: &Topic) -> Result<(), P
 }
 
 fn hides_everything(authority: &Authority, topic: &Topic) -> bool {
-    let hides_nodes = *topic != Topic::Services && require_read(authority, &Topic::Nodes).is_err();
-    hides_nodes || require_read(authority, topic).is_err()
+    require_read(authority, &Topic::Nodes).is_err() || require_read(authority, topic).is_err()
 }
 
 fn unknown_token() -> MirrorReadError {

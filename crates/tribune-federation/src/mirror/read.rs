@@ -217,7 +217,17 @@ impl CatalogMirror {
             MirrorLookup::Failed(error) => return Some(MirrorAttempt::failed(error)),
         };
         let replicated_by = mirror.lag_since() + REPLICATION_WAIT;
-        Some(match authority.and_then(|authority| select(mirror.copy(), &authority, age)) {
+        let selected = authority.and_then(|authority| select(mirror.copy(), &authority, age));
+        Some(match selected {
+            Err(error @ MirrorReadError::MissingInstances) => {
+                self.drive(datacenter, followed, MirrorEvent::Needed, now);
+                // A stale read is forwarded instead of waiting.
+                let waits = age.is_current && query.mode != MirrorReadMode::Stale;
+                MirrorAttempt {
+                    result: Err(error),
+                    improves_until: if waits { Some(now + FETCH_WAIT) } else { improves_until },
+                }
+            }
             Err(error @ MirrorReadError::UnknownLag) if now < replicated_by => {
                 MirrorAttempt::pending(error, replicated_by)
             }

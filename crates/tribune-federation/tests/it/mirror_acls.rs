@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::Router;
 use tokio::time::sleep;
-use tribune_core::acl::{AclKey, TokenSecret};
+use tribune_core::acl::{AccessLevel, AclKey, AclObject, AclPolicy, Resource, Rule, TokenSecret};
 use tribune_core::federation::{CacheProblem, ClusterId, FederationChange, RemoteCatalogs};
 use tribune_core::{Authority, CallError, FoldedName};
 
@@ -160,4 +160,34 @@ async fn an_overview_has_the_permissions_of_its_token_without_sending_it() {
         assert_eq!(list.services.iter().map(|(_, counts)| counts.in_service.passing).collect::<Vec<u32>>(), expected);
     }
     assert!(!site.has_sent_token());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_list_omits_services_that_run_only_on_hidden_nodes() {
+    let site = SecondarySite::without_reads();
+    let rules =
+        [Rule::prefix(Resource::Service, "", AccessLevel::Read), Rule::exact(Resource::Node, "n2", AccessLevel::Read)];
+    let policy = AclPolicy {
+        id: id(1),
+        name: "policy-1".into(),
+        description: String::new(),
+        text: String::new(),
+        rules: rules.into(),
+        datacenters: Vec::new(),
+    };
+    for store in [&site.home, &site.primary] {
+        change(store, vec![AclObject::Policy(policy.clone())], Vec::new());
+    }
+    site.record_replication();
+    site.primary.register("web", "n2");
+
+    let caller = Authority::Bearer(TokenSecret::new("kept"));
+    for is_partitioned in [false, true] {
+        if is_partitioned {
+            site.partition().await;
+        }
+        let list = site.running.mirror.list_services(&dc("dc2"), &caller).await.unwrap();
+        let names: Vec<_> = list.services.iter().map(|(name, _)| name.as_str()).collect();
+        assert_eq!((names, list.is_filtered), (vec!["web"], true));
+    }
 }

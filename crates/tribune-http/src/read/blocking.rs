@@ -23,6 +23,7 @@ use crate::limits::RENDERED_BYTES_MAX;
 use crate::read::body_history::DIGEST;
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::content_index::IndexClock;
+use crate::read::list_filter::mark_filtered;
 use crate::read::lookup_counters::LookupLabels;
 use crate::read::options::{EffectiveReadOptions, WaitJitter};
 use crate::read::rendering_pool::{RenderingClient, RenderingPool};
@@ -40,7 +41,6 @@ pub(crate) const CACHE: HeaderName = HeaderName::from_static(headers::CACHE);
 pub(crate) const CACHE_MISS: HeaderValue = HeaderValue::from_static("MISS");
 pub(crate) const CACHE_HIT: HeaderValue = HeaderValue::from_static("HIT");
 const PROVISIONAL: HeaderName = HeaderName::from_static(headers::PROVISIONAL);
-const RESULTS_FILTERED: HeaderName = HeaderName::from_static(headers::RESULTS_FILTERED);
 pub(crate) const AGE: HeaderName = HeaderName::from_static(headers::AGE);
 
 /// Minimum interval at which a blocking query checks its `max_stale`.
@@ -479,10 +479,8 @@ impl DatacenterContext {
         self.insert_read_headers(headers, shared.index, read_options);
         mark_provisional(headers, shared.entry.key().is_provisional);
 
-        // Do not reveal to anonymous callers that results were filtered.
-        let caller = &read_options.authority;
-        if shared.rendered.is_filtered && (caller.secret().is_some() || caller.is_delegated()) {
-            headers.insert(RESULTS_FILTERED, HeaderValue::from_static("true"));
+        if shared.rendered.is_filtered {
+            mark_filtered(headers, &read_options.authority);
         }
         if read_options.cached && shared.is_cache_hit {
             headers.insert(CACHE, CACHE_HIT);

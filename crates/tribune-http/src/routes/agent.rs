@@ -17,7 +17,6 @@ use bytes::Bytes;
 use futures::StreamExt;
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, StatusCode};
-use tracing::debug;
 use tribune_api::agent::{AgentTokenUpdate, MemberBody};
 use tribune_api::query_parameters::WaitLimits;
 use tribune_api::{ApiError, json};
@@ -28,6 +27,7 @@ use tribune_local::LocalAgent;
 use crate::agent_operations::{AgentOperations, parse_log_level};
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
+use crate::read::list_filter::ListFilter;
 use crate::read::options::WaitJitter;
 use crate::read::rendering_pool::RenderingClient;
 use crate::read::selection::{CompiledFilter, has_regex};
@@ -93,20 +93,17 @@ async fn get_host(context: Authorized<AgentContext>, query: Query) -> Result<Jso
     Ok(json::to_vec(&context.operations.machine_info(), query.layout)?.into())
 }
 
-async fn list_members(context: Authorized<AgentContext>, query: Query) -> Result<JsonBody, Error> {
+async fn list_members(context: Authorized<AgentContext>, query: Query) -> Result<Response, Error> {
     if query.get_non_empty("segment").is_some_and(|name| name != "_all") {
         let text = "Invalid query parameter: \"segment\" - Network segments are a Consul Enterprise feature";
         return Err(ApiError::bad_request(text).into());
     }
 
     let mut members = context.operations.list_members(query.get_non_empty("wan").is_some());
-    let total = members.len();
-    members.retain(|member| context.authority.allows(Resource::Node, &member.name, Access::Read));
-    if members.len() < total {
-        debug!(caller = %context.authority, needs = "node:read", "ACLs hide members from the caller");
-    }
+    let acls = ListFilter::new(&context.authority);
+    members.retain(|member| acls.may_read(Resource::Node, &member.name));
     let layout = query.layout;
-    respond_filtered(context.client.clone(), &query, move |filter| {
+    respond_filtered(context.client.clone(), &query, acls, move |filter| {
         let filter = CompiledFilter::new::<MemberBody>(filter)?;
         json::list_to_vec(members.into_iter().filter(|member| filter.matches(member)), layout)
     })
@@ -218,11 +215,12 @@ impl Authorized<AgentContext> {
 async fn respond_filtered(
     client: RenderingClient,
     query: &Query,
+    acls: ListFilter,
     render: impl FnOnce(Option<&str>) -> Result<Vec<u8>, ApiError> + Send + 'static,
-) -> Result<JsonBody, Error> {
+) -> Result<Response, Error> {
     let filter = query.get_non_empty("filter").map(str::to_owned);
     let is_large = filter.as_deref().is_some_and(has_regex);
     let render = move || render(filter.as_deref()).map(Bytes::from);
     let bytes = if is_large { client.run_in_pool(render).await? } else { render() };
-    Ok(bytes?.into())
+    Ok(acls.respond(JsonBody::from(bytes?)))
 }

@@ -109,6 +109,9 @@ async fn list_services(read: DatacenterRead) -> Result<Response, Error> {
 
     if selection.selects_instances() {
         query.topics.add_topic(Topic::Nodes);
+    }
+    // In both cases, rendering visits the instances.
+    if selection.selects_instances() || !read.context.authority.may_read_whole_catalog() {
         query.covered_by = Some(Topic::Catalog);
     }
 
@@ -117,7 +120,7 @@ async fn list_services(read: DatacenterRead) -> Result<Response, Error> {
         if selection.selects_instances() {
             return selected_services(view, &selection, datacenter.as_str(), layout);
         }
-        render::render_services(view.services(), layout)
+        render::render_services(view.services_with_instances(), layout)
     })
     .await
 }

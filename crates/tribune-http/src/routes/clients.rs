@@ -4,17 +4,19 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use axum::Router;
+use axum::response::Response;
 use axum::routing::get;
 use tribune_api::clients::{ClientsBody, RequestedServiceBody, ServiceClientBody};
 use tribune_api::json;
 use tribune_api::timestamp::format_rfc3339;
-use tribune_core::acl::{Access, Resource};
+use tribune_core::acl::Resource;
 use tribune_core::{FoldedName, Timestamp};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::forwarded_call::ForwardedCall;
 use crate::forwarding::INTERACTIVE_QUERY_TIMEOUT;
+use crate::read::list_filter::ListFilter;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 use crate::service_clients::ServiceClient;
@@ -28,7 +30,7 @@ async fn list_clients(
     context: Authorized<ServerContext>,
     query: Query,
     call: ForwardedCall,
-) -> Result<JsonBody, Error> {
+) -> Result<Response, Error> {
     let now = SystemTime::now().into();
     let named = query.get_non_empty("service").map(FoldedName::new);
     let clients = &context.dc.service_clients;
@@ -36,8 +38,8 @@ async fn list_clients(
         Some(name) => vec![name.clone()],
         None => clients.services(),
     };
-    let readable =
-        names.into_iter().filter(|it| context.authority.allows(Resource::Service, it.as_str(), Access::Read));
+    let acls = ListFilter::new(&context.authority);
+    let readable = names.into_iter().filter(|name| acls.may_read(Resource::Service, name.as_str()));
     let own = readable.map(|name| describe(&name, &clients.of(&name), named.is_some(), now)).collect();
     let mut body = ClientsBody::default();
     body.add(own);
@@ -48,7 +50,7 @@ async fn list_clients(
             Err(reason) => body.unanswered.push(format!("{server}: {reason}")),
         }
     }
-    Ok(json::to_vec(&body, query.layout)?.into())
+    Ok(acls.respond(JsonBody::from(json::to_vec(&body, query.layout)?)))
 }
 
 fn describe(

@@ -4,7 +4,7 @@
 use std::time::SystemTime;
 
 use axum::Router;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use axum::routing::get;
 use futures::future::join_all;
 use http::HeaderValue;
@@ -12,12 +12,13 @@ use serde::Serialize;
 use tribune_api::federation::{FederationBody, FederationDisclosure};
 use tribune_api::{headers, json};
 use tribune_core::acl::{Access, Resource};
-use tribune_core::state::InstanceCounts;
-use tribune_core::{Authority, CallError, FoldedName, ReadConsistency, State};
+use tribune_core::state::{InstanceCounts, View};
+use tribune_core::{CallError, FoldedName, ReadConsistency};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::read::blocking::mark_provisional;
+use crate::read::list_filter::ListFilter;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 
@@ -35,8 +36,8 @@ struct ServicePresence<'a> {
 
 impl<'a> ServicePresence<'a> {
     /// Returns `None` if the caller sees no instance.
-    fn count(datacenter: &'a str, state: &State, caller: &Authority, service: &FoldedName) -> Option<Self> {
-        let statuses = state.view(caller).instances(service.as_str()).map(|instance| instance.status());
+    fn count(datacenter: &'a str, view: View<'_>, service: &FoldedName) -> Option<Self> {
+        let statuses = view.instances(service.as_str()).map(|instance| instance.status());
         let counts @ InstanceCounts { passing, warning, critical } = InstanceCounts::count_statuses(statuses);
         (counts.total() > 0).then_some(Self { datacenter, passing, warning, critical, age_seconds: 0 })
     }
@@ -74,12 +75,13 @@ async fn list_service_datacenters(
     let caller = context.dc.authorizer.renew(caller).await?;
     caller.require(Resource::Service, &name, Access::Read)?;
 
-    let here = ServicePresence::count(context.dc.name(), &state, &caller, &service);
+    let acls = ListFilter::new(&caller);
+    let here = ServicePresence::count(context.dc.name(), acls.view(&state), &service);
     let there = results.iter().flatten().filter_map(|found| {
-        let presence = ServicePresence::count(found.datacenter.as_str(), &found.state, &found.authority, &service)?;
+        let presence = ServicePresence::count(found.datacenter.as_str(), acls.view_of(found), &service)?;
         Some(ServicePresence { age_seconds: found.age.map_or(0, |age| age.as_secs().max(1)), ..presence })
     });
-    let mut response = JsonBody::from(json::list_to_vec(here.into_iter().chain(there), query.layout)?).into_response();
+    let mut response = acls.respond(JsonBody::from(json::list_to_vec(here.into_iter().chain(there), query.layout)?));
     mark_provisional(response.headers_mut(), state.is_provisional());
 
     let unconfirmed = others.iter().zip(&results).filter(|(_, result)| match result {

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use axum::routing::{get, put};
 use axum::{Extension, Router};
 use bytes::Bytes;
@@ -23,6 +23,7 @@ use crate::agent_operations::OperationError;
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::read::blocking::INDEX;
+use crate::read::list_filter::ListFilter;
 use crate::response::JsonBody;
 use crate::service_context::ServiceContext;
 
@@ -118,9 +119,13 @@ async fn list_received_events(
     let mut is_closed = received.is_closed.subscribe();
     let mut is_over = false;
     loop {
+        let acls = ListFilter::new(&authority);
+        // A name that may not be read counts as hidden whether or not it has events.
+        let is_readable = name.is_none_or(|name| acls.may_read(Resource::Event, name));
         let is_match = |event: &&Arc<Event>| {
-            name.is_none_or(|name| name == event.name.as_str())
-                && authority.allows(Resource::Event, &event.name, Access::Read)
+            is_readable
+                && name.is_none_or(|name| name == event.name.as_str())
+                && acls.may_read(Resource::Event, &event.name)
         };
         let events: Vec<_> = log.borrow_and_update().iter().filter(is_match).cloned().collect();
         // The index is nonzero even without events, because clients interpret zero as a non-blocking query.
@@ -128,7 +133,7 @@ async fn list_received_events(
         if is_over || options.index != index {
             let shown = events.iter().map(|event| Shown::from(event.as_ref()));
             let body = JsonBody::from(json::list_to_vec(shown, query.layout)?);
-            return Ok(([(INDEX, HeaderValue::from(index))], body).into_response());
+            return Ok(acls.respond(([(INDEX, HeaderValue::from(index))], body)));
         }
 
         let wait = async {

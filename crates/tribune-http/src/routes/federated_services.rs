@@ -150,14 +150,19 @@ impl ServiceLists {
         let services = self.remote.iter().flat_map(|list| &list.services);
         let bytes = services.map(|(name, tags)| name.as_str().len() + tags.iter().map(|tag| tag.len()).sum::<usize>());
         bytes.sum::<usize>() >= RENDERED_INLINE_BYTES_MAX
-            || self.own.as_ref().is_some_and(|own| is_large(&own.state, &Topic::Services))
+            || self.own.as_ref().is_some_and(|own| {
+                let visited = if own.authority.may_read_whole_catalog() { Topic::Services } else { Topic::Catalog };
+                is_large(&own.state, &visited)
+            })
     }
 
     /// Renders each service once, with the tags from all lists and the name as the first list spells it.
     fn render(&self, omission: &AtomicBool, layout: Layout) -> Result<Vec<u8>, ApiError> {
         let mut merged: BTreeMap<FoldedName, (&str, BTreeSet<&str>)> = BTreeMap::new();
-        let own =
-            self.own.iter().flat_map(|own| own.state.view(&own.authority).tracking_omissions(omission).services());
+        let own = self
+            .own
+            .iter()
+            .flat_map(|own| own.state.view(&own.authority).tracking_omissions(omission).services_with_instances());
         for service in own {
             let tags = service.tags().map(|tag| tag.as_str()).collect();
             merged.insert(service.name().folded(), (service.name().as_str(), tags));

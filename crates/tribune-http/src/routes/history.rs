@@ -24,6 +24,7 @@ use tribune_history::{
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
+use crate::read::list_filter::ListFilter;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 
@@ -262,10 +263,11 @@ fn render_events(page: &HistoryPage) -> String {
     format!("{events}id: {}\n\n", page.cursor)
 }
 
-async fn list_since(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
+async fn list_since(context: Authorized<ServerContext>, query: Query) -> Result<Response, Error> {
     let state = context.dc.replica.read(ReadConsistency::Stale).await?;
     let history = context.dc.replica.history().clone();
-    let authority = context.authority.clone();
+    let acls = ListFilter::new(&context.authority);
+    let in_pool = acls.clone();
     let folded = |name| query.get_non_empty(name).map(FoldedName::new);
     let node = folded("node");
     let service = folded("service");
@@ -273,7 +275,7 @@ async fn list_since(context: Authorized<ServerContext>, query: Query) -> Result<
     let now = SystemTime::now().into();
     let list = move || {
         let is_all = node.is_some() || service.is_some();
-        let view = state.view(&authority);
+        let view = in_pool.view(&state);
         let checks = view.checks().filter(|seen| {
             (is_all || seen.check.value.status != HealthStatus::Passing)
                 && node.as_ref().is_none_or(|node| seen.node.value.name.folded() == *node)
@@ -290,5 +292,5 @@ async fn list_since(context: Authorized<ServerContext>, query: Query) -> Result<
         });
         json::list_to_vec(bodies, layout)
     };
-    Ok(context.client.run_in_pool(list).await??.into())
+    Ok(acls.respond(JsonBody::from(context.client.run_in_pool(list).await??)))
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use axum::Router;
+use axum::response::Response;
 use axum::routing::{get, put};
 use tribune_api::node_lease::{NodeLeaseBody, NodeLeaseRequest};
 use tribune_api::{ApiError, GoDuration, Layout, json};
@@ -13,6 +14,7 @@ use tribune_core::{Authority, NodeName};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
+use crate::read::list_filter::ListFilter;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 
@@ -38,14 +40,15 @@ async fn release_lease(context: Authorized<ServerContext>, node: PathTail, query
     Ok(json::to_vec(&true, query.layout)?.into())
 }
 
-async fn list_leases(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
+async fn list_leases(context: Authorized<ServerContext>, query: Query) -> Result<Response, Error> {
     let state = context.dc.replica.confirmed_state().await?;
     let has_leases = state.view(&Authority::Unrestricted).nodes().any(|node| lease_ttl(node).is_some());
     let mut leases =
         if has_leases { ask_leader(&context, &NodeLeaseRequest::ListNodeLeases).await? } else { Vec::new() };
     let caller = context.dc.current_authority(&context.dc.replica.state(), &context.authority).await?;
-    leases.retain(|lease| caller.allows(Resource::Node, &lease.node, Access::Read));
-    Ok(json::list_to_vec(leases, query.layout)?.into())
+    let acls = ListFilter::new(&caller);
+    leases.retain(|lease| acls.may_read(Resource::Node, &lease.node));
+    Ok(acls.respond(JsonBody::from(json::list_to_vec(leases, query.layout)?)))
 }
 
 /// Stores the TTL of a node's lease if it differs, and returns the node's name.

@@ -1,15 +1,18 @@
 //! Handler for `/v1/tribune/servers`: the servers of the datacenter as this one knows them, without a leader.
 
 use axum::Router;
+use axum::response::Response;
 use axum::routing::get;
 use tribune_api::json;
 use tribune_api::servers::ServersBody;
+use tribune_core::Authority;
 use tribune_core::acl::{Access, Resource};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::forwarded_call::ForwardedCall;
 use crate::forwarding::INTERACTIVE_QUERY_TIMEOUT;
+use crate::read::list_filter::ListFilter;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 
@@ -22,7 +25,7 @@ async fn list_servers(
     mut context: Authorized<ServerContext>,
     query: Query,
     call: ForwardedCall,
-) -> Result<JsonBody, Error> {
+) -> Result<Response, Error> {
     let mut disks = Vec::new();
     if context.authority.allows(Resource::Operator, "", Access::Read) {
         let others = context.query_other_servers::<ServersBody>(&query, call, INTERACTIVE_QUERY_TIMEOUT);
@@ -37,5 +40,10 @@ async fn list_servers(
     for server in &mut body.servers {
         server.disk = disks.iter().find(|(name, _)| *name == server.name).map(|(_, disk)| *disk);
     }
-    Ok(json::to_vec(&body, query.layout)?.into())
+    let acls = ListFilter::new(&context.authority);
+    if !context.authority.may_read_whole_catalog() {
+        // Every member is counted under its version.
+        acls.shows(body.versions == context.server.list_servers(&Authority::Unrestricted).versions);
+    }
+    Ok(acls.respond(JsonBody::from(json::to_vec(&body, query.layout)?)))
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use axum::Router;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use axum::routing::get;
 use tribune_api::error::REMOTE_DC_UNREACHABLE;
 use tribune_api::summary::{BriefService, InstanceSummary, MAINTENANCE, NodeSummary, SearchBody};
@@ -21,6 +21,7 @@ use crate::read::blocking::{AGE, CACHE, CACHE_HIT, mark_provisional};
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::{FederatedScope, remote_read_error};
+use crate::read::list_filter::ListFilter;
 use crate::read::service_summary::{failing_since, is_maintenance, summarize_service};
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
@@ -73,7 +74,9 @@ async fn count_remote_services(read: &DatacenterRead, datacenter: &DatacenterNam
         let [passing, warning, critical, maintenance] = <[u32; 4]>::from(*counts).map(|count| count as usize);
         BriefService { name: name.as_str().into(), passing, warning, critical, maintenance }
     });
-    let mut response = JsonBody::from(json::list_to_vec(services, read.query.layout)?).into_response();
+    let acls = ListFilter::new(&read.context.authority);
+    acls.shows(!list.is_filtered);
+    let mut response = acls.respond(JsonBody::from(json::list_to_vec(services, read.query.layout)?));
     if let Some(age) = list.age {
         response.headers_mut().insert(AGE, age.as_secs().max(1).into());
         response.headers_mut().insert(CACHE, CACHE_HIT);
@@ -144,8 +147,11 @@ async fn respond_with_matches(
     let state = context.dc.discovery.read_state(ReadConsistency::Stale).await?;
     let authority = context.authority.clone();
     let is_provisional = state.is_provisional();
+    // The mark follows the rules alone. A search ends at its limit, so its omissions would tell how hidden names sort.
+    let acls = ListFilter::new(&authority);
+    acls.shows(authority.may_read_whole_catalog());
     let found = context.client.run_in_pool(move || find(state.view(&authority), &search_term, limit, layout));
-    let mut response = JsonBody::from(found.await??).into_response();
+    let mut response = acls.respond(JsonBody::from(found.await??));
     mark_provisional(response.headers_mut(), is_provisional);
     Ok(response)
 }

@@ -17,6 +17,7 @@ use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::read::blocking::INDEX;
 use crate::read::datacenter_read::DatacenterRead;
+use crate::read::list_filter::ListFilter;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 
@@ -46,20 +47,21 @@ async fn run_transaction(
             }
 
             let is_large = transaction.reads_trees();
-            let (transaction, positions) = transaction.readable_part(&context.authority);
+            let acls = ListFilter::new(&context.authority);
+            let (transaction, positions) = readable_part(transaction, &acls);
             let outcome = context.propose(Command::Transaction(Box::new(transaction))).await?;
-            let outcome = show_outcome(outcome, &positions, &context.authority);
+            let outcome = show_outcome(outcome, &positions, &acls);
             let datacenter = context.dc.config.name.clone();
             let layout = query.layout;
             let write = move || render_outcome(outcome, datacenter.as_str(), None, layout);
             if !is_large {
-                return Ok(write()?.into_response());
+                return Ok(acls.respond(write()?));
             }
 
             // A committed write must not get a 429, however many large responses this client has in progress.
             let written = tokio::task::spawn_blocking(write).await;
             let gone = |_| ApiError::server_error("the transaction was processed, but the server is shutting down");
-            Ok(written.map_err(gone)??.into_response())
+            Ok(acls.respond(written.map_err(gone)??))
         }
     }
 }
@@ -102,7 +104,7 @@ fn preview_failures(state: &State, transaction: Transaction, authority: &Authori
         return denied;
     }
     let (transaction, positions) = transaction.readable_part(authority);
-    match show_outcome(state.read_transaction(&transaction, authority), &positions, authority) {
+    match show_outcome(state.read_transaction(&transaction, authority), &positions, &ListFilter::new(authority)) {
         CommandOutcome::Refused(refusal) => transaction_failures(&refusal).unwrap_or_default(),
         _ => Vec::new(),
     }
@@ -119,15 +121,17 @@ async fn read_transaction(read: DatacenterRead, transaction: Transaction) -> Res
     let is_large = transaction.reads_trees();
     let datacenter = read.dc.config.name.clone();
     let layout = read.query.layout;
+    let acls = ListFilter::new(&authority);
+    let in_pool = acls.clone();
     let write = move || {
-        let (transaction, positions) = transaction.readable_part(&authority);
-        let outcome = show_outcome(state.read_transaction(&transaction, &authority), &positions, &authority);
+        let (transaction, positions) = readable_part(transaction, &in_pool);
+        let outcome = show_outcome(state.read_transaction(&transaction, &authority), &positions, &in_pool);
         render_outcome(outcome, datacenter.as_str(), Some(meta), layout)
     };
     let written = if is_large { read.options.client.run_in_pool(write).await? } else { write() };
     metrics::histogram!("txn.read").record(started.elapsed().as_secs_f64() * 1e3);
 
-    let mut response = written?.into_response();
+    let mut response = acls.respond(written?);
     read.insert_read_headers(&mut response, Index(0));
 
     // Several reads have no common index to block on.
@@ -135,11 +139,19 @@ async fn read_transaction(read: DatacenterRead, transaction: Transaction) -> Res
     Ok(response)
 }
 
+/// Returns the operations whose results the caller may see, and their indexes in the request.
+fn readable_part(transaction: Transaction, acls: &ListFilter) -> (Transaction, Vec<usize>) {
+    let total = transaction.0.len();
+    let (readable, positions) = transaction.readable_part(&acls.caller);
+    acls.shows(positions.len() == total);
+    (readable, positions)
+}
+
 /// Filters the outcome by the caller's permissions. `positions` maps operations to their indexes in the request.
-fn show_outcome(outcome: CommandOutcome, positions: &[usize], authority: &Authority) -> CommandOutcome {
+fn show_outcome(outcome: CommandOutcome, positions: &[usize], acls: &ListFilter) -> CommandOutcome {
     match outcome {
         CommandOutcome::Transacted { changed, mut results } => {
-            results.retain(|result| result.is_visible_to(authority));
+            results.retain(|result| acls.shows(result.is_visible_to(&acls.caller)));
             CommandOutcome::Transacted { changed, results }
         }
         CommandOutcome::Refused(CommandRefusal::Transaction(errors)) => {

@@ -23,15 +23,17 @@ const SESSION: &str = "11111111-2222-4333-8444-555555555555";
 enum Without {
     /// An error that names the missing permission.
     Refused,
-    /// A response that omits this text.
+    /// A list that omits this text, and is marked as filtered unless the caller is anonymous.
     Hidden(&'static str),
+    /// A response that omits this text without a mark: a field of an entry, or a change in the history.
+    Redacted(&'static str),
     /// The same response for all callers, except for unknown tokens.
     Same,
     /// The same response for all callers, regardless of the token.
     Open,
 }
 
-use Without::{Hidden, Open, Refused, Same};
+use Without::{Hidden, Open, Redacted, Refused, Same};
 
 /// A request: method and path, body, all required permissions, and the response without them.
 type Row = (&'static str, &'static str, &'static str, Without);
@@ -87,7 +89,7 @@ const AGENT: &[Row] = &[
 const CATALOG: &[Row] = &[
     ("GET /v1/catalog/datacenters", "", "", Open),
     ("GET /v1/catalog/nodes", "", "node:far r", Hidden("far")),
-    ("GET /v1/catalog/services", "", "service:db r", Hidden("db")),
+    ("GET /v1/catalog/services", "", "service:db r, node:far r", Hidden("db")),
     ("GET /v1/catalog/service/db", "", "service:db r, node:far r", Hidden("db-1")),
     ("GET /v1/catalog/connect/db", "", "service:db r, node:far r", Hidden("db-1")),
     ("GET /v1/catalog/node/far", "", "node:far r", Hidden("far")),
@@ -120,16 +122,16 @@ const CATALOG: &[Row] = &[
     ("GET /v1/tribune/search?matching=db", "", "service:db r", Hidden("db")),
     ("GET /v1/tribune/locks", "", "", Same),
     ("GET /v1/tribune/history?author=any", "", "acl: r", Refused),
-    ("GET /v1/tribune/history?kind=acl", "", "acl: r", Hidden("ObjectID")),
-    ("GET /v1/tribune/datacenters", "", "operator: r", Hidden("ClusterID")),
+    ("GET /v1/tribune/history?kind=acl", "", "acl: r", Redacted("ObjectID")),
+    ("GET /v1/tribune/datacenters", "", "operator: r", Redacted("ClusterID")),
     ("GET /v1/tribune/clients", "", "node: r", Refused),
     ("PUT /v1/tribune/maintenance?node=far&enable=false", "", "node:far w", Refused),
     ("PUT /v1/tribune/maintenance?node=far&service-id=db-1&enable=false", "", "service:db w", Refused),
-    ("GET /v1/tribune/servers", "", "operator: r", Hidden("DataBytes")),
-    ("GET /v1/tribune/history?service=db", "", "node:far r, service:db r", Hidden("db-check")),
-    ("GET /v1/tribune/history?kind=check&node=ill", "", "node:ill r", Hidden("ill-check")),
-    ("GET /v1/tribune/history?key=a/1", "", "key:a/1 r", Hidden("written")),
-    ("GET /v1/tribune/history?kind=session", "", "session:n1 r", Hidden("began")),
+    ("GET /v1/tribune/servers", "", "operator: r", Redacted("DataBytes")),
+    ("GET /v1/tribune/history?service=db", "", "node:far r, service:db r", Redacted("db-check")),
+    ("GET /v1/tribune/history?kind=check&node=ill", "", "node:ill r", Redacted("ill-check")),
+    ("GET /v1/tribune/history?key=a/1", "", "key:a/1 r", Redacted("written")),
+    ("GET /v1/tribune/history?kind=session", "", "session:n1 r", Redacted("began")),
     ("GET /v1/tribune/since", "", "node:ill r", Hidden("ill-check")),
     ("GET /v1/tribune/live", "", "", Open),
     ("GET /v1/tribune/ready", "", "", Open),
@@ -390,16 +392,22 @@ impl Matrix {
         let response = self.request(request, body, token).await;
         let text = String::from_utf8_lossy(&response.body).into_owned();
         let was_refused = text.contains("Permission denied") && matches!(response.status, 403 | 409);
+        let is_marked = response.headers.contains_key("x-consul-results-filtered-by-acls");
+        let has_right_mark = match token {
+            None | Some("anonymous" | ROOT) => !is_marked,
+            Some(_) => is_marked || is_open,
+        };
         let is_right = match without {
             Open | Same => response.status != 403,
             Refused => was_refused != is_open,
-            Hidden(marker) => !was_refused && text.contains(marker) == is_open,
+            Hidden(marker) => !was_refused && text.contains(marker) == is_open && has_right_mark,
+            Redacted(marker) => !was_refused && text.contains(marker) == is_open,
         };
 
         self.cases += 1;
         if !is_right {
             let shown: String = text.chars().take(160).collect();
-            let _ = writeln!(self.failures, "{request} by {caller}: {} {shown}", response.status);
+            let _ = writeln!(self.failures, "{request} by {caller}, marked {is_marked}: {} {shown}", response.status);
         }
     }
 

@@ -362,3 +362,25 @@ async fn a_shared_rendering_reaches_only_callers_that_see_all_of_it() {
         }
     }
 }
+
+#[tokio::test]
+async fn lists_of_services_omit_the_tags_on_hidden_nodes() {
+    let node = start().await;
+    let manager = bootstrap(&node).await;
+    for (name, service) in [("near", "web"), ("far", "web"), ("far", "db")] {
+        let body = json!({"Node": name, "Address": "10.0.0.8", "Service": {"Service": service, "Tags": [name]}});
+        assert_eq!(manager.put("catalog/register", body).await.status, 200);
+    }
+    let reader =
+        manager.with_rules("r", r#"service_prefix "" { policy = "read" } node "near" { policy = "read" }"#).await;
+
+    for path in ["catalog/services", "catalog/services?dc=_all"] {
+        let response = reader.get(path).await;
+        assert_eq!(response.json(), json!({"web": ["near"]}), "{path}");
+        assert_eq!(response.headers["x-consul-results-filtered-by-acls"], "true", "{path}");
+    }
+    for path in ["tribune/services", "tribune/search?matching=far"] {
+        assert!(manager.get(path).await.text().contains("far"), "{path}");
+        assert!(!reader.get(path).await.text().contains("far"), "{path}");
+    }
+}

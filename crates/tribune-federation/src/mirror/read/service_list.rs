@@ -1,16 +1,26 @@
-//! Reads of a datacenter's list of services. They need only the summaries, and fetch no slices.
+//! Reads of a datacenter's list of services. The summaries are enough, unless ACLs hide some nodes from the caller.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use tracing::debug;
-use tribune_core::acl::{Access, DefaultPolicy, Resource, Rule};
+use tribune_core::acl::Resource;
 use tribune_core::federation::{RemoteServiceList, StaleCopyRead};
 use tribune_core::state::{OutlineCounts, ServiceOutline};
-use tribune_core::{Authority, CallError, DatacenterName, Index, Topic};
+use tribune_core::{Authority, CallError, DatacenterName, Index, State, Topic};
 
 use super::{MirrorQuery, position_of};
 use crate::mirror::CatalogMirror;
 use crate::mirror::catalog_copy::CatalogCopy;
 use crate::mirror::datacenter::{CopyAge, MirrorReadMode};
 use crate::mirror::failure::MirrorReadError;
+
+/// The records of the listed services, for a caller that sees the instances on only some nodes.
+struct ListedSlices {
+    authority: Authority,
+    /// One for each service, or none if the caller may read no node.
+    states: Vec<Arc<State>>,
+}
 
 impl CatalogMirror {
     pub(in crate::mirror) async fn read_list(
@@ -20,13 +30,26 @@ impl CatalogMirror {
         mode: MirrorReadMode,
     ) -> Result<StaleCopyRead<RemoteServiceList>, CallError> {
         let select = |copy: &CatalogCopy, authority: &Authority, age: CopyAge| {
-            let value = select_list(copy, authority, age, |service| service.tags.clone());
-            if value.is_filtered {
-                debug!(%datacenter, "ACLs hide services from the caller");
-            }
-            Ok::<_, MirrorReadError>(StaleCopyRead { position: position_of(copy, value.index, age), value })
+            let list = select_list(copy, authority, age, |service| service.tags.clone());
+            let slices = match may_read_every_node(authority) {
+                true => None,
+                false => Some(ListedSlices::select(copy, &list, authority, age)?),
+            };
+            Ok::<_, MirrorReadError>((
+                StaleCopyRead { position: position_of(copy, list.index, age), value: list },
+                slices,
+            ))
         };
-        self.wait_for(MirrorQuery { datacenter, topic: &Topic::Services, caller, mode }, &select).await
+        let (mut read, slices) =
+            self.wait_for(MirrorQuery { datacenter, topic: &Topic::Services, caller, mode }, &select).await?;
+        // This visits every instance, so it does not run under the lock.
+        if let Some(slices) = slices {
+            slices.retain_visible(&mut read.value);
+        }
+        if read.value.is_filtered {
+            debug!(%datacenter, "ACLs hide services from the caller");
+        }
+        Ok(read)
     }
 
     pub(in crate::mirror) async fn read_counts(
@@ -43,6 +66,44 @@ impl CatalogMirror {
         };
         let mode = MirrorReadMode::Overview;
         self.wait_for(MirrorQuery { datacenter, topic: &Topic::Services, caller, mode }, &select).await
+    }
+}
+
+impl ListedSlices {
+    fn select(
+        copy: &CatalogCopy,
+        list: &RemoteServiceList,
+        authority: &Authority,
+        age: CopyAge,
+    ) -> Result<Self, MirrorReadError> {
+        let mut slices = Self { authority: authority.clone(), states: Vec::new() };
+        if matches!(authority, Authority::Token(token) if !token.rights.reads_any_below(Resource::Node, "")) {
+            return Ok(slices);
+        }
+        for (name, _) in &list.services {
+            let topic = Topic::Service(name.folded());
+            // The arrival of a slice does not wake the watchers of the list, so none may be behind the list's index.
+            let is_behind = age.is_current && copy.slice(&topic).is_some_and(|slice| slice.outdated_at.is_some());
+            match copy.content(&topic) {
+                Some(content) if !is_behind => slices.states.push(Arc::clone(content.state())),
+                _ => return Err(MirrorReadError::MissingInstances),
+            }
+        }
+        Ok(slices)
+    }
+
+    /// Removes the services and tags that only hidden instances have.
+    fn retain_visible(&self, list: &mut RemoteServiceList) {
+        let omission = AtomicBool::new(self.states.len() < list.services.len());
+        for ((name, _), state) in std::mem::take(&mut list.services).into_iter().zip(&self.states) {
+            let view = state.view(&self.authority).tracking_omissions(&omission);
+            if let Some(service) = view.service(name.as_str())
+                && view.instances(name.as_str()).next().is_some()
+            {
+                list.services.push((service.name().clone(), service.tags().cloned().collect()));
+            }
+        }
+        list.is_filtered |= omission.into_inner();
     }
 }
 
@@ -67,8 +128,5 @@ fn select_list<T>(
 
 fn may_read_every_node(authority: &Authority) -> bool {
     let Authority::Token(token) = authority else { return true };
-    let rules: Vec<_> = token.rights.rules().filter(|rule| rule.resource == Resource::Node).collect();
-    let covers_all = |rule: &Rule| rule.is_prefix && rule.name.is_empty();
-    rules.iter().all(|rule| rule.level.includes(Access::Read))
-        && (token.rights.default_policy() == DefaultPolicy::Allow || rules.iter().any(covers_all))
+    token.rights.reads_all_below(Resource::Node, "")
 }

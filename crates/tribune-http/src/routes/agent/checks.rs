@@ -1,6 +1,7 @@
 //! Handlers for `/v1/agent/check…`: the checks of this node and its services.
 
 use axum::Router;
+use axum::response::Response;
 use axum::routing::{get, put};
 use bytes::Bytes;
 use tribune_api::agent::{AgentCheckDefinition, CheckUpdate};
@@ -13,8 +14,8 @@ use tribune_local::{AgentSnapshot, RegisteredCheck};
 use super::{AgentContext, respond_filtered};
 use crate::error::{Error, unknown_check};
 use crate::extract::{Authorized, Guarded, PathTail, Query};
+use crate::read::list_filter::ListFilter;
 use crate::read::selection::CompiledFilter;
-use crate::response::JsonBody;
 
 pub(super) fn routes() -> Router<Guarded<AgentContext>> {
     let set = |status: HealthStatus| {
@@ -57,12 +58,14 @@ impl<'a> CheckWithService<'a> {
     }
 }
 
-async fn list_checks(context: Authorized<AgentContext>, query: Query) -> Result<JsonBody, Error> {
+async fn list_checks(context: Authorized<AgentContext>, query: Query) -> Result<Response, Error> {
     let access = context.registration_access();
     let layout = query.layout;
-    respond_filtered(context.client.clone(), &query, move |filter| {
+    let acls = ListFilter::new(&context.authority);
+    respond_filtered(context.client.clone(), &query, acls.clone(), move |filter| {
         let filter = CompiledFilter::new::<CheckJson<'_>>(filter)?;
-        let mut shown: Vec<_> = access.checks().map(|check| CheckWithService::new(access.snapshot(), check)).collect();
+        let mut shown: Vec<_> =
+            access.checks(&acls).map(|check| CheckWithService::new(access.snapshot(), check)).collect();
         shown.sort_by(|a, b| a.check.id.cmp(&b.check.id));
         let entries = shown.iter().map(|shown| shown.to_json(&context)).filter(|entry| filter.matches(entry));
         json::object_to_vec(entries.map(|entry| (entry.check.id.as_str(), entry)), layout)

@@ -3,11 +3,12 @@
 
 use std::sync::Arc;
 
-use tracing::debug;
 use tribune_core::acl::{Access, PermissionDenied, Resource};
 use tribune_core::check::ReservedCheck;
 use tribune_core::{Authority, CheckSpec, InstanceId, NodeName, ServiceInstance};
 use tribune_local::{AgentSnapshot, RegisteredCheck, RegisteredService};
+
+use crate::read::list_filter::ListFilter;
 
 /// A caller's permissions together with a snapshot of the registrations.
 pub(super) struct RegistrationAccess {
@@ -27,28 +28,15 @@ impl RegistrationAccess {
     }
 
     /// Returns the services that the caller may read.
-    pub(super) fn services(&self) -> impl Iterator<Item = &Arc<RegisteredService>> {
-        let mut visible = Vec::new();
-        for service in self.snapshot.services() {
-            if self.authority.may_read_service(&service.instance.name) {
-                visible.push(service);
-            } else {
-                debug!(service = %service.instance.name, caller = %self.authority, "ACLs hide a service from the caller");
-            }
-        }
-        visible.into_iter()
+    pub(super) fn services<'a>(&'a self, acls: &'a ListFilter) -> impl Iterator<Item = &'a Arc<RegisteredService>> {
+        self.snapshot.services().filter(move |service| acls.may_read(Resource::Service, service.instance.name.as_str()))
     }
 
     /// Returns the checks that the caller may read.
-    pub(super) fn checks(&self) -> impl Iterator<Item = &Arc<RegisteredCheck>> {
-        let mut visible = Vec::new();
-        for check in self.snapshot.checks() {
-            match self.on_owner(check.spec.service_id.as_ref(), Access::Read) {
-                Ok(()) => visible.push(check),
-                Err(reason) => debug!(%reason, "ACLs hide a check from the caller"),
-            }
-        }
-        visible.into_iter()
+    pub(super) fn checks<'a>(&'a self, acls: &'a ListFilter) -> impl Iterator<Item = &'a Arc<RegisteredCheck>> {
+        self.snapshot
+            .checks()
+            .filter(move |check| acls.shows(self.on_owner(check.spec.service_id.as_ref(), Access::Read).is_ok()))
     }
 
     /// Checks that the caller may register this service with these checks.
@@ -202,7 +190,8 @@ mod tests {
         assert!(access.put_check(&check("new", Some("w"))).is_ok());
         assert!(access.change_service("unknown").is_ok() && access.change_check("unknown").is_ok());
 
-        let seen: Vec<_> = access.services().map(|service| service.instance.name.as_str()).collect();
-        assert_eq!((seen, access.checks().count()), (vec!["web"], 0));
+        let acls = ListFilter::new(&access.authority);
+        let seen: Vec<_> = access.services(&acls).map(|service| service.instance.name.as_str()).collect();
+        assert_eq!((seen, access.checks(&acls).count()), (vec!["web"], 0));
     }
 }

@@ -16,6 +16,7 @@ use tribune_core::acl::{Access, Resource};
 use super::{AgentContext, respond_filtered};
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
+use crate::read::list_filter::ListFilter;
 use crate::read::selection::CompiledFilter;
 use crate::response::JsonBody;
 
@@ -30,13 +31,14 @@ pub(super) fn routes() -> Router<Guarded<AgentContext>> {
         .route("/v1/agent/service/maintenance/{*id}", put(set_maintenance))
 }
 
-async fn list_services(context: Authorized<AgentContext>, query: Query) -> Result<JsonBody, Error> {
+async fn list_services(context: Authorized<AgentContext>, query: Query) -> Result<Response, Error> {
     let access = context.registration_access();
     let layout = query.layout;
-    respond_filtered(context.client.clone(), &query, move |filter| {
+    let acls = ListFilter::new(&context.authority);
+    respond_filtered(context.client.clone(), &query, acls.clone(), move |filter| {
         let filter = CompiledFilter::new::<AgentServiceJson<'_>>(filter)?;
         let datacenter = context.origin.datacenter.as_str();
-        let entries = access.services().map(|service| AgentServiceJson {
+        let entries = access.services(&acls).map(|service| AgentServiceJson {
             service: &service.instance,
             datacenter,
             content_hash: None,

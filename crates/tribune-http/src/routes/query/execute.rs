@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use serde_json::value::RawValue;
 use tokio::time::Instant;
 use tribune_api::prepared_query::{QueryDnsOptions, QueryExecuteResponse};
@@ -23,6 +23,7 @@ use crate::forwarded_call::ForwardedCall;
 use crate::read::blocking::mark_provisional;
 use crate::read::cacheable_query::is_large;
 use crate::read::datacenter_read::DatacenterRead;
+use crate::read::list_filter::ListFilter;
 use crate::response::JsonBody;
 
 /// The instances that a query selects in one datacenter, and how a client is to see them.
@@ -125,8 +126,12 @@ pub(super) async fn execute_query(read: &DatacenterRead, call: ForwardedCall, na
     let index = query_topics(&query).visible_index(state.view(&authority));
     let node = call.origin.node_in(&read.dc.config.name).map(NodeName::folded);
     let is_provisional = state.is_provisional();
-    let body = execute_locally(read, &call, node, state, &query, authority).await?;
-    let mut response = JsonBody::from(json::to_vec(&body, read.query.layout)?).into_response();
+    let records = FoundRecords::new(read.dc.config.name.clone(), state, authority);
+    let acls = ListFilter::new(&caller);
+    acls.note_hidden_instances(&records, &query.service.service);
+    let rendering = QueryRendering::new(read, &call, node, &query, records, read.query.addresses());
+    let body = rendering.into_body(read, &query).await?;
+    let mut response = acls.respond(JsonBody::from(json::to_vec(&body, read.query.layout)?));
     read.dc.insert_read_headers(response.headers_mut(), index, &read.options);
     mark_provisional(response.headers_mut(), is_provisional);
     Ok(response)
@@ -148,19 +153,6 @@ pub(super) async fn executing_authority(
         "" => Ok(caller.clone()),
         token => Ok(read.dc.authorizer.authorize(&TokenSecret::new(token)).await?),
     }
-}
-
-/// Executes the query in this datacenter.
-async fn execute_locally(
-    read: &DatacenterRead,
-    call: &ForwardedCall,
-    node: Option<FoldedName>,
-    state: Arc<State>,
-    query: &PreparedQueryDefinition,
-    authority: Authority,
-) -> Result<QueryExecuteResponse, Error> {
-    let records = FoundRecords::new(read.dc.config.name.clone(), state, authority);
-    QueryRendering::new(read, call, node, query, records, read.query.addresses()).into_body(read, query).await
 }
 
 /// Returns the client's address, which the agent at which the request entered put in `X-Forwarded-For`.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use tribune_api::json;
 use tribune_api::prepared_query::QueryExecuteResponse;
 use tribune_core::lookup::LookupPlan;
@@ -17,6 +17,7 @@ use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::{AddressPolicy, FederatedResponse, stable_hash, unknown_group_error};
 use crate::read::federated_wait::{FederatedEvaluation, LocalDependency, wait_for_content};
+use crate::read::list_filter::ListFilter;
 use crate::response::JsonBody;
 
 /// The outcome of a failover, before its instances are shuffled and limited.
@@ -26,6 +27,7 @@ struct FailoverOutcome {
     /// The number of other datacenters that were tried.
     failovers: usize,
     federated: FederatedResponse,
+    acls: ListFilter,
 }
 
 /// Plans the execution of a query, starting from the local records.
@@ -46,10 +48,10 @@ pub(super) async fn execute_with_failover(
     state: Arc<State>,
 ) -> Result<Response, Error> {
     let evaluate = |state, caller| fail_over(read, call, name, state, caller);
-    let (FailoverOutcome { query, rendering, failovers, federated }, index) =
+    let (FailoverOutcome { query, rendering, failovers, federated, acls }, index) =
         wait_for_content(read, state, evaluate).await?;
     let body = QueryExecuteResponse { failovers: failovers as u64, ..rendering.into_body(read, &query).await? };
-    let mut response = JsonBody::from(json::to_vec(&body, read.query.layout)?).into_response();
+    let mut response = acls.respond(JsonBody::from(json::to_vec(&body, read.query.layout)?));
     read.dc.insert_read_headers(response.headers_mut(), index, &read.options);
     federated.insert_marks(read, response.headers_mut());
     Ok(response)
@@ -70,7 +72,13 @@ async fn fail_over(
     }
     let (own, local) = LocalDependency::on_records(read, topics, state, authority);
     let plan = plan_query(read, &query, own)?;
-    let records = plan.run(read.server.remote_catalogs().as_deref(), &|part| plan.matches(part)).await;
+    let acls = ListFilter::new(&caller);
+    let matches = |part: &FoundRecords| {
+        // Hidden instances also matter in a datacenter that is passed over because of them.
+        acls.note_hidden_instances(part, plan.service.as_str());
+        plan.matches(part)
+    };
+    let records = plan.run(read.server.remote_catalogs().as_deref(), &matches).await;
 
     let watch = plan.remote_watch(&records);
     let order = &plan.order;
@@ -97,7 +105,7 @@ async fn fail_over(
     let hash = stable_hash((federated.content_hash(), failovers, &query.service.service, query.dns_ttl.as_str()));
     let entry = Arc::clone(&federated.shared.entry);
     Ok(FederatedEvaluation {
-        output: FailoverOutcome { query, rendering, failovers, federated },
+        output: FailoverOutcome { query, rendering, failovers, federated, acls },
         hash,
         entry,
         local,
