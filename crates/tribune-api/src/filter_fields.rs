@@ -11,6 +11,7 @@ use tribune_core::{ServiceAddress, ServiceInstance, SmallMap};
 
 use crate::address_translation::AddressTranslation;
 use crate::agent::MemberBody;
+use crate::config_entry::EffectiveExport;
 use crate::convert::to_pairs;
 use crate::error::ApiError;
 use crate::mesh::match_proxy;
@@ -135,6 +136,8 @@ const CATALOG_SERVICE: &[FilterField] = &[
     field("ServiceConnect", FilterFieldType::Object(CONNECT)),
 ];
 
+const CONSUMERS: &[FilterField] = &[field("Peers", FilterFieldType::List)];
+
 const CHECK: &[FilterField] = &[
     field("Node", FilterFieldType::Text),
     field("CheckID", FilterFieldType::Text),
@@ -159,6 +162,19 @@ fn node_json<'a>(instance: &InstanceView<'a>, datacenter: &'a str) -> NodeJson<'
 }
 
 type ValuePredicate<'p> = &'p mut dyn FnMut(FilterValue<'_>) -> bool;
+
+impl Filterable for EffectiveExport {
+    const FIELDS: &'static [FilterField] =
+        &[field("Service", FilterFieldType::Text), field("Consumers", FilterFieldType::Object(CONSUMERS))];
+
+    fn any_value(&self, path: &[SmolStr], probe: ValuePredicate<'_>) -> bool {
+        if path.first().is_some_and(|name| name == "Service") {
+            return probe(FilterValue::Text(&self.service));
+        }
+        let peers: Vec<SmolStr> = self.consumers.peers.iter().map(SmolStr::new).collect();
+        probe(FilterValue::List(&peers))
+    }
+}
 
 impl Filterable for NodeJson<'_> {
     const FIELDS: &'static [FilterField] = NODE;

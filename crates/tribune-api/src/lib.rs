@@ -51,6 +51,7 @@ pub mod maintenance;
 pub mod mesh;
 pub mod node_lease;
 pub mod operator;
+pub mod peering;
 pub mod prepared_query;
 pub mod servers;
 pub mod session;

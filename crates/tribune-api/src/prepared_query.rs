@@ -58,6 +58,7 @@ struct ServiceQueryJson<'a> {
     node_meta: NullablePairsJson<'a>,
     service_meta: NullablePairsJson<'a>,
     connect: bool,
+    peer: &'a str,
 }
 
 #[derive(Debug, Serialize)]
@@ -95,8 +96,11 @@ pub struct QueryExecuteResponse {
     /// DNS options of the query.
     #[serde(rename = "DNS")]
     pub dns: QueryDnsOptions,
-    /// The datacenter that provided the result.
+    /// The datacenter that provided the result, unless the query names it as a peer.
     pub datacenter: String,
+    /// The peer that provided the result, or empty.
+    #[serde(default)]
+    pub peer_name: String,
     /// Number of other datacenters that were tried.
     pub failovers: u64,
     /// Response metadata.
@@ -172,6 +176,7 @@ impl<'a> From<&'a PreparedQueryDefinition> for PreparedQueryJson<'a> {
                 node_meta: NullablePairsJson(&service.node_meta),
                 service_meta: NullablePairsJson(&service.service_meta),
                 connect: service.connect,
+                peer: &service.peer,
             },
             dns: QueryDnsOptions { ttl: query.dns_ttl.to_string() },
             create_index: 0,

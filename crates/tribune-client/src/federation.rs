@@ -2,6 +2,7 @@
 
 use http::Method;
 pub use tribune_api::federation::{AdmitOutcomeBody, DatacenterBody, DatacenterDetails, FederationBody};
+pub use tribune_api::peering::PeeringBody;
 
 use crate::api_query::ApiQuery;
 use crate::client::Client;
@@ -11,6 +12,16 @@ use crate::request::ApiRequest;
 /// Reads the state of each datacenter and the problems of the federation. Details require `operator:read`.
 pub fn status() -> ApiQuery<FederationBody> {
     ApiQuery::new(ApiRequest::get(&["tribune", "datacenters"]))
+}
+
+/// Lists the other datacenters as cluster peers. Requires `peering:read`.
+pub fn peerings() -> ApiQuery<Vec<PeeringBody>> {
+    ApiQuery::new(ApiRequest::get(&["peerings"]))
+}
+
+/// Reads one of the [`peerings`]. Fails with status 404 if it does not exist.
+pub fn peering(name: &str) -> ApiQuery<PeeringBody> {
+    ApiQuery::new(ApiRequest::get(&["peering", name]))
 }
 
 impl Client {

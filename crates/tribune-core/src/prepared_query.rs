@@ -98,6 +98,9 @@ pub struct ServiceQuery {
     /// The datacenters of `Failover.Targets`, in order. Excludes the other failover settings.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub targets: Vec<FailoverTarget>,
+    /// The datacenter that is tried in place of the local one, or empty.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub peer: String,
 }
 
 /// One entry of `Failover.Targets`. Both fields name a datacenter, and exactly one is set.
@@ -143,14 +146,20 @@ pub enum QueryRefusal {
 }
 
 impl ServiceQuery {
-    /// Returns whether the query fails over to other datacenters.
+    /// Returns whether the query fails over to other datacenters, or starts in one.
     pub fn fails_over(&self) -> bool {
         self.nearest_n > 0 || !self.datacenters.is_empty() || self.uses_sameness_fields()
     }
 
-    /// Returns whether the query names a sameness group or failover targets.
+    /// Returns whether the query names a sameness group, failover targets or a peer.
     pub fn uses_sameness_fields(&self) -> bool {
-        !self.sameness_group.is_empty() || !self.targets.is_empty()
+        !self.sameness_group.is_empty() || !self.targets.is_empty() || !self.peer.is_empty()
+    }
+
+    /// Returns whether the query refers to a datacenter as a peer.
+    pub fn names_as_peer(&self, datacenter: &str) -> bool {
+        let mut peers = self.targets.iter().map(|target| &target.peer).chain([&self.peer]);
+        peers.any(|peer| peer.eq_ignore_ascii_case(datacenter))
     }
 
     /// Whether critical instances may be returned, because checks are ignored.
@@ -176,7 +185,7 @@ impl PreparedQueryDefinition {
         let service = &self.service;
         let lists = [&service.datacenters, &service.ignore_check_ids, &service.tags].into_iter().flatten();
         let targets = service.targets.iter().flat_map(|target| [&target.peer, &target.datacenter]);
-        let lists = lists.chain(targets).chain([&service.sameness_group]);
+        let lists = lists.chain(targets).chain([&service.sameness_group, &service.peer]);
         let pairs = [&service.node_meta, &service.service_meta].into_iter().flat_map(SmallMap::iter);
         let expression = self.template_settings().regexp.len();
         let single = self.name.len() + service.service.len() + service.near.len() + expression;

@@ -28,6 +28,7 @@ use crate::limits::{GZIP_BYTES_MIN, GZIP_INLINE_BYTES_MAX};
 use crate::middleware::authorize::{authorize_forwarded_restore, request_token};
 use crate::middleware::body_limit::{BodyLimit, drain_refused_body};
 use crate::middleware::path::{NormalizedPath, encode_path, normalize_path};
+use crate::middleware::peer_naming::PeerNaming;
 use crate::middleware::request_scope::check_request_scope;
 use crate::read::body_history::DELTA;
 use crate::read::plan_cache::{PlanCache, allows_plan};
@@ -73,6 +74,12 @@ impl HttpService {
     /// Returns the settings of the agent at which a request entered.
     pub fn entry_settings(&self, request: &Request) -> EntrySettings {
         self.context.origin_of(request.extensions()).settings
+    }
+
+    /// Prepares a `?peer` read, wherever it is served, and returns the step that completes its response. Boxed because
+    /// every blocking query holds the result.
+    pub fn prepare_peer_read(&self, request: &mut Request) -> Option<Box<PeerNaming>> {
+        PeerNaming::prepare(&self.context, request).map(Box::new)
     }
 
     /// Handles a request. May take it and leave an empty one in its place.

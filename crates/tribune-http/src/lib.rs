@@ -44,6 +44,7 @@ pub use http_service::HttpService;
 pub use limits::{CONFIGURED_BYTES_MAX, RENDERED_BYTES_MAX, REQUEST_BODY_TIMEOUT, REQUEST_BYTES_MAX};
 pub use middleware::cross_site::{CrossSiteGuard, is_addressed_by_ip};
 pub use middleware::metrics::ForwardedRequestMetrics;
+pub use middleware::peer_naming::PeerNaming;
 pub use middleware::request_token::{move_token_to_header, restore_in_redirect};
 pub use read::blocking::{BehindResponse, DatacenterApiConfig};
 pub use read::stale_copy::UnansweredStaleRead;
@@ -109,6 +110,7 @@ pub fn datacenter_router(
         .merge(federation::routes())
         .merge(operator::routes())
         .merge(routes::config_entry::routes())
+        .merge(routes::peering::routes())
         .merge(mesh::datacenter_routes())
         .merge(unsupported::datacenter_routes())
         .merge(kv::routes())

@@ -20,6 +20,7 @@ pub(crate) mod maintenance;
 pub(crate) mod mesh;
 pub(crate) mod node_lease;
 pub(crate) mod operator;
+pub(crate) mod peering;
 pub(crate) mod query;
 pub(crate) mod servers;
 pub(crate) mod session;

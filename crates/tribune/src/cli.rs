@@ -43,6 +43,7 @@ mod man;
 mod members;
 mod monitor;
 mod operator;
+mod peering;
 mod query;
 mod reload;
 mod reset;
@@ -120,6 +121,8 @@ enum TribuneCommand {
     #[command(subcommand)]
     Operator(operator::OperatorCommand),
     #[command(subcommand)]
+    Peering(peering::PeeringCommand),
+    #[command(subcommand)]
     Query(query::QuerySubcommand),
     Reload(reload::ReloadArguments),
     Reset(reset::ResetArguments),
@@ -177,6 +180,7 @@ impl TribuneCommand {
             Self::Members(arguments) => members::run(&arguments),
             Self::Monitor(arguments) => monitor::run(&arguments),
             Self::Operator(command) => operator::run(&command),
+            Self::Peering(command) => peering::run(&command),
             Self::Query(command) => query::run(&command),
             Self::Reload(arguments) => reload::run(&arguments),
             Self::Reset(arguments) => reset::run(&arguments),

@@ -21,6 +21,7 @@ mod lost_primary;
 mod matrix;
 mod membership;
 mod operator_socket;
+mod peering;
 mod reenrollment;
 mod reloads;
 mod remedies;

@@ -60,8 +60,9 @@ fn failover_text(selection: &ListedQueryService) -> String {
     let group = (!selection.sameness_group.is_empty()).then(|| format!("sameness group {}", selection.sameness_group));
     let nearest = (*nearest_n > 0).then(|| format!("the nearest {}", counted(*nearest_n, "datacenter", "datacenters")));
     let targets = targets.iter().map(|target| format!("{}{}", target.peer, target.datacenter));
-    group
-        .into_iter()
+    let peer = (!selection.peer.is_empty()).then(|| format!("starts at {}", selection.peer));
+    peer.into_iter()
+        .chain(group)
         .chain(nearest)
         .chain(datacenters.iter().cloned())
         .chain(targets)

@@ -92,8 +92,9 @@ impl Backend {
     /// Returns the response of `destination`.
     pub(super) async fn send_to(&self, destination: &RequestDestination<'_>, request: &mut Request) -> Response {
         let service = self.service();
+        let peer_naming = service.prepare_peer_read(request);
         // Forwarding is boxed to keep the future of a local request small.
-        match *destination {
+        let response = match *destination {
             RequestDestination::Consul(ConsulForwarding { catalog, on_consul, .. }, ref name) => {
                 let forward =
                     |request| forward_to_consul(&**catalog, request, |request| on_consul.forward(name, request));
@@ -116,7 +117,9 @@ impl Backend {
                 response
             }
             RequestDestination::Local => service.handle(request).await,
-        }
+        };
+        let Some(peer_naming) = peer_naming else { return response };
+        Box::pin(peer_naming.apply(response)).await
     }
 }
 

@@ -9,8 +9,6 @@ use crate::decode::{DecodeError, ObjectDecoder, parse_body};
 use crate::duration::GoDuration;
 use crate::error::ApiError;
 
-const PEERING_UNSUPPORTED: &str = "cluster peering is not supported by Tribune; specify datacenters instead";
-
 /// A prepared query from a request body, before validation.
 struct DecodedQuery {
     query: PreparedQueryDefinition,
@@ -65,6 +63,9 @@ fn validate_failover(service: &ServiceQuery) -> Result<(), &'static str> {
     if !service.sameness_group.is_empty() && (has_datacenters || !service.targets.is_empty()) {
         return Err("SamenessGroup cannot be populated with Failover");
     }
+    if !service.sameness_group.is_empty() && !service.peer.is_empty() {
+        return Err("SamenessGroup cannot be populated with Peer");
+    }
     if service.targets.iter().any(|target| target.peer.is_empty() == target.datacenter.is_empty()) {
         return Err("Each of Targets must have either a Peer or a Datacenter");
     }
@@ -102,7 +103,6 @@ fn decode_template(value: Value) -> Result<(String, QueryTemplateSpec), DecodeEr
 /// Decodes the service query and its `NearestN`, the number of nearest datacenters to fail over to.
 fn decode_service_query(value: Value) -> Result<(i64, ServiceQuery), DecodeError> {
     let mut object = ObjectDecoder::new(value)?;
-    object.refuse_unsupported(&["Peer"], PEERING_UNSUPPORTED)?;
     object.refuse_enterprise()?;
 
     let (nearest_n, datacenters, targets) = object.take_nested(&["Failover"], decode_failover)?.unwrap_or_default();
@@ -111,6 +111,7 @@ fn decode_service_query(value: Value) -> Result<(i64, ServiceQuery), DecodeError
         sameness_group: object.take_text(&["SamenessGroup"])?,
         datacenters,
         targets,
+        peer: object.take_text(&["Peer"])?,
         only_passing: object.take_bool(&["OnlyPassing"])?.unwrap_or(false),
         ignore_check_ids: object.take_texts(&["IgnoreCheckIDs"])?,
         near: object.take_text(&["Near"])?,
@@ -157,7 +158,7 @@ mod tests {
             "Service":{"Service":"web","SamenessGroup":"",
             "Failover":{"NearestN":2,"Datacenters":["dc2"],"Targets":null},"OnlyPassing":true,
             "IgnoreCheckIDs":["c"],"Near":"_agent","Tags":["a","!b"],"NodeMeta":{"r":"1"},"ServiceMeta":null,
-            "Connect":false},"DNS":{"TTL":"10s"},"CreateIndex":7,"ModifyIndex":9}"#;
+            "Connect":false,"Peer":"hq"},"DNS":{"TTL":"10s"},"CreateIndex":7,"ModifyIndex":9}"#;
         let query = decode_prepared_query(body).unwrap();
         assert_eq!((query.id.as_str(), query.dns_ttl_span.as_secs()), ("abc", 10));
         let text = String::from_utf8(to_vec(&PreparedQueryJson::from(&query), Layout::Compact).unwrap()).unwrap();

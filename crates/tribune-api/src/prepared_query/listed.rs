@@ -39,6 +39,8 @@ pub struct ListedQueryService {
     pub tags: Vec<String>,
     /// The sameness group that determines the failover order, or empty.
     pub sameness_group: String,
+    /// The datacenter that is tried in place of the local one, or empty.
+    pub peer: String,
     /// The datacenters to try if there is no healthy local instance.
     pub failover: ListedQueryFailover,
     /// Whether instances with a warning are excluded.

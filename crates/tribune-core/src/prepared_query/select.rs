@@ -93,8 +93,8 @@ pub(crate) fn matching_instances<'a>(view: View<'a>, query: &ServiceQuery) -> im
 }
 
 /// Returns the datacenters that a query tries, in order and without duplicates: the members of its sameness group, or
-/// else the local datacenter, the nearest ones, and the named ones. `others` lists the known remote datacenters, nearest
-/// first; removed ones are omitted. Returns `None` if the sameness group does not exist in `state`.
+/// else its peer or the local datacenter, the nearest ones, and the named ones. `others` lists the known remote ones,
+/// nearest first; removed ones are omitted. Returns `None` if the sameness group does not exist in `state`.
 pub fn failover_datacenters(
     query: &ServiceQuery,
     state: &State,
@@ -105,9 +105,12 @@ pub fn failover_datacenters(
         return Some(state.sameness_group(&query.sameness_group)?.failover_order(state, own, others));
     }
 
-    let mut order = vec![own.clone()];
+    let mut order = match query.peer.as_str() {
+        "" => vec![own.clone()],
+        peer => state.federation().failover_target(peer).into_iter().collect(),
+    };
     let mut wanted = query.nearest_n;
-    for name in others {
+    for name in others.iter().filter(|name| !query.peer.eq_ignore_ascii_case(name.as_str())) {
         if wanted == 0 {
             break;
         }

@@ -78,6 +78,7 @@ impl QueryTemplate {
             service_meta,
             sameness_group: fill(&service.sameness_group)?,
             targets,
+            peer: fill(&service.peer)?,
             ..*service
         })
     }
@@ -102,6 +103,7 @@ fn template_texts(service: &ServiceQuery) -> Vec<(String, &str)> {
     }
 
     texts.push(("Service.SamenessGroup".to_owned(), &service.sameness_group));
+    texts.push(("Service.Peer".to_owned(), &service.peer));
     texts.push(("Service.Near".to_owned(), &service.near));
     for (name, pairs) in [("NodeMeta", &service.node_meta), ("ServiceMeta", &service.service_meta)] {
         texts.extend(pairs.iter().map(|(key, text)| (format!("Service.{name}[{key}]"), text.as_str())));
@@ -152,6 +154,7 @@ mod tests {
     fn sameness_groups_and_targets_are_rendered() {
         let query = |text: &str| ServiceQuery {
             sameness_group: text.into(),
+            peer: text.into(),
             targets: vec![FailoverTarget { peer: text.into(), datacenter: text.into() }],
             ..ServiceQuery::default()
         };

@@ -33,7 +33,6 @@ pub(crate) fn datacenter_routes() -> Router<Guarded<ServerContext>> {
         .route("/v1/connect/intentions/{*rest}", get(refuse_intention))
         .route("/v1/health/ingress/{*name}", get(list_nothing))
         .route("/v1/catalog/gateway-services/{*name}", get(list_gateway_services))
-        .route("/v1/peerings", get(list_nothing))
 }
 
 pub(super) async fn list_nothing(read: DatacenterRead) -> Result<Response, Error> {

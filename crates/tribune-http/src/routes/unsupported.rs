@@ -36,7 +36,6 @@ pub(crate) fn datacenter_routes<S: Clone + Send + Sync + 'static>() -> Router<S>
     routes(&[
         ("/v1/operator/{*rest}", ALL, NotImplemented("this operator endpoint")),
         ("/v1/discovery-chain/{*rest}", READ.or(POST), ConnectDisabled),
-        ("/v1/peering/{*rest}", ALL, NotImplemented("cluster peering")),
         ("/v1/internal/ui/{*rest}", READ, NotImplemented("Consul's internal web UI API")),
         ("/v1/connect/ca/configuration", READ.or(WRITE), ConnectDisabled),
         ("/v1/connect/intentions", POST, NotImplemented("intentions")),

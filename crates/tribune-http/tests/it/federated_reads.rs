@@ -10,7 +10,8 @@ use tokio::sync::watch;
 use tribune_api::EntrySettings;
 use tribune_core::config_entry::{ConfigChange, ConfigContent, ConfigEntry, SamenessGroup};
 use tribune_core::federation::{
-    CopyPosition, FederationChange, RemoteCatalogs, RemoteServiceList, RemoteWatch, StaleCopyRead,
+    ClusterId, CopyPosition, DatacenterEntry, FederationChange, RemoteCatalogs, RemoteServiceList, RemoteWatch,
+    StaleCopyRead,
 };
 use tribune_core::state::OutlineCounts;
 use tribune_core::{
@@ -423,4 +424,35 @@ async fn a_stale_read_of_an_absent_service_is_empty_and_marked() {
     assert_eq!((response.json(), marks(&response)), (json!([]), ["", "30", "dc2"]));
     // This client has seen more than the copy has.
     assert_eq!(node.get(&format!("{uri}&index=1000000&wait=1ms")).await.status, 421);
+}
+
+#[tokio::test]
+async fn a_prepared_query_of_a_peer_ignores_local_instances() {
+    let (node, _far, _catalogs) = start(EntrySettings::default()).await;
+    register(&node, "near", "passing").await;
+    for (peer, expected) in [("dc2", "far@dc2"), ("dc3", "")] {
+        let query = json!({"Name": peer, "Service": {"Service": "web", "Peer": peer}});
+        node.request(Request::post("/v1/query"), query.to_string()).await.json();
+        let body = node.get(&format!("/v1/query/{peer}/execute")).await.json();
+        let outcome = json!([locations(&body["Nodes"]), body["Datacenter"], body["PeerName"], body["Failovers"]]);
+        assert_eq!(outcome, json!([expected, "", peer, 0]));
+    }
+    // The node, the instance and its check have the field once each, and so does the result.
+    let response = node.get("/v1/query/dc2/execute").await;
+    assert_eq!(["PeerName", r#""PeerName":"dc2""#].map(|text| response.text().matches(text).count()), [4, 4]);
+}
+
+#[tokio::test]
+async fn a_watcher_of_the_peerings_sees_a_datacenter_fail() {
+    let (node, far, catalogs) = start(EntrySettings::default()).await;
+    let mut entry = DatacenterEntry::new(DatacenterName::new("dc2").unwrap());
+    entry.cluster = Some(ClusterId("far".into()));
+    node.others.reachable.lock().unwrap().push(entry);
+
+    let peer = node.get("/v1/peering/DC2").await.json();
+    assert_eq!(peer["State"], "ACTIVE");
+    assert_eq!(peer["StreamStatus"], json!({"ImportedServices": ["web"], "ExportedServices": null}));
+    assert_eq!(node.get("/v1/peering/dc1").await.status, 404);
+    let response = after_change(&node, "/v1/peerings?stale", async { catalogs.store("dc2", &far, Some(30)) }).await;
+    assert_eq!(response.json()[0]["State"], "FAILING");
 }

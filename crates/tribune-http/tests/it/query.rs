@@ -41,7 +41,7 @@ async fn queries_are_created_updated_and_deleted() {
                 "Service": {"Service": "web", "SamenessGroup": "",
                             "Failover": {"NearestN": 0, "Datacenters": null, "Targets": null},
                             "OnlyPassing": false, "IgnoreCheckIDs": null, "Near": "", "Tags": null,
-                            "NodeMeta": null, "ServiceMeta": null, "Connect": false},
+                            "NodeMeta": null, "ServiceMeta": null, "Connect": false, "Peer": ""},
                 "DNS": {"TTL": ""}, "CreateIndex": index, "ModifyIndex": index}])
     );
 
@@ -130,7 +130,8 @@ async fn execute_returns_matching_instances() {
     let empty = node.get("/v1/query/of-version/execute").await;
     assert_eq!(
         empty.text(),
-        "{\"Service\":\"web\",\"Nodes\":[],\"DNS\":{\"TTL\":\"\"},\"Datacenter\":\"dc1\",\"Failovers\":0,\
+        "{\"Service\":\"web\",\"Nodes\":[],\"DNS\":{\"TTL\":\"\"},\"Datacenter\":\"dc1\",\"PeerName\":\"\",\
+         \"Failovers\":0,\
          \"Index\":0,\"LastContact\":0,\"KnownLeader\":true,\"ConsistencyLevel\":\"leader\"}"
     );
     assert_eq!(node.get("/v1/query/unknown/execute").await.status_and_text(), (404, "Query not found"));

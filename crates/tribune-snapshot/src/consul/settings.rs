@@ -12,9 +12,6 @@ pub(super) fn read_query(fields: RecordFields<'_>) -> Result<PreparedQueryDefini
     let template = fields.nested("Template")?;
     let service = fields.nested("Service")?;
     let dns = fields.nested("DNS")?;
-    if !service.text("Peer")?.is_empty() {
-        return Err(RecordError::Unsupported("Tribune has no cluster peering"));
-    }
 
     let spec =
         QueryTemplateSpec { regexp: template.string("Regexp")?, remove_empty_tags: template.flag("RemoveEmptyTags")? };
@@ -49,6 +46,7 @@ fn read_service_query(fields: RecordFields<'_>) -> Result<ServiceQuery, RecordEr
         service_meta: fields.string_map("ServiceMeta")?,
         connect: fields.flag("Connect")?,
         sameness_group: fields.string("SamenessGroup")?,
+        peer: fields.string("Peer")?,
         targets: failover.each("Targets", |it| {
             Ok(FailoverTarget { peer: it.string("Peer")?, datacenter: it.string("Datacenter")? })
         })?,
@@ -82,6 +80,7 @@ pub(super) fn write_query(query: &PreparedQueryDefinition) -> ConsulValue<'_> {
             "NodeMeta": &service.node_meta,
             "ServiceMeta": &service.service_meta,
             "Connect": service.connect,
+            "Peer": &service.peer,
             "SamenessGroup": &service.sameness_group,
         },
         "DNS": record! {"TTL": &query.dns_ttl},

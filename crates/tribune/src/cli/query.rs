@@ -32,8 +32,11 @@ fn cells(ListedQuery { id, name, template, service }: &ListedQuery) -> Vec<Strin
     row([id, &name, &service.service, &service.tags.join(", "), &describe_failover(service)])
 }
 
-fn describe_failover(ListedQueryService { sameness_group, failover, .. }: &ListedQueryService) -> String {
+fn describe_failover(ListedQueryService { sameness_group, peer, failover, .. }: &ListedQueryService) -> String {
     let mut steps = Vec::new();
+    if !peer.is_empty() {
+        steps.push(format!("starts at {peer}"));
+    }
     steps.extend((!sameness_group.is_empty()).then(|| format!("sameness group {sameness_group}")));
     steps.extend((failover.nearest_n > 0).then(|| format!("nearest {}", failover.nearest_n)));
     steps.extend(failover.datacenters.iter().cloned());

@@ -10,7 +10,7 @@ use super::output::replace_controls;
 pub(super) const EXIT_CODE: u8 = 127;
 
 /// Consul commands and subcommands for features that this version does not support.
-const UNSUPPORTED: &[&str] = &["connect", "exec", "intention", "peering", "resource", "proxy", "upstreams", "license"];
+const UNSUPPORTED: &[&str] = &["connect", "exec", "intention", "resource", "proxy", "upstreams", "license"];
 
 /// Returns the message for `name`, which is not a subcommand of `tree`. It lists them unless one is similar.
 pub(super) fn message(tree: &Command, name: &str) -> String {

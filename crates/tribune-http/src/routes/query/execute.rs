@@ -6,6 +6,7 @@ use std::sync::Arc;
 use axum::response::Response;
 use serde_json::value::RawValue;
 use tokio::time::Instant;
+use tribune_api::peering::set_peer_name;
 use tribune_api::prepared_query::{QueryDnsOptions, QueryExecuteResponse};
 use tribune_api::render::HealthEntryJson;
 use tribune_api::{AddressTranslation, ApiError, Layout, headers, json};
@@ -78,13 +79,21 @@ impl QueryRendering {
         let limit = parse_limit(&read.query)?;
         let is_large = is_large(&self.records.state, &Topic::Service(FoldedName::new(&query.service.service)));
         let datacenter = self.records.datacenter.to_string();
-        let render = move || to_raw_json(self.render(seed, limit)?);
+        let is_peer = self.records.datacenter != read.dc.config.name && query.service.names_as_peer(&datacenter);
+        let render = move || {
+            let mut nodes = String::from_utf8(self.render(seed, limit)?).map_err(serialization_error)?;
+            if is_peer {
+                nodes = set_peer_name(&nodes, &self.records.datacenter);
+            }
+            RawValue::from_string(nodes).map_err(serialization_error)
+        };
         let nodes = if is_large { read.options.client.run_in_pool(render).await? } else { render() };
         Ok(QueryExecuteResponse {
             service: query.service.service.clone(),
             nodes: nodes?,
             dns: QueryDnsOptions { ttl: query.dns_ttl.to_string() },
-            datacenter,
+            peer_name: if is_peer { datacenter.clone() } else { String::new() },
+            datacenter: if is_peer { String::new() } else { datacenter },
             failovers: 0,
             meta: query_meta(read),
         })
@@ -189,11 +198,6 @@ fn parse_limit(query: &Query) -> Result<usize, ApiError> {
         .parse()
         .map_err(|_| ApiError::server_error(format!("Bad limit: strconv.Atoi: parsing \"{text}\": invalid syntax")))?;
     Ok(usize::try_from(limit).ok().filter(|&limit| limit > 0).unwrap_or(usize::MAX))
-}
-
-fn to_raw_json(json: Vec<u8>) -> Result<Box<RawValue>, ApiError> {
-    let text = String::from_utf8(json).map_err(serialization_error)?;
-    RawValue::from_string(text).map_err(serialization_error)
 }
 
 pub(super) fn serialization_error(error: impl ToString) -> ApiError {

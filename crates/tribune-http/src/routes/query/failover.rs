@@ -8,7 +8,7 @@ use tribune_api::json;
 use tribune_api::prepared_query::QueryExecuteResponse;
 use tribune_core::lookup::LookupPlan;
 use tribune_core::prepared_query::PreparedQueryDefinition;
-use tribune_core::{Authority, FoldedName, FoundRecords, State, Topic};
+use tribune_core::{Authority, DatacenterName, FoldedName, FoundRecords, State, Topic};
 
 use super::execute::{QueryRendering, executing_authority, find_query_for, query_topics, serialization_error};
 use crate::error::Error;
@@ -87,8 +87,14 @@ async fn fail_over(
     let tried = &order[..position.map_or(order.len(), |position| position + 1)];
     // As in Consul, an unknown datacenter does not count.
     let others = read.other_datacenters();
-    let failovers = tried.iter().filter(|name| others.contains(name)).count();
-    let shown = found.cloned().unwrap_or_else(|| plan.without_instances());
+    let peer = query.service.peer.to_lowercase();
+    let failovers = tried.iter().filter(|name| others.contains(name) && name.as_str() != peer).count();
+    let shown = match (found, DatacenterName::new(peer)) {
+        (Some(found), _) => found.clone(),
+        // An empty result is reported for the datacenter in which the query starts.
+        (None, Ok(datacenter)) => FoundRecords { datacenter, ..plan.without_instances() },
+        (None, Err(_)) => plan.without_instances(),
+    };
     let policy = AddressPolicy::of(read);
     let addresses = policy.translation_for(&shown.datacenter);
     let node = call.origin.node_in(&shown.datacenter).map(|node| node.folded());
@@ -102,7 +108,13 @@ async fn fail_over(
     let unshuffled = rendering.clone();
     let render = move |_: &[FoundRecords], _: &AtomicBool| unshuffled.render(0, usize::MAX);
     let federated = FederatedResponse::render(read, &cached, records, render).await?;
-    let hash = stable_hash((federated.content_hash(), failovers, &query.service.service, query.dns_ttl.as_str()));
+    let hash = stable_hash((
+        federated.content_hash(),
+        failovers,
+        &query.service.service,
+        &query.service.peer,
+        query.dns_ttl.as_str(),
+    ));
     let entry = Arc::clone(&federated.shared.entry);
     Ok(FederatedEvaluation {
         output: FailoverOutcome { query, rendering, failovers, federated, acls },

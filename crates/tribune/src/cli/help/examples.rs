@@ -65,6 +65,7 @@ const EXAMPLES: &[&str] = &[
     "reset",
     "rtt web-1 db-1",
     "services deregister -id=web",
+    "services export -name=web -consumer-peers=shop",
     "services register -name=web -port=8080 -tag=v2",
     "services register web.hcl",
     "session list -node=app-7",

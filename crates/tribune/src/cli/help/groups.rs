@@ -16,7 +16,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Agent commands", &["agent", "demo", "validate", "reload", "leave", "force-leave", "reset"]),
     (
         "Cluster commands",
-        &["init", "invite", "join", "expel", "operator", "federation", "backup", "snapshot", "takeover"],
+        &["init", "invite", "join", "expel", "operator", "federation", "peering", "backup", "snapshot", "takeover"],
     ),
     ("Security commands", &["acl", "login", "logout", "tls", "keygen", "keyring"]),
     ("Other commands", &["version", "completion", "man"]),
