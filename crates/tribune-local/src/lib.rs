@@ -49,7 +49,7 @@ mod import;
 pub use agent::{LocalAgent, LocalAgentTasks, SyncPause};
 pub use agent_state::AgentStats;
 pub use alert::AlertConfig;
-pub use child_environment::{GOSSIP_KEY_VARIABLE, withhold_secrets};
+pub use child_environment::{GOSSIP_KEY_VARIABLE, LOCAL_CONFIG_VARIABLE, withhold_secrets};
 pub use config::{CheckSettings, Config, FileDefinitions, ScriptPolicy, StoreLocation};
 pub use error::Error;
 pub use import::{FIRST_RESULT_WAIT, ImportedRegistrations, ImportedTtlResult};

@@ -7,7 +7,7 @@ use tribune_api::hcl::{self, ConfigFormat, ConfigNode, ConfigValue, SourceLocati
 
 use super::sources::{ParsedSource, nest_at_path};
 
-const LOCAL_CONFIG: &str = "CONSUL_LOCAL_CONFIG";
+const LOCAL_CONFIG: &str = tribune_local::LOCAL_CONFIG_VARIABLE;
 const CONFIG_DIR: &str = "CONSUL_CONFIG_DIR";
 /// Sets `encrypt`. Surrounding whitespace is ignored, because a Kubernetes Secret often ends with a newline.
 const GOSSIP_KEY: &str = tribune_local::GOSSIP_KEY_VARIABLE;

@@ -76,6 +76,7 @@ fn an_agent_shows_its_invitation_to_no_child_process_log_or_client() {
         ("USER_DATA", user_data.as_str()),
         // Empty, because an enrollment refuses a key of the host's own.
         ("TRIBUNE_GOSSIP_KEY", ""),
+        ("CONSUL_LOCAL_CONFIG", "{}"),
         ("UNRELATED", "kept"),
     ]);
     client.wait_for_dns();
@@ -88,6 +89,7 @@ fn an_agent_shows_its_invitation_to_no_child_process_log_or_client() {
         });
         assert_hidden(&invitation, child, &client.read(child));
         assert!(!client.read(child).contains("TRIBUNE_GOSSIP_KEY"), "{child} inherits the gossip key");
+        assert!(!client.read(child).contains("CONSUL_LOCAL_CONFIG"), "{child} inherits the configuration");
     }
     // These and the log are what `tribune debug` collects.
     let operator = client.with_token(&server.management_token());
