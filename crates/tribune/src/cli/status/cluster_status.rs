@@ -298,6 +298,9 @@ impl ClusterStatus {
         let mut members = or_note(members, "the members", &mut unanswered);
         let is_consul = matches!(federation, Ok(None));
         let federation = or_note(federation, "the datacenters", &mut unanswered).unwrap_or_default();
+        if let (Ok(report), Ok(critical), Ok(kept)) = (&autopilot, &checks, &kept) {
+            members.retain(|member| !is_forgotten(member, report, critical.iter().chain(kept)));
+        }
         let mut checks = or_note(checks, "the critical checks", &mut unanswered);
         let kept = or_note(kept, "the nodes kept after a mass failure", &mut unanswered);
         let unmonitored_nodes = or_note(unmonitored, "the monitoring of nodes", &mut unanswered);
@@ -461,6 +464,20 @@ fn expected_servers(members: &[MemberBody]) -> usize {
     announced.unwrap_or_else(|| servers(members).count().min(FAULT_TOLERANT_SERVERS))
 }
 
+/// Returns whether only gossip remembers a stopped server, such as one from before a restore. The catalog has a
+/// liveness check among the `failures` for one that is expected back.
+fn is_forgotten<'a>(
+    member: &MemberBody,
+    autopilot: &AutopilotState,
+    mut failures: impl Iterator<Item = &'a HealthCheck>,
+) -> bool {
+    tag(member, "role") == Some("consul")
+        && !is_alive(member)
+        && !autopilot.servers.is_empty()
+        && autopilot.servers.values().all(|server| server.name != member.name)
+        && !failures.any(|check| check.node == member.name && check.check_id == LIVENESS_CHECK)
+}
+
 /// Returns the stopped servers that Autopilot has removed from Raft, as it does after scaling down. They still count as
 /// failed while the datacenter has fewer voters than its servers expect.
 fn removed_servers(members: &[MemberBody], autopilot: &AutopilotState) -> BTreeSet<String> {
@@ -564,6 +581,21 @@ fn critical_checks(mut checks: Vec<HealthCheck>, since: &CheckTimes) -> Vec<Crit
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failed_server_is_forgotten_only_if_raft_and_the_catalog_lack_it() {
+        let tags = [("role".to_owned(), "consul".to_owned())].into();
+        let failed = MemberBody { name: "old".into(), status: 4, tags, ..MemberBody::default() };
+        let raft_of = |name: &str| AutopilotState {
+            servers: [("id".into(), AutopilotServer { name: name.into(), ..AutopilotServer::default() })].into(),
+            ..AutopilotState::default()
+        };
+        let liveness = HealthCheck { node: "old".into(), check_id: LIVENESS_CHECK.into(), ..HealthCheck::default() };
+        assert!(is_forgotten(&failed, &raft_of("new"), std::iter::empty()));
+        assert!(!is_forgotten(&failed, &raft_of("new"), std::iter::once(&liveness)));
+        assert!(!is_forgotten(&failed, &raft_of("old"), std::iter::empty()));
+        assert!(!is_forgotten(&failed, &AutopilotState::default(), std::iter::empty()));
+    }
 
     #[test]
     fn only_agents_need_a_liveness_check() {

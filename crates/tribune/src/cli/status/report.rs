@@ -101,7 +101,12 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
         None => text.push_str(&format!("\n{}\n", paragraph("  ", &format!("Note: {STATUS_UNSUPPORTED}"), style))),
         // The request failed, which is among the problems.
         Some([]) => {}
-        Some(datacenters) => text.push_str(&style.table(&datacenter_rows(datacenters, now, style.columns))),
+        Some(datacenters) => {
+            text.push_str(&style.table(&datacenter_rows(datacenters, now, style.columns)));
+            if !status.has_leader && !status.is_remote && !status.servers.iter().any(|server| server.is_alive) {
+                text.push_str("  This table may be out of date, because no server is known to be running.\n");
+            }
+        }
     }
 
     text.extend(status.acl_copy.as_ref().map(|copy| acl_copy_line(copy, now, style)));
@@ -387,6 +392,16 @@ mod tests {
     fn report(status: &ClusterStatus) -> String {
         let problems = problem::find(status, at(0));
         text(status, &problems, at(0), ReportStyle { columns: COLUMNS_MIN, has_colors: false })
+    }
+
+    #[test]
+    fn the_datacenters_are_marked_as_stale_without_a_running_server() {
+        let mut status = ClusterStatus { has_leader: false, ..healthy_status() };
+        assert!(!report(&status).contains("out of date"));
+        for server in &mut status.servers {
+            server.is_alive = false;
+        }
+        assert!(report(&status).contains("out of date"));
     }
 
     #[test]
