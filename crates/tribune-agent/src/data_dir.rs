@@ -198,13 +198,13 @@ pub fn check_format(path: &Path) -> Result<(), RejectedDataDir> {
 }
 
 /// Checks that no agent is running in a directory, and that it belongs to no other datacenter. It writes nothing.
-pub(crate) fn check_free_for(path: &Path, datacenter: &DatacenterName) -> anyhow::Result<()> {
+pub(crate) fn check_free_for(path: &Path, datacenter: &DatacenterName, reset_command: &str) -> anyhow::Result<()> {
     check_format(path)?;
     lock_if_used(path)?;
     let marker = read_marker(path, datacenter.as_str(), "run this as root")?;
     let other = marker.map(|marker| marker.datacenter).filter(|name| name != datacenter.as_str());
     other.map_or(Ok(()), |name| {
-        bail!("data_dir {}: belongs to datacenter {name}; first run `sudo tribune reset`", path.display())
+        bail!("data_dir {}: belongs to datacenter {name}; first run `{reset_command}`", path.display())
     })
 }
 

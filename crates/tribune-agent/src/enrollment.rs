@@ -19,6 +19,7 @@ mod installed_host;
 pub(crate) mod messages;
 pub(crate) mod port_check;
 pub(crate) mod redemption;
+pub(crate) mod reset_advice;
 pub(crate) mod restored_state;
 pub(crate) mod setup_file;
 
@@ -39,6 +40,7 @@ pub use host_address::own_addresses;
 pub use host_files::{CA_CERTIFICATE_FILE, FileOwner, MANAGEMENT_TOKEN_FILE};
 pub use installed_host::InstalledHost;
 pub use redemption::RedemptionError;
+pub use reset_advice::CONFIG_DIR;
 pub use setup_file::is_setup_pending;
 
 /// How long a starting agent tries to reach the servers of its invitation. Its supervisor then restarts it.

@@ -22,6 +22,7 @@ use super::host_files::{
 use super::messages::{ApplicantClaims, check_node_labels};
 use super::port_check::PortCheck;
 use super::redemption::{JoinChecks, Redemption, RedemptionError, check_and_redeem};
+use super::reset_advice::reset_command;
 use super::setup_file::{FirstTokens, InvitingPrimary, PendingSetup};
 use crate::config::settings::{AgentTokenPurpose, Settings};
 use crate::config::{ConfigSource, ConfigSources};
@@ -138,11 +139,12 @@ impl HostSetup {
         let file = self.config_dir.join(ENROLLED_CONFIG_FILE);
         let generated = std::fs::read_to_string(&file).unwrap_or_default();
         let data_dir = self.data_dir.as_ref().map(|dir| dir.to_string_lossy().into_owned());
+        let reset = reset_command(&self.config_dir, None);
         for (flag, value) in [("-node", &self.node), ("-data-dir", &data_dir)] {
             let is_kept = value.as_ref().is_none_or(|value| generated.contains(&format!(" = {value:?}\n")));
             ensure!(
                 is_kept,
-                "this host is already set up with another {flag}: edit {}, or start over with `sudo tribune reset`",
+                "this host is already set up with another {flag}: edit {}, or start over with `{reset}`",
                 file.display()
             );
         }
@@ -254,11 +256,12 @@ impl HostSetup {
     ) -> anyhow::Result<HostOutcome> {
         let is_invited = current.cluster.is_server() && current.datacenter == *name;
         ensure!(is_invited && has_domain(&current, &code.domain), self.already_set_up(&current));
+        let reset = reset_command(&self.config_dir, None);
         ensure!(
             current.acl.enabled && (current.primary_datacenter != *name || self.follows_other_primary),
             "{name} is its own primary datacenter. If {0} was promoted in its place, first run `sudo tribune \
              federation primary -force {0}` on a server of {name}, and keep this one running. If {name} is new, undo \
-             `tribune init` with `sudo tribune reset -force`, and run only this command. Otherwise enable ACLs, set \
+             `tribune init` with `{reset} -force`, and run only this command. Otherwise enable ACLs, set \
              primary_datacenter = \"{0}\" on its servers, and restart them",
             code.datacenter
         );
@@ -330,10 +333,11 @@ impl HostSetup {
     /// A server whose disk is missing must not start a second datacenter, or overwrite the management token.
     fn plan_first_server(&self, config: HostConfig) -> anyhow::Result<HostPlan> {
         let file = self.config_dir.join(ENROLLED_CONFIG_FILE);
+        let reset = reset_command(&self.config_dir, None);
         ensure!(
             !file.exists(),
             "this host was a server, but its data directory is empty. If its datacenter has other servers, run `tribune \
-             join` with an invitation for a server. Otherwise save {MANAGEMENT_TOKEN_FILE}, run `sudo tribune reset`, \
+             join` with an invitation for a server. Otherwise save {MANAGEMENT_TOKEN_FILE}, run `{reset}`, \
              and repeat this command"
         );
         let plan = self.plan(config)?;
@@ -351,12 +355,13 @@ impl HostSetup {
 
         let files = self.files(&settings)?;
         ensure!(files.data_dir != files.config_dir, "the configuration and the data need separate directories");
+        let reset = reset_command(&self.config_dir, Some(&files.data_dir));
         ensure!(
             !files.data_dir.join(RAFT_DIR).exists(),
-            "data_dir {} has the data of a server. To replace that server, first run `sudo tribune reset`",
+            "data_dir {} has the data of a server. To replace that server, first run `{reset}`",
             files.data_dir.display()
         );
-        check_free_for(&files.data_dir, &config.datacenter)?;
+        check_free_for(&files.data_dir, &config.datacenter, &reset)?;
         check_node_labels(&settings.identity.name)?;
         // The token is for this name, even if the host is renamed.
         config.node = Some(settings.identity.name.to_string());
@@ -369,11 +374,9 @@ impl HostSetup {
     }
 
     fn already_set_up(&self, current: &Settings) -> anyhow::Error {
-        // Only the package's directory has an owner, and needs no flag.
-        let flag =
-            if self.owner.is_some() { String::new() } else { format!(" -config-dir={}", self.config_dir.display()) };
+        let reset = reset_command(&self.config_dir, None);
         anyhow!(
-            "this host is already a {} of datacenter {}. To start over, run `sudo tribune reset{flag}`",
+            "this host is already a {} of datacenter {}. To start over, run `{reset}`",
             if current.cluster.is_server() { "server" } else { "client agent" },
             current.datacenter
         )

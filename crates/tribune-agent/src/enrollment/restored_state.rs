@@ -11,6 +11,7 @@ use tribune_core::state::SnapshotRecord;
 use tribune_raft::{ServerInfo, seed_cluster};
 
 use super::host_files::remove_if_present;
+use super::reset_advice::reset_command_of;
 use crate::config::settings::Settings;
 use crate::data_dir::{RAFT_DIR, RESTORED_STATE_FILE};
 
@@ -18,7 +19,8 @@ use crate::data_dir::{RAFT_DIR, RESTORED_STATE_FILE};
 pub(crate) async fn apply_restored_state(settings: &Settings, own: ServerInfo) -> anyhow::Result<()> {
     let Some(data_dir) = settings.data_dir.clone() else { return Ok(()) };
     let datacenter = settings.datacenter.clone();
-    spawn_blocking(move || seed_from_file(&data_dir, datacenter.as_str(), &own)).await?
+    let reset = reset_command_of(settings);
+    spawn_blocking(move || seed_from_file(&data_dir, datacenter.as_str(), &own, &reset)).await?
 }
 
 pub(super) fn encode_state(state: &State) -> anyhow::Result<Vec<u8>> {
@@ -26,12 +28,12 @@ pub(super) fn encode_state(state: &State) -> anyhow::Result<Vec<u8>> {
     Ok(rmp_serde::to_vec_named(&records)?)
 }
 
-fn seed_from_file(data_dir: &Path, datacenter: &str, own: &ServerInfo) -> anyhow::Result<()> {
+fn seed_from_file(data_dir: &Path, datacenter: &str, own: &ServerInfo, reset: &str) -> anyhow::Result<()> {
     let file = data_dir.join(RESTORED_STATE_FILE);
     if !file.try_exists()? {
         return Ok(());
     }
-    let advice = || format!("{} cannot be read; run `sudo tribune reset -force`, and restore again", file.display());
+    let advice = || format!("{} cannot be read; run `{reset} -force`, and restore again", file.display());
     let records = rmp_serde::from_slice(&std::fs::read(&file).with_context(advice)?).with_context(advice)?;
     seed_cluster(&data_dir.join(RAFT_DIR), datacenter, own, records)?;
     info!("restored the datacenter from a backup");

@@ -12,6 +12,7 @@ use super::{RunningNode, RunningRole};
 use crate::config::settings::AgentTokenPurpose;
 use crate::enrollment::messages::ApplicantClaims;
 use crate::enrollment::redemption::{RedemptionError, redeem};
+use crate::enrollment::reset_advice::reset_command_of;
 use crate::tls::credential_client::NOT_ENROLLED;
 
 /// How long a leave waits for the servers to free a name. It must also work without a leader.
@@ -110,9 +111,10 @@ impl RunningNode {
                     return;
                 }
                 RedemptionError::Refused(refusal) => {
+                    let reset = reset_command_of(&settings);
                     error!(
                         why = %refusal,
-                        "this host is no longer enrolled; run `sudo tribune reset` and configure a new invitation"
+                        "this host is no longer enrolled; run `{reset}` and configure a new invitation"
                     );
                     return;
                 }

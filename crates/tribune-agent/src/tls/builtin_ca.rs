@@ -19,6 +19,7 @@ use super::agent_certificate::{DUE_CHECK_INTERVAL, RenewalSchedule};
 use super::trusted_roots::TrustedRoots;
 use crate::config::settings::Settings;
 use crate::data_dir::{CA_FILE, RejectedDataDir, write_atomically};
+use crate::enrollment::reset_advice::reset_command_of;
 
 /// Delay after a failed renewal.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
@@ -55,8 +56,11 @@ impl BuiltinCa {
         let (Some(ttl), Some(rpc), Some(data_dir)) = (settings.tls.builtin_ca_ttl, rpc, &settings.data_dir) else {
             return Ok(None);
         };
-        let advice = "If other servers have the data, run `sudo tribune reset -force`, and then `tribune join` with a \
-                      new invitation for a server";
+        let advice = format!(
+            "If other servers have the data, run `{} -force`, and then `tribune join` with a new invitation for a \
+             server",
+            reset_command_of(settings)
+        );
         let rejected =
             |problem: String| RejectedDataDir(format!("data_dir {}: {problem}. {advice}", data_dir.display()));
         let Some(ca) = read_ca_file(data_dir).map_err(|error| rejected(format!("{error:#}")))? else {

@@ -12,7 +12,7 @@ use nix::unistd::{Uid, User};
 use tribune_agent::config::{ConfigSource, ConfigSources};
 use tribune_agent::data_dir::ENROLLED_CONFIG_FILE;
 use tribune_agent::enrollment::{
-    FileOwner, HostOutcome, HostSetup, MANAGEMENT_TOKEN_FILE, is_setup_pending, own_addresses,
+    CONFIG_DIR, FileOwner, HostOutcome, HostSetup, MANAGEMENT_TOKEN_FILE, is_setup_pending, own_addresses,
 };
 use tribune_agent::operator_socket::DEFAULT_OPERATOR_SOCKET;
 use tribune_agent::shell::withhold_secrets;
@@ -23,8 +23,6 @@ use super::connection::block_on;
 use super::output::{CommandResult, print};
 use membership_check::{agent_client, wait_for_link, wait_for_membership};
 
-/// The directories, the user and the service of the package.
-pub(super) const CONFIG_DIR: &str = "/etc/tribune.d";
 pub(super) const DATA_DIR: &str = "/var/lib/tribune";
 const PACKAGE_NAME: &str = "tribune";
 

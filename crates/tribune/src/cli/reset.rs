@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-use tribune_agent::enrollment::InstalledHost;
+use tribune_agent::enrollment::{CONFIG_DIR, InstalledHost};
 use tribune_client::agent;
 
 use super::backup::schedule::switch_timer;
 use super::connection::ConnectionArguments;
-use super::host_setup::{CONFIG_DIR, HostArguments, systemctl};
+use super::host_setup::{HostArguments, systemctl};
 use super::output::{CommandResult, print, succeed_with};
 
 /// How long an agent that was asked to leave may take to release its data directory.

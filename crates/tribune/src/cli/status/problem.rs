@@ -264,7 +264,8 @@ fn foreign(status: &ClusterStatus, name: &str, address: &str) -> Problem {
         true => format!("Once there is a leader, {rejoin}"),
         false => "Then restore the backup there with `sudo tribune init -restore=FILE -secret-file=FILE`".to_owned(),
     };
-    problem(what, format!("To delete that datacenter, run `sudo tribune reset -force` on {name}. {then}."))
+    let reset = format!("run `sudo tribune reset -force` on {name}, with its -config-dir unless that is the default");
+    problem(what, format!("To delete that datacenter, {reset}. {then}."))
 }
 
 fn recovering(server: &ServerStatus) -> Option<Problem> {

@@ -61,7 +61,8 @@ pub(in crate::cli) fn run(arguments: &RaftRecoverArguments) -> CommandResult {
     succeed_with(format!(
         "Recovered: kept the log up to entry {}. Datacenter {datacenter} now has {} server(s).\n\
          The details are in {}. Start the servers once you have run this on all of them.\n\
-         A lost server needs an empty data directory before it can rejoin: run `sudo tribune reset -force` there.\n",
+         A lost server needs an empty data directory before it can rejoin: run `sudo tribune reset -force` there,\n\
+         with its -config-dir unless that is the default.\n",
         done.last,
         servers.len(),
         done.note.display()
