@@ -43,9 +43,12 @@ impl Member {
     pub fn restrict_to_catalog(&mut self, unknown_nodes: UnknownNodes, view: View<'_>) -> bool {
         let Some(known) = view.node(self.node.name.as_str()) else {
             let last_address = view.state().registered_address(&self.node.name.folded());
+            let is_other = |host: &crate::NodeName| host.folded() != self.node.name.folded();
             // Registering an id removes the node that has it.
             let contradicts = view.node_by_id(&self.node.id).is_some()
-                || last_address.is_some_and(|address| address != self.node.address);
+                || last_address.is_some_and(|address| address != self.node.address)
+                || (self.liveness == Liveness::Alive
+                    && view.state().absent_host_with_id(&self.node.id).is_some_and(is_other));
             if contradicts {
                 self.liveness = Liveness::Unconfirmed;
             }

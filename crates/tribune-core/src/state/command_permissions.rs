@@ -161,7 +161,7 @@ impl CommandAuthorizer<'_> {
         self.write(Resource::Node, node.name.as_str())?;
         match self.state.node_ids.get(&FoldedName::new(&node.id)).and_then(|key| self.state.nodes.get(key)) {
             Some(holder) if !node.id.is_empty() => self.write(Resource::Node, holder.node.value.name.as_str()),
-            _ => Ok(()),
+            _ => self.state.absent_host_with_id(&node.id).map_or(Ok(()), |host| self.write_node(host)),
         }
     }
 

@@ -7,7 +7,7 @@ use smol_str::SmolStr;
 use super::State;
 use super::catalog::StateChange;
 use super::tables::NodeRow;
-use crate::ids::{FoldedName, Index};
+use crate::ids::{FoldedName, Index, NodeName};
 use crate::membership::is_agent_record;
 
 /// Maximum number of departed nodes retained; the oldest is evicted first. Only nodes registered with `node:write`
@@ -19,6 +19,8 @@ const DEPARTED_NODES_MAX: usize = 8192;
 pub struct DepartedNode {
     /// The address that the agent had registered.
     pub address: SmolStr,
+    /// The node ID that the agent had registered.
+    pub id: SmolStr,
     /// Index at which the node was removed.
     pub removed: Index,
 }
@@ -28,6 +30,19 @@ impl State {
     pub fn registered_address(&self, name: &FoldedName) -> Option<&str> {
         let current = self.nodes.get(name).map(|row| &row.node.value.address);
         current.or_else(|| Some(&self.departed_nodes.get(name)?.address)).map(SmolStr::as_str)
+    }
+
+    /// Returns the enrolled host that had this node ID when its node left the catalog, and needs it to return. This
+    /// scans the tombstones, so call it only to register an ID that no node has.
+    pub(crate) fn absent_host_with_id(&self, id: &str) -> Option<&NodeName> {
+        if id.is_empty() || self.acl.hosts().next().is_none() {
+            return None;
+        }
+        self.departed_nodes
+            .iter()
+            .filter(|(name, departed)| departed.id.eq_ignore_ascii_case(id) && !self.nodes.contains_key(*name))
+            .find_map(|(name, _)| self.acl.host_named(name.as_str()))
+            .map(|host| &host.node)
     }
 }
 
@@ -40,7 +55,10 @@ impl StateChange<'_> {
             return;
         }
         let departed = &mut self.state.departed_nodes;
-        departed.insert(key.clone(), DepartedNode { address: node.address.clone(), removed: self.index });
+        departed.insert(
+            key.clone(),
+            DepartedNode { address: node.address.clone(), id: node.id.clone(), removed: self.index },
+        );
         if departed.len() > DEPARTED_NODES_MAX
             && let Some(oldest) = departed.iter().min_by_key(|(_, node)| node.removed).map(|(key, _)| key.clone())
         {

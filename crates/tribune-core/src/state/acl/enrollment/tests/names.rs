@@ -271,3 +271,29 @@ fn an_operator_has_the_rights_of_its_role_for_as_long_as_its_host_is_enrolled() 
     inviter.restore(&before);
     assert_eq!(rights(&inviter, operator("db")), None);
 }
+
+#[test]
+fn a_stopped_host_keeps_its_node_id_while_it_is_enrolled() {
+    let may_register = |inviter: &Inviter, secret: &str, node: &Node| {
+        let scope = AccessScope { datacenter: dc("dc1"), default: DefaultPolicy::Deny };
+        let token = inviter.0.authorize(&TokenSecret::new(secret), &scope, Timestamp(1)).unwrap();
+        inviter.0.permit(&Authority::Token(token.into()), &Registration::new(node.clone()).into()).is_ok()
+    };
+    let mut inviter = Inviter::with_db1();
+    inviter.enroll(&host(1, applicant("web1", "web")));
+    let meta = [(crate::membership::AGENT_META_KEY.into(), "".into())].into_iter().collect();
+    let own = Node { id: "abc".into(), meta, ..db1() };
+    inviter.apply(Registration::new(own.clone()).into());
+    let target = crate::DeregistrationTarget::Node;
+    inviter.apply(Command::Deregister(crate::Deregistration { node: own.name.clone(), target }));
+
+    let other = Node { id: "ABC".into(), ..Node::new(NodeName::new("web1").unwrap(), "10.0.0.2") };
+    for (secret, node, is_owner) in [("db", &own, true), ("web", &other, false)] {
+        assert_eq!(may_register(&inviter, secret, node), is_owner);
+        let mut member = Member { node: node.clone(), liveness: Liveness::Alive, server: None };
+        member.restrict_to_catalog(UnknownNodes::Remove, inviter.0.view(&Authority::Unrestricted));
+        assert_eq!(member.liveness == Liveness::Alive, is_owner);
+    }
+    inviter.apply(expel(true));
+    assert!(may_register(&inviter, "web", &other));
+}
