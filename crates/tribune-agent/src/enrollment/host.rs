@@ -17,7 +17,8 @@ use super::backup_secret::BackupSecret;
 use super::host_address::{address_toward, require_own_address, with_address};
 use super::host_config::HostConfig;
 use super::host_files::{
-    CA_CERTIFICATE_FILE, FileOwner, HostContent, HostFiles, HostSecrets, MANAGEMENT_TOKEN_FILE, new_secret,
+    CA_CERTIFICATE_FILE, FileOwner, HostContent, HostFiles, HostSecrets, MANAGEMENT_TOKEN_FILE, new_host_secret,
+    new_secret,
 };
 use super::messages::{ApplicantClaims, check_node_labels};
 use super::port_check::PortCheck;
@@ -326,7 +327,7 @@ impl HostSetup {
             servers: Vec::new(),
             server_names: Vec::new(),
             gossip_key: tribune_gossip::generate_key(),
-            token: new_secret(),
+            token: new_host_secret(),
         }
     }
 

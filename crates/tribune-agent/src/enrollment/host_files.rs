@@ -83,7 +83,7 @@ impl HostSecrets {
     pub(super) fn generate(settings: &Settings) -> anyhow::Result<Self> {
         let domain = settings.dns.zone.domain.to_string();
         let ca = AgentCa::generate_builtin(uuid::Uuid::new_v4().to_string(), &domain, &configured_names(settings))?;
-        Ok(Self { token: new_secret(), ca })
+        Ok(Self { token: new_host_secret(), ca })
     }
 }
 
@@ -229,6 +229,10 @@ fn write_prepared(
     prepare(&staged)?;
     let renamed = fs::File::open(&staged).and_then(|it| it.sync_all()).and_then(|()| rename_durably(&staged, file));
     renamed.map_err(|error| failed(file, error))
+}
+
+pub(super) fn new_host_secret() -> TokenSecret {
+    TokenSecret::for_host(uuid::Uuid::new_v4().into_bytes())
 }
 
 pub(super) fn new_secret() -> TokenSecret {

@@ -4,6 +4,8 @@
 //! the host. Its secret is the host's, with a prefix. A server gains nothing by that, because its own secret already
 //! obtains the key of the CA.
 
+use std::ops::Range;
+
 use sha2::{Digest, Sha256};
 
 use super::grants::Grants;
@@ -17,6 +19,10 @@ use crate::time::Timestamp;
 
 /// What precedes the secret of a host in that of its operator.
 pub const OPERATOR_SECRET_PREFIX: &str = "tribune-operator:";
+
+/// The third and fourth group of a host's secret. It is a UUID of version 8, so no random UUID looks like it.
+const HOST_SECRET_MARK: &str = "8057-8057";
+const HOST_SECRET_MARK_RANGE: Range<usize> = 14..23;
 
 /// The token and the permissions of a host's operator.
 #[derive(Debug, PartialEq)]
@@ -64,6 +70,20 @@ impl HostOperator {
 }
 
 impl TokenSecret {
+    /// Returns the secret of a host, given the bytes of a random UUID. It keeps 96 random bits.
+    pub fn for_host(random: [u8; 16]) -> Self {
+        let mut text = AclId::from_bytes(random).as_str().to_owned();
+        text.replace_range(HOST_SECRET_MARK_RANGE, HOST_SECRET_MARK);
+        Self::new(text)
+    }
+
+    /// Returns whether this has the form of the secret of a host or its operator. Even a server that does not know the
+    /// host yet must keep those within the datacenter.
+    pub fn is_of_host(&self) -> bool {
+        let text = self.expose_secret();
+        text.starts_with(OPERATOR_SECRET_PREFIX) || text.get(HOST_SECRET_MARK_RANGE) == Some(HOST_SECRET_MARK)
+    }
+
     /// Returns the secret of the operator of the host that has this secret.
     #[must_use]
     pub fn to_operator(&self) -> Self {

@@ -137,7 +137,7 @@ impl WanExit {
         let TokenEvidence { state, may_lag } = state_for(&*self.catalog, &secret).await?;
         let token = state.acl().token_by_secret(&secret);
         // An unknown token may be local to the destination, or a global one that has not been replicated yet.
-        if is_trusted && token.is_none_or(|token| !token.is_local) && secret.operated_host().is_none() {
+        if is_trusted && token.is_none_or(|token| !token.is_local) && !secret.is_of_host() {
             debug!(dc = %to, is_known = token.is_some(), "passing the token on because it is not a local one");
             return Ok(());
         }
@@ -205,7 +205,7 @@ fn with_rules(
 /// Returns whether a token is sent to a datacenter that runs Consul. A request with a local token is anonymous there.
 /// Fails if that token has expired, or if this server has no state to decide with.
 pub(super) async fn may_leave(catalog: &dyn Catalog, secret: &TokenSecret) -> Result<bool, ForwardError> {
-    if *secret == TokenSecret::ANONYMOUS || secret.operated_host().is_some() {
+    if *secret == TokenSecret::ANONYMOUS || secret.is_of_host() {
         return Ok(false);
     }
     let state = state_for(catalog, secret).await?.state;

@@ -202,7 +202,8 @@ async fn a_consul_datacenter_gets_no_local_token_and_sets_no_cookie() {
     let home = FakeStore::default();
     put_reader(&home, 1, "global", &[], false);
     put_reader(&home, 2, "local", &[], true);
-    for secret in ["global", "local"] {
+    let unknown_host = TokenSecret::for_host([7; 16]);
+    for secret in ["global", "local", unknown_host.expose_secret()] {
         let send = |request: Request<Body>| async move {
             assert_eq!(request.headers().contains_key("x-consul-token"), secret == "global");
             [("set-cookie", "a=b")].into_response()

@@ -152,6 +152,21 @@ async fn local_token_is_not_forwarded() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_token_of_an_unknown_host_is_not_forwarded() {
+    let world = World::default();
+    let home = Arc::new(FakeStore::default());
+    world.put_echo("dc2", "a", Duration::ZERO);
+    put_reader(&home, 1, "global", &[], false);
+    let forwarder = forwarder(&world, &home);
+    let host = TokenSecret::for_host([7; 16]);
+    assert!(host.is_uuid());
+    for (secret, leaves) in [(host.to_operator(), false), (host, false), (TokenSecret::new("of dc2"), true)] {
+        forwarder.handle(&dc("dc2"), with_token("/v1/kv/a", secret.expose_secret())).await;
+        assert_eq!(world.sent().iter().any(|sent| sent.headers.contains_key("x-consul-token")), leaves);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_expired_local_token_is_rejected_without_being_forwarded() {
     let world = World::default();
     let home = Arc::new(FakeStore::default());
