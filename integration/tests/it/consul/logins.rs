@@ -36,8 +36,8 @@ PUT binding-rule {}
 PUT binding-rule {"AuthMethod":"none","BindType":"service","BindName":"x"}
 PUT binding-rule {"AuthMethod":"j"}
 PUT binding-rule {"AuthMethod":"j","BindType":"service"}
-PUT binding-rule {"AuthMethod":"j","BindType":"x","BindName":"x"}
-PUT binding-rule {"AuthMethod":"j","BindType":"service","BindName":"a b"}
+^ PUT binding-rule {"AuthMethod":"j","BindType":"x","BindName":"x"}
+^ PUT binding-rule {"AuthMethod":"j","BindType":"service","BindName":"a b"}
 ~ PUT binding-rule {"AuthMethod":"j","BindType":"service","BindName":"${value.none}"}
 ~ PUT binding-rule {"AuthMethod":"j","BindType":"service","BindName":"x","Selector":"list.groups == x"}
 rule = PUT binding-rule {"AuthMethod":"j","BindType":"node","BindName":"n-${value.id}","Selector":"value.user == \"Ann\" and eng in list.groups"}
@@ -55,11 +55,11 @@ POST login {"AuthMethod":"j","BearerToken":"{proof}"}
 token = POST login {"AuthMethod":"j","BearerToken":"{proof}","Meta":{"b":"<1>","a":"2"}}
 GET token/{token}
 PUT token/{token}/clone {}
-POST login {"AuthMethod":"none","BearerToken":"{proof}"}
+^ POST login {"AuthMethod":"none","BearerToken":"{proof}"}
 ~ POST login {"AuthMethod":"j"}
 ~ POST login {"AuthMethod":"j","BearerToken":"x"}
 ~ POST login {"AuthMethod":"j","BearerToken":"{proof}A"}
-POST logout
+^ POST logout
 DELETE binding-rule/{rule}
 DELETE binding-rule/{rule}
 DELETE auth-method/j
