@@ -17,6 +17,7 @@ mod ignored_keys;
 mod inventory;
 mod misplaced_invitation;
 mod port;
+pub(crate) mod reset_advice;
 pub mod settings;
 mod sources;
 mod unenforced;

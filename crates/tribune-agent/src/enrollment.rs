@@ -19,7 +19,6 @@ mod installed_host;
 pub(crate) mod messages;
 pub(crate) mod port_check;
 pub(crate) mod redemption;
-pub(crate) mod reset_advice;
 pub(crate) mod restored_state;
 pub(crate) mod setup_file;
 
@@ -31,6 +30,7 @@ use crate::config::ConfigSources;
 use crate::config::settings::Settings;
 use crate::data_dir::ENROLLMENT_DIR;
 
+pub use crate::config::reset_advice::CONFIG_DIR;
 pub use backup_file::{BACKUP_BYTES_MAX, BackupManifest, DatacenterBackup};
 pub use backup_secret::BackupSecret;
 pub use backup_source::{BackupSource, BackupStatus};
@@ -40,7 +40,6 @@ pub use host_address::own_addresses;
 pub use host_files::{CA_CERTIFICATE_FILE, FileOwner, MANAGEMENT_TOKEN_FILE};
 pub use installed_host::InstalledHost;
 pub use redemption::RedemptionError;
-pub use reset_advice::CONFIG_DIR;
 pub use setup_file::is_setup_pending;
 
 /// How long a starting agent tries to reach the servers of its invitation. Its supervisor then restarts it.

@@ -23,8 +23,8 @@ use super::host_files::{
 use super::messages::{ApplicantClaims, check_node_labels};
 use super::port_check::PortCheck;
 use super::redemption::{JoinChecks, Redemption, RedemptionError, check_and_redeem};
-use super::reset_advice::reset_command;
 use super::setup_file::{FirstTokens, InvitingPrimary, PendingSetup};
+use crate::config::reset_advice::reset_command;
 use crate::config::settings::{AgentTokenPurpose, Settings};
 use crate::config::{ConfigSource, ConfigSources};
 use crate::data_dir::{CA_FILE, ENROLLED_CONFIG_FILE, RAFT_DIR, check_free_for};

@@ -11,7 +11,7 @@ use tribune_core::state::SnapshotRecord;
 use tribune_raft::{ServerInfo, seed_cluster};
 
 use super::host_files::remove_if_present;
-use super::reset_advice::reset_command_of;
+use crate::config::reset_advice::reset_command_of;
 use crate::config::settings::Settings;
 use crate::data_dir::{RAFT_DIR, RESTORED_STATE_FILE};
 

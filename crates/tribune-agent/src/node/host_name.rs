@@ -9,10 +9,10 @@ use tribune_core::{AgentCommand, Authority, Backoff, CallError, NodeName};
 use tribune_net::authorities_hash;
 
 use super::{RunningNode, RunningRole};
+use crate::config::reset_advice::reset_command_of;
 use crate::config::settings::AgentTokenPurpose;
 use crate::enrollment::messages::ApplicantClaims;
 use crate::enrollment::redemption::{RedemptionError, redeem};
-use crate::enrollment::reset_advice::reset_command_of;
 use crate::tls::credential_client::NOT_ENROLLED;
 
 /// How long a leave waits for the servers to free a name. It must also work without a leader.

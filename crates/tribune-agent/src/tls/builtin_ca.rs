@@ -17,9 +17,9 @@ use tribune_net::{AgentCa, AgentKey, TlsCredentials};
 
 use super::agent_certificate::{DUE_CHECK_INTERVAL, RenewalSchedule};
 use super::trusted_roots::TrustedRoots;
+use crate::config::reset_advice::reset_command_of;
 use crate::config::settings::Settings;
 use crate::data_dir::{CA_FILE, RejectedDataDir, write_atomically};
-use crate::enrollment::reset_advice::reset_command_of;
 
 /// Delay after a failed renewal.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);

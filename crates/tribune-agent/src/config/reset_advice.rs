@@ -9,7 +9,7 @@ use crate::data_dir::ENROLLED_CONFIG_FILE;
 pub const CONFIG_DIR: &str = "/etc/tribune.d";
 
 /// Returns the command for a host. `data_dir` is needed unless the configuration is known to name it.
-pub(super) fn reset_command(config_dir: &Path, data_dir: Option<&Path>) -> String {
+pub(crate) fn reset_command(config_dir: &Path, data_dir: Option<&Path>) -> String {
     let mut command = "sudo tribune reset".to_owned();
     if config_dir != Path::new(CONFIG_DIR) {
         command.push_str(&format!(" -config-dir={}", config_dir.display()));
