@@ -38,6 +38,9 @@ pub(crate) async fn start_lan_pool(
     config.probes_max = open_files_share(GOSSIP_SIXTEENTHS);
     config.confirms_departures = settings.cluster.is_server();
     config.role_tags = membership::ROLE_TAGS;
+    if settings.cluster.is_server() {
+        config.harmful_tags = membership::HARMFUL_TAGS;
+    }
     if security.uses_tls() {
         let servers = TlsKeyringServers { datacenter: settings.datacenter.clone(), client: security.lan_client() };
         config.keyring_servers = Some(Arc::new(servers));

@@ -54,6 +54,9 @@ const FEATURE_LEVEL: &str = "feature_level";
 /// The tags that determine whether and where a member is called as a server, and its role in Raft.
 pub(crate) const ROLE_TAGS: &[&str] = &[ROLE_TAG, "port", "read_replica", CLUSTER_TAG, FEATURE_LEVEL, WAN_ADDRESS_TAG];
 
+/// The tags for which the leader takes a member's instances out of service.
+pub(crate) const HARMFUL_TAGS: &[(&str, &str)] = &[(SyncLag::TAG, SyncLag::Stalled.as_str())];
+
 /// How long after a member's return its tags may still be those of its previous process. They travel separately.
 const TAG_DELAY: Duration = Duration::from_secs(1);
 

@@ -41,13 +41,18 @@ pub(crate) enum BroadcastEffect {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct GuardedMetadata {
     pub(crate) role_tags: &'static [&'static str],
+    pub(crate) harmful_tags: &'static [(&'static str, &'static str)],
     pub(crate) departures: bool,
 }
 
 impl GuardedMetadata {
     fn are_changed(self, known: &MemberMetadata, claimed: &MemberMetadata) -> bool {
+        let has_tag = |metadata: &MemberMetadata, (name, value): (&str, &str)| {
+            metadata.tags.get(name).map(String::as_str) == Some(value)
+        };
         (&known.name, &known.datacenter) != (&claimed.name, &claimed.datacenter)
             || self.role_tags.iter().any(|tag| known.tags.get(*tag) != claimed.tags.get(*tag))
+            || self.harmful_tags.iter().any(|tag| has_tag(claimed, *tag) && !has_tag(known, *tag))
             || (self.departures && claimed.leaving && !known.leaving)
     }
 }
@@ -384,6 +389,25 @@ mod tests {
         assert_eq!(reader.receive_item(&older, Some(&sender)).unwrap(), None);
         let newer = encode_message(&GossipBroadcast::Metadata(metadata("a", 3)));
         assert!(reader.receive_item(&newer, Some(&sender)).unwrap().is_some());
+    }
+
+    #[test]
+    fn gaining_a_harmful_tag_needs_confirmation() {
+        let tagged = |value: &str, version| MemberMetadata {
+            tags: Arc::new(BTreeMap::from([("sync".to_owned(), value.to_owned())])),
+            ..metadata("a", version)
+        };
+        let reader = reader();
+        let mut store = reader.store.lock();
+        store.guarded.harmful_tags = &[("sync", "stalled")];
+        assert!(store.accept_metadata(metadata("a", 1)));
+        assert!(store.accept_metadata(tagged("pending", 2)));
+        store.take_effects();
+
+        assert!(!store.accept_metadata(tagged("stalled", 3)));
+        assert_eq!(store.take_effects(), [BroadcastEffect::DisputeMetadata(Box::new(tagged("stalled", 3)))]);
+        assert!(store.accept_confirmed_metadata(tagged("stalled", 3)));
+        assert!(store.accept_metadata(metadata("a", 4)));
     }
 
     #[test]

@@ -62,6 +62,8 @@ pub struct Config {
     /// The tags that define a member's role. While a member is reachable, changes to them require its confirmation.
     /// Default: none.
     pub role_tags: &'static [&'static str],
+    /// Tags with values that harm a member. Gaining one requires its confirmation too. Default: none.
+    pub harmful_tags: &'static [(&'static str, &'static str)],
     /// The generation of this node. Must increase across restarts. Default: milliseconds since the Unix epoch.
     pub generation: u64,
     /// The RNG seed. Random by default; simulations set it.
@@ -97,6 +99,7 @@ impl Config {
             probes_max: usize::MAX,
             confirms_departures: false,
             role_tags: &[],
+            harmful_tags: &[],
             generation: u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX / 2),
             seed: rand::random(),
         }

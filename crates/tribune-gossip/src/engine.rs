@@ -178,7 +178,11 @@ impl GossipEngine {
         let horizon = VersionHorizon::new(config.generation, now);
         let clock = state_file.as_ref().map_or(0, StateFile::event_clock);
         let mut broadcasts = BroadcastStore::new(metadata, clock, horizon.at(now));
-        broadcasts.guarded = GuardedMetadata { role_tags: config.role_tags, departures: config.confirms_departures };
+        broadcasts.guarded = GuardedMetadata {
+            role_tags: config.role_tags,
+            harmful_tags: config.harmful_tags,
+            departures: config.confirms_departures,
+        };
 
         let broadcasts = Arc::new(Mutex::new(broadcasts));
         let mut rng = StdRng::seed_from_u64(config.seed);

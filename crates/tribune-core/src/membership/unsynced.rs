@@ -38,7 +38,7 @@ impl SyncLag {
     pub const TAG: &str = "sync";
 
     /// Returns the value of the tag.
-    pub fn as_str(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Pending => "pending",
             Self::Stalled => "stalled",
