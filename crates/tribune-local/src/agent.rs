@@ -340,6 +340,11 @@ impl LocalAgent {
         *self.state.sync_progress.lock()
     }
 
+    /// Returns whether a check is healthy only because it was before the restart.
+    pub fn has_resumed_states(&self) -> bool {
+        self.state.update_registry(|registry, _| registry.has_resumed_states())
+    }
+
     /// Pauses the sync with the catalog.
     pub fn pause_sync(&self) -> SyncPause {
         self.state.pause_count.fetch_add(1, Ordering::AcqRel);

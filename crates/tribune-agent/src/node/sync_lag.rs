@@ -50,9 +50,11 @@ impl RunningNode {
 
             // An outage neither begins a stall nor ends one. Without a leader, provisional catalogs get the results.
             let is_own_fault = announced == Some(SyncLag::Stalled) || last_outage.elapsed() >= SYNC_STALL_TIMEOUT;
+            // The sync cannot always tell that the node has failed: its token may not read it, or the mark comes later.
+            let is_starting = !progress.has_synced || (announced.is_some() && agent.has_resumed_states());
             let lag = if is_stalled && is_own_fault {
                 Some(SyncLag::Stalled)
-            } else if !progress.has_synced || (is_stalled && servers != GossipedServers::Leaderless) {
+            } else if is_starting || (is_stalled && servers != GossipedServers::Leaderless) {
                 Some(SyncLag::Pending)
             } else {
                 None

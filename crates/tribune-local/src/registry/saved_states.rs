@@ -43,6 +43,10 @@ impl LocalRegistry {
         machine.probe_now(now.saturating_add(self.jitter.random_part(RESUMED_PROBE_SPREAD)));
     }
 
+    pub(crate) fn has_resumed_states(&self) -> bool {
+        self.machines.values().any(|scheduled| scheduled.is_resumed)
+    }
+
     /// Lets the next probe alone decide each resumed status, because the agent may have been gone for long. Where
     /// `known`, this node in a catalog, shows that the instance is out of service, the check is critical until then.
     pub(crate) fn distrust_resumed_states(&mut self, known: Option<NodeView<'_>>, now: Timestamp) {

@@ -99,6 +99,7 @@ async fn saved_status_is_discarded_after_a_reboot_or_a_failure_of_the_node() {
         let (agent, running) = start_in(boot).await.unwrap();
         agent.wait_for_sync().await;
         assert_eq!(["tcp", "ttl"].map(|id| catalog.status(id).unwrap()), expected, "{boot} boot, {liveness} node");
+        assert_eq!(agent.has_resumed_states(), expected[0] == Passing, "{boot} boot, {liveness} node");
         running.stop().await;
     }
 }
