@@ -284,7 +284,10 @@ impl AgentState {
             _ => false,
         };
         if !is_up_to_date {
-            self.update_registry(|registry, _| registry.mark_dirty(keys.iter().cloned()));
+            // A check with another token that has recovered is no longer part of its service's command.
+            let mut outdated = self.checks_with_other_tokens(&self.snapshot(), command);
+            outdated.extend(keys.iter().cloned());
+            self.update_registry(|registry, _| registry.mark_dirty(outdated));
         }
     }
 

@@ -82,6 +82,29 @@ async fn each_registration_is_written_with_its_token() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_check_that_recovers_during_the_write_of_its_service_is_written_last() {
+    let catalog = Datacenter::new();
+    let (agent, running) = start(memory(), &catalog).await;
+    agent.register_service(service("web"), vec![], false).await.unwrap();
+    bearer(&agent, "b").register_check(of_service(ttl("other", 600), "web")).await.unwrap();
+
+    catalog.is_holding.send_replace(true);
+    let recover = async {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        agent.update_ttl(&CheckId::new("other").unwrap(), HealthStatus::Passing, "").await.unwrap();
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        catalog.is_holding.send_replace(false);
+    };
+    let owner = bearer(&agent, "a");
+    let (registered, ()) = tokio::join!(owner.register_service(service("web"), vec![], false), recover);
+    registered.unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let written = proposals(&catalog);
+    assert_eq!(written.last().unwrap(), "b: +other", "{written:?}");
+    running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn node_checks_precede_a_service_and_replaced_checks_follow_it() {
     let catalog = Datacenter::new();
     let (agent, running) = start(memory(), &catalog).await;
