@@ -449,8 +449,11 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
         let number = state.round_started.fetch_add(1, Ordering::SeqCst) + 1;
         let round = run_round(state, scope);
         let Some(synced) = stop.run_until_cancelled(round).await else { return };
-        // One registration that the servers will never accept must not keep the whole node out of service.
-        if scope == SyncScope::Full && !state.is_paused() && matches!(synced, Ok(()) | Err(CallError::Refused(_))) {
+        if scope == SyncScope::Full && state.is_paused() {
+            // The pause may have deferred its writes, and a failed node waits for a complete one.
+            state.full_sync_wanted.store(true, Ordering::Release);
+        } else if scope == SyncScope::Full && matches!(synced, Ok(()) | Err(CallError::Refused(_))) {
+            // One registration that the servers will never accept must not keep the whole node out of service.
             state.sync_progress.lock().note_full_sync();
         }
         state.round_ended.send_replace(number);

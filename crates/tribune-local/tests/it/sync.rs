@@ -253,6 +253,23 @@ async fn sync_interval_scales_with_cluster_size() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_full_sync_is_repeated_after_a_pause_that_interrupted_it() {
+    let catalog = Datacenter::new();
+    catalog.is_holding.send_replace(true);
+    let (agent, running) = start(memory(), &catalog).await;
+    sleep(Duration::from_secs(1)).await;
+    let pause = agent.pause_sync();
+    catalog.is_holding.send_replace(false);
+    sleep(Duration::from_secs(1)).await;
+    assert!(!agent.sync_progress().has_synced);
+
+    drop(pause);
+    sleep(Duration::from_secs(1)).await;
+    assert!(agent.sync_progress().has_synced);
+    running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_idle_agent_stalls_until_its_results_are_delivered() {
     let catalog = Datacenter::new();
     let (agent, running) = start(memory(), &catalog).await;
