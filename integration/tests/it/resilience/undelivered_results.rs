@@ -100,8 +100,11 @@ struct BlockedPort {
 impl BlockedPort {
     fn new(target: SocketAddr) -> Self {
         let table = format!("table ip tribune_test_{}", target.port());
-        let rule = format!("ip daddr {} tcp dport {} drop", target.ip(), target.port());
-        let script = format!("{table} {{ chain input {{ type filter hook input priority 0; {rule}; }}; }}");
+        // The port expires from the set, so that a test that is killed leaves nothing blocked.
+        let set = format!("type inet_service; flags timeout; elements = {{ {} timeout 10m }}", target.port());
+        let rule = format!("ip daddr {} tcp dport @ports drop", target.ip());
+        let chain = format!("type filter hook input priority 0; {rule}");
+        let script = format!("{table} {{ set ports {{ {set}; }}; chain input {{ {chain}; }}; }}");
         step("block the port", || succeeded(Command::new("nft").arg(script).output()?));
         Self { table }
     }
