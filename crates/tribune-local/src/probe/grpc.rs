@@ -1,7 +1,7 @@
 //! gRPC checks: one call to `grpc.health.v1.Health/Check`.
 
 use http::header::USER_AGENT;
-use http::{HeaderValue, Request, StatusCode};
+use http::{HeaderValue, Request, StatusCode, Uri};
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tonic::Status;
@@ -9,8 +9,8 @@ use tonic::body::Body;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
+use tribune_core::CheckDefinition;
 use tribune_core::check::PROBE_HEADER;
-use tribune_core::{CheckDefinition, fill_empty_host};
 
 use super::ProbeResult;
 use super::h2ping::connect_stream;
@@ -32,11 +32,9 @@ pub(super) async fn probe(definition: &CheckDefinition, tls: &ProbeTls) -> Probe
 }
 
 async fn request_health(definition: &CheckDefinition, tls: &ProbeTls) -> Result<i32, String> {
-    let target = fill_empty_host(&definition.grpc);
-    let (address, service) = target.split_once('/').unwrap_or((&target, ""));
-    let scheme = if definition.grpc_use_tls { "https" } else { "http" };
-    let origin = format!("{scheme}://{address}").parse().map_err(|error| format!("invalid address: {error}"))?;
-    let stream = TokioIo::new(connect_stream(address, definition, definition.grpc_use_tls.then_some(tls)).await?);
+    let (address, service) = split_target(&definition.grpc);
+    let origin = request_origin(definition, &address)?;
+    let stream = TokioIo::new(connect_stream(&address, definition, definition.grpc_use_tls.then_some(tls)).await?);
 
     // hyper's tasks end when the client is dropped.
     let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await.map_err(|it| it.to_string())?;
@@ -59,5 +57,42 @@ async fn request_health(definition: &CheckDefinition, tls: &ProbeTls) -> Result<
             Err(status) => Err(format!("rpc error: code {}: {}", i32::from(status.code()), status.message())),
         },
         Err(error) = connection => Err(error.to_string()),
+    }
+}
+
+/// Returns the address and the service. In gRPC, an empty host is `localhost`, also for the server's certificate.
+fn split_target(target: &str) -> (String, &str) {
+    let (address, service) = target.split_once('/').unwrap_or((target, ""));
+    let address = if address.starts_with(':') { format!("localhost{address}") } else { address.to_owned() };
+    (address, service)
+}
+
+/// Returns the scheme and the authority. Proxies route by the authority, so it is the TLS server name if possible.
+fn request_origin(definition: &CheckDefinition, address: &str) -> Result<Uri, String> {
+    if definition.grpc_use_tls
+        && !definition.tls_server_name.is_empty()
+        && let Ok(origin) = format!("https://{}", definition.tls_server_name).parse::<Uri>()
+    {
+        return Ok(origin);
+    }
+    let scheme = if definition.grpc_use_tls { "https" } else { "http" };
+    format!("{scheme}://{address}").parse::<Uri>().map_err(|error| format!("invalid address: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_authority_is_the_tls_server_name_or_the_address() {
+        for (target, grpc_use_tls, name, expected) in [
+            ("10.0.0.1:1/a/b", true, "web.test", "https://web.test/"),
+            ("10.0.0.1:1", false, "web.test", "http://10.0.0.1:1/"),
+            ("[::1]:1", true, "::1", "https://[::1]:1/"),
+            (":1/a", true, "", "https://localhost:1/"),
+        ] {
+            let definition = CheckDefinition { grpc_use_tls, tls_server_name: name.into(), ..Default::default() };
+            assert_eq!(request_origin(&definition, &split_target(target).0).unwrap().to_string(), expected);
+        }
     }
 }
