@@ -145,6 +145,8 @@ impl HttpProbe<'_> {
             self.request.method = Method::GET;
         }
         self.request.body = "";
+        // A server that is told to expect JSON may reject an empty body.
+        self.request.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("content-type"));
     }
 
     fn describe_body(&self) -> String {

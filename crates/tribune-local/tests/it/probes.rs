@@ -112,6 +112,27 @@ async fn redirect_to_query(uri: Uri) -> Redirect {
 }
 
 #[tokio::test]
+async fn a_redirect_drops_the_content_type_with_the_body() {
+    async fn describe(headers: HeaderMap) -> String {
+        format!("{:?}", headers.get("content-type"))
+    }
+    let see_other = any(|| async { axum::response::Redirect::to("/result") });
+    let (address, _server) = serve(Router::new().route("/", see_other).fallback(describe)).await;
+    let content_type = (SmolStr::from("Content-Type"), vec![SmolStr::from("application/json")].into_boxed_slice());
+    let definition = CheckDefinition {
+        http: format!("http://{address}/").into(),
+        header: std::iter::once(content_type).collect(),
+        method: "POST".into(),
+        body: "{}".into(),
+        ..every_second()
+    };
+    let (agent, running) = agent().await;
+    let (_, output) = probe_once(&agent, check("post", definition)).await;
+    assert!(output.ends_with("200 OK Output: None"), "{output}");
+    running.stop().await;
+}
+
+#[tokio::test]
 async fn a_redirect_carries_credentials_only_to_the_checked_host() {
     // The path says what should arrive, because the page of another host is not reported.
     async fn compare(uri: Uri, headers: HeaderMap, method: axum::http::Method, body: String) -> (StatusCode, String) {
@@ -342,7 +363,8 @@ async fn tls_is_verified_by_default() {
     let https = CheckDefinition { http: format!("https://{address}/").into(), ..every_second() };
     assert_eq!(probe_once(&agent, check("name", https.clone())).await.0, HealthStatus::Critical);
 
-    let skip = CheckDefinition { tls_skip_verify: true, ..https.clone() };
+    // The server name is not where the probe connects, even if it is an IP address.
+    let skip = CheckDefinition { tls_skip_verify: true, tls_server_name: "127.0.0.9".into(), ..https.clone() };
     assert_eq!(probe_once(&agent, check("skip", skip)).await.0, HealthStatus::Passing);
     let named = CheckDefinition { tls_server_name: "web.test".into(), ..https };
     let (status, output) = probe_once(&agent, check("named", named.clone())).await;
