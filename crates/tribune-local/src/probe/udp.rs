@@ -37,3 +37,21 @@ async fn send_datagram(address: &str, until: Instant) -> std::io::Result<()> {
         Ok(Ok(_)) | Err(_) => Ok(()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_resolver_is_not_taken_for_a_silent_service() {
+        // The lookup waits behind a task that occupies the only blocking thread.
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build().unwrap();
+        let (_release, released) = std::sync::mpsc::channel::<()>();
+        let _occupant = runtime.spawn_blocking(move || released.recv());
+        let definition = CheckDefinition { udp: "localhost:9".into(), ..CheckDefinition::default() };
+        let probing = probe(&definition, Duration::ZERO);
+        let ended = runtime.block_on(async { tokio::time::timeout(Duration::from_millis(10), probing).await });
+        assert!(ended.is_err(), "only the caller's timeout, which fails the check, may end the lookup");
+    }
+}
