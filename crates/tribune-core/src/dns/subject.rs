@@ -99,8 +99,7 @@ pub(super) fn is_non_terminal(labels: &[&[u8]]) -> bool {
     let folded: Vec<String> = labels.iter().map(|label| String::from_utf8_lossy(label).to_ascii_lowercase()).collect();
     let labels: Vec<&str> = folded.iter().map(String::as_str).collect();
     let after_keyword = match labels.as_slice() {
-        ["_tcp" | "_udp", "query", after @ ..] => after,
-        [tag, "service" | "connect", after @ ..] if tag.starts_with('_') => after,
+        [tag, "service" | "connect" | "query", after @ ..] if tag.starts_with('_') => after,
         [tag, after @ ..] if tag.starts_with('_') => after,
         ["service" | "connect" | "node" | "query" | "addr", after @ ..] => after,
         all => all,
@@ -173,10 +172,10 @@ fn parse_service(before: &[&str], connect: bool) -> Option<DnsSubject> {
     Some(DnsSubject::Service { name: (*name).into(), tag, connect, port: None })
 }
 
-/// Parses a query name, which may contain dots, also in the form of RFC 2782: `_a.b._tcp`.
+/// Parses a query name, which may contain dots, also in the form of RFC 2782: `_a.b._tcp`, with any protocol.
 fn parse_prepared_query(before: &[&str]) -> Option<DnsSubject> {
     let (last, others) = before.split_last()?;
-    if is_protocol_label(last)
+    if last.starts_with('_')
         && let Some(name) = others.join(".").strip_prefix('_')
     {
         return (!name.is_empty()).then(|| DnsSubject::Query(name.into()));
@@ -321,6 +320,7 @@ mod tests {
         here("_x._TCP.query", DnsSubject::Query("x".into()));
         here("_a.b._tcp.query", DnsSubject::Query("a.b".into()));
         here("_a._b.c._udp.query", DnsSubject::Query("a._b.c".into()));
+        here("_a._foo.query", DnsSubject::Query("a".into()));
         here("a.b._tcp.query", DnsSubject::Query("a.b._tcp".into()));
         here("x.virtual", DnsSubject::Unsupported);
     }
