@@ -31,6 +31,9 @@ const MESSAGE_BYTES_MAX: usize = 65_535;
 /// How long a recursor is skipped after a timeout before one query probes it again.
 const TIMEOUT_PAUSE: Duration = Duration::from_secs(5);
 
+/// How long an alias waits for a recursor that timed out recently. A resolver can follow the alias without its help.
+const SILENT_WAIT: Duration = Duration::from_millis(250);
+
 /// Maximum number of sends within `recursor_timeout` of a datagram that several clients wait for, so that one loss does
 /// not fail them all.
 const SHARED_SENDS_MAX: u32 = 4;
@@ -110,12 +113,13 @@ impl RecursorClient {
 
         for kind in kinds {
             let Some(packet) = recursive_query(name, *kind) else { continue };
-            let (mut recursors, silent) = self.recursor_order(config);
+            let (recursors, silent) = self.recursor_order(config);
+            let mut answer = self.query_once(config, client, recursors, &packet, DnsTransport::Udp).await;
             // A silent recursor may have recovered. That is worth a wait only if the client asked for the addresses.
-            if *kind == record_type {
-                recursors.extend(silent);
+            if answer.is_none() && *kind == record_type {
+                let retry = self.query_once(config, client, silent, &packet, DnsTransport::Udp);
+                answer = tokio::time::timeout(SILENT_WAIT, retry).await.unwrap_or_default();
             }
-            let answer = self.query_once(config, client, recursors, &packet, DnsTransport::Udp).await;
             for record in answer.map(|answer| address_records(&answer)).unwrap_or_default() {
                 if !records.contains(&record) {
                     records.push(record);
@@ -306,7 +310,25 @@ fn is_useful(answer: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use tribune_core::dns::Zone;
+    use tribune_core::{Authority, DatacenterName};
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_alias_waits_only_briefly_for_a_silent_recursor() {
+        let silent = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let zone = Zone::new(DomainName::parse("consul").unwrap(), DatacenterName::new("dc1").unwrap());
+        let mut config = Config::new(zone, Authority::anonymous());
+        config.recursors = vec![silent.local_addr().unwrap()];
+        let recursors = RecursorClient::new(Vec::new());
+        let name = DomainName::parse("db.example").unwrap();
+        for expected in [config.recursor_timeout, SILENT_WAIT] {
+            let start = Instant::now();
+            recursors.resolve_addresses(&config, Ipv4Addr::LOCALHOST.into(), &name, RecordType::A).await;
+            assert_eq!(start.elapsed(), expected);
+        }
+    }
 
     #[test]
     fn answer_must_match_question() {
