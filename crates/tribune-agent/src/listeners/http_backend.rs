@@ -12,7 +12,7 @@ use tribune_api::routes::{ApiRoute, RouteKind};
 use tribune_core::{Catalog, DatacenterName, ForeignCatalogs as _};
 use tribune_federation::{DcLayer, forward_to_consul};
 use tribune_http::{ForwardedRequestMetrics, HttpService, UnansweredStaleRead};
-use tribune_rpc::{Uplink, remote_datacenter};
+use tribune_rpc::{StreamedResponse, Uplink, remote_datacenter};
 use tribune_takeover::ConsulDatacenters;
 
 /// The servers' route for the CA roots.
@@ -119,7 +119,8 @@ impl Backend {
             RequestDestination::Local => service.handle(request).await,
         };
         let Some(peer_naming) = peer_naming else { return response };
-        Box::pin(peer_naming.apply(response)).await
+        let is_streamed = response.extensions().get::<StreamedResponse>().is_some();
+        Box::pin(peer_naming.apply(response, is_streamed)).await
     }
 }
 
