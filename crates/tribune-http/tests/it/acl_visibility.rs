@@ -383,4 +383,7 @@ async fn lists_of_services_omit_the_tags_on_hidden_nodes() {
         assert!(manager.get(path).await.text().contains("far"), "{path}");
         assert!(!reader.get(path).await.text().contains("far"), "{path}");
     }
+
+    assert_eq!(manager.put("catalog/register", json!({"Node": "NEAR", "Address": "10.0.0.8"})).await.status, 200);
+    assert_eq!(reader.get("catalog/services").await.json(), json!({}));
 }
