@@ -164,6 +164,10 @@ impl<'a> View<'a> {
 
     /// The services of which the caller sees an instance, which requires reading its node too.
     pub fn services_with_instances(self) -> impl Iterator<Item = ServiceView<'a>> {
+        // No node is visited in this case, but `tribune acl status` must learn that the caller relies on reading them.
+        if self.authority.may_read_whole_catalog() {
+            self.authority.allows(Resource::Node, "", Access::Read);
+        }
         self.services()
             .filter(move |service| service.is_whole || self.instances(service.name.as_str()).next().is_some())
     }

@@ -120,6 +120,10 @@ impl CacheableQuery {
             _ => return,
         };
         caller.allows(resource, name, Access::Read);
+        // This list also depends on the nodes of the instances.
+        if self.key.starts_with("/v1/catalog/services") && caller.may_read_whole_catalog() {
+            caller.allows(Resource::Node, "", Access::Read);
+        }
     }
 
     /// Adds a parameter that affects the response. Values are length-prefixed so that different parameter lists never

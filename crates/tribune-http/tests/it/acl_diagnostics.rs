@@ -80,6 +80,8 @@ async fn would_be_denials_are_counted_under_default_allow() {
         node.get(&format!("/v1/{list}")).await.json();
         unauthorized.get(list).await.json();
     }
+    // The list of services would be empty without `node:read`.
+    reader.get("catalog/services").await.json();
     assert_eq!(reader.request("PUT", "kv/a", "1").await.status, 200);
     assert_eq!(reader.get("kv/b?raw").await.text(), "1");
 
@@ -97,7 +99,9 @@ async fn would_be_denials_are_counted_under_default_allow() {
     assert!(report["Refusals"].as_array().unwrap().iter().all(|it| it["DryRun"] == true), "{report}");
 
     let reported_rows = rows(&report);
-    for expected in [" key:write [a]", "Anonymous Token node:read [", "CI node:read [", "CI service:read ["] {
+    for expected in
+        [" key:write [a]", " node:read [", "Anonymous Token node:read [", "CI node:read [", "CI service:read ["]
+    {
         assert!(reported_rows.iter().any(|row| row.starts_with(expected)), "{expected}: {reported_rows:?}");
     }
     assert!(!reported_rows.iter().any(|row| row.contains("key:read")), "a rule allows that: {reported_rows:?}");
