@@ -9,6 +9,7 @@
 //! and `testdata` contains its responses for comparison. The deliberate differences are:
 //!
 //! - Fields of later versions are decoded where they have a meaning here, and serialized only when set (`Ports`).
+//! - An instance always has a `Port`. The reference omits 0 in health and node responses.
 //! - Checks have the same form in all lists. The reference uses a different one in `/v1/agent/health/…`.
 //! - A key given in two capitalizations, a number too large for its field and invalid UTF-8 are rejected. The reference
 //!   picks one key, truncates the number and replaces the invalid bytes.

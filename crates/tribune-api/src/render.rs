@@ -312,7 +312,6 @@ impl Serialize for AgentServiceJson<'_> {
         }
 
         out.serialize_field("Address", &service.address)?;
-        out.serialize_field("Datacenter", self.datacenter)?;
         if !service.socket_path.is_empty() {
             out.serialize_field("SocketPath", &service.socket_path)?;
         }
@@ -335,6 +334,7 @@ impl Serialize for AgentServiceJson<'_> {
         if let Some(hash) = self.content_hash {
             out.serialize_field("ContentHash", hash)?;
         }
+        out.serialize_field("Datacenter", self.datacenter)?;
         out.end()
     }
 }

@@ -1,4 +1,4 @@
-//! Golden tests that compare responses byte for byte with the reference version's for the same registrations.
+//! Golden tests that compare responses line by line with the reference version's for the same registrations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -19,7 +19,7 @@ const DC: &str = "dc1";
 const EVERYTHING: &Authority = &Authority::Unrestricted;
 
 fn golden(name: &str) -> String {
-    let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/consul-1.8.7");
+    let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/consul-1.21.4");
     fs::read_to_string(directory.join(name)).expect("a golden file")
 }
 
@@ -54,26 +54,15 @@ fn local_services() -> BTreeMap<String, ServiceSpec> {
     services.map(|service| (service.instance.id.as_str().to_owned(), service)).collect()
 }
 
-/// Check fields that were added after the reference Consul version.
-const YOUNGER_FIELDS: [&str; 8] = [
-    "\"Datacenter\"",
-    "\"ExposedPort\"",
-    "\"Mode\"",
-    "\"PeerName\"",
-    "\"ServiceLocality\"",
-    "\"ServiceSocketPath\"",
-    "\"Interval\": ",
-    "\"Timeout\": ",
-];
-
 #[track_caller]
 fn assert_golden(name: &str, actual: Vec<u8>) {
     let actual = String::from_utf8(actual).expect("text");
-    let expected = golden(name);
+    // Consul shows an unset interval or timeout in two ways, depending on the route that registered the check.
+    let expected = golden(name).replace(r#""0s""#, r#""""#);
     let mut expected = expected.lines().enumerate().peekable();
     for line in actual.lines() {
-        let is_younger = YOUNGER_FIELDS.iter().any(|field| line.trim_start().starts_with(field));
-        if is_younger && expected.peek().is_none_or(|(_, next)| *next != line) {
+        // Consul omits this from some responses. Tribune keeps it for clients that require a port.
+        if line.trim_start() == r#""Port": 0,"# && expected.peek().is_none_or(|(_, next)| *next != line) {
             continue;
         }
         let (at, next) = expected.next().unwrap_or_default();
@@ -193,7 +182,8 @@ fn agent_services() {
     });
     assert_golden("agent-services.json", json::object_to_vec(shown, Layout::Pretty).expect("JSON"));
     let one = golden("agent-service-api-1.json");
-    let hash = one.split('"').rev().nth(1).expect("a hash");
+    let one: serde_json::Value = serde_json::from_str(&one).expect("JSON");
+    let hash = one["ContentHash"].as_str().expect("a hash");
     let shown = AgentServiceJson { service: &services["api-1"].instance, datacenter: "dc1", content_hash: Some(hash) };
     assert_golden("agent-service-api-1.json", json::to_vec(&shown, Layout::Pretty).expect("JSON"));
 }
