@@ -39,6 +39,7 @@ GET /v1/catalog/service/web
 GET /v1/catalog/node/dc1-server-0
 GET /v1/catalog/datacenters
 GET /v1/health/service/web
+GET /v1/health/service/none
 GET /v1/health/service/none?cached
 GET /v1/health/state/any
 GET /v1/health/node/dc1-server-0

@@ -1,4 +1,4 @@
-//! Realistic configurations and whether Tribune and Consul 1.8.7 accept each. The table next to the files explains the
+//! Realistic configurations and whether Tribune and Consul 1.21.4 accept each. The table next to the files explains the
 //! differences.
 //!
 //! An opt-in test verifies the Consul column, with the binary in `TRIBUNE_TEST_PEER`.
