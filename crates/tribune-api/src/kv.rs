@@ -15,9 +15,6 @@ use crate::query_parameters::QueryParameters;
 /// Default maximum size of a value, in bytes (`limits.kv_max_value_size`).
 pub const VALUE_BYTES_MAX: usize = 512 * 1024;
 
-/// Error text for a malformed session ID, returned wherever a session is looked up.
-pub const BAD_SESSION_ID: &str = "failed session lookup: index error: UUID must be 36 characters";
-
 /// An ID that no session has.
 const UNUSED_SESSION_ID: &str = "00000000-0000-0000-0000-000000000000";
 
@@ -131,7 +128,7 @@ pub fn parse_put(path: &str, query: &QueryParameters, body: &[u8]) -> Result<KvP
     } else if let Some(id) = query.get("acquire") {
         KvPutMode::Acquire(parse_session_id(id)?)
     } else if let Some(id) = query.get("release") {
-        KvPutMode::Release(parse_releasing_session(id)?)
+        KvPutMode::Release(parse_session_or_unused(id)?)
     } else {
         KvPutMode::Always
     };
@@ -156,8 +153,8 @@ fn refuse_conflict(query: &QueryParameters, names: &[&str]) -> Result<(), ApiErr
     Err(ApiError::bad_request(format!("Conflicting flags: {}\n", query.encode_sorted())))
 }
 
-/// Parses the ID of the session that releases a lock. A malformed ID is not an error, but a session that holds nothing.
-pub(crate) fn parse_releasing_session(id: &str) -> Result<SessionId, ApiError> {
+/// Parses the ID of a session that need not exist. A malformed ID is not an error, but an unknown session.
+pub fn parse_session_or_unused(id: &str) -> Result<SessionId, ApiError> {
     parse_session_id(if id.is_empty() || SessionId::new(id).is_ok() { id } else { UNUSED_SESSION_ID })
 }
 
@@ -166,7 +163,7 @@ pub(crate) fn parse_session_id(id: &str) -> Result<SessionId, ApiError> {
     if id.is_empty() {
         return Err(ApiError::server_error("missing session"));
     }
-    SessionId::new(id).map_err(|_| ApiError::server_error(BAD_SESSION_ID))
+    SessionId::new(id).map_err(|_| ApiError::server_error(format!("invalid session \"{id}\"")))
 }
 
 /// Returns the error for a body that exceeds the limit configured by `setting`.
@@ -228,7 +225,7 @@ mod tests {
             "strconv.ParseUint: parsing \"18446744073709551616\": value out of range"
         );
         assert_eq!(refused("acquire=").message, "missing session");
-        assert_eq!(refused("acquire=x").message, BAD_SESSION_ID);
+        assert_eq!(refused("acquire=x").message, "invalid session \"x\"");
         assert_eq!(parse_put("", &query(""), b"").unwrap_err().message, MISSING_KEY);
         assert_eq!(parse_delete("", &query("")).unwrap_err().message, MISSING_KEY);
         assert_eq!(parse_delete("k", &query("recurse&cas=1")).unwrap_err().status, 400);

@@ -75,7 +75,7 @@ impl KeyringRequest {
             let read = Self { key: object.take_text(&["Key"])? };
             object.finish(read)
         };
-        read().map_err(|error| ApiError::bad_request(format!("Bad request: Request decode failed: {error}")))
+        read().map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))
     }
 }
 

@@ -14,7 +14,7 @@ use crate::catalog::{NodeBody, NodeService};
 use crate::decode::{DecodeError, DecodeReason, ObjectDecoder, parse_body};
 use crate::error::ApiError;
 use crate::health::HealthCheck;
-use crate::kv::{parse_releasing_session, parse_session_id};
+use crate::kv::{parse_session_id, parse_session_or_unused};
 use crate::txn::{OPERATIONS_MAX, TxnFailure};
 
 /// A decoded request body: the operations, or the errors of the invalid ones.
@@ -146,7 +146,7 @@ impl KvOperationFields {
             "set" => self.to_put(KvPutMode::Always)?,
             "cas" => self.to_put(KvPutMode::OnlyAt(self.index))?,
             "lock" => self.to_put(KvPutMode::Acquire(self.parse_session()?))?,
-            "unlock" => self.to_put(KvPutMode::Release(parse_releasing_session(&self.session).map_err(found_late)?))?,
+            "unlock" => self.to_put(KvPutMode::Release(parse_session_or_unused(&self.session).map_err(found_late)?))?,
             "delete" => TxnOp::Kv(KvChange::Delete { key: self.require_key()?, only_at: None }),
             "delete-cas" => TxnOp::Kv(KvChange::Delete { key: self.require_key()?, only_at: Some(self.index) }),
             "delete-tree" => TxnOp::Kv(KvChange::DeleteTree(self.key.as_str().into())),
@@ -159,7 +159,7 @@ impl KvOperationFields {
                 TxnOp::KvRead(KvRead::CheckSession(self.require_key()?, session))
             }
             "check-not-exists" => TxnOp::KvRead(KvRead::CheckNotExists(self.require_key()?)),
-            other => return Err(found_late(ApiError::server_error(format!("unknown KV verb \"{other}\"")))),
+            other => return Err(found_late(ApiError::server_error(format!("unknown KV operation: {other}")))),
         })
     }
 

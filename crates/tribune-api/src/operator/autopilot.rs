@@ -38,16 +38,24 @@ pub struct AutopilotConfiguration {
     pub modify_index: u64,
 }
 
-/// Decodes an autopilot configuration from a request body. Omitted fields are zero, as in Consul.
+/// Decodes an autopilot configuration from a request body. Omitted fields get their defaults, as in Consul.
 pub fn decode_autopilot_configuration(body: &[u8]) -> Result<Config, ApiError> {
     let read = || {
         let mut object = ObjectDecoder::new(parse_body(body)?)?;
+        let defaults = Config::default();
+        let at_least_zero = |span: GoDuration| span.to_positive_duration().unwrap_or_default();
         let read = Config {
-            cleanup_dead_servers: object.take_bool(&["CleanupDeadServers"])?.unwrap_or(false),
-            last_contact_threshold: object.take_duration(&["LastContactThreshold"])?.unwrap_or_default(),
-            max_trailing_logs: object.take_count(&["MaxTrailingLogs"], u64::MAX)?,
+            cleanup_dead_servers: object.take_bool(&["CleanupDeadServers"])?.unwrap_or(defaults.cleanup_dead_servers),
+            last_contact_threshold: object
+                .take_go_duration(&["LastContactThreshold"])?
+                .map_or(defaults.last_contact_threshold, at_least_zero),
+            max_trailing_logs: object
+                .take_integer(&["MaxTrailingLogs"], 0..=i64::MAX)?
+                .map_or(defaults.max_trailing_logs, i64::unsigned_abs),
             min_quorum: object.take_count(&["MinQuorum"], u64::MAX)?,
-            server_stabilization_time: object.take_duration(&["ServerStabilizationTime"])?.unwrap_or_default(),
+            server_stabilization_time: object
+                .take_go_duration(&["ServerStabilizationTime"])?
+                .map_or(defaults.server_stabilization_time, at_least_zero),
             redundancy_zone_tag: object.take_text(&["RedundancyZoneTag"])?.into(),
             disable_upgrade_migration: object.take_bool(&["DisableUpgradeMigration"])?.unwrap_or(false),
             upgrade_version_tag: object.take_text(&["UpgradeVersionTag"])?.into(),
@@ -58,7 +66,7 @@ pub fn decode_autopilot_configuration(body: &[u8]) -> Result<Config, ApiError> {
         }
         object.finish(read)
     };
-    read().map_err(|error| ApiError::bad_request(format!("Bad request: Error parsing autopilot config: {error}")))
+    read().map_err(|error| ApiError::bad_request(format!("Error parsing autopilot config: {error}")))
 }
 
 impl From<&Versioned<Config>> for AutopilotConfiguration {

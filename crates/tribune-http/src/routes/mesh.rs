@@ -32,16 +32,11 @@ pub(crate) fn datacenter_routes() -> Router<Guarded<ServerContext>> {
         .route("/v1/connect/intentions/check", get(check_intention))
         .route("/v1/connect/intentions/{*rest}", get(refuse_intention))
         .route("/v1/health/ingress/{*name}", get(list_nothing))
-        .route("/v1/catalog/gateway-services/{*name}", get(list_gateway_services))
+        .route("/v1/catalog/gateway-services/{*name}", get(list_nothing))
 }
 
 pub(super) async fn list_nothing(read: DatacenterRead) -> Result<Response, Error> {
     respond_constant(&read, json!([])).await
-}
-
-/// Responds with `null`, as Consul does.
-async fn list_gateway_services(read: DatacenterRead) -> Result<Response, Error> {
-    respond_constant(&read, Value::Null).await
 }
 
 /// Responds with a constant. A blocking query returns when it times out.

@@ -4,7 +4,7 @@ use axum::Router;
 use axum::response::Response;
 use axum::routing::{get, put};
 use bytes::Bytes;
-use tribune_api::kv::BAD_SESSION_ID;
+use tribune_api::kv::parse_session_or_unused;
 use tribune_api::session::{SessionCreateRequest, SessionCreateResponse, SessionJson};
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, Resource};
@@ -44,10 +44,7 @@ async fn create_session(context: Authorized<ServerContext>, query: Query, body: 
 }
 
 async fn destroy_session(context: Authorized<ServerContext>, id: PathTail, query: Query) -> Result<JsonBody, Error> {
-    let Ok(id) = SessionId::new(id.require(MISSING_SESSION)?) else {
-        // No session has a malformed ID, and destroying a missing session succeeds.
-        return Ok(json::to_vec(&true, query.layout)?.into());
-    };
+    let id = parse_session_or_unused(id.require(MISSING_SESSION)?)?;
     let command = Command::Session(Box::new(SessionChange::Destroy(id)));
     context.apply_and_confirm(command, query.layout).await
 }
@@ -79,7 +76,7 @@ async fn renew_session(context: Authorized<ServerContext>, id: PathTail, query: 
 }
 
 async fn get_session(id: PathTail, read: DatacenterRead) -> Result<Response, Error> {
-    let id = session_id(&id)?;
+    let id = parse_session_or_unused(id.require(MISSING_SESSION)?)?;
     let query = CacheableQuery::new("/v1/session/info/", id.as_str(), Topic::Session(id.clone()));
     let list = move |view: View<'_>, layout| json::list_to_vec(view.session(&id).map(SessionJson), layout);
     read.respond_without_consistency(query, list).await
@@ -97,9 +94,4 @@ async fn list_sessions(read: DatacenterRead) -> Result<Response, Error> {
     let query = CacheableQuery::new("/v1/session/list", "", Topic::Sessions);
     let list = |view: View<'_>, layout| json::list_to_vec(view.sessions().map(SessionJson), layout);
     read.respond_without_consistency(query, list).await
-}
-
-/// Parses the session ID in a path.
-fn session_id(id: &PathTail) -> Result<SessionId, ApiError> {
-    SessionId::new(id.require(MISSING_SESSION)?).map_err(|_| ApiError::server_error(BAD_SESSION_ID))
 }

@@ -286,13 +286,9 @@ async fn raft_configuration_is_listed_and_changed() {
     assert!(!response.headers.contains_key("x-consul-index"));
 
     let delete = async |query: &str| node.request(Request::delete(format!("/v1/operator/raft/peer{query}")), "").await;
-    let neither =
-        "Bad request: Must specify either ?id with the server's ID or ?address with IP:port of peer to remove";
+    let neither = "Must specify either ?id with the server's ID or ?address with IP:port of peer to remove";
     assert_eq!(delete("").await.status_and_text(), (400, neither));
-    assert_eq!(
-        delete("?id=a&address=b").await.status_and_text(),
-        (400, "Bad request: Must specify only one of ?id or ?address")
-    );
+    assert_eq!(delete("?id=a&address=b").await.status_and_text(), (400, "Must specify only one of ?id or ?address"));
     assert_eq!(delete("?id=x").await.status_and_text(), (500, "id \"x\" was not found in the Raft configuration"));
     assert_eq!(
         delete("?address=1.2.3.4:5").await.status_and_text(),
@@ -398,11 +394,11 @@ async fn autopilot_configuration_is_stored_in_the_log() {
 
     let shown = node.get(path).await.json();
     assert_eq!((&shown["LastContactThreshold"], &shown["MaxTrailingLogs"]), (&json!("300ms"), &json!(200)));
-    assert_eq!(shown["ServerStabilizationTime"], json!("0s"));
+    assert_eq!(shown["ServerStabilizationTime"], json!("10s"));
     let index = shown["ModifyIndex"].as_u64().unwrap();
     assert_eq!(node.put(&format!("{path}?cas={}", index + 1), "{}").await.status_and_text(), (200, "false"));
     assert_eq!(node.put(&format!("{path}?cas={index}"), "{}").await.status_and_text(), (200, "true"));
-    assert_eq!(node.get(path).await.json()["MaxTrailingLogs"], json!(0));
+    assert_eq!(node.get(path).await.json()["MaxTrailingLogs"], json!(250));
 
     for (query, body, text) in [
         ("?cas=x", "{}", "Error parsing cas value: strconv.ParseUint: parsing \"x\": invalid syntax"),
@@ -411,7 +407,7 @@ async fn autopilot_configuration_is_stored_in_the_log() {
         ("", r#"{"LastContactThreshold":"x"}"#, "Error parsing autopilot config: time: invalid duration \"x\""),
     ] {
         let response = node.put(&format!("{path}{query}"), body).await;
-        assert_eq!(response.status_and_text(), (400, format!("Bad request: {text}").as_str()));
+        assert_eq!(response.status_and_text(), (400, text));
     }
 }
 
@@ -437,12 +433,12 @@ async fn keyring_is_listed_and_changed() {
         ("local-only=x", "Error parsing local-only: strconv.ParseBool: parsing \"x\": invalid syntax"),
     ] {
         let response = node.get(&format!("{path}?{query}")).await;
-        assert_eq!(response.status_and_text(), (400, format!("Bad request: {text}").as_str()));
+        assert_eq!(response.status_and_text(), (400, text));
     }
 
     let refused = node.put(&format!("{path}?local-only=true"), body).await;
     assert!(refused.text().ends_with("local-only can only be set for list requests"));
-    assert_eq!(node.put(path, "").await.status_and_text(), (400, "Bad request: Request decode failed: EOF"));
+    assert_eq!(node.put(path, "").await.status_and_text(), (400, "Request decode failed: EOF"));
 }
 
 #[tokio::test]

@@ -69,7 +69,6 @@ async fn invalid_sessions_return_consul_errors() {
         assert_eq!(node.put("/v1/session/create", body).await.status_and_text(), (status, text), "{body}");
     }
 
-    const NO_ID: &str = "failed session lookup: index error: UUID must be 36 characters";
     for (response, expected) in [
         (node.get("/v1/session/info/").await, (400, "Missing session")),
         (node.get("/v1/session/node/").await, (400, "Missing node name")),
@@ -77,7 +76,7 @@ async fn invalid_sessions_return_consul_errors() {
         (node.put("/v1/session/destroy/", "").await, (400, "Missing session")),
         (node.put("/v1/session/destroy/x", "").await, (200, "true")),
         (node.put("/v1/session/renew/x", "").await, (404, "Session id 'x' not found")),
-        (node.get("/v1/session/info/x").await, (500, NO_ID)),
+        (node.get("/v1/session/info/x").await, (200, "[]")),
     ] {
         assert_eq!(response.status_and_text(), expected);
     }

@@ -112,6 +112,6 @@ async fn requests_beyond_the_limits_are_refused() {
     let wrong = transact(&node, json!([{"KV": {"Verb": "get-or-else", "Key": "a"}}, {"KV": {"Verb": "set"}}])).await;
     assert_eq!(wrong.status, 409);
     let body: Value = serde_json::from_slice(&wrong.body).unwrap();
-    assert_eq!(body["Errors"][0], json!({"OpIndex": 0, "What": "unknown KV verb \"get-or-else\""}));
+    assert_eq!(body["Errors"][0], json!({"OpIndex": 0, "What": "unknown KV operation: get-or-else"}));
     assert_eq!(body["Errors"][1], json!({"OpIndex": 1, "What": "Must provide key"}));
 }

@@ -36,7 +36,7 @@ async fn set_configuration(context: Authorized<ServerContext>, query: Query, bod
         None => None,
         Some(text) => Some(Index(text.parse().map_err(|_| {
             ApiError::bad_request(format!(
-                "Bad request: Error parsing cas value: strconv.ParseUint: parsing \"{text}\": invalid syntax"
+                "Error parsing cas value: strconv.ParseUint: parsing \"{text}\": invalid syntax"
             ))
         })?)),
     };

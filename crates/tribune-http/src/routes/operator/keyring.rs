@@ -42,7 +42,7 @@ async fn change_keyring(
 ) -> Result<HeaderMap, Error> {
     let key = KeyringRequest::from_body(&body)?.key;
     if is_local_only(&query)? {
-        let text = "Bad request: Invalid use of local-only: local-only can only be set for list requests";
+        let text = "Invalid use of local-only: local-only can only be set for list requests";
         return Err(ApiError::bad_request(text).into());
     }
 
@@ -66,7 +66,7 @@ fn is_local_only(query: &Query) -> Result<bool, ApiError> {
         None => Ok(false),
         Some(text) => parse_bool(text).ok_or_else(|| {
             ApiError::bad_request(format!(
-                "Bad request: Error parsing local-only: strconv.ParseBool: parsing \"{text}\": invalid syntax"
+                "Error parsing local-only: strconv.ParseBool: parsing \"{text}\": invalid syntax"
             ))
         }),
     }
@@ -74,12 +74,10 @@ fn is_local_only(query: &Query) -> Result<bool, ApiError> {
 
 fn check_relay_factor(text: &str) -> Result<(), ApiError> {
     let number: i64 = text.parse().map_err(|_| {
-        ApiError::bad_request(format!(
-            "Bad request: Error parsing relay factor: strconv.Atoi: parsing \"{text}\": invalid syntax"
-        ))
+        ApiError::bad_request(format!("Error parsing relay factor: strconv.Atoi: parsing \"{text}\": invalid syntax"))
     })?;
     if !(0..=5).contains(&number) {
-        let text = "Bad request: Invalid relay-factor: Relay factor must be in range: [0, 5]";
+        let text = "Invalid relay-factor: Relay factor must be in range: [0, 5]";
         return Err(ApiError::bad_request(text));
     }
     Ok(())

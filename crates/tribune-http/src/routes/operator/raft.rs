@@ -36,12 +36,12 @@ async fn remove_peer(context: Authorized<ServerContext>, query: Query, call: For
         (Some(id), None) => ("id", id),
         (None, Some(address)) => ("address", address),
         (None, None) => {
-            let text = "Bad request: Must specify either ?id with the server's ID or ?address with IP:port of \
+            let text = "Must specify either ?id with the server's ID or ?address with IP:port of \
                         peer to remove";
             return Err(ApiError::bad_request(text).into());
         }
         (Some(_), Some(_)) => {
-            return Err(ApiError::bad_request("Bad request: Must specify only one of ?id or ?address").into());
+            return Err(ApiError::bad_request("Must specify only one of ?id or ?address").into());
         }
     };
     context.forward_unless_leader(&query, call).await?;
