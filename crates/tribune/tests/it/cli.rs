@@ -471,7 +471,8 @@ fn kv_commands_put_get_export_import_and_delete() {
     node.check("kv put app/a 1", 0, "Success! Data written to: app/a\n", "");
     node.check("kv put offset -1", 0, "Success! Data written to: offset\n", "");
     node.check("kv get offset", 0, "-1\n", "");
-    node.check("kv put -cas offset 2", 1, "", "Must specify -modify-index with -cas!");
+    let exists = "Error! Did not write to offset: CAS performed with index=0 and key already exists.";
+    node.check("kv put -cas offset 2", 1, "", exists);
     node.check("kv put -flags=7 app/b/c x", 0, "Success! Data written to: app/b/c\n", "");
     node.check("kv get app/a", 0, "1\n", "");
     node.check("kv get /app/a", 0, "1\n", "");

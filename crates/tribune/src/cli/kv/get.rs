@@ -25,7 +25,7 @@ pub(in crate::cli) struct KvGetArguments {
     /// Lists the keys with the given prefix and their values.
     #[arg(long)]
     recurse: bool,
-    /// Separator at which -keys truncates names. Empty shows full names.
+    /// Separator at which -keys truncates names, except with -recurse. Empty shows full names.
     #[arg(long, value_name = "TEXT", default_value = "/")]
     separator: String,
     /// The key, or the prefix with -keys and -recurse.
@@ -44,8 +44,14 @@ pub(super) fn run(arguments: &KvGetArguments) -> CommandResult {
     }
 
     let failure = "Error querying Consul agent";
+    if arguments.keys && arguments.recurse && arguments.detailed && !arguments.format.is_json() {
+        let pairs = arguments.scope.query(failure, kv::get_tree(key))?;
+        let entries: Vec<String> = pairs.iter().map(|pair| format_metadata(pair) + "\n").collect();
+        return succeed_with(entries.join("\n"));
+    }
     if arguments.keys {
-        let names = arguments.scope.query(failure, kv::list_names(key, &arguments.separator))?;
+        let separator = if arguments.recurse { "" } else { arguments.separator.as_str() };
+        let names = arguments.scope.query(failure, kv::list_names(key, separator))?;
         return arguments.format.print(&names, |names| names.iter().map(|name| format!("{name}\n")).collect());
     }
     if arguments.recurse {
@@ -90,14 +96,17 @@ fn format_value(pair: &KvPair, base64: bool) -> Vec<u8> {
     if base64 { STANDARD.encode(&pair.value).into_bytes() } else { pair.value.clone() }
 }
 
-fn format_details(pair: &KvPair, base64: bool) -> Vec<u8> {
+fn format_metadata(pair: &KvPair) -> String {
     let session = if pair.session.is_empty() { "-" } else { &pair.session };
-    let text = format!(
+    format!(
         "CreateIndex      {}\nFlags            {}\nKey              {}\nLockIndex        {}\n\
-         ModifyIndex      {}\nSession          {session}\nValue            ",
+         ModifyIndex      {}\nSession          {session}\n",
         pair.create_index, pair.flags, pair.key, pair.lock_index, pair.modify_index
-    );
-    let mut out = text.into_bytes();
+    )
+}
+
+fn format_details(pair: &KvPair, base64: bool) -> Vec<u8> {
+    let mut out = format!("{}Value            ", format_metadata(pair)).into_bytes();
     out.extend(format_value(pair, base64));
     out
 }

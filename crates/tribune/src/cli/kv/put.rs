@@ -27,7 +27,7 @@ pub(in crate::cli) struct KvPutArguments {
     /// Writes only if the key's modify index equals -modify-index. With 0, writes only if the key does not exist.
     #[arg(long)]
     cas: bool,
-    /// Expected modify index, for -cas.
+    /// Expected modify index, for -cas. Defaults to 0.
     #[arg(long, value_name = "INDEX", value_parser = parse_whole_number)]
     modify_index: Option<u64>,
     /// An unsigned integer stored with the key.
@@ -73,9 +73,8 @@ fn apply_conditions(arguments: &KvPutArguments, put: KvPutRequest) -> anyhow::Re
         bail!("Cannot specify -cas with -acquire or -release!");
     }
     Ok(match (arguments.cas, arguments.modify_index) {
-        (true, None) => bail!("Must specify -modify-index with -cas!"),
         (false, Some(1..)) => bail!("Cannot specify -modify-index without -cas!"),
-        (true, Some(index)) => put.cas(index),
+        (true, index) => put.cas(index.unwrap_or(0)),
         _ if arguments.acquire => put.acquire(&arguments.session),
         _ if arguments.release => put.release(&arguments.session),
         _ => put,
@@ -84,6 +83,9 @@ fn apply_conditions(arguments: &KvPutArguments, put: KvPutRequest) -> anyhow::Re
 
 fn result_message(arguments: &KvPutArguments, key: &str, written: bool) -> anyhow::Result<String> {
     Ok(match written {
+        false if arguments.cas && matches!(arguments.modify_index, None | Some(0)) => {
+            bail!("Error! Did not write to {key}: CAS performed with index=0 and key already exists.")
+        }
         false if arguments.cas => bail!("Error! Did not write to {key}: CAS failed"),
         false if arguments.acquire => bail!("Error! Did not acquire lock"),
         false if arguments.release => bail!("Error! Did not release lock"),
