@@ -23,8 +23,8 @@ pub(in crate::cli) trait ManagedObject: AclEntry + PrintableObject {
     const KEY_NAME: &'static str = "ID";
     /// The flag that selects an object by its ID.
     const ID_FLAG: &'static str = "id";
-    /// An alias for a built-in object, and that object's ID.
-    const ALIAS: Option<(&'static str, &'static str)> = None;
+    /// The aliases of built-in objects, with their IDs.
+    const ALIASES: &'static [(&'static str, &'static str)] = &[];
     /// The column headings of a table of such objects.
     const COLUMNS: &'static [&'static str];
 
@@ -39,7 +39,11 @@ pub(in crate::cli) trait ManagedObject: AclEntry + PrintableObject {
 
 /// Returns the full ID of the object whose ID starts with `start`.
 pub(super) fn find_id<T: ManagedObject>(scope: &ScopeArguments, failure: &str, start: &str) -> anyhow::Result<String> {
-    if let Some((_, id)) = T::ALIAS.filter(|(alias, _)| *alias == start) {
+    // An unset shell variable would otherwise match the only object.
+    if start.is_empty() {
+        bail!("{failure}: the ID is empty");
+    }
+    if let Some(&(_, id)) = T::ALIASES.iter().find(|(alias, _)| *alias == start) {
         return Ok(id.to_owned());
     }
     if start.len() == UUID_LENGTH {

@@ -118,8 +118,10 @@ impl PolicyContent {
 
 impl ManagedObject for PolicyEntry {
     const NOUN: &'static str = "policy";
-    const ALIAS: Option<(&'static str, &'static str)> =
-        Some(("global-management", "00000000-0000-0000-0000-000000000001"));
+    const ALIASES: &'static [(&'static str, &'static str)] = &[
+        ("global-management", "00000000-0000-0000-0000-000000000001"),
+        ("builtin/global-read-only", "00000000-0000-0000-0000-000000000002"),
+    ];
     const COLUMNS: &'static [&'static str] = &["ID", "Name", "Datacenters", "Description"];
 
     fn cells(&self) -> Vec<String> {

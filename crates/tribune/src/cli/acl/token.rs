@@ -202,7 +202,7 @@ fn update(arguments: &TokenUpdateArguments) -> CommandResult {
 impl ManagedObject for TokenEntry {
     const NOUN: &'static str = "token";
     const ID_FLAG: &'static str = "accessor-id";
-    const ALIAS: Option<(&'static str, &'static str)> = Some(("anonymous", object::ANONYMOUS_ID));
+    const ALIASES: &'static [(&'static str, &'static str)] = &[("anonymous", object::ANONYMOUS_ID)];
     const COLUMNS: &'static [&'static str] = &["AccessorID", "Description", "Scope", "Expires", "Grants"];
 
     fn cells(&self) -> Vec<String> {
