@@ -1,5 +1,6 @@
 //! Flags shared by the commands for all ACL object kinds: object selection and output format.
 
+use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
 
 use anyhow::bail;
@@ -9,7 +10,7 @@ use tribune_client::acl;
 use super::object::{self, ManagedObject};
 use super::object_text::{PrintableObject, format_list};
 use crate::cli::connection::ScopeArguments;
-use crate::cli::output::{CommandResult, format_table, succeed_with};
+use crate::cli::output::{CommandResult, format_table, replace_controls, succeed_with};
 
 /// Output options. An unknown format is rejected before any request is sent.
 #[derive(Debug, clap::Args)]
@@ -41,6 +42,17 @@ impl ObjectFormat {
         match self.format {
             FormatName::Json => succeed_with(json::to_vec(object, json::Layout::Pretty)?),
             FormatName::Pretty => succeed_with(object.describe(self.meta).format(T::LABEL_WIDTH) + "\n"),
+        }
+    }
+
+    /// Prints the keys of a map, or all of it as JSON.
+    pub(super) fn print_names<T: PrintableObject>(&self, objects: &BTreeMap<String, T>) -> CommandResult {
+        match self.format {
+            FormatName::Json => succeed_with(json::to_vec(objects, json::Layout::Pretty)?),
+            FormatName::Pretty => {
+                let names: String = objects.keys().map(|name| replace_controls(name) + "\n").collect();
+                succeed_with(names + "\n")
+            }
         }
     }
 

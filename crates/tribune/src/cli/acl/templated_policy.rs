@@ -63,7 +63,7 @@ pub(super) fn run(command: &AclTemplatedPolicyCommand) -> CommandResult {
     match command {
         AclTemplatedPolicyCommand::List(TemplateListArguments { format, scope }) => {
             let all = scope.query("Failed to retrieve the templated policies list", acl::templated_policies())?;
-            format.print_list(&all.into_values().collect::<Vec<_>>())
+            format.print_names(&all)
         }
         AclTemplatedPolicyCommand::Preview(arguments) => preview(arguments),
         AclTemplatedPolicyCommand::Read(TemplateReadArguments { name, format, scope }) => {
@@ -98,7 +98,7 @@ impl PrintableObject for PolicyTemplateBody {
     const HEADING: Option<&'static str> = Some("Name");
     const LABEL_WIDTH: usize = 17;
 
-    fn describe(&self, _: bool) -> ObjectText {
+    fn describe(&self, meta: bool) -> ObjectText {
         let text = ObjectText::default().field("Name", &self.template_name);
         let text = text.field_if_set("Description", Some(&self.description));
         let variables = variables_of(&self.schema);
@@ -106,7 +106,11 @@ impl PrintableObject for PolicyTemplateBody {
             true => format!("tribune acl token create -templated-policy {}", self.template_name),
             false => format!("tribune acl token create -templated-policy {} -var name:VALUE", self.template_name),
         };
-        text.list("Input variables", variables).list("Example usage", vec![usage])
+        let text = text.list("Input variables", variables).list("Example usage", vec![usage]);
+        if !meta {
+            return text;
+        }
+        text.ending(format!("Schema:\n{}\n\nRaw Template:\n{}\n", self.schema, self.template))
     }
 }
 
