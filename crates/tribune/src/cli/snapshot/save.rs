@@ -29,8 +29,8 @@ pub(in crate::cli) struct SnapshotSaveArguments {
     /// The product that can restore the file.
     #[arg(long, default_value = "tribune", value_parser = ["tribune", "consul"])]
     format: String,
-    /// Adds details of the queried agent to the file name, before its extension. Separate several with commas.
-    #[arg(long, value_name = "DETAILS", value_delimiter = ',', value_parser = ["version", "dc", "node", "status"])]
+    /// Adds the agent's `version`, its `dc` or both to the file name, before its extension. Separate them with a comma.
+    #[arg(long, value_name = "DETAILS", value_delimiter = ',')]
     append_filename: Vec<String>,
     #[command(flatten)]
     scope: ScopeArguments,
@@ -62,23 +62,26 @@ pub(in crate::cli) fn run(arguments: &SnapshotSaveArguments) -> CommandResult {
     succeed_with(saved_message(&meta))
 }
 
-/// Applies `-append-filename`. As in Consul, the order of the details is fixed: `a-1.21.4-dc1-node1-leader.snap`.
+/// Applies `-append-filename`. As in Consul, the order of the details is fixed: `a-1.21.4-dc1.snap`.
 fn append_details(file: &Path, arguments: &SnapshotSaveArguments) -> anyhow::Result<PathBuf> {
     if arguments.append_filename.is_empty() {
         return Ok(file.to_owned());
     }
     let info = arguments.scope.connection.query("Error querying Consul agent", agent::info())?;
-    let leader = info.stats.get("consul").and_then(|stats| stats.get("leader"));
     let details = [
         ("version", info.config.version.as_str()),
         ("dc", arguments.scope.datacenter().unwrap_or(&info.config.datacenter)),
-        ("node", info.config.node_name.as_str()),
-        ("status", if leader.is_some_and(|value| value == "true") { "leader" } else { "follower" }),
     ];
+    for wanted in &arguments.append_filename {
+        // Consul ignores the others, so an error would stop existing backup jobs.
+        if !details.iter().any(|(detail, _)| wanted == detail) {
+            eprintln!("Ignoring {wanted:?} in -append-filename: use version or dc");
+        }
+    }
     let mut name = file.file_stem().unwrap_or_default().to_owned();
     for (detail, value) in details {
         if arguments.append_filename.iter().any(|wanted| wanted == detail) {
-            // A node name must not select another directory.
+            // The agent's answer must not select another directory.
             name.push(format!("-{}", value.replace('/', "_")));
         }
     }
