@@ -25,7 +25,7 @@ const LOG_BYTES_MAX: usize = 64 << 20;
 const INTERVAL_MIN: Duration = Duration::from_secs(5);
 
 /// The available capture targets.
-const TARGETS: [&str; 5] = ["agent", "cluster", "host", "logs", "metrics"];
+const TARGETS: [&str; 6] = ["agent", "cluster", "host", "logs", "members", "metrics"];
 
 /// Captures an agent's state, logs and metrics into an archive. Review the archive before sharing it.
 #[derive(Debug, clap::Args)]
@@ -33,10 +33,13 @@ pub(super) struct DebugArguments {
     /// Duration of the capture.
     #[arg(long, default_value = "2m", value_parser = parse_duration)]
     duration: Duration,
+    /// Accepted only to explain that past events cannot be captured.
+    #[arg(long, hide = true)]
+    since: Option<String>,
     /// Interval between metrics samples.
     #[arg(long, default_value = "30s", value_parser = parse_duration)]
     interval: Duration,
-    /// Captures only this target: agent, cluster, host, logs or metrics. Can be repeated.
+    /// Captures only this target: agent, members (or cluster), host, logs or metrics. Can be repeated.
     #[arg(long, value_name = "WHAT", value_parser = TARGETS)]
     capture: Vec<String>,
     /// Path of the archive. The extension .tar.gz is appended.
@@ -52,6 +55,12 @@ pub(super) struct DebugArguments {
 }
 
 pub(super) fn run(arguments: &DebugArguments) -> CommandResult {
+    if arguments.since.as_ref().is_some_and(|since| !since.is_empty()) {
+        bail!(
+            "-since is not supported: use -duration to capture from now on, `tribune history -since` for past \
+             changes, or the system journal for past logs"
+        );
+    }
     if arguments.interval < INTERVAL_MIN {
         bail!("interval must be at least {}", GoDuration::from(INTERVAL_MIN));
     }
@@ -86,7 +95,8 @@ type ArchivedFiles = Vec<(String, Vec<u8>)>;
 
 impl DebugArguments {
     fn captures(&self, target: &str) -> bool {
-        self.capture.is_empty() || self.capture.iter().any(|requested| requested == target)
+        let is_target = |requested: &String| requested == target || (requested == "members" && target == "cluster");
+        self.capture.is_empty() || self.capture.iter().any(is_target)
     }
 }
 
