@@ -153,9 +153,10 @@ impl GrantOwner {
     }
 }
 
-/// Sorts identities by service name and merges the datacenters of duplicates. An empty datacenter list means all.
+/// Sorts identities by service name and merges the datacenters of duplicates. An empty list means all datacenters, but
+/// as in Consul, it does not widen a duplicate that names some.
 fn merge_services(services: &[(String, Vec<String>)], owner: GrantOwner) -> Result<Vec<ServiceIdentity>, ApiError> {
-    let mut merged = BTreeMap::<&str, Vec<SmolStr>>::new();
+    let mut merged = BTreeMap::<&str, BTreeSet<SmolStr>>::new();
     for (name, datacenters) in services {
         if name.is_empty() {
             let text = format!("Service identity is missing the service name field {}", owner.error_suffix());
@@ -170,20 +171,15 @@ fn merge_services(services: &[(String, Vec<String>)], owner: GrantOwner) -> Resu
             return Err(ApiError::server_error(text));
         }
 
-        let new = datacenters.iter().map(SmolStr::from);
-        match merged.get_mut(name.as_str()) {
-            Some(known) if known.is_empty() || datacenters.is_empty() => known.clear(),
-            Some(known) => {
-                let new: Vec<_> = new.filter(|datacenter| !known.contains(datacenter)).collect();
-                known.extend(new);
-            }
-            None => drop(merged.insert(name, new.collect())),
-        }
+        merged.entry(name).or_default().extend(datacenters.iter().map(SmolStr::from));
     }
 
     Ok(merged
         .into_iter()
-        .map(|(service, datacenters)| ServiceIdentity { service: service.into(), datacenters })
+        .map(|(service, datacenters)| ServiceIdentity {
+            service: service.into(),
+            datacenters: datacenters.into_iter().collect(),
+        })
         .collect())
 }
 
