@@ -411,9 +411,10 @@ fn ports(program: &Program) -> Result<Value> {
         );
     }
     let free = (0..4).map(|_| free_port()).collect::<Result<Vec<_>>>()?;
-    Ok(
-        json!({"http": free[0], "dns": free[1], "server": free[2], "serf_lan": free[3], "serf_wan": -1, "https": -1, "grpc": -1}),
-    )
+    Ok(json!({
+        "http": free[0], "dns": free[1], "server": free[2], "serf_lan": free[3],
+        "serf_wan": -1, "https": -1, "grpc": -1, "grpc_tls": -1,
+    }))
 }
 
 /// Merges objects recursively and replaces all other values.

@@ -136,8 +136,8 @@ impl Scenario {
             merge_json(&mut configuration, &access_control::configuration());
         }
         if program.is_consul() {
-            // By default, Consul enables its service mesh and listens on a fixed port for gRPC.
-            let ports = json!({"grpc_tls": -1, "serf_wan": free_port()?});
+            // By default, Consul enables its service mesh.
+            let ports = json!({"serf_wan": free_port()?});
             merge_json(&mut configuration, &json!({"connect": {"enabled": false}, "ports": ports}));
         }
 

@@ -111,7 +111,7 @@ impl Site {
         let authority = Arc::new(CertificateAuthority::create(&Program::Tribune).unwrap());
         let site = Self::launch("dc1", servers, authority, &json!({}));
         let root = site.consul_api(0);
-        root.wait_for("/v1/acl/policies", has_length(1));
+        root.wait_for("/v1/acl/policies", |policies| policies.get(0).is_some());
         for (name, rules) in
             [("discovery", DISCOVERY_RULES), ("app", APP_RULES), ("agent", r#"node_prefix "" { policy = "write" }"#)]
         {
