@@ -374,7 +374,10 @@ paths:
         the wrong registry is in charge, or if the migration is finished.
       parameters:
         - {name: action, in: path, required: true, schema: {type: string, enum: [check, run, undo, finish]}}
-        - {name: force, in: query, description: Proceed despite warnings., schema: {type: boolean}}
+        - name: accept
+          in: query
+          description: The risk of the warnings to proceed despite. Can be repeated.
+          schema: {type: string}
       responses:
         "200":
           description: The new job.
@@ -1020,6 +1023,7 @@ components:
             type: object
             properties:
               Severity: {type: string, enum: [Note, Warning, Error]}
+              Risk: {type: string, description: The name by which a warning is accepted.}
               Text: {type: string}
         PauseMillis: {type: integer, nullable: true}
         Done: {type: boolean}

@@ -1,5 +1,10 @@
 //! Bodies of `/v1/tribune/takeover`: the live migration from Consul.
 
+use std::collections::BTreeSet;
+use std::fmt;
+use std::str::FromStr;
+
+use serde::de::value::{Error as NameError, StrDeserializer};
 use serde::{Deserialize, Serialize};
 use tribune_core::takeover::ActiveRegistry;
 
@@ -84,11 +89,23 @@ pub struct TakeoverJob {
     pub error: Option<String>,
 }
 
+impl TakeoverJob {
+    /// Returns the risks that the findings warn of.
+    pub fn risks(&self) -> BTreeSet<TakeoverRisk> {
+        let risk_of = |finding: &TakeoverFinding| match finding.severity {
+            FindingSeverity::Warning(risk) => Some(risk),
+            FindingSeverity::Note | FindingSeverity::Error => None,
+        };
+        self.findings.iter().filter_map(risk_of).collect()
+    }
+}
+
 /// An observation about a migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct TakeoverFinding {
     /// Whether it prevents a switch.
+    #[serde(flatten)]
     pub severity: FindingSeverity,
     /// The observation and what to do about it.
     pub text: String,
@@ -96,11 +113,102 @@ pub struct TakeoverFinding {
 
 /// The effect of a finding on a switch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(tag = "Severity", content = "Risk")]
 pub enum FindingSeverity {
     /// None.
     Note,
-    /// The switch must be forced.
-    Warning,
+    /// The operator must accept the risk.
+    Warning(TakeoverRisk),
     /// The switch is impossible.
     Error,
+}
+
+/// The name of a warning, by which an operator accepts it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum TakeoverRisk {
+    /// Secondary datacenters that run Consul would miss changes to global ACL objects.
+    AclReplication,
+    /// Consul has tokens, but Tribune would not enforce them.
+    AclsDisabled,
+    /// An agent has no token to register its node with.
+    AgentToken,
+    /// A client writes directly to Consul.
+    BypassedProxy,
+    /// Other nodes would reject an agent's certificate.
+    Certificates,
+    /// The status of a health check would change.
+    CheckStatus,
+    /// The default ACL policies differ.
+    DefaultPolicy,
+    /// Another site still depends on this Consul.
+    DependentSites,
+    /// Tribune does not know an agent's DNS token.
+    DnsToken,
+    /// A Tribune agent is not in Consul's catalog.
+    ExtraAgents,
+    /// A Tribune agent does not take part in the switch.
+    FailedAgents,
+    /// A Consul agent has no Tribune agent in front of it.
+    MissingAgents,
+    /// Cluster peerings end, with everything that depends on them.
+    Peerings,
+    /// Instances or checks would be added, changed or removed.
+    Registrations,
+    /// The target does not accept some records.
+    RejectedRecords,
+    /// Writes from datacenters that run Consul would be lost.
+    RemoteWrites,
+    /// Consul's agent may have outdated service files.
+    ServiceFiles,
+    /// The target has no use for some records.
+    SkippedRecords,
+    /// Other datacenters could no longer be queried.
+    UnreachableDatacenters,
+    /// The watches of Consul's agent would report outdated data.
+    Watches,
+}
+
+impl TakeoverRisk {
+    /// Returns the command-line flag that accepts this risk.
+    pub fn flag(self) -> String {
+        format!("-accept={self}")
+    }
+}
+
+impl fmt::Display for TakeoverRisk {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(formatter)
+    }
+}
+
+impl FromStr for TakeoverRisk {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Self, String> {
+        let parsed = Self::deserialize(StrDeserializer::<NameError>::new(name));
+        parsed.map_err(|error| error.to_string().replacen("variant", "risk", 1))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_risk_has_the_same_name_in_flags_and_in_json() {
+        let risk = TakeoverRisk::CheckStatus;
+        assert_eq!(risk.to_string().parse(), Ok(risk));
+        assert!("all".parse::<TakeoverRisk>().unwrap_err().contains("`check-status`"));
+        for (severity, body) in [
+            (FindingSeverity::Warning(risk), json!({"Severity": "Warning", "Risk": "check-status", "Text": "a"})),
+            (FindingSeverity::Note, json!({"Severity": "Note", "Text": "a"})),
+        ] {
+            let finding = TakeoverFinding { severity, text: "a".to_owned() };
+            assert_eq!(json!(finding), body);
+            assert_eq!(serde_json::from_value::<TakeoverFinding>(body).unwrap(), finding);
+        }
+    }
 }

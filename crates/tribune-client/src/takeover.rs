@@ -1,7 +1,7 @@
 //! The live migration from Consul: `/v1/tribune/takeover`. Only agents with a `takeover` block serve it.
 
 use http::Method;
-pub use tribune_api::takeover::{TakeoverAction, TakeoverJob, TakeoverRoute};
+pub use tribune_api::takeover::{TakeoverAction, TakeoverJob, TakeoverRisk, TakeoverRoute};
 
 use crate::api_query::ApiQuery;
 use crate::client::Client;
@@ -19,10 +19,18 @@ pub fn job(id: &str) -> ApiQuery<TakeoverJob> {
 }
 
 impl Client {
-    /// Starts a job on the leader, and returns it without waiting for its end. `force` overrides its warnings.
-    pub async fn start_takeover(&self, action: TakeoverAction, force: bool) -> Result<TakeoverJob, Error> {
-        let request = ApiRequest::put(&["tribune", "takeover", action.as_str()]);
-        self.send_change_and_decode(&request.with_optional("force", force.then_some(""))).await
+    /// Starts a job on the leader, and returns it without waiting for its end. It fails on any warning whose
+    /// risk is not `accepted`.
+    pub async fn start_takeover(
+        &self,
+        action: TakeoverAction,
+        accepted: &[TakeoverRisk],
+    ) -> Result<TakeoverJob, Error> {
+        let mut request = ApiRequest::put(&["tribune", "takeover", action.as_str()]);
+        for risk in accepted {
+            request = request.with_parameter("accept", risk.to_string());
+        }
+        self.send_change_and_decode(&request).await
     }
 
     /// Asks the leader to end a job without a switch, and returns the job without waiting for its end.

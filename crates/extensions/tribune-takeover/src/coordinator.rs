@@ -20,7 +20,7 @@ use serde::Serialize;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{info, warn};
-use tribune_api::takeover::{TakeoverAction, TakeoverJob};
+use tribune_api::takeover::{TakeoverAction, TakeoverJob, TakeoverRisk};
 use tribune_core::acl::{Access, Resource, TokenSecret};
 use tribune_core::takeover::{ActiveRegistry, TakeoverState};
 use tribune_core::{Authority, Authorizer, CheckId, Command, CommandOutcome, DatacenterName, ServiceInstance, State};
@@ -91,7 +91,7 @@ struct JobQueue {
 
 struct JobRequest {
     action: TakeoverAction,
-    force: bool,
+    accepted: Vec<TakeoverRisk>,
     token: TokenSecret,
 }
 
@@ -258,8 +258,8 @@ impl TakeoverCoordinator {
                     }
                     self.wait_for_instruction(followed).await.map_or(LeaderReply::NotLeader, LeaderReply::Instruction)
                 }
-                LeaderCall::Start { action, force, token } => {
-                    match self.start_job(JobRequest { action, force, token }).await {
+                LeaderCall::Start { action, accepted, token } => {
+                    match self.start_job(JobRequest { action, accepted, token }).await {
                         Ok(job) => LeaderReply::Job(job),
                         Err((status, text)) => LeaderReply::Refused(status.as_u16(), text),
                     }
@@ -322,7 +322,7 @@ impl TakeoverCoordinator {
             return Err((StatusCode::CONFLICT, "another takeover command is running".to_owned()));
         }
 
-        info!(action = request.action.as_str(), request.force, "starting a takeover job");
+        info!(action = request.action.as_str(), accepted = ?request.accepted, "starting a takeover job");
         let job = TakeoverJob { id: uuid::Uuid::new_v4().to_string(), ..TakeoverJob::default() };
         jobs.recent.push_front(job.clone());
         jobs.recent.truncate(JOBS_MAX);

@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
-use tribune_api::takeover::{TakeoverAction, TakeoverJob};
+use tribune_api::takeover::{TakeoverAction, TakeoverJob, TakeoverRisk};
 use tribune_core::acl::TokenSecret;
 use tribune_core::takeover::TakeoverState;
 use tribune_core::{CheckId, InstanceId, ServiceInstance};
@@ -42,7 +42,7 @@ pub(crate) enum LeaderCall {
     },
     Start {
         action: TakeoverAction,
-        force: bool,
+        accepted: Vec<TakeoverRisk>,
         token: TokenSecret,
     },
     CancelJob {
@@ -78,13 +78,16 @@ pub(crate) struct AgentInstruction {
     pub(crate) survey: Option<u64>,
 }
 
+/// A risk on one agent, and its description.
+pub(crate) type AgentWarning = (TakeoverRisk, String);
+
 /// An agent's response to a survey or a pause.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct AgentReport {
     /// Why the agent cannot switch.
     pub(crate) error: Option<String>,
     /// What would not work after a switch.
-    pub(crate) warnings: Vec<String>,
+    pub(crate) warnings: Vec<AgentWarning>,
     /// Whether Tribune knows the agent's DNS token.
     pub(crate) serves_dns: bool,
     pub(crate) node_id: String,

@@ -16,7 +16,7 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{debug, info, warn};
-use tribune_api::takeover::TakeoverRoute;
+use tribune_api::takeover::{TakeoverRisk, TakeoverRoute};
 use tribune_core::CallError;
 use tribune_core::acl::TokenSecret;
 use tribune_core::takeover::ActiveRegistry;
@@ -28,7 +28,7 @@ use crate::consul_api::ConsulApi;
 use crate::coordinator::poll_wait;
 use crate::data_dir::read_registrations;
 use crate::gate::RequestGate;
-use crate::messages::{AgentInstruction, AgentReport, LeaderCall, LeaderReply, TakeoverRequest};
+use crate::messages::{AgentInstruction, AgentReport, AgentWarning, LeaderCall, LeaderReply, TakeoverRequest};
 use crate::registrations::NodeRegistrations;
 
 /// How long a starting agent holds requests while it asks the leader whether it has missed a switch.
@@ -255,7 +255,7 @@ impl TakeoverParticipant {
         }
 
         let not_reloaded = match self.reload_idle_agent(registry).await {
-            Ok(warning) => warning,
+            Ok(warning) => warning.map(|text| (TakeoverRisk::ServiceFiles, text)),
             Err(reason) => return Some(self.build_report(Err(reason), false)),
         };
         let copied = self.copy_registrations(registry, FIRST_RESULT_WAIT).await;
@@ -265,8 +265,8 @@ impl TakeoverParticipant {
         }
 
         let mut report = self.build_report(copied, self.config.host.refresh_permissions().await);
-        report.warnings.extend(self.warning_about_watches().await);
-        report.warnings.extend(self.config.host.certificate_problem());
+        report.warnings.extend(self.warning_about_watches().await.map(|text| (TakeoverRisk::Watches, text)));
+        report.warnings.extend(self.config.host.certificate_problem().map(|text| (TakeoverRisk::Certificates, text)));
         Some(report)
     }
 
@@ -283,7 +283,7 @@ impl TakeoverParticipant {
     }
 
     /// Holds requests, and copies the registrations to the other registry's agent.
-    async fn pause(&self, state: &mut FollowerState) -> Result<Vec<String>, String> {
+    async fn pause(&self, state: &mut FollowerState) -> Result<Vec<AgentWarning>, String> {
         let route = TakeoverRoute { paused: true, ..state.saved_route };
         let drained = timeout_at(Instant::now() + DRAIN_TIMEOUT, self.gate.pause());
         // After a restart, the agent must still hold requests.
@@ -375,10 +375,15 @@ impl TakeoverParticipant {
     }
 
     /// Copies the registrations from the agent of the registry in charge to the other. Returns warnings.
-    async fn copy_registrations(&self, from: ActiveRegistry, probe_wait: Duration) -> Result<Vec<String>, String> {
+    async fn copy_registrations(
+        &self,
+        from: ActiveRegistry,
+        probe_wait: Duration,
+    ) -> Result<Vec<AgentWarning>, String> {
         let in_consul = self.read_consul_files().await?;
         if from == ActiveRegistry::Tribune {
-            let mut warnings = self.hand_back(in_consul).await?;
+            let rejected = self.hand_back(in_consul).await?;
+            let mut warnings: Vec<_> = rejected.into_iter().map(|text| (TakeoverRisk::Registrations, text)).collect();
             warnings.extend(self.compare_with_consul_agent(probe_wait).await?);
             return Ok(warnings);
         }
@@ -386,7 +391,7 @@ impl TakeoverParticipant {
         let warning = self.config.host.adopt_tokens().await?;
         agent.import_registrations(in_consul).await.map_err(|error| error.to_string())?;
         agent.wait_for_first_results(probe_wait).await;
-        Ok(warning.into_iter().collect())
+        Ok(warning.into_iter().map(|text| (TakeoverRisk::AgentToken, text)).collect())
     }
 
     async fn read_consul_files(&self) -> Result<ImportedRegistrations, String> {
@@ -394,7 +399,7 @@ impl TakeoverParticipant {
         tokio::task::spawn_blocking(move || read_registrations(&directory)).await.map_err(|error| error.to_string())?
     }
 
-    fn build_report(&self, copied: Result<Vec<String>, String>, serves_dns: bool) -> AgentReport {
+    fn build_report(&self, copied: Result<Vec<AgentWarning>, String>, serves_dns: bool) -> AgentReport {
         AgentReport {
             error: copied.as_ref().err().cloned(),
             warnings: copied.unwrap_or_default(),

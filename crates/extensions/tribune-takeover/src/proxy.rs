@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tribune_api::QueryParameters;
 use tribune_api::query_parameters::routed_path;
 use tribune_api::routes::{ApiRoute, RouteKind};
-use tribune_api::takeover::{TakeoverAction, TakeoverRoute};
+use tribune_api::takeover::{TakeoverAction, TakeoverRisk, TakeoverRoute};
 use tribune_core::takeover::ActiveRegistry;
 use tribune_net::collect_body;
 
@@ -156,8 +156,11 @@ impl TakeoverParticipant {
             (Method::GET, _, Some(id)) => LeaderCall::ReadJob { id: id.to_owned() },
             (Method::DELETE, _, Some(id)) => LeaderCall::CancelJob { id: id.to_owned() },
             (Method::PUT, Some(action), _) => {
-                let force = query.is_ok_and(|query| query.is_confirmed("force"));
-                LeaderCall::Start { action, force, token: request_token(&request) }
+                let names = query.iter().flat_map(|query| query.get_all("accept"));
+                match names.map(str::parse).collect::<Result<Vec<TakeoverRisk>, String>>() {
+                    Ok(accepted) => LeaderCall::Start { action, accepted, token: request_token(&request) },
+                    Err(reason) => return (StatusCode::BAD_REQUEST, reason).into_response(),
+                }
             }
             _ => return (StatusCode::NOT_FOUND, "no such takeover endpoint").into_response(),
         };

@@ -6,10 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use tribune_api::takeover::TakeoverRisk;
 use tribune_core::{Check, FoldedName, ServiceInstance};
 use tribune_local::AgentSnapshot;
 use tribune_snapshot::consul::service_definition;
 
+use crate::messages::AgentWarning;
 use crate::names::list_names;
 
 /// The tagged addresses that some versions derive from the address of an instance.
@@ -62,12 +64,14 @@ impl RegistrationChanges {
     }
 
     /// Returns one warning for each kind of change that there is.
-    pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn warnings(&self) -> impl Iterator<Item = AgentWarning> {
         let advice = "Give both agents the same service files, and reload the one in charge.";
         [("Would be deregistered", &self.lost), ("Would change", &self.changed), ("Would be added", &self.added)]
             .into_iter()
             .filter(|(_, names)| !names.is_empty())
-            .map(move |(heading, names)| format!("{heading}: {}. {advice}", list_names(names)))
+            .map(move |(heading, names)| {
+                (TakeoverRisk::Registrations, format!("{heading}: {}. {advice}", list_names(names)))
+            })
     }
 }
 

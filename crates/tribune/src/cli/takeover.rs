@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use tokio::time::{Instant, sleep};
-use tribune_api::takeover::{FindingSeverity, TakeoverFinding};
+use tribune_api::takeover::{FindingSeverity, TakeoverFinding, TakeoverRisk};
 use tribune_client::takeover::{self, TakeoverAction, TakeoverJob};
 use tribune_client::{Client, Error};
 use tribune_core::takeover::ActiveRegistry;
@@ -33,7 +33,7 @@ const FINDING_COLUMNS: usize = 90;
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum TakeoverCommand {
     /// Reports what a switch would copy, what it would not, and which hosts bypass the proxy. Changes nothing in
-    /// Consul. Exits with 0 if `run` can proceed without -force. Needs a management token.
+    /// Consul. Exits with 0 if `run` can proceed with the same -accept flags. Needs a management token.
     Check(TakeoverArguments),
     /// Holds all requests briefly, copies Consul's state, and resumes them on Tribune. After any failure, Consul stays
     /// in charge. Needs a management token.
@@ -43,21 +43,16 @@ pub(super) enum TakeoverCommand {
     Undo(TakeoverArguments),
     /// Ends the migration, so that Consul can be stopped and `undo` is no longer possible. Refused unless Tribune is in
     /// charge. No agent has to restart. Needs a management token.
-    Finish(TakeoverFinishArguments),
-}
-
-#[derive(Debug, clap::Args)]
-pub(super) struct TakeoverFinishArguments {
-    #[command(flatten)]
-    format: OutputFormat,
-    #[command(flatten)]
-    connection: ConnectionArguments,
+    Finish(TakeoverArguments),
 }
 
 #[derive(Debug, clap::Args)]
 pub(super) struct TakeoverArguments {
-    /// Proceeds despite warnings, which name what would be lost or changed.
-    #[arg(long)]
+    /// Proceeds despite the warnings with this name, which each warning prints. Can be repeated.
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    accept: Vec<TakeoverRisk>,
+    /// Fails with a pointer to -accept.
+    #[arg(long, hide = true)]
     force: bool,
     #[command(flatten)]
     format: OutputFormat,
@@ -74,20 +69,17 @@ pub(super) fn run(command: &TakeoverCommand) -> CommandResult {
     };
     let client = arguments.connection.build_client()?;
     let (job, registry) = with_interrupts(async |is_interrupted| {
-        let job = follow_job(&client, start_job(&client, action, arguments.force).await?, is_interrupted).await;
+        let job = follow_job(&client, start_job(&client, action, arguments).await?, is_interrupted).await;
         Ok((job, wait_until_resumed(&client).await))
     })?;
-    if arguments.format.is_json() {
-        succeed_with_json(&job)?;
-    } else {
-        print(describe_job(&job, action))?;
-    }
+    print_job(&job, action, &arguments.format)?;
 
     let target = if action == TakeoverAction::Undo { ActiveRegistry::Consul } else { ActiveRegistry::Tribune };
     let verdict = match (action, job.error.as_deref().map(replace_controls), registry?) {
         (TakeoverAction::Check, Some(reason), _) => bail!("Not ready: {reason}."),
         (TakeoverAction::Check, None, _) => {
-            format!("Ready. To switch: tribune takeover run{}", if arguments.force { " -force" } else { "" })
+            let flags: Vec<_> = job.risks().into_iter().map(TakeoverRisk::flag).collect();
+            format!("Ready. To switch: tribune takeover run {}", flags.join(" ")).trim_end().to_owned()
         }
         (_, Some(reason), registry) if registry != target => bail!("Error: {reason}. {registry} is still in charge."),
         _ => match job.pause_millis {
@@ -101,20 +93,19 @@ pub(super) fn run(command: &TakeoverCommand) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-fn finish(arguments: &TakeoverFinishArguments) -> CommandResult {
+fn finish(arguments: &TakeoverArguments) -> CommandResult {
     let client = arguments.connection.build_client()?;
     let action = TakeoverAction::Finish;
     let job = with_interrupts(async |is_interrupted| {
-        Ok(follow_job(&client, start_job(&client, action, false).await?, is_interrupted).await)
+        Ok(follow_job(&client, start_job(&client, action, arguments).await?, is_interrupted).await)
     })?;
+    print_job(&job, action, &arguments.format)?;
     if let Some(reason) = &job.error {
         bail!("Error: {}. It is safe to repeat the command.", replace_controls(reason));
     }
-    if arguments.format.is_json() {
-        return succeed_with_json(&job);
+    if !arguments.format.is_json() {
+        print("The takeover is finished. You can stop Consul and remove the takeover blocks.\n")?;
     }
-    let findings = describe_job(&job, action);
-    print(format!("{findings}The takeover is finished. You can stop Consul and remove the takeover blocks.\n"))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -142,8 +133,15 @@ fn report(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
-async fn start_job(client: &Client, action: TakeoverAction, force: bool) -> anyhow::Result<TakeoverJob> {
-    client.start_takeover(action, force).await.map_err(|error| match error {
+async fn start_job(
+    client: &Client,
+    action: TakeoverAction,
+    arguments: &TakeoverArguments,
+) -> anyhow::Result<TakeoverJob> {
+    if arguments.force {
+        bail!("Error: takeover has no -force. Run the command without it, and add the -accept=NAME of each warning.");
+    }
+    client.start_takeover(action, &arguments.accept).await.map_err(|error| match error {
         Error::Refused { status: 404, .. } => {
             anyhow!("Error: this agent has no takeover block. Use -http-addr to select a Tribune agent that has one.")
         }
@@ -198,6 +196,15 @@ async fn wait_until_resumed(client: &Client) -> anyhow::Result<ActiveRegistry> {
     }
 }
 
+fn print_job(job: &TakeoverJob, action: TakeoverAction, format: &OutputFormat) -> anyhow::Result<()> {
+    if format.is_json() {
+        succeed_with_json(job)?;
+    } else {
+        print(describe_job(job, action))?;
+    }
+    Ok(())
+}
+
 fn describe_job(job: &TakeoverJob, action: TakeoverAction) -> String {
     let converted = if action == TakeoverAction::Check || job.error.is_some() { "can move" } else { "moved" };
     let mut text = job
@@ -208,10 +215,13 @@ fn describe_job(job: &TakeoverJob, action: TakeoverAction) -> String {
     for TakeoverFinding { severity, text: finding } in &job.findings {
         let label = match severity {
             FindingSeverity::Note => "Note:",
-            FindingSeverity::Warning => "Warning:",
+            FindingSeverity::Warning(_) => "Warning:",
             FindingSeverity::Error => "Error:",
         };
-        let lines = wrap_text(&replace_controls(finding), FINDING_COLUMNS).join("\n         ");
+        let mut lines = wrap_text(&replace_controls(finding), FINDING_COLUMNS).join("\n         ");
+        if let FindingSeverity::Warning(risk) = severity {
+            lines.push_str(&format!("\n         ({})", risk.flag()));
+        }
         text.push_str(&format!("{label:<9}{lines}\n\n"));
     }
     text

@@ -52,7 +52,7 @@ fn migrate_second(site: &Site, first: &mut TestCluster) {
     let second = site.start_proxies(&json!({}));
     let root = Api(second.http(0), ROOT);
     assert!(root.cli(&["takeover", "run"]).unwrap_err().contains("could no longer be queried"));
-    root.cli(&["takeover", "run", "-force"]).unwrap();
+    root.cli(&["takeover", "run", "-accept=unreachable-datacenters"]).unwrap();
     first.kill(0).unwrap();
     first.node_mut(0).configure(&json!({"takeover": {"datacenter": null}})).unwrap();
     first.restart(0).unwrap();

@@ -137,15 +137,9 @@ impl<'a> TakeoverAttempt<'a> {
     /// Fails if a finding or the operator prevents the switch.
     pub(super) fn require_no_obstacle(&self) -> Result<(), String> {
         self.require_not_canceled()?;
-        let mut worst = None;
-        self.coordinator.update_job(|job| worst = job.findings.iter().map(|finding| finding.severity).max());
-        match worst {
-            Some(FindingSeverity::Error) => Err("the errors above must be resolved first".to_owned()),
-            Some(FindingSeverity::Warning) if !self.request.force => {
-                Err("resolve the warnings above, or accept them with -force".to_owned())
-            }
-            _ => Ok(()),
-        }
+        let mut verdict = Ok(());
+        self.coordinator.update_job(|job| verdict = findings::require_accepted(job, &self.request.accepted));
+        verdict
     }
 
     /// Takes a snapshot of Consul that includes every acknowledged write.

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
-use tribune_api::conversion_report::ConversionReport;
+use tribune_api::conversion_report::{ConversionOutcome, ConversionReport};
 use tribune_api::takeover::FindingSeverity::{self, Error, Note, Warning};
-use tribune_api::takeover::TakeoverFinding;
+use tribune_api::takeover::{TakeoverFinding, TakeoverJob, TakeoverRisk};
 use tribune_core::acl::{AclObject, DefaultPolicy};
 use tribune_core::reconcile::SERVER_INSTANCE;
 use tribune_core::state::{LIVENESS_CHECK, SnapshotRecord};
@@ -20,7 +20,7 @@ use crate::registrations::{NodeRegistrations, RegistrationChanges};
 /// The major and minor version of the newest Consul that the tests have run against.
 const NEWEST_TESTED: (u64, u64) = (1, 8);
 
-/// Maximum number of findings that quote single agents.
+/// Maximum number of findings that quote single agents. It applies to each risk, so that none hides another.
 const QUOTES_MAX: usize = 20;
 
 pub(super) fn finding(severity: FindingSeverity, text: impl Into<String>) -> TakeoverFinding {
@@ -37,6 +37,19 @@ pub(super) fn about(
     (!names.is_empty()).then(|| finding(severity, format!("{description}: {}. {advice}", list_names(names))))
 }
 
+/// Fails if the job has found an error, or a risk that is not `accepted`.
+pub(super) fn require_accepted(job: &TakeoverJob, accepted: &[TakeoverRisk]) -> Result<(), String> {
+    if job.findings.iter().any(|finding| finding.severity == Error) {
+        return Err("the errors above must be resolved first".to_owned());
+    }
+    let flags: Vec<_> =
+        job.risks().into_iter().filter(|risk| !accepted.contains(risk)).map(TakeoverRisk::flag).collect();
+    if flags.is_empty() {
+        return Ok(());
+    }
+    Err(format!("resolve the warnings above, or add {} to accept them", flags.join(" ")))
+}
+
 /// Finds the members that cannot hold their requests.
 pub(super) fn of_members(members: &[TakeoverMember]) -> impl Iterator<Item = TakeoverFinding> {
     let names = |is: fn(&TakeoverMember) -> bool| {
@@ -44,7 +57,12 @@ pub(super) fn of_members(members: &[TakeoverMember]) -> impl Iterator<Item = Tak
     };
     let failed = "One that is only cut off would keep writing to the old registry. Make sure that they are down.";
     [
-        about(Warning, "Tribune agents that have failed", &names(|it| !it.is_alive), failed),
+        about(
+            Warning(TakeoverRisk::FailedAgents),
+            "Tribune agents that have failed",
+            &names(|it| !it.is_alive),
+            failed,
+        ),
         about(Error, "Tribune agents without takeover.http", &names(|it| !it.is_proxy), "Add it, or stop them."),
     ]
     .into_iter()
@@ -52,13 +70,19 @@ pub(super) fn of_members(members: &[TakeoverMember]) -> impl Iterator<Item = Tak
 }
 
 pub(super) fn of_reports(reports: &AgentReports, missing: &[String]) -> Vec<TakeoverFinding> {
-    let errors =
-        reports.iter().filter_map(|(node, it)| Some(finding(Error, format!("{node}: {}", it.error.as_ref()?))));
-    let warnings = reports
-        .iter()
-        .flat_map(|(node, it)| it.warnings.iter().map(move |text| finding(Warning, format!("{node}: {text}"))));
+    let mut quotes: BTreeMap<FindingSeverity, Vec<TakeoverFinding>> = BTreeMap::new();
+    for (node, report) in reports {
+        let error = report.error.iter().map(|text| (Error, text));
+        let warnings = report.warnings.iter().map(|(risk, text)| (Warning(*risk), text));
+        for (severity, text) in error.chain(warnings) {
+            let similar = quotes.entry(severity).or_default();
+            if similar.len() < QUOTES_MAX {
+                similar.push(finding(severity, format!("{node}: {text}")));
+            }
+        }
+    }
     let silent = about(Error, "Agents that did not respond", missing, "Look at their logs.");
-    silent.into_iter().chain(errors.chain(warnings).take(QUOTES_MAX)).collect()
+    silent.into_iter().chain(quotes.into_values().rev().flatten()).collect()
 }
 
 /// Finds the Consul agents that would not get their registrations back.
@@ -66,7 +90,12 @@ pub(super) fn of_handback(origin: &ConsulOrigin, members: &[TakeoverMember]) -> 
     let proxies: BTreeSet<_> = members.iter().map(|it| FoldedName::new(&it.name)).collect();
     let absent = origin.agents.iter().filter(|(name, _)| !proxies.contains(&name.folded()));
     let absent: Vec<_> = absent.map(|(name, _)| name.to_string()).collect();
-    about(Warning, "Consul members without a Tribune proxy", &absent, "They would return to their old registrations.")
+    about(
+        Warning(TakeoverRisk::MissingAgents),
+        "Consul members without a Tribune proxy",
+        &absent,
+        "They would return to their old registrations.",
+    )
 }
 
 /// Compares the default ACL policy of Consul, from `/v1/agent/self`, with Tribune's.
@@ -76,8 +105,8 @@ pub(super) fn of_default_policy(agent: &Value, own: DefaultPolicy) -> Option<Tak
     let theirs = sections.iter().find_map(|it| it["ACLDefaultPolicy"].as_str()).unwrap_or("unknown");
     let (severity, own) = match (theirs, own) {
         ("deny", DefaultPolicy::Allow) => (Error, "allow"),
-        ("unknown", DefaultPolicy::Allow) => (Warning, "allow"),
-        ("allow", DefaultPolicy::Deny) => (Warning, "deny"),
+        ("unknown", DefaultPolicy::Allow) => (Warning(TakeoverRisk::DefaultPolicy), "allow"),
+        ("allow", DefaultPolicy::Deny) => (Warning(TakeoverRisk::DefaultPolicy), "deny"),
         _ => return None,
     };
     Some(finding(severity, format!("acl.default_policy is {theirs} in Consul, but {own} in Tribune.")))
@@ -99,7 +128,11 @@ pub(super) fn of_version(agent: &Value) -> Option<TakeoverFinding> {
 
 /// Reports the records that the other registry would not get.
 pub(super) fn of_conversion(report: &ConversionReport) -> impl Iterator<Item = TakeoverFinding> {
-    report.losses().map(|row| finding(Warning, format!("{} would be lost, as {}.", row.kind, row.explanation())))
+    report.losses().map(|row| {
+        let is_rejected = row.outcome == ConversionOutcome::Rejected;
+        let risk = if is_rejected { TakeoverRisk::RejectedRecords } else { TakeoverRisk::SkippedRecords };
+        finding(Warning(risk), format!("{} would be lost, as {}.", row.kind, row.explanation()))
+    })
 }
 
 /// Compares Consul's members with Tribune's, and reports the records that Tribune would not import.
@@ -110,9 +143,14 @@ pub(super) fn of_archive(origin: &ConsulOrigin, members: &[TakeoverMember]) -> V
     let bypass =
         "Their clients would stay on Consul, and their nodes would leave the catalog after restored_node_timeout.";
     let members = [
-        about(Warning, "Consul members without a Tribune proxy", &names(&agents, &proxies), bypass),
         about(
-            Warning,
+            Warning(TakeoverRisk::MissingAgents),
+            "Consul members without a Tribune proxy",
+            &names(&agents, &proxies),
+            bypass,
+        ),
+        about(
+            Warning(TakeoverRisk::ExtraAgents),
             "Tribune agents that are not in Consul's catalog",
             &names(&proxies, &agents),
             "Give both agents of a host the same node_name.",
@@ -158,7 +196,7 @@ pub(super) fn of_registrations(
     let renamed: Vec<_> = origin.agents.iter().filter(has_other_id).map(|(name, _)| name.to_string()).collect();
     let advice = "Check takeover.data_dir, and start them with an empty data_dir.";
     let renamed = about(Error, "Agents whose node ID differs from Consul's", &renamed, advice);
-    renamed.into_iter().chain(changes.warnings().map(|text| finding(Warning, text))).collect()
+    renamed.into_iter().chain(changes.warnings().map(|(risk, text)| finding(Warning(risk), text))).collect()
 }
 
 /// Notes that local tokens gain access to the `others`, if there are any of both.
@@ -189,7 +227,12 @@ pub(super) fn of_federation(
     let unreachable = "Unless they run Tribune and are joined, list them in takeover.datacenter on the servers.";
     let findings = [
         about(Note, "Other datacenters", others, one_way),
-        about(Warning, "Datacenters that could no longer be queried", &unlisted, unreachable),
+        about(
+            Warning(TakeoverRisk::UnreachableDatacenters),
+            "Datacenters that could no longer be queried",
+            &unlisted,
+            unreachable,
+        ),
         about(
             Note,
             "Prepared queries with failover",

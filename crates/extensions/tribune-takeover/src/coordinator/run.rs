@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use tokio::time::{Instant, sleep};
 use tribune_api::takeover::FindingSeverity::{Error, Note, Warning};
+use tribune_api::takeover::TakeoverRisk;
 use tribune_core::state::SnapshotRecord;
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{Authority, State};
@@ -86,9 +87,10 @@ impl TakeoverAttempt<'_> {
         let archived = State::with_acl_of(&copy.records);
         let is_manager = archived.acl().management_accessor(&self.request.token, SystemTime::now().into()).is_some();
         self.note(match config.authorizer.default_policy() {
-            None if archived.acl().has_tokens() => {
-                Some(finding(Warning, "Consul has ACL tokens, but acl.enabled is not set in Tribune."))
-            }
+            None if archived.acl().has_tokens() => Some(finding(
+                Warning(TakeoverRisk::AclsDisabled),
+                "Consul has ACL tokens, but acl.enabled is not set in Tribune.",
+            )),
             Some(_) if !is_manager => Some(finding(
                 Error,
                 "Your token would not be a management token in Tribune. Both must have ACLs enabled, and a secondary \
@@ -146,7 +148,12 @@ impl TakeoverAttempt<'_> {
                 reports.iter().filter(|(_, it)| !it.serves_dns).map(|(node, _)| node.clone()).collect();
             if missing.is_empty() && without_dns.is_empty() || Instant::now() >= deadline {
                 self.note(findings::of_reports(&reports, &missing));
-                self.note(about(Warning, "Agents whose DNS token is unknown", &without_dns, "Set acl.tokens.dns."));
+                self.note(about(
+                    Warning(TakeoverRisk::DnsToken),
+                    "Agents whose DNS token is unknown",
+                    &without_dns,
+                    "Set acl.tokens.dns.",
+                ));
                 return self.require_no_obstacle();
             }
             sleep(SURVEY_PAUSE).await;
@@ -166,7 +173,7 @@ impl TakeoverAttempt<'_> {
         if self.consul_indexes().await?.iter().any(|changed| *changed > index) {
             let text = "Keys or sessions changed in Consul while all agents held their requests. A client bypasses the \
                         proxy, or a session has expired.";
-            self.note([finding(Warning, text)]);
+            self.note([finding(Warning(TakeoverRisk::BypassedProxy), text)]);
         }
         self.require_no_obstacle().map(|()| index)
     }
@@ -194,7 +201,7 @@ impl TakeoverAttempt<'_> {
             copied.filter(|it| !in_consul.contains_key(&it.value.key)).map(|it| format!("{} (deleted)", it.value.key));
         let description = "Keys that a client has changed directly in Consul since the final snapshot";
         self.note(about(
-            Warning,
+            Warning(TakeoverRisk::BypassedProxy),
             description,
             &written.chain(deleted).collect::<Vec<_>>(),
             "Tribune does not have these changes.",

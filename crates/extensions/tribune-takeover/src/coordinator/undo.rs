@@ -53,7 +53,7 @@ impl TakeoverAttempt<'_> {
         self.begin_step("Reloading Consul's agents, and registering services with them");
         let (reports, missing) = self.survey().await?;
         self.note(findings::of_reports(&reports, &missing));
-        // Warnings end the job only in the pause, so that the operator has seen all of them before using -force.
+        // Warnings end the job only in the pause, so that the operator has seen all of them before accepting any.
         if !missing.is_empty() || reports.values().any(|report| report.error.is_some()) {
             self.require_no_obstacle()?;
         }

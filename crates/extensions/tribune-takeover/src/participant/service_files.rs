@@ -14,6 +14,7 @@ use tribune_local::{AgentSnapshot, RegistrationOrigin};
 use tribune_snapshot::consul::{check_from_json, instance_from_json};
 
 use super::TakeoverParticipant;
+use crate::messages::AgentWarning;
 use crate::registrations::{NodeRegistrations, RegistrationChanges};
 
 /// Interval between looks at whether Consul's agent has probed its new checks.
@@ -30,7 +31,7 @@ impl TakeoverParticipant {
             Ok(_) => Ok(None),
             Err(failure) if failure.status == Some(StatusCode::FORBIDDEN) => {
                 let warning = "Consul's agent may have outdated service files, and reloading it needs the same \
-                               acl.tokens.agent_master on both agents. Reload it yourself before you use -force.";
+                               acl.tokens.agent_master on both agents. Reload it yourself before you accept this.";
                 Ok(host.may_have_new_definitions().then(|| warning.to_owned()))
             }
             Err(failure) => Err(failure.text),
@@ -38,7 +39,7 @@ impl TakeoverParticipant {
     }
 
     /// Returns warnings about what Consul's agent would change, apart from the registrations that are handed back.
-    pub(super) async fn compare_with_consul_agent(&self, probe_wait: Duration) -> Result<Vec<String>, String> {
+    pub(super) async fn compare_with_consul_agent(&self, probe_wait: Duration) -> Result<Vec<AgentWarning>, String> {
         let deadline = Instant::now() + probe_wait;
         loop {
             let own = self.config.local_agent.snapshot();
