@@ -93,11 +93,19 @@ pub(crate) fn has_length(length: usize) -> impl Fn(&Value) -> bool {
     move |list| list.as_array().is_some_and(|list| list.len() == length)
 }
 
+/// Where client agents get their certificates.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ClientCertificate {
+    File,
+    AutoEncrypt,
+}
+
 /// The hosts of one datacenter: servers first, then one client agent.
 pub(crate) struct Site {
     pub(crate) consul: TestCluster,
     /// Owns the certificate files.
     pub(crate) authority: Arc<CertificateAuthority>,
+    certificate: ClientCertificate,
     settings: ClusterSettings,
     /// Each host's configuration for both products.
     shared: Vec<Value>,
@@ -108,8 +116,13 @@ pub(crate) struct Site {
 impl Site {
     /// Starts Consul in the primary datacenter, `dc1`.
     pub(crate) fn start(servers: usize) -> Self {
+        Self::start_with(servers, ClientCertificate::File)
+    }
+
+    /// Like [`Self::start`], with a choice that the secondary datacenters share.
+    pub(crate) fn start_with(servers: usize, certificate: ClientCertificate) -> Self {
         let authority = Arc::new(CertificateAuthority::create(&Program::Tribune).unwrap());
-        let site = Self::launch("dc1", servers, authority, &json!({}));
+        let site = Self::launch("dc1", servers, authority, certificate, &json!({}));
         let root = site.consul_api(0);
         root.wait_for("/v1/acl/policies", |policies| policies.get(0).is_some());
         for (name, rules) in
@@ -127,7 +140,7 @@ impl Site {
     /// Starts Consul in a secondary datacenter of `primary`.
     pub(crate) fn start_secondary(name: &str, primary: &Self) -> Self {
         let acl = json!({"enable_token_replication": true, "tokens": {"replication": ROOT}});
-        let site = Self::launch(name, 1, primary.authority.clone(), &json!({"acl": acl}));
+        let site = Self::launch(name, 1, primary.authority.clone(), primary.certificate, &json!({"acl": acl}));
         let NodeLocation { host, ports } = primary.consul.location(0);
         let join = format!("/v1/agent/join/{}:{}?wan=1", host.address, ports.serf_wan);
         let recovery = Api(site.consul.http(0), "recovery");
@@ -138,8 +151,14 @@ impl Site {
         site
     }
 
-    fn launch(name: &str, servers: usize, authority: Arc<CertificateAuthority>, extra: &Value) -> Self {
-        let acl = json!({"enabled": true, "default_policy": "deny", "enable_token_persistence": true, "tokens": {"agent_master": "recovery"}});
+    fn launch(
+        name: &str,
+        servers: usize,
+        authority: Arc<CertificateAuthority>,
+        certificate: ClientCertificate,
+        extra: &Value,
+    ) -> Self {
+        let acl = json!({"enabled": true, "default_policy": "deny", "enable_token_persistence": true, "tokens": {"agent_recovery": "recovery"}});
         let mut configuration =
             json!({"acl": acl, "primary_datacenter": "dc1", "encrypt": "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="});
         merge_json(&mut configuration, extra);
@@ -155,12 +174,25 @@ impl Site {
             federated: true,
             ..Default::default()
         };
-        let of_consul = settings.locations().unwrap();
+        let mut of_consul = settings.locations().unwrap();
         settings.hosts = of_consul.iter().map(|location| location.host.clone()).collect();
 
         let files = (0..=servers).map(|at| if at < servers { authority.server(name) } else { authority.client(name) });
-        let shared: Vec<_> = files.map(|files| files.unwrap().configuration()).collect();
-        let only_consul = json!({"acl": {"tokens": {"master": ROOT}}, "performance": {"raft_multiplier": 3}});
+        let mut shared: Vec<_> = files.map(|files| files.unwrap().configuration()).collect();
+        if certificate == ClientCertificate::AutoEncrypt {
+            for server in &mut shared[..servers] {
+                server["auto_encrypt"] = json!({"allow_tls": true});
+            }
+            // Consul's agent does not start without a certificate, so the API cannot give it its first token.
+            shared[servers] = json!({
+                "ca_file": shared[0]["ca_file"], "verify_outgoing": true, "verify_server_hostname": true,
+                "auto_encrypt": {"tls": true}, "acl": {"tokens": {"agent": AGENT}},
+            });
+            // It asks the hosts in `retry_join` at its own server port.
+            of_consul[servers].ports.server = of_consul[0].ports.server;
+        }
+        let only_consul =
+            json!({"acl": {"tokens": {"initial_management": ROOT}}, "performance": {"raft_multiplier": 3}});
         let consul =
             TestCluster::launch(settings.clone(), of_consul, &merged(&shared, |_| only_consul.clone())).unwrap();
         Self {
@@ -169,6 +201,7 @@ impl Site {
             settings: ClusterSettings { program: Program::Tribune, ..settings },
             shared,
             authority,
+            certificate,
         }
     }
 
