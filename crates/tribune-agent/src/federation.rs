@@ -25,7 +25,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use tribune_core::federation::DatacenterTrust;
-use tribune_core::{Catalog, DatacenterName};
+use tribune_core::{Authority, Catalog, DatacenterName, Topic};
 use tribune_federation::{
     AdmissionWriter, CatalogMirror, Forwarder, Gateway, LinkTransports, Links, LinksConfig, MirrorConfig, MirrorStore,
     WanAddressFilter, WanTopology as _,
@@ -34,6 +34,7 @@ use tribune_gossip::{AllowedNetworks, GossipPool};
 use tribune_net::{Acceptor, CallerPolicy, ClientAuth, ConnectionLimiter, NodeClient, TlsCredentials, TwoWayTransport};
 use tribune_raft::Replica;
 use tribune_rpc::ForwardingConfig;
+use tribune_takeover::{LinkReadiness, WanGate};
 
 use crate::leader::{AclReplicator, ReplicationToken, SharedReplicationStatus, watch_datacenter_links};
 use crate::listeners::connection_limits::{WAN_SIXTEENTHS, share_open_files};
@@ -70,6 +71,9 @@ pub(crate) struct Federation {
     /// The runtime that serves requests from clients and other datacenters.
     pub(crate) request_runtime: Handle,
     describer: Arc<ServerDescriber>,
+    gate: WanGate,
+    /// The datacenters in `takeover.datacenter`, which need no link while they run Consul.
+    consul_datacenters: Vec<DatacenterName>,
     /// The last error of `retry_join_wan` or of an invitation.
     join_failure: Arc<ArcSwapOption<String>>,
     /// The generation of this datacenter's CA that each of the others has confirmed.
@@ -96,10 +100,11 @@ impl Federation {
         let client = security.wan_client(tls.clone(), true);
         let unverified = security.wan_client(tls.clone(), false);
         let transport = TwoWayTransport::new(client.clone());
+        let gate = WanGate::new(own.clone(), replica.clone(), settings.takeover.agent.is_some());
         let transports = LinkTransports {
-            requests: Arc::new(transport.clone()),
-            direct: Arc::new(client.clone()),
-            unverified: Arc::new(unverified),
+            requests: gate.guard(transport.clone()),
+            direct: gate.guard(client.clone()),
+            unverified: gate.guard(unverified),
             tunnels: Arc::new(transport.clone()),
         };
 
@@ -119,7 +124,7 @@ impl Federation {
 
         let token_ttl = settings.acl.enabled.then_some(settings.acl.token_ttl);
         let config = ForwardingConfig { token_ttl, ..ForwardingConfig::default() };
-        let requests = Arc::new(transport.clone());
+        let requests = gate.guard(transport.clone());
         let topology = Arc::new(links.clone());
         let forwarder = Forwarder::new(own.clone(), catalog, requests, topology, config);
         let mirror = load_mirror(context, server, forwarder.clone()).await?;
@@ -131,6 +136,8 @@ impl Federation {
             acl_replication: SharedReplicationStatus::new(settings.primary_datacenter.clone()),
             request_runtime: context.request_runtime.clone(),
             describer,
+            gate,
+            consul_datacenters: settings.takeover.datacenters.keys().cloned().collect(),
             join_failure: Arc::default(),
             confirmed_roots: Arc::default(),
             transport,
@@ -192,6 +199,27 @@ impl Federation {
         });
     }
 
+    /// Returns how far the link to `other` can replace its entry in `takeover.datacenter`.
+    pub(crate) fn link_readiness(&self, catalog: &dyn Catalog, other: &DatacenterName) -> LinkReadiness {
+        let Some(state) = catalog.cached(&Topic::Federation, &Authority::Unrestricted) else {
+            return LinkReadiness::Unknown;
+        };
+        let is_member = self.links.route(other).is_ok_and(|route| !route.is_withdrawn);
+        if !is_member || self.gate.require_open().is_err() {
+            return LinkReadiness::Absent;
+        }
+        let Some(primary) = self.links.acl_primary() else { return LinkReadiness::Ready };
+        let shares_acls = state.federation().acl_origin().is_some()
+            && state.is_admitted(other, Some(&primary))
+            && state.is_admitted(&self.own_datacenter, Some(&primary));
+        // The HTTP API would get the tokens that a restriction withholds.
+        if shares_acls || self.links.trust(other) == DatacenterTrust::Restricted {
+            LinkReadiness::Ready
+        } else {
+            LinkReadiness::AwaitsAcls
+        }
+    }
+
     /// Tells the federation that this server leaves. Takes a few seconds at most.
     pub(crate) async fn leave(&self) {
         self.describer.leave().await;
@@ -224,7 +252,8 @@ impl Federation {
         let gateway = Gateway::new(self.own_datacenter.clone(), api, rpc_service, self.forwarder.clone())
             .with_primary(settings.primary_datacenter.clone())
             .with_admission_writer(admissions);
-        let wan_service = wan_service::wan_router(gateway, drain, enrollment, self.request_runtime.clone());
+        let wan_service =
+            wan_service::wan_router(gateway, self.gate.clone(), drain, enrollment, self.request_runtime.clone());
         let links = self.links.clone();
         let client = self.client.clone();
         let tunnels = ReverseTunnels { links, client, limiter, wan_service: wan_service.clone() };

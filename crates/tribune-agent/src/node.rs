@@ -221,10 +221,13 @@ impl RunningNode {
         if let Some(federation) = self.federation() {
             resolver = resolver.with_mirror(federation.mirror.clone());
         }
-        match self.parts.takeover.datacenters.clone() {
-            Some(on_consul) => resolver.with_foreign(Arc::new(ConsulExit::new(self.parts.role.catalog(), on_consul))),
-            None => resolver,
+        if let RunningRole::Server(server, _) = &self.parts.role
+            && let Some(on_consul) = self.parts.takeover.datacenters.clone()
+        {
+            // Tokens are judged by the log, not by the provisional state that discovery reads.
+            resolver = resolver.with_foreign(Arc::new(ConsulExit::new(Arc::new(server.replica.clone()), on_consul)));
         }
+        resolver
     }
 
     /// Returns the issuer of a server that has `auto_encrypt.allow_tls`.

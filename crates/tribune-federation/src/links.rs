@@ -24,6 +24,7 @@ mod recorder;
 mod responder;
 mod status;
 mod table;
+mod withdrawal;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

@@ -84,6 +84,8 @@ pub struct WanRoute {
     pub confirmed_at: Option<Instant>,
     /// The last heartbeat of its direct link.
     pub heartbeat: Option<FeedHeartbeat>,
+    /// Whether it has gone back to Consul, so that nothing that was cached from it may be served.
+    pub is_withdrawn: bool,
 }
 
 /// A statement by a datacenter with a leader about its latest change.

@@ -183,7 +183,12 @@ impl ServerResolver {
             debug!(dc = %datacenter, ?topic, "bypassing the mirror because the datacenter is outside the federation");
             foreign.read(&datacenter, &topic, caller).await
         } else if let Some(mirror) = self.mirror() {
-            mirror.read_topic(&datacenter, &topic, caller).await
+            let mirrored = mirror.read_topic(&datacenter, &topic, caller).await;
+            // The datacenter may have left the federation during the wait.
+            match self.foreign_catalog(&datacenter) {
+                Some(foreign) => foreign.read(&datacenter, &topic, caller).await,
+                None => mirrored,
+            }
         } else {
             debug!(dc = %datacenter, "treating the datacenter as unknown because this server is not federated");
             return Err(ForwardError::UnknownDatacenter.into());

@@ -12,6 +12,7 @@ mod datacenters;
 mod faults;
 mod in_charge;
 mod lab;
+mod links;
 mod live;
 pub(crate) mod logins;
 mod service_files;

@@ -1,4 +1,6 @@
 //! Requests to other datacenters that still run Consul, through their HTTP API and with the caller's token.
+//!
+//! A listed datacenter is reached in this way until its link can replace that, and again after its `undo`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +13,8 @@ use axum::response::{IntoResponse, Response};
 use futures::future::BoxFuture;
 use http::{StatusCode, Uri};
 use moka::future::Cache;
-use tokio::time::timeout;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
 use tribune_api::query_parameters::{PercentEncoded, QueryParameters, is_likely_blocking};
 use tribune_api::read_scope::DATACENTER_PARAMETERS;
 use tribune_core::acl::TokenSecret;
@@ -21,6 +24,7 @@ use tribune_snapshot::consul::{state_from_instances, state_from_node};
 
 use crate::consul_api::{ConsulApi, ConsulFailure, request_token, set_token};
 use crate::gate::is_read;
+use crate::marker::TakeoverMarker;
 
 /// Limits on a request body, which is buffered so that another address can be tried. Snapshots are not forwarded.
 const BODY_BYTES_MAX: usize = 8 << 20;
@@ -41,10 +45,33 @@ const LOOKUP_TTL: Duration = Duration::from_secs(1);
 /// Maximum number of catalog records in those results.
 const CACHED_RECORDS_MAX: u64 = 100_000;
 
+/// Time for which a link must have been ready before it is used. The other servers of both datacenters link and apply
+/// the admission a moment later, and would deny requests until then.
+const LINK_SETTLE_TIME: Duration = Duration::from_secs(3);
+
+/// Interval at which the links are observed for that purpose.
+const LINK_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How far the link to a listed datacenter can replace its HTTP API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LinkReadiness {
+    /// This server has no state yet.
+    Unknown,
+    /// The two have never linked, or Consul is in charge of one.
+    Absent,
+    /// Tribune is in charge of both, but they do not share their ACLs yet.
+    AwaitsAcls,
+    /// Requests take the link, even while it is down.
+    Ready,
+}
+
+type LinkObserver = Box<dyn Fn(&DatacenterName) -> LinkReadiness + Send + Sync>;
+
 /// The datacenters that still run Consul.
 pub struct ConsulDatacenters {
     datacenters: BTreeMap<DatacenterName, ConsulAgents>,
     lookups: Cache<(DatacenterName, Topic, TokenSecret), Arc<State>>,
+    links: LinkObserver,
 }
 
 /// The agents through which one datacenter is reached.
@@ -52,6 +79,8 @@ struct ConsulAgents {
     agents: Vec<ConsulApi>,
     /// The agent to try first: the one after the last that failed.
     preferred: AtomicUsize,
+    /// When the link to the datacenter was last seen not to be ready.
+    unlinked_at: Mutex<Option<Instant>>,
 }
 
 impl ConsulAgents {
@@ -89,10 +118,33 @@ impl ConsulAgents {
 impl ConsulDatacenters {
     /// Creates the set from the agents of each datacenter.
     pub fn new(datacenters: impl IntoIterator<Item = (DatacenterName, Vec<ConsulApi>)>) -> Self {
-        let entry = |(name, agents)| (name, ConsulAgents { agents, preferred: AtomicUsize::new(0) });
+        let entry = |(name, agents)| {
+            (name, ConsulAgents { agents, preferred: AtomicUsize::new(0), unlinked_at: Mutex::default() })
+        };
         let weigh = |_: &_, state: &Arc<State>| u32::try_from(state.record_count() + 1).unwrap_or(u32::MAX);
         let lookups = Cache::builder().max_capacity(CACHED_RECORDS_MAX).weigher(weigh).time_to_live(LOOKUP_TTL).build();
-        Self { datacenters: datacenters.into_iter().map(entry).collect(), lookups }
+        Self {
+            datacenters: datacenters.into_iter().map(entry).collect(),
+            lookups,
+            links: Box::new(|_| LinkReadiness::Absent),
+        }
+    }
+
+    /// Leaves a datacenter to the federation while `links` reports that it is ready. [`Self::observe_links`] must run.
+    #[must_use]
+    pub fn with_links(self, links: impl Fn(&DatacenterName) -> LinkReadiness + Send + Sync + 'static) -> Self {
+        Self { links: Box::new(links), ..self }
+    }
+
+    /// Notes when each link becomes ready, even if no request asks. Never returns.
+    pub async fn observe_links(&self) {
+        loop {
+            for name in self.datacenters.keys() {
+                let uses_api = f64::from(u8::from(self.contains(name)));
+                metrics::gauge!("tribune.takeover.forwarding", "datacenter" => name.to_string()).set(uses_api);
+            }
+            sleep(LINK_POLL_INTERVAL).await;
+        }
     }
 
     /// Forwards a request that names `datacenter` in `?dc=`.
@@ -115,7 +167,7 @@ impl ConsulDatacenters {
             };
             let forwarded = async {
                 let request = || Request::from_parts(head.clone(), Body::from(body.clone()));
-                self.agents_of(datacenter)?.try_each(may_repeat, limit, |agent| agent.forward(request())).await
+                self.agents_of(datacenter)?.try_each(may_repeat, limit, |agent| forward_to(agent, request())).await
             };
             forwarded.await.unwrap_or_else(|reason| {
                 (StatusCode::INTERNAL_SERVER_ERROR, format!("No path to datacenter {datacenter}: {reason}"))
@@ -149,7 +201,16 @@ impl ConsulDatacenters {
 
 impl ForeignCatalogs for ConsulDatacenters {
     fn contains(&self, datacenter: &DatacenterName) -> bool {
-        self.datacenters.contains_key(datacenter)
+        let Some(listed) = self.datacenters.get(datacenter) else { return false };
+        match (self.links)(datacenter) {
+            // A restart must not delay the use of a link, or of the mirror in a partition.
+            LinkReadiness::Unknown => true,
+            LinkReadiness::Absent | LinkReadiness::AwaitsAcls => {
+                *listed.unlinked_at.lock() = Some(Instant::now());
+                true
+            }
+            LinkReadiness::Ready => listed.unlinked_at.lock().is_some_and(|at| at.elapsed() < LINK_SETTLE_TIME),
+        }
     }
 
     fn read<'a>(
@@ -169,10 +230,48 @@ impl ForeignCatalogs for ConsulDatacenters {
     }
 }
 
+/// Passes a request to an agent, unless it is a write that an idle Consul would acknowledge and lose. Tribune's proxy
+/// never shows the marker of a switch.
+async fn forward_to(agent: &ConsulApi, request: Request) -> Result<Response, ConsulFailure> {
+    let is_write = !is_read(request.method());
+    if is_write && Box::pin(agent.read_stale_marker()).await == Ok(TakeoverMarker::Switched) {
+        let text = "Tribune is in charge there, and takeover.datacenter names its idle Consul; list the port that its \
+                    clients use, or join the datacenters";
+        return Err(ConsulFailure { status: None, is_unsent: true, text: text.to_owned() });
+    }
+    agent.forward(request).await
+}
+
 /// Replaces `?peer` with `?dc`, because Consul would look for a cluster peering. Returns `None` without a `?peer`.
 fn with_dc_for_peer(uri: &Uri, datacenter: &DatacenterName) -> Option<Uri> {
     let mut query = QueryParameters::parse(uri.query()?).ok().filter(|query| query.has_flag("peer"))?;
     DATACENTER_PARAMETERS.into_iter().for_each(|name| query.remove(name));
     query.push("dc", datacenter.as_str());
     format!("{}?{query}", uri.path()).parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_leave_a_link_at_once_and_return_after_it_has_settled() {
+        let name = DatacenterName::new("dc2").unwrap();
+        let readiness = Arc::new(Mutex::new(LinkReadiness::Unknown));
+        let observed = readiness.clone();
+        let datacenters = ConsulDatacenters::new([(name.clone(), Vec::new())]).with_links(move |_| *observed.lock());
+        let uses_api = |next: LinkReadiness| {
+            *readiness.lock() = next;
+            datacenters.contains(&name)
+        };
+        assert!(uses_api(LinkReadiness::Unknown));
+        assert!(!uses_api(LinkReadiness::Ready));
+
+        for unready in [LinkReadiness::Absent, LinkReadiness::AwaitsAcls] {
+            assert!(uses_api(unready));
+            assert!(uses_api(LinkReadiness::Ready));
+            tokio::time::advance(LINK_SETTLE_TIME).await;
+            assert!(!uses_api(LinkReadiness::Ready));
+        }
+    }
 }

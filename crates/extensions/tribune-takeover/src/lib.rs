@@ -21,6 +21,7 @@ mod registrations;
 mod gate;
 mod idle_copy;
 mod messages;
+mod wan_gate;
 
 mod participant;
 mod proxy;
@@ -30,7 +31,8 @@ mod coordinator;
 pub use consul_api::{ConsulApi, ConsulEndpoint};
 pub use coordinator::{CoordinatorConfig, TakeoverCoordinator};
 pub use data_dir::read_registrations;
-pub use datacenters::ConsulDatacenters;
+pub use datacenters::{ConsulDatacenters, LinkReadiness};
 pub use idle_copy::IdleCopyGuard;
 pub use messages::{TakeoverMember, TakeoverRequest};
 pub use participant::{ParticipantConfig, TakeoverHost, TakeoverParticipant};
+pub use wan_gate::WanGate;

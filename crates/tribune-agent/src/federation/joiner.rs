@@ -33,6 +33,7 @@ const CALLS_MAX: usize = 16;
 impl Federation {
     /// Joins through the server at `address`, and returns its datacenter.
     pub(crate) async fn join(&self, address: SocketAddr) -> Result<DatacenterName, String> {
+        self.gate.require_open()?;
         // Nothing may be sent there, not even to find out whether it is a Consul agent.
         if let Some(reason) = self.links.address_rejection(address) {
             return Err(reason);
@@ -115,6 +116,7 @@ impl WanJoiner {
         let mut attempts = 0;
         let is_configured = !joining.retry_join.is_empty();
         loop {
+            self.federation.gate.wait_until_open().await;
             changes.mark_unchanged();
             let mut names = self.names_of_lost_inviter();
             if is_configured && self.has_work() {
@@ -137,7 +139,9 @@ impl WanJoiner {
             let is_alone = !round.has_joined_other && self.federation.reachability().is_empty();
             let failure = round.failures.iter().next().filter(|_| is_alone);
             self.federation.join_failure.store(failure.map(|(target, reason)| Arc::new(format!("{target}: {reason}"))));
-            attempts = if failure.is_some() { attempts + 1 } else { 0 };
+            // In a migration, the others may run Consul for weeks.
+            let may_give_up = !self.federation.gate.is_migrating() && self.federation.consul_datacenters.is_empty();
+            attempts = if failure.is_some() && may_give_up { attempts + 1 } else { 0 };
             if is_configured && joining.retry_max.is_some_and(|max| attempts >= max) {
                 return Err(format!("failed to join the federation after {attempts} attempts (retry_max)"));
             }

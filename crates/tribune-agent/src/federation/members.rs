@@ -8,6 +8,7 @@ use tribune_core::federation::{
     DatacenterEntry, DatacenterStatus, DatacenterTrust, FederationStatus, LinkState, WanServer, WanServerStatus,
 };
 use tribune_core::{DatacenterName, Timestamp};
+use tribune_federation::WanTopology as _;
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 
 use super::Federation;
@@ -37,7 +38,12 @@ impl Federation {
             entry.servers.extend([self.describer.own_server()]);
             status.datacenters.insert(0, local_row(entry, Duration::ZERO));
         }
-        let mut is_alone = true;
+        // A datacenter that is reached through Consul's API is neither lost nor waiting to be joined.
+        status.datacenters.retain(|other| {
+            let name = &other.entry.name;
+            !(self.consul_datacenters.contains(name) && self.links.route(name).is_ok_and(|route| route.is_withdrawn))
+        });
+        let mut is_alone = self.consul_datacenters.is_empty();
         for other in status.datacenters.iter_mut().filter(|it| it.state != LinkState::Local) {
             other.cache_age = self.mirror.cache_age(&other.entry.name);
             let problem = self.mirror.cache_problem(&other.entry.name).filter(|_| other.state.is_reachable());

@@ -15,6 +15,7 @@ use tribune_core::check::PROBE_HEADER;
 use tribune_federation::Gateway;
 use tribune_net::PeerIdentity;
 use tribune_rpc::NodeCall;
+use tribune_takeover::WanGate;
 
 use crate::listeners::request_drain::RequestDrain;
 use crate::runtimes::run_on;
@@ -25,6 +26,7 @@ use crate::server::rpc_server::RpcRefusal;
 struct WanService {
     drain: RequestDrain,
     gateway: Router,
+    gate: WanGate,
     enrollment: Arc<EnrollmentService>,
     request_runtime: Handle,
 }
@@ -32,12 +34,13 @@ struct WanService {
 /// Builds the WAN port's router.
 pub(crate) fn wan_router(
     gateway: Gateway,
+    gate: WanGate,
     drain: RequestDrain,
     enrollment: Arc<EnrollmentService>,
     request_runtime: Handle,
 ) -> Router {
-    let service = WanService { drain, gateway: gateway.into_router(), enrollment, request_runtime };
-    Router::new().fallback(handle_on_request_runtime).layer(from_fn(refuse_health_checks)).with_state(service)
+    let service = WanService { drain, gateway: gateway.into_router(), gate, enrollment, request_runtime };
+    Router::new().fallback(pass_gate).layer(from_fn(refuse_health_checks)).with_state(service)
 }
 
 /// Rejects health checks, because they present this host's certificate and their targets are user-defined.
@@ -48,7 +51,16 @@ async fn refuse_health_checks(request: Request, next: Next) -> Result<Response, 
     }
 }
 
-async fn handle_on_request_runtime(State(service): State<WanService>, request: Request) -> Response {
+async fn pass_gate(State(service): State<WanService>, request: Request) -> Response {
+    if !service.gate.is_migrating() {
+        return handle_on_request_runtime(service, request).await;
+    }
+    let gate = service.gate.clone();
+    let call = NodeCall::from_path(request.uri().path());
+    gate.serve(call, Box::pin(handle_on_request_runtime(service, request))).await
+}
+
+async fn handle_on_request_runtime(service: WanService, request: Request) -> Response {
     let call =
         NodeCall::from_path(request.uri().path()).filter(|_| request.extensions().get::<PeerIdentity>().is_none());
     if let Some(call @ (NodeCall::Authorities | NodeCall::Enroll)) = call {

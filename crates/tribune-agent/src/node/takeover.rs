@@ -53,7 +53,12 @@ impl TakeoverParts {
                 ))
             };
             let datacenters: anyhow::Result<Vec<_>> = settings.takeover.datacenters.iter().map(connect).collect();
-            takeover.datacenters = Some(Arc::new(ConsulDatacenters::new(datacenters?)));
+            let mut datacenters = ConsulDatacenters::new(datacenters?);
+            if let RunningRole::Server(server, Some(federation)) = parts.role.clone() {
+                let replica = server.replica.clone();
+                datacenters = datacenters.with_links(move |other| federation.link_readiness(&replica, other));
+            }
+            takeover.datacenters = Some(Arc::new(datacenters));
         }
 
         let pool = parts.lan_pool.clone();
@@ -106,7 +111,8 @@ impl TakeoverParts {
     pub(crate) async fn run(&self) {
         let following = OptionFuture::from(self.participant.as_deref().map(TakeoverParticipant::run));
         let leading = OptionFuture::from(self.coordinator.as_deref().map(TakeoverCoordinator::run));
-        tokio::join!(Box::pin(following), Box::pin(leading));
+        let observing = OptionFuture::from(self.datacenters.as_deref().map(ConsulDatacenters::observe_links));
+        tokio::join!(observing, Box::pin(following), Box::pin(leading));
     }
 
     /// Returns whether Consul serves this agent's requests.

@@ -25,6 +25,7 @@ use tribune_net::{NodeEndpoint, WAN_SILENCE_MAX};
 
 use super::exchange::LinkFailure;
 use super::table::{DatacenterLink, LinkHealth, PeerQuality};
+use super::withdrawal::mark_withdrawn;
 use super::{Links, endpoints_of, no_state_error};
 use crate::forwarder::responding_datacenter;
 use crate::topology::WanTopology;
@@ -166,6 +167,10 @@ impl Links {
 
         self.update(|table| {
             table.set_health(datacenter, health);
+            if result.as_ref().is_err_and(|failure| failure.is_withdrawn) {
+                debug!(%datacenter, "marking a datacenter as withdrawn because Consul is in charge there");
+                return table.directory.edit(datacenter, mark_withdrawn);
+            }
             let Some(link) = table.links.get_mut(datacenter) else { return };
             link.failing_since = result.is_err().then(|| link.failing_since.unwrap_or(started));
             // The call may have caused this probe, or have arrived during it.
@@ -220,6 +225,8 @@ impl Links {
             match timeout(hedge_delay, attempts.next()).await {
                 Ok(Some(Ok(found @ (_, PeerQuality::Current)))) => return Ok(found),
                 Ok(Some(Ok(found))) if best.is_none() => best = Some(found),
+                // One server says this for all, and waiting for a failed one would delay the move to Consul.
+                Ok(Some(Err(new))) if new.is_withdrawn => return Err(new),
                 Ok(Some(Err(new))) if new.is_rejected >= failure.is_rejected => failure = new,
                 Err(_) if best.is_some() && endpoints.len() == 0 => break,
                 Ok(_) | Err(_) => {}

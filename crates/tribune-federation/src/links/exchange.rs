@@ -30,6 +30,8 @@ const UNTRUSTED_BYTES_MAX: usize = 4 << 20;
 pub(super) struct LinkFailure {
     pub(super) reason: String,
     pub(super) is_rejected: bool,
+    /// Whether the datacenter says that it has gone back to Consul.
+    pub(super) is_withdrawn: bool,
     /// The name conflict for which either side rejects the other.
     pub(super) conflict: Option<Box<NameConflict>>,
     /// The servers of a datacenter that rejects this one's identity.
@@ -80,6 +82,10 @@ impl Links {
         match response {
             LinkResponse::Update(update) => self.apply_update(to, cursor, &update, sent),
             LinkResponse::UnknownCaller => Err(CallError::Refused("the directory is full".to_owned()).into()),
+            LinkResponse::Withdrawn(mut reason) => {
+                reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
+                Err(LinkFailure { reason, is_withdrawn: true, ..LinkFailure::default() })
+            }
             LinkResponse::Rejected(mut rejection) => {
                 let mut table = self.0.table.write();
                 let about_us = rejection.conflict.take().filter(|it| Some(&it.claimant) == table.directory.identity());
@@ -89,7 +95,13 @@ impl Links {
                 }
                 rejection.reason.truncate(rejection.reason.floor_char_boundary(REASON_BYTES_MAX));
                 rejection.servers.truncate(ANNOUNCED_SERVERS_MAX);
-                Err(LinkFailure { reason: rejection.reason, is_rejected: true, conflict, servers: rejection.servers })
+                Err(LinkFailure {
+                    reason: rejection.reason,
+                    is_rejected: true,
+                    is_withdrawn: false,
+                    conflict,
+                    servers: rejection.servers,
+                })
             }
         }
     }
@@ -135,6 +147,7 @@ impl Links {
         let text = || String::from_utf8_lossy(&body[..body.len().min(REASON_BYTES_MAX)]).into_owned();
         match status {
             StatusCode::OK => Ok(decode_message(&body)?),
+            StatusCode::GONE => Ok(LinkResponse::Withdrawn(text())),
             StatusCode::FORBIDDEN => Err(CallError::Refused(text())),
             _ => Err(CallError::NotSent(text())),
         }
@@ -155,7 +168,7 @@ impl Links {
                 reason: rejection.reason,
                 is_rejected: true,
                 conflict: rejection.conflict.map(Box::new),
-                servers: Vec::new(),
+                ..LinkFailure::default()
             })?;
         } else if update.position_of(requested).is_none() {
             // Another cluster of the same name could otherwise take the link over by not identifying itself.

@@ -32,6 +32,8 @@ pub(super) enum LinkResponse {
     Rejected(Box<LinkRejection>),
     /// The caller must repeat the request with its own entry.
     UnknownCaller,
+    /// The datacenter has gone back to Consul. Sent as the status 410, with this reason as the body.
+    Withdrawn(String),
 }
 
 /// The changes after a cursor. Fields with their default value are omitted, which keeps a heartbeat small.

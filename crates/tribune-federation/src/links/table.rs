@@ -28,6 +28,7 @@ use super::digest::DirectoryDigest;
 use super::directory::DatacenterDirectory;
 use super::distance::LinkDistance;
 use super::message::{LinkCursor, LinkReport, LinkUpdate};
+use super::withdrawal::is_marked_withdrawn;
 use crate::topology::{FeedHeartbeat, WanRoute};
 
 /// The directory and one link for each other member of the federation.
@@ -395,6 +396,7 @@ impl LinkTable {
             cluster: entry.cluster.clone(),
             confirmed_at: link.last_contact.filter(|_| link.has_quality(PeerQuality::Current)),
             heartbeat: link.heartbeat,
+            is_withdrawn: link.endpoint().is_none() && is_marked_withdrawn(entry),
         })
     }
 

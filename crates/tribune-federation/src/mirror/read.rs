@@ -169,6 +169,8 @@ impl CatalogMirror {
         match (route, attempt) {
             // Not even stale data is served for a datacenter that has been removed.
             (Err(ForwardError::UnknownDatacenter), _) => MirrorAttempt::failed(MirrorReadError::UnknownDatacenter),
+            // Nor for one that has gone back to Consul, but its services still exist.
+            (Ok(route), _) if route.is_withdrawn => MirrorAttempt::failed(MirrorReadError::NoRoute),
             (_, Some(attempt)) => attempt,
             // Only a member is added, so that clients cannot fill the table with invented names.
             (Ok(_), None) => {

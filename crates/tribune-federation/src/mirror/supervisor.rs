@@ -66,9 +66,12 @@ impl CatalogMirror {
         }
     }
 
-    /// Returns the other datacenters, nearest first, each with whether it is trusted.
+    /// Returns the other datacenters, nearest first, each with whether it is trusted. One that has withdrawn is
+    /// omitted, so that its watchers wake and look elsewhere.
     fn members_with_trust(&self) -> Vec<(bool, DatacenterName)> {
-        self.members().into_iter().map(|name| (self.is_trusted(&name), name)).collect()
+        let mut members = self.members();
+        members.retain(|name| !self.0.forwarder.topology().route(name).is_ok_and(|route| route.is_withdrawn));
+        members.into_iter().map(|name| (self.is_trusted(&name), name)).collect()
     }
 
     fn tick(&self) {

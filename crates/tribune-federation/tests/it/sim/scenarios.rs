@@ -7,11 +7,13 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tribune_core::Timestamp;
 use tribune_core::federation::{FederationChange, LinkState, RemoteCatalogs as _, WanServer, WanServerStatus};
+use tribune_rpc::ForwardError;
 
 use crate::sim::chaos::{cut_all, isolate, repair_all};
 use crate::sim::client::{NO_PATH, UNREACHABLE};
 use crate::sim::gateway::Alive;
 use crate::sim::mirror_reader::{MirrorRead, MirrorReader};
+use crate::sim::network::Serve;
 use crate::sim::world::{RECOVERY_MAX, World, simulate};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -91,6 +93,37 @@ fn a_long_partition_with_restarts_forgets_no_datacenter() {
         // The links recover without any request.
         world.within(RECOVERY_MAX, "links", async || world.all_reach_all(&[0, 1])).await;
         world.recover(&[0, 1]).await;
+    });
+}
+
+#[test]
+fn a_withdrawn_datacenter_is_not_served_from_the_mirror_until_it_returns() {
+    let build = |world: &mut World| add_all(world, &[1, 2]);
+    check(build, async |world| {
+        world.federate(&[0, 1]).await;
+        world.recover(&[0, 1]).await;
+        world.kill_site(1);
+        let gone = || ForwardError::refused(http::StatusCode::GONE, "Consul is in charge").to_peer_as_unreachable();
+        let refuse: Serve = Arc::new(move |_| Box::pin(async move { gone() }));
+        let address = world.addresses(1)[0];
+        world.network.connect(address, &world.sites[1].name, refuse);
+        sleep(MINUTE).await;
+        expect_unreachable(world, &world.gateways(&[0])[0], 1, MirrorRead::Unavailable).await;
+
+        // The log keeps the mark when nobody repeats it.
+        world.network.disconnect(address, false);
+        world.kill_site(0);
+        world.start_sites(&[0]);
+        sleep(MINUTE).await;
+        expect_unreachable(world, &world.gateways(&[0])[0], 1, MirrorRead::Unavailable).await;
+
+        // After its return, an outage is an ordinary one again.
+        world.start_sites(&[1]);
+        world.recover(&[0, 1]).await;
+        sleep(MINUTE).await;
+        world.kill_site(1);
+        sleep(MINUTE).await;
+        expect_unreachable(world, &world.gateways(&[0])[0], 1, MirrorRead::Marked).await;
     });
 }
 
