@@ -1,7 +1,7 @@
 //! The switch from Consul to Tribune, and the check that precedes it.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use tribune_api::takeover::FindingSeverity::{Error, Note, Warning};
@@ -85,7 +85,8 @@ impl TakeoverAttempt<'_> {
         self.note(findings::of_archive(&copy.origin, &(config.members)()));
 
         let archived = State::with_acl_of(&copy.records);
-        let is_manager = archived.acl().management_accessor(&self.request.token, SystemTime::now().into()).is_some();
+        let now = tribune_clock::now().into();
+        let is_manager = archived.acl().management_accessor(&self.request.token, now).is_some();
         self.note(match config.authorizer.default_policy() {
             None if archived.acl().has_tokens() => Some(finding(
                 Warning(TakeoverRisk::AclsDisabled),
