@@ -7,15 +7,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tribune_api::takeover::TakeoverRisk;
-use tribune_core::{Check, FoldedName, ServiceInstance};
+use tribune_core::{Check, FoldedName, HealthStatus, ServiceInstance};
 use tribune_local::AgentSnapshot;
 use tribune_snapshot::consul::service_definition;
 
 use crate::messages::AgentWarning;
-use crate::names::list_names;
+use crate::names::{list_many_names, list_names};
 
 /// The tagged addresses that some versions derive from the address of an instance.
 const DERIVED_ADDRESSES: [&str; 4] = ["lan_ipv4", "wan_ipv4", "lan_ipv6", "wan_ipv6"];
+
+/// Maximum length of the output that explains a status, in characters.
+const REASON_CHARS_MAX: usize = 160;
 
 /// The instances and checks of one node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -30,14 +33,15 @@ pub(crate) struct RegistrationChanges {
     lost: Vec<String>,
     changed: Vec<String>,
     added: Vec<String>,
+    statuses: Vec<String>,
 }
 
 impl NodeRegistrations {
-    /// Returns what an agent keeps in the catalog, without the output of checks.
+    /// Returns what an agent keeps in the catalog, with only the start of the output of failing checks.
     pub(crate) fn of(agent: &AgentSnapshot) -> Self {
         Self {
             instances: agent.services().map(|service| service.instance.clone()).collect(),
-            checks: agent.checks().map(|check| Check { output: "".into(), ..check.to_check() }).collect(),
+            checks: agent.checks().map(|check| with_short_output(check.to_check())).collect(),
         }
     }
 
@@ -51,6 +55,7 @@ impl NodeRegistrations {
 impl RegistrationChanges {
     /// Adds the differences on one node.
     pub(crate) fn add(&mut self, node: &str, before: &NodeRegistrations, after: &NodeRegistrations) {
+        self.add_statuses(node, &before.checks, &after.checks);
         let name = |(kind, id): &(&str, FoldedName)| format!("{kind} {id} on {node}");
         let mut after = after.definitions();
         for (key, old) in before.definitions() {
@@ -63,8 +68,29 @@ impl RegistrationChanges {
         self.added.extend(after.keys().map(name));
     }
 
+    fn add_statuses(&mut self, node: &str, before: &[Check], after: &[Check]) {
+        let before: BTreeMap<_, _> = before.iter().map(|check| (check.id.folded(), check.status)).collect();
+        for check in after {
+            if let Some(old) = before.get(&check.id.folded())
+                && *old != check.status
+            {
+                let change = format!("{} to {}: {}", old.as_str(), check.status.as_str(), failure_reason(check));
+                self.statuses.push(format!(
+                    "{} on {node} ({})",
+                    check.id.as_str(),
+                    change.trim_end_matches([':', ' '])
+                ));
+            }
+        }
+    }
+
     /// Returns one warning for each kind of change that there is.
     pub(crate) fn warnings(&self) -> impl Iterator<Item = AgentWarning> {
+        let statuses = (!self.statuses.is_empty()).then(|| {
+            let names = list_many_names(&self.statuses);
+            let advice = "If one has only just changed, repeat the command after its interval.";
+            (TakeoverRisk::CheckStatus, format!("Checks whose status would change: {names}. {advice}"))
+        });
         let advice = "Give both agents the same service files, and reload the one in charge.";
         [("Would be deregistered", &self.lost), ("Would change", &self.changed), ("Would be added", &self.added)]
             .into_iter()
@@ -72,6 +98,7 @@ impl RegistrationChanges {
             .map(move |(heading, names)| {
                 (TakeoverRisk::Registrations, format!("{heading}: {}. {advice}", list_names(names)))
             })
+            .chain(statuses)
     }
 }
 
@@ -88,8 +115,20 @@ fn instance_fields(instance: &ServiceInstance) -> Value {
     json!(definition)
 }
 
+fn with_short_output(check: Check) -> Check {
+    Check { output: failure_reason(&check).as_str().into(), ..check }
+}
+
+/// Returns the start of the output, unless the check passes.
+fn failure_reason(check: &Check) -> String {
+    if check.status == HealthStatus::Passing {
+        return String::new();
+    }
+    check.output.lines().next().unwrap_or_default().chars().take(REASON_CHARS_MAX).collect()
+}
+
 fn check_fields(check: &Check) -> Value {
-    json!({"Name": check.name, "Notes": &*check.notes, "ServiceID": check.service_id, "Status": check.status.as_str()})
+    json!({"Name": check.name, "Notes": &*check.notes, "ServiceID": check.service_id})
 }
 
 fn describe_change(old: &Value, new: &Value) -> String {
@@ -104,7 +143,7 @@ fn describe_change(old: &Value, new: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tribune_snapshot::consul::instance_from_json;
+    use tribune_snapshot::consul::{check_from_json, instance_from_json};
 
     use super::*;
 
@@ -129,6 +168,20 @@ mod tests {
             let text = compare(json!({}), json!({field: value}));
             assert!(text.starts_with(&format!("instance a on n ({field} ")), "{text}");
         }
+    }
+
+    #[test]
+    fn a_change_of_status_is_a_risk_of_its_own() {
+        let [before, after] = ["passing", "critical"].map(|status| {
+            let fields = json!({"CheckID": "c", "Name": "c", "Status": status, "Output": "refused\nmore"});
+            NodeRegistrations { instances: Vec::new(), checks: vec![check_from_json(fields).unwrap()] }
+        });
+        let mut changes = RegistrationChanges::default();
+        changes.add("same", &after, &after);
+        changes.add("n", &before, &after);
+        let (risks, texts): (Vec<_>, Vec<_>) = changes.warnings().unzip();
+        assert_eq!(risks, [TakeoverRisk::CheckStatus]);
+        assert!(texts[0].contains("change: c on n (passing to critical: refused)."), "{texts:?}");
     }
 
     #[test]
