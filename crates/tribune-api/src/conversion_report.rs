@@ -5,15 +5,25 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of records that a row names.
 const EXAMPLES_MAX: usize = 10;
 
+/// The same for what depends on a peering, because the operator has to set up each of these again.
+const PEERING_EXAMPLES_MAX: usize = 500;
+
 /// Maximum length of an example, in characters.
 const EXAMPLE_CHARS_MAX: usize = 200;
 
 /// The kind of the catalog records of Consul's servers. Skipping them loses no data: servers register themselves.
 pub const CONSUL_SERVERS: &str = "Consul servers";
-/// The kind of the federation states. Skipping them loses no data: Consul's servers write them for themselves.
-pub const FEDERATION_STATES: &str = "Federation states";
 /// The kind of the lock delays. Skipping them loses no data: they last for seconds.
 pub const LOCK_DELAYS: &str = "Lock delays";
+/// The kind of the cluster peerings.
+pub const PEERINGS: &str = "Peerings";
+
+/// The reason for skipping the records of a service mesh.
+pub const NO_MESH: &str = "Tribune has no service mesh";
+/// The reason for skipping peerings and what depends on them.
+pub const NO_PEERING: &str = "Tribune has no cluster peering";
+/// The reason for skipping records that have no effect, which is not a loss.
+pub const UNUSED: &str = "no proxy or peer uses them";
 
 /// Record counts by kind and outcome.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +45,7 @@ pub struct ConversionRow {
     pub count: u64,
     /// Why they were skipped, or a caveat. Usually empty for converted records.
     pub reason: String,
-    /// The names of the first ten, if there is a reason. They contain no secrets.
+    /// The names of the first ones, if there is a reason. They contain no secrets.
     pub examples: Vec<String>,
 }
 
@@ -59,7 +69,12 @@ impl ConversionReport {
     /// Returns the rows of data that the target does not get, whether skipped or rejected.
     pub fn losses(&self) -> impl Iterator<Item = &ConversionRow> {
         let missing = self.rows.iter().filter(|row| row.outcome != ConversionOutcome::Converted);
-        missing.filter(|row| ![CONSUL_SERVERS, FEDERATION_STATES, LOCK_DELAYS].contains(&row.kind.as_str()))
+        missing.filter(|row| row.reason != UNUSED && ![CONSUL_SERVERS, LOCK_DELAYS].contains(&row.kind.as_str()))
+    }
+
+    /// Returns whether the source has cluster peerings.
+    pub fn has_peerings(&self) -> bool {
+        self.rows.iter().any(|row| row.kind == PEERINGS)
     }
 
     /// Counts converted records.
@@ -74,7 +89,8 @@ impl ConversionReport {
     pub fn note(&mut self, kind: &'static str, outcome: ConversionOutcome, reason: &'static str, example: &str) {
         let row = self.row(kind, outcome, reason);
         row.count += 1;
-        if !example.is_empty() && row.examples.len() < EXAMPLES_MAX {
+        let examples_max = if reason == NO_PEERING { PEERING_EXAMPLES_MAX } else { EXAMPLES_MAX };
+        if !example.is_empty() && row.examples.len() < examples_max {
             row.examples.push(example.chars().take(EXAMPLE_CHARS_MAX).collect());
         }
     }

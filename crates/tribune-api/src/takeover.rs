@@ -161,6 +161,8 @@ pub enum TakeoverRisk {
     RemoteWrites,
     /// Consul's agent may have outdated service files.
     ServiceFiles,
+    /// The service mesh is in use, and would stop working.
+    ServiceMesh,
     /// The target has no use for some records.
     SkippedRecords,
     /// Other datacenters could no longer be queried.

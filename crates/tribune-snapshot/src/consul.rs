@@ -16,6 +16,7 @@ mod value;
 mod acl;
 mod catalog;
 mod keys;
+mod mesh;
 mod settings;
 
 mod export;

@@ -15,6 +15,7 @@ mod lab;
 mod links;
 mod live;
 pub(crate) mod logins;
+mod peers;
 mod service_files;
 mod wakeups;
 mod workload;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use tribune_api::conversion_report::ConversionOutcome::{Converted, Rejected, Skipped};
-use tribune_api::conversion_report::{CONSUL_SERVERS, ConversionReport, FEDERATION_STATES};
+use tribune_api::conversion_report::{CONSUL_SERVERS, ConversionReport, NO_MESH, NO_PEERING};
 use tribune_core::acl::{AclId, AclKey, AclObject, AclToken, Grants};
 use tribune_core::coordinate::NodeCoordinate;
 use tribune_core::prepared_query::PreparedQueryDefinition;
@@ -21,15 +21,13 @@ use tribune_core::{
 
 use super::stream::{ConsulRecord, read_records};
 use super::value::{ConsulValue, RecordFields};
-use super::{BOOTSTRAP_INDEX, RecordError, acl, catalog, keys, record_type, settings};
+use super::{BOOTSTRAP_INDEX, RecordError, acl, catalog, keys, mesh, record_type, settings};
 use crate::ArchiveError;
 use crate::read::invalid_archive;
 
 /// Maximum index of an archive. Indexes continue above it, and JSON clients are exact only up to 2^53.
 const INDEX_MAX: u64 = Index::JUMP_TARGET_MAX.0;
 
-const NO_MESH: &str = "Tribune has no service mesh";
-const NO_PEERING: &str = "Tribune has no cluster peering";
 const NOT_ACCEPTED: &str = "Tribune does not accept them";
 const OWNER_SKIPPED: &str = "what they belong to was not imported";
 
@@ -59,6 +57,8 @@ pub(crate) struct ConsulImport {
     rejected_grants: BTreeSet<AclId>,
     /// The auth methods that are in the archive, but were not imported.
     skipped_methods: BTreeSet<FoldedName>,
+    /// The services of peers, as the report names them.
+    peer_services: BTreeSet<String>,
     bootstrapped: Index,
 }
 
@@ -112,17 +112,24 @@ impl ConsulImport {
                 return Ok(());
             }
             // A restore renews all indexes. The others are unfinished writes and the metadata of Consul's servers.
-            record_type::INDEX | record_type::TOMBSTONE | 29 | 31 => return Ok(()),
+            record_type::INDEX | record_type::TOMBSTONE | 29..=31 => return Ok(()),
             4 => {
                 self.origin.report.note("ACL tokens", Rejected, acl::LEGACY_TOKEN, "");
                 return Ok(());
             }
-            12 => ("Intentions", NO_MESH),
-            13..=15 => ("Connect CA records", NO_MESH),
-            22 => ("Configuration entries", "Tribune has no service mesh; write sameness groups and exports again"),
-            30 => (FEDERATION_STATES, NO_MESH),
-            32 | 33 => ("Virtual IPs", NO_MESH),
-            35 | 38 | 40 => ("Peering records", NO_PEERING),
+            12 => (mesh::INTENTIONS, NO_MESH),
+            13..=15 => (mesh::CA_RECORDS, NO_MESH),
+            22 => {
+                mesh::note_config_entry(&mut self.origin.report, record.value);
+                return Ok(());
+            }
+            32 | 33 => (mesh::VIRTUAL_IPS, NO_MESH),
+            35 => {
+                mesh::note_peering(&mut self.origin.report, record.value);
+                return Ok(());
+            }
+            // The certificates and secrets of a peering.
+            38 | 40 => return Ok(()),
             42 => ("Resources", "Tribune has no v2 catalog"),
             _ => ("Other records", "their type is unknown"),
         };
@@ -151,8 +158,13 @@ impl ConsulImport {
     }
 
     fn add_registration(&mut self, fields: RecordFields<'_>) -> Result<(), RecordError> {
-        if !fields.text("PeerName")?.is_empty() {
-            self.origin.report.note("Catalog records of peers", Skipped, NO_PEERING, "");
+        let peer = fields.text("PeerName")?;
+        if !peer.is_empty() {
+            let service = fields.nested("Service")?.text("Service")?;
+            let name = format!("{service} from {peer}");
+            if !service.is_empty() && self.peer_services.insert(name.clone()) {
+                self.origin.report.note("Imported services", Skipped, NO_PEERING, &name);
+            }
             return Ok(());
         }
         if self.origin.datacenter.is_empty() {
@@ -350,6 +362,10 @@ impl ConsulImport {
             let caveat = "listed in the catalog, but Tribune does not configure proxies";
             report.note("Proxies and gateways", Converted, caveat, instance.value.id.as_str());
         }
+        mesh::mark_unused(
+            report,
+            instances().any(|instance| instance.value.mesh.is_some() || instance.value.connect_native),
+        );
 
         report.count("Checks", self.nodes.values().map(|node| node.checks.len()).sum());
         report.count("Keys", self.keys.len());

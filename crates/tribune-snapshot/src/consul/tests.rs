@@ -63,7 +63,7 @@ fn every_record_of_consul_is_imported_or_reported() {
         1 Autopilot settings Converted, 3 ACL policies Converted, 1 ACL roles Converted, 4 ACL tokens Converted, \
         1 Auth methods Converted, 1 Binding rules Converted, 1 Proxies and gateways Converted, \
         1 Intentions Skipped, 3 Connect CA records Skipped, 1 Configuration entries Skipped, \
-        1 Federation states Skipped, 1 Consul servers Skipped, 1 ACL tokens Rejected, 1 Keys Rejected, 1 Binding rules Rejected";
+        1 Consul servers Skipped, 1 ACL tokens Rejected, 1 Keys Rejected, 1 Binding rules Rejected";
     assert_eq!(summary(&report).join(", "), expected);
     assert_eq!(report.rejected().nth(1).unwrap().examples, ["a\\xffb (not valid UTF-8)"]);
     assert!(!format!("{report:?}").contains("22222222"), "a report has no secrets");
@@ -189,7 +189,7 @@ fn records_of_later_versions_are_imported_in_any_order() {
     .unwrap();
 
     let expected = "1 Nodes Converted, 1 Service instances Converted, 1 Checks Converted, 1 Keys Converted, \
-        1 ACL tokens Converted, 1 Virtual IPs Skipped, 1 Catalog records of peers Skipped, 1 Peering records Skipped, \
+        1 ACL tokens Converted, 1 Peerings Skipped, \
         1 Other records Skipped, 1 Locks Skipped";
     assert_eq!(summary(&report).join(", "), expected);
 
@@ -296,7 +296,35 @@ fn a_token_that_was_created_again_replaces_the_rejected_one_in_an_export() {
 fn skipped_records_are_losses_unless_servers_write_them_for_themselves() {
     let (_, report) = import(&from_json(&[30, 35, 12, 99].map(|record_type| (record_type, json!({}))))).unwrap();
     let kinds: Vec<_> = report.losses().map(|row| row.kind.as_str()).collect();
-    assert_eq!(kinds, ["Peering records", "Intentions", "Other records"]);
+    assert_eq!(kinds, ["Peerings", "Intentions", "Other records"]);
+}
+
+#[test]
+fn mesh_and_peering_records_are_losses_only_if_they_are_in_use() {
+    let config_entry = |kind: &str, entry: Value| {
+        let mut bytes = Vec::new();
+        msgpack::encode(&kind.into(), &mut bytes);
+        msgpack::encode(&json!({"Entry": entry}).into(), &mut bytes);
+        (22, ConsulValue::Bytes(bytes.into()))
+    };
+    let losses = |more: Vec<(u8, Value)>| {
+        let mut records = vec![
+            (13, ConsulValue::Nil),
+            config_entry("service-defaults", json!({"Name": "web"})),
+            config_entry("exported-services", json!({"Services": [{"Name": "web", "Consumers": [{"Peer": "dc2"}]}]})),
+        ];
+        records.extend(more.into_iter().map(|(record_type, fields)| (record_type, ConsulValue::from(fields))));
+        let (_, report) = import(&with_state(&encode(records))).unwrap();
+        report.losses().map(|row| format!("{}: {}", row.kind, row.examples.join(", "))).collect::<Vec<_>>()
+    };
+    assert_eq!(losses(Vec::new()), [""; 0]);
+
+    let native = json!({"Node": "n", "Service": {"ID": "a", "Service": "a", "Connect": {"Native": true}}});
+    assert_eq!(losses(vec![(0, native)]), ["Connect CA records: ", "Configuration entries: service-defaults web"]);
+
+    let imported = |node: &str| (0, json!({"Node": node, "PeerName": "dc2", "Service": {"Service": "db"}}));
+    let peered = losses(vec![imported("a"), imported("b"), (35, json!("\x0a\x02id\x12\x03dc2\x30\x01"))]);
+    assert_eq!(peered, ["Exported services: web to dc2", "Imported services: db from dc2", "Peerings: dc2"]);
 }
 
 #[test]

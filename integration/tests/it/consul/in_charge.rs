@@ -133,7 +133,7 @@ fn an_agent_that_was_cut_off_from_a_forced_switch_stops_using_consul() {
     let app = Api(tribune.http(CLIENT), APP);
     app.put("/v1/kv/app/key", &json!(1));
 
-    root.cli(&["takeover", "run", "-force"]).unwrap();
+    root.cli(&["takeover", "run", "-accept=missing-agents,failed-agents"]).unwrap();
     app.wait_for(ROUTE, |route| route["Paused"] == true);
     assert_serves_nothing(&tribune, CLIENT);
 }
@@ -169,7 +169,7 @@ fn a_sole_server_that_lost_its_disk_accepts_its_backup() {
     restart_wiped(&mut tribune, SERVER, &json!({"acl": {"tokens": {"master": ROOT}}}));
     root.wait_for("/v1/acl/token/self", Value::is_object);
     assert_eq!(root.try_send("GET", "/v1/kv/app/counter", "").unwrap().status, 404);
-    assert!(root.cli(&["takeover", "undo", "-force"]).unwrap_err().contains("would erase"));
+    assert!(root.cli(&["takeover", "undo", "-accept=failed-agents"]).unwrap_err().contains("would erase"));
     assert!(root.cli(&["takeover", "finish"]).unwrap_err().contains("has lost its data"));
     root.cli(&["snapshot", "restore", &backup]).unwrap();
     assert_eq!(root.get("/v1/kv/app/counter?raw"), 2);
@@ -190,7 +190,7 @@ fn a_finished_takeover_needs_neither_consul_nor_takeover_blocks() {
     root.cli(&["takeover", "run"]).unwrap();
     assert!(app.cli(&["takeover", "finish"]).unwrap_err().contains("Permission denied"));
     root.cli(&["takeover", "finish"]).unwrap();
-    assert!(root.cli(&["takeover", "undo", "-force"]).unwrap_err().contains("is finished"));
+    assert!(root.cli(&["takeover", "undo"]).unwrap_err().contains("is finished"));
     for host in [CLIENT, SERVER] {
         site.consul.kill(host).unwrap();
         Api(tribune.http(host), "").wait_for(ROUTE, |route| route["Finished"] == true);

@@ -122,7 +122,21 @@ impl Site {
     /// Like [`Self::start`], with a choice that the secondary datacenters share.
     pub(crate) fn start_with(servers: usize, certificate: ClientCertificate) -> Self {
         let authority = Arc::new(CertificateAuthority::create(&Program::Tribune).unwrap());
-        let site = Self::launch("dc1", servers, authority, certificate, &json!({}));
+        Self::start_primary("dc1", servers, authority, certificate)
+    }
+
+    /// Starts Consul in a datacenter that has its own ACLs, and the CA of `other`.
+    pub(crate) fn start_independent(name: &str, other: &Self) -> Self {
+        Self::start_primary(name, 1, other.authority.clone(), other.certificate)
+    }
+
+    fn start_primary(
+        name: &str,
+        servers: usize,
+        authority: Arc<CertificateAuthority>,
+        certificate: ClientCertificate,
+    ) -> Self {
+        let site = Self::launch(name, servers, authority, certificate, &json!({"primary_datacenter": name}));
         let root = site.consul_api(0);
         root.wait_for("/v1/acl/policies", |policies| policies.get(0).is_some());
         for (name, rules) in

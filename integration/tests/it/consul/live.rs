@@ -32,8 +32,8 @@ fn a_datacenter_switches_and_switches_back_without_a_failed_request() {
         // A client that never finishes its body does not prevent the pause.
         let mut stalled = TcpStream::connect(root.0).unwrap();
         write!(stalled, "PUT /v1/kv/x HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n").unwrap();
-        assert!(root.cli(&["takeover", "check"]).unwrap_err().contains("Configuration entries would be lost"));
-        let run = || assert_eq!(root.cli(&["takeover", "run", "-force"]).unwrap().matches("Warning:").count(), 1);
+        assert!(root.cli(&["takeover", "check"]).unwrap().contains("no proxy or peer uses them"));
+        let run = || assert_eq!(root.cli(&["takeover", "run"]).unwrap().matches("Warning:").count(), 0);
         run();
         // A server's node takes sessions at once.
         let session = Api(tribune.http(1), APP).put("/v1/session/create", &json!({}));
@@ -65,7 +65,7 @@ fn a_datacenter_switches_and_switches_back_without_a_failed_request() {
 
 #[test]
 #[ignore = "needs Consul; run .ci/consul"]
-fn a_switch_that_would_lose_something_must_be_forced() {
+fn a_switch_that_would_lose_something_needs_each_risk_accepted() {
     let mut site = Site::start(1);
     let client = site.client();
     site.consul.node_mut(client).configure(&json!({"service": {"name": "only-in-consul", "token": APP}})).unwrap();
@@ -91,7 +91,11 @@ fn a_switch_that_would_lose_something_must_be_forced() {
         "{text}"
     );
 
-    root.cli(&["takeover", "run", "-force"]).unwrap();
+    assert!(root.cli(&["takeover", "run", "-force"]).unwrap_err().contains("-accept=NAME"));
+    let agents = "-accept=missing-agents,failed-agents";
+    let text = root.cli(&["takeover", "run", agents]).unwrap_err();
+    assert!(text.contains("add -accept=rejected-records to accept"), "{text}");
+    root.cli(&["takeover", "run", agents, "-accept=rejected-records"]).unwrap();
     tribune.restart(client).unwrap();
     let app = Api(tribune.http(client), APP);
     app.put("/v1/kv/app/key", &json!(1));
@@ -114,9 +118,29 @@ fn a_switch_that_would_expose_data_or_leave_watches_in_consul_is_refused() {
     site.consul.kill(1).unwrap();
     site.consul.restart(1).unwrap();
     let tribune = site.start_proxies(&json!({"acl": {"default_policy": "allow"}}));
-    let text = Api(tribune.http(0), ROOT).cli(&["takeover", "check", "-force"]).unwrap_err();
+    let text = Api(tribune.http(0), ROOT).cli(&["takeover", "check", "-accept=default-policy,watches"]).unwrap_err();
     assert!(text.contains("Error:   acl.default_policy is deny in Consul, but allow in Tribune"), "{text}");
     assert!(text.contains("dc1-client-0: Consul's agent has watches"), "{text}");
+}
+
+#[test]
+#[ignore = "needs Consul; run .ci/consul"]
+fn check_names_a_health_check_that_only_consul_passes() {
+    let mut site = Site::start(1);
+    let with_script = |script: &str| {
+        let check = json!({"name": "disk", "args": ["sh", "-c", script], "interval": "1s", "token": ROOT});
+        json!({"enable_local_script_checks": true, "check": check})
+    };
+    site.consul.node_mut(1).configure(&with_script("true")).unwrap();
+    site.consul.kill(1).unwrap();
+    site.consul.restart(1).unwrap();
+    site.consul_api(0).wait_for("/v1/health/state/passing", has_length(3));
+
+    let tribune = site.start_proxies(&with_script("echo denied; exit 2"));
+    let text = Api(tribune.http(0), ROOT).cli(&["takeover", "check", "-accept=registrations"]).unwrap_err();
+    let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(text.contains("disk on dc1-client-0 (passing to critical: denied)"), "{text}");
+    assert!(text.contains("add -accept=check-status to accept"), "{text}");
 }
 
 #[test]
@@ -154,7 +178,7 @@ fn an_agent_that_has_missed_an_undo_cannot_write_to_the_idle_copy() {
     tribune.node_mut(1).wait_end().unwrap();
     assert!(root.cli(&["takeover", "undo"]).unwrap_err().contains("without a Tribune proxy: dc1-client-0"));
 
-    root.cli(&["takeover", "undo", "-force"]).unwrap();
+    root.cli(&["takeover", "undo", "-accept=missing-agents,failed-agents"]).unwrap();
     tribune.node_mut(1).configure(&json!({"takeover": null})).unwrap();
     tribune.node_mut(1).relaunch().unwrap();
     let is_refused = || {

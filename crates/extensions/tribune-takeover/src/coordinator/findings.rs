@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
-use tribune_api::conversion_report::{ConversionOutcome, ConversionReport};
+use tribune_api::conversion_report::{ConversionOutcome, ConversionReport, NO_MESH, NO_PEERING};
 use tribune_api::takeover::FindingSeverity::{self, Error, Note, Warning};
 use tribune_api::takeover::{TakeoverFinding, TakeoverJob, TakeoverRisk};
 use tribune_core::acl::{AclObject, DefaultPolicy};
@@ -14,7 +14,7 @@ use tribune_snapshot::consul::ConsulOrigin;
 
 use super::attempt::AgentReports;
 use crate::messages::TakeoverMember;
-use crate::names::list_names;
+use crate::names::{list_many_names, list_names};
 use crate::registrations::{NodeRegistrations, RegistrationChanges};
 
 /// The major and minor version of the newest Consul that the tests have run against.
@@ -129,10 +129,41 @@ pub(super) fn of_version(agent: &Value) -> Option<TakeoverFinding> {
 /// Reports the records that the other registry would not get.
 pub(super) fn of_conversion(report: &ConversionReport) -> impl Iterator<Item = TakeoverFinding> {
     report.losses().map(|row| {
-        let is_rejected = row.outcome == ConversionOutcome::Rejected;
-        let risk = if is_rejected { TakeoverRisk::RejectedRecords } else { TakeoverRisk::SkippedRecords };
+        let risk = match row.reason.as_str() {
+            NO_MESH => TakeoverRisk::ServiceMesh,
+            NO_PEERING => TakeoverRisk::Peerings,
+            _ if row.outcome == ConversionOutcome::Rejected => TakeoverRisk::RejectedRecords,
+            _ => TakeoverRisk::SkippedRecords,
+        };
         finding(Warning(risk), format!("{} would be lost, as {}.", row.kind, row.explanation()))
     })
+}
+
+/// Explains what the end of the peerings means for clients, and names the prepared queries that use a peer.
+pub(super) fn of_peer_lookups(report: &ConversionReport, records: &[SnapshotRecord]) -> Option<TakeoverFinding> {
+    if !report.has_peerings() {
+        return None;
+    }
+    let mut queries = Vec::new();
+    for record in records {
+        let SnapshotRecord::Query(stored) = record else { continue };
+        let query = &stored.value;
+        let name = if query.name.is_empty() { query.id.as_str() } else { query.name.as_str() };
+        let peers = query.service.targets.iter().map(|target| &target.peer).chain([&query.service.peer]);
+        queries.extend(peers.filter(|peer| !peer.is_empty()).map(|peer| format!("{name} ({peer})")));
+    }
+
+    let mut text =
+        "Lookups with ?peer= or .peer.consul fail until the peer has joined as a datacenter of that name, or \
+                    is in takeover.datacenter. See \"Migrate a peered pair\" in the manual."
+            .to_owned();
+    if !queries.is_empty() {
+        text.push_str(&format!(
+            " Prepared queries that skip a peer until it has joined: {}.",
+            list_many_names(&queries)
+        ));
+    }
+    Some(finding(Warning(TakeoverRisk::Peerings), text))
 }
 
 /// Compares Consul's members with Tribune's, and reports the records that Tribune would not import.
@@ -250,6 +281,24 @@ mod tests {
     use tribune_core::{Command, Index, Timestamp};
 
     use super::*;
+    use crate::messages::AgentReport;
+
+    #[test]
+    fn accepting_a_frequent_warning_accepts_no_other() {
+        let report = |risk| AgentReport { warnings: vec![(risk, "text".to_owned())], ..AgentReport::default() };
+        let mut reports = AgentReports::new();
+        for number in 0..=QUOTES_MAX {
+            reports.insert(format!("a{number}"), report(TakeoverRisk::Watches).into());
+        }
+        reports.insert("z".to_owned(), report(TakeoverRisk::AgentToken).into());
+        let mut job = TakeoverJob { findings: of_reports(&reports, &[]), ..TakeoverJob::default() };
+        let both = [TakeoverRisk::Watches, TakeoverRisk::AgentToken];
+        assert!(require_accepted(&job, &both[..1]).unwrap_err().contains("add -accept=agent-token to"));
+        assert_eq!(require_accepted(&job, &both), Ok(()));
+
+        job.findings.push(finding(Error, "text"));
+        assert!(require_accepted(&job, &both).is_err());
+    }
 
     #[test]
     fn local_tokens_are_noted_only_in_a_federation() {

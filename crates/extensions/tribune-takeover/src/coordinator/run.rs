@@ -83,6 +83,7 @@ impl TakeoverAttempt<'_> {
         let config = self.config;
         self.coordinator.update_job(|job| job.conversion = Some(copy.origin.report.clone()));
         self.note(findings::of_archive(&copy.origin, &(config.members)()));
+        self.note(findings::of_peer_lookups(&copy.origin.report, &copy.records));
 
         let archived = State::with_acl_of(&copy.records);
         let now = tribune_clock::now().into();
