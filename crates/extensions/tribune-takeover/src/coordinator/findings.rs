@@ -17,8 +17,9 @@ use crate::messages::TakeoverMember;
 use crate::names::{list_many_names, list_names};
 use crate::registrations::{NodeRegistrations, RegistrationChanges};
 
-/// The major and minor version of the newest Consul that the tests have run against.
-const NEWEST_TESTED: (u64, u64) = (1, 8);
+/// The major and minor versions of the oldest and the newest Consul that the tests run against.
+const OLDEST_TESTED: (u64, u64) = (1, 16);
+const NEWEST_TESTED: (u64, u64) = (1, 21);
 
 /// Maximum number of findings that quote single agents. It applies to each risk, so that none hides another.
 const QUOTES_MAX: usize = 20;
@@ -112,18 +113,18 @@ pub(super) fn of_default_policy(agent: &Value, own: DefaultPolicy) -> Option<Tak
     Some(finding(severity, format!("acl.default_policy is {theirs} in Consul, but {own} in Tribune.")))
 }
 
-/// Notes a version of Consul, from `/v1/agent/self`, that may be newer than any that was tested.
+/// Notes a version of Consul, from `/v1/agent/self`, that may be older or newer than any that was tested.
 pub(super) fn of_version(agent: &Value) -> Option<TakeoverFinding> {
     let version = agent["Config"]["Version"].as_str().unwrap_or_default();
     let mut numbers = version.split('.').map_while(|number| number.parse::<u64>().ok());
-    let subject = match numbers.next().zip(numbers.next()) {
+    let (subject, (major, minor)) = match numbers.next().zip(numbers.next()) {
+        Some(release) if release < OLDEST_TESTED => (format!("Consul {version} is older"), OLDEST_TESTED),
         Some(release) if release <= NEWEST_TESTED => return None,
-        Some(_) => format!("Consul {version} is"),
-        None => "Consul's version is unknown, and may be".to_owned(),
+        Some(_) => (format!("Consul {version} is newer"), NEWEST_TESTED),
+        None => ("Consul's version is unknown, and may be newer".to_owned(), NEWEST_TESTED),
     };
-    let (major, minor) = NEWEST_TESTED;
     let advice = "Rehearse run and undo with a copy of your data.";
-    Some(finding(Note, format!("{subject} newer than any that was tested ({major}.{minor}). {advice}")))
+    Some(finding(Note, format!("{subject} than any that was tested ({major}.{minor}). {advice}")))
 }
 
 /// Reports the records that the other registry would not get.
@@ -326,8 +327,9 @@ mod tests {
     #[test]
     fn a_version_of_consul_that_was_not_tested_is_named() {
         let text = |version| of_version(&json!({"Config": {"Version": version}})).map(|finding| finding.text);
-        assert_eq!([text("1.7.3"), text("1.8.7")], [None, None]);
-        for version in ["1.9.0", "1.10.1", "1.21.0+ent", "2.0.0"] {
+        assert_eq!([text("1.16.4"), text("1.21.4")], [None, None]);
+        assert!(text("1.8.7").unwrap().starts_with("Consul 1.8.7 is older"));
+        for version in ["1.22.0+ent", "1.100.1", "2.0.0"] {
             assert!(text(version).unwrap().starts_with(&format!("Consul {version} is newer")));
         }
         assert!(text("").unwrap().contains("unknown"));
