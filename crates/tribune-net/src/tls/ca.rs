@@ -14,6 +14,7 @@ use tribune_trust_store::{P521_UNSUPPORTED, uses_p521};
 use x509_parser::pem::parse_x509_pem;
 
 use crate::tls::identity;
+use crate::tls::signing_key::parse_signing_key;
 
 /// Amount by which certificates are backdated, to tolerate clock skew.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
@@ -245,7 +246,7 @@ pub(crate) fn issuer(ca: &CertificateAndKey) -> Result<Issuer<'static, KeyPair>,
     if uses_p521(&pem.contents) {
         return Err(wrong(&P521_UNSUPPORTED));
     }
-    let key = KeyPair::from_pem(&ca.key).map_err(|error| wrong(&error))?;
+    let key = parse_signing_key(&ca.key).map_err(|error| wrong(&error))?;
     let parsed = pem.parse_x509().map_err(|error| wrong(&error))?;
     if !parsed.is_ca() {
         return Err(wrong(&"the certificate is not a CA certificate"));
