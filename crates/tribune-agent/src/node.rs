@@ -236,8 +236,9 @@ impl RunningNode {
         let federation = federation.clone();
         let wan_members = Box::new(move || federation.as_deref().map(Federation::members).unwrap_or_default());
         let lan_pool = self.parts.lan_pool.clone();
+        let takeover = self.parts.takeover.participant.clone();
 
-        CertificateIssuer::new(server, &self.parts.security, lan_pool, wan_members, self.settings.load_full())
+        CertificateIssuer::new(server, &self.parts.security, lan_pool, wan_members, takeover, self.settings.load_full())
     }
 
     /// Returns the federation, or the reason this node has none.

@@ -149,6 +149,8 @@ pub enum TakeoverRisk {
     ExtraAgents,
     /// A Tribune agent does not take part in the switch.
     FailedAgents,
+    /// The HTTPS certificates of `auto_encrypt` would have another issuer.
+    HttpsIssuer,
     /// A Consul agent has no Tribune agent in front of it.
     MissingAgents,
     /// Cluster peerings end, with everything that depends on them.

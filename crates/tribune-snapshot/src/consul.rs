@@ -24,10 +24,12 @@ mod import;
 mod patch;
 
 mod agent_files;
+mod connect_ca;
 
 pub use agent_files::{
     SavedCheck, SavedService, SavedTtlResult, check_definition, check_from_json, instance_from_json, service_definition,
 };
+pub use connect_ca::ConnectCa;
 pub use export::{ConsulExport, ForeignRecords, export_archive};
 pub(super) use import::ConsulImport;
 pub use import::{ConsulOrigin, state_from_instances, state_from_node};

@@ -6,6 +6,7 @@
 mod acl_api;
 mod acl_commands;
 mod archives;
+mod auto_encrypt;
 mod command_line;
 mod data_dir;
 mod datacenters;

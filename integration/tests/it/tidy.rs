@@ -31,7 +31,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("federation", &["core", "clock", "trace", "api", "net", "rpc", "rpc-server"]),
     ("client", &["core", "api", "trust-store"]),
     ("ui", &["api"]),
-    ("takeover", &["core", "api", "snapshot", "net", "raft", "rpc", "local", "client"]),
+    ("takeover", &["core", "api", "snapshot", "clock", "net", "raft", "rpc", "local", "client"]),
     (
         "agent",
         &[

@@ -2,6 +2,7 @@
 //!
 //! Jobs are not replicated. A leader that finds a pause without a job ends it, in favor of the registry in charge.
 
+mod agent_ca;
 mod attempt;
 mod callers;
 mod findings;
@@ -30,6 +31,7 @@ use tribune_raft::{RaftRole, Replica};
 use crate::consul_api::ConsulApi;
 use crate::marker::TakeoverMarker;
 use crate::messages::{AgentInstruction, AgentReport, LeaderCall, LeaderReply, TakeoverMember, TakeoverRequest};
+pub use agent_ca::AgentCaImporter;
 use attempt::TakeoverAttempt;
 use callers::NameReservations;
 
@@ -55,6 +57,8 @@ pub struct CoordinatorConfig {
     pub consul_datacenters: Vec<DatacenterName>,
     /// Resolves Tribune's tokens.
     pub authorizer: Arc<dyn Authorizer>,
+    /// `None` unless this server has `auto_encrypt.allow_tls`.
+    pub agent_ca: Option<Arc<dyn AgentCaImporter>>,
     /// The Consul agent on this host.
     pub consul: ConsulApi,
     /// Returns the members of Tribune's gossip pool that have not left.

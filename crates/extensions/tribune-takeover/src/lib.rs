@@ -29,7 +29,7 @@ mod proxy;
 mod coordinator;
 
 pub use consul_api::{ConsulApi, ConsulEndpoint};
-pub use coordinator::{CoordinatorConfig, TakeoverCoordinator};
+pub use coordinator::{AgentCaImporter, CoordinatorConfig, TakeoverCoordinator};
 pub use data_dir::read_registrations;
 pub use datacenters::{ConsulDatacenters, LinkReadiness};
 pub use idle_copy::IdleCopyGuard;

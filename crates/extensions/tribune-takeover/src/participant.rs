@@ -3,6 +3,7 @@
 //! An agent that has confirmed a pause holds requests until a leader ends it. On its own it cannot know which registry
 //! is in charge, and guessing would split the writes.
 
+mod certificates;
 mod handback;
 mod service_files;
 mod unguided;
@@ -183,6 +184,7 @@ impl TakeoverParticipant {
         mut report: Option<AgentReport>,
     ) -> AgentInstruction {
         loop {
+            self.follow_agent_tokens().await;
             let call = LeaderCall::Poll { node: self.config.node.clone(), followed, report: report.clone() };
             let reply = self.call_leader(call, poll_wait(followed) + POLL_GRACE).await;
             self.has_leader.store(reply.is_ok(), Ordering::Relaxed);

@@ -19,8 +19,8 @@ use tribune_http::{CONFIGURED_BYTES_MAX, REQUEST_BYTES_MAX};
 use tribune_local::SyncToken;
 use tribune_net::NodeEndpoint;
 use tribune_takeover::{
-    ConsulApi, ConsulDatacenters, ConsulEndpoint, CoordinatorConfig, ParticipantConfig, TakeoverCoordinator,
-    TakeoverHost, TakeoverMember, TakeoverParticipant,
+    AgentCaImporter, ConsulApi, ConsulDatacenters, ConsulEndpoint, CoordinatorConfig, ParticipantConfig,
+    TakeoverCoordinator, TakeoverHost, TakeoverMember, TakeoverParticipant,
 };
 
 use super::{RunningNode, RunningParts, RunningRole};
@@ -94,7 +94,9 @@ impl TakeoverParts {
         })));
         if let RunningRole::Server(server, _) = &parts.role {
             let pool = parts.lan_pool.clone();
+            let ca_store = server.agent_ca.clone().filter(|_| parts.security.builtin_ca.is_none());
             let config = CoordinatorConfig {
+                agent_ca: ca_store.map(|store| store as Arc<dyn AgentCaImporter>),
                 datacenter: settings.datacenter.clone(),
                 primary: settings.primary_datacenter.clone(),
                 consul_datacenters: settings.takeover.datacenters.keys().cloned().collect(),
@@ -202,7 +204,7 @@ impl TakeoverHost for AgentTakeoverHost {
     }
 
     fn certificate_problem(&self) -> Option<String> {
-        self.security.certificate_problem()
+        self.security.certificate_problem().or_else(|| self.security.omitted_names_problem())
     }
 
     fn route_dns(&self, registry: Option<ActiveRegistry>) {

@@ -4,20 +4,25 @@
 //! over mutual TLS. A server uses a CA only when a majority of the voters has it, and the leader generates one only
 //! when a majority has none, so a CA that is in use survives leader changes. If a leader fails before its new CA was
 //! copied, its successor generates another, and the newer one wins.
+//!
+//! In a live migration, the servers import Consul's CA instead. They generate none while Consul is in charge, because
+//! HTTPS clients would not trust it.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::anyhow;
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
+use tribune_core::takeover::ActiveRegistry;
 use tribune_net::{AgentCa, NodeTransport as _};
 use tribune_raft::ServerInfo;
 use tribune_rpc::NodeCall;
+use tribune_takeover::AgentCaImporter;
 
 use crate::data_dir::{CA_FILE, write_atomically};
 use crate::server::ServerAgent;
@@ -34,27 +39,33 @@ const SETTLED_INTERVAL: Duration = Duration::from_secs(30);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One server's copy of the CA.
+#[derive(Default)]
 pub(crate) struct AgentCaStore {
     /// `None` keeps the CA in memory.
     file: Option<PathBuf>,
     stored: Mutex<Option<AgentCa>>,
     active: watch::Sender<Option<AgentCa>>,
     pub(super) is_builtin: bool,
+    /// Whether this server stands in front of a Consul agent.
+    is_migrating: bool,
+    /// An imported CA, which competes with those of the servers in the next comparison.
+    offered: Mutex<Option<AgentCa>>,
+    offer_added: Notify,
 }
 
 impl AgentCaStore {
     /// Reads the CA from a data directory. Fails if the file is damaged.
-    pub(crate) fn open(data_dir: Option<&PathBuf>) -> anyhow::Result<Self> {
+    pub(crate) fn open(data_dir: Option<&PathBuf>, is_migrating: bool) -> anyhow::Result<Self> {
         let stored = data_dir.map(|data_dir| read_ca_file(data_dir)).transpose();
         let stored =
             stored.map_err(|error| anyhow!("{error:#}; remove it, and the CA is copied from another server"))?;
         let file = data_dir.map(|data_dir| data_dir.join(CA_FILE));
-        Ok(Self { file, stored: Mutex::new(stored.flatten()), active: watch::Sender::new(None), is_builtin: false })
+        Ok(Self { file, stored: Mutex::new(stored.flatten()), is_migrating, ..Self::default() })
     }
 
     /// Creates the store of the built-in CA, which only publishes it. See `ca_rotation.rs`.
     pub(crate) fn builtin(active: watch::Sender<Option<AgentCa>>) -> Self {
-        Self { file: None, stored: Mutex::new(None), active, is_builtin: true }
+        Self { active, is_builtin: true, ..Self::default() }
     }
 
     /// The CA that this server has on disk, for other servers.
@@ -78,7 +89,7 @@ impl AgentCaStore {
                     SETTLED_INTERVAL
                 }
             };
-            sleep(pause).await;
+            let _elapsed = timeout(pause, self.offer_added.notified()).await;
         }
     }
 
@@ -92,10 +103,12 @@ impl AgentCaStore {
         let is_majority = |other_votes: usize| other_votes + own_votes > voters.len() / 2;
 
         let stored = self.stored();
-        let known = responses.iter().flatten().chain(&stored);
-        let newest = match known.max_by_key(|ca| (ca.validity().ok(), &ca.id)) {
+        let offered = self.offered.lock().take();
+        let awaits_import = self.is_migrating && server.replica.takeover().registry == ActiveRegistry::Consul;
+        let known = responses.iter().flatten().chain(&stored).chain(&offered);
+        let newest = match known.max_by_key(|ca| (ca.import_index(), ca.validity().ok(), &ca.id)) {
             Some(newest) => newest.clone(),
-            None if cluster.is_leader && is_majority(responses.len()) => {
+            None if cluster.is_leader && !awaits_import && is_majority(responses.len()) => {
                 AgentCa::generate(uuid::Uuid::new_v4().to_string())?
             }
             None => return Ok(false),
@@ -118,8 +131,26 @@ impl AgentCaStore {
             tokio::task::spawn_blocking(move || write_atomically(&file, &text, FILE_MODE)).await??;
         }
         info!(id = ca.id, "stored the auto_encrypt CA");
-        *self.stored.lock() = Some(ca);
+        let root = ca.certificate.clone();
+        let replaced = self.stored.lock().replace(ca);
+        if replaced.is_some_and(|replaced| replaced.certificate != root) {
+            warn!("the auto_encrypt CA has a new root: HTTPS clients of client agents need /v1/connect/ca/roots again");
+        }
         Ok(())
+    }
+}
+
+impl AgentCaImporter for AgentCaStore {
+    fn import(&self, ca: AgentCa) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let is_imported = |known: &Option<AgentCa>| known.as_ref().is_some_and(|known| known.has_same_signer(&ca));
+            if !is_imported(&self.stored()) {
+                *self.offered.lock() = Some(ca.clone());
+                self.offer_added.notify_one();
+            }
+            // `self` owns the sender, so the channel cannot close.
+            let _is_closed = self.active().wait_for(is_imported).await.is_err();
+        })
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! With the built-in CA, a request needs the token of the enrolled host that it names. Otherwise it needs a gossip key,
 //! and with ACLs a token that has `node:write` on that node. A certificate that the agent already has is not
-//! considered, so renewal has the same requirements.
+//! considered, so renewal has the same requirements. In a live migration, the registry in charge judges the token.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,12 +13,14 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::warn;
 use tribune_core::acl::{Access, AclId, Resource, TokenSecret};
-use tribune_core::{Authority, AuthorizeError, Authorizer, LogThrottle};
+use tribune_core::takeover::{ActiveRegistry, TRIBUNE_IS_IDLE};
+use tribune_core::{AuthorizeError, Authorizer, LogThrottle};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_net::ca::{AuthorityError, CertificateHolder, CertificateRequest};
 use tribune_net::{CertificateNamePolicy, ClientAddress, TlsCredentials};
 use tribune_raft::Replica;
 use tribune_rpc::NodeCall;
+use tribune_takeover::TakeoverParticipant;
 
 use super::ServerAgent;
 use super::agent_ca_store::AgentCaStore;
@@ -33,6 +35,8 @@ use crate::tls::certificate_calls::{
 use crate::tls::credential_client::NOT_ENROLLED;
 use crate::tls::security::NodeSecurity;
 
+const CA_NOT_IMPORTED: &str = "Consul's CA has not been imported yet: run `tribune takeover check`";
+
 /// Returns the current servers of the federation.
 pub(crate) type WanMemberSource = Box<dyn Fn() -> Vec<GossipMember> + Send + Sync>;
 
@@ -45,13 +49,13 @@ pub(crate) struct CertificateIssuer {
     replica: Replica,
     lan_pool: GossipPool,
     wan_members: WanMemberSource,
+    takeover: Option<Arc<TakeoverParticipant>>,
     settings: Arc<Settings>,
     refusal_throttle: Mutex<LogThrottle<Instant>>,
 }
 
-/// A request whose token exists.
+/// A request that has passed the check of the gossip key.
 struct IssuerRequest {
-    authority: Authority,
     secret: TokenSecret,
     node: String,
     source: Option<IpAddr>,
@@ -65,6 +69,7 @@ impl CertificateIssuer {
         security: &NodeSecurity,
         lan_pool: GossipPool,
         wan_members: WanMemberSource,
+        takeover: Option<Arc<TakeoverParticipant>>,
         settings: Arc<Settings>,
     ) -> Option<Self> {
         Some(Self {
@@ -75,6 +80,7 @@ impl CertificateIssuer {
             replica: server.replica.clone(),
             lan_pool,
             wan_members,
+            takeover,
             settings,
             refusal_throttle: Mutex::new(LogThrottle::per_minute(1)),
         })
@@ -82,12 +88,13 @@ impl CertificateIssuer {
 
     /// Responds to one of the calls that need no certificate.
     pub(crate) async fn respond(&self, call: NodeCall, request: Request) -> Result<Vec<u8>, RpcRefusal> {
-        let request = self.resolve_request(call, request).await?;
+        let request = self.read_request(call, request).await?;
+        let is_permitted = self.is_permitted(call, &request).await?;
         if call == NodeCall::AgentAccess {
-            return encode_message(&request.authority.allows(Resource::Agent, &request.node, Access::Write));
+            return encode_message(&is_permitted);
         }
         let host = self.identify_host(&request)?;
-        if !request.authority.allows(Resource::Node, &request.node, Access::Write) {
+        if !is_permitted {
             let advice = format!("set acl.tokens.agent to a token with node:write on {:?}", request.node);
             return Err(self.deny(request.source, format!("Permission denied: {advice}")));
         }
@@ -101,17 +108,38 @@ impl CertificateIssuer {
         response
     }
 
-    /// Checks the gossip key, if that is required, and only then resolves the token.
-    async fn resolve_request(&self, call: NodeCall, request: Request) -> Result<IssuerRequest, RpcRefusal> {
+    /// Reads a request and checks the gossip key, if that is required.
+    async fn read_request(&self, call: NodeCall, request: Request) -> Result<IssuerRequest, RpcRefusal> {
         let secret = presented_token(&request);
         let source = request.extensions().get::<ClientAddress>().map(|client| client.0);
         let CertificateCall { node, body, proof } = read_message(call, request).await?;
         let knows_hosts = self.builtin_ca.is_some();
         let body = if knows_hosts { body } else { self.lan_pool.open_proof(&proof).map_err(forbidden)? };
+        Ok(IssuerRequest { secret, node, source, body })
+    }
 
-        match self.authorizer.authorize(&secret).await {
-            Ok(authority) => Ok(IssuerRequest { authority, secret, node, source, body }),
-            Err(error @ AuthorizeError::UnknownToken) if knows_hosts => {
+    /// Returns this server's proxy, unless Tribune is in charge.
+    fn consul_proxy(&self) -> Option<&TakeoverParticipant> {
+        self.takeover.as_deref().filter(|proxy| proxy.route().registry == ActiveRegistry::Consul)
+    }
+
+    /// Returns whether the token has the write access that `call` is about.
+    async fn is_permitted(&self, call: NodeCall, request: &IssuerRequest) -> Result<bool, RpcRefusal> {
+        let is_for_agent = call == NodeCall::AgentAccess;
+        if let Some(proxy) = self.consul_proxy() {
+            let keyword = if is_for_agent { "agent" } else { "node" };
+            let verdict = Box::pin(proxy.may_write_in_consul(&request.secret, keyword, &request.node)).await;
+            return verdict.map_err(|reason| (StatusCode::SERVICE_UNAVAILABLE, reason));
+        }
+        if self.replica.takeover().is_consul_in_charge() {
+            return Err((StatusCode::SERVICE_UNAVAILABLE, TRIBUNE_IS_IDLE.to_owned()));
+        }
+
+        let resource = if is_for_agent { Resource::Agent } else { Resource::Node };
+        let source = request.source;
+        match self.authorizer.authorize(&request.secret).await {
+            Ok(authority) => Ok(authority.allows(resource, &request.node, Access::Write)),
+            Err(error @ AuthorizeError::UnknownToken) if self.builtin_ca.is_some() => {
                 Err(self.deny(source, format!("{error}: {NOT_ENROLLED}")))
             }
             Err(error @ AuthorizeError::UnknownToken) => {
@@ -170,7 +198,8 @@ impl CertificateIssuer {
         }
 
         let Some(ca) = self.ca_store.active().borrow().clone() else {
-            return Err((StatusCode::SERVICE_UNAVAILABLE, tribune_http::AGENT_CA_PENDING.to_owned()));
+            let reason = if self.consul_proxy().is_some() { CA_NOT_IMPORTED } else { tribune_http::AGENT_CA_PENDING };
+            return Err((StatusCode::SERVICE_UNAVAILABLE, reason.to_owned()));
         };
         let policy = CertificateNamePolicy {
             datacenter: self.settings.datacenter.clone(),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -70,6 +71,8 @@ pub(crate) struct CertificateRenewal {
     pub(crate) roots: Arc<TrustedRoots>,
     pub(crate) survey: RootSurvey,
     pub(crate) requested_names: Vec<String>,
+    /// The requested names that the last HTTPS certificate lacks.
+    pub(crate) omitted_names: Arc<Mutex<Vec<String>>>,
     pub(crate) client: CredentialClient,
     pub(crate) refusals: PeerRefusals,
 }
@@ -203,6 +206,7 @@ impl CertificateRenewal {
                  remove them from auto_encrypt.dns_san and ip_san, or set tls.https.cert_file"
             );
         }
+        *self.omitted_names.lock() = omitted;
         Ok(https.install_certificate(&key, chain)?)
     }
 

@@ -47,6 +47,8 @@ pub(crate) struct NodeSecurity {
     https_client_auth: ClientAuth,
     /// Why other nodes will reject the certificate that was loaded last.
     certificate_problem: Arc<Mutex<Option<String>>>,
+    /// See [`CertificateRenewal::omitted_names`].
+    omitted_names: Arc<Mutex<Vec<String>>>,
     /// Other nodes with which this one has no connection, and why.
     pub(crate) refusals: PeerRefusals,
     /// The servers whose certificate this node has verified, if it is a client agent.
@@ -83,6 +85,7 @@ impl NodeSecurity {
             lan_source: specific_address(settings.network.rpc.ip()),
             wan_source: settings.network.wan.and_then(|wan| specific_address(wan.ip())),
             certificate_problem: Arc::new(Mutex::new(settings.tls.certificate_problem.clone())),
+            omitted_names: Arc::default(),
             refusals: PeerRefusals::default(),
             verified_servers: Arc::new(VerifiedServers::new(settings.data_dir.as_deref())),
             has_lost_name: watch::Sender::new(false),
@@ -181,6 +184,7 @@ impl NodeSecurity {
             roots: self.roots.clone(),
             survey: self.root_survey(settings)?,
             requested_names: settings.tls.requested_names.clone(),
+            omitted_names: self.omitted_names.clone(),
             pool: pool.clone(),
             credentials,
             client: self.credential_client(settings, pool),
@@ -340,6 +344,13 @@ impl NodeSecurity {
     /// Returns why other nodes will reject this node's certificate, with the remedy.
     pub(crate) fn certificate_problem(&self) -> Option<String> {
         self.certificate_problem.lock().clone()
+    }
+
+    /// Returns which configured names the servers have left out of the HTTPS certificate, with the remedy.
+    pub(crate) fn omitted_names_problem(&self) -> Option<String> {
+        let names = self.omitted_names.lock().join(", ");
+        let advice = "If clients connect with these names, set tls.https.cert_file and key_file.";
+        (!names.is_empty()).then(|| format!("its HTTPS certificate omits {names}. {advice}"))
     }
 
     /// Returns the expiry of the certificate presented to other nodes, or of the built-in CA, which renews it.

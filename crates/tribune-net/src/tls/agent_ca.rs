@@ -7,6 +7,7 @@
 //! With `auto_encrypt.builtin_ca`, the nodes do trust this CA, and it also signs the certificates between them. Those
 //! for HTTPS still give no role: they never contain the name of a server.
 
+mod imported;
 mod rotation;
 
 use std::net::{IpAddr, Ipv6Addr};
@@ -22,6 +23,7 @@ use x509_parser::pem::parse_x509_pem;
 use crate::tls::ca::{self, AuthorityError, CaRequest, CertificateAndKey, CertificateHolder, CertificateRequest};
 use crate::tls::ca_history::{CaPredecessor, CaVersion};
 use crate::tls::identity;
+use imported::ImportedChain;
 
 const CA_DAYS: u32 = 3650;
 
@@ -40,7 +42,7 @@ pub struct AgentCa {
     /// The root certificate, as PEM.
     pub certificate: String,
     key: String,
-    /// How far its rotations have come. This and the following fields are set only in a built-in CA.
+    /// How far its rotations have come. This and the next three fields are set only in a built-in CA.
     #[serde(default)]
     pub version: CaVersion,
     /// Its name constraints.
@@ -51,6 +53,9 @@ pub struct AgentCa {
     pub holders: KeyHolders,
     #[serde(default)]
     predecessors: Vec<CaPredecessor>,
+    /// Set by [`Self::import`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    imported: Option<Box<ImportedChain>>,
 }
 
 /// The servers of a datacenter at the time when a key was generated.
@@ -78,6 +83,7 @@ impl AgentCa {
             permitted_names: Vec::new(),
             holders: KeyHolders::default(),
             predecessors: Vec::new(),
+            imported: None,
         }
     }
 
@@ -87,14 +93,26 @@ impl AgentCa {
         let damaged = || AuthorityError::Failed("the CA certificate is damaged".to_owned());
         let (_, pem) = parse_x509_pem(self.certificate.as_bytes()).map_err(|_| damaged())?;
         let parsed = pem.parse_x509().map_err(|_| damaged())?;
-        parsed.verify_signature(None).map_err(|_| damaged())?;
+        // An imported root may have been signed by an organization's CA.
+        if self.imported.is_none() {
+            parsed.verify_signature(None).map_err(|_| damaged())?;
+        }
         let validity = parsed.validity();
         Ok([validity.not_before, validity.not_after].map(|time| identity::system_time(time.timestamp())))
     }
 
     /// Whether the CA is intact and not about to expire.
     pub fn is_usable(&self) -> bool {
-        self.validity().is_ok_and(|[_, end]| tribune_clock::now() + CA_REMAINDER_MIN < end)
+        self.usable_until().is_some_and(|end| tribune_clock::now() < end)
+    }
+
+    /// Returns when the CA must be replaced, or `None` if it is damaged.
+    pub fn usable_until(&self) -> Option<SystemTime> {
+        let [_, mut end] = self.validity().ok()?;
+        if let Some(chain) = &self.imported {
+            end = end.min(chain.signer_expiry()?);
+        }
+        end.checked_sub(CA_REMAINDER_MIN)
     }
 
     /// Issues a certificate, in DER, for `client.<dc>.<domain>`, the loopback addresses, and those of `names` that the
@@ -151,7 +169,8 @@ impl AgentCa {
     }
 
     fn pem(&self) -> CertificateAndKey {
-        CertificateAndKey { certificate: self.certificate.clone(), key: self.key.clone() }
+        let signer = self.imported.as_ref().map_or(&self.certificate, |chain| &chain.signer);
+        CertificateAndKey { certificate: signer.clone(), key: self.key.clone() }
     }
 }
 

@@ -382,3 +382,18 @@ fn an_export_raises_the_indexes_of_newer_versions_but_no_counter() {
     }
     assert_eq!(counters.map(|name| indexes[name]), [7, 7]);
 }
+
+#[test]
+fn the_connect_ca_has_the_key_for_the_active_root() {
+    let key_with = |root: &str, intermediate: &str| {
+        let archive = from_json(&[
+            (13, json!({"Active": true, "RootCert": "new", "IntermediateCerts": ["cross", "secondary"]})),
+            (13, json!({"Active": false, "RootCert": "old"})),
+            (14, json!({"RootCert": root, "IntermediateCert": intermediate, "PrivateKey": "key"})),
+        ]);
+        ConnectCa::read(archive.as_slice()).unwrap().map(|ca| [ca.root, ca.signer, ca.key].join(" "))
+    };
+    assert_eq!(key_with("new", "").unwrap(), "new new key");
+    assert_eq!(key_with("new", "secondary").unwrap(), "new secondary key");
+    assert_eq!(key_with("old", ""), None);
+}

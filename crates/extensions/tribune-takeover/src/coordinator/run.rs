@@ -15,8 +15,7 @@ use tribune_snapshot::{ArchiveContents, read_archive};
 use super::attempt::{AgentReports, TakeoverAttempt, compute};
 use super::findings::{self, about, finding};
 
-/// How long agents have to become ready once Tribune has the tokens. With `auto_encrypt`, they first need a
-/// certificate.
+/// How long agents have to become ready once Tribune has the tokens.
 const READY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Delay between surveys until then.
@@ -76,7 +75,7 @@ impl TakeoverAttempt<'_> {
         compute(move || ConsulCopy::read(&archive)).await
     }
 
-    /// Takes a snapshot, and notes what stands against importing it.
+    /// Takes a snapshot, and notes what stands against importing it. Only the CA is imported at once.
     async fn examine_consul(&self) -> Result<ConsulCopy, String> {
         self.begin_step("Reading a snapshot of Consul");
         let copy = self.copy_consul().await?;
@@ -124,6 +123,7 @@ impl TakeoverAttempt<'_> {
         let reachable: Vec<_> = joined.chain(config.consul_datacenters.iter().cloned()).collect();
         self.note(findings::of_federation(&others, &reachable, &copy.records));
         self.note(findings::of_local_tokens(&others, &archived));
+        Box::pin(self.import_agent_ca(&copy)).await?;
         Ok(copy)
     }
 

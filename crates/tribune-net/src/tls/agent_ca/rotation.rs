@@ -54,6 +54,7 @@ impl AgentCa {
             permitted_names: ca::permitted_names(&request),
             holders,
             predecessors,
+            imported: None,
         })
     }
 
@@ -67,10 +68,11 @@ impl AgentCa {
         Ok(CaHistory { version: self.version, root: self.certificate_der()?, predecessors: self.predecessors.clone() })
     }
 
-    /// Returns a certificate of this CA, followed by those that link it to the earlier roots.
+    /// Returns a certificate of this CA, followed by those that link it to its root and to the earlier ones.
     pub fn chain_of(&self, certificate: Vec<u8>) -> Vec<Vec<u8>> {
         let links = self.predecessors.iter().map(|predecessor| predecessor.cross_certificate.clone());
-        std::iter::once(certificate).chain(links).collect()
+        let intermediates = self.imported.iter().flat_map(|chain| chain.links());
+        std::iter::once(certificate).chain(intermediates).chain(links).collect()
     }
 
     /// Returns whether the name constraints allow a DNS name. A single other name invalidates a whole certificate.
