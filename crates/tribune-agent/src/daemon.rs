@@ -418,7 +418,15 @@ impl Daemon {
                 let tokens = self.node.parts.tokens.clone();
                 let token = Arc::new(move || tokens.load().get(AgentTokenPurpose::Replication).cloned());
                 let primary = settings.primary_datacenter.clone();
-                federation.replicate_acl(replica, primary, token, &mut self.tasks, self.stop_leading.clone());
+                let on_consul = self.node.parts.takeover.datacenters.clone();
+                federation.replicate_acl(
+                    replica,
+                    primary,
+                    token,
+                    on_consul,
+                    &mut self.tasks,
+                    self.stop_leading.clone(),
+                );
             }
         }
 

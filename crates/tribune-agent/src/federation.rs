@@ -25,7 +25,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use tribune_core::federation::DatacenterTrust;
-use tribune_core::{Authority, Catalog, DatacenterName, Topic};
+use tribune_core::{Authority, Catalog, DatacenterName, ForeignCatalogs as _, Topic};
 use tribune_federation::{
     AdmissionWriter, CatalogMirror, Forwarder, Gateway, LinkTransports, Links, LinksConfig, MirrorConfig, MirrorStore,
     WanAddressFilter, WanTopology as _,
@@ -34,9 +34,11 @@ use tribune_gossip::{AllowedNetworks, GossipPool};
 use tribune_net::{Acceptor, CallerPolicy, ClientAuth, ConnectionLimiter, NodeClient, TlsCredentials, TwoWayTransport};
 use tribune_raft::Replica;
 use tribune_rpc::ForwardingConfig;
-use tribune_takeover::{LinkReadiness, WanGate};
+use tribune_takeover::{ConsulAclReader, ConsulDatacenters, LinkReadiness, WanGate};
 
-use crate::leader::{AclReplicator, ReplicationToken, SharedReplicationStatus, watch_datacenter_links};
+use crate::leader::{
+    AclReplicator, ConsulAclSource, ReplicationToken, SharedReplicationStatus, watch_datacenter_links,
+};
 use crate::listeners::connection_limits::{WAN_SIXTEENTHS, share_open_files};
 use crate::listeners::listener_context::NodeListenerContext;
 use crate::server::ServerAgent;
@@ -185,6 +187,7 @@ impl Federation {
         replica: Replica,
         configured_primary: DatacenterName,
         token: ReplicationToken,
+        on_consul: Option<Arc<ConsulDatacenters>>,
         tasks: &mut TaskSet,
         stop: CancellationToken,
     ) {
@@ -192,11 +195,25 @@ impl Federation {
         let forwarder = self.forwarder.clone();
         let own = self.own_datacenter.clone();
         let topology = Arc::new(self.links.clone());
-        let replicator = AclReplicator { replica, forwarder, topology, own, configured_primary, token, status };
+        let consul = on_consul.map(|on_consul| self.consul_acl_source(on_consul));
+        let replicator = AclReplicator { replica, forwarder, topology, own, configured_primary, token, status, consul };
         tasks.spawn(async move {
             replicator.run(stop).await;
             "the ACL replication task"
         });
+    }
+
+    /// Replication takes a link as soon as there is one, because other requests wait for the admission that it brings.
+    fn consul_acl_source(&self, on_consul: Arc<ConsulDatacenters>) -> ConsulAclSource {
+        let links = self.links.clone();
+        let gate = self.gate.clone();
+        Arc::new(move |primary: &DatacenterName| {
+            let is_linked = links.route(primary).is_ok_and(|route| route.is_direct && !route.is_withdrawn);
+            if is_linked || gate.require_open().is_err() || !on_consul.contains(primary) {
+                return None;
+            }
+            Some(ConsulAclReader::new(on_consul.clone(), primary.clone()))
+        })
     }
 
     /// Returns how far the link to `other` can replace its entry in `takeover.datacenter`.

@@ -32,7 +32,7 @@ pub use agent_files::{
 pub use connect_ca::ConnectCa;
 pub use export::{ConsulExport, ForeignRecords, export_archive};
 pub(super) use import::ConsulImport;
-pub use import::{ConsulOrigin, state_from_instances, state_from_node};
+pub use import::{ConsulAclLists, ConsulOrigin, ConvertedAcls, state_from_instances, state_from_node};
 pub use patch::{ConsulPatch, KeyPatch};
 
 /// The first bytes of a Consul state: a map whose only key is `LastIndex`.

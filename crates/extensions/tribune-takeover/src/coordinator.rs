@@ -6,6 +6,7 @@ mod agent_ca;
 mod attempt;
 mod callers;
 mod findings;
+mod global_acls;
 mod run;
 mod undo;
 
@@ -29,6 +30,7 @@ use tribune_net::PeerRole;
 use tribune_raft::{RaftRole, Replica};
 
 use crate::consul_api::ConsulApi;
+use crate::datacenters::ConsulDatacenters;
 use crate::marker::TakeoverMarker;
 use crate::messages::{AgentInstruction, AgentReport, LeaderCall, LeaderReply, TakeoverMember, TakeoverRequest};
 pub use agent_ca::AgentCaImporter;
@@ -55,6 +57,10 @@ pub struct CoordinatorConfig {
     pub primary: DatacenterName,
     /// The other datacenters that are reached through Consul's API.
     pub consul_datacenters: Vec<DatacenterName>,
+    /// The clients for those, if this server can replicate ACLs.
+    pub acl_source: Option<Arc<ConsulDatacenters>>,
+    /// Returns `acl.tokens.replication`.
+    pub replication_token: Box<dyn Fn() -> Option<TokenSecret> + Send + Sync>,
     /// Resolves Tribune's tokens.
     pub authorizer: Arc<dyn Authorizer>,
     /// `None` unless this server has `auto_encrypt.allow_tls`.

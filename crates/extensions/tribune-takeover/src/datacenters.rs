@@ -2,6 +2,8 @@
 //!
 //! A listed datacenter is reached in this way until its link can replace that, and again after its `undo`.
 
+mod acls;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,6 +27,8 @@ use tribune_snapshot::consul::{state_from_instances, state_from_node};
 use crate::consul_api::{ConsulApi, ConsulFailure, request_token, set_token};
 use crate::gate::is_read;
 use crate::marker::TakeoverMarker;
+
+pub use acls::{ConsulAclReader, ConsulAclUpdate};
 
 /// Limits on a request body, which is buffered so that another address can be tried. Snapshots are not forwarded.
 const BODY_BYTES_MAX: usize = 8 << 20;

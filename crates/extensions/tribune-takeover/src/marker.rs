@@ -13,6 +13,7 @@ use std::time::Duration;
 use http::Method;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
+use tribune_api::query_parameters::PercentEncoded;
 use tribune_core::acl::TokenSecret;
 use tribune_core::takeover::MARKER_QUERY;
 
@@ -52,8 +53,13 @@ impl ConsulApi {
         self.execute_marker("stale").await
     }
 
-    async fn execute_marker(&self, consistency: &str) -> Result<TakeoverMarker, String> {
-        let target = format!("/v1/query/{MARKER_QUERY}/execute?{consistency}");
+    /// Returns the current marker of another datacenter in Consul's federation.
+    pub(crate) async fn read_marker_of(&self, datacenter: &str) -> Result<TakeoverMarker, String> {
+        self.execute_marker(&format!("consistent&dc={}", PercentEncoded(datacenter))).await
+    }
+
+    async fn execute_marker(&self, query: &str) -> Result<TakeoverMarker, String> {
+        let target = format!("/v1/query/{MARKER_QUERY}/execute?{query}");
         let response = match timeout(MARKER_TIMEOUT, self.get(&target, &TokenSecret::ANONYMOUS)).await {
             Ok(Err(failure)) if failure.text.contains("Query not found") => return Ok(TakeoverMarker::Absent),
             response => response.or(Err(NO_RESPONSE))??,

@@ -9,6 +9,7 @@
 //!
 //! While the primary datacenter is unreachable, or its data has another origin, the replicated data stays in effect.
 
+mod consul;
 mod status;
 
 use std::pin::pin;
@@ -31,6 +32,7 @@ use tribune_rpc::CallRequest as _;
 use super::acl_primary::run_for_each_primary;
 use super::current_timestamp;
 
+pub(crate) use consul::ConsulAclSource;
 pub(crate) use status::{SharedReplicationStatus, record_replication_gauges};
 
 /// Minimum wait time of the blocking query to the primary. It grows with the heartbeat interval of the links, and
@@ -65,6 +67,8 @@ pub(crate) struct AclReplicator {
     pub(crate) configured_primary: DatacenterName,
     pub(crate) token: ReplicationToken,
     pub(crate) status: SharedReplicationStatus,
+    /// Set if any datacenter is listed in `takeover.datacenter`.
+    pub(crate) consul: Option<ConsulAclSource>,
 }
 
 /// Writes admissions to the log of the primary datacenter.
@@ -104,7 +108,11 @@ impl AclReplicator {
             status.is_running = is_secondary && role != RaftRole::Other;
         });
         if is_secondary && let RaftRole::Leader { term } = role {
-            ReplicationRun { replicator: self, replica: &self.replica, primary, term }.follow_primary().await;
+            let run = ReplicationRun { replicator: self, replica: &self.replica, primary, term };
+            match &self.consul {
+                Some(source) => Box::pin(run.follow_either_product(source)).await,
+                None => run.follow_primary().await,
+            }
         }
     }
 }
@@ -135,11 +143,15 @@ impl ReplicationRun<'_> {
             if !matches!(error.downcast_ref::<CallError>(), Some(CallError::NotSent(_) | CallError::Unknown(_))) {
                 status.serve_requests_up_to(request);
             }
-
-            sleep(UPDATE_INTERVAL_MIN).await;
-            let rest = backoff.next_delay().saturating_sub(UPDATE_INTERVAL_MIN);
-            let _ = tokio::time::timeout(rest, status.wait_for_request_after(request)).await;
+            self.back_off(&mut backoff, request).await;
         }
+    }
+
+    /// Waits after a failure. A comparison that is requested after `request` shortens the wait.
+    async fn back_off(&self, backoff: &mut Backoff, request: u64) {
+        sleep(UPDATE_INTERVAL_MIN).await;
+        let rest = backoff.next_delay().saturating_sub(UPDATE_INTERVAL_MIN);
+        let _ = tokio::time::timeout(rest, self.replicator.status.wait_for_request_after(request)).await;
     }
 
     /// Waits until either side has changed since `synced`, or a comparison is requested after `request`.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::Body;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::future::join_all;
@@ -19,10 +20,11 @@ use tribune_core::acl::{Access, AclReplicationStatus, InvitedRole, Resource};
 use tribune_core::autopilot::AutopilotReport;
 use tribune_core::coordinate::Coordinate;
 use tribune_core::federation::{FederationStatus, RemoteCatalogs};
-use tribune_core::{Authority, CallError, DatacenterName, Index, NodeName, Timestamp};
+use tribune_core::{Authority, CallError, DatacenterName, ForeignCatalogs as _, Index, NodeName, Timestamp};
+use tribune_federation::forward_to_consul;
 use tribune_gossip::{GossipPool, KeyringError, KeyringReport, MemberStatus};
 use tribune_http::{ForwardedCall, InvitationEndpoint, KeyringCommand, OperationError, ServerOperations};
-use tribune_net::{BODY_STALL_MAX, NodeTransport as _, REQUEST_TIME_MAX, RemoteBody, collect_body};
+use tribune_net::{BODY_STALL_MAX, NodeTransport as _, REQUEST_TIME_MAX, RemoteBody, collect_body, remote_body};
 use tribune_rpc::write_origin;
 
 use super::{NO_FEDERATION, RunningNode, RunningRole};
@@ -180,6 +182,15 @@ impl ServerOperations for RunningNode {
         call: ForwardedCall,
     ) -> BoxFuture<'a, Result<Response<Bytes>, OperationError>> {
         Box::pin(async move {
+            if let Some(on_consul) = &self.parts.takeover.datacenters
+                && on_consul.contains(datacenter)
+            {
+                let request = build_request(call)?.map(Body::from);
+                let replica = &self.require_server()?.replica;
+                let response =
+                    forward_to_consul(replica, request, |request| on_consul.forward(datacenter, request)).await;
+                return collect_response(response.map(remote_body)).await;
+            }
             let federation = self.federation().ok_or_else(|| host_error(NO_PATH_TO_DATACENTER))?;
             let request = build_request(call)?.map(Full::new);
             collect_response(federation.forwarder.handle(datacenter, request).await).await

@@ -95,11 +95,15 @@ impl TakeoverParts {
         if let RunningRole::Server(server, _) = &parts.role {
             let pool = parts.lan_pool.clone();
             let ca_store = server.agent_ca.clone().filter(|_| parts.security.builtin_ca.is_none());
+            let tokens = parts.tokens.clone();
+            let can_replicate = matches!(parts.role, RunningRole::Server(_, Some(_)));
             let config = CoordinatorConfig {
                 agent_ca: ca_store.map(|store| store as Arc<dyn AgentCaImporter>),
                 datacenter: settings.datacenter.clone(),
                 primary: settings.primary_datacenter.clone(),
                 consul_datacenters: settings.takeover.datacenters.keys().cloned().collect(),
+                acl_source: takeover.datacenters.clone().filter(|_| can_replicate),
+                replication_token: Box::new(move || tokens.load().get(AgentTokenPurpose::Replication).cloned()),
                 authorizer: parts.authorizer.clone(),
                 consul,
                 members: Box::new(move || list_members(&pool)),

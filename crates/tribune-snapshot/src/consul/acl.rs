@@ -74,9 +74,12 @@ fn read_grants(fields: RecordFields<'_>) -> Result<Grants, RecordError> {
             Ok(NodeIdentity { node: it.string("NodeName")?, datacenter: it.string("Datacenter")? })
         })?,
         templated_policies: fields.each("TemplatedPolicies", |it| {
+            // The HTTP API spells the variable in lowercase.
+            let variables = it.nested("TemplateVariables")?;
+            let variable = if variables.get("Name").is_zero() { "name" } else { "Name" };
             Ok(TemplatedPolicy {
                 template: it.parsed("TemplateName", |name| PolicyTemplate::parse(name).ok_or("unknown template"))?,
-                name: it.nested("TemplateVariables")?.string("Name")?,
+                name: variables.string(variable)?,
                 datacenters: it.strings("Datacenters")?,
             })
         })?,

@@ -42,6 +42,48 @@ pub struct ConsulOrigin {
     pub agents: Vec<(NodeName, String)>,
 }
 
+/// The ACL objects of a datacenter, as Consul's HTTP API returns them.
+#[derive(Default)]
+pub struct ConsulAclLists {
+    /// The policies, with their rules.
+    pub policies: Vec<Value>,
+    /// The roles.
+    pub roles: Vec<Value>,
+    /// The tokens, with their secrets.
+    pub tokens: Vec<Value>,
+}
+
+/// The global objects of [`ConsulAclLists`].
+#[derive(Debug)]
+pub struct ConvertedAcls {
+    /// The objects that Tribune accepts.
+    pub objects: Vec<Versioned<AclObject>>,
+    /// The policies and roles that it does not accept.
+    pub rejected_grants: BTreeSet<AclId>,
+    /// What was left out, and why.
+    pub report: ConversionReport,
+}
+
+impl ConsulAclLists {
+    /// Converts the global objects by the same rules as those of an archive.
+    pub fn convert(self) -> Result<ConvertedAcls, String> {
+        let Self { policies, roles, mut tokens } = self;
+        tokens.retain(|token| token["Local"] != true);
+        let mut import = ConsulImport::default();
+        for (kind, list) in [(record_type::POLICY, policies), (record_type::ROLE, roles), (record_type::TOKEN, tokens)]
+        {
+            for json in list {
+                let value = ConsulValue::from(json);
+                let added = value.fields("an ACL object").and_then(|fields| import.add_acl_object(kind, fields));
+                added.map_err(|error| error.to_string())?;
+            }
+        }
+        import.remove_incomplete_acl_objects();
+        let objects = import.acl.into_values().collect();
+        Ok(ConvertedAcls { objects, rejected_grants: import.rejected_grants, report: import.origin.report })
+    }
+}
+
 /// The converted records of a Consul state.
 #[derive(Debug, Default)]
 pub(crate) struct ConsulImport {
@@ -336,7 +378,10 @@ impl ConsulImport {
                     rejected_grants.insert(role.id.clone());
                     report.note("ACL roles", Rejected, INCOMPLETE, &role.name);
                 }
-                AclObject::Token(AclToken { auth_method: Some(method), accessor, .. }) if !has_method(method) => {
+                // A secondary has the global tokens of the primary's auth methods, but not the methods.
+                AclObject::Token(AclToken { auth_method: Some(method), accessor, is_local, .. })
+                    if !has_method(method) && (*is_local || skipped_methods.contains(&FoldedName::new(method))) =>
+                {
                     let (outcome, reason) = without_method(method);
                     report.note("ACL tokens", outcome, reason, &format!("{accessor} ({method})"));
                 }

@@ -237,7 +237,7 @@ fn tokens_of_an_unsupported_auth_method_are_skipped_and_those_of_a_missing_one_r
     let id = |n: u8| format!("00000000-0000-4000-8000-00000000000{n}");
     let (_, report) = import(&from_json(&[
         (17, json!({"AccessorID": id(1), "SecretID": "a", "AuthMethod": "pods"})),
-        (17, json!({"AccessorID": id(2), "SecretID": "b", "AuthMethod": "lost"})),
+        (17, json!({"AccessorID": id(2), "SecretID": "b", "AuthMethod": "lost", "Local": true})),
         (27, json!({"Name": "pods", "Type": "aws-iam"})),
     ]))
     .unwrap();

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use smol_str::SmolStr;
+use tribune_api::timestamp::parse_rfc3339;
 use tribune_core::{Index, SmallMap, Timestamp, Versioned};
 
 use super::RecordError;
@@ -188,10 +189,14 @@ impl<'a> RecordFields<'a> {
         }
     }
 
-    /// Returns a time in Go's binary format, or `None` if it is unset. Times before 1970 saturate.
+    /// Returns a time in Go's binary or JSON format, or `None` if it is unset. Binary times before 1970 saturate.
     pub(super) fn time(self, name: &str) -> Result<Option<Timestamp>, RecordError> {
         let [1 | 2, rest @ ..] = self.bytes(name)? else {
-            return if self.get(name).is_empty() { Ok(None) } else { Err(wrong_type(name, "a time")) };
+            let text = self.text(name)?;
+            if text.is_empty() || text.starts_with("0001-01-01T") {
+                return Ok(None);
+            }
+            return parse_rfc3339(&text).map(Some).ok_or_else(|| wrong_type(name, "a time"));
         };
         let parts = rest.split_first_chunk().and_then(|(seconds, rest)| Some((*seconds, *rest.first_chunk()?)));
         let (seconds, nanos) = parts.ok_or_else(|| wrong_type(name, "a time"))?;

@@ -23,7 +23,9 @@ fn migrate_first(site: &Site, other: &Site) -> TestCluster {
     let name = other.consul.datacenter();
     let urls = json!(["127.0.0.1:1", other.consul.http(0)]);
     let tribune = site.start_proxies(&json!({"takeover": {"datacenter": {name: {"http": urls}}}}));
-    let text = Api(tribune.http(0), ROOT).cli(&["takeover", "run"]).unwrap();
+    let checked = Api(tribune.http(0), ROOT).cli(&["takeover", "check"]).unwrap_or_else(|text| text);
+    assert_eq!(checked.contains("-accept=acl-replication"), name == "dc2", "{checked}");
+    let text = Api(tribune.http(0), ROOT).cli(&["takeover", "run", "-accept=acl-replication"]).unwrap();
     assert!(text.contains(&format!("Other datacenters: {name}")), "{text}");
     for host in 0..=site.client() {
         let app = Api(tribune.http(host), APP);
@@ -91,9 +93,22 @@ fn the_primary_migrates_last() {
     let [primary, secondary] = start_federation();
     let mut first = migrate_first(&secondary, &primary);
     let root = Api(first.http(0), ROOT);
-    assert_ne!(root.try_send("PUT", "/v1/acl/policy", r#"{"Name": "new"}"#).unwrap().status, 200);
+    // A write goes to Consul's primary, and has been replicated when it returns.
+    root.put("/v1/acl/policy", &json!({"Name": "new", "Rules": r#"key "new" { policy = "write" }"#}));
+    let kept = Api(first.http(0), "88888888-bbbb-4000-8000-000000000008");
+    let revoked = Api(first.http(0), "99999999-bbbb-4000-8000-000000000009");
+    let create = |api: Api| root.put("/v1/acl/token", &json!({"SecretID": api.1, "Policies": [{"Name": "new"}]}));
+    let write_status = |api: Api| api.try_send("PUT", "/v1/kv/new", "").unwrap().status;
+    create(kept);
+    let target = format!("/v1/acl/token/{}", create(revoked)["AccessorID"].as_str().unwrap());
+    assert_eq!([kept, revoked].map(write_status), [200, 200]);
+    primary.consul_api(0).send("DELETE", &target, &Value::Null);
+    eventually("the revocation", LIMIT, || Ok(write_status(revoked) == 403)).unwrap();
+    root.wait_for("/v1/acl/replication", |status| status["ReplicatedTokenIndex"].as_u64() > Some(0));
+
     // The secondary has only the hashes of global tokens, and takes their secrets from Consul's copy.
     root.cli(&["takeover", "undo"]).unwrap();
+    assert_eq!([kept, revoked].map(write_status), [200, 403]);
     secondary.consul_api(0).wait_for("/v1/acl/tokens", |tokens| tokens.as_array().is_some_and(|it| it.len() >= 4));
     root.cli(&["takeover", "run"]).unwrap();
     migrate_second(&primary, &mut first);

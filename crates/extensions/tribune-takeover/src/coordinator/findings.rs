@@ -255,7 +255,7 @@ pub(super) fn of_federation(
         _ => None,
     });
     let one_way = "While they run Consul, they cannot query this datacenter (they see Consul's last state until it is \
-                   stopped), and ACL changes are not replicated in either direction.";
+                   stopped).";
     let unreachable = "Unless they run Tribune and are joined, list them in takeover.datacenter on the servers.";
     let findings = [
         about(Note, "Other datacenters", others, one_way),

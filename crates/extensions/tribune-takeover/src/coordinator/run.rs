@@ -124,6 +124,7 @@ impl TakeoverAttempt<'_> {
         self.note(findings::of_federation(&others, &reachable, &copy.records));
         self.note(findings::of_local_tokens(&others, &archived));
         Box::pin(self.import_agent_ca(&copy)).await?;
+        Box::pin(self.examine_acl_replication(&others)).await;
         Ok(copy)
     }
 

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 use tribune_api::takeover::FindingSeverity::Note;
 use tribune_core::takeover::ActiveRegistry;
-use tribune_core::{Authority, State};
+use tribune_core::{Authority, DatacenterName, State};
 use tribune_snapshot::consul::{ConsulPatch, ForeignRecords, export_archive};
 
 use super::attempt::{TakeoverAttempt, compute};
@@ -36,6 +36,7 @@ impl TakeoverAttempt<'_> {
         if self.confirmed_state().await?.restored().at.0 == 0 {
             return Err("Tribune has lost its data and would erase Consul's: restore a snapshot first".to_owned());
         }
+        let primary = Box::pin(self.find_primary_on_consul()).await;
         // The marker is among the records that only Consul has, so the restores below keep it.
         self.mark_switching().await?;
         self.begin_step("Reading what only Consul has, such as intentions");
@@ -60,20 +61,24 @@ impl TakeoverAttempt<'_> {
         self.require_not_canceled()?;
         self.begin_step("Restoring a snapshot in Consul");
 
-        let copy = self.restore_in_consul(&foreign).await?;
+        let copy = self.restore_in_consul(&foreign, primary.as_ref()).await?;
         self.switch(ActiveRegistry::Consul, |_| async {
             self.begin_step("Sending the latest changes");
             let Err(reason) = self.patch_consul(&copy).await else { return Ok(()) };
             self.note([finding(Note, format!("The pause included a second restore, because {reason}."))]);
             self.begin_step("Restoring the final snapshot");
-            self.restore_in_consul(&foreign).await.map(drop)
+            self.restore_in_consul(&foreign, primary.as_ref()).await.map(drop)
         })
         .await
     }
 
-    async fn restore_in_consul(&self, foreign: &Arc<ForeignRecords>) -> Result<RestoredCopy, String> {
+    async fn restore_in_consul(
+        &self,
+        foreign: &Arc<ForeignRecords>,
+        primary: Option<&DatacenterName>,
+    ) -> Result<RestoredCopy, String> {
         let state = self.confirmed_state().await?;
-        let exported = state.clone();
+        let exported = Box::pin(self.with_secrets_of(primary, &state)).await;
         let datacenter = self.config.datacenter.clone();
         let foreign = foreign.clone();
         let export = move || export_archive(&exported, datacenter.as_str(), &foreign, SystemTime::now().into());

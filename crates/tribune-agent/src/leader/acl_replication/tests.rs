@@ -272,6 +272,7 @@ impl Federation {
             configured_primary: dc("dc1"),
             token: Arc::new(move || token.lock().clone()),
             status: self.status.clone(),
+            consul: None,
         };
         tokio::spawn(replicator.run(self.stop.clone()))
     }

@@ -1,0 +1,146 @@
+//! What a switch means for the policies, roles and global tokens that the datacenters of a federation share.
+//!
+//! Tribune follows a primary that runs either product. Consul follows only Consul, even if that is idle.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use serde_json::Value;
+use tokio::time::timeout;
+use tracing::debug;
+use tribune_api::takeover::FindingSeverity::Warning;
+use tribune_api::takeover::TakeoverRisk::AclReplication;
+use tribune_core::acl::{AclChange, AclObject, AclToken, TokenSecret};
+use tribune_core::{Command, DatacenterName, State};
+
+use super::attempt::TakeoverAttempt;
+use super::findings::{about, finding};
+use crate::datacenters::ConsulAclReader;
+use crate::marker::TakeoverMarker;
+
+/// Timeout for reading the primary's tokens, which may happen while requests are held.
+const SECRETS_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl TakeoverAttempt<'_> {
+    /// Warns if this datacenter, or one of the `others`, would miss ACL changes after `run`.
+    pub(super) async fn examine_acl_replication(&self, others: &[String]) {
+        if let Some(primary) = self.remote_primary() {
+            if self.config.consul.read_marker_of(primary.as_str()).await != Ok(TakeoverMarker::Switched)
+                && let Err(reason) = self.try_replication(&primary).await
+            {
+                let text = format!("ACL changes in {primary}, including revocations, would not arrive here: {reason}.");
+                self.note([finding(Warning(AclReplication), text)]);
+            }
+        } else if self.config.authorizer.default_policy().is_some() {
+            let reads: Vec<_> = others.iter().map(|name| self.config.consul.read_marker_of(name)).collect();
+            let markers = join_all(reads).await;
+            let mut on_consul = Vec::new();
+            for (name, marker) in others.iter().zip(markers) {
+                match marker {
+                    Ok(TakeoverMarker::Switched) => {}
+                    Ok(_) => on_consul.push(name.clone()),
+                    Err(reason) => on_consul.push(format!("possibly {name} ({reason})")),
+                }
+            }
+            let advice = "New tokens would not work there, and revoked ones would. Migrate the primary last.";
+            self.note(about(Warning(AclReplication), "Secondary datacenters that run Consul", &on_consul, advice));
+        }
+    }
+
+    /// Returns the primary that Consul will follow after `undo`, or warns if Consul may not be in charge there.
+    pub(super) async fn find_primary_on_consul(&self) -> Option<DatacenterName> {
+        let primary = self.remote_primary()?;
+        let text = match self.config.consul.read_marker_of(primary.as_str()).await {
+            Ok(TakeoverMarker::Absent) => return Some(primary),
+            Ok(_) => format!(
+                "Consul would replicate ACLs from the idle Consul in {primary}, which deletes newer tokens and revives \
+                 revoked ones. Run undo in {primary} first."
+            ),
+            Err(reason) => format!("Consul may be unable to replicate current ACLs from {primary}: {reason}."),
+        };
+        self.note([finding(Warning(AclReplication), text)]);
+        None
+    }
+
+    /// Returns `state` with the secrets that `primary` has now, for an export. Consul's snapshot, which supplies them
+    /// otherwise, lacks those of the latest tokens.
+    pub(super) async fn with_secrets_of(&self, primary: Option<&DatacenterName>, state: &Arc<State>) -> Arc<State> {
+        let Some(primary) = primary else { return state.clone() };
+        let token = &self.request.token;
+        let target = format!("/v1/acl/tokens?consistent&dc={primary}");
+        let listed: Vec<Value> = match timeout(SECRETS_TIMEOUT, self.config.consul.get(&target, token)).await {
+            Ok(Ok(response)) => serde_json::from_slice(response.body()).unwrap_or_default(),
+            _ => Vec::new(),
+        };
+        if !listed.iter().any(|entry| entry["SecretID"] == token.expose_secret()) {
+            debug!(%primary, "exporting only the secrets in the snapshot because the primary did not list its tokens");
+            return state.clone();
+        }
+        Arc::new(with_listed_secrets(state, &listed))
+    }
+
+    /// Returns the primary, if ACLs are enabled and it is another datacenter.
+    fn remote_primary(&self) -> Option<DatacenterName> {
+        self.config.authorizer.default_policy()?;
+        let primary = self.coordinator.replica.state().federation().primary(&self.config.primary).clone();
+        (primary != self.config.datacenter).then_some(primary)
+    }
+
+    /// Reads the primary's ACLs as replication would, and discards them.
+    async fn try_replication(&self, primary: &DatacenterName) -> Result<(), String> {
+        let source = self.config.acl_source.clone().ok_or("the servers need TLS, and takeover.datacenter for it")?;
+        let token = (self.config.replication_token)().ok_or("set acl.tokens.replication on the servers")?;
+        ConsulAclReader::new(source, primary.clone()).read_update(&token, Arc::default()).await.map(drop)
+    }
+}
+
+/// Replaces the hashes of global tokens with the secrets in a newer list of the primary. A token that the list lacks
+/// has been revoked or has expired.
+fn with_listed_secrets(state: &State, listed: &[Value]) -> State {
+    let secrets = listed.iter().filter_map(|entry| entry["AccessorID"].as_str().zip(entry["SecretID"].as_str()));
+    let secrets: BTreeMap<&str, &str> = secrets.collect();
+    let mut put = Vec::new();
+    let mut removed = Vec::new();
+    for object in state.acl().objects() {
+        let AclObject::Token(token) = &object.value else { continue };
+        if token.is_local || token.secret.plaintext().is_some() {
+            continue;
+        }
+        let secret = secrets.get(token.accessor.as_str()).map(|secret| TokenSecret::new(*secret));
+        match secret.filter(|secret| token.secret.matches(secret)) {
+            Some(secret) => put.push(AclObject::Token(AclToken { secret: secret.into(), ..token.clone() })),
+            None => removed.push(object.value.key()),
+        }
+    }
+    let mut exported = state.clone();
+    exported.apply(state.index(), &Command::Acl(Box::new(AclChange::Copy { put, removed })));
+    exported
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use tribune_core::Index;
+    use tribune_snapshot::consul::ConsulAclLists;
+
+    use super::*;
+
+    #[test]
+    fn an_export_has_the_secrets_of_valid_tokens_and_no_revoked_token() {
+        let tokens = vec![
+            json!({"AccessorID": "00000001-0000-4000-8000-000000000000", "SecretID": "valid"}),
+            json!({"AccessorID": "00000002-0000-4000-8000-000000000000", "SecretID": "revoked"}),
+        ];
+        let converted = ConsulAclLists { tokens: tokens.clone(), ..ConsulAclLists::default() }.convert().unwrap();
+        let put = converted.objects.iter().map(|object| object.value.with_hashed_secret().into_owned()).collect();
+        let mut state = State::default();
+        state.apply(Index(1), &Command::Acl(Box::new(AclChange::Copy { put, removed: Vec::new() })));
+
+        let exported = with_listed_secrets(&state, &tokens[..1]);
+        let valid = TokenSecret::new("valid");
+        assert_eq!(exported.acl().token_by_secret(&valid).unwrap().secret.plaintext(), Some(&valid));
+        assert_eq!(exported.acl().objects().count(), 1);
+    }
+}
