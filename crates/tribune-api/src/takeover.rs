@@ -10,6 +10,9 @@ use tribune_core::takeover::ActiveRegistry;
 
 use crate::conversion_report::ConversionReport;
 
+/// The gossip tag of an agent that fails to keep the idle Consul agent on its host current.
+pub const HANDBACK_FAILING_TAG: &str = "handback_failing";
+
 /// Where one agent sends its requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]

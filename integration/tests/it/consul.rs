@@ -11,6 +11,7 @@ mod command_line;
 mod data_dir;
 mod datacenters;
 mod faults;
+mod handback;
 mod in_charge;
 mod lab;
 mod links;

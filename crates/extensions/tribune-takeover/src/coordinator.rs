@@ -5,6 +5,7 @@
 mod agent_ca;
 mod attempt;
 mod callers;
+mod dependents;
 mod findings;
 mod global_acls;
 mod run;
@@ -67,6 +68,8 @@ pub struct CoordinatorConfig {
     pub agent_ca: Option<Arc<dyn AgentCaImporter>>,
     /// The Consul agent on this host.
     pub consul: ConsulApi,
+    /// Returns the names of the other datacenters that this server reaches through Tribune's federation.
+    pub linked_datacenters: Box<dyn Fn() -> Vec<String> + Send + Sync>,
     /// Returns the members of Tribune's gossip pool that have not left.
     pub members: Box<dyn Fn() -> Vec<TakeoverMember> + Send + Sync>,
 }

@@ -4,6 +4,7 @@
 //! is in charge, and guessing would split the writes.
 
 mod certificates;
+mod continuous_handback;
 mod handback;
 mod service_files;
 mod unguided;
@@ -14,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{debug, info, warn};
 use tribune_api::takeover::{TakeoverRisk, TakeoverRoute};
@@ -74,6 +75,12 @@ pub trait TakeoverHost: Send + Sync + 'static {
     /// Returns false if the configured services, checks and node metadata are still those of the last [`Self::reload`].
     fn may_have_new_definitions(&self) -> bool;
 
+    /// Returns whether they may have changed since the last call or [`Self::reload`].
+    fn take_definitions_change(&self) -> bool;
+
+    /// Tells the other agents whether this one fails to keep Consul's agent current.
+    fn announce_handback(&self, is_failing: bool) -> BoxFuture<'_, ()>;
+
     /// Returns the agent's own tokens that are likely to have `service:read` and `node:read`.
     fn reading_secrets(&self) -> Vec<TokenSecret>;
 
@@ -116,6 +123,8 @@ pub struct TakeoverParticipant {
     leader: AtomicUsize,
     /// Whether a leader responded to the last poll.
     has_leader: AtomicBool,
+    /// Held while registrations are sent to Consul's agent, so that an older write cannot overtake a newer one.
+    handback_turn: Mutex<()>,
     /// Whether nobody knows which registry is in charge. A backup records that, so its restore is not held.
     pub(crate) awaits_backup: watch::Sender<bool>,
 }
@@ -138,7 +147,7 @@ impl TakeoverParticipant {
         config.host.route_dns(Some(saved.registry).filter(|registry| *registry == ActiveRegistry::Tribune));
         let gate = RequestGate::new(TakeoverRoute { paused: true, ..saved });
         let (leader, has_leader, awaits_backup) = Default::default();
-        Self { config, gate, leader, has_leader, awaits_backup }
+        Self { config, gate, leader, has_leader, handback_turn: Mutex::new(()), awaits_backup }
     }
 
     /// Returns where requests go.
@@ -146,8 +155,14 @@ impl TakeoverParticipant {
         self.gate.route()
     }
 
-    /// Follows the leader until the migration is finished.
+    /// Follows the leader, and keeps an idle Consul agent current, until the migration is finished.
     pub fn run(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            tokio::join!(self.follow_leader(), Box::pin(self.hand_back_continuously()));
+        })
+    }
+
+    fn follow_leader(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let mut state = FollowerState {
                 saved_route: self.config.saved_route.unwrap_or_default(),
@@ -321,8 +336,8 @@ impl TakeoverParticipant {
         info!("{registry} now serves this agent's requests");
     }
 
-    /// Copies the registrations after a missed switch. If this agent has lost its disk, Consul's files are as old as the
-    /// switch, so one without a saved route takes only what the catalog still has.
+    /// Copies the registrations after a missed switch. If this agent has lost its disk, Consul's files may be
+    /// outdated, so one without a saved route takes only what the catalog still has.
     async fn catch_up(&self, state: &FollowerState) -> Result<(), String> {
         if !state.is_new {
             return self.copy_registrations(state.saved_route.registry, FIRST_RESULT_WAIT).await.map(drop);
@@ -382,13 +397,13 @@ impl TakeoverParticipant {
         from: ActiveRegistry,
         probe_wait: Duration,
     ) -> Result<Vec<AgentWarning>, String> {
-        let in_consul = self.read_consul_files().await?;
         if from == ActiveRegistry::Tribune {
-            let rejected = self.hand_back(in_consul).await?;
+            let rejected = self.hand_back().await?;
             let mut warnings: Vec<_> = rejected.into_iter().map(|text| (TakeoverRisk::Registrations, text)).collect();
             warnings.extend(self.compare_with_consul_agent(probe_wait).await?);
             return Ok(warnings);
         }
+        let in_consul = self.read_consul_files().await?;
         let agent = &self.config.local_agent;
         let warning = self.config.host.adopt_tokens().await?;
         agent.import_registrations(in_consul).await.map_err(|error| error.to_string())?;

@@ -8,7 +8,7 @@ use anyhow::{Context as _, anyhow};
 use arc_swap::ArcSwapOption;
 use futures::future::BoxFuture;
 use futures::future::OptionFuture;
-use tribune_api::takeover::TakeoverRoute;
+use tribune_api::takeover::{HANDBACK_FAILING_TAG, TakeoverRoute};
 use tribune_client::ClientTls;
 use tribune_core::acl::{DefaultPolicy, TokenSecret};
 use tribune_core::takeover::ActiveRegistry;
@@ -79,6 +79,7 @@ impl TakeoverParts {
             security: parts.security.clone(),
             node: takeover.node.clone(),
             reloaded: ArcSwapOption::empty(),
+            compared: ArcSwapOption::empty(),
         };
         takeover.participant = Some(Arc::new(TakeoverParticipant::new(ParticipantConfig {
             node: settings.identity.name.to_string(),
@@ -97,6 +98,7 @@ impl TakeoverParts {
             let ca_store = server.agent_ca.clone().filter(|_| parts.security.builtin_ca.is_none());
             let tokens = parts.tokens.clone();
             let can_replicate = matches!(parts.role, RunningRole::Server(_, Some(_)));
+            let role = parts.role.clone();
             let config = CoordinatorConfig {
                 agent_ca: ca_store.map(|store| store as Arc<dyn AgentCaImporter>),
                 datacenter: settings.datacenter.clone(),
@@ -106,6 +108,7 @@ impl TakeoverParts {
                 replication_token: Box::new(move || tokens.load().get(AgentTokenPurpose::Replication).cloned()),
                 authorizer: parts.authorizer.clone(),
                 consul,
+                linked_datacenters: Box::new(move || linked_datacenters(&role)),
                 members: Box::new(move || list_members(&pool)),
             };
             takeover.coordinator = Some(Arc::new(TakeoverCoordinator::new(server.replica.clone(), Some(config), find)));
@@ -165,6 +168,17 @@ fn read_route(file: &Path) -> anyhow::Result<Option<TakeoverRoute>> {
     }
 }
 
+fn linked_datacenters(role: &RunningRole) -> Vec<String> {
+    let RunningRole::Server(_, Some(federation)) = role else { return Vec::new() };
+    let mut names = Vec::new();
+    for datacenter in federation.links.status().datacenters {
+        if datacenter.state.is_reachable() && datacenter.entry.name != federation.own_datacenter {
+            names.push(datacenter.entry.name.to_string());
+        }
+    }
+    names
+}
+
 fn list_members(pool: &GossipPool) -> Vec<TakeoverMember> {
     pool.members().iter().filter(|member| member.status != MemberStatus::Left).map(takeover_member).collect()
 }
@@ -195,6 +209,8 @@ struct AgentTakeoverHost {
     node: Arc<OnceLock<Weak<RunningNode>>>,
     /// The settings after the last reload for a switch.
     reloaded: ArcSwapOption<Settings>,
+    /// The settings at the last look for changed definitions.
+    compared: ArcSwapOption<Settings>,
 }
 
 impl TakeoverHost for AgentTakeoverHost {
@@ -264,6 +280,7 @@ impl TakeoverHost for AgentTakeoverHost {
             let node = self.node.get().and_then(Weak::upgrade).ok_or("the agent is stopping")?;
             Box::pin(node.reload()).await.map_err(|error| format!("{error:#}"))?;
             self.reloaded.store(Some(node.settings.load_full()));
+            self.compared.store(self.reloaded.load_full());
             Ok(())
         })
     }
@@ -271,7 +288,23 @@ impl TakeoverHost for AgentTakeoverHost {
     fn may_have_new_definitions(&self) -> bool {
         let current = self.node.get().and_then(Weak::upgrade).map(|node| node.settings.load_full());
         let both = self.reloaded.load_full().zip(current);
-        both.is_none_or(|(old, new)| old.definitions != new.definitions || old.identity.meta != new.identity.meta)
+        both.is_none_or(|(old, new)| definitions_differ(&old, &new))
+    }
+
+    fn take_definitions_change(&self) -> bool {
+        let Some(node) = self.node.get().and_then(Weak::upgrade) else { return false };
+        let new = node.settings.load_full();
+        self.compared.swap(Some(new.clone())).is_none_or(|old| definitions_differ(&old, &new))
+    }
+
+    fn announce_handback(&self, is_failing: bool) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let Some(node) = self.node.get().and_then(Weak::upgrade) else { return };
+            let value = is_failing.then(|| "1".to_owned());
+            if let Err(error) = node.parts.lan_pool.set_tag(HANDBACK_FAILING_TAG, value).await {
+                tracing::warn!(%error, "failed to announce whether Consul's agent is current");
+            }
+        })
     }
 
     fn reading_secrets(&self) -> Vec<TokenSecret> {
@@ -294,6 +327,10 @@ impl TakeoverHost for AgentTakeoverHost {
             SyncToken::Agent => self.tokens.load().get(AgentTokenPurpose::Agent).cloned(),
         }
     }
+}
+
+fn definitions_differ(old: &Arc<Settings>, new: &Arc<Settings>) -> bool {
+    !Arc::ptr_eq(old, new) && (old.definitions != new.definitions || old.identity.meta != new.identity.meta)
 }
 
 async fn run_blocking(work: impl FnOnce() -> anyhow::Result<()> + Send + 'static) -> Result<(), String> {

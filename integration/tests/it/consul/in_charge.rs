@@ -91,7 +91,7 @@ fn agents_without_a_takeover_block_serve_nothing_after_undo() {
 #[test]
 #[ignore = "needs Consul; run .ci/consul"]
 fn a_new_agent_without_a_leader_uses_consul_only_while_that_is_in_charge() {
-    let (site, mut tribune, root) = start_site();
+    let (mut site, mut tribune, root) = start_site();
     let app = Api(tribune.http(CLIENT), APP);
     // This template matches the name of a missing marker.
     let template = json!({"Template": {"Type": "name_prefix_match"}, "Service": {"Service": "${name.full}"}});
@@ -100,6 +100,8 @@ fn a_new_agent_without_a_leader_uses_consul_only_while_that_is_in_charge() {
         app.put("/v1/agent/service/register", &json!({"Name": name, "Port": 1}));
     }
     root.cli(&["takeover", "run"]).unwrap();
+    // The files of Consul's agent become outdated only while it is down.
+    site.consul.kill(CLIENT).unwrap();
     app.put("/v1/agent/service/register", &json!({"Name": "moved", "Port": 2}));
     app.put("/v1/agent/service/deregister/retired", &Value::Null);
     root.wait_for("/v1/catalog/service/moved", |list| list[0]["ServicePort"] == 2);
@@ -107,6 +109,8 @@ fn a_new_agent_without_a_leader_uses_consul_only_while_that_is_in_charge() {
 
     tribune.kill(SERVER).unwrap();
     restart_wiped(&mut tribune, CLIENT, &json!({}));
+    site.consul.node_mut(CLIENT).relaunch().unwrap();
+    site.consul_api(CLIENT).wait_for("/v1/status/leader", |leader| leader != "");
     assert_serves_nothing(&tribune, CLIENT);
     tribune.restart(SERVER).unwrap();
     app.wait_for(ROUTE, |route| route["Paused"] == false);

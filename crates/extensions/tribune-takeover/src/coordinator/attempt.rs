@@ -77,12 +77,16 @@ impl<'a> TakeoverAttempt<'a> {
         result
     }
 
-    /// Ends the migration. Consul may already have been stopped.
+    /// Ends the migration, unless another site still needs Consul. That may be stopped when the command is repeated.
     async fn finish(&self, state: TakeoverState) -> Result<(), String> {
         if self.confirmed_state().await?.restored().at.0 == 0 {
             return Err(
                 "Tribune has lost its data, and Consul may have the only copy: restore a snapshot first".to_owned()
             );
+        }
+        if !state.is_finished {
+            Box::pin(self.note_dependents()).await;
+            self.require_no_obstacle()?;
         }
         let failed = (self.config.members)().into_iter().filter(|member| member.is_proxy && !member.is_alive);
         let failed: Vec<_> = failed.map(|member| member.name).collect();

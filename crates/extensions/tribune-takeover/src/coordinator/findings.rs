@@ -254,8 +254,7 @@ pub(super) fn of_federation(
         SnapshotRecord::Query(query) if query.value.service.fails_over() => Some(query.value.name.to_string()),
         _ => None,
     });
-    let one_way = "While they run Consul, they cannot query this datacenter (they see Consul's last state until it is \
-                   stopped).";
+    let one_way = "While they run Consul, they query the idle Consul here. Keep it running until finish succeeds.";
     let unreachable = "Unless they run Tribune and are joined, list them in takeover.datacenter on the servers.";
     let findings = [
         about(Note, "Other datacenters", others, one_way),

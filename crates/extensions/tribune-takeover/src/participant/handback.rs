@@ -1,36 +1,63 @@
 //! Makes the Consul agent on this host register what Tribune's agent has. It would otherwise revert the catalog to
 //! its own registrations, in which all TTL checks have expired.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
+use http::StatusCode;
 use serde::Serialize;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 use tribune_api::query_parameters::PercentEncoded;
 use tribune_core::acl::TokenSecret;
 use tribune_core::check::is_maintenance_check;
-use tribune_core::{CheckKind, CheckSpec, ServiceInstance};
+use tribune_core::{CheckKind, CheckSpec, HealthStatus, ServiceInstance};
 use tribune_local::{AgentSnapshot, ImportedRegistrations, RegistrationOrigin};
 use tribune_snapshot::consul::{check_definition, service_definition};
 
 use super::TakeoverParticipant;
+use crate::consul_api::ConsulFailure;
 
 /// Maximum number of concurrent requests to Consul's agent.
-const REQUESTS_MAX: usize = 16;
+pub(super) const REQUESTS_MAX: usize = 16;
 
 /// Maximum number of failed requests to report.
 const WARNINGS_MAX: usize = 10;
 
+/// Timeout of a request to Consul's agent, which holds one for 7 s during an election.
+pub(super) const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) const NO_RESPONSE: &str = "Consul's agent did not respond in time";
+
 /// One `PUT` to Consul's agent.
-struct AgentWrite {
-    target: String,
-    token: Option<TokenSecret>,
-    body: Value,
+pub(super) struct AgentWrite {
+    pub(super) target: String,
+    pub(super) token: Option<TokenSecret>,
+    pub(super) body: Value,
+    pub(super) purpose: WritePurpose,
+}
+
+#[derive(Clone)]
+pub(super) enum WritePurpose {
+    Registration,
+    /// Removes the entry that has `id` in this `field` of a catalog deregistration.
+    Removal {
+        field: &'static str,
+        id: String,
+    },
+    /// Reports the result of a check with this TTL.
+    Renewal(Duration),
 }
 
 impl AgentWrite {
     fn new(path: &str, token: Option<TokenSecret>, body: &impl Serialize) -> Self {
-        Self { target: format!("/v1/agent/{path}"), token, body: serde_json::to_value(body).unwrap_or_default() }
+        let body = serde_json::to_value(body).unwrap_or_default();
+        Self { target: format!("/v1/agent/{path}"), token, body, purpose: WritePurpose::Registration }
+    }
+
+    fn removing(self, field: &'static str, id: &str) -> Self {
+        Self { purpose: WritePurpose::Removal { field, id: id.to_owned() }, ..self }
     }
 
     fn maintenance(spec: &CheckSpec, enable: bool, token: Option<TokenSecret>) -> Self {
@@ -41,28 +68,15 @@ impl AgentWrite {
 }
 
 impl TakeoverParticipant {
-    /// Sends the differences from `in_consul`. Returns the requests that Consul rejected as warnings, and fails if it
-    /// does not respond.
-    pub(super) async fn hand_back(&self, in_consul: ImportedRegistrations) -> Result<Vec<String>, String> {
+    /// Sends all differences. Returns the requests that Consul rejected as warnings, and fails if it does not respond.
+    pub(super) async fn hand_back(&self) -> Result<Vec<String>, String> {
+        let _turn = self.handback_turn.lock().await;
+        let in_consul = self.read_consul_files().await?;
         let own = self.config.local_agent.snapshot();
-        let stages = [
-            check_removals(&own, &in_consul),
-            service_removals(&own, &in_consul),
-            self.service_registrations(&own, &in_consul),
-            self.check_registrations(&own, &in_consul),
-            self.ttl_renewals(&own),
-        ];
 
         let mut warnings = Vec::new();
-        // Until Consul has restored Tribune's tokens, its agent would cache a new one as unknown.
-        let tokens = in_consul.services.iter().map(|it| &it.1).chain(in_consul.checks.iter().map(|it| &it.1));
-        let known: HashSet<_> = tokens.flatten().map(TokenSecret::expose_secret).collect();
-        let is_known = |token: &TokenSecret| self.route().paused || known.contains(token.expose_secret());
-        for mut writes in stages {
-            writes.retain(|write| write.token.as_ref().is_none_or(is_known));
-            let calls = writes.into_iter().map(|AgentWrite { target, token, body }| async move {
-                self.config.consul.put_known_fields(&target, token.as_ref(), body).await
-            });
+        for writes in self.plan_handback(&own, &in_consul) {
+            let calls = writes.into_iter().map(|write| async move { self.send_write(&write).await });
             let mut results = stream::iter(calls.collect::<Vec<_>>()).buffer_unordered(REQUESTS_MAX);
             while let Some(result) = results.next().await {
                 match result {
@@ -75,6 +89,26 @@ impl TakeoverParticipant {
         Ok(warnings)
     }
 
+    /// Returns the writes that bring Consul's agent up to date, in stages. Those of one stage may be sent in any order.
+    pub(super) fn plan_handback(&self, own: &AgentSnapshot, in_consul: &ImportedRegistrations) -> Vec<Vec<AgentWrite>> {
+        let mut stages = Vec::from(removals(own, in_consul));
+        stages.push(self.service_registrations(own, in_consul));
+        stages.push(self.check_registrations(own, in_consul));
+        stages.push(self.ttl_renewals(own));
+        stages
+    }
+
+    /// Sends one write. The removal of something that is already gone succeeds.
+    pub(super) async fn send_write(&self, write: &AgentWrite) -> Result<(), ConsulFailure> {
+        let call = self.config.consul.put_known_fields(&write.target, write.token.as_ref(), write.body.clone());
+        let is_removal = matches!(write.purpose, WritePurpose::Removal { .. });
+        match timeout(AGENT_TIMEOUT, call).await {
+            Ok(Err(failure)) if is_removal && failure.status == Some(StatusCode::NOT_FOUND) => Ok(()),
+            Ok(result) => result.map(drop),
+            Err(_) => Err(ConsulFailure { status: None, is_unsent: false, text: NO_RESPONSE.to_owned() }),
+        }
+    }
+
     fn service_registrations(&self, own: &AgentSnapshot, in_consul: &ImportedRegistrations) -> Vec<AgentWrite> {
         let known: BTreeMap<_, _> =
             in_consul.services.iter().map(|(it, token)| (it.id.folded(), (it, token))).collect();
@@ -85,8 +119,24 @@ impl TakeoverParticipant {
             let is_same = |(old, old_token): &(&ServiceInstance, &_)| {
                 service_definition(old) == service_definition(&instance) && **old_token == token
             };
-            (!known.get(&instance.id.folded()).is_some_and(is_same))
-                .then(|| AgentWrite::new("service/register", token, &service_definition(&instance)))
+            let old = known.get(&instance.id.folded());
+            if old.is_some_and(is_same) {
+                return None;
+            }
+
+            let mut definition = service_definition(&instance);
+            // Other sites would see a new instance as healthy until its checks follow. In the pause of an undo, it
+            // matters more that a check that Consul rejects does not cost the instance.
+            if old.is_none() && !self.route().paused {
+                for check in own.checks_of(instance.id.as_str()) {
+                    if check.status != HealthStatus::Passing && check.kind != CheckKind::Maintenance {
+                        let mut nested = check_definition(&check.spec, check.status);
+                        nested.service_id.clear();
+                        definition.checks.push(nested);
+                    }
+                }
+            }
+            Some(AgentWrite::new("service/register", token, &definition))
         });
         changed.collect()
     }
@@ -113,14 +163,17 @@ impl TakeoverParticipant {
         let renewals = own.checks().filter(|check| check.kind == CheckKind::Ttl).map(|check| {
             let token = own.check_token(check);
             let body = json!({"Status": check.status.as_str(), "Output": &*check.output});
-            AgentWrite::new(
-                &format!("check/update/{}", PercentEncoded(check.spec.id.as_str())),
-                self.config.host.secret_of(&token),
-                &body,
-            )
+            let path = format!("check/update/{}", PercentEncoded(check.spec.id.as_str()));
+            let purpose = WritePurpose::Renewal(check.spec.definition.ttl.unwrap_or(Duration::MAX));
+            AgentWrite { purpose, ..AgentWrite::new(&path, self.config.host.secret_of(&token), &body) }
         });
         renewals.collect()
     }
+}
+
+/// Returns the stages that remove what only `in_consul` has.
+pub(super) fn removals(own: &AgentSnapshot, in_consul: &ImportedRegistrations) -> [Vec<AgentWrite>; 2] {
+    [check_removals(own, in_consul), service_removals(own, in_consul)]
 }
 
 /// Removes the checks that are gone, except those that go with their service.
@@ -129,9 +182,14 @@ fn check_removals(own: &AgentSnapshot, in_consul: &ImportedRegistrations) -> Vec
         own.check(spec.id.as_str()).is_none()
             && spec.service_id.as_ref().is_none_or(|id| own.service(id.as_str()).is_some())
     });
-    let remove = |(spec, token): &(CheckSpec, Option<TokenSecret>)| match is_maintenance_check(spec.id.as_str()) {
-        true => AgentWrite::maintenance(spec, false, token.clone()),
-        false => AgentWrite::new(&format!("check/deregister/{}", PercentEncoded(spec.id.as_str())), token.clone(), &()),
+    let remove = |(spec, token): &(CheckSpec, Option<TokenSecret>)| {
+        let id = spec.id.as_str();
+        let write = if is_maintenance_check(id) {
+            AgentWrite::maintenance(spec, false, token.clone())
+        } else {
+            AgentWrite::new(&format!("check/deregister/{}", PercentEncoded(id)), token.clone(), &())
+        };
+        write.removing("CheckID", id)
     };
     gone.map(remove).collect()
 }
@@ -146,6 +204,7 @@ fn service_removals(own: &AgentSnapshot, in_consul: &ImportedRegistrations) -> V
     let gone = in_consul.services.iter().filter(|(it, _)| is_gone(it.id.as_str()) && !belongs_to_service(it));
     gone.map(|(it, token)| {
         AgentWrite::new(&format!("service/deregister/{}", PercentEncoded(it.id.as_str())), token.clone(), &())
+            .removing("ServiceID", it.id.as_str())
     })
     .collect()
 }

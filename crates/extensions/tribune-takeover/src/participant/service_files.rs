@@ -1,5 +1,5 @@
 //! Keeps a switch from reverting edits of configuration files. An operator reloads only the agent in charge, so the
-//! idle one still has the definitions that it read last.
+//! idle one may still have the definitions that it read last.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -60,13 +60,10 @@ impl TakeoverParticipant {
     async fn list_in_consul(&self, own: &AgentSnapshot) -> Result<NodeRegistrations, String> {
         let host = &self.config.host;
         let mut tokens: Vec<_> = host.reading_secrets().into_iter().map(Some).chain([None]).collect();
-        // Until Consul has restored Tribune's tokens, its agent would cache a new one as unknown.
-        if self.route().paused {
-            let services = own.services().filter(|it| it.origin() == RegistrationOrigin::File);
-            let checks = own.checks().filter(|it| it.origin() == RegistrationOrigin::File);
-            let of_files = services.map(|it| it.sync_token()).chain(checks.map(|it| own.check_token(it)));
-            tokens.extend(of_files.map(|token| host.secret_of(&token)));
-        }
+        let services = own.services().filter(|it| it.origin() == RegistrationOrigin::File);
+        let checks = own.checks().filter(|it| it.origin() == RegistrationOrigin::File);
+        let of_files = services.map(|it| it.sync_token()).chain(checks.map(|it| own.check_token(it)));
+        tokens.extend(of_files.map(|token| host.secret_of(&token)));
         let mut seen = HashSet::new();
         tokens.retain(|token| seen.insert(token.as_ref().map(|it| it.expose_secret().to_owned())));
 

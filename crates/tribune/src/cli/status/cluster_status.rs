@@ -16,6 +16,7 @@ use tribune_api::agent::ProvisionalSummary;
 use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
 use tribune_api::federation::FederationProblem;
 use tribune_api::operator::VitalsBody;
+use tribune_api::takeover::HANDBACK_FAILING_TAG;
 use tribune_client::agent::{self, MemberBody};
 use tribune_client::ca::{self, CaStatusBody};
 use tribune_client::catalog::{self, NodeBody, NodeLeaseBody};
@@ -77,6 +78,9 @@ pub(super) struct ClusterStatus {
     /// Live agents that announce that their check results do not reach the servers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) stalled_nodes: Vec<String>,
+    /// The nodes that fail to keep their idle Consul agent current during a migration.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) failing_handbacks: Vec<String>,
     /// Nodes that an agent has registered but that have no liveness check, so that their failure would go unnoticed.
     pub(super) unmonitored_nodes: Vec<String>,
     /// The status of ACL replication from the primary datacenter, or `None` if this datacenter does not replicate.
@@ -334,6 +338,7 @@ impl ClusterStatus {
             critical_checks: critical_checks(checks, &since),
             kept_nodes: kept.into_iter().map(|check| check.node).collect(),
             stalled_nodes: members.iter().filter(|member| is_stalled(member)).map(|it| it.name.clone()).collect(),
+            failing_handbacks: members.iter().filter(|it| fails_handback(it)).map(|it| it.name.clone()).collect(),
             unmonitored_nodes,
             acl_copy: acl_copy.and_then(read_acl_copy),
             // Consul has no leases.
@@ -449,6 +454,10 @@ fn is_alive(member: &MemberBody) -> bool {
 
 fn is_stalled(member: &MemberBody) -> bool {
     is_alive(member) && SyncLag::from_tags(&member.tags) == Some(SyncLag::Stalled)
+}
+
+fn fails_handback(member: &MemberBody) -> bool {
+    is_alive(member) && tag(member, HANDBACK_FAILING_TAG).is_some()
 }
 
 /// Returns the servers that have not left.

@@ -90,6 +90,7 @@ pub(super) fn warnings(status: &ClusterStatus) -> Vec<Problem> {
         .chain(links)
         .chain(clocks)
         .chain(federation)
+        .chain(failing_handbacks(status))
         .chain(old_root(status))
         .chain(status.backup.as_ref().and_then(|backup| outdated_backup(backup, Timestamp::now())))
         .chain(unapplied_keys(status))
@@ -103,6 +104,16 @@ fn key_rotation(status: &ClusterStatus) -> Option<Problem> {
     let what = format!("The gossip key is being rotated after an expulsion: {}.", status.gossip_key?.progress()?);
     let next = "The expelled host can gossip until that is done. If it takes minutes, check the leader's log.";
     Some(problem(what, next.to_owned()))
+}
+
+fn failing_handbacks(status: &ClusterStatus) -> Option<Problem> {
+    let first = status.failing_handbacks.first()?;
+    let more = and_more(status.failing_handbacks.len());
+    let what = format!(
+        "Consul's agent on {first}{more} cannot be kept current. Any datacenter or peer that runs Consul gets \
+         outdated services."
+    );
+    Some(problem(what, format!("On {first}, check that Consul's agent runs. Tribune's log there has the reason.")))
 }
 
 fn old_root(status: &ClusterStatus) -> Option<Problem> {

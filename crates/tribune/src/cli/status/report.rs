@@ -332,6 +332,7 @@ mod tests {
             backup: None,
             kept_nodes: Vec::new(),
             stalled_nodes: Vec::new(),
+            failing_handbacks: Vec::new(),
             unmonitored_nodes: Vec::new(),
             datacenter: "dc1".into(),
             node: "alpha".into(),

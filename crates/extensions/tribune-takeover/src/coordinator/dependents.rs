@@ -1,0 +1,129 @@
+//! Finds the datacenters and peers that would lose this one if its Consul stopped.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::time::timeout;
+use tribune_api::takeover::{FindingSeverity, TakeoverRisk};
+use tribune_core::acl::TokenSecret;
+
+use super::attempt::TakeoverAttempt;
+use super::findings::{about, finding};
+use crate::marker::TakeoverMarker;
+
+/// Timeout for a list. Consul holds a request for 7 s during an election.
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+
+const DEPENDENT: FindingSeverity = FindingSeverity::Warning(TakeoverRisk::DependentSites);
+
+impl TakeoverAttempt<'_> {
+    /// Warns about each site that depends on this datacenter's Consul, or may.
+    pub(super) async fn note_dependents(&self) {
+        self.begin_step("Looking for datacenters and peers that depend on Consul");
+        let linked = (self.config.linked_datacenters)();
+        let (datacenters, peers) = tokio::join!(self.note_datacenters(&linked), self.note_dependent_peers(&linked));
+        if let Err(reason) = datacenters.and(peers) {
+            let text = format!(
+                "Cannot tell whether other sites depend on Consul: {reason}. Start Consul, and use a token that is a \
+                 management token in both."
+            );
+            self.note([finding(DEPENDENT, text)]);
+        }
+    }
+
+    async fn note_datacenters(&self, linked: &[String]) -> Result<(), String> {
+        let mut others: Vec<String> = self.list_in_consul("/v1/catalog/datacenters", &TokenSecret::ANONYMOUS).await?;
+        others.retain(|name| name != self.config.datacenter.as_str());
+        let mut reads = Vec::new();
+        for name in &others {
+            reads.push(self.config.consul.read_marker_of(name));
+        }
+        let markers = join_all(reads).await;
+
+        let mut dependent = Vec::new();
+        for (name, marker) in others.iter().zip(markers) {
+            let reason = dependence(marker.ok(), linked.contains(name));
+            dependent.extend(reason.map(|reason| format!("{name} ({reason})")));
+        }
+        let advice = "They would lose this datacenter. Run tribune takeover run there first, and check that tribune \
+                      federation lists them as reachable.";
+        self.note(about(DEPENDENT, "Datacenters that may depend on this Consul", &dependent, advice));
+        Ok(())
+    }
+
+    async fn note_dependent_peers(&self, linked: &[String]) -> Result<(), String> {
+        let peerings: Vec<Value> = match self.list_in_consul("/v1/peerings", &self.request.token).await {
+            Err(reason) if reason.contains("peering must be enabled") => return Ok(()),
+            listed => listed?,
+        };
+        let advice =
+            "They would lose this datacenter's services. Migrate them and join the two, or delete the peerings.";
+        self.note(about(DEPENDENT, "Peers that depend on this Consul", &dependent_peers(&peerings, linked), advice));
+        Ok(())
+    }
+
+    async fn list_in_consul<T: DeserializeOwned>(&self, path: &str, token: &TokenSecret) -> Result<Vec<T>, String> {
+        let response = timeout(LIST_TIMEOUT, self.config.consul.get(path, token)).await;
+        let response = response.map_err(|_| "Consul did not respond in time".to_owned())??;
+        serde_json::from_slice(response.body()).map_err(|error| error.to_string())
+    }
+}
+
+/// Returns why a datacenter may depend on this Consul. One that has finished has no Consul to ask for the marker, but
+/// only a Tribune that is in charge has links.
+fn dependence(marker: Option<TakeoverMarker>, is_linked: bool) -> Option<&'static str> {
+    match marker {
+        Some(TakeoverMarker::Absent) => Some("Consul is in charge"),
+        Some(TakeoverMarker::Switching) => Some("it is switching"),
+        Some(TakeoverMarker::Switched) => None,
+        None if is_linked => None,
+        None => Some("it does not respond"),
+    }
+}
+
+/// Returns the names of the established peerings whose other side is not among the `linked` datacenters.
+fn dependent_peers(peerings: &[Value], linked: &[String]) -> Vec<String> {
+    let mut names = Vec::new();
+    for peering in peerings {
+        let is_unused = matches!(peering["State"].as_str(), Some("PENDING" | "DELETING" | "TERMINATED"));
+        let is_linked = linked.iter().any(|name| peering["Remote"]["Datacenter"] == name.as_str());
+        if !is_unused && !is_linked {
+            names.push(peering["Name"].as_str().unwrap_or_default().to_owned());
+        }
+    }
+    names
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_datacenter_is_dependent_unless_tribune_is_known_to_be_in_charge() {
+        for (marker, without_link, with_link) in [
+            (Some(TakeoverMarker::Absent), true, true),
+            (Some(TakeoverMarker::Switching), true, true),
+            (Some(TakeoverMarker::Switched), false, false),
+            (None, true, false),
+        ] {
+            let results = [false, true].map(|is_linked| dependence(marker, is_linked).is_some());
+            assert_eq!(results, [without_link, with_link], "{marker:?}");
+        }
+    }
+
+    #[test]
+    fn a_peer_is_dependent_until_it_is_federated_or_deleted() {
+        let peerings = [
+            json!({"Name": "active", "State": "ACTIVE", "Remote": {"Datacenter": "dc3"}}),
+            json!({"Name": "failing", "State": "FAILING"}),
+            json!({"Name": "federated", "State": "ACTIVE", "Remote": {"Datacenter": "dc2"}}),
+            json!({"Name": "deleted", "State": "TERMINATED"}),
+            json!({"Name": "invited", "State": "PENDING"}),
+        ];
+        assert_eq!(dependent_peers(&peerings, &["dc2".to_owned()]), ["active", "failing"]);
+    }
+}
