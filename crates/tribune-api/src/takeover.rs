@@ -13,6 +13,12 @@ use crate::conversion_report::ConversionReport;
 /// The gossip tag of an agent that fails to keep the idle Consul agent on its host current.
 pub const HANDBACK_FAILING_TAG: &str = "handback_failing";
 
+/// The gossip tag of a leader that fails to keep the idle Consul current.
+pub const REFRESH_FAILING_TAG: &str = "refresh_failing";
+
+/// The gossip tag of a leader that has recently found writes in the idle Consul.
+pub const LOST_WRITES_TAG: &str = "lost_writes";
+
 /// Where one agent sends its requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]

@@ -22,6 +22,7 @@ mod settings;
 mod export;
 mod import;
 mod patch;
+mod refresh;
 
 mod agent_files;
 mod connect_ca;
@@ -34,6 +35,7 @@ pub use export::{ConsulExport, ForeignRecords, export_archive};
 pub(super) use import::ConsulImport;
 pub use import::{ConsulAclLists, ConsulOrigin, ConvertedAcls, state_from_instances, state_from_node};
 pub use patch::{ConsulPatch, KeyPatch};
+pub use refresh::{ConsulRefresh, RefreshAction, RefreshRequest, RefreshSubject};
 
 /// The first bytes of a Consul state: a map whose only key is `LastIndex`.
 pub(super) const STATE_PREFIX: &[u8] = b"\x81\xa9LastIndex";

@@ -12,6 +12,7 @@ mod data_dir;
 mod datacenters;
 mod faults;
 mod handback;
+mod idle_consul;
 mod in_charge;
 mod lab;
 mod links;

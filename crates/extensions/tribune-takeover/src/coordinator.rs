@@ -8,6 +8,9 @@ mod callers;
 mod dependents;
 mod findings;
 mod global_acls;
+mod refresh;
+mod refresh_token;
+mod remote_writes;
 mod run;
 mod undo;
 
@@ -37,11 +40,12 @@ use crate::messages::{AgentInstruction, AgentReport, LeaderCall, LeaderReply, Ta
 pub use agent_ca::AgentCaImporter;
 use attempt::TakeoverAttempt;
 use callers::NameReservations;
+use refresh::ConsulRefresher;
 
 /// Maximum number of finished jobs that can still be read.
 const JOBS_MAX: usize = 8;
 
-/// Interval at which an idle leader looks for a pause that nobody will end.
+/// Interval at which an idle leader looks for a pause that nobody will end, and refreshes Consul.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long Tribune still answers DNS queries after Consul has resumed. They are not held, and agents need a moment.
@@ -72,6 +76,8 @@ pub struct CoordinatorConfig {
     pub linked_datacenters: Box<dyn Fn() -> Vec<String> + Send + Sync>,
     /// Returns the members of Tribune's gossip pool that have not left.
     pub members: Box<dyn Fn() -> Vec<TakeoverMember> + Send + Sync>,
+    /// Sets or removes a gossip tag of this server.
+    pub announce: Box<dyn Fn(&'static str, bool) -> BoxFuture<'static, ()> + Send + Sync>,
 }
 
 /// Coordinates the migration while this server is the leader.
@@ -154,6 +160,9 @@ impl TakeoverCoordinator {
                     () = lead => role,
                 };
                 self.finish_job(Err("the leader has changed".to_owned()));
+                if let Some(config) = self.config.as_ref().filter(|_| role.is_some() && current != RaftRole::Other) {
+                    refresh::announce(config, Default::default()).await;
+                }
             }
         })
     }
@@ -161,6 +170,7 @@ impl TakeoverCoordinator {
     async fn lead(&self, term: u64) {
         let mut is_recovered = false;
         let mut has_record = false;
+        let mut refresher = self.config.as_ref().map(|config| ConsulRefresher::new(self, config));
         loop {
             // A restore can bring the first record, and does not wake the polls.
             if !has_record && self.replica.takeover().version > 0 {
@@ -172,9 +182,15 @@ impl TakeoverCoordinator {
             self.retire_copy(term).await;
             let waiting = self.jobs.lock().waiting.take();
             let Some((request, config)) = waiting.zip(self.config.as_ref()) else {
+                if let Some(refresher) = &mut refresher {
+                    Box::pin(refresher.refresh()).await;
+                }
                 let _ = timeout(IDLE_INTERVAL, self.job_added.notified()).await;
                 continue;
             };
+            if let Some(refresher) = &mut refresher {
+                refresher.reset();
+            }
             let result = Box::pin(TakeoverAttempt::new(self, config, term, request).execute()).await;
             self.retire_copy(term).await;
             self.finish_job(result);

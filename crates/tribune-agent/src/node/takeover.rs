@@ -99,6 +99,7 @@ impl TakeoverParts {
             let tokens = parts.tokens.clone();
             let can_replicate = matches!(parts.role, RunningRole::Server(_, Some(_)));
             let role = parts.role.clone();
+            let tagged = parts.lan_pool.clone();
             let config = CoordinatorConfig {
                 agent_ca: ca_store.map(|store| store as Arc<dyn AgentCaImporter>),
                 datacenter: settings.datacenter.clone(),
@@ -110,6 +111,7 @@ impl TakeoverParts {
                 consul,
                 linked_datacenters: Box::new(move || linked_datacenters(&role)),
                 members: Box::new(move || list_members(&pool)),
+                announce: Box::new(move |tag, is_set| Box::pin(announce(tagged.clone(), tag, is_set))),
             };
             takeover.coordinator = Some(Arc::new(TakeoverCoordinator::new(server.replica.clone(), Some(config), find)));
         }
@@ -181,6 +183,12 @@ fn linked_datacenters(role: &RunningRole) -> Vec<String> {
 
 fn list_members(pool: &GossipPool) -> Vec<TakeoverMember> {
     pool.members().iter().filter(|member| member.status != MemberStatus::Left).map(takeover_member).collect()
+}
+
+async fn announce(pool: GossipPool, tag: &'static str, is_set: bool) {
+    if let Err(error) = pool.set_tag(tag, is_set.then(|| "1".to_owned())).await {
+        tracing::warn!(%error, tag, "failed to announce whether the idle Consul is current");
+    }
 }
 
 /// Ignores the case of the name, as the catalog does.

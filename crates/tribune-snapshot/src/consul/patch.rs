@@ -120,7 +120,7 @@ impl ConsulPatch {
         }
     }
 
-    fn add_node(&mut self, old: Option<NodeView<'_>>, new: NodeView<'_>, datacenter: &str) {
+    pub(super) fn add_node(&mut self, old: Option<NodeView<'_>>, new: NodeView<'_>, datacenter: &str) {
         let node = &new.node().value;
         for id in old.iter().flat_map(NodeView::instances).map(|it| it.service.value.id.as_str()) {
             if new.instance(id).is_none() {

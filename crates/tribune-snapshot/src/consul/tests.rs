@@ -37,7 +37,7 @@ fn encode<'a>(records: impl IntoIterator<Item = (u8, ConsulValue<'a>)>) -> Vec<u
     state
 }
 
-fn from_json(records: &[(u8, Value)]) -> Vec<u8> {
+pub(super) fn from_json(records: &[(u8, Value)]) -> Vec<u8> {
     with_state(&encode(records.iter().map(|(record_type, json)| (*record_type, json.clone().into()))))
 }
 

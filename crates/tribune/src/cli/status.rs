@@ -6,6 +6,7 @@
 
 mod backups;
 mod cluster_status;
+mod idle_consul;
 mod problem;
 mod report;
 

@@ -25,7 +25,9 @@ fn migrate_first(site: &Site, other: &Site) -> TestCluster {
     let tribune = site.start_proxies(&json!({"takeover": {"datacenter": {name: {"http": urls}}}}));
     let checked = Api(tribune.http(0), ROOT).cli(&["takeover", "check"]).unwrap_or_else(|text| text);
     assert_eq!(checked.contains("-accept=acl-replication"), name == "dc2", "{checked}");
-    let text = Api(tribune.http(0), ROOT).cli(&["takeover", "run", "-accept=acl-replication"]).unwrap();
+    let text = Api(tribune.http(0), ROOT)
+        .cli(&["takeover", "run", "-accept=acl-replication", "-accept=remote-writes"])
+        .unwrap();
     assert!(text.contains(&format!("Other datacenters: {name}")), "{text}");
     for host in 0..=site.client() {
         let app = Api(tribune.http(host), APP);
@@ -79,11 +81,11 @@ fn migrate_second(site: &Site, first: &mut TestCluster) {
 fn the_primary_migrates_first() {
     let [primary, secondary] = start_federation();
     let mut first = migrate_first(&primary, &secondary);
-    // The secondary does not learn of a new token, so it would not learn of a revocation either.
+    // The secondary replicates a new token from the idle Consul.
     let token = json!({"SecretID": "66666666-bbbb-4000-8000-000000000006", "Policies": [{"Name": "app"}]});
     Api(first.http(0), ROOT).put("/v1/acl/token", &token);
     let new = Api(first.http(0), "66666666-bbbb-4000-8000-000000000006");
-    assert_eq!(new.try_send("GET", "/v1/kv/app/remote?dc=dc2", "").unwrap().status, 403);
+    new.wait_for("/v1/kv/app/remote?dc=dc2", has_length(1));
     migrate_second(&secondary, &mut first);
 }
 
@@ -110,6 +112,6 @@ fn the_primary_migrates_last() {
     root.cli(&["takeover", "undo"]).unwrap();
     assert_eq!([kept, revoked].map(write_status), [200, 403]);
     secondary.consul_api(0).wait_for("/v1/acl/tokens", |tokens| tokens.as_array().is_some_and(|it| it.len() >= 4));
-    root.cli(&["takeover", "run"]).unwrap();
+    root.cli(&["takeover", "run", "-accept=remote-writes"]).unwrap();
     migrate_second(&primary, &mut first);
 }

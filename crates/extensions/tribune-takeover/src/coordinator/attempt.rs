@@ -26,6 +26,9 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long agents have to respond to a survey. They wait ten seconds for their probes.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// A read whose index is that of the last change to any key.
+pub(super) const KEY_INDEX_TARGET: &str = "/v1/kv/tribune-takeover-probe?consistent";
+
 /// The agents' reports by node name.
 pub(super) type AgentReports = BTreeMap<String, Arc<AgentReport>>;
 
@@ -74,6 +77,7 @@ impl<'a> TakeoverAttempt<'a> {
             let text = format!("An agent that starts may hold requests until it reaches Tribune's leader: {reason}");
             self.note([findings::finding(FindingSeverity::Note, text)]);
         }
+        self.retire_refresh_token().await;
         result
     }
 
@@ -92,7 +96,9 @@ impl<'a> TakeoverAttempt<'a> {
         let failed: Vec<_> = failed.map(|member| member.name).collect();
         let advice = "One that has missed the switch needs Consul's data directory when it returns.";
         self.note(findings::about(FindingSeverity::Note, "Tribune agents that have failed", &failed, advice));
-        self.coordinator.commit(self.term, state.finished()).await
+        self.coordinator.commit(self.term, state.finished()).await?;
+        self.retire_refresh_token().await;
+        Ok(())
     }
 
     /// Keeps agents that start from trusting Consul's view of the registry in charge.
@@ -155,10 +161,7 @@ impl<'a> TakeoverAttempt<'a> {
     pub(super) async fn consul_indexes(&self) -> Result<[u64; 2], String> {
         // The index of a missing key, and of the sessions of any node, is that of the whole table.
         let index_of = |target| self.config.consul.index_of(target, &self.request.token);
-        let (keys, sessions) = tokio::join!(
-            index_of("/v1/kv/tribune-takeover-probe?consistent"),
-            index_of("/v1/session/node/-?consistent")
-        );
+        let (keys, sessions) = tokio::join!(index_of(KEY_INDEX_TARGET), index_of("/v1/session/node/-?consistent"));
         Ok([keys?, sessions?])
     }
 

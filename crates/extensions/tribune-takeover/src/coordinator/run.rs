@@ -61,6 +61,7 @@ impl TakeoverAttempt<'_> {
         copy.records.retain(|record| !matches!(record, SnapshotRecord::Session(_)));
         self.restore(copy.records).await?;
         self.wait_until_ready().await?;
+        Box::pin(self.create_refresh_token()).await?;
         self.mark_switching().await?;
         let index = self.switch(ActiveRegistry::Tribune, |reports| self.copy_in_pause(reports)).await?;
         self.begin_step("Looking for writes that bypassed the proxy");
@@ -83,6 +84,8 @@ impl TakeoverAttempt<'_> {
         self.coordinator.update_job(|job| job.conversion = Some(copy.origin.report.clone()));
         self.note(findings::of_archive(&copy.origin, &(config.members)()));
         self.note(findings::of_peer_lookups(&copy.origin.report, &copy.records));
+
+        Box::pin(self.note_remote_writes(ActiveRegistry::Tribune)).await?;
 
         let archived = State::with_acl_of(&copy.records);
         let now = tribune_clock::now().into();

@@ -47,6 +47,7 @@ impl TakeoverAttempt<'_> {
             Ok((Arc::new(ForeignRecords::read(archive.as_ref(), &imported).map_err(|error| error.0)?), origin))
         });
         let (foreign, origin) = read.await?;
+        Box::pin(self.note_remote_writes(ActiveRegistry::Consul)).await?;
         self.note(findings::of_handback(&origin, &(self.config.members)()));
         self.require_no_obstacle()?;
 

@@ -30,6 +30,7 @@ use tribune_core::state::LIVENESS_CHECK;
 use tribune_core::takeover::{ActiveRegistry, TRIBUNE_IS_IDLE};
 use tribune_gossip::MemberStatus;
 
+use super::idle_consul::IdleConsulStatus;
 use crate::cli::backup::open_source;
 use crate::cli::connection::in_datacenter;
 use crate::cli::federation::query_federation;
@@ -118,6 +119,8 @@ pub(super) struct ClusterStatus {
     /// Where the agent sends requests during a migration from Consul. While that is Consul, nothing else is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) takeover: Option<TakeoverRoute>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) idle_consul: Option<IdleConsulStatus>,
     /// Queries that failed, with the reasons.
     pub(super) unanswered: Vec<String>,
 }
@@ -341,6 +344,7 @@ impl ClusterStatus {
             failing_handbacks: members.iter().filter(|it| fails_handback(it)).map(|it| it.name.clone()).collect(),
             unmonitored_nodes,
             acl_copy: acl_copy.and_then(read_acl_copy),
+            idle_consul: IdleConsulStatus::of(servers(&members).filter(|server| is_alive(server))),
             // Consul has no leases.
             leases: leases.unwrap_or_default(),
             open_invitations,

@@ -91,6 +91,8 @@ pub(super) fn warnings(status: &ClusterStatus) -> Vec<Problem> {
         .chain(clocks)
         .chain(federation)
         .chain(failing_handbacks(status))
+        .chain(failing_refresh(status))
+        .chain(lost_writes(status))
         .chain(old_root(status))
         .chain(status.backup.as_ref().and_then(|backup| outdated_backup(backup, Timestamp::now())))
         .chain(unapplied_keys(status))
@@ -114,6 +116,20 @@ fn failing_handbacks(status: &ClusterStatus) -> Option<Problem> {
          outdated services."
     );
     Some(problem(what, format!("On {first}, check that Consul's agent runs. Tribune's log there has the reason.")))
+}
+
+fn failing_refresh(status: &ClusterStatus) -> Option<Problem> {
+    let server = status.idle_consul.as_ref()?.refresh_fails_on.as_ref()?;
+    let what = "The idle Consul cannot be kept current. Sites that run Consul get outdated keys, tokens or nodes.";
+    Some(problem(what.to_owned(), format!("Check that Consul has a leader. Tribune's log on {server} has the reason.")))
+}
+
+fn lost_writes(status: &ClusterStatus) -> Option<Problem> {
+    let server = status.idle_consul.as_ref()?.lost_writes_found_by.as_ref()?;
+    let what = "Writes have reached the idle Consul in the last hour, and are lost.";
+    let next =
+        format!("Tribune's log on {server} names the records. Point their writers at an agent of this datacenter.");
+    Some(problem(what.to_owned(), next))
 }
 
 fn old_root(status: &ClusterStatus) -> Option<Problem> {

@@ -356,6 +356,7 @@ mod tests {
             ca: None,
             gossip_key: None,
             takeover: None,
+            idle_consul: None,
             unanswered: Vec::new(),
         }
     }

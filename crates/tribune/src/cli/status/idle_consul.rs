@@ -1,0 +1,29 @@
+//! What the leader announces about the idle Consul during a migration.
+
+use serde::Serialize;
+use tribune_api::takeover::{LOST_WRITES_TAG, REFRESH_FAILING_TAG};
+use tribune_client::agent::MemberBody;
+
+/// The servers whose logs explain what is wrong with the idle Consul.
+#[derive(Debug, Clone, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct IdleConsulStatus {
+    pub(super) refresh_fails_on: Option<String>,
+    pub(super) lost_writes_found_by: Option<String>,
+}
+
+impl IdleConsulStatus {
+    /// Returns `None` if none of the `servers` announces anything.
+    pub(super) fn of<'a>(servers: impl Iterator<Item = &'a MemberBody>) -> Option<Self> {
+        let mut status: Option<Self> = None;
+        for server in servers {
+            if server.tags.contains_key(REFRESH_FAILING_TAG) {
+                status.get_or_insert_default().refresh_fails_on = Some(server.name.clone());
+            }
+            if server.tags.contains_key(LOST_WRITES_TAG) {
+                status.get_or_insert_default().lost_writes_found_by = Some(server.name.clone());
+            }
+        }
+        status
+    }
+}
