@@ -10,6 +10,7 @@ mod auto_encrypt;
 mod command_line;
 mod data_dir;
 mod datacenters;
+mod events;
 mod faults;
 mod handback;
 mod idle_consul;

@@ -16,6 +16,7 @@ mod datacenters;
 mod marker;
 mod names;
 mod newer_fields;
+mod old_events;
 mod registrations;
 
 mod gate;

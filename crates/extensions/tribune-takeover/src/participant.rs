@@ -31,6 +31,7 @@ use crate::coordinator::poll_wait;
 use crate::data_dir::read_registrations;
 use crate::gate::RequestGate;
 use crate::messages::{AgentInstruction, AgentReport, AgentWarning, LeaderCall, LeaderReply, TakeoverRequest};
+use crate::old_events::OldEvents;
 use crate::registrations::NodeRegistrations;
 
 /// How long a starting agent holds requests while it asks the leader whether it has missed a switch.
@@ -59,6 +60,9 @@ pub trait TakeoverHost: Send + Sync + 'static {
 
     /// Sends DNS queries to `registry`. With `None`, those that depend on the catalog fail.
     fn route_dns(&self, registry: Option<ActiveRegistry>);
+
+    /// Empties Tribune's list of user events, which a watch would deliver again after the next switch.
+    fn forget_events(&self);
 
     /// Stores the route durably, for [`ParticipantConfig::saved_route`].
     fn save_route(&self, route: TakeoverRoute) -> BoxFuture<'_, Result<(), String>>;
@@ -119,6 +123,7 @@ pub struct ParticipantConfig {
 pub struct TakeoverParticipant {
     pub(crate) config: ParticipantConfig,
     pub(crate) gate: RequestGate,
+    pub(crate) old_events: OldEvents,
     /// The position among the servers of the one to call first.
     leader: AtomicUsize,
     /// Whether a leader responded to the last poll.
@@ -147,7 +152,8 @@ impl TakeoverParticipant {
         config.host.route_dns(Some(saved.registry).filter(|registry| *registry == ActiveRegistry::Tribune));
         let gate = RequestGate::new(TakeoverRoute { paused: true, ..saved });
         let (leader, has_leader, awaits_backup) = Default::default();
-        Self { config, gate, leader, has_leader, handback_turn: Mutex::new(()), awaits_backup }
+        let old_events = OldEvents::default();
+        Self { config, gate, old_events, leader, has_leader, handback_turn: Mutex::new(()), awaits_backup }
     }
 
     /// Returns where requests go.
@@ -388,6 +394,9 @@ impl TakeoverParticipant {
             self.config.local_agent.set_sync_suspended(route.registry == ActiveRegistry::Consul);
             self.config.host.route_dns(Some(route.registry));
             self.gate.set_route(route);
+            if route.registry == ActiveRegistry::Consul {
+                self.config.host.forget_events();
+            }
         }
     }
 

@@ -1,11 +1,13 @@
 //! Routes client requests to the registry in charge, and serves `/v1/tribune/takeover`.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
-use http::header::CONTENT_TYPE;
+use http::header::{ACCEPT_ENCODING, CONTENT_TYPE};
+use http::request::Parts;
 use http::{Method, StatusCode, Uri};
 use serde::Serialize;
 use tokio::time::timeout;
@@ -20,6 +22,7 @@ use crate::consul_api::{request_token, set_token};
 use crate::gate::is_read;
 use crate::idle_copy::idle_refusal;
 use crate::messages::{LeaderCall, LeaderReply};
+use crate::old_events::LIST_TIMEOUT;
 use crate::participant::TakeoverParticipant;
 
 const API_PATH: &str = "/v1/tribune/takeover";
@@ -117,17 +120,41 @@ impl TakeoverParticipant {
             }
             return send(registry, Request::from_parts(head, body)).await;
         }
+
+        let lists_events = head.method == Method::GET && routed_path(head.uri.path()) == "/v1/event/list";
+        if lists_events {
+            head.headers.remove(ACCEPT_ENCODING);
+        }
         loop {
             let Ok((registry, mut routes)) = timeout(HOLD_TIMEOUT, self.gate.wait_for(|route| !route.paused)).await
             else {
                 return held_too_long();
             };
+            let sent = head.clone();
+            let read = pin!(async {
+                if lists_events && registry == ActiveRegistry::Tribune {
+                    let _ = Box::pin(timeout(LIST_TIMEOUT, self.remember_old_events(sent.clone()))).await;
+                }
+                let response = send(registry, Request::from_parts(sent, Body::empty())).await;
+                if lists_events && registry == ActiveRegistry::Consul {
+                    return Box::pin(self.old_events.hide(response)).await;
+                }
+                response
+            });
             // A response that arrives during a pause could show a change that the copy does not have.
             tokio::select! {
                 biased;
                 _ = routes.changed() => head.uri = without_wait(&head.uri),
-                response = send(registry, Request::from_parts(head.clone(), Body::empty())) => return response,
+                response = read => return response,
             }
+        }
+    }
+
+    /// Asks the idle Consul which events it would list for this request. One that is down loses its events.
+    async fn remember_old_events(&self, mut head: Parts) {
+        head.uri = without_wait(&head.uri);
+        if let Ok(response) = self.config.consul.forward(Request::from_parts(head, Body::empty())).await {
+            self.old_events.remember(response).await;
         }
     }
 

@@ -240,6 +240,12 @@ impl TakeoverHost for AgentTakeoverHost {
         self.dns_config.set_proxy_target(self.consul.dns.filter(|_| registry == ActiveRegistry::Consul));
     }
 
+    fn forget_events(&self) {
+        if let Some(node) = self.node.get().and_then(Weak::upgrade) {
+            node.received_events.clear();
+        }
+    }
+
     fn save_route(&self, route: TakeoverRoute) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
             let Some(file) = self.file.clone() else { return Ok(()) };

@@ -53,6 +53,11 @@ impl ReceivedEvents {
         self.log.send_if_modified(|log| log.push(event));
     }
 
+    /// Removes all events.
+    pub fn clear(&self) {
+        self.log.send_replace(EventLog::default());
+    }
+
     /// Wakes all blocking queries because the agent is shutting down.
     pub fn close(&self) {
         self.is_closed.send_replace(true);
