@@ -34,6 +34,9 @@ const FORMAT: u32 = 2;
 /// The subdirectory that holds the Raft log and snapshots.
 pub const RAFT_DIR: &str = "raft";
 
+/// The local agent's subdirectory of the data directory.
+pub(crate) const LOCAL_AGENT_DIR: &str = "local";
+
 /// The gossip subdirectory of the data directory.
 pub(crate) const GOSSIP_DIR: &str = "serf";
 

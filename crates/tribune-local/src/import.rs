@@ -5,6 +5,8 @@
 //!
 //! Statuses are not copied from the catalog, which may be empty or hidden from the agent's token.
 
+use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -14,6 +16,7 @@ use tribune_core::{CheckId, CheckSpec, HealthStatus, ServiceInstance, Timestamp}
 
 use crate::agent::LocalAgent;
 use crate::error::Error;
+use crate::store::{SavedCheckState, SavedRegistrations};
 
 /// How long the sync waits for the first results of imported checks: the default timeout of a probe, and a margin.
 pub const FIRST_RESULT_WAIT: Duration = Duration::from_secs(11);
@@ -43,6 +46,29 @@ pub struct ImportedTtlResult {
     pub output: String,
     /// The wall-clock time at which the check becomes critical.
     pub expires: Timestamp,
+}
+
+impl ImportedRegistrations {
+    /// Reads what a stopped agent has saved in `directory`, for another agent to take over. Blocks the thread.
+    pub fn read_store(directory: &Path) -> Result<Self, Error> {
+        let SavedRegistrations { services, mut checks, states } = SavedRegistrations::read(directory)?;
+        for (spec, token) in checks.iter_mut().filter(|(spec, _)| spec.is_adopted) {
+            let owner = services.iter().find(|(instance, _)| Some(&instance.id) == spec.service_id.as_ref());
+            *token = owner.and_then(|(_, of_service)| of_service.clone());
+        }
+
+        let specs: BTreeMap<_, _> = checks.iter().map(|(spec, _)| (spec.id.folded(), spec)).collect();
+        let mut ttl_results = Vec::new();
+        for (key, SavedCheckState { status, output, expires, .. }) in states {
+            let id = match specs.get(&key) {
+                Some(spec) => spec.definition.ttl.map(|_| spec.id.clone()),
+                // The definition is in a configuration file.
+                None => CheckId::new(key.as_str()).ok(),
+            };
+            ttl_results.extend(id.map(|id| ImportedTtlResult { id, status, output, expires }));
+        }
+        Ok(Self { services, checks, ttl_results })
+    }
 }
 
 impl LocalAgent {

@@ -7,6 +7,7 @@
 mod commit_witness;
 mod file;
 
+use std::path::Path;
 use std::thread::JoinHandle;
 
 use serde::{Deserialize, Serialize};
@@ -74,6 +75,13 @@ pub(crate) struct StoreWriter(Option<JoinHandle<()>>);
 enum WriterMessage {
     Write(Vec<StoreOperation>, oneshot::Sender<Result<(), String>>),
     Close,
+}
+
+impl SavedRegistrations {
+    /// Reads the database of a stopped agent. Performs blocking I/O.
+    pub(crate) fn read(directory: &Path) -> Result<Self, Error> {
+        Ok(StoreFile::read(directory)?.0)
+    }
 }
 
 impl RegistrationStore {

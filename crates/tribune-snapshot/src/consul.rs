@@ -28,7 +28,8 @@ mod agent_files;
 mod connect_ca;
 
 pub use agent_files::{
-    SavedCheck, SavedService, SavedTtlResult, check_definition, check_from_json, instance_from_json, service_definition,
+    ConsulAgentFile, SavedCheck, SavedService, SavedTtlResult, check_definition, check_from_json, instance_from_json,
+    service_definition,
 };
 pub use connect_ca::ConnectCa;
 pub use export::{ConsulExport, ForeignRecords, export_archive};

@@ -67,7 +67,7 @@ fn append_file<W: Write>(tar: &mut tar::Builder<W>, name: &str, bytes: &[u8], se
     tar.append_data(&mut header, name, bytes)
 }
 
-fn sha256_hex(bytes: &[u8]) -> String {
+pub(super) fn sha256_hex(bytes: &[u8]) -> String {
     to_hex(&Sha256::digest(bytes))
 }
 

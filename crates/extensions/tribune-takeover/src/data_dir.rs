@@ -1,4 +1,4 @@
-//! Reads the registrations in a Consul agent's data directory, which may be in use. Nothing is written to it.
+//! Reads the registrations in a Consul agent's data directory, which may be in use, and encodes those for a new one.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _};
@@ -6,7 +6,7 @@ use std::path::Path;
 
 use tribune_core::Timestamp;
 use tribune_local::{ImportedRegistrations, ImportedTtlResult};
-use tribune_snapshot::consul::{SavedCheck, SavedService, SavedTtlResult};
+use tribune_snapshot::consul::{ConsulAgentFile, SavedCheck, SavedService, SavedTtlResult};
 
 /// Maximum size of a file, in bytes. Consul accepts far smaller registrations.
 const FILE_BYTES_MAX: u64 = 16 << 20;
@@ -42,6 +42,21 @@ pub fn read_registrations(directory: &Path) -> Result<ImportedRegistrations, Str
         Ok(())
     })?;
     Ok(imported)
+}
+
+/// Returns the files from which the Consul agent of `node` loads these registrations when it starts.
+pub fn encode_registrations(registrations: ImportedRegistrations, node: &str) -> Vec<ConsulAgentFile> {
+    let mut files = Vec::new();
+    for (instance, token) in registrations.services {
+        files.push(SavedService { instance, token }.encode());
+    }
+    for (spec, token) in registrations.checks {
+        files.push(SavedCheck { spec, token }.encode(node));
+    }
+    for ImportedTtlResult { id, status, output, expires } in registrations.ttl_results {
+        files.push(SavedTtlResult { id, status, output, expires }.encode());
+    }
+    files
 }
 
 /// Passes the content and the modification time of each file in `dir` to `take`.

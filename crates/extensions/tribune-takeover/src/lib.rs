@@ -31,7 +31,7 @@ mod coordinator;
 
 pub use consul_api::{ConsulApi, ConsulEndpoint};
 pub use coordinator::{AgentCaImporter, CoordinatorConfig, TakeoverCoordinator};
-pub use data_dir::read_registrations;
+pub use data_dir::{encode_registrations, read_registrations};
 pub use datacenters::{ConsulAclReader, ConsulAclUpdate, ConsulDatacenters, LinkReadiness};
 pub use idle_copy::IdleCopyGuard;
 pub use messages::{TakeoverMember, TakeoverRequest};

@@ -1,9 +1,15 @@
-//! Takes over from the data directory of a Consul agent, none of whose files are changed.
+//! Takes over from the data directory of a Consul agent, none of whose files are changed, and writes a new one.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use super::{MARKER_FILE, NODE_ID_FILE, TRIBUNE_FILES, create_directory, io_error, write_atomically};
+use anyhow::ensure;
+use tribune_core::CheckId;
+use tribune_local::ImportedRegistrations;
+
+use super::{
+    DataDir, LOCAL_AGENT_DIR, MARKER_FILE, NODE_ID_FILE, TRIBUNE_FILES, create_directory, io_error, write_atomically,
+};
 
 /// Paths that exist in a Consul data directory.
 const CONSUL_FILES: [&str; 5] = ["raft/raft.db", "serf", "checkpoint-signature", "services", "checks"];
@@ -13,6 +19,25 @@ const OWN_DIR: &str = "tribune";
 
 /// The files that both products write in the same format.
 const IDENTITY_FILES: [&str; 3] = [NODE_ID_FILE, "serf/local.keyring", "acl-tokens.json"];
+
+impl DataDir {
+    /// Creates `target`, the data directory of a Consul agent that replaces this agent as `node`. Returns the checks
+    /// that are left out because Consul cannot run them, so that they would stay critical.
+    pub fn export_for_consul(&self, target: &Path, node: &str) -> anyhow::Result<Vec<CheckId>> {
+        // Outdated files would bring back services that have been deregistered.
+        ensure!(!target.exists(), "{} already exists; name a new directory", target.display());
+        let mut registrations = ImportedRegistrations::read_store(&self.path.join(LOCAL_AGENT_DIR))?;
+        let host_checks = registrations.checks.extract_if(.., |(spec, _)| spec.host.is_some());
+        let omitted = host_checks.map(|(spec, _)| spec.id).collect();
+        copy_identity(&self.path, target)?;
+        for file in tribune_takeover::encode_registrations(registrations, node) {
+            let path = target.join(file.path);
+            create_directory(path.parent().unwrap_or(target))?;
+            write_atomically(&path, file.content, 0o600)?;
+        }
+        Ok(omitted)
+    }
+}
 
 /// Returns Tribune's data directory and Consul's, given the configured `data_dir` and the one named in `takeover`.
 pub(crate) fn locate(configured: Option<PathBuf>, named: Option<PathBuf>) -> (Option<PathBuf>, Option<PathBuf>) {
@@ -27,13 +52,13 @@ pub(crate) fn locate(configured: Option<PathBuf>, named: Option<PathBuf>) -> (Op
 }
 
 /// Copies the node ID, the gossip keys and the agent's tokens to a new data directory.
-pub(super) fn copy_identity(consul: &Path, own: &Path) -> anyhow::Result<()> {
+pub(super) fn copy_identity(source: &Path, target: &Path) -> anyhow::Result<()> {
     for name in IDENTITY_FILES {
-        let from = consul.join(name);
-        let to = own.join(name);
+        let from = source.join(name);
+        let to = target.join(name);
         match fs::read(&from) {
             Ok(content) => {
-                create_directory(to.parent().unwrap_or(own))?;
+                create_directory(to.parent().unwrap_or(target))?;
                 write_atomically(&to, content, 0o600)?;
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}

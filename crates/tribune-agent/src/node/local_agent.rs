@@ -12,12 +12,9 @@ use tribune_local::{LocalAgent, StoreLocation};
 use super::RunningRole;
 use crate::acl::token_authority::TokenAuthorities;
 use crate::config::settings::Settings;
-use crate::data_dir::{TAKEOVER_FILE, write_atomically};
+use crate::data_dir::{LOCAL_AGENT_DIR, TAKEOVER_FILE, write_atomically};
 use crate::runtimes::run_on;
 use crate::start_context::StartContext;
-
-/// The local agent's subdirectory of the data directory.
-const LOCAL_AGENT_DIR: &str = "local";
 
 /// The file that exists once Consul's registrations have been imported.
 const IMPORTED_FILE: &str = "consul-imported";

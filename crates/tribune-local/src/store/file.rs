@@ -53,7 +53,8 @@ pub(super) struct StoreFile {
 }
 
 impl StoreFile {
-    pub(super) fn open(directory: &Path) -> Result<(Self, SavedRegistrations), crate::Error> {
+    /// Returns the registrations and the number of the last commit. It changes no existing file.
+    pub(super) fn read(directory: &Path) -> Result<(SavedRegistrations, u64), crate::Error> {
         let path = directory.join(FILE_NAME);
         let unusable =
             |error: &dyn Display| crate::Error::UnusableStore { path: path.clone(), reason: error.to_string() };
@@ -73,7 +74,14 @@ impl StoreFile {
         if witnessed > Some(last_commit) {
             return Err(damaged("its last commit is unreadable or missing".into()));
         }
+        Ok((list, last_commit))
+    }
 
+    pub(super) fn open(directory: &Path) -> Result<(Self, SavedRegistrations), crate::Error> {
+        let (list, last_commit) = Self::read(directory)?;
+        let path = directory.join(FILE_NAME);
+        let unusable =
+            |error: &dyn Display| crate::Error::UnusableStore { path: path.clone(), reason: error.to_string() };
         let database = builder().open(&path).map_err(|error| unusable(&error))?;
         let witness = CommitWitness::create(directory, last_commit).map_err(|error| unusable(&error))?;
         // redb creates the file with the default permissions.

@@ -9,10 +9,26 @@ use tribune_api::catalog::{PortBody, TaggedAddress};
 use tribune_api::mesh::ProxyBody;
 use tribune_core::acl::TokenSecret;
 use tribune_core::check::{MaintenanceRequest, is_maintenance_check};
-use tribune_core::{Check, CheckId, CheckSpec, HealthStatus, InstanceId, ServiceInstance, Timestamp};
+use tribune_core::{Check, CheckId, CheckKind, CheckSpec, HealthStatus, InstanceId, ServiceInstance, Timestamp};
 
-use super::value::{ConsulValue, RecordFields};
+use super::value::{ConsulValue, RecordFields, record};
 use super::{RecordError, catalog};
+use crate::write::sha256_hex;
+
+/// An encoded file of a Consul agent.
+pub struct ConsulAgentFile {
+    /// The path within the data directory.
+    pub path: String,
+    /// The JSON text, which may contain a token.
+    pub content: String,
+}
+
+impl ConsulAgentFile {
+    /// Consul derives the name from the ID when it replaces or removes the file.
+    fn new(directory: &str, id: &str, value: &ConsulValue<'_>) -> Self {
+        Self { path: format!("{directory}/{}", sha256_hex(id.as_bytes())), content: value.to_json().to_string() }
+    }
+}
 
 /// A file in `services/`.
 #[derive(Debug, Clone, PartialEq)]
@@ -46,6 +62,17 @@ pub struct SavedTtlResult {
 }
 
 impl SavedService {
+    /// Encodes the file.
+    pub fn encode(&self) -> ConsulAgentFile {
+        let value = record! {
+            "Service": catalog::write_instance(&self.instance),
+            "LocallyRegisteredAsSidecar": self.instance.mesh.as_ref().is_some_and(|role| role.is_sidecar),
+            "Token": self.token.as_ref().map(TokenSecret::expose_secret),
+            "Source": "remote",
+        };
+        ConsulAgentFile::new("services", self.instance.id.as_str(), &value)
+    }
+
     /// Decodes a file. Returns `None` for a service from a configuration file.
     pub fn decode(file: &[u8]) -> Result<Option<Self>, String> {
         decode_file(file, |fields| {
@@ -59,6 +86,32 @@ impl SavedService {
 }
 
 impl SavedCheck {
+    /// Encodes the file for the agent of `node`.
+    pub fn encode(&self, node: &str) -> ConsulAgentFile {
+        let spec = &self.spec;
+        let kind = spec.definition.kind();
+        let settings = catalog::write_probe(&spec.definition).with(record! {
+            "SuccessBeforePassing": u64::from(spec.success_before_passing),
+            "FailuresBeforeWarning": u64::from(spec.failures_before_warning),
+            "FailuresBeforeCritical": u64::from(spec.failures_before_critical),
+        });
+        let value = record! {
+            "Check": record! {
+                "Node": node,
+                "CheckID": spec.id.as_str(),
+                "Name": &spec.name,
+                "Status": spec.status.as_str(),
+                "Notes": &*spec.notes,
+                "ServiceID": spec.service_id.as_ref().map(InstanceId::as_str),
+                "Type": kind.unwrap_or(CheckKind::Maintenance).as_str(),
+            },
+            "ChkType": kind.and(Some(settings)),
+            "Token": self.token.as_ref().map(TokenSecret::expose_secret),
+            "Source": "remote",
+        };
+        ConsulAgentFile::new("checks", spec.id.as_str(), &value)
+    }
+
     /// Decodes a file. Returns `None` for a check from a configuration file, or one that has nothing to run.
     pub fn decode(file: &[u8]) -> Result<Option<Self>, String> {
         decode_file(file, |fields| {
@@ -89,6 +142,17 @@ impl SavedCheck {
 }
 
 impl SavedTtlResult {
+    /// Encodes the file.
+    pub fn encode(&self) -> ConsulAgentFile {
+        let value = record! {
+            "CheckID": self.id.as_str(),
+            "Status": self.status.as_str(),
+            "Output": &self.output,
+            "Expires": self.expires.0 / 1000,
+        };
+        ConsulAgentFile::new("checks/state", self.id.as_str(), &value)
+    }
+
     /// Decodes a file.
     pub fn decode(file: &[u8]) -> Result<Self, String> {
         decode_file(file, |fields| {

@@ -186,7 +186,7 @@ pub(super) fn write_check<'a>(node: &'a Node, check: &'a Check) -> ConsulValue<'
     }
 }
 
-fn write_probe(probe: &CheckDefinition) -> ConsulValue<'_> {
+pub(super) fn write_probe(probe: &CheckDefinition) -> ConsulValue<'_> {
     let headers = probe.header.expose_secret().iter();
     record! {
         "HTTP": probe.http.expose_secret(),

@@ -61,6 +61,8 @@ pub struct ConsulExport {
 #[derive(Debug, Clone, Default)]
 pub struct ForeignRecords {
     encoded: Vec<u8>,
+    /// The encoded query that tells agents that Tribune may be in charge.
+    marker: Vec<u8>,
     /// The names of all indexes that this version of Consul keeps.
     index_names: BTreeSet<String>,
     /// The secrets of tokens, of which a secondary datacenter has only hashes.
@@ -71,10 +73,13 @@ impl ForeignRecords {
     /// Collects the records of a Consul archive that are missing from `imported`, the result of importing it.
     pub fn read(archive: impl Read, imported: &State) -> Result<Self, ArchiveError> {
         let mut encoded = Vec::new();
+        let mut marker = Vec::new();
         let mut index_names = BTreeSet::<String>::new();
         read_files(archive, &mut |state| {
             read_records(state, &mut |record| {
-                if is_foreign(&record, imported.acl())? {
+                if is_marker(&record)? {
+                    marker.extend_from_slice(record.encoded);
+                } else if is_foreign(&record, imported.acl())? {
                     encoded.extend_from_slice(record.encoded);
                 } else if record.record_type == record_type::INDEX {
                     index_names.insert(record.value.fields("the record")?.string("Key")?);
@@ -87,12 +92,22 @@ impl ForeignRecords {
             AclObject::Token(token) => Some((token.accessor.clone(), token.secret.plaintext()?.clone())),
             _ => None,
         });
-        Ok(Self { encoded, index_names, secrets: secrets.collect() })
+        Ok(Self { encoded, marker, index_names, secrets: secrets.collect() })
+    }
+
+    /// Omits the marker of a live migration. Only `undo` removes it, and it would make the next one hold requests.
+    pub fn without_marker(self) -> Self {
+        Self { marker: Vec::new(), ..self }
     }
 
     fn secret_of<'a>(&'a self, token: &'a AclToken) -> Option<&'a TokenSecret> {
         token.secret.plaintext().or_else(|| self.secrets.get(&token.accessor).filter(|it| token.secret.matches(it)))
     }
+}
+
+fn is_marker(record: &ConsulRecord<'_>) -> Result<bool, RecordError> {
+    Ok(record.record_type == record_type::QUERY
+        && record.value.fields("the record")?.bytes("Name")? == MARKER_QUERY.as_bytes())
 }
 
 fn is_foreign(record: &ConsulRecord<'_>, imported: &AclTable) -> Result<bool, RecordError> {
@@ -101,7 +116,7 @@ fn is_foreign(record: &ConsulRecord<'_>, imported: &AclTable) -> Result<bool, Re
     Ok(match record.record_type {
         REGISTRATION => !fields()?.text("PeerName")?.is_empty(),
         KEY => keys::read_key(fields()?).is_err(),
-        QUERY => !settings::read_query(fields()?).is_ok_and(|query| query.name != MARKER_QUERY),
+        QUERY => settings::read_query(fields()?).is_err(),
         TOKEN | POLICY | ROLE | BINDING_RULE | AUTH_METHOD => !acl::read_object(record.record_type, fields()?)
             .is_ok_and(|object| imported.object(&object.key()).is_some()),
         INDEX => COUNTERS.contains(&&*fields()?.text("Key")?),
@@ -123,6 +138,7 @@ pub fn export_archive(
     msgpack::encode(&record! {"LastIndex": index}, &mut writer.encoded);
     // These come first, so that a token that was created again in Tribune replaces the one with the same secret.
     writer.encoded.extend_from_slice(&foreign.encoded);
+    writer.encoded.extend_from_slice(&foreign.marker);
     writer.write_catalog(state, datacenter);
     state.records().for_each(|record| writer.write_record(&record, state.acl(), foreign));
 

@@ -328,6 +328,17 @@ fn mesh_and_peering_records_are_losses_only_if_they_are_in_use() {
 }
 
 #[test]
+fn an_export_can_omit_the_marker() {
+    let name = tribune_core::takeover::MARKER_QUERY;
+    let archive = from_json(&[(record_type::QUERY, json!({"Name": name}))]);
+    let foreign = ForeignRecords::read(archive.as_slice(), &State::default()).unwrap();
+    for (foreign, expected) in [(foreign.clone(), true), (foreign.without_marker(), false)] {
+        let export = export_archive(&State::default(), "dc1", &foreign, Timestamp(0)).unwrap();
+        assert_eq!(String::from_utf8_lossy(&unpacked(&export.archive)[1].1).contains(name), expected);
+    }
+}
+
+#[test]
 fn an_export_reports_invitations_and_hashed_tokens() {
     let secret = SecretHash::of(&TokenSecret::new("s3cret"));
     let node = tribune_core::NodeName::new("web-1").unwrap();

@@ -2,11 +2,13 @@
 
 use std::cell::Cell;
 use std::io::Write as _;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use tokio::time::{Instant, sleep};
+use tribune_agent::data_dir::DataDir;
 use tribune_api::takeover::{FindingSeverity, TakeoverFinding, TakeoverRisk};
 use tribune_client::takeover::{self, TakeoverAction, TakeoverJob};
 use tribune_client::{Client, Error};
@@ -44,6 +46,22 @@ pub(super) enum TakeoverCommand {
     /// Ends the migration, so that Consul can be stopped and `undo` is no longer possible. Refused unless Tribune is in
     /// charge. No agent has to restart. Needs a management token.
     Finish(TakeoverArguments),
+    /// Writes a data directory for a Consul agent, with the node ID, gossip keys, tokens, services and checks of a
+    /// stopped Tribune agent. It is for going back to Consul when `undo` is not possible.
+    Export(TakeoverExportArguments),
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct TakeoverExportArguments {
+    /// The data directory of Tribune's agent.
+    #[arg(long, value_name = "PATH")]
+    data_dir: PathBuf,
+    /// The name of the agent's node.
+    #[arg(long, value_name = "NAME")]
+    node: String,
+    /// The directory to create.
+    #[arg(value_name = "DIRECTORY")]
+    target: PathBuf,
 }
 
 #[derive(Debug, clap::Args)]
@@ -66,6 +84,7 @@ pub(super) fn run(command: &TakeoverCommand) -> CommandResult {
         TakeoverCommand::Run(arguments) => (TakeoverAction::Run, arguments),
         TakeoverCommand::Undo(arguments) => (TakeoverAction::Undo, arguments),
         TakeoverCommand::Finish(arguments) => return finish(arguments),
+        TakeoverCommand::Export(arguments) => return export(arguments),
     };
     let client = arguments.connection.build_client()?;
     let (job, registry) = with_interrupts(async |is_interrupted| {
@@ -90,6 +109,15 @@ pub(super) fn run(command: &TakeoverCommand) -> CommandResult {
     if !arguments.format.is_json() {
         print(format!("{verdict}\n"))?;
     }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn export(arguments: &TakeoverExportArguments) -> CommandResult {
+    let (data_dir, _) = DataDir::open_existing(&arguments.data_dir)?;
+    for check in data_dir.export_for_consul(&arguments.target, &arguments.node)? {
+        eprintln!("Skipped the check {:?}: Consul has no host checks.", check.as_str());
+    }
+    print(format!("Wrote {}. Make Consul's user its owner.\n", arguments.target.display()))?;
     Ok(ExitCode::SUCCESS)
 }
 

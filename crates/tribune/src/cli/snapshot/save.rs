@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::SystemTime;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use futures::StreamExt;
 use tribune_client::agent;
 use tribune_core::State;
 use tribune_snapshot::ArchiveMeta;
 use tribune_snapshot::consul::{ForeignRecords, export_archive};
 
-use super::single_file;
+use super::{open_archive, single_file};
 use crate::cli::connection::{ScopeArguments, block_on};
 use crate::cli::conversion::format_conversion;
 use crate::cli::output::{CommandResult, request_failed, succeed_with};
@@ -29,6 +29,10 @@ pub(in crate::cli) struct SnapshotSaveArguments {
     /// The product that can restore the file.
     #[arg(long, default_value = "tribune", value_parser = ["tribune", "consul"])]
     format: String,
+    /// With -format=consul, a snapshot that Consul saved before the migration. What Tribune did not import, such as
+    /// the CA, peerings and intentions, is copied from it.
+    #[arg(long, value_name = "FILE")]
+    keep_from: Option<PathBuf>,
     /// Adds the agent's `version`, its `dc` or both to the file name, before its extension. Separate them with a comma.
     #[arg(long, value_name = "DETAILS", value_delimiter = ',')]
     append_filename: Vec<String>,
@@ -38,6 +42,7 @@ pub(in crate::cli) struct SnapshotSaveArguments {
 
 pub(in crate::cli) fn run(arguments: &SnapshotSaveArguments) -> CommandResult {
     let file = single_file(&arguments.files)?;
+    ensure!(arguments.keep_from.is_none() || arguments.format == "consul", "-keep-from needs -format=consul");
     if matches!(file.to_str(), Some("-" | "/dev/stdout")) {
         return save_to(arguments, || Ok(io::stdout().lock()));
     }
@@ -128,25 +133,44 @@ fn download_snapshot(arguments: &SnapshotSaveArguments, unverified: &Path) -> an
                 Some(name) => name.to_lowercase(),
                 None => client.query(&agent::info()).await.map_err(failed)?.value.config.datacenter,
             };
-            convert_for_consul(unverified, &datacenter).context("Error converting snapshot")?;
+            convert_for_consul(unverified, &datacenter, arguments.keep_from.as_deref())
+                .context("Error converting snapshot")?;
         }
         file.sync_all().context("Error writing unverified snapshot file")
     })
 }
 
 /// Rewrites a downloaded archive in Consul's format, unless it came from Consul through a proxy.
-fn convert_for_consul(file: &Path, datacenter: &str) -> anyhow::Result<()> {
+fn convert_for_consul(file: &Path, datacenter: &str, keep_from: Option<&Path>) -> anyhow::Result<()> {
     let contents = tribune_snapshot::read_archive(BufReader::new(File::open(file)?))?;
     if contents.consul.is_none() {
         let state = State::from_records(contents.records)?;
-        let export = export_archive(&state, datacenter, &ForeignRecords::default(), SystemTime::now().into())?;
+        let foreign = keep_from.map(|original| read_foreign_records(original, datacenter)).transpose()?;
+        let export = export_archive(&state, datacenter, &foreign.unwrap_or_default(), SystemTime::now().into())?;
         fs::write(file, export.archive)?;
         eprintln!("{}", format_conversion(&export.report, "exported"));
+        if keep_from.is_none() {
+            eprintln!("Restoring this file replaces Consul's CA and ends its peerings. To keep them, use -keep-from.");
+        }
         if state.acl().has_tokens() {
             eprintln!("The file contains the secrets of the exported tokens. Protect it like a management token.");
         }
     }
     Ok(())
+}
+
+/// Reads what Tribune did not import from an archive of Consul.
+fn read_foreign_records(file: &Path, datacenter: &str) -> anyhow::Result<ForeignRecords> {
+    let contents = tribune_snapshot::read_archive(open_archive(file)?).context("-keep-from")?;
+    let origin = contents.consul.context("-keep-from needs a snapshot that Consul saved, but this one is Tribune's")?;
+    ensure!(
+        origin.datacenter.eq_ignore_ascii_case(datacenter),
+        "-keep-from needs a snapshot of datacenter {datacenter:?}, but this one is of {:?}",
+        origin.datacenter
+    );
+    // A comparison with the current state instead would bring back the tokens that have been revoked since.
+    let imported = State::from_records(contents.records)?;
+    Ok(ForeignRecords::read(open_archive(file)?, &imported)?.without_marker())
 }
 
 fn verify_snapshot(unverified: &Path) -> anyhow::Result<ArchiveMeta> {
