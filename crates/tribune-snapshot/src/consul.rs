@@ -2,7 +2,7 @@
 //!
 //! `state.bin` is a MessagePack header followed by records, each a type byte and one MessagePack object. It has no
 //! lengths, checksums or end marker. Unknown record types and fields are ignored, and a missing field is zero. The
-//! layout is that of Consul 1.8.7, with the fields that later versions are known to add.
+//! layout is that of Consul 1.16.4 and 1.21.4.
 //!
 //! ```text
 //!   state.bin ── stream ── msgpack ── value ──▶ import ──▶ SnapshotRecord      acl, catalog, keys and queries

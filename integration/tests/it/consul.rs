@@ -15,7 +15,7 @@ mod faults;
 mod handback;
 mod idle_consul;
 mod in_charge;
-mod lab;
+pub(crate) mod lab;
 mod links;
 mod live;
 pub(crate) mod logins;

@@ -40,6 +40,7 @@ mod orchestration;
 mod outages;
 mod partitions;
 mod recorded_commands;
+mod recorded_migration;
 mod reference;
 mod rejoin;
 mod remote_commands;

@@ -1,15 +1,9 @@
-//! Tests with an archive of Consul 1.8.7, and with handwritten records.
-//!
-//! The archive holds the result of the requests in `integration/tests/it/consul/every_type.json` and a key that is not
-//! UTF-8. Its tokens and its CA were never used elsewhere.
+//! Tests with the archives that `testdata/README.md` describes, and with handwritten records.
 
 use serde_json::{Value, json};
 use tribune_api::conversion_report::ConversionReport;
-use tribune_core::acl::{
-    Access, AclChange, AclId, AclObject, DefaultPolicy, EnrolledHost, Invitation, InvitedRole, Resource, SecretHash,
-    TokenSecret,
-};
-use tribune_core::state::{AccessScope, SnapshotRecord};
+use tribune_core::acl::{AclChange, AclId, AclObject, EnrolledHost, Invitation, InvitedRole, SecretHash, TokenSecret};
+use tribune_core::state::SnapshotRecord;
 use tribune_core::{
     Authority, Command, DatacenterName, Index, KvChange, KvEntry, KvKey, Session, SessionChange, SessionId, State,
     Timestamp,
@@ -20,7 +14,8 @@ use super::*;
 use crate::tests::{packed, summed, unpacked};
 use crate::{ArchiveError, read_archive};
 
-pub(super) const ARCHIVE: &[u8] = include_bytes!("../../testdata/consul-1.8.7.snap");
+pub(super) const ARCHIVE: &[u8] = include_bytes!("../../testdata/consul-1.21.4/full.snap");
+const OLDER_ARCHIVE: &[u8] = include_bytes!("../../testdata/consul-1.16.4/full.snap");
 
 /// Returns an archive with this `state.bin`.
 pub(super) fn with_state(state: &[u8]) -> Vec<u8> {
@@ -57,29 +52,54 @@ fn entry(state: &State, key: &str) -> KvEntry {
 
 #[test]
 fn every_record_of_consul_is_imported_or_reported() {
-    let (state, report) = import(ARCHIVE).unwrap();
-    let expected = "2 Nodes Converted, 2 Service instances Converted, 2 Checks Converted, 4 Keys Converted, \
-        2 Sessions Converted, 1 Locks Converted, 2 Prepared queries Converted, 1 Coordinates Converted, \
-        1 Autopilot settings Converted, 3 ACL policies Converted, 1 ACL roles Converted, 4 ACL tokens Converted, \
-        1 Auth methods Converted, 1 Binding rules Converted, 1 Proxies and gateways Converted, \
-        1 Intentions Skipped, 3 Connect CA records Skipped, 1 Configuration entries Skipped, \
-        1 Consul servers Skipped, 1 ACL tokens Rejected, 1 Keys Rejected, 1 Binding rules Rejected";
-    assert_eq!(summary(&report).join(", "), expected);
-    assert_eq!(report.rejected().nth(1).unwrap().examples, ["a\\xffb (not valid UTF-8)"]);
-    assert!(!format!("{report:?}").contains("22222222"), "a report has no secrets");
-    assert_eq!((entry(&state, "app/limit").flags, entry(&state, "app/empty").value.is_empty()), (u64::MAX, true));
-    assert!(entry(&state, "app/lock").session.is_some() && state.acl().bootstrapped() > Index(0));
+    for (archive, checks, tokens, rules) in [(OLDER_ARCHIVE, 14, 10, 3), (ARCHIVE, 15, 12, 4)] {
+        let (state, report) = import(archive).unwrap();
+        let expected = format!(
+            "2 Nodes, 5 Service instances, {checks} Checks, 10 Keys, 4 Sessions, 4 Locks, 3 Prepared queries, \
+             1 Coordinates, 1 Autopilot settings, 6 ACL policies, 1 ACL roles, {tokens} ACL tokens, 2 Auth methods, \
+             {rules} Binding rules"
+        );
+        let rows = summary(&report);
+        let converted: Vec<_> = rows.iter().filter_map(|row| row.strip_suffix(" Converted")).collect();
+        assert_eq!(converted.join(", "), expected);
+        assert_eq!(report.rejected().count(), 0);
+        for kind in ["Peerings", "Imported services", "Exported services"] {
+            assert!(report.losses().any(|row| row.kind == kind), "{kind}: {rows:?}");
+        }
+        assert!(!format!("{report:?}").contains("00000000-aaaa"), "a report has no secrets");
+        assert!(state.acl().bootstrapped() > Index(0));
+    }
+}
 
-    let scope = AccessScope { datacenter: DatacenterName::new("dc1").unwrap(), default: DefaultPolicy::Deny };
-    let token = state.authorize(&TokenSecret::new("22222222-2222-4222-8222-222222222222"), &scope, Timestamp(0));
-    let may_write = |key| token.as_ref().unwrap().rights.allows(Resource::Key, key, Access::Write);
-    assert_eq!([may_write("app/x"), may_write("app/limit"), may_write("x")], [true, false, false]);
+#[test]
+fn a_consul_with_default_settings_loses_nothing() {
+    let older: &[u8] = include_bytes!("../../testdata/consul-1.16.4/fresh.snap");
+    let newer: &[u8] = include_bytes!("../../testdata/consul-1.21.4/fresh.snap");
+    for archive in [older, newer] {
+        let (_, report) = import(archive).unwrap();
+        assert_eq!(report.losses().count(), 0, "{report:?}");
+    }
 }
 
 #[test]
 fn export_round_trips_and_keeps_consul_only_records() {
-    let (state, report) = import(ARCHIVE).unwrap();
-    let foreign = ForeignRecords::read(ARCHIVE, &state).unwrap();
+    let proxy = json!({"ID": "p", "Service": "p", "Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "a"}});
+    let unusual = with_state(&encode([
+        (0, ConsulValue::from(json!({"Node": "n", "Service": proxy}))),
+        (2, record! {"Key": "a", "Flags": u64::MAX}),
+        (2, record! {"Key": ConsulValue::Bytes(b"a\xffb".to_vec().into())}),
+    ]));
+    let (state, report) = import(&unusual).unwrap();
+    assert_eq!(entry(&state, "a").flags, u64::MAX);
+    assert_eq!(report.rejected().next().unwrap().examples, ["a\\xffb (not valid UTF-8)"]);
+    for archive in [OLDER_ARCHIVE, ARCHIVE, unusual.as_slice()] {
+        check_round_trip(archive);
+    }
+}
+
+fn check_round_trip(archive: &[u8]) {
+    let (state, report) = import(archive).unwrap();
+    let foreign = ForeignRecords::read(archive, &state).unwrap();
     let export = export_archive(&state, "dc1", &foreign, Timestamp(0)).unwrap();
     let (again, second_report) = import(&export.archive).unwrap();
 
@@ -89,6 +109,8 @@ fn export_round_trips_and_keeps_consul_only_records() {
         data.map(|record| record.rebased_to(Index(500))).collect::<Vec<_>>()
     };
     assert_eq!(records(&again), records(&state));
+    let signing_key = |archive: &[u8]| ConnectCa::read(archive).unwrap().map(|ca| ca.key);
+    assert_eq!(signing_key(&export.archive), signing_key(archive));
 
     let mut expected = summary(&report);
     expected.retain(|row| !row.contains("Consul servers"));
@@ -144,7 +166,7 @@ fn a_truncated_or_corrupt_archive_is_rejected_with_a_position() {
         assert!(import(&ARCHIVE[..length]).is_err(), "{length}");
     }
     let mut files = unpacked(ARCHIVE);
-    let at = files[1].1.windows(4).position(|bytes| bytes == b"held").unwrap();
+    let at = files[1].1.windows(6).position(|bytes| bytes == b"hidden").unwrap();
     files[1].1[at] ^= 1;
     assert!(import(&packed(&files)).unwrap_err().0.contains("hash check failed"));
 }
@@ -248,7 +270,7 @@ fn tokens_of_an_unsupported_auth_method_are_skipped_and_those_of_a_missing_one_r
 #[test]
 fn a_patch_has_the_changes_that_the_api_can_express() {
     let (old, _) = import(ARCHIVE).unwrap();
-    let holder = entry(&old, "app/lock").session.unwrap();
+    let holder = entry(&old, "app/lock/plain").session.unwrap();
     let patch = |command: Command| {
         let mut new = old.clone();
         new.apply(Index(old.index().0 + 1), &command);
@@ -258,7 +280,7 @@ fn a_patch_has_the_changes_that_the_api_can_express() {
 
     let deleted = patch(Command::Kv(Box::new(KvChange::DeleteTree("app/l".into())))).unwrap();
     let keys: Vec<_> = deleted.keys.iter().map(|key| key.operation["KV"]["Key"].clone()).collect();
-    assert_eq!(keys, ["app/limit", "app/lock"]);
+    assert_eq!(keys, ["app/limit", "app/lock/checked", "app/lock/external", "app/lock/leased", "app/lock/plain"]);
     let node = old.view(&Authority::unrestricted()).session(&holder).unwrap().value.node.clone();
     let session = Session::new(SessionId::new("00000000-0000-4000-8000-000000000001").unwrap(), node);
     assert_eq!(patch(Command::Session(Box::new(SessionChange::Create(session)))), Err("a session has been created"));
