@@ -1,11 +1,12 @@
 //! Runs the shell blocks of the guides in `docs/` on simulated hosts, in the order in which a reader follows them.
 //!
 //! [`page`] describes the comments that annotate the blocks, and `lab.sh` builds the hosts. The tests need root,
-//! overlayfs, and the Debian packages binutils, consul, curl, dns-root-data, dnsmasq, dnsutils, iproute2, jq,
+//! overlayfs, and the Debian packages binutils, conntrack, curl, dns-root-data, dnsmasq, dnsutils, iproute2, jq,
 //! nftables, openssl, python3 and unbound.
 
 mod join_checks;
 mod lab;
+mod migration;
 mod page;
 mod shortest_path;
 
@@ -34,8 +35,6 @@ const ENROLLMENT: &[&str] = &["operations/deployment.md", "operations/enrollment
 const PRIMARY_LOSS: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/primary-loss.md"];
 const EXTERNAL_PKI: &[&str] = &["operations/external-pki.md"];
 const UPGRADE: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/upgrades.md"];
-const MIGRATION: &[&str] = &["consul/migration.md"];
-const OFFLINE_MIGRATION: &[&str] = &["consul/offline-migration.md"];
 
 /// Runs all steps of `pages` in order on new `hosts`, on which the binary `installed` is `/usr/bin/tribune`.
 fn follow(name: &str, hosts: &str, installed: &str, pages: &[&str]) {
@@ -71,19 +70,7 @@ fn an_assertion_cannot_change_the_cluster() {
 
 #[test]
 fn every_shell_block_is_run_or_has_a_skip_reason() {
-    let guides = [
-        README,
-        TUTORIAL,
-        HTTP_API,
-        PRODUCTION,
-        SERVER_LOSS,
-        ENROLLMENT,
-        PRIMARY_LOSS,
-        EXTERNAL_PKI,
-        UPGRADE,
-        MIGRATION,
-        OFFLINE_MIGRATION,
-    ];
+    let guides = [README, TUTORIAL, HTTP_API, PRODUCTION, SERVER_LOSS, ENROLLMENT, PRIMARY_LOSS, EXTERNAL_PKI, UPGRADE];
     for page in guides.concat() {
         assert!(!page::read(page).is_empty(), "{page} has no steps");
     }
@@ -146,24 +133,6 @@ fn two_datacenters_are_upgraded_one_agent_at_a_time() {
 
 #[test]
 #[ignore = "needs root and network namespaces; run .ci/docs"]
-fn a_consul_datacenter_is_migrated_and_rolled_back() {
-    follow("migration", &format!("{DC1} {NEW_HOST}"), BINARY, MIGRATION);
-}
-
-#[test]
-#[ignore = "needs root and network namespaces; run .ci/docs"]
-fn a_consul_datacenter_is_migrated_with_downtime_and_rolled_back() {
-    follow("offline-migration", DC1, BINARY, OFFLINE_MIGRATION);
-}
-
-#[test]
-#[ignore = "needs root and network namespaces; run .ci/docs"]
 fn two_datacenters_are_deployed_without_the_optional_steps() {
     follow_required("short-production", &format!("{DC1} {DC2}"), PRODUCTION);
-}
-
-#[test]
-#[ignore = "needs root and network namespaces; run .ci/docs"]
-fn a_consul_datacenter_is_migrated_without_the_optional_steps() {
-    follow_required("short-migration", &format!("{DC1} {NEW_HOST}"), MIGRATION);
 }

@@ -18,8 +18,14 @@ chmod 755 "$lab/image/usr/bin/tribune" "$lab/tribune-new"
 install -m 755 "$here"/bin/* "$lab/image/usr/bin/"
 install -m 4755 /usr/bin/setpriv "$lab/image/usr/bin/setpriv-root"
 install -m 644 "$here/../../../../configs/"tribune*.{service,timer} "$lab/image/usr/lib/systemd/system/"
-install -m 644 "$here/../../../../packaging/deb/postinst" "$here"/{consul,shell}.sh "$lab/"
+install -m 644 "$here/../../../../packaging/deb/postinst" "$here"/{consul.sh,shell.sh,applications.py} "$lab/"
+install -m 644 -D -t "$lab/image/usr/share/doc/tribune/examples/takeover" "$here/../../../../configs/takeover/"*
 install -m 644 -D -t "$lab/pages" "$here"/pages/*
+if [ -n "${TRIBUNE_TEST_CONSUL:-}" ]; then
+    install -m 755 "$TRIBUNE_TEST_CONSUL" "$lab/image/usr/bin/consul"
+    install -m 644 "$here/consul.service" "$lab/image/usr/lib/systemd/system/"
+    mkdir "$lab/image/etc/consul.d"
+fi
 
 # The only programs that assertions can find.
 mkdir "$lab/read-only"
@@ -56,6 +62,7 @@ boot() {
     # Many debug builds share the CPU, and an unplanned election would fail the step that is running.
     echo 'performance { raft_multiplier = 7 }' >/etc/tribune.d/slow-machine.hcl
     useradd --create-home --user-group --home-dir "$lab/home/$1" --shell /bin/bash reader
+    getent passwd consul >/dev/null || useradd --system --user-group consul
     sh "$lab/postinst" configure >/dev/null
 }
 export -f boot
