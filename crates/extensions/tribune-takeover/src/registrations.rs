@@ -68,6 +68,17 @@ impl RegistrationChanges {
         self.added.extend(after.keys().map(name));
     }
 
+    /// Keeps only the differences of definitions that a `later` comparison has found too, and takes its statuses.
+    pub(crate) fn confirm(&mut self, later: Self) {
+        for (names, again) in
+            [(&mut self.lost, later.lost), (&mut self.changed, later.changed), (&mut self.added, later.added)]
+        {
+            let again = BTreeSet::from_iter(again);
+            names.retain(|name| again.contains(name));
+        }
+        self.statuses = later.statuses;
+    }
+
     fn add_statuses(&mut self, node: &str, before: &[Check], after: &[Check]) {
         let before: BTreeMap<_, _> = before.iter().map(|check| (check.id.folded(), check.status)).collect();
         for check in after {
@@ -182,6 +193,22 @@ mod tests {
         let (risks, texts): (Vec<_>, Vec<_>) = changes.warnings().unzip();
         assert_eq!(risks, [TakeoverRisk::CheckStatus]);
         assert!(texts[0].contains("change: c on n (passing to critical: refused)."), "{texts:?}");
+    }
+
+    #[test]
+    fn a_difference_that_does_not_last_is_not_confirmed() {
+        let [mut first, later] = ["rolling-1", "rolling-2"].map(|transient| {
+            let instances =
+                ["lasting", transient].map(|id| instance_from_json(json!({"ID": id, "Service": "web"})).unwrap());
+            let some = NodeRegistrations { instances: instances.into(), checks: Vec::new() };
+            let mut changes = RegistrationChanges::default();
+            changes.add("a", &some, &NodeRegistrations::default());
+            changes.add("b", &NodeRegistrations::default(), &some);
+            changes
+        });
+        first.confirm(later);
+        assert_eq!(first.lost, ["instance lasting on a"]);
+        assert_eq!(first.added, ["instance lasting on b"]);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use tribune_core::{DatacenterName, FoldedName, State};
 use tribune_snapshot::consul::ConsulOrigin;
 
 use super::attempt::AgentReports;
-use crate::messages::TakeoverMember;
+use crate::messages::{AgentReport, TakeoverMember};
 use crate::names::{list_many_names, list_names};
 use crate::registrations::{NodeRegistrations, RegistrationChanges};
 
@@ -193,13 +193,8 @@ pub(super) fn of_archive(origin: &ConsulOrigin, members: &[TakeoverMember]) -> V
 
 /// Compares what each agent has registered with what Consul's catalog has for its node. The agent's version prevails
 /// after a switch, so these are the differences that clients would see.
-pub(super) fn of_registrations(
-    origin: &ConsulOrigin,
-    records: &[SnapshotRecord],
-    reports: &AgentReports,
-) -> Vec<TakeoverFinding> {
-    let reports: BTreeMap<_, _> =
-        reports.iter().filter(|(_, it)| it.error.is_none()).map(|(node, it)| (FoldedName::new(node), it)).collect();
+pub(super) fn compare_registrations(records: &[SnapshotRecord], reports: &AgentReports) -> RegistrationChanges {
+    let reports = successful_reports(reports);
     let mut catalog: BTreeMap<_, _> = reports.keys().map(|node| (node.clone(), NodeRegistrations::default())).collect();
     let mut node = None;
     for record in records {
@@ -221,7 +216,16 @@ pub(super) fn of_registrations(
     for (node, report) in &reports {
         changes.add(node.as_str(), &catalog[node], &report.registrations);
     }
+    changes
+}
 
+/// Reports `changes`, and the agents that would register as another node.
+pub(super) fn of_registrations(
+    origin: &ConsulOrigin,
+    reports: &AgentReports,
+    changes: &RegistrationChanges,
+) -> Vec<TakeoverFinding> {
+    let reports = successful_reports(reports);
     let has_other_id = |(name, id): &&(tribune_core::NodeName, String)| {
         reports.get(&name.folded()).is_some_and(|it| it.node_id != *id)
     };
@@ -229,6 +233,11 @@ pub(super) fn of_registrations(
     let advice = "Check takeover.data_dir, and start them with an empty data_dir.";
     let renamed = about(Error, "Agents whose node ID differs from Consul's", &renamed, advice);
     renamed.into_iter().chain(changes.warnings().map(|(risk, text)| finding(Warning(risk), text))).collect()
+}
+
+fn successful_reports(reports: &AgentReports) -> BTreeMap<FoldedName, &AgentReport> {
+    let successful = reports.iter().filter(|(_, report)| report.error.is_none());
+    successful.map(|(node, report)| (FoldedName::new(node), &**report)).collect()
 }
 
 /// Notes that local tokens gain access to the `others`, if there are any of both.

@@ -43,7 +43,18 @@ impl TakeoverAttempt<'_> {
         self.begin_step("Reading the registrations of all agents");
         let (reports, missing) = self.survey().await?;
         self.note(findings::of_reports(&reports, &missing));
-        self.note(findings::of_registrations(&copy.origin, &copy.records, &reports));
+        let mut changes = findings::compare_registrations(&copy.records, &reports);
+
+        // Requests are not held, so an instance may have come or gone between the snapshot and the survey.
+        if changes.warnings().next().is_some() {
+            self.begin_step("Confirming the differences");
+            let records = self.copy_consul().await?.records;
+            let (again, missing) = self.survey().await?;
+            if missing.is_empty() && again.values().all(|report| report.error.is_none()) {
+                changes.confirm(findings::compare_registrations(&records, &again));
+            }
+        }
+        self.note(findings::of_registrations(&copy.origin, &reports, &changes));
         self.require_no_obstacle()
     }
 
@@ -171,7 +182,7 @@ impl TakeoverAttempt<'_> {
         self.begin_step("Taking the final snapshot");
         let ConsulCopy { index, records, origin } = self.copy_consul().await?;
         self.note(findings::of_archive(&origin, &(self.config.members)()));
-        self.note(findings::of_registrations(&origin, &records, &reports));
+        self.note(findings::of_registrations(&origin, &reports, &findings::compare_registrations(&records, &reports)));
         self.coordinator.update_job(|job| job.conversion = Some(origin.report));
         self.require_no_obstacle()?;
         self.begin_step("Restoring it");
