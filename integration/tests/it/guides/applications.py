@@ -89,10 +89,9 @@ def the_other_site_follows_a_changing_service(number):
 
 
 def tokens_keep_their_validity(_):
-    connection = other_site()
     for directory, expected in [("valid", 200), ("revoked", 403)]:
         for file in (SHARED / directory).iterdir():
-            status, text = send(connection, "GET", "acl/token/self", token=file.name)
+            status, text = send(other_site(), "GET", "acl/token/self", token=file.name)
             # The file is moved away before its token is revoked.
             assert status == expected or not file.exists(), f"a {directory} token in {OTHER_DC}: {status} {text}"
 
