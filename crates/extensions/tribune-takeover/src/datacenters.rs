@@ -239,11 +239,15 @@ impl ForeignCatalogs for ConsulDatacenters {
 async fn forward_to(agent: &ConsulApi, request: Request) -> Result<Response, ConsulFailure> {
     let is_write = !is_read(request.method());
     if is_write && Box::pin(agent.read_stale_marker()).await == Ok(TakeoverMarker::Switched) {
-        let text = "Tribune is in charge there, and takeover.datacenter names its idle Consul; list the port that its \
-                    clients use, or join the datacenters";
-        return Err(ConsulFailure { status: None, is_unsent: true, text: text.to_owned() });
+        return Err(idle_consul_failure());
     }
     agent.forward(request).await
+}
+
+fn idle_consul_failure() -> ConsulFailure {
+    let text = "Tribune is in charge there, and takeover.datacenter names its idle Consul; list the port that its \
+                clients use, or join the datacenters";
+    ConsulFailure { status: None, is_unsent: true, text: text.to_owned() }
 }
 
 /// Replaces `?peer` with `?dc`, because Consul would look for a cluster peering. Returns `None` without a `?peer`.

@@ -16,8 +16,9 @@ use tribune_core::state::{AclCopier, SnapshotRecord};
 use tribune_core::{DatacenterName, Index, State};
 use tribune_snapshot::consul::ConsulAclLists;
 
-use super::{ConsulDatacenters, RESPONSE_TIMEOUT};
+use super::{ConsulDatacenters, RESPONSE_TIMEOUT, idle_consul_failure};
 use crate::consul_api::ConsulFailure;
+use crate::marker::TakeoverMarker;
 
 /// Wait time of the blocking queries. It bounds the age of the last success while replication is healthy.
 const QUERY_WAIT: Duration = Duration::from_secs(30);
@@ -134,8 +135,15 @@ impl ConsulAclReader {
         let target = format!("/v1/acl/{path}?consistent&dc={}", self.primary);
         let target = target.as_str();
         let agents = self.datacenters.agents_of(&self.primary)?;
+        let primary = &self.primary;
         let reading = agents.try_each(true, RESPONSE_TIMEOUT, |agent| async move {
-            match agent.get(target, token).await {
+            // An idle Consul lags, has other IDs for new policies, and accepts writes that Tribune never sees.
+            let marker = Box::pin(agent.read_marker_of(primary.as_str()));
+            let (marker, response) = tokio::join!(marker, agent.get(target, token));
+            if marker == Ok(TakeoverMarker::Switched) {
+                return Err(idle_consul_failure());
+            }
+            match response {
                 Err(failure) if failure.status == Some(StatusCode::NOT_FOUND) => Ok(None),
                 response => response.map(Some),
             }
@@ -201,11 +209,15 @@ fn compare(
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+    use tokio::net::TcpListener;
+    use tribune_client::ClientTls;
     use tribune_core::acl::{AclChange, AclToken, DatacenterAdmission};
     use tribune_core::federation::{AclVersion, FederationChange};
     use tribune_core::{Command, Timestamp};
 
     use super::*;
+    use crate::consul_api::{ConsulApi, ConsulEndpoint};
 
     const DENY: &str = r#"operator = "deny""#;
 
@@ -297,6 +309,27 @@ mod tests {
         for incomplete in [redacted, without_policies, lists(DENY, Vec::new())] {
             assert!(require_complete(&incomplete, &own).is_err());
         }
+    }
+
+    #[tokio::test]
+    async fn an_idle_consul_is_not_followed_whatever_its_index() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
+        tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let mut lines = BufReader::new(&mut stream).lines();
+                let is_marker = lines.next_line().await.unwrap().unwrap().contains("/v1/query/");
+                while lines.next_line().await.unwrap().is_some_and(|line| !line.is_empty()) {}
+                let body = if is_marker { r#"{"Service": "tribune-is-in-charge"}"# } else { "[]" };
+                let response = format!("HTTP/1.1 200 OK\r\nConnection: close\r\nX-Consul-Index: 900\r\n\r\n{body}");
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
+        });
+        let tls = ClientTls { skip_verify: true, ..ClientTls::default() };
+        let agent = ConsulApi::new(&ConsulEndpoint { url, tls }).unwrap();
+        let mut reader = ConsulAclReader::new(Arc::new(ConsulDatacenters::new([(dc("dc1"), vec![agent])])), dc("dc1"));
+        let error = reader.read_list("tokens", &TokenSecret::new("secret-1")).await.unwrap_err();
+        assert!(error.contains("idle Consul"), "{error}");
     }
 
     #[test]
