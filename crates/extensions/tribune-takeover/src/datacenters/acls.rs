@@ -3,7 +3,7 @@
 //! Consul's API has no deltas, so each round compares whole lists, as Consul's own secondaries do. The result is a set
 //! of ordinary replication batches, which the agent's replicator writes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use futures::future::{join_all, select_all};
 use http::StatusCode;
 use serde_json::Value;
 use tribune_api::headers;
-use tribune_core::acl::{AclBatch, AclKey, GLOBAL_MANAGEMENT, TokenSecret};
+use tribune_core::acl::{ANONYMOUS_TOKEN, AclBatch, AclKey, AclObject, GLOBAL_MANAGEMENT, TokenSecret};
 use tribune_core::state::{AclCopier, SnapshotRecord};
 use tribune_core::{DatacenterName, Index, State};
 use tribune_snapshot::consul::ConsulAclLists;
@@ -166,6 +166,20 @@ fn require_complete(lists: &ConsulAclLists, token: &TokenSecret) -> Result<(), S
     Err("Consul hides ACL data from acl.tokens.replication: give that token acl = \"write\"".to_owned())
 }
 
+/// Returns whether the lists would delete every global token. Consul's ACLs have no origin to compare, but a rebuilt
+/// cluster gives even `initial_management` a new accessor.
+fn is_other_cluster(lists: &ConsulAclLists, local: &State) -> bool {
+    let mut held = BTreeSet::new();
+    for object in local.acl().objects() {
+        let AclObject::Token(token) = &object.value else { continue };
+        if !token.is_local && token.accessor != ANONYMOUS_TOKEN {
+            held.insert(token.accessor.as_str());
+        }
+    }
+    let mut listed = lists.tokens.iter().filter_map(|token| token["AccessorID"].as_str());
+    !held.is_empty() && !listed.any(|accessor| held.contains(accessor))
+}
+
 /// Returns the difference between `local` and the lists that `primary` had at `index`.
 fn compare(
     lists: ConsulAclLists,
@@ -178,6 +192,12 @@ fn compare(
         return Err(format!(
             "Consul's ACLs are older than those that Tribune in {primary} has sent: restore the link to it, or run \
              `tribune takeover undo` there"
+        ));
+    }
+    if is_other_cluster(&lists, local) {
+        return Err(format!(
+            "Consul in {primary} has none of the replicated tokens, so it may have lost its data: restore its snapshot \
+             or, to discard this replica, create a token there with the accessor ID of any global token here"
         ));
     }
 
@@ -298,6 +318,18 @@ mod tests {
         assert!(problem.contains("limits"), "{problem}");
         assert_eq!([1, 2, 3].map(|number| find(&state, number).is_some()), [false, false, true]);
         assert_eq!(state.acl().policy_named("limits").unwrap().text, DENY);
+    }
+
+    #[test]
+    fn a_rebuilt_primary_does_not_erase_the_replica() {
+        let anonymous = json!({"AccessorID": ANONYMOUS_TOKEN.as_str(), "SecretID": "anonymous"});
+        let mut state = State::default();
+        follow(&mut state, lists(DENY, vec![anonymous.clone(), token(3), token(4)]));
+
+        let initial = json!({"AccessorID": id(5), "SecretID": "secret-3"});
+        let is_followed = |tokens| compare(lists(DENY, tokens), Index(60), &dc("dc1"), &state).is_ok();
+        assert!(!is_followed(vec![anonymous, initial.clone()]));
+        assert!(is_followed(vec![initial, token(4)]));
     }
 
     #[test]
