@@ -33,9 +33,9 @@ impl ServerContext {
     /// Returns whether admissions are written here: in the primary, or while the primary still runs Consul, which has
     /// none. A migrated secondary then keeps its own until replication replaces them.
     pub(crate) fn keeps_admissions(&self) -> bool {
-        // The primary stays listed after its own switch.
-        let has_replicated = self.dc.replica.state().federation().acl_origin().is_some();
-        self.is_primary() || (!has_replicated && self.dc.config.consul_datacenters.contains(&self.primary_datacenter()))
+        // The primary stays listed after its own switch. What is copied from Consul, even after an undo, has no index.
+        let is_from_link = self.dc.replica.state().federation().acl_version().is_some_and(|it| it.index.0 > 0);
+        self.is_primary() || (!is_from_link && self.dc.config.consul_datacenters.contains(&self.primary_datacenter()))
     }
 }
 

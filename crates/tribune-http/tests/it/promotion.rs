@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 use tribune_core::acl::DefaultPolicy;
-use tribune_core::federation::{DatacenterEntry, FederationChange, WanServer, WanServerStatus};
+use tribune_core::federation::{AclVersion, ClusterId, DatacenterEntry, FederationChange, WanServer, WanServerStatus};
 use tribune_core::{Authority, Command, DatacenterName, Index};
 
 use crate::acl::{prepare, start};
@@ -140,6 +140,11 @@ async fn secondary_of_consul_primary_keeps_its_own_admissions() {
     });
     let node = prepare(node.await).await;
     let manager = put_manager(&node, false).await;
+    // The primary has switched and gone back.
+    let version = AclVersion { generation: 0, primary: DatacenterName::new("dc1").unwrap(), index: Index(0) };
+    for change in [FederationChange::SetAclOrigin(ClusterId("dc1".into())), FederationChange::SetAclVersion(version)] {
+        node.replica.propose(&Authority::unrestricted(), Command::Federation(Box::new(change))).await.unwrap();
+    }
 
     for (method, path, is_admitted) in
         [("PUT", "tribune/datacenters/dc3/admit", true), ("DELETE", "tribune/acl/datacenters/dc3", false)]
