@@ -151,6 +151,12 @@ impl ConsulDatacenters {
         }
     }
 
+    /// Describes how each listed datacenter is reached now, by name.
+    pub fn routes(&self) -> BTreeMap<String, String> {
+        let route = |name: &DatacenterName| if self.contains(name) { "its HTTP API" } else { "a link" };
+        self.datacenters.keys().map(|name| (name.to_string(), route(name).to_owned())).collect()
+    }
+
     /// Forwards a request that names `datacenter` in `?dc=`.
     pub fn forward<'a>(&'a self, datacenter: &'a DatacenterName, request: Request) -> BoxFuture<'a, Response> {
         Box::pin(async move {

@@ -88,6 +88,7 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
         ("foreign_servers", foreign_servers),
         ("blocked_by_acls", node.parts.local_agent.denied_registrations()),
         ("left_out", left_out_definitions(node, settings)),
+        ("takeover_routes", node.parts.takeover.datacenters.as_ref().map(|it| it.routes()).unwrap_or_default()),
         ("unapplied_keys", settings.unapplied.clone()),
         ("without_token", services_without_token(node, settings)),
     ];

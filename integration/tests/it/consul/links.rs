@@ -58,6 +58,11 @@ fn wait_for_link(root: Api) {
     root.wait_for("/v1/agent/metrics", |all| all["Gauges"].as_array().is_some_and(|all| all.iter().any(uses_link)));
 }
 
+fn assert_route(root: Api, expected: &str) {
+    let printed = root.cli(&["status"]).unwrap_or_else(|text| text);
+    assert!(printed.contains(expected), "{printed}");
+}
+
 #[test]
 #[ignore = "needs Consul; run .ci/consul"]
 fn a_secondary_never_follows_an_idle_primary() {
@@ -73,6 +78,7 @@ fn a_secondary_never_follows_an_idle_primary() {
     let refusal = second.cli(&["join", "-wan", &wan]).unwrap_err();
     assert!(refusal.contains("Tribune is not in charge of dc1"), "{refusal}");
     assert_follows(&primary, &secondary, 81);
+    assert_route(second, "dc1 is reached through its HTTP API");
 
     switch(first, "run");
     wait_for_link(first);

@@ -119,6 +119,8 @@ pub(super) struct ClusterStatus {
     /// Where the agent sends requests during a migration from Consul. While that is Consul, nothing else is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) takeover: Option<TakeoverRoute>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) takeover_routes: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) idle_consul: Option<IdleConsulStatus>,
     /// Queries that failed, with the reasons.
@@ -268,6 +270,7 @@ impl ClusterStatus {
             nacos,
             xds,
             takeover,
+            takeover_routes: own.stats.remove("takeover_routes").unwrap_or_default(),
             datacenter: own.config.datacenter,
             node: own.config.node_name,
             ..Self::query_servers(client, None, has_leader).await

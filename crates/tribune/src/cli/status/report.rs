@@ -120,6 +120,9 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
     if status.takeover.is_some() {
         text.push_str("\n  Takeover: Tribune is in charge. Next: tribune takeover finish (or undo)\n");
     }
+    for (datacenter, route) in &status.takeover_routes {
+        text.push_str(&format!("\n  Takeover: {datacenter} is reached through {route}\n"));
+    }
     if let Some(XdsStatus { port, streams }) = status.xds {
         text.push_str(&format!("\n  xDS on port {port}: streams {streams}\n"));
     }
@@ -356,6 +359,7 @@ mod tests {
             ca: None,
             gossip_key: None,
             takeover: None,
+            takeover_routes: Default::default(),
             idle_consul: None,
             unanswered: Vec::new(),
         }
