@@ -221,20 +221,19 @@ impl Federation {
         let Some(state) = catalog.cached(&Topic::Federation, &Authority::Unrestricted) else {
             return LinkReadiness::Unknown;
         };
-        let is_member = self.links.route(other).is_ok_and(|route| !route.is_withdrawn);
-        if !is_member || self.gate.require_open().is_err() {
+        let Ok(route) = self.links.route(other) else { return LinkReadiness::Absent };
+        // The HTTP API would get the tokens that a restriction withholds, and any datacenter can claim an undo.
+        if self.links.trust(other) == DatacenterTrust::Restricted {
+            return LinkReadiness::Ready;
+        }
+        if route.is_withdrawn || self.gate.require_open().is_err() {
             return LinkReadiness::Absent;
         }
         let Some(primary) = self.links.acl_primary() else { return LinkReadiness::Ready };
         let shares_acls = state.federation().acl_origin().is_some()
             && state.is_admitted(other, Some(&primary))
             && state.is_admitted(&self.own_datacenter, Some(&primary));
-        // The HTTP API would get the tokens that a restriction withholds.
-        if shares_acls || self.links.trust(other) == DatacenterTrust::Restricted {
-            LinkReadiness::Ready
-        } else {
-            LinkReadiness::AwaitsAcls
-        }
+        if shares_acls { LinkReadiness::Ready } else { LinkReadiness::AwaitsAcls }
     }
 
     /// Tells the federation that this server leaves. Takes a few seconds at most.

@@ -41,7 +41,9 @@ impl Federation {
         // A datacenter that is reached through Consul's API is neither lost nor waiting to be joined.
         status.datacenters.retain(|other| {
             let name = &other.entry.name;
-            !(self.consul_datacenters.contains(name) && self.links.route(name).is_ok_and(|route| route.is_withdrawn))
+            let has_api =
+                self.consul_datacenters.contains(name) && self.links.trust(name) != DatacenterTrust::Restricted;
+            !(has_api && self.links.route(name).is_ok_and(|route| route.is_withdrawn))
         });
         let mut is_alone = self.consul_datacenters.is_empty();
         for other in status.datacenters.iter_mut().filter(|it| it.state != LinkState::Local) {

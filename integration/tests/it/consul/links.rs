@@ -101,4 +101,12 @@ fn a_secondary_never_follows_an_idle_primary() {
     first.put("/v1/acl/policy", &json!({"Name": "later"}));
     second.wait_for("/v1/acl/policy/name/later", Value::is_object);
     assert_eq!(status(), 403);
+
+    // A restricted datacenter gets no tokens by refusing its link.
+    wait_for_link(first);
+    first.cli(&["federation", "restrict", "dc2"]).unwrap();
+    switch(second, "undo");
+    let has_failed = |member: &Value| member["Status"] != 1;
+    first.wait_for("/v1/agent/members?wan=1", |all| all.as_array().is_some_and(|all| all.iter().any(has_failed)));
+    assert_route(first, "dc2 is reached through a link");
 }
