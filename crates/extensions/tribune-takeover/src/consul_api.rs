@@ -162,6 +162,8 @@ impl ConsulApi {
 
 /// Sets the token header. A secret that is invalid in a header becomes one that Consul does not know.
 pub(crate) fn set_token(headers: &mut HeaderMap, token: &TokenSecret) {
+    // Consul takes a blank header for none, and grants its agent's default token.
+    let token = if token.expose_secret().trim().is_empty() { TokenSecret::ANONYMOUS } else { token.clone() };
     headers.insert(headers::TOKEN, token_header_value(token.expose_secret()));
 }
 
@@ -174,5 +176,19 @@ pub(crate) fn request_token(request: &Request) -> TokenSecret {
 fn remove_connection_headers(headers: &mut HeaderMap) {
     for name in [CONNECTION, HOST, TE, TRANSFER_ENCODING, UPGRADE] {
         headers.remove(name);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_blank_token_does_not_become_the_default_token_of_consul() {
+        for (secret, expected) in [("", "anonymous"), (" ", "anonymous"), ("\t ", "anonymous"), ("a", "a")] {
+            let mut sent = HeaderMap::new();
+            set_token(&mut sent, &TokenSecret::new(secret));
+            assert_eq!(sent[headers::TOKEN], expected);
+        }
     }
 }
