@@ -7,7 +7,6 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use http::header::{ACCEPT_ENCODING, CONTENT_TYPE};
-use http::request::Parts;
 use http::{Method, StatusCode, Uri};
 use serde::Serialize;
 use tokio::time::timeout;
@@ -22,7 +21,6 @@ use crate::consul_api::{request_token, set_token};
 use crate::gate::is_read;
 use crate::idle_copy::idle_refusal;
 use crate::messages::{LeaderCall, LeaderReply};
-use crate::old_events::LIST_TIMEOUT;
 use crate::participant::TakeoverParticipant;
 
 const API_PATH: &str = "/v1/tribune/takeover";
@@ -130,11 +128,13 @@ impl TakeoverParticipant {
             else {
                 return held_too_long();
             };
+            if lists_events && registry == ActiveRegistry::Tribune {
+                let mut listing = Request::from_parts(head.clone(), Body::empty());
+                *listing.uri_mut() = without_wait(&head.uri);
+                self.old_events.spawn_read(self.config.consul.clone(), listing, routes.clone());
+            }
             let sent = head.clone();
             let read = pin!(async {
-                if lists_events && registry == ActiveRegistry::Tribune {
-                    let _ = Box::pin(timeout(LIST_TIMEOUT, self.remember_old_events(sent.clone()))).await;
-                }
                 let response = send(registry, Request::from_parts(sent, Body::empty())).await;
                 if lists_events && registry == ActiveRegistry::Consul {
                     return Box::pin(self.old_events.hide(response)).await;
@@ -147,14 +147,6 @@ impl TakeoverParticipant {
                 _ = routes.changed() => head.uri = without_wait(&head.uri),
                 response = read => return response,
             }
-        }
-    }
-
-    /// Asks the idle Consul which events it would list for this request. One that is down loses its events.
-    async fn remember_old_events(&self, mut head: Parts) {
-        head.uri = without_wait(&head.uri);
-        if let Ok(response) = self.config.consul.forward(Request::from_parts(head, Body::empty())).await {
-            self.old_events.remember(response).await;
         }
     }
 
