@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::time::timeout;
 use tribune_api::takeover::FindingSeverity::{Note, Warning};
-use tribune_api::takeover::TakeoverRisk;
+use tribune_api::takeover::{TakeoverFinding, TakeoverRisk};
 use tribune_api::timestamp::format_rfc3339;
 use tribune_net::AgentCa;
 use tribune_net::ca::{AuthorityError, CertificateAndKey};
@@ -40,13 +40,8 @@ impl TakeoverAttempt<'_> {
         let is_intermediate = found.as_ref().is_some_and(|ca| ca.signer.trim() != ca.root.trim());
         let ca = match convert_ca(found, copy.index) {
             Ok(ca) => ca,
-            Err(reason) => {
-                let text = format!(
-                    "Consul's CA cannot be imported: {reason}. Client agents with auto_encrypt serve no HTTPS before \
-                     the switch, and have another issuer after it. Set tls.https.cert_file and key_file on those that \
-                     serve HTTPS, before you send their clients to Tribune."
-                );
-                self.note([finding(Warning(TakeoverRisk::HttpsIssuer), text)]);
+            Err(warning) => {
+                self.note([warning]);
                 return Ok(());
             }
         };
@@ -64,13 +59,45 @@ impl TakeoverAttempt<'_> {
     }
 }
 
-fn convert_ca(found: Option<ConnectCa>, index: u64) -> Result<AgentCa, String> {
+fn convert_ca(found: Option<ConnectCa>, index: u64) -> Result<AgentCa, TakeoverFinding> {
     let ConnectCa { cluster_id, root, intermediates, signer, key } =
-        found.ok_or("its key is not in the snapshot, as with the Vault and AWS providers")?;
+        found.ok_or_else(|| issuer_warning("its key is not in the snapshot, as with the Vault and AWS providers"))?;
     let signer = CertificateAndKey { certificate: signer, key };
     AgentCa::import(cluster_id, index, root, intermediates, signer).map_err(|error| match error {
         // Its advice is about files.
-        AuthorityError::Ca(reason) => reason,
-        other => other.to_string(),
+        AuthorityError::Ca(reason) => issuer_warning(&reason),
+        other => issuer_warning(&other.to_string()),
     })
+}
+
+fn issuer_warning(reason: &str) -> TakeoverFinding {
+    let text = format!(
+        "Consul's CA cannot be imported: {reason}. Client agents with auto_encrypt serve no HTTPS before the switch, \
+         and have another issuer after it. Set tls.https.cert_file and key_file on those that serve HTTPS, before you \
+         send their clients to Tribune."
+    );
+    finding(Warning(TakeoverRisk::HttpsIssuer), text)
+}
+
+#[cfg(test)]
+mod tests {
+    use tribune_net::ca::{CaRequest, create_ca};
+
+    use super::*;
+
+    fn connect_ca(days: u32) -> ConnectCa {
+        let CertificateAndKey { certificate, key } = create_ca(&CaRequest { days, ..CaRequest::default() }).unwrap();
+        ConnectCa { root: certificate.clone(), signer: certificate, key, ..ConnectCa::default() }
+    }
+
+    #[test]
+    fn an_unusable_ca_warns_of_another_issuer() {
+        convert_ca(Some(connect_ca(365)), 1).unwrap();
+        let mismatched = ConnectCa { key: connect_ca(365).key, ..connect_ca(365) };
+        for (found, reason) in [(None, "Vault"), (Some(connect_ca(7)), "expire"), (Some(mismatched), "not match")] {
+            let warning = convert_ca(found, 1).unwrap_err();
+            assert_eq!(warning.severity, Warning(TakeoverRisk::HttpsIssuer));
+            assert!(warning.text.contains(reason), "{}", warning.text);
+        }
+    }
 }
