@@ -38,6 +38,9 @@ pub(crate) const RESTORED_TAG: &str = "restored";
 /// The tag with the expiry of a member's certificate, in seconds since the Unix epoch.
 pub const CERTIFICATE_END_TAG: &str = "tls_ends";
 
+/// The tag with the time at which a server replaces an imported `auto_encrypt` CA, in seconds since the Unix epoch.
+pub const IMPORTED_CA_END_TAG: &str = "ca_ends";
+
 /// The tag that shows whether a member has ACLs enabled: `1` or `0`.
 pub(crate) const ACCESS_CONTROL_TAG: &str = "acls";
 

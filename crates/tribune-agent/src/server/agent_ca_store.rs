@@ -9,7 +9,7 @@
 //! HTTPS clients would not trust it.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::anyhow;
 use bytes::Bytes;
@@ -25,6 +25,7 @@ use tribune_rpc::NodeCall;
 use tribune_takeover::AgentCaImporter;
 
 use crate::data_dir::{CA_FILE, write_atomically};
+use crate::membership::IMPORTED_CA_END_TAG;
 use crate::server::ServerAgent;
 use crate::tls::builtin_ca::read_ca_file;
 
@@ -89,8 +90,17 @@ impl AgentCaStore {
                     SETTLED_INTERVAL
                 }
             };
+            // The tag stays after the replacement, so that `tribune status` reports that too.
+            if let Some(end) = self.imported_ca_end() {
+                server.announce_tag(IMPORTED_CA_END_TAG, Some(end.to_string())).await;
+            }
             let _elapsed = timeout(pause, self.offer_added.notified()).await;
         }
+    }
+
+    fn imported_ca_end(&self) -> Option<u64> {
+        let ca = self.stored().filter(|ca| ca.import_index().is_some())?;
+        Some(ca.usable_until()?.duration_since(UNIX_EPOCH).ok()?.as_secs())
     }
 
     /// Returns whether a majority of the voters has the CA of this server.

@@ -62,4 +62,6 @@ fn auto_encrypt_keeps_its_root_and_obeys_the_registry_in_charge() {
         relaunch(&mut tribune, host, &json!({"takeover": null}));
     }
     wait_for_https("after finish");
+    let status = || root.cli(&["status", "-format=json"]).unwrap_or_else(|text| text);
+    eventually("the end of the CA in the status", LIMIT, || Ok(status().contains("ImportedCAEnds"))).unwrap();
 }

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 use tribune_agent::enrollment::BackupStatus;
-use tribune_agent::membership::{CERTIFICATE_END_TAG, RECOVERY_TAG};
+use tribune_agent::membership::{CERTIFICATE_END_TAG, IMPORTED_CA_END_TAG, RECOVERY_TAG};
 use tribune_api::GoDuration;
 use tribune_api::acl::ACL_DISABLED;
 use tribune_api::agent::ProvisionalSummary;
@@ -154,6 +154,8 @@ pub(super) struct ServerStatus {
     pub(super) vitals: VitalsBody,
     pub(super) version: String,
     pub(super) certificate_ends: Option<Timestamp>,
+    #[serde(rename = "ImportedCAEnds", skip_serializing_if = "Option::is_none")]
+    pub(super) imported_ca_ends: Option<Timestamp>,
 }
 
 /// The status of ACL replication from the primary datacenter.
@@ -510,7 +512,7 @@ fn server_statuses(members: &[MemberBody], autopilot: Option<&AutopilotState>) -
     let furthest = reports().find(|it| it.status == "leader").map(|leader| leader.last_index);
     let of_member = |member: &MemberBody| {
         let report = reports().find(|it| it.name == member.name);
-        let expires_at = tag(member, CERTIFICATE_END_TAG).and_then(|seconds| seconds.parse().ok());
+        let time_in = |name: &str| Timestamp::from_second(tag(member, name)?.parse().ok()?).ok();
         let mut server = ServerStatus {
             name: member.name.clone(),
             address: member.addr.clone(),
@@ -519,7 +521,8 @@ fn server_statuses(members: &[MemberBody], autopilot: Option<&AutopilotState>) -
             recovery_awaits: tag(member, RECOVERY_TAG).map(str::to_owned),
             provisional: member.provisional_catalog(),
             version: tag(member, "tribune").or_else(|| tag(member, "build")).unwrap_or_default().to_owned(),
-            certificate_ends: expires_at.and_then(|seconds| Timestamp::from_second(seconds).ok()),
+            certificate_ends: time_in(CERTIFICATE_END_TAG),
+            imported_ca_ends: time_in(IMPORTED_CA_END_TAG),
             ..ServerStatus::default()
         };
         if let Some(report) = report {

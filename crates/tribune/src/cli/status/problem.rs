@@ -3,6 +3,7 @@
 //! A problem is a fault of the registry, and decides the exit code. Anything else that needs attention is a warning.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use jiff::Timestamp;
 use serde::Serialize;
@@ -17,6 +18,8 @@ use crate::cli::tls::rotation::describe_outdated;
 
 /// A certificate that expires in fewer days than this is reported.
 const CERTIFICATE_DAYS_MIN: i64 = 14;
+/// The replacement of an imported CA is reported while it is this many days ahead.
+const IMPORTED_CA_DAYS: Range<i64> = -7..60;
 /// A node lease that has not been renewed for this long is reported.
 const LEASE_IDLE_SECONDS_MAX: i64 = 60;
 /// An fsync or a round trip between servers that takes this long is reported, well before it causes elections.
@@ -94,6 +97,7 @@ pub(super) fn warnings(status: &ClusterStatus) -> Vec<Problem> {
         .chain(failing_refresh(status))
         .chain(lost_writes(status))
         .chain(old_root(status))
+        .chain(status.servers.iter().find_map(|server| changing_issuer(server.imported_ca_ends?, Timestamp::now())))
         .chain(status.backup.as_ref().and_then(|backup| outdated_backup(backup, Timestamp::now())))
         .chain(unapplied_keys(status))
         .chain(leases)
@@ -141,6 +145,15 @@ fn old_root(status: &ClusterStatus) -> Option<Problem> {
     let what = format!("These may still trust an old key of the CA: {}.", describe_outdated(ca, |_| true)?);
     let next = "A host follows when it reaches a server, and a datacenter when both it and this one reach the primary.";
     Some(problem(what, next.to_owned()))
+}
+
+fn changing_issuer(end: Timestamp, now: Timestamp) -> Option<Problem> {
+    let days = (end.as_second() - now.as_second()).div_euclid(24 * 3600);
+    let verb = if days < 0 { "replaced" } else { "will replace" };
+    let what = format!("At {end}, the servers {verb} Consul's expiring CA for the HTTPS ports of client agents.");
+    let next = "From then on, their clients need the new root from /v1/connect/ca/roots, unless you set \
+                tls.https.cert_file and key_file on those agents.";
+    IMPORTED_CA_DAYS.contains(&days).then(|| problem(what, next.to_owned()))
 }
 
 fn slow_disk(server: &ServerStatus) -> Option<Problem> {
@@ -497,5 +510,19 @@ pub(in crate::cli) fn format_seconds(seconds: i64) -> String {
         60..3600 => format!("{} min", seconds / 60),
         3600..172_800 => format!("{} h", seconds / 3600),
         _ => format!("{} days", seconds / 86_400),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_issuer_is_reported_before_and_after_the_change() {
+        let day = |number: i64| Timestamp::from_second(number * 24 * 3600).unwrap();
+        let report_on = |number: i64| changing_issuer(day(100), day(number));
+        assert_eq!([report_on(40), report_on(108)], [None, None]);
+        assert!(report_on(41).unwrap().what.contains("will replace"));
+        assert!(report_on(107).unwrap().what.contains("replaced"));
     }
 }

@@ -297,6 +297,7 @@ mod tests {
             last_contact_ms: (role != "leader").then_some(12),
             version: "0.1.0".into(),
             certificate_ends: Some(at(-100 * day)),
+            imported_ca_ends: None,
         }
     }
 
