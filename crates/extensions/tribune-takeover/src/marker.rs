@@ -53,6 +53,14 @@ impl ConsulApi {
         self.execute_marker("stale").await
     }
 
+    /// Fails if Consul is in charge, or if its agent reaches no server that could tell.
+    pub(crate) async fn require_marker(&self) -> Result<(), String> {
+        if self.read_stale_marker().await? == TakeoverMarker::Absent {
+            return Err("Consul has no marker of the switch, so its data may be in use".to_owned());
+        }
+        Ok(())
+    }
+
     /// Returns the current marker of another datacenter in Consul's federation.
     pub(crate) async fn read_marker_of(&self, datacenter: &str) -> Result<TakeoverMarker, String> {
         self.execute_marker(&format!("consistent&dc={}", PercentEncoded(datacenter))).await

@@ -57,7 +57,19 @@ fn a_site_on_consul_sees_current_services_and_prevents_finish() {
     wait_for_healthy("db", 0);
     wait_for_warning(root, false);
 
+    // For an agent that has missed an undo, the only sign of it is that the marker is gone.
+    let consul = site.consul_api(CLIENT);
+    let queries = consul.get("/v1/query");
+    let marker = queries.as_array().unwrap().iter().find(|query| query["Name"] == "tribune-takeover-marker").unwrap();
+    consul.send("DELETE", &format!("/v1/query/{}", marker["ID"].as_str().unwrap()), &Value::Null);
+    app.put("/v1/agent/service/deregister/web", &Value::Null);
+    wait_for_warning(root, true);
+    assert_eq!(consul.get("/v1/agent/services")["web"]["ID"], "web");
+
     let text = root.cli(&["takeover", "finish"]).unwrap_err();
     assert!(text.contains("dc1 (Consul is in charge)"), "{text}");
+    let has_refresh_token = |api: Api| api.get("/v1/acl/tokens").to_string().contains("Keeps Consul current");
+    assert_eq!([root, consul].map(has_refresh_token), [true, true]);
     root.cli(&["takeover", "finish", "-accept=dependent-sites"]).unwrap();
+    assert_eq!([root, consul].map(has_refresh_token), [false, false]);
 }

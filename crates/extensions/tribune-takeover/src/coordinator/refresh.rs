@@ -22,7 +22,6 @@ use super::refresh_token::{has_other_sites, refresh_secret};
 use super::run::ConsulCopy;
 use super::{CoordinatorConfig, TakeoverCoordinator};
 use crate::consul_api::ConsulFailure;
-use crate::marker::TakeoverMarker;
 use crate::names::list_names;
 
 /// Interval between comparisons with a snapshot. A foreign write to a key causes one at once.
@@ -141,6 +140,7 @@ impl<'a> ConsulRefresher<'a> {
             if self.coordinator.jobs.lock().waiting.is_some() {
                 return Ok(());
             }
+            self.require_no_switch_since(&state).await?;
             let rejection = in_time(Box::pin(self.send(&target, action, &token))).await?;
             if let Some(error) = &rejection {
                 metrics::counter!("tribune.takeover.refresh_failures").increment(1);
@@ -158,6 +158,15 @@ impl<'a> ConsulRefresher<'a> {
             sent.key_index = in_time(self.config.consul.index_of(KEY_INDEX_TARGET, &token)).await?;
         }
         self.sent = Some(sent);
+        Ok(())
+    }
+
+    /// Precedes every write. Consul cannot reject those of a former leader whose successor has run `undo`.
+    async fn require_no_switch_since(&self, planned: &State) -> Result<(), String> {
+        let current = self.coordinator.replica.confirmed_state().await.map_err(|error| error.to_string())?;
+        if current.takeover() != planned.takeover() {
+            return Err("the state of the takeover has changed in the meantime".to_owned());
+        }
         Ok(())
     }
 
@@ -193,15 +202,14 @@ impl<'a> ConsulRefresher<'a> {
         token: &TokenSecret,
     ) -> Result<(SentState, Vec<RefreshRequest>), String> {
         let config = self.config;
-        if config.consul.read_marker().await? == TakeoverMarker::Absent {
-            return Err("Consul has no marker of the switch, so its data may be in use".to_owned());
-        }
+        config.consul.require_marker().await?;
         let archive = config.consul.get("/v1/snapshot", token).await?.into_body();
         let read = compute(move || {
             let ConsulCopy { records, origin, .. } = ConsulCopy::read(&archive)?;
             Ok((Arc::new(State::from_records(records).map_err(|error| error.to_string())?), origin.agents))
         });
         let (archived, agents) = read.await?;
+        self.require_no_switch_since(state).await?;
         let refresh = Arc::new(ConsulRefresh {
             datacenter: config.datacenter.as_str().to_owned(),
             agents: agents.iter().map(|(name, _)| name.folded()).collect(),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use http::{Method, StatusCode};
+use http::StatusCode;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
@@ -132,7 +132,11 @@ impl TakeoverParticipant {
         }
 
         debug!("reloading Consul's agent, because the service files may have changed");
-        let reloaded = timeout(AGENT_TIMEOUT, self.reload_idle_agent(ActiveRegistry::Tribune)).await;
+        let reload = async {
+            self.config.consul.require_marker().await?;
+            self.reload_idle_agent(ActiveRegistry::Tribune).await
+        };
+        let reloaded = timeout(AGENT_TIMEOUT, Box::pin(reload)).await;
         progress.reload_failure = match reloaded {
             Ok(Ok(None)) => None,
             Ok(Ok(Some(reason)) | Err(reason)) => Some(reason),
@@ -157,11 +161,11 @@ impl TakeoverParticipant {
         }
     }
 
-    /// Sends the writes that are new or due. Fails if Consul's agent does not respond.
+    /// Sends the writes that are new or due. Fails if Consul's agent does not respond, or Consul is in charge.
     async fn run_round(&self, progress: &mut HandbackProgress) -> Result<(), String> {
         let now = Instant::now();
         if now >= progress.next_inspection {
-            self.require_response().await?;
+            self.config.consul.require_marker().await?;
             progress.in_consul = self.read_consul_files().await?;
             progress.next_inspection = now + INSPECTION_INTERVAL;
         }
@@ -172,7 +176,13 @@ impl TakeoverParticipant {
         let mut stages = Vec::from(removals(&progress.seen, &self.defined_in_files(&progress.configured)));
         stages.extend(self.plan_handback(&progress.seen, &progress.in_consul));
 
-        for writes in progress.select_due(stages, now) {
+        let due = progress.select_due(stages, now);
+        // An agent that is cut off from the leader does not learn of an undo.
+        if due.iter().any(|writes| !writes.is_empty()) {
+            self.config.consul.require_marker().await?;
+        }
+
+        for writes in due {
             let mut calls = Vec::new();
             for write in writes {
                 calls.push(async move {
@@ -190,13 +200,6 @@ impl TakeoverParticipant {
                 }
             }
         }
-        Ok(())
-    }
-
-    /// Fails if Consul's agent is down or cut off from its servers. Other sites then see this node as failed.
-    async fn require_response(&self) -> Result<(), String> {
-        let call = self.config.consul.call(Method::GET, "/v1/status/leader", None, "");
-        timeout(AGENT_TIMEOUT, call).await.map_err(|_| NO_RESPONSE.to_owned())??;
         Ok(())
     }
 
