@@ -136,7 +136,7 @@ pub enum FindingSeverity {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TakeoverRisk {
-    /// Secondary datacenters that run Consul would miss changes to global ACL objects.
+    /// Changes to global ACL objects would be reverted, or would not reach a secondary datacenter.
     AclReplication,
     /// Consul has tokens, but Tribune would not enforce them.
     AclsDisabled,

@@ -170,7 +170,7 @@ impl TakeoverCoordinator {
     async fn lead(&self, term: u64) {
         let mut is_recovered = false;
         let mut has_record = false;
-        let mut refresher = self.config.as_ref().map(|config| ConsulRefresher::new(self, config));
+        let mut refresher = self.config.as_ref().map(|config| ConsulRefresher::new(self, config, term));
         loop {
             // A restore can bring the first record, and does not wake the polls.
             if !has_record && self.replica.takeover().version > 0 {

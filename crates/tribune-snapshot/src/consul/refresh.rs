@@ -67,6 +67,14 @@ pub struct RefreshRequest {
     pub action: RefreshAction,
 }
 
+impl RefreshRequest {
+    /// Returns the accessor of the token that this creates, if it creates one.
+    pub fn created_token(&self) -> Option<&str> {
+        let RefreshSubject::Token(accessor) = &self.subject else { return None };
+        (self.target == TOKEN_PATH).then_some(accessor.as_str())
+    }
+}
+
 /// The method and body of a request.
 pub enum RefreshAction {
     /// `PUT` with JSON.
@@ -82,6 +90,7 @@ pub enum RefreshAction {
 /// The IDs and bodies of the objects of one kind, by name.
 type NamedBodies = BTreeMap<String, (String, Value)>;
 
+const TOKEN_PATH: &str = "/v1/acl/token";
 const POLICY_PATH: &str = "/v1/acl/policy";
 const ROLE_PATH: &str = "/v1/acl/role";
 const QUERY_PATH: &str = "/v1/query";
@@ -217,7 +226,7 @@ impl ConsulRefresh {
                 Some(_) => requests.push(token_request(token, RefreshAction::Put(body))),
                 None => {
                     body["ExpirationTime"] = json!(token.expires.map(format_rfc3339_millis));
-                    let target = "/v1/acl/token".to_owned();
+                    let target = TOKEN_PATH.to_owned();
                     requests.push(RefreshRequest { target, ..token_request(token, RefreshAction::Put(body)) });
                 }
             }
@@ -252,7 +261,7 @@ fn same_token<'a>(table: &'a AclTable, token: &AclToken) -> Option<&'a AclToken>
 fn token_request(token: &AclToken, action: RefreshAction) -> RefreshRequest {
     let accessor = token.accessor.as_str();
     let subject = RefreshSubject::Token(accessor.to_owned());
-    RefreshRequest { subject, target: format!("/v1/acl/token/{accessor}"), action }
+    RefreshRequest { subject, target: format!("{TOKEN_PATH}/{accessor}"), action }
 }
 
 fn token_body(token: &AclToken, table: &AclTable) -> Option<Value> {
@@ -386,6 +395,7 @@ mod tests {
         assert!(primary().repair(&linked(B, "p"), &linked(A, "p"), NOW).is_empty());
         let renamed = primary().repair(&linked(A, "p"), &linked(A, "q"), NOW);
         assert_eq!(targets(&renamed), [format!("/v1/acl/policy/{A}"), format!("/v1/acl/token/{A}")]);
+        assert_eq!([created[1].created_token(), renamed[1].created_token()], [Some(A), None]);
 
         let secondary = ConsulRefresh { is_primary: false, ..primary() };
         assert!(secondary.repair(&linked(A, "p"), &state(&[]), NOW).is_empty());

@@ -43,11 +43,20 @@ fn the_idle_consul_follows_tribune_and_writes_to_it_are_reported() {
     root.send("DELETE", &format!("/v1/acl/token/{accessor}"), &Value::Null);
     remote.wait_for("/v1/acl/tokens", |tokens| !tokens.to_string().contains(accessor));
 
+    // The write to a key below makes the leader find this revocation at once.
+    let token = root.put("/v1/acl/token", &json!({}));
+    let revoked = token["AccessorID"].as_str().unwrap();
+    remote.wait_for("/v1/acl/tokens", |tokens| tokens.to_string().contains(revoked));
+    remote.send("DELETE", &format!("/v1/acl/token/{revoked}"), &Value::Null);
+
     let reports_loss = || root.cli(&["status"]).unwrap_or_else(|text| text).contains("Writes have reached");
     assert!(!reports_loss());
     remote.put("/v1/kv/lock?dc=dc1", &json!(2));
     eventually("status reports the write", LIMIT, || Ok(reports_loss())).unwrap();
     remote.wait_for("/v1/kv/lock?dc=dc1&raw", |value| *value == 1);
+    for api in [root, remote] {
+        api.wait_for("/v1/acl/tokens", |tokens| !tokens.to_string().contains(revoked));
+    }
 
     root.cli(&["takeover", "undo"]).unwrap();
     root.wait_for("/v1/acl/tokens", |tokens| !tokens.to_string().contains("Keeps Consul current"));

@@ -44,7 +44,7 @@ impl TakeoverAttempt<'_> {
                     Err(reason) => on_consul.push(format!("possibly {name} ({reason})")),
                 }
             }
-            let advice = "ACL changes made there, including revocations, would be reverted. Migrate the primary last.";
+            let advice = "ACL changes made there would be reverted, and revocations may be. Migrate the primary last.";
             self.note(about(Warning(AclReplication), "Secondary datacenters that run Consul", &on_consul, advice));
         }
     }
@@ -55,8 +55,8 @@ impl TakeoverAttempt<'_> {
         let text = match self.config.consul.read_marker_of(primary.as_str()).await {
             Ok(TakeoverMarker::Absent) => return Some(primary),
             Ok(_) => format!(
-                "Consul would replicate ACLs from the idle Consul in {primary}, and ACL changes made here, including \
-                 revocations, would be reverted. Run undo in {primary} first."
+                "Consul would replicate ACLs from the idle Consul in {primary}, and ACL changes made here would be \
+                 reverted. Revocations may be too. Run undo in {primary} first."
             ),
             Err(reason) => format!("Consul may be unable to replicate current ACLs from {primary}: {reason}."),
         };

@@ -1,7 +1,8 @@
 //! Keeps the idle Consul current for other sites, in everything that its agents do not own.
 //!
 //! The leader refreshes between jobs, so it never writes during `undo`. Most rounds send Tribune's changes since the
-//! previous one. Some start from a snapshot of Consul, and so find and revert the writes of others.
+//! previous one. Some start from a snapshot of Consul, and so find and revert the writes of others. The exception is
+//! the deletion of a token, which Tribune repeats, because a revoked token must not work again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
 use tribune_api::takeover::{LOST_WRITES_TAG, REFRESH_FAILING_TAG};
-use tribune_core::acl::TokenSecret;
+use tribune_core::acl::{AclObject, TokenSecret};
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{Authority, State};
 use tribune_snapshot::consul::{ConsulRefresh, RefreshAction, RefreshRequest, RefreshSubject};
@@ -50,11 +51,14 @@ pub(super) struct RefreshHealth {
 pub(super) struct ConsulRefresher<'a> {
     coordinator: &'a TakeoverCoordinator,
     config: &'a CoordinatorConfig,
+    term: u64,
     /// Whether another site has been seen. One that is unreachable for a while still needs the data afterward.
     is_needed: bool,
     next_round: Instant,
     /// `None` if what Consul has is unknown.
     sent: Option<SentState>,
+    /// The accessors of the tokens that both registries have had, and that this leader has not deleted in Consul.
+    shared_tokens: BTreeSet<String>,
     last_lost_write: Option<Instant>,
     announced: RefreshHealth,
 }
@@ -72,13 +76,15 @@ struct SentState {
 }
 
 impl<'a> ConsulRefresher<'a> {
-    pub(super) fn new(coordinator: &'a TakeoverCoordinator, config: &'a CoordinatorConfig) -> Self {
+    pub(super) fn new(coordinator: &'a TakeoverCoordinator, config: &'a CoordinatorConfig, term: u64) -> Self {
         Self {
             coordinator,
             config,
+            term,
             is_needed: false,
             next_round: Instant::now(),
             sent: None,
+            shared_tokens: BTreeSet::new(),
             last_lost_write: None,
             announced: RefreshHealth::default(),
         }
@@ -87,6 +93,7 @@ impl<'a> ConsulRefresher<'a> {
     /// Forgets what Consul has, because a job may restore a snapshot there.
     pub(super) fn reset(&mut self) {
         self.sent = None;
+        self.shared_tokens.clear();
         self.next_round = Instant::now();
     }
 
@@ -136,12 +143,28 @@ impl<'a> ConsulRefresher<'a> {
         }
 
         let mut has_written_keys = false;
-        for RefreshRequest { subject, target, action } in requests {
+        let mut has_revoked = false;
+        for request in requests {
             if self.coordinator.jobs.lock().waiting.is_some() {
                 return Ok(());
             }
             self.require_no_switch_since(&state).await?;
+            let created = request.created_token().map(str::to_owned);
+            if let Some(accessor) = &created
+                && in_time(Box::pin(self.follow_revocation(accessor, &token))).await?
+            {
+                has_revoked = true;
+                continue;
+            }
+
+            let RefreshRequest { subject, target, action } = request;
+            if let RefreshSubject::Token(accessor) = &subject
+                && matches!(action, RefreshAction::Delete)
+            {
+                self.shared_tokens.remove(accessor);
+            }
             let rejection = in_time(Box::pin(self.send(&target, action, &token))).await?;
+            self.shared_tokens.extend(created.filter(|_| rejection.is_none()));
             if let Some(error) = &rejection {
                 metrics::counter!("tribune.takeover.refresh_failures").increment(1);
                 if !std::mem::replace(&mut sent.has_rejections, true) {
@@ -157,8 +180,25 @@ impl<'a> ConsulRefresher<'a> {
         if has_written_keys {
             sent.key_index = in_time(self.config.consul.index_of(KEY_INDEX_TARGET, &token)).await?;
         }
-        self.sent = Some(sent);
+        self.sent = (!has_revoked).then_some(sent);
         Ok(())
+    }
+
+    /// Deletes a token in Tribune if somebody else has deleted it in Consul. Returns whether that is so.
+    async fn follow_revocation(&mut self, accessor: &str, token: &TokenSecret) -> Result<bool, String> {
+        if !self.shared_tokens.contains(accessor) {
+            return Ok(false);
+        }
+        // The import of a snapshot also lacks the tokens that it has rejected.
+        match self.config.consul.get(&format!("/v1/acl/token/{accessor}?consistent"), token).await {
+            Ok(_) => return Ok(false),
+            Err(failure) if failure.text.contains("token does not exist") => {}
+            Err(failure) => return Err(failure.text),
+        }
+        warn!(accessor, "deleting a token because it was revoked in the idle Consul");
+        self.coordinator.remove_token(self.term, accessor).await?;
+        self.shared_tokens.remove(accessor);
+        Ok(true)
     }
 
     /// Precedes every write. Consul cannot reject those of a former leader whose successor has run `undo`.
@@ -210,6 +250,8 @@ impl<'a> ConsulRefresher<'a> {
         });
         let (archived, agents) = read.await?;
         self.require_no_switch_since(state).await?;
+        self.shared_tokens.extend(accessors(&archived));
+        self.shared_tokens = accessors(state).filter(|accessor| self.shared_tokens.contains(accessor)).collect();
         let refresh = Arc::new(ConsulRefresh {
             datacenter: config.datacenter.as_str().to_owned(),
             agents: agents.iter().map(|(name, _)| name.folded()).collect(),
@@ -280,10 +322,18 @@ impl SentState {
             return Vec::new();
         }
         let requests = refresh.repair(archived, &self.state, SystemTime::now().into());
-        let changed: BTreeSet<_> = requests.into_iter().map(|request| request.subject).collect();
+        let reverted = requests.into_iter().filter(|request| request.created_token().is_none());
+        let changed: BTreeSet<_> = reverted.map(|request| request.subject).collect();
         let foreign = changed.difference(&self.uncertain).filter(|subject| !matches!(subject, RefreshSubject::Host(_)));
         foreign.map(|subject| format!("{subject:?}")).collect()
     }
+}
+
+fn accessors(state: &State) -> impl Iterator<Item = String> {
+    state.acl().objects().filter_map(|object| {
+        let AclObject::Token(token) = &object.value else { return None };
+        Some(token.accessor.as_str().to_owned())
+    })
 }
 
 /// Publishes the health for `tribune status`.

@@ -9,6 +9,7 @@ use tribune_api::takeover::FindingSeverity::Note;
 use tribune_core::acl::{AclChange, AclId, AclKey, GLOBAL_MANAGEMENT, TokenSecret};
 use tribune_core::{Authority, Command, State};
 
+use super::TakeoverCoordinator;
 use super::attempt::TakeoverAttempt;
 use super::findings::finding;
 use super::refresh::in_time;
@@ -35,6 +36,17 @@ pub(super) async fn has_other_sites(consul: &ConsulApi, token: &TokenSecret) -> 
         }
     }
     Ok(false)
+}
+
+impl TakeoverCoordinator {
+    /// Deletes a token in Tribune.
+    pub(super) async fn remove_token(&self, term: u64, accessor: &str) -> Result<(), String> {
+        let keys = AclId::new(accessor).into_iter().map(AclKey::Token).collect();
+        let command = Command::Acl(Box::new(AclChange::Remove(keys)));
+        let everything = Authority::unrestricted();
+        let outcome = self.replica.propose_as_leader(term, &everything, command).await;
+        outcome.map(drop).map_err(|error| error.to_string())
+    }
 }
 
 impl TakeoverAttempt<'_> {
@@ -67,11 +79,7 @@ impl TakeoverAttempt<'_> {
     async fn try_retire_refresh_token(&self) -> Result<(), String> {
         let state = self.confirmed_state().await?;
         if state.takeover().is_finished && refresh_secret(&state).is_some() {
-            let keys = AclId::new(ACCESSOR).into_iter().map(AclKey::Token).collect();
-            let command = Command::Acl(Box::new(AclChange::Remove(keys)));
-            let everything = Authority::unrestricted();
-            let outcome = self.coordinator.replica.propose_as_leader(self.term, &everything, command).await;
-            outcome.map_err(|error| error.to_string())?;
+            self.coordinator.remove_token(self.term, ACCESSOR).await?;
         } else if !state.takeover().is_consul_in_charge() {
             return Ok(());
         }
