@@ -8,8 +8,10 @@
 //! change it. It says "switching" from before a pause until the log has the outcome, so a crash can leave it
 //! inconclusive, but not wrong.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::future::join_all;
 use http::Method;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -42,6 +44,22 @@ pub(crate) enum TakeoverMarker {
     Switched,
 }
 
+/// The markers of other datacenters by name, or why they could not be read.
+pub(crate) type RemoteMarkers = BTreeMap<String, Result<TakeoverMarker, String>>;
+
+/// Names the datacenters that are not known to have the `expected` marker.
+pub(crate) fn datacenters_without(expected: TakeoverMarker, markers: &RemoteMarkers) -> Vec<String> {
+    let mut names = Vec::new();
+    for (name, marker) in markers {
+        match marker {
+            Ok(marker) if *marker == expected => {}
+            Ok(_) => names.push(name.clone()),
+            Err(reason) => names.push(format!("possibly {name} ({reason})")),
+        }
+    }
+    names
+}
+
 impl ConsulApi {
     /// Returns the current marker.
     pub(crate) async fn read_marker(&self) -> Result<TakeoverMarker, String> {
@@ -64,6 +82,20 @@ impl ConsulApi {
     /// Returns the current marker of another datacenter in Consul's federation.
     pub(crate) async fn read_marker_of(&self, datacenter: &str) -> Result<TakeoverMarker, String> {
         self.execute_marker(&format!("consistent&dc={}", PercentEncoded(datacenter))).await
+    }
+
+    /// Returns the current markers of all datacenters in Consul's federation but `own`.
+    pub(crate) async fn read_remote_markers(&self, own: &str) -> Result<RemoteMarkers, String> {
+        let listed = timeout(MARKER_TIMEOUT, self.get("/v1/catalog/datacenters", &TokenSecret::ANONYMOUS)).await;
+        let response = listed.or(Err(NO_RESPONSE))??;
+        let mut others: Vec<String> = serde_json::from_slice(response.body()).map_err(|error| error.to_string())?;
+        others.retain(|name| name != own);
+        let mut reads = Vec::new();
+        for name in &others {
+            reads.push(self.read_marker_of(name));
+        }
+        let markers = join_all(reads).await;
+        Ok(others.iter().cloned().zip(markers).collect())
     }
 
     async fn execute_marker(&self, query: &str) -> Result<TakeoverMarker, String> {

@@ -24,15 +24,13 @@ fn start_beside(site: &Site, other: &Site) -> TestCluster {
     tribune
 }
 
-/// Repeats a takeover command with the flags that it asks for, until it succeeds.
-fn switch(root: Api, action: &str) {
+/// Repeats a takeover command until it succeeds, because the server may just have restarted.
+fn switch(root: Api, command: &str) {
+    let arguments: Vec<_> = ["takeover"].into_iter().chain(command.split(' ')).collect();
     let mut printed = String::new();
-    let switched = eventually(action, LIMIT, || {
-        let words = printed.split(|letter: char| !letter.is_alphanumeric() && !"-=".contains(letter));
-        let flags = words.filter(|word| word.starts_with("-accept=") && *word != "-accept=NAME");
-        let arguments: Vec<_> = ["takeover", action].into_iter().chain(flags).collect();
+    let switched = eventually(command, LIMIT, || {
         let Err(text) = root.cli(&arguments) else { return Ok(true) };
-        printed.push_str(&text);
+        printed = text;
         Ok(false)
     });
     switched.unwrap_or_else(|error| panic!("{error}\n{printed}"));
@@ -73,7 +71,7 @@ fn a_secondary_never_follows_an_idle_primary() {
     let first = Api(primary.http(0), ROOT);
     let second = Api(secondary.http(0), ROOT);
 
-    switch(second, "run");
+    switch(second, "run -accept=remote-writes");
     let wan = format!("{}:{}", dc1.locations[0].host.address, dc1.locations[0].ports.serf_wan);
     let refusal = second.cli(&["join", "-wan", &wan]).unwrap_err();
     assert!(refusal.contains("Tribune is not in charge of dc1"), "{refusal}");
@@ -88,7 +86,7 @@ fn a_secondary_never_follows_an_idle_primary() {
     holder.wait_for("/v1/acl/token/self", Value::is_object);
     assert_follows(&primary, &secondary, 82);
 
-    switch(first, "undo");
+    switch(first, "undo -accept=remote-writes");
     second.wait_for("/v1/agent/members?wan=1", has_length(1));
     assert_follows(&primary, &secondary, 83);
     first.send("DELETE", &format!("/v1/acl/token/{}", token["AccessorID"].as_str().unwrap()), &Value::Null);

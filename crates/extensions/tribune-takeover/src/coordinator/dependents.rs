@@ -2,12 +2,9 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::timeout;
 use tribune_api::takeover::{FindingSeverity, TakeoverRisk};
-use tribune_core::acl::TokenSecret;
 
 use super::attempt::TakeoverAttempt;
 use super::findings::{about, finding};
@@ -34,17 +31,10 @@ impl TakeoverAttempt<'_> {
     }
 
     async fn note_datacenters(&self, linked: &[String]) -> Result<(), String> {
-        let mut others: Vec<String> = self.list_in_consul("/v1/catalog/datacenters", &TokenSecret::ANONYMOUS).await?;
-        others.retain(|name| name != self.config.datacenter.as_str());
-        let mut reads = Vec::new();
-        for name in &others {
-            reads.push(self.config.consul.read_marker_of(name));
-        }
-        let markers = join_all(reads).await;
-
+        let markers = self.config.consul.read_remote_markers(self.config.datacenter.as_str()).await?;
         let mut dependent = Vec::new();
-        for (name, marker) in others.iter().zip(markers) {
-            let reason = dependence(marker.ok(), linked.contains(name));
+        for (name, marker) in markers {
+            let reason = dependence(marker.ok(), linked.contains(&name));
             dependent.extend(reason.map(|reason| format!("{name} ({reason})")));
         }
         let advice = "They would lose this datacenter. Run tribune takeover run there first, and check that tribune \
@@ -54,7 +44,7 @@ impl TakeoverAttempt<'_> {
     }
 
     async fn note_dependent_peers(&self, linked: &[String]) -> Result<(), String> {
-        let peerings: Vec<Value> = match self.list_in_consul("/v1/peerings", &self.request.token).await {
+        let peerings = match self.list_peerings().await {
             Err(reason) if reason.contains("peering must be enabled") => return Ok(()),
             listed => listed?,
         };
@@ -64,8 +54,8 @@ impl TakeoverAttempt<'_> {
         Ok(())
     }
 
-    async fn list_in_consul<T: DeserializeOwned>(&self, path: &str, token: &TokenSecret) -> Result<Vec<T>, String> {
-        let response = timeout(LIST_TIMEOUT, self.config.consul.get(path, token)).await;
+    async fn list_peerings(&self) -> Result<Vec<Value>, String> {
+        let response = timeout(LIST_TIMEOUT, self.config.consul.get("/v1/peerings", &self.request.token)).await;
         let response = response.map_err(|_| "Consul did not respond in time".to_owned())??;
         serde_json::from_slice(response.body()).map_err(|error| error.to_string())
     }

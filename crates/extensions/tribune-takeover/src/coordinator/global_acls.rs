@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use serde_json::Value;
 use tokio::time::timeout;
 use tracing::debug;
@@ -18,32 +17,23 @@ use tribune_core::{Command, DatacenterName, State};
 use super::attempt::TakeoverAttempt;
 use super::findings::{about, finding};
 use crate::datacenters::ConsulAclReader;
-use crate::marker::TakeoverMarker;
+use crate::marker::{RemoteMarkers, TakeoverMarker, datacenters_without};
 
 /// Timeout for reading the primary's tokens, which may happen while requests are held.
 const SECRETS_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl TakeoverAttempt<'_> {
     /// Warns if this datacenter, or one of the `others`, would miss ACL changes after `run`.
-    pub(super) async fn examine_acl_replication(&self, others: &[String]) {
+    pub(super) async fn examine_acl_replication(&self, others: &RemoteMarkers) {
         if let Some(primary) = self.remote_primary() {
-            if self.config.consul.read_marker_of(primary.as_str()).await != Ok(TakeoverMarker::Switched)
+            if others.get(primary.as_str()) != Some(&Ok(TakeoverMarker::Switched))
                 && let Err(reason) = self.try_replication(&primary).await
             {
                 let text = format!("ACL changes in {primary}, including revocations, would not arrive here: {reason}.");
                 self.note([finding(Warning(AclReplication), text)]);
             }
         } else if self.config.authorizer.default_policy().is_some() {
-            let reads: Vec<_> = others.iter().map(|name| self.config.consul.read_marker_of(name)).collect();
-            let markers = join_all(reads).await;
-            let mut on_consul = Vec::new();
-            for (name, marker) in others.iter().zip(markers) {
-                match marker {
-                    Ok(TakeoverMarker::Switched) => {}
-                    Ok(_) => on_consul.push(name.clone()),
-                    Err(reason) => on_consul.push(format!("possibly {name} ({reason})")),
-                }
-            }
+            let on_consul = datacenters_without(TakeoverMarker::Switched, others);
             let advice = "ACL changes made there would be reverted, and revocations may be. Migrate the primary last.";
             self.note(about(Warning(AclReplication), "Secondary datacenters that run Consul", &on_consul, advice));
         }

@@ -14,6 +14,7 @@ use tribune_snapshot::{ArchiveContents, read_archive};
 
 use super::attempt::{AgentReports, TakeoverAttempt, compute};
 use super::findings::{self, about, finding};
+use crate::marker::TakeoverMarker;
 
 /// How long agents have to become ready once Tribune has the tokens.
 const READY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -96,7 +97,8 @@ impl TakeoverAttempt<'_> {
         self.note(findings::of_archive(&copy.origin, &(config.members)()));
         self.note(findings::of_peer_lookups(&copy.origin.report, &copy.records));
 
-        Box::pin(self.note_remote_writes(ActiveRegistry::Tribune)).await?;
+        let markers = Box::pin(config.consul.read_remote_markers(config.datacenter.as_str())).await?;
+        self.note_remote_writes(ActiveRegistry::Tribune, &markers);
 
         let archived = State::with_acl_of(&copy.records);
         let now = tribune_clock::now().into();
@@ -119,26 +121,22 @@ impl TakeoverAttempt<'_> {
         self.note(findings::of_version(&agent));
         self.note(config.authorizer.default_policy().and_then(|policy| findings::of_default_policy(&agent, policy)));
 
-        let response = config.consul.get("/v1/catalog/datacenters", &self.request.token).await?;
-        let mut others: Vec<String> = serde_json::from_slice(response.body()).map_err(|error| error.to_string())?;
-        if others.extract_if(.., |name| name == config.datacenter.as_str()).count() == 0
-            || copy.origin.datacenter != config.datacenter.as_str()
-        {
+        let own_name = config.datacenter.as_str();
+        if copy.origin.datacenter != own_name || agent["Config"]["Datacenter"] != own_name {
             let theirs = &copy.origin.datacenter;
-            let own = &config.datacenter;
-            self.note([finding(
-                Error,
-                format!("Consul's datacenter is {theirs:?}, but Tribune's is {:?}.", own.as_str()),
-            )]);
+            self.note([finding(Error, format!("Consul's datacenter is {theirs:?}, but Tribune's is {own_name:?}."))]);
         }
 
         let state = self.confirmed_state().await?;
         let joined = state.federation().datacenters().filter(|entry| !entry.is_removed).map(|entry| entry.name.clone());
-        let reachable: Vec<_> = joined.chain(config.consul_datacenters.iter().cloned()).collect();
+        // A datacenter that has run undo is still a member, but accepts no links.
+        let linked = joined.filter(|name| markers.get(name.as_str()) != Some(&Ok(TakeoverMarker::Absent)));
+        let others: Vec<_> = markers.keys().cloned().collect();
+        let reachable: Vec<_> = linked.chain(config.consul_datacenters.iter().cloned()).collect();
         self.note(findings::of_federation(&others, &reachable, &copy.records));
         self.note(findings::of_local_tokens(&others, &archived));
         Box::pin(self.import_agent_ca(&copy)).await?;
-        Box::pin(self.examine_acl_replication(&others)).await;
+        Box::pin(self.examine_acl_replication(&markers)).await;
         Ok(copy)
     }
 

@@ -47,7 +47,8 @@ impl TakeoverAttempt<'_> {
             Ok((Arc::new(ForeignRecords::read(archive.as_ref(), &imported).map_err(|error| error.0)?), origin))
         });
         let (foreign, origin) = read.await?;
-        Box::pin(self.note_remote_writes(ActiveRegistry::Consul)).await?;
+        let markers = Box::pin(self.config.consul.read_remote_markers(self.config.datacenter.as_str())).await?;
+        self.note_remote_writes(ActiveRegistry::Consul, &markers);
         self.note(findings::of_handback(&origin, &(self.config.members)()));
         self.require_no_obstacle()?;
 
