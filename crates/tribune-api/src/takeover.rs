@@ -13,6 +13,9 @@ use crate::conversion_report::ConversionReport;
 /// The gossip tag of an agent that fails to keep the idle Consul agent on its host current.
 pub const HANDBACK_FAILING_TAG: &str = "handback_failing";
 
+/// The gossip tag of a leader whose idle Consul has other datacenters or peers.
+pub const CONSUL_IN_USE_TAG: &str = "consul_in_use";
+
 /// The gossip tag of a leader that fails to keep the idle Consul current.
 pub const REFRESH_FAILING_TAG: &str = "refresh_failing";
 

@@ -193,10 +193,15 @@ fn a_finished_takeover_needs_neither_consul_nor_takeover_blocks() {
     assert!(root.cli(&["takeover", "finish"]).unwrap_err().contains("Consul is in charge"));
     root.cli(&["takeover", "run"]).unwrap();
     assert!(app.cli(&["takeover", "finish"]).unwrap_err().contains("Permission denied"));
+    for host in [CLIENT, SERVER] {
+        site.consul.kill(host).unwrap();
+    }
+    root.wait_for("/v1/agent/members", |members| members.to_string().contains("handback_failing"));
+    let status = root.cli(&["status"]).unwrap();
+    assert!(!status.contains("Consul's agent"), "{status}");
     root.cli(&["takeover", "finish"]).unwrap();
     assert!(root.cli(&["takeover", "undo"]).unwrap_err().contains("is finished"));
     for host in [CLIENT, SERVER] {
-        site.consul.kill(host).unwrap();
         Api(tribune.http(host), "").wait_for(ROUTE, |route| route["Finished"] == true);
     }
     root.cli(&["takeover", "finish"]).unwrap();

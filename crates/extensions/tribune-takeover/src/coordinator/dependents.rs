@@ -8,6 +8,7 @@ use tribune_api::takeover::{FindingSeverity, TakeoverRisk};
 
 use super::attempt::TakeoverAttempt;
 use super::findings::{about, finding};
+use super::refresh_token::refresh_secret;
 use crate::marker::TakeoverMarker;
 
 /// Timeout for a list. Consul holds a request for 7 s during an election.
@@ -21,13 +22,22 @@ impl TakeoverAttempt<'_> {
         self.begin_step("Looking for datacenters and peers that depend on Consul");
         let linked = (self.config.linked_datacenters)();
         let (datacenters, peers) = tokio::join!(self.note_datacenters(&linked), self.note_dependent_peers(&linked));
-        if let Err(reason) = datacenters.and(peers) {
+        if let Err(reason) = datacenters.and(peers)
+            && !self.was_alone_at_switch()
+        {
             let text = format!(
                 "Cannot tell whether other sites depend on Consul: {reason}. Start Consul, and use a token that is a \
                  management token in both."
             );
             self.note([finding(DEPENDENT, text)]);
         }
+    }
+
+    /// With ACLs, `run` has created the refresh token if there was another site. Without them, only Consul knows.
+    fn was_alone_at_switch(&self) -> bool {
+        self.config.authorizer.default_policy().is_some()
+            && self.config.consul_datacenters.is_empty()
+            && refresh_secret(&self.coordinator.replica.state()).is_none()
     }
 
     async fn note_datacenters(&self, linked: &[String]) -> Result<(), String> {

@@ -12,7 +12,7 @@ use http::{Method, StatusCode};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
-use tribune_api::takeover::{LOST_WRITES_TAG, REFRESH_FAILING_TAG};
+use tribune_api::takeover::{CONSUL_IN_USE_TAG, LOST_WRITES_TAG, REFRESH_FAILING_TAG};
 use tribune_core::acl::{AclObject, TokenSecret};
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{Authority, State};
@@ -43,6 +43,7 @@ const LOCK_HOLDER: &str = "tribune-takeover";
 /// What the operator should know about the refresh.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(super) struct RefreshHealth {
+    is_in_use: bool,
     is_failing: bool,
     has_lost_writes: bool,
 }
@@ -114,7 +115,8 @@ impl<'a> ConsulRefresher<'a> {
         }
         let has_rejections = self.sent.as_ref().is_some_and(|sent| sent.has_rejections);
         let has_lost_writes = self.last_lost_write.is_some_and(|found| found.elapsed() < REPORT_TIME);
-        self.report(RefreshHealth { is_failing: result.is_err() || has_rejections, has_lost_writes }).await;
+        let is_in_use = self.is_needed || !self.config.consul_datacenters.is_empty();
+        self.report(RefreshHealth { is_in_use, is_failing: result.is_err() || has_rejections, has_lost_writes }).await;
     }
 
     async fn report(&mut self, health: RefreshHealth) {
@@ -338,6 +340,7 @@ fn accessors(state: &State) -> impl Iterator<Item = String> {
 
 /// Publishes the health for `tribune status`.
 pub(super) async fn announce(config: &CoordinatorConfig, health: RefreshHealth) {
+    (config.announce)(CONSUL_IN_USE_TAG, health.is_in_use).await;
     (config.announce)(REFRESH_FAILING_TAG, health.is_failing).await;
     (config.announce)(LOST_WRITES_TAG, health.has_lost_writes).await;
 }

@@ -16,7 +16,6 @@ use tribune_api::agent::ProvisionalSummary;
 use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
 use tribune_api::federation::FederationProblem;
 use tribune_api::operator::VitalsBody;
-use tribune_api::takeover::HANDBACK_FAILING_TAG;
 use tribune_client::agent::{self, MemberBody};
 use tribune_client::ca::{self, CaStatusBody};
 use tribune_client::catalog::{self, NodeBody, NodeLeaseBody};
@@ -30,7 +29,7 @@ use tribune_core::state::LIVENESS_CHECK;
 use tribune_core::takeover::{ActiveRegistry, TRIBUNE_IS_IDLE};
 use tribune_gossip::MemberStatus;
 
-use super::idle_consul::IdleConsulStatus;
+use super::idle_consul::{IdleConsulStatus, failing_handbacks};
 use crate::cli::backup::open_source;
 use crate::cli::connection::in_datacenter;
 use crate::cli::federation::query_federation;
@@ -346,7 +345,7 @@ impl ClusterStatus {
             critical_checks: critical_checks(checks, &since),
             kept_nodes: kept.into_iter().map(|check| check.node).collect(),
             stalled_nodes: members.iter().filter(|member| is_stalled(member)).map(|it| it.name.clone()).collect(),
-            failing_handbacks: members.iter().filter(|it| fails_handback(it)).map(|it| it.name.clone()).collect(),
+            failing_handbacks: failing_handbacks(members.iter().filter(|member| is_alive(member))),
             unmonitored_nodes,
             acl_copy: acl_copy.and_then(read_acl_copy),
             idle_consul: IdleConsulStatus::of(servers(&members).filter(|server| is_alive(server))),
@@ -463,10 +462,6 @@ fn is_alive(member: &MemberBody) -> bool {
 
 fn is_stalled(member: &MemberBody) -> bool {
     is_alive(member) && SyncLag::from_tags(&member.tags) == Some(SyncLag::Stalled)
-}
-
-fn fails_handback(member: &MemberBody) -> bool {
-    is_alive(member) && tag(member, HANDBACK_FAILING_TAG).is_some()
 }
 
 /// Returns the servers that have not left.

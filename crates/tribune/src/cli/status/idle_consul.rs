@@ -1,7 +1,7 @@
-//! What the leader announces about the idle Consul during a migration.
+//! What the agents announce about the idle Consul during a migration.
 
 use serde::Serialize;
-use tribune_api::takeover::{LOST_WRITES_TAG, REFRESH_FAILING_TAG};
+use tribune_api::takeover::{CONSUL_IN_USE_TAG, HANDBACK_FAILING_TAG, LOST_WRITES_TAG, REFRESH_FAILING_TAG};
 use tribune_client::agent::MemberBody;
 
 /// The servers whose logs explain what is wrong with the idle Consul.
@@ -26,4 +26,12 @@ impl IdleConsulStatus {
         }
         status
     }
+}
+
+/// Names the `members` whose hand-back fails, if another site reads what they hand back.
+pub(super) fn failing_handbacks<'a>(members: impl Iterator<Item = &'a MemberBody> + Clone) -> Vec<String> {
+    if !members.clone().any(|member| member.tags.contains_key(CONSUL_IN_USE_TAG)) {
+        return Vec::new();
+    }
+    members.filter(|member| member.tags.contains_key(HANDBACK_FAILING_TAG)).map(|member| member.name.clone()).collect()
 }
