@@ -6,7 +6,7 @@ use serde_json::Value;
 use tribune_api::conversion_report::{ConversionOutcome, ConversionReport, NO_MESH, NO_PEERING};
 use tribune_api::takeover::FindingSeverity::{self, Error, Note, Warning};
 use tribune_api::takeover::{TakeoverFinding, TakeoverJob, TakeoverRisk};
-use tribune_core::acl::{AclObject, DefaultPolicy};
+use tribune_core::acl::{AclObject, BindType, DefaultPolicy};
 use tribune_core::reconcile::SERVER_INSTANCE;
 use tribune_core::state::{LIVENESS_CHECK, SnapshotRecord};
 use tribune_core::{DatacenterName, FoldedName, State};
@@ -20,6 +20,9 @@ use crate::registrations::{NodeRegistrations, RegistrationChanges};
 /// The major and minor versions of the oldest and the newest Consul that the tests run against.
 const OLDEST_TESTED: (u64, u64) = (1, 16);
 const NEWEST_TESTED: (u64, u64) = (1, 21);
+
+/// The first version of Consul that has templated policies.
+const TEMPLATES_SINCE: (u64, u64) = (1, 17);
 
 /// Maximum number of findings that quote single agents. It applies to each risk, so that none hides another.
 const QUOTES_MAX: usize = 20;
@@ -116,8 +119,7 @@ pub(super) fn of_default_policy(agent: &Value, own: DefaultPolicy) -> Option<Tak
 /// Notes a version of Consul, from `/v1/agent/self`, that may be older or newer than any that was tested.
 pub(super) fn of_version(agent: &Value) -> Option<TakeoverFinding> {
     let version = agent["Config"]["Version"].as_str().unwrap_or_default();
-    let mut numbers = version.split('.').map_while(|number| number.parse::<u64>().ok());
-    let (subject, (major, minor)) = match numbers.next().zip(numbers.next()) {
+    let (subject, (major, minor)) = match release_of(agent) {
         Some(release) if release < OLDEST_TESTED => (format!("Consul {version} is older"), OLDEST_TESTED),
         Some(release) if release <= NEWEST_TESTED => return None,
         Some(_) => (format!("Consul {version} is newer"), NEWEST_TESTED),
@@ -125,6 +127,35 @@ pub(super) fn of_version(agent: &Value) -> Option<TakeoverFinding> {
     };
     let advice = "Rehearse run and undo with a copy of your data.";
     Some(finding(Note, format!("{subject} than any that was tested ({major}.{minor}). {advice}")))
+}
+
+fn release_of(agent: &Value) -> Option<(u64, u64)> {
+    let mut numbers = agent["Config"]["Version"].as_str()?.split('.').map_while(|number| number.parse::<u64>().ok());
+    numbers.next().zip(numbers.next())
+}
+
+/// Names the objects that would lose permissions because Consul, from `/v1/agent/self`, may lack templated policies.
+pub(super) fn of_templated_policies(agent: &Value, state: &State) -> Option<TakeoverFinding> {
+    if release_of(agent) >= Some(TEMPLATES_SINCE) {
+        return None;
+    }
+    let mut names = Vec::new();
+    for object in state.acl().objects() {
+        match &object.value {
+            AclObject::Token(token) if !token.grants.templated_policies.is_empty() => {
+                names.push(format!("token {}", token.accessor.as_str()));
+            }
+            AclObject::Role(role) if !role.grants.templated_policies.is_empty() => {
+                names.push(format!("role {}", role.name));
+            }
+            AclObject::BindingRule(rule) if rule.bind_type == BindType::TemplatedPolicy => {
+                names.push(format!("binding rule {}", rule.id.as_str()));
+            }
+            _ => {}
+        }
+    }
+    let advice = "Consul has them only since 1.17. Replace them with policies or identities first.";
+    about(Warning(TakeoverRisk::SkippedRecords), "Templated policies would be lost by", &names, advice)
 }
 
 /// Reports the records that the other registry would not get.
@@ -288,6 +319,7 @@ mod tests {
     use serde_json::json;
     use tribune_core::acl::{AclChange, AclId, AclToken, Grants, TokenSecret};
     use tribune_core::{Command, Index, Timestamp};
+    use tribune_snapshot::consul::ConsulAclLists;
 
     use super::*;
     use crate::messages::AgentReport;
@@ -330,6 +362,24 @@ mod tests {
             assert_eq!(noted.is_some_and(|finding| finding.text.contains("dc2")), is_local);
             assert!(of_local_tokens(&[], &state).is_none());
         }
+    }
+
+    #[test]
+    fn templated_policies_are_a_loss_only_for_an_old_consul() {
+        let tokens = vec![json!({
+            "AccessorID": "00000001-0000-4000-8000-000000000000",
+            "SecretID": "secret",
+            "TemplatedPolicies": [{"TemplateName": "builtin/dns"}],
+        })];
+        let converted = ConsulAclLists { tokens, ..ConsulAclLists::default() }.convert().unwrap();
+        let put = converted.objects.iter().map(|object| object.value.clone()).collect();
+        let mut state = State::default();
+        state.apply(Index(1), &Command::Acl(Box::new(AclChange::Copy { put, removed: Vec::new() })));
+
+        let agent = |version: &str| json!({"Config": {"Version": version}});
+        assert!(of_templated_policies(&agent("1.16.4"), &state).unwrap().text.contains("token 00000001"));
+        assert!(of_templated_policies(&agent("1.21.4"), &state).is_none());
+        assert!(of_templated_policies(&agent("1.16.4"), &State::default()).is_none());
     }
 
     #[test]
