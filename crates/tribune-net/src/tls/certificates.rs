@@ -148,7 +148,7 @@ pub(crate) struct CertificateMaterial {
 }
 
 /// A CA certificate and its validity period.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct TrustedCa {
     certificate: CertificateDer<'static>,
     valid_from: SystemTime,
@@ -186,8 +186,9 @@ impl TlsCredentials {
         }))
     }
 
-    /// Loads the files, whose paths may have changed, and activates them. Open connections close gracefully and are
-    /// reestablished, or are aborted if their peer is no longer trusted. If any file is invalid, nothing changes.
+    /// Loads the files, whose paths may have changed, and activates them. If their contents have changed, open
+    /// connections close gracefully and are reestablished, or are aborted if their peer is no longer trusted. If any
+    /// file is invalid, nothing changes.
     pub fn reload(&self, files: &TlsFiles) -> Result<(), TlsError> {
         let mut material = CertificateMaterial::load(files, &self.0.provider)?;
         let _changing = self.0.changing.lock();
@@ -211,7 +212,10 @@ impl TlsCredentials {
             let reason = "cannot be removed by a reload, because peers would be rejected; restart the agent instead";
             return Err(TlsError::new(key, Path::new("(not set)"), reason));
         }
-        self.replace(material);
+        // Closing an idle connection fails a request that its client is just sending.
+        if material.differs_from(&current) {
+            self.replace(material);
+        }
         Ok(())
     }
 
@@ -376,6 +380,15 @@ impl fmt::Debug for TlsCredentials {
 }
 
 impl CertificateMaterial {
+    fn differs_from(&self, other: &Self) -> bool {
+        // The certificate determines the key and the validity.
+        let Self { authorities, own_certificate, is_issued, validity: _, min_version } = self;
+        *authorities != other.authorities
+            || own_certificate.as_ref().map(|own| &own.cert) != other.own_certificate.as_ref().map(|own| &own.cert)
+            || *is_issued != other.is_issued
+            || *min_version != other.min_version
+    }
+
     fn load(files: &TlsFiles, provider: &CryptoProvider) -> Result<Self, TlsError> {
         let mut bundles = Vec::new();
         if let Some(path) = &files.ca_file {
@@ -526,5 +539,20 @@ fn is_ca_certificate(x509: &X509Certificate<'_>) -> bool {
         Ok(Some(constraints)) => constraints.value.ca,
         Ok(None) => x509.version() != X509Version::V3,
         Err(_) => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_reload_that_changes_something_closes_connections() {
+        let tls = TlsCredentials::load(&TlsFiles::default(), "consul").unwrap();
+        let changes = tls.changes();
+        tls.reload(&TlsFiles::default()).unwrap();
+        assert!(!changes.has_changed().unwrap());
+        tls.reload(&TlsFiles { min_version: TlsVersion::V1_3, ..TlsFiles::default() }).unwrap();
+        assert!(changes.has_changed().unwrap());
     }
 }
