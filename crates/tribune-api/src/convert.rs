@@ -8,11 +8,9 @@ mod txn;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use smol_str::SmolStr;
 use tribune_core::check::{ReservedCheck, truncate_output};
-use tribune_core::duration::GoDuration;
 use tribune_core::{
     Check, CheckDefinition as Probe, CheckId, CheckKind, CheckSpec, Command, Deregistration, DeregistrationTarget,
     HealthStatus, InstanceId, InvalidName, NamedPort, Node, NodeName, Registration, ServiceAddress, ServiceInstance,
@@ -279,13 +277,11 @@ fn catalog_check(body: HealthCheck, node: &NodeName) -> Result<Check, ApiError> 
     };
 
     let kind = catalog_check_kind(&body)?;
-    let interval = duration_text(body.definition.interval, &body.interval);
-    let timeout = duration_text(body.definition.timeout, &body.timeout);
     let definition = Some(body.definition).filter(|definition| *definition != Probe::default());
     Ok(Check {
         id: CheckId::new(id).map_err(|reason| invalid_name("check ID", id, reason))?,
-        interval,
-        timeout,
+        interval: body.interval.into(),
+        timeout: body.timeout.into(),
         name: body.name.into(),
         status,
         notes: shared_text(&body.notes),
@@ -303,11 +299,6 @@ fn catalog_check_kind(body: &HealthCheck) -> Result<SmolStr, ApiError> {
         (kind, "") | (kind @ Check::SESSION_KIND, _) => Ok(kind.into()),
         _ => Err(ApiError::bad_request("Invalid check: Definition.SessionName requires the Type \"session\"")),
     }
-}
-
-/// Formats a duration of a check's definition, or returns the text given beside the definition if it has none.
-fn duration_text(defined: Option<Duration>, given: &str) -> SmolStr {
-    if defined.is_some() { GoDuration::text_of(defined) } else { given.into() }
 }
 
 /// Parses a status name.

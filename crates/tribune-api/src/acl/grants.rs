@@ -134,12 +134,15 @@ impl GrantsBody {
         let by_name = |name: &str| acl.policy_named(name).map(id_of);
         let policies = LinkBody::resolve_list(&self.policies, "policy", by_id, by_name)?;
         let templated_policies = self.templates.iter().map(TemplatedPolicyBody::resolve);
-        let templated_policies: BTreeSet<TemplatedPolicy> = templated_policies.collect::<Result<_, _>>()?;
+        let mut templated_policies: Vec<TemplatedPolicy> = templated_policies.collect::<Result<_, _>>()?;
+        // Consul keeps their order, which clients such as Terraform compare.
+        let mut seen = BTreeSet::new();
+        templated_policies.retain(|policy| seen.insert(policy.clone()));
         Ok(Grants {
             policies,
             service_identities: merge_services(&self.services, owner)?,
             node_identities: merge_nodes(&self.nodes, owner)?,
-            templated_policies: templated_policies.into_iter().collect(),
+            templated_policies,
         })
     }
 }
