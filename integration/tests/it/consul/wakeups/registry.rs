@@ -88,12 +88,16 @@ impl<'a> ComparedRegistry<'a> {
 impl WatchEntry<'_> {
     pub(super) fn applies_to(&self, watch: &WatchCase, write: &WriteCase) -> bool {
         let is_remote = self.parameters.contains("dc=");
+        // The mirror serves these, and a restore that changes no record is no change to it.
+        let allows_stale = self.parameters.contains("cached") || watch.target.contains("stale");
+        if is_remote && allows_stale && write.is_restore() {
+            return false;
+        }
         if !self.parameters.contains("cached") {
             return !(is_remote && watch.is_of_events());
         }
         let is_discovery = watch.target.starts_with("/v1/catalog/") || watch.target.starts_with("/v1/health/");
-        let is_cacheable = is_discovery && !watch.target.contains("consistent");
-        is_cacheable && !(is_remote && write.is_restore())
+        is_discovery && !watch.target.contains("consistent")
     }
 
     pub(super) fn read(&self, target: &str) -> Response {
