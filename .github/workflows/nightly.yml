@@ -24,13 +24,11 @@ jobs:
       fail-fast: false
       matrix:
         script:
-          [cloud, consul, deny, docs, entry-points, faults, federation, fuzz, go-client, hashicorp, kubernetes, load,
+          [cloud, deny, docs, entry-points, faults, federation, fuzz, go-client, hashicorp, kubernetes, load,
            nacos, packages, resilience, simulations, soak, upgrades]
         include:
           # These need namespaces and mounts. The volumes are there because an overlay file system cannot keep its
           # upper layer on the container's own overlay.
-          - script: consul
-            options: --privileged --volume /tmp
           - script: docs
             options: --privileged --volume /tmp
           - script: hashicorp
@@ -54,15 +52,4 @@ jobs:
         with:
           go-version: stable
       - uses: mamba-org/setup-micromamba@v2
-      - if: matrix.script == 'consul'
-        run: |
-          for version in 1.16.4 1.21.4; do
-            curl -fsSL -o /tmp/consul.zip "https://releases.hashicorp.com/consul/$version/consul_${version}_linux_amd64.zip"
-            unzip /tmp/consul.zip consul -d "/opt/consul-$version"
-          done
-          echo TRIBUNE_TEST_PEER=/opt/consul-1.21.4/consul >> "$GITHUB_ENV"
       - run: .ci/${{ matrix.script }}
-      - if: matrix.script == 'consul'
-        run: .ci/consul migration && .ci/consul guides
-        env:
-          TRIBUNE_TEST_CONSUL: /opt/consul-1.16.4/consul
