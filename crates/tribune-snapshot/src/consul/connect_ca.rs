@@ -51,7 +51,7 @@ impl ConnectCa {
         })?;
 
         // The state of an earlier provider may have remained.
-        let mut newest_first = active.intermediates.iter().rev().chain([&active.root]);
+        let mut newest_first = active.intermediates.iter().rev().chain(std::iter::once(&active.root));
         let found = newest_first.find_map(|wanted| signers.iter().find(|(signer, _)| signer.trim() == wanted.trim()));
         let Some((signer, key)) = found.cloned() else { return Ok(None) };
         Ok(Some(Self { signer, key, ..active }))

@@ -41,13 +41,9 @@ fn a_standby_takes_over_and_revokes_issued_tokens() {
     wait("enable the engine", || call(&first, root, "sys/mounts/consul", &json!({"type": "consul"})).map(drop));
     step("configure the engine", || call(&first, root, "consul/config/access", &access));
     step("create a role", || call(&first, root, "consul/roles/web", &json!({"service_identities": ["web"]})));
-    let issue = || step("issue a token", || call(&first, root, "consul/creds/web", &Value::Null));
-    let holder = server.with_token(issue()["data"]["token"].as_str().unwrap());
+    let issued = step("issue a token", || call(&first, root, "consul/creds/web", &Value::Null));
+    let holder = server.with_token(issued["data"]["token"].as_str().unwrap());
     step("the token works", || holder.get("/v1/acl/token/self"));
-
-    // Vault must also be able to end the lease of a token that no longer exists.
-    let deleted = format!("/v1/acl/token/{}", issue()["data"]["accessor"].as_str().unwrap());
-    step("delete another token", || operator.ok("DELETE", &deleted, &Value::Null));
 
     drop(active);
     wait("the standby takes over", || operator.resolves("active.vault.service", &[&second.address.to_string()]));

@@ -70,7 +70,9 @@ impl ProbeUrl {
 
         // Only the path and the query of the result are used.
         let base = Url::parse(&format!("relative://host{}", self.path_and_query));
-        let joined = base.and_then(|base| base.join(location)).map_err(|_| "the URL has an invalid path")?;
+        // Browsers, and so this parser, take a backslash for a slash.
+        let location = location.replace('\\', "%5C");
+        let joined = base.and_then(|base| base.join(&location)).map_err(|_| "the URL has an invalid path")?;
         let query = joined.query().map(|query| format!("?{query}")).unwrap_or_default();
         Ok(Self { path_and_query: escape_target(&format!("{}{query}", joined.path())), ..self.clone() })
     }
