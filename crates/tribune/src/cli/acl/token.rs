@@ -222,7 +222,9 @@ impl PrintableObject for TokenEntry {
     fn describe(&self, meta: bool) -> ObjectText {
         let text = ObjectText::default().field("AccessorID", &self.accessor_id);
         let text = text.field_if_set("SecretID", self.secret_id.as_deref()).field("Description", &self.description);
-        let text = text.field("Local", self.local).field_if_set("Auth Method", Some(&self.auth_method));
+        // Consul prints the empty namespace too, and scripts may match on it.
+        let method = (!self.auth_method.is_empty()).then(|| format!("{} (Namespace: )", self.auth_method));
+        let text = text.field("Local", self.local).field_if_set("Auth Method", method);
         let text = text.time("Create Time", self.create_time.as_deref());
         let text = text.time("Expiration Time", self.expiration_time.as_deref()).field_if_set("Legacy", self.legacy);
         text.meta_if(meta, &self.hash, self.create_index, self.modify_index).grants(&self.grants)
