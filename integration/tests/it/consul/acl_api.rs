@@ -171,7 +171,7 @@ impl Side {
                 self.ids.push(id);
             }
         }
-        (response.status, self.number(&text))
+        (response.status, sort_service_identities(&self.number(&text)))
     }
 
     fn number(&self, text: &str) -> String {
@@ -187,6 +187,16 @@ impl Side {
             .iter()
             .fold(text, |text, (pattern, number)| Regex::new(pattern).unwrap().replace_all(&text, *number).into_owned())
     }
+}
+
+/// Sorts the service identities in JSON or in a command's output, because Consul stores them in random order.
+pub(super) fn sort_service_identities(text: &str) -> String {
+    let identity = Regex::new(r#"\{\s*"ServiceName"[^}]*\}|\S+ \(Datacenters: [^)]*\)"#).unwrap();
+    let mut identities: Vec<&str> = identity.find_iter(text).map(|found| found.as_str()).collect();
+    identities.sort_unstable();
+    // The text after the last identity needs a partner too.
+    identities.push("");
+    identity.split(text).zip(identities).flat_map(|(before, identity)| [before, identity]).collect()
 }
 
 fn uuid() -> Regex {

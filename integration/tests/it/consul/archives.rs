@@ -78,6 +78,10 @@ fn normalized(json: &Value) -> Value {
                 "CreateTime" => (name.clone(), json!(value.as_str().unwrap()[..19])),
                 // Later versions of Consul repeat these from the definition of a check.
                 "Interval" | "Timeout" if fields.contains_key("CheckID") => (name.clone(), Value::Null),
+                // The explanation of a query comes with metadata about the read, which is not stored state.
+                "Index" | "Backend" | "NotModified" | "ResultsFilteredByACLs" if fields.contains_key("Query") => {
+                    (name.clone(), Value::Null)
+                }
                 _ => (name.clone(), normalized(value)),
             });
             Value::Object(kept.filter(|(_, value)| !is_empty(value)).collect())
@@ -120,7 +124,6 @@ fn every_type_survives_an_import_and_an_export() {
     let inspected = original.cli(&["snapshot", "inspect", &files[0]]).unwrap();
     assert!(inspected.contains("Tribune has no service mesh") && inspected.contains("Datacenter   dc1"), "{inspected}");
     let app = Api(tribune.0, "22222222-2222-4222-8222-222222222222");
-    // Consul 1.8.7 omits the second auth method, which leaves its binding rule to be rejected.
     assert!(app.cli(&["snapshot", "restore", "-force", &files[0]]).unwrap_err().contains("not a management token"));
     let archive = std::fs::read(&files[0]).unwrap();
     let cut = tribune.try_send("PUT", "/v1/snapshot", &archive[..archive.len() / 2]).unwrap();
