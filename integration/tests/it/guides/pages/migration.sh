@@ -19,22 +19,38 @@ applications_run() {
     mkdir "$shared"/{valid,revoked,rounds}
     cp app.token consul-agent-ca.pem connect-ca.pem "$shared"
     : >"$LAB/logs.d/violations"
-    for _ in 1 2; do create_token; done
+    for _ in 1 2; do create_token consul_has_replicated; done
     ssh web1 python3 "$LAB/applications.py" dc1 dc2 10.0.2.11 &>"$LAB/logs.d/web1-applications" &
     ssh web3 python3 "$LAB/applications.py" dc2 dc1 10.0.1.11 &>"$LAB/logs.d/web3-applications" &
     eventually test -e "$shared/dc1.started" -a -e "$shared/dc2.started"
 }
 
+put_token() {
+    curl -fsS --cacert "$CONSUL_CACERT" -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" -X PUT -d {} "$dc1/v1/acl/token"
+}
+
+tribune_has_replicated() {
+    token_status "$dc2" "$1" 200
+}
+
+# After a failed request to the primary, Consul's own replication can skip a token until the next one is written.
+consul_has_replicated() {
+    if token_status "$dc2" "$1" 200; then return; fi
+    put_token >/dev/null
+    return 1
+}
+
+# create_token CONDITION: the applications use the token once the condition holds for its secret.
 create_token() {
     local token secret
-    token=$(curl -fsS --cacert "$CONSUL_CACERT" -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" -X PUT -d {} "$dc1/v1/acl/token")
+    token=$(put_token)
     secret=$(jq -r .SecretID <<<"$token")
-    eventually token_status "$dc2" "$secret" 200
+    eventually "$1" "$secret"
     jq -r .AccessorID <<<"$token" >"$shared/valid/$secret"
 }
 
-# Replaces the oldest global token. From then on, the applications expect both datacenters to reject it.
-a_token_is_replaced() {
+# Revokes the oldest global token. From then on, the applications expect both datacenters to reject it.
+revoke_token() {
     local secret
     secret=$(ls -t "$shared/valid" | tail -n 1)
     mv "$shared/valid/$secret" "$shared/"
@@ -42,7 +58,16 @@ a_token_is_replaced() {
         "$dc1/v1/acl/token/$(<"$shared/$secret")"
     for server in "$dc1" "$dc2"; do eventually token_status "$server" "$secret" 403; done
     mv "$shared/$secret" "$shared/revoked/"
-    create_token
+}
+
+a_token_is_replaced() {
+    revoke_token
+    create_token tribune_has_replicated
+}
+
+a_token_is_replaced_in_consul() {
+    revoke_token
+    create_token consul_has_replicated
 }
 
 # Consul starts first, and must not get its old clients back.
