@@ -27,6 +27,10 @@ def this_host():
     return http.client.HTTPConnection("127.0.0.1", 8500, timeout=TIMEOUT)
 
 
+def this_host_with_tls():
+    return http.client.HTTPSConnection("localhost", 8501, timeout=TIMEOUT, context=AUTO_ENCRYPT_TLS)
+
+
 def other_site():
     return http.client.HTTPSConnection(OTHER_SERVER, 8501, timeout=TIMEOUT, context=SERVER_TLS)
 
@@ -97,20 +101,20 @@ def tokens_keep_their_validity(_):
 
 
 def https_keeps_its_issuer(_):
-    connection = http.client.HTTPSConnection("localhost", 8501, timeout=TIMEOUT, context=AUTO_ENCRYPT_TLS)
-    call(connection, "GET", "status/leader")
+    call(this_host_with_tls(), "GET", "status/leader")
 
 
-def an_old_connection_reaches_the_registry_in_charge(number):
-    try:
-        call(kept_open, "PUT", "kv/locks/canary", number)
-    except ConnectionError:
-        # The guide closes it, once.
-        kept_open.close()
-        reconnects.append(number)
-        assert len(reconnects) == 1, reconnects
-        return
-    assert call(this_host(), "GET", "kv/locks/canary?raw") == number
+def old_connections_reach_the_registry_in_charge(number):
+    for scheme, connection in kept_open.items():
+        try:
+            call(connection, "PUT", f"kv/locks/{scheme}", number)
+        except (ConnectionError, ssl.SSLEOFError) as error:
+            # The guide closes each of them, once.
+            connection.close()
+            assert scheme not in closed, f"{scheme} was closed again: {error!r}"
+            closed.add(scheme)
+            continue
+        assert call(this_host(), "GET", f"kv/locks/{scheme}?raw") == number, scheme
 
 
 def repeat(guarantee):
@@ -134,7 +138,7 @@ def main():
         the_other_site_follows_a_changing_service,
         tokens_keep_their_validity,
         https_keeps_its_issuer,
-        an_old_connection_reaches_the_registry_in_charge,
+        old_connections_reach_the_registry_in_charge,
     ]:
         threading.Thread(target=repeat, args=[guarantee]).start()
     (SHARED / f"{DC}.started").touch()
@@ -154,6 +158,6 @@ holder = put("session/create", {"TTL": "15s", "Checks": ["serfHealth", "probed",
 rival = put("session/create")["ID"]
 assert put(f"kv/locks/api?acquire={holder}")
 acknowledged = set()
-kept_open = this_host()
-reconnects = []
+kept_open = {"http": this_host(), "https": this_host_with_tls()}
+closed = set()
 main()
