@@ -37,6 +37,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum size of a response to such a call, in bytes: that of a snapshot archive.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
+/// Maximum number of requests for one snapshot.
+const SNAPSHOT_ATTEMPTS: usize = 3;
+
 /// The address of a Consul agent's HTTP API, and the certificates for it.
 #[derive(Debug, Clone)]
 pub struct ConsulEndpoint {
@@ -109,6 +112,20 @@ impl ConsulApi {
         response.extensions_mut().clear();
         remove_connection_headers(response.headers_mut());
         Ok(response)
+    }
+
+    /// Returns a snapshot archive. Consul's leader sometimes resets the connection over which it sends one to the agent.
+    pub(crate) async fn snapshot(&self, token: &TokenSecret) -> Result<Bytes, ConsulFailure> {
+        let mut attempt = 1;
+        loop {
+            match self.get("/v1/snapshot", token).await {
+                Err(failure) if attempt < SNAPSHOT_ATTEMPTS && failure.text.contains("connection reset") => {
+                    tracing::debug!(attempt, "requesting the snapshot again because a connection was reset");
+                    attempt += 1;
+                }
+                response => return Ok(response?.into_body()),
+            }
+        }
     }
 
     /// Sends a request and returns the response, if its status is 200. Without a token, Consul uses its default one.
@@ -190,5 +207,22 @@ mod tests {
             set_token(&mut sent, &TokenSecret::new(secret));
             assert_eq!(sent[headers::TOKEN], expected);
         }
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_is_requested_again_after_a_reset() {
+        use std::io::{BufRead as _, BufReader, Write as _};
+
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
+        std::thread::spawn(move || {
+            for (status, body) in [(500, "read: connection reset by peer"), (200, "archive")] {
+                let (mut socket, _) = listener.accept().unwrap();
+                BufReader::new(&socket).lines().map(Result::unwrap).find(String::is_empty).unwrap();
+                write!(socket, "HTTP/1.1 {status} -\r\nConnection: close\r\n\r\n{body}").unwrap();
+            }
+        });
+        let consul = ConsulApi::new(&ConsulEndpoint { url, tls: ClientTls::default() }).unwrap();
+        assert_eq!(consul.snapshot(&TokenSecret::ANONYMOUS).await.unwrap(), "archive");
     }
 }

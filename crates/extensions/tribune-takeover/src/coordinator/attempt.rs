@@ -154,7 +154,7 @@ impl<'a> TakeoverAttempt<'a> {
 
     /// Takes a snapshot of Consul that includes every acknowledged write.
     pub(super) async fn fetch_snapshot(&self) -> Result<Bytes, String> {
-        Ok(self.config.consul.get("/v1/snapshot", &self.request.token).await?.into_body())
+        Ok(self.config.consul.snapshot(&self.request.token).await?)
     }
 
     /// Returns the indexes of the last changes to Consul's keys and sessions.

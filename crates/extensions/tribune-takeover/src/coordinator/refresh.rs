@@ -245,7 +245,7 @@ impl<'a> ConsulRefresher<'a> {
     ) -> Result<(SentState, Vec<RefreshRequest>), String> {
         let config = self.config;
         config.consul.require_marker().await?;
-        let archive = config.consul.get("/v1/snapshot", token).await?.into_body();
+        let archive = config.consul.snapshot(token).await?;
         let read = compute(move || {
             let ConsulCopy { records, origin, .. } = ConsulCopy::read(&archive)?;
             Ok((Arc::new(State::from_records(records).map_err(|error| error.to_string())?), origin.agents))
