@@ -130,7 +130,13 @@ impl<'a> ConsulRefresher<'a> {
         let secret = refresh_secret(&state).cloned();
         self.is_needed |= secret.is_some();
         let token = secret.unwrap_or(TokenSecret::ANONYMOUS);
-        self.is_needed = self.is_needed || in_time(has_other_sites(&self.config.consul, &token)).await == Ok(true);
+        if !self.is_needed {
+            // Consul retries a denied list of peerings for many seconds, for which no job should wait.
+            self.is_needed = tokio::select! {
+                found = in_time(has_other_sites(&self.config.consul, &token)) => found == Ok(true),
+                () = self.coordinator.job_added.notified() => return Ok(()),
+            };
+        }
         if !self.is_needed || !is_source(&state) {
             self.next_round = Instant::now() + COMPARE_INTERVAL;
             return Ok(());
