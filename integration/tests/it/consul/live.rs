@@ -45,8 +45,8 @@ fn a_datacenter_switches_and_switches_back_without_a_failed_request() {
         assert!(root.cli(&["status"]).unwrap_or_else(|text| text).contains("Tribune is in charge"));
 
         let token = root.put("/v1/acl/token", &json!({"Policies": [{"Name": "app"}]}))["SecretID"].clone();
-        // Older versions of Consul reject a locality.
-        let new = json!({"Name": "new", "Locality": {"Zone": "a"}, "Check": {"TTL": "10m", "Status": "passing"}});
+        let locality = json!({"Region": "r", "Zone": "a"});
+        let new = json!({"Name": "new", "Locality": locality, "Check": {"TTL": "10m", "Status": "passing"}});
         root.put(&format!("/v1/agent/service/register?token={}", token.as_str().unwrap()), &new);
         root.put("/v1/agent/service/deregister/retired", &Value::Null);
         root.cli(&["takeover", "undo"]).unwrap();
