@@ -31,7 +31,7 @@ impl TakeoverParticipant {
             Ok(_) => Ok(None),
             Err(failure) if failure.status == Some(StatusCode::FORBIDDEN) => {
                 let warning = "Consul's agent may have outdated service files, and reloading it needs the same \
-                               acl.tokens.agent_master on both agents. Reload it yourself before you accept this.";
+                               acl.tokens.agent_recovery on both agents. Reload it yourself before you accept this.";
                 Ok(host.may_have_new_definitions().then(|| warning.to_owned()))
             }
             Err(failure) => Err(failure.text),
