@@ -37,8 +37,12 @@ intact_in_consul() {
     . ./assert-intact
     [ "$(consul kv get migration/canary)" = written-in-tribune ]
     [ "$(consul_root)" = "$(<root.id)" ]
-    grep 'no longer allowed' <<<"$(consul acl bootstrap 2>&1)"
     tribune kv get -token-file=new.token app/limit
     tribune keyring -list | grep -F "$(<new.key) [4/4]"
     dig +short @10.0.1.21 -p 8600 worker.service.consul SRV | grep 7070
+}
+
+# Must not be repeated, because a second attempt is always refused.
+bootstrap_is_refused() {
+    grep 'no longer allowed' <<<"$(consul acl bootstrap 2>&1)"
 }
