@@ -205,10 +205,14 @@ impl Site {
             // It asks the hosts in `retry_join` at its own server port.
             of_consul[servers].ports.server = of_consul[0].ports.server;
         }
-        let only_consul =
-            json!({"acl": {"tokens": {"initial_management": ROOT}}, "performance": {"raft_multiplier": 3}});
-        let consul =
-            TestCluster::launch(settings.clone(), of_consul, &merged(&shared, |_| only_consul.clone())).unwrap();
+        // Peerings need the gRPC port.
+        let only_consul = |_| {
+            json!({
+                "acl": {"tokens": {"initial_management": ROOT}}, "performance": {"raft_multiplier": 3},
+                "ports": {"grpc_tls": tribune_integration::free_port().unwrap()},
+            })
+        };
+        let consul = TestCluster::launch(settings.clone(), of_consul, &merged(&shared, only_consul)).unwrap();
         Self {
             consul,
             locations: settings.locations().unwrap(),

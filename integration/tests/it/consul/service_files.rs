@@ -47,8 +47,11 @@ fn assert_agent_has(root: Api, version: u8) {
 }
 
 /// Returns the output of a command that must fail, as one line.
+/// The files define a proxy of the mesh.
+const ACCEPT_PROXY: &str = "-accept=service-mesh";
+
 fn refusal(root: Api, command: &str) -> String {
-    root.cli(&["takeover", command]).unwrap_err().split_whitespace().collect::<Vec<_>>().join(" ")
+    root.cli(&["takeover", command, ACCEPT_PROXY]).unwrap_err().split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 #[test]
@@ -60,7 +63,7 @@ fn edits_and_deletions_survive_both_switches() {
     let root = Api(tribune.http(CLIENT), ROOT);
     for (version, command) in (1..).zip(["run", "undo", "run"]) {
         edit_both(&mut site, &mut tribune, version, &target);
-        root.cli(&["takeover", command]).unwrap();
+        root.cli(&["takeover", command, ACCEPT_PROXY]).unwrap();
         assert_agent_has(root, version);
     }
 }
@@ -89,7 +92,7 @@ fn a_switch_to_an_agent_with_other_files_is_refused() {
         }
 
         edit_both(&mut site, &mut tribune, version, &target);
-        root.cli(&["takeover", command]).unwrap();
+        root.cli(&["takeover", command, ACCEPT_PROXY]).unwrap();
         assert_agent_has(root, version);
     }
 }
@@ -99,11 +102,11 @@ fn a_switch_to_an_agent_with_other_files_is_refused() {
 fn undo_warns_of_edits_if_it_may_not_reload_consul() {
     let target = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut site = Site::start(1);
-    let mut tribune = site.start_proxies(&json!({"acl": {"tokens": {"agent_master": "unknown to Consul"}}}));
+    let mut tribune = site.start_proxies(&json!({"acl": {"tokens": {"agent_recovery": "unknown to Consul"}}}));
     let root = Api(tribune.http(CLIENT), ROOT);
     edit_both(&mut site, &mut tribune, 1, &target);
     for command in ["run", "undo", "run"] {
-        root.cli(&["takeover", command]).unwrap();
+        root.cli(&["takeover", command, ACCEPT_PROXY]).unwrap();
     }
 
     edit_both(&mut site, &mut tribune, 2, &target);
