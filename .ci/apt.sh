@@ -5,14 +5,14 @@ as_root() {
     if [ "$(id -u)" = 0 ]; then "$@"; else sudo -n "$@"; fi
 }
 
-# Debian 12 has no Consul, and builds Prometheus without Consul service discovery. Debian 11 has both. Only packages that
-# are requested as NAME/bullseye come from there.
+# Debian 12 builds Prometheus without Consul service discovery, which that of Debian 11 has. Only packages that are
+# requested as NAME/bullseye come from there.
 add_debian_11() {
     local list=/etc/apt/sources.list.d/tribune-ci-bullseye.list mirror
     mirror=$(cat /etc/apt/sources.list /etc/apt/sources.list.d/*.sources 2>/dev/null |
         grep -oE 'https?://[^ ]+/debian/?( |$)' | awk 'NR == 1 { print $1 }' || true)
     if ! grep -rqsE '^deb .* bullseye ' /etc/apt/sources.list /etc/apt/sources.list.d; then
-        [ -n "$mirror" ] || { echo "cannot install Prometheus and Consul: the apt sources name no Debian mirror" >&2; return 1; }
+        [ -n "$mirror" ] || { echo "cannot install Prometheus: the apt sources name no Debian mirror" >&2; return 1; }
         echo "deb $mirror bullseye main" | as_root tee "$list" >/dev/null
     fi
     printf 'Package: *\nPin: release n=bullseye\nPin-Priority: 100\n' |
