@@ -1,5 +1,5 @@
-//! Migration from Consul and comparisons with it, with real processes of both products. They are too slow for the gate,
-//! which runs only one; `.ci/consul` runs all.
+//! Migration from Consul and comparisons with it, with real processes of both products. The gate has no Consul, so
+//! `.ci/consul` runs them.
 //!
 //! Times are printed but never asserted.
 

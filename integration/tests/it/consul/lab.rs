@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tribune_integration::{
-    CertificateAuthority, Client, ClusterSettings, NodeLocation, Program, Request, Response, TestCluster, eventually,
+    CertificateAuthority, ClusterSettings, NodeLocation, Program, Request, Response, TestCluster, eventually,
     merge_json,
 };
 
@@ -27,10 +27,10 @@ const DISCOVERY_RULES: &str = r#"node_prefix "" { policy = "read" } service_pref
 const APP_RULES: &str = r#"key_prefix "app/" { policy = "write" } session_prefix "" { policy = "write" }
     service_prefix "" { policy = "write" } node_prefix "" { policy = "read" }"#;
 
-/// Returns the Consul binary in `TRIBUNE_TEST_CONSUL`, or else the installed one.
+/// Returns the Consul binary in `TRIBUNE_TEST_CONSUL`.
 pub(crate) fn consul() -> Program {
-    let path = std::env::var_os("TRIBUNE_TEST_CONSUL").map(PathBuf::from);
-    Program::Consul(path.unwrap_or_else(|| Client::find("consul").unwrap()))
+    let path = std::env::var_os("TRIBUNE_TEST_CONSUL").expect("set TRIBUNE_TEST_CONSUL to the path of Consul");
+    Program::Consul(path.into())
 }
 
 /// The HTTP API of an agent of either product, with a token.
