@@ -27,9 +27,12 @@ const MARKER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay between attempts to write it.
 const WRITE_RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// The services that the query names. Neither exists.
+/// The services that the query names. None exists.
 const SWITCHING: &str = "tribune-is-switching";
 const SWITCHED: &str = "tribune-is-in-charge";
+
+/// Replaces [`SWITCHED`] once nobody keeps this Consul current. Only `undo` in another datacenter tells them apart.
+const FINISHED: &str = "tribune-has-finished";
 
 const NO_RESPONSE: &str = "Consul did not respond in time";
 
@@ -98,26 +101,49 @@ impl ConsulApi {
         Ok(others.iter().cloned().zip(markers).collect())
     }
 
+    /// Returns whether another datacenter in Consul's federation has run `finish`.
+    pub(crate) async fn has_finished(&self, datacenter: &str) -> Result<bool, String> {
+        let service = self.marker_service(&format!("consistent&dc={}", PercentEncoded(datacenter))).await?;
+        Ok(service.as_deref() == Some(FINISHED))
+    }
+
     async fn execute_marker(&self, query: &str) -> Result<TakeoverMarker, String> {
-        let target = format!("/v1/query/{MARKER_QUERY}/execute?{query}");
-        let response = match timeout(MARKER_TIMEOUT, self.get(&target, &TokenSecret::ANONYMOUS)).await {
-            Ok(Err(failure)) if failure.text.contains("Query not found") => return Ok(TakeoverMarker::Absent),
-            response => response.or(Err(NO_RESPONSE))??,
-        };
-        let result: Value = serde_json::from_slice(response.body()).map_err(|error| error.to_string())?;
-        Ok(match result["Service"].as_str() {
+        Ok(match self.marker_service(query).await?.as_deref() {
             Some(SWITCHING) => TakeoverMarker::Switching,
-            Some(SWITCHED) => TakeoverMarker::Switched,
-            // A template has matched the name.
+            Some(SWITCHED | FINISHED) => TakeoverMarker::Switched,
+            // Any other service comes from a template that has matched the name.
             _ => TakeoverMarker::Absent,
         })
     }
 
-    /// Sets the marker. Retries, because Consul may just have restored a snapshot.
+    async fn marker_service(&self, query: &str) -> Result<Option<String>, String> {
+        let target = format!("/v1/query/{MARKER_QUERY}/execute?{query}");
+        let response = match timeout(MARKER_TIMEOUT, self.get(&target, &TokenSecret::ANONYMOUS)).await {
+            Ok(Err(failure)) if failure.text.contains("Query not found") => return Ok(None),
+            response => response.or(Err(NO_RESPONSE))??,
+        };
+        let result: Value = serde_json::from_slice(response.body()).map_err(|error| error.to_string())?;
+        Ok(result["Service"].as_str().map(str::to_owned))
+    }
+
     pub(crate) async fn write_marker(&self, marker: TakeoverMarker, token: &TokenSecret) -> Result<(), String> {
+        let service = match marker {
+            TakeoverMarker::Absent => None,
+            TakeoverMarker::Switching => Some(SWITCHING),
+            TakeoverMarker::Switched => Some(SWITCHED),
+        };
+        self.set_marker_service(service, token).await
+    }
+
+    pub(crate) async fn mark_finished(&self, token: &TokenSecret) -> Result<(), String> {
+        self.set_marker_service(Some(FINISHED), token).await
+    }
+
+    /// Retries, because Consul may just have restored a snapshot.
+    async fn set_marker_service(&self, service: Option<&str>, token: &TokenSecret) -> Result<(), String> {
         let mut reason = NO_RESPONSE.to_owned();
         let attempts = async {
-            while let Err(error) = self.try_write_marker(marker, token).await {
+            while let Err(error) = self.try_write_marker(service, token).await {
                 reason = error;
                 sleep(WRITE_RETRY_PAUSE).await;
             }
@@ -126,16 +152,11 @@ impl ConsulApi {
         written.map_err(|_| format!("cannot update the prepared query {MARKER_QUERY} in Consul: {reason}"))
     }
 
-    async fn try_write_marker(&self, marker: TakeoverMarker, token: &TokenSecret) -> Result<(), String> {
+    async fn try_write_marker(&self, service: Option<&str>, token: &TokenSecret) -> Result<(), String> {
         let response = self.get("/v1/query?consistent", token).await?;
         let queries: Vec<Value> = serde_json::from_slice(response.body()).map_err(|error| error.to_string())?;
         let id = queries.iter().find(|query| query["Name"] == MARKER_QUERY).and_then(|query| query["ID"].as_str());
-        let definition = |service: &str| json!({"Name": MARKER_QUERY, "Service": {"Service": service}}).to_string();
-        let body = match marker {
-            TakeoverMarker::Absent => None,
-            TakeoverMarker::Switching => Some(definition(SWITCHING)),
-            TakeoverMarker::Switched => Some(definition(SWITCHED)),
-        };
+        let body = service.map(|service| json!({"Name": MARKER_QUERY, "Service": {"Service": service}}).to_string());
         let (method, target) = match (id, &body) {
             (None, None) => return Ok(()),
             (None, Some(_)) => (Method::POST, "/v1/query".to_owned()),

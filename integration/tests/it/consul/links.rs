@@ -108,3 +108,21 @@ fn a_secondary_never_follows_an_idle_primary() {
     first.wait_for("/v1/agent/members?wan=1", |all| all.as_array().is_some_and(|all| all.iter().any(has_failed)));
     assert_route(first, "dc2 is reached through a link");
 }
+
+#[test]
+#[ignore = "needs Consul; run .ci/consul"]
+fn undo_warns_of_a_datacenter_that_has_finished() {
+    let dc1 = Site::start(1);
+    let dc2 = Site::start_secondary("dc2", &dc1);
+    let primary = start_beside(&dc1, &dc2);
+    let secondary = start_beside(&dc2, &dc1);
+    let first = Api(primary.http(0), ROOT);
+    let second = Api(secondary.http(0), ROOT);
+    switch(second, "run -accept=remote-writes");
+    switch(first, "run");
+    switch(second, "finish");
+
+    let refusal = first.cli(&["takeover", "undo", "-accept=remote-writes"]).unwrap_err();
+    assert!(refusal.contains("-accept=unreachable-datacenters"), "{refusal}");
+    switch(first, "finish");
+}

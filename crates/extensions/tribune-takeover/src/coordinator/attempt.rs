@@ -97,6 +97,9 @@ impl<'a> TakeoverAttempt<'a> {
         let advice = "One that has missed the switch needs Consul's data directory when it returns.";
         self.note(findings::about(FindingSeverity::Note, "Tribune agents that have failed", &failed, advice));
         self.coordinator.commit(self.term, state.finished()).await?;
+        if !state.is_finished {
+            Box::pin(self.publish_finish()).await;
+        }
         self.retire_refresh_token().await;
         Ok(())
     }

@@ -1,5 +1,6 @@
-//! Finds the datacenters and peers that would lose this one if its Consul stopped.
+//! Finds the datacenters and peers that would lose this one if its Consul stopped, and the reverse.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -9,7 +10,7 @@ use tribune_api::takeover::{FindingSeverity, TakeoverRisk};
 use super::attempt::TakeoverAttempt;
 use super::findings::{about, finding};
 use super::refresh_token::refresh_secret;
-use crate::marker::TakeoverMarker;
+use crate::marker::{RemoteMarkers, TakeoverMarker};
 
 /// Timeout for a list. Consul holds a request for 7 s during an election.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,6 +32,40 @@ impl TakeoverAttempt<'_> {
             );
             self.note([finding(DEPENDENT, text)]);
         }
+    }
+
+    /// Lets the other datacenters see that they can no longer depend on this Consul.
+    pub(super) async fn publish_finish(&self) {
+        if !self.was_alone_at_switch()
+            && let Err(reason) = self.config.consul.mark_finished(&self.request.token).await
+        {
+            let text = format!("Make sure that Consul is stopped, so that no other datacenter reads it: {reason}");
+            self.note([finding(FindingSeverity::Note, text)]);
+        }
+    }
+
+    /// Warns about the datacenters whose Consul this one would need after `undo`, but which is outdated or gone.
+    pub(super) async fn note_finished_datacenters(&self, markers: &RemoteMarkers) {
+        let mut names = BTreeSet::from_iter((self.config.linked_datacenters)());
+        names.extend(markers.keys().cloned());
+        names.remove(self.config.datacenter.as_str());
+        let mut lost = Vec::new();
+        for name in names {
+            let is_current = match markers.get(&name) {
+                Some(Ok(TakeoverMarker::Absent | TakeoverMarker::Switching)) => true,
+                Some(_) => self.config.consul.has_finished(&name).await == Ok(false),
+                None => false,
+            };
+            if !is_current {
+                lost.push(name);
+            }
+        }
+        self.note(about(
+            FindingSeverity::Warning(TakeoverRisk::UnreachableDatacenters),
+            "Datacenters that have finished, or that Consul does not reach over the WAN",
+            &lost,
+            "Requests with ?dc= would fail, or get outdated data while Consul still runs there.",
+        ));
     }
 
     /// With ACLs, `run` has created the refresh token if there was another site. Without them, only Consul knows.

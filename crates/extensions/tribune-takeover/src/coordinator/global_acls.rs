@@ -46,7 +46,8 @@ impl TakeoverAttempt<'_> {
             Ok(TakeoverMarker::Absent) => return Some(primary),
             Ok(_) => format!(
                 "Consul would replicate ACLs from the idle Consul in {primary}, and ACL changes made here would be \
-                 reverted. Revocations may be too. Run undo in {primary} first."
+                 reverted. Revocations may be too. Local tokens would lose the policies and roles that were created \
+                 since {primary} switched, even those that deny. Run undo in {primary} first."
             ),
             Err(reason) => format!("Consul may be unable to replicate current ACLs from {primary}: {reason}."),
         };

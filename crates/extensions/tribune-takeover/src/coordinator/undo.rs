@@ -49,6 +49,7 @@ impl TakeoverAttempt<'_> {
         let (foreign, origin) = read.await?;
         let markers = Box::pin(self.config.consul.read_remote_markers(self.config.datacenter.as_str())).await?;
         self.note_remote_writes(ActiveRegistry::Consul, &markers);
+        Box::pin(self.note_finished_datacenters(&markers)).await;
         let response = self.config.consul.get("/v1/agent/self", &self.request.token).await?;
         let agent: Value = serde_json::from_slice(response.body()).unwrap_or_default();
         self.note(findings::of_templated_policies(&agent, &self.coordinator.replica.state()));
