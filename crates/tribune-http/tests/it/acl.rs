@@ -247,7 +247,7 @@ async fn tokens_are_written_read_and_removed() {
         "TemplatedPolicies": [{"TemplateName": "builtin/dns"}],
     });
     let created = root.put("acl/token", body).await;
-    let expected = r#"{"AccessorID":*,"SecretID":*,"Description":"x","Policies":[{"ID":*,"Name":"ops"}],"Roles":[{"ID":*,"Name":"r"}],"ServiceIdentities":[{"ServiceName":"api","Datacenters":["dc2","dc1"]},{"ServiceName":"web"}],"NodeIdentities":[{"NodeName":"n","Datacenter":"dc1"}],"TemplatedPolicies":[{"TemplateID":"00000000-0000-0000-0000-000000000005","TemplateName":"builtin/dns"}],"Local":false,"ExpirationTime":*,"CreateTime":*,"Hash":*,"CreateIndex":*,"ModifyIndex":*}"#;
+    let expected = r#"{"AccessorID":*,"SecretID":*,"Description":"x","Policies":[{"ID":*,"Name":"ops"}],"Roles":[{"ID":*,"Name":"r"}],"ServiceIdentities":[{"ServiceName":"api","Datacenters":["dc1","dc2"]},{"ServiceName":"web","Datacenters":["dc2"]}],"NodeIdentities":[{"NodeName":"n","Datacenter":"dc1"}],"TemplatedPolicies":[{"TemplateID":"00000000-0000-0000-0000-000000000005","TemplateName":"builtin/dns"}],"Local":false,"ExpirationTime":*,"CreateTime":*,"Hash":*,"CreateIndex":*,"ModifyIndex":*}"#;
     assert_eq!(shape(&created), expected);
 
     let created = created.json();

@@ -117,12 +117,15 @@ fn topic_results(state: &State) -> BTreeMap<Topic, String> {
     topic_results
 }
 
-/// Returns every instance as text, by node and ID.
+/// Returns every instance as text, by node and ID. The spelling of the node's name decides who sees it.
 fn all_instances(state: &State) -> BTreeMap<(FoldedName, FoldedName), String> {
     let authority = Authority::unrestricted();
     let instances = state.view(&authority).nodes().flat_map(|node| node.instances());
     instances
-        .map(|it| ((it.node.value.name.folded(), it.service.value.id.folded()), format!("{:?}", it.service)))
+        .map(|it| {
+            let node = &it.node.value.name;
+            ((node.folded(), it.service.value.id.folded()), format!("{node} {:?}", it.service))
+        })
         .collect()
 }
 
