@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use tokio::time::Instant;
 use tracing::debug;
 use tribune_core::NodeName;
 use tribune_core::membership::{SYNC_STAGGER_PER_MEMBER, SyncLag};
@@ -20,6 +21,39 @@ const REQUESTED_SYNC_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum interval between scans of the members for stalled agents.
 const STALL_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Minimum interval between the tests that one agent's stalls cause. An agent that flaps then adds about as much load
+/// as the periodic sync in the largest datacenters, and less in others.
+const RETEST_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The stalls that this agent has seen.
+#[derive(Default)]
+struct StallHistory {
+    /// The members that were stalled at the last scan.
+    stalled: BTreeSet<String>,
+    /// When each member last caused a test of this agent's connection.
+    tested_at: BTreeMap<String, Instant>,
+}
+
+impl StallHistory {
+    /// Records a scan, and returns whether this agent must test its connection.
+    fn note_scan(&mut self, stalled: BTreeSet<String>, is_self_stalled: bool, now: Instant) -> bool {
+        self.tested_at.retain(|_, tested_at| now.duration_since(*tested_at) < RETEST_INTERVAL);
+        let mut needs_test = false;
+        for name in stalled.difference(&self.stalled) {
+            if !self.tested_at.contains_key(name) {
+                self.tested_at.insert(name.clone(), now);
+                needs_test = true;
+            }
+        }
+        // The fault was shared, and any of these members may be the first to notice its return.
+        if is_self_stalled {
+            self.tested_at.clear();
+        }
+        self.stalled = stalled;
+        needs_test
+    }
+}
+
 impl RunningNode {
     /// Starts a full sync whenever another member requests one, and tells them when the sync lags. Never returns.
     pub(crate) async fn follow_sync_requests(&self) {
@@ -31,19 +65,18 @@ impl RunningNode {
         );
     }
 
-    /// Tests this agent's own connection whenever another one stalls. The leader must learn whether most agents share
+    /// Tests this agent's own connection when another one stalls. The leader must learn whether most agents share
     /// the fault before it acts, and an idle agent would not notice for minutes.
     async fn follow_stalled_agents(&self) {
         let pool = &self.parts.lan_pool;
         let mut changes = pool.changes();
-        let mut known = BTreeSet::new();
+        let mut history = StallHistory::default();
         loop {
             changes.borrow_and_update();
-            let stalled = self.stalled_members();
-            if !stalled.is_subset(&known) {
+            let is_self_stalled = self.parts.local_agent.sync_progress().is_stalled();
+            if history.note_scan(self.stalled_members(), is_self_stalled, Instant::now()) {
                 self.request_staggered_sync("an agent has stalled").await;
             }
-            known = stalled;
             tokio::time::sleep(STALL_SCAN_INTERVAL).await;
             if changes.changed().await.is_err() {
                 return;
@@ -125,4 +158,35 @@ fn announced_states(servers: &[GossipMember]) -> BTreeMap<String, u64> {
         *latest = restored.max(*latest);
     }
     states
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each scan has its time in seconds, the stalled members, and whether a test follows. This agent is `self`.
+    fn check(scans: &[(u64, &str, bool)]) {
+        let start = Instant::now();
+        let mut history = StallHistory::default();
+        for &(seconds, names, expected) in scans {
+            let stalled = names.split_whitespace().map(str::to_owned).collect();
+            let now = start + Duration::from_secs(seconds);
+            assert_eq!(history.note_scan(stalled, names.contains("self"), now), expected, "at {seconds} s");
+        }
+    }
+
+    #[test]
+    fn a_flapping_agent_causes_one_sync_per_interval() {
+        check(&[(0, "a", true), (2, "", false), (4, "a", false), (6, "", false), (600, "a", true), (1800, "a", false)]);
+    }
+
+    #[test]
+    fn a_flapping_agent_does_not_hide_another_stall() {
+        check(&[(0, "a", true), (2, "", false), (4, "a b", true)]);
+    }
+
+    #[test]
+    fn a_shared_fault_is_detected_again() {
+        check(&[(0, "a", true), (12, "a self", true), (30, "a", false), (32, "", false), (60, "a", true)]);
+    }
 }
