@@ -209,9 +209,10 @@ impl Daemon {
         let name = self.node.settings.load().identity.name.clone();
         let updater = CoordinateUpdater::new(self.node.parts.role.catalog(), self.node.parts.authorities.clone(), name);
         let lan = self.node.parts.lan_pool.clone();
+        let takeover = self.node.parts.takeover.clone();
         let stop = self.stop_serving.clone();
         self.tasks.spawn(async move {
-            updater.run(lan, stop).await;
+            updater.run(lan, move || takeover.is_idle(), stop).await;
             "the coordinate updater"
         });
     }

@@ -47,10 +47,14 @@ impl CoordinateUpdater {
         Self { catalog, authorizer, node, previous, stored: None, rounds_since_read: 0, is_denied: false }
     }
 
-    /// Writes the pool's estimate regularly, until `stop`.
-    pub(crate) async fn run(mut self, pool: GossipPool, stop: CancellationToken) {
+    /// Writes the pool's estimate regularly, until `stop`. Pauses while `is_idle` says that Consul is in charge,
+    /// because only Consul knows the agent's token then.
+    pub(crate) async fn run(mut self, pool: GossipPool, is_idle: impl Fn() -> bool, stop: CancellationToken) {
         let mut pause = FIRST_ROUND_DELAY;
         while stop.run_until_cancelled(sleep(pause)).await.is_some() {
+            if is_idle() {
+                continue;
+            }
             let members = pool.members().len();
             let measured = pool.coordinate();
             // Without a measurement a node would seem to be near all others. Only one that is alone is at the origin.

@@ -29,6 +29,36 @@ const ACL_WAIT: Duration = Duration::from_secs(10);
 /// reported for just one hour (`tribune acl status`).
 const DNS_RENEWAL_INTERVAL: Duration = Duration::from_secs(600);
 
+/// Why the DNS token is useless.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum DnsTokenFault {
+    NotFound,
+    SeesNothing,
+}
+
+/// Reports each fault of the DNS token once.
+#[derive(Default)]
+struct DnsTokenWarnings {
+    reported: Option<DnsTokenFault>,
+}
+
+impl DnsTokenWarnings {
+    /// Returns the fault that `resolved` shows, if it is new. While Tribune is idle, Consul answers the lookups.
+    fn note_result(&mut self, resolved: &Result<Authority, AuthorizeError>, is_idle: bool) -> Option<DnsTokenFault> {
+        let fault = match resolved {
+            _ if is_idle => None,
+            Err(AuthorizeError::UnknownToken) => Some(DnsTokenFault::NotFound),
+            Ok(authority) if authority.source() != Some(&TokenSource::DownPolicy) => {
+                sees_nothing(authority).then_some(DnsTokenFault::SeesNothing)
+            }
+            // The down policy and a failed call say nothing about the token.
+            _ => return None,
+        };
+        let previous = std::mem::replace(&mut self.reported, fault);
+        if fault == previous { None } else { fault }
+    }
+}
+
 /// Returns whether the default policy is deny and no rule grants read access to any node or service.
 fn sees_nothing(authority: &Authority) -> bool {
     let Authority::Token(token) = authority else { return false };
@@ -41,8 +71,7 @@ impl RunningNode {
     /// Keeps DNS authorized with its token as the token or its permissions change.
     pub(crate) async fn follow_dns_authority(&self) {
         let mut tokens_changed = self.parts.tokens.subscribe();
-        let mut is_known = true;
-        let mut sees_something = true;
+        let mut warnings = DnsTokenWarnings::default();
         let mut renewals = interval_at(Instant::now() + DNS_RENEWAL_INTERVAL, DNS_RENEWAL_INTERVAL);
         loop {
             tokens_changed.mark_unchanged();
@@ -51,25 +80,22 @@ impl RunningNode {
             }
 
             let secret = self.parts.tokens.load().for_use(AgentTokenPurpose::Dns);
+            // Read first, because a result from before a switch says nothing about the imported tokens.
+            let is_idle = self.parts.takeover.is_idle();
             let resolved = self.parts.authorizer.authorize(&secret).await;
             let usable = resolved.as_ref().ok().filter(|authority| !self.is_denied_by_down_policy(authority));
-            // The down policy says nothing about the token.
-            if let Some(authority) = usable.filter(|it| it.source() != Some(&TokenSource::DownPolicy)) {
-                let is_blind = sees_nothing(authority);
-                if is_blind && sees_something {
-                    warn!(
-                        "the DNS token cannot read any node or service, so lookups return nothing: create one with \
-                         tribune acl setup, or set acl.tokens.dns"
-                    );
+            let is_about_to_be_created = || self.settings.load().data_dir.as_deref().is_some_and(is_setup_pending);
+            match warnings.note_result(&resolved, is_idle) {
+                Some(DnsTokenFault::SeesNothing) => warn!(
+                    "the DNS token cannot read any node or service, so lookups return nothing: create one with \
+                     tribune acl setup, or set acl.tokens.dns"
+                ),
+                Some(DnsTokenFault::NotFound) if !is_about_to_be_created() => {
+                    warn!("the DNS token was not found, so catalog lookups fail: set acl.tokens.dns");
                 }
-                sees_something = !is_blind;
+                Some(DnsTokenFault::NotFound) | None => {}
             }
 
-            let is_about_to_be_created = || self.settings.load().data_dir.as_deref().is_some_and(is_setup_pending);
-            if is_known && resolved == Err(AuthorizeError::UnknownToken) && !is_about_to_be_created() {
-                warn!("the DNS token was not found, so catalog lookups fail: set acl.tokens.dns");
-            }
-            is_known = resolved != Err(AuthorizeError::UnknownToken);
             match (&resolved, &self.parts.role) {
                 // Keep the last known permissions.
                 (Err(AuthorizeError::Call(_)), _) => {}
@@ -181,6 +207,20 @@ mod tests {
     use tribune_core::acl::{AccessLevel, Rights, TokenSecret};
 
     use super::*;
+
+    #[test]
+    fn dns_token_fault_is_reported_once_and_only_after_the_switch() {
+        let token = TokenAuthority::configured(TokenSecret::ANONYMOUS, Arc::new(Rights::new(DefaultPolicy::Deny, [])));
+        let cases = [
+            (Ok(Authority::Token(Arc::new(token))), DnsTokenFault::SeesNothing),
+            (Err(AuthorizeError::UnknownToken), DnsTokenFault::NotFound),
+        ];
+        for (resolved, fault) in cases {
+            let mut warnings = DnsTokenWarnings::default();
+            let reported = [true, false, false].map(|is_idle| warnings.note_result(&resolved, is_idle));
+            assert_eq!(reported, [None, Some(fault), None]);
+        }
+    }
 
     #[test]
     fn token_without_read_access_is_detected() {

@@ -131,6 +131,11 @@ impl TakeoverParts {
         self.participant.as_ref().is_some_and(|it| it.route() == TakeoverRoute::open(ActiveRegistry::Consul))
     }
 
+    /// Returns whether Consul is in charge, even if requests are held. Tribune may then lack every token.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.participant.as_ref().is_some_and(|participant| participant.route().registry == ActiveRegistry::Consul)
+    }
+
     pub(super) fn record_gauges(&self) {
         if let Some(TakeoverRoute { registry, paused, .. }) = self.participant.as_ref().map(|it| it.route()) {
             metrics::gauge!("tribune.takeover.proxying").set(f64::from(u8::from(registry == ActiveRegistry::Consul)));
