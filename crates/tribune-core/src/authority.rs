@@ -217,7 +217,8 @@ impl Authority {
             }
             Self::Unrestricted | Self::Anonymous | Self::Bearer(_) => None,
         };
-        PermissionDenied { accessor, permission }
+        let is_unresolved = self.source() == Some(&TokenSource::DownPolicy) && self.secret().is_some();
+        PermissionDenied { accessor, is_unresolved, permission }
     }
 
     /// Whether the caller may remove all keys that begin with `prefix`.
@@ -330,6 +331,18 @@ mod tests {
         assert_ne!(bearer("a", AccessLevel::Read), bearer("a", AccessLevel::Write));
         assert_ne!(bearer("a", AccessLevel::Read).to_bearer(), bearer("b", AccessLevel::Read).to_bearer());
         assert_ne!(Authority::anonymous(), Authority::unrestricted());
+    }
+
+    #[test]
+    fn denial_by_the_down_policy_does_not_call_a_token_anonymous() {
+        let message_for = |secret| {
+            let token = TokenAuthority::configured(secret, Arc::new(Rights::new(DefaultPolicy::Deny, [])));
+            let caller = Authority::Token(Arc::new(TokenAuthority { source: TokenSource::DownPolicy, ..token }));
+            caller.denial(Resource::Key, "a", Access::Read).to_string()
+        };
+        let message = message_for(TokenSecret::new("s3cret"));
+        assert!(message.starts_with("Permission denied: no server could verify the token"), "{message}");
+        assert!(message_for(TokenSecret::ANONYMOUS).starts_with(PermissionDenied::OF_ANONYMOUS));
     }
 
     #[test]

@@ -58,8 +58,12 @@ impl fmt::Display for Permission {
 /// The caller lacks a permission. Clients match on the message, which never contains a secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PermissionDenied {
-    /// The token's accessor ID, or `None` if the request had no token.
+    /// The token's accessor ID, or `None` if the request had no token or it is unresolved.
     pub accessor: Option<AclId>,
+    /// Whether the request had a token, but `acl.down_policy` decided because no server could resolve it.
+    /// Only servers exchange this type, and they resolve every token.
+    #[serde(skip)]
+    pub is_unresolved: bool,
     /// The missing permission.
     pub permission: Permission,
 }
@@ -76,6 +80,11 @@ impl fmt::Display for PermissionDenied {
             Some(accessor) => {
                 write!(f, "Permission denied: token with AccessorID '{accessor}' lacks permission {permission}")
             }
+            None if self.is_unresolved => write!(
+                f,
+                "Permission denied: no server could verify the token, and acl.down_policy does not grant \
+                 {permission}. Retry when this agent reaches a server."
+            ),
             None => write!(
                 f,
                 "{} {permission}. The anonymous token is used implicitly when a request does not specify a token.",
