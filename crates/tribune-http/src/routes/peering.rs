@@ -147,7 +147,7 @@ impl PeerObservation {
         };
         let index = view.state().index_of(&Topic::Federation).0;
         PeeringBody {
-            id: self.cluster.clone().unwrap_or_default(),
+            id: self.cluster.as_deref().map(peering_id).unwrap_or_default(),
             name: self.name.to_string(),
             state: state.to_owned(),
             stream_status: PeeringStreamStatus {
@@ -159,6 +159,11 @@ impl PeerObservation {
             remote: PeeringRemote { partition: String::new(), datacenter: self.name.to_string() },
         }
     }
+}
+
+/// Formats a cluster ID as a UUID, which is what Consul's peering IDs are.
+fn peering_id(cluster: &str) -> String {
+    uuid::Uuid::try_parse(cluster).map_or_else(|_| cluster.to_owned(), |id| id.to_string())
 }
 
 fn list_without_servers<'a>(services: impl Iterator<Item = &'a ServiceName>) -> Option<Vec<String>> {

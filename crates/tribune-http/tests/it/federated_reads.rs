@@ -446,10 +446,11 @@ async fn a_prepared_query_of_a_peer_ignores_local_instances() {
 async fn a_watcher_of_the_peerings_sees_a_datacenter_fail() {
     let (node, far, catalogs) = start(EntrySettings::default()).await;
     let mut entry = DatacenterEntry::new(DatacenterName::new("dc2").unwrap());
-    entry.cluster = Some(ClusterId("far".into()));
+    entry.cluster = Some(ClusterId("6ba7b8109dad11d180b400c04fd430c8".into()));
     node.others.reachable.lock().unwrap().push(entry);
 
     let peer = node.get("/v1/peering/DC2").await.json();
+    assert_eq!(peer["ID"], "6ba7b810-9dad-11d1-80b4-00c04fd430c8");
     assert_eq!(peer["State"], "ACTIVE");
     assert_eq!(peer["StreamStatus"], json!({"ImportedServices": ["web"], "ExportedServices": null}));
     assert_eq!(node.get("/v1/peering/dc1").await.status, 404);
