@@ -265,6 +265,7 @@ impl<'a> ConsulRefresher<'a> {
             agents: agents.iter().map(|(name, _)| name.folded()).collect(),
             lock_holder: self.lock_holder(&archived, token).await?,
             has_acls: refresh_secret(state).is_some(),
+            // Consul does not follow a promotion. Its secondaries still get revocations only from this primary.
             is_primary: config.primary == config.datacenter,
         });
         let sent = SentState {

@@ -465,6 +465,15 @@ mod tests {
     }
 
     #[test]
+    fn lost_writes_are_a_warning_that_scripts_can_read() {
+        let mut status = healthy_status();
+        status.idle_consul.get_or_insert_default().lost_writes_found_by = Some("alpha".to_owned());
+        let report = report(&status);
+        assert!(report.starts_with("dc1: healthy") && report.contains("Warning: Writes have reached"), "{report}");
+        assert_eq!(serde_json::to_value(&status).unwrap()["IdleConsul"]["LostWritesFoundBy"], "alpha");
+    }
+
+    #[test]
     fn only_faults_of_the_registry_change_the_verdict() {
         let expect = |change: fn(&mut ClusterStatus), verdict: &str, text: &str| {
             let mut status = healthy_status();
