@@ -22,7 +22,7 @@ impl Client {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let dirs = std::env::split_paths(&path).chain(EXTRA_DIRS.map(PathBuf::from));
         let found = dirs.map(|dir| dir.join(name)).find(|file| file.is_file());
-        found.with_context(|| format!("this test needs {name} in PATH: install it, as .ci/run does on Debian"))
+        found.with_context(|| format!("this test needs {name} in PATH: install it, as the scripts in .ci do on Debian"))
     }
 
     /// Starts the program with its output redirected to the file `log`.

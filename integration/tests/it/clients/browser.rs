@@ -64,7 +64,7 @@ fn address(node: &TestNode, path: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs a client; run .ci/run"]
+#[ignore = "needs a client; run .ci/docs"]
 fn every_page_is_readable_on_every_screen() {
     let node = start();
     let browser = Browser::start(node.dir()).unwrap();
