@@ -40,6 +40,13 @@ pub(crate) struct Authorized<T: ?Sized> {
     pub(crate) client: RenderingClient,
 }
 
+impl<T: ?Sized> Authorized<T> {
+    /// Returns a handle to the state that can outlive the request.
+    pub(crate) fn shared_state(&self) -> Arc<T> {
+        Arc::clone(&self.state)
+    }
+}
+
 impl<T: ?Sized> Deref for Authorized<T> {
     type Target = T;
 

@@ -12,6 +12,7 @@ pub(crate) mod list_filter;
 pub(crate) mod live_entries;
 pub(crate) mod lookup_counters;
 pub(crate) mod options;
+pub(crate) mod parsed_read;
 pub(crate) mod plan;
 pub(crate) mod plan_cache;
 pub(crate) mod reading_client;

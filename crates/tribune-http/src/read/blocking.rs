@@ -107,7 +107,7 @@ pub(crate) struct DatacenterContext {
     pub(crate) restore_permit: Semaphore,
     /// Prepared queries without a name are written one at a time.
     pub(crate) session_query_permit: Semaphore,
-    response_cache: ResponseCache,
+    pub(super) response_cache: ResponseCache,
     pub(crate) jitter: WaitJitter,
     pub(crate) index_clock: IndexClock,
     pub(crate) lookup_labels: LookupLabels,
@@ -399,7 +399,7 @@ impl DatacenterContext {
     /// notes omissions. `is_shared` tells that nothing in this version is hidden from the caller.
     pub(crate) async fn render_version<R>(
         &self,
-        key: ResponseKey,
+        entry: Arc<ResponseCacheEntry>,
         version: u64,
         is_shared: bool,
         client: &RenderingClient,
@@ -408,7 +408,6 @@ impl DatacenterContext {
     where
         R: FnOnce(&AtomicBool) -> Result<Vec<u8>, ApiError> + Send + 'static,
     {
-        let entry = Box::pin(self.response_cache.entry(key)).await;
         let RenderingSource { entry: source, is_first_use } = if is_shared {
             RenderingSource::shared(&self.response_cache, &entry, version).await
         } else {

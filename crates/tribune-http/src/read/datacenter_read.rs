@@ -1,8 +1,7 @@
 //! The extractor for read requests, which handlers use to respond through the datacenter's response cache.
 
 use std::ops::Deref;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
 
 use axum::extract::FromRequestParts;
 use axum::response::{IntoResponse, Response};
@@ -12,21 +11,20 @@ use http::header::CACHE_CONTROL;
 use http::request::Parts;
 use tribune_api::headers::CacheControl;
 use tribune_api::{AddressTranslation, ApiError, Layout, ReadOptions};
-use tribune_core::federation::{RemoteCatalogs, RemoteWatch};
 use tribune_core::prepared_query::NEAR_AGENT;
 use tribune_core::state::View;
-use tribune_core::{Authority, DatacenterName, FoldedName, Index, State, Topic};
+use tribune_core::{Authority, DatacenterName, Index, State};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::read::blocking::{CachedRendering, EFFECTIVE_CONSISTENCY, Renderer};
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::options::EffectiveReadOptions;
-use crate::read::plan::ReadPlan;
+use crate::read::parsed_read::ParsedRead;
+use crate::read::plan::{MirrorListing, PlanSource, ReadPlan};
 use crate::read::reading_client::ReadingClient;
 use crate::response::{JsonBody, takes_gzip};
 use crate::server_context::ServerContext;
-use crate::service_clients::{ServiceClient, WaitingServiceClient};
 
 /// Renders a response as JSON in the requested layout.
 pub(crate) trait RenderJson: Fn(View<'_>, Layout) -> Result<Vec<u8>, ApiError> + Send + Sync + 'static {}
@@ -39,19 +37,14 @@ pub(crate) struct DatacenterRead {
     pub(crate) query: Query,
     /// The options in the request.
     pub(crate) requested: ReadOptions,
-    /// The options in effect.
-    pub(crate) options: EffectiveReadOptions,
-    pub(crate) takes_gzip: bool,
-    /// The directives of a `?cached` request. Boxed because few requests have any, and blocking queries hold this.
-    cache_control: Option<Box<CacheControl>>,
-    client: ReadingClient,
+    parsed: ParsedRead,
 }
 
 impl Deref for DatacenterRead {
-    type Target = ServerContext;
+    type Target = ParsedRead;
 
-    fn deref(&self) -> &ServerContext {
-        &self.context
+    fn deref(&self) -> &ParsedRead {
+        &self.parsed
     }
 }
 
@@ -65,8 +58,16 @@ impl FromRequestParts<Guarded<ServerContext>> for DatacenterRead {
         let options = EffectiveReadOptions::new(&requested, parts, &context);
         let directives = parts.headers.get(CACHE_CONTROL).and_then(|it| it.to_str().ok()).filter(|_| requested.cached);
         let cache_control = directives.map(CacheControl::parse).transpose()?.map(Box::new);
-        let client = ReadingClient::of(&parts.extensions, &parts.headers);
-        Ok(Self { context, query, requested, options, takes_gzip: takes_gzip(&parts.headers), cache_control, client })
+        let parsed = ParsedRead {
+            server_context: context.shared_state(),
+            options,
+            wants_cached: requested.cached,
+            takes_gzip: takes_gzip(&parts.headers),
+            cache_control,
+            client: ReadingClient::of(&parts.extensions, &parts.headers),
+            planned_entry: OnceLock::new(),
+        };
+        Ok(Self { context, query, requested, parsed })
     }
 }
 
@@ -81,37 +82,6 @@ impl DatacenterRead {
         let state = self.read_state().await?;
         let authority = self.dc.current_authority(&state, &self.context.authority).await?;
         Ok((state, authority))
-    }
-
-    /// Returns whether the request's `Cache-Control` allows data of this age, which cannot be confirmed.
-    pub(crate) fn accepts_stale(&self, age: Duration) -> bool {
-        let Some(control) = &self.cache_control else { return true };
-        let is_fresh = !control.must_revalidate && control.max_age.is_some_and(|max| age <= max);
-        let is_strict = control.must_revalidate || control.max_age.is_some();
-        is_fresh || control.stale_if_error.map_or(!is_strict, |max| age <= max)
-    }
-
-    /// Counts this request for a local service. A blocking query counts as waiting until the result is dropped.
-    pub(crate) fn note_service_client(&self, service: &FoldedName) -> Option<WaitingServiceClient> {
-        let client = self.client.note_request(&self.dc.service_clients, service);
-        client.filter(|_| self.options.index > Index(0)).map(ServiceClient::wait)
-    }
-
-    /// Returns the source of remote instances. Their datacenter counts the read as a use, unless it is the web UI's.
-    pub(crate) fn remote_instances(&self) -> Option<Arc<dyn RemoteCatalogs>> {
-        let server = &self.server;
-        if self.client.is_web_ui() { server.remote_catalogs_for_inspection() } else { server.remote_catalogs() }
-    }
-
-    /// Returns the watch for a read of one other datacenter. A `?stale` one does not end with a partition, so only a
-    /// `?cached` one has to notice that promptly.
-    pub(crate) fn remote_watch(&self, datacenter: &DatacenterName, topic: Topic) -> RemoteWatch {
-        let caller = self.context.authority.clone();
-        RemoteWatch { datacenters: vec![datacenter.clone()], topic, caller, is_prompt: self.requested.cached }
-    }
-
-    pub(crate) fn is_for_web_ui(&self) -> bool {
-        self.client.is_web_ui()
     }
 
     /// Responds to a query.
@@ -161,18 +131,42 @@ impl DatacenterRead {
     ) -> BoxFuture<'_, Result<Response, Error>> {
         let (query, render) = self.complete(query, render);
         Box::pin(async move {
-            // The URL of a blocking query is rarely repeated, and `_agent` is a different node for each origin.
-            let is_repeatable = self.options.index == Index(0) && self.query.get_non_empty("near") != Some(NEAR_AGENT);
-            let planned = is_repeatable.then(|| (query.clone(), Arc::clone(&render)));
+            // The cache entry has the key.
+            let without_key = || Box::new(CacheableQuery { key: String::new(), ..query.clone() });
+            let planned = self.is_repeatable().then(|| (without_key(), Arc::clone(&render)));
             let shared = self.execute(self.read_state().await?, query, render).await?;
             let mut response = self.dc.to_response(&shared, &self.options, self.takes_gzip).await;
             finish(&mut response);
             if let Some((query, render)) = planned {
-                let plan = ReadPlan::new(&self.dc, &self.options, query, render, finish, &shared);
+                let plan = ReadPlan::new(self, PlanSource::Local { query, render, finish }, &shared.entry);
                 response.extensions_mut().insert(plan);
             }
             Ok(response)
         })
+    }
+
+    /// Like `respond_with_plan`, for this server's copy of another datacenter.
+    pub(crate) fn respond_from_mirror(
+        &self,
+        datacenter: DatacenterName,
+        listing: Arc<dyn MirrorListing>,
+    ) -> BoxFuture<'_, Result<Response, Error>> {
+        Box::pin(async move {
+            let mut response = Arc::clone(&listing).respond(self, &datacenter).await?;
+            if self.is_repeatable()
+                && let Some(entry) = self.planned_entry.get()
+            {
+                let entered_in = self.context.origin.datacenter.clone();
+                let plan = ReadPlan::new(self, PlanSource::Mirror { datacenter, listing, entered_in }, entry);
+                response.extensions_mut().insert(plan);
+            }
+            Ok(response)
+        })
+    }
+
+    /// The URL of a blocking query is rarely repeated, and `_agent` is a different node for each origin.
+    fn is_repeatable(&self) -> bool {
+        self.options.index == Index(0) && self.query.get_non_empty("near") != Some(NEAR_AGENT)
     }
 
     /// Inserts the headers of a read of keys or sessions.

@@ -1,5 +1,5 @@
 //! Reads that involve other datacenters: their scope, their shared renderings, and the headers that mark a response as
-//! stale or incomplete. They never have a read plan, because their responses do not follow the local state.
+//! stale or incomplete.
 
 use std::hash::{BuildHasher, Hash};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::limits::RENDERED_INLINE_BYTES_MAX;
 use crate::read::blocking::{AGE, CACHE, CACHE_HIT, CachedRendering};
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
-use crate::read::response_cache::ResponseKey;
+use crate::read::parsed_read::ParsedRead;
 use crate::read::shared_rendering::reads_whole_catalog;
 use crate::server_context::ServerContext;
 
@@ -96,7 +96,7 @@ impl FederatedScope {
 impl FederatedResponse {
     /// Renders the records that `query` is about, unless the same versions have been rendered before.
     pub(crate) async fn render(
-        read: &DatacenterRead,
+        read: &ParsedRead,
         query: &CacheableQuery,
         records: FederatedRecords,
         render: impl FnOnce(&[FoundRecords], &AtomicBool) -> Result<Vec<u8>, ApiError> + Send + 'static,
@@ -111,9 +111,9 @@ impl FederatedResponse {
             stable_hash((before, &part.datacenter, (!is_shared).then_some(&part.authority), version))
         });
 
-        let authority = parts.first().map_or(&read.context.authority, |part| &part.authority).clone();
+        let authority = parts.first().map_or(&read.options.authority, |part| &part.authority);
         let is_provisional = parts.iter().any(|part| part.state.is_provisional());
-        let key = ResponseKey { authority, query: query.key.clone(), is_provisional };
+        let entry = read.cache_entry(authority, &query.key, is_provisional).await;
 
         let prepare = move || {
             let bytes =
@@ -121,7 +121,7 @@ impl FederatedResponse {
             let is_large = query.is_slow || parts.iter().map(bytes).sum::<usize>() >= RENDERED_INLINE_BYTES_MAX;
             (is_large, move |omission: &AtomicBool| render(&parts, omission))
         };
-        let shared = read.dc.render_version(key, version, is_shared, &read.options.client, prepare).await?;
+        let shared = read.dc.render_version(entry, version, is_shared, &read.options.client, prepare).await?;
         Ok(Self { shared, unreachable, age, signal: 0 })
     }
 
@@ -133,7 +133,7 @@ impl FederatedResponse {
     }
 
     /// Builds the response with the rendered body.
-    pub(crate) async fn into_response_at(mut self, read: &DatacenterRead, index: Index) -> Response {
+    pub(crate) async fn into_response_at(mut self, read: &ParsedRead, index: Index) -> Response {
         self.shared.index = index;
         let mut response = read.dc.to_response(&self.shared, &read.options, read.takes_gzip).await;
         self.insert_marks(read, response.headers_mut());
@@ -141,7 +141,7 @@ impl FederatedResponse {
     }
 
     /// Inserts the headers that mark a response as incomplete or stale, if it is.
-    pub(crate) fn insert_marks(&self, read: &DatacenterRead, headers: &mut HeaderMap) {
+    pub(crate) fn insert_marks(&self, read: &ParsedRead, headers: &mut HeaderMap) {
         if !self.unreachable.is_empty() {
             let names: Vec<&str> = self.unreachable.iter().map(DatacenterName::as_str).collect();
             headers.extend(HeaderValue::from_str(&names.join(",")).ok().map(|names| (UNREACHABLE, names)));

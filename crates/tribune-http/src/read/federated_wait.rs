@@ -17,6 +17,7 @@ use crate::read::blocking::{KNOWN_LEADER, LAST_CONTACT, WaitingQuery};
 use crate::read::content_index::{describes_content, next_content_index};
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::FederatedResponse;
+use crate::read::parsed_read::ParsedRead;
 use crate::read::response_cache::{RenderedJson, ResponseCacheEntry};
 
 /// Maximum wait of a client whose index is ahead of the cache. The cache lags by a second at most, so after this time
@@ -56,7 +57,7 @@ struct RemoteCacheWait {
 }
 
 impl RemoteCacheWait {
-    fn new(read: &DatacenterRead) -> Self {
+    fn new(read: &ParsedRead) -> Self {
         let wait = read.dc.jitter.add_to(read.options.wait);
         Self { known: read.options.index, seen: None, started: Instant::now(), wait, _counted: read.dc.count_waiting() }
     }
@@ -170,7 +171,7 @@ where
 /// Responds to a read of one other datacenter. `evaluate` renders the cached data for a caller, and returns it with its
 /// index there. The local state is not read, so this needs no leader.
 pub(crate) async fn respond_from_remote_cache<F>(
-    read: &DatacenterRead,
+    read: &ParsedRead,
     remote: &dyn RemoteCatalogs,
     mut watch: RemoteWatch,
     evaluate: impl Fn(Authority) -> F,
@@ -179,7 +180,7 @@ where
     F: Future<Output = Result<(FederatedResponse, Index), Error>>,
 {
     let known = read.options.index;
-    let mut caller = read.context.authority.clone();
+    let mut caller = read.options.authority.clone();
     let mut waiting = None;
     // The entry has no state, but the body on which the next delta is based.
     let mut _last_entry;
@@ -216,7 +217,7 @@ where
 }
 
 /// Returns the index of a response whose data has the index `at_source` in its datacenter.
-fn cached_index(read: &DatacenterRead, federated: &FederatedResponse, at_source: Index) -> Index {
+fn cached_index(read: &ParsedRead, federated: &FederatedResponse, at_source: Index) -> Index {
     if read.dc.authorizer.default_policy().is_none() {
         // Never 0, which clients interpret as a non-blocking query.
         return at_source.clamp(Index(1), Index::MAX);
@@ -231,13 +232,13 @@ fn cached_index(read: &DatacenterRead, federated: &FederatedResponse, at_source:
 }
 
 /// Returns the index for content that is new to the client.
-fn issue_content_index(read: &DatacenterRead, entry: &ResponseCacheEntry, hash: u64) -> Index {
+fn issue_content_index(read: &ParsedRead, entry: &ResponseCacheEntry, hash: u64) -> Index {
     let now = read.dc.index_clock.tick_at(SystemTime::now());
     next_content_index(read.options.index, entry.content_index.advance(now, hash), hash)
 }
 
 /// Builds the response from another datacenter's cached data. The leader headers describe that datacenter.
-pub(super) async fn cached_response(read: &DatacenterRead, federated: FederatedResponse, index: Index) -> Response {
+pub(super) async fn cached_response(read: &ParsedRead, federated: FederatedResponse, index: Index) -> Response {
     let age = federated.age;
     let mut response = federated.into_response_at(read, index).await;
     let behind = u64::try_from(age.unwrap_or_default().as_millis()).unwrap_or(u64::MAX);

@@ -13,9 +13,9 @@ use tribune_core::{Authority, Index, reauthorize_after};
 
 use crate::error::Error;
 use crate::read::blocking::LAST_CONTACT;
-use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::FederatedResponse;
 use crate::read::federated_wait::{CACHE_CATCH_UP_MAX, cached_response};
+use crate::read::parsed_read::ParsedRead;
 use crate::read::response_cache::RenderedJson;
 
 /// A response extension for a stale read of another datacenter that has to be forwarded after all.
@@ -61,7 +61,7 @@ impl StaleIndexes {
 
 /// Responds to a stale read of one other datacenter. `evaluate` renders the copy for a caller, if it can answer.
 pub(crate) async fn respond_from_stale_copy<F>(
-    read: &DatacenterRead,
+    read: &ParsedRead,
     remote: &dyn RemoteCatalogs,
     mut watch: RemoteWatch,
     evaluate: impl Fn(Authority) -> F,
@@ -128,7 +128,7 @@ where
     }
 }
 
-async fn stale_response(read: &DatacenterRead, federated: FederatedResponse, index: Index, age: Duration) -> Response {
+async fn stale_response(read: &ParsedRead, federated: FederatedResponse, index: Index, age: Duration) -> Response {
     let mut response = cached_response(read, federated, index).await;
     let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
     response.headers_mut().insert(LAST_CONTACT, HeaderValue::from(age_ms));

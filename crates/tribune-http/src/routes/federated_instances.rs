@@ -23,6 +23,8 @@ use crate::read::federated::{
     AddressPolicy, FederatedResponse, FederatedScope, remote_read_error, unknown_group_error,
 };
 use crate::read::federated_wait::{FederatedEvaluation, LocalDependency, respond_from_remote_cache, wait_for_content};
+use crate::read::parsed_read::ParsedRead;
+use crate::read::plan::MirrorListing;
 use crate::read::selection::{CompiledFilter, ListSelection};
 use crate::read::stale_copy::respond_from_stale_copy;
 
@@ -75,31 +77,35 @@ pub(super) fn list_federated_instances(
     let layout = read.query.layout;
     let listing = Arc::new(InstanceListing { form, service, selection, query, addresses, layout });
     match scope {
-        FederatedScope::Cached(datacenter) => Box::pin(listing.respond_cached(read, datacenter)),
+        FederatedScope::Cached(datacenter) => read.respond_from_mirror(datacenter, listing),
         FederatedScope::Group(group) => Box::pin(listing.respond_combined(read, SearchScope::Group(group))),
         FederatedScope::All => Box::pin(listing.respond_combined(read, SearchScope::All)),
     }
 }
 
-impl InstanceListing {
-    async fn respond_cached(
+impl MirrorListing for InstanceListing {
+    fn respond<'a>(
         self: Arc<Self>,
-        read: &DatacenterRead,
-        datacenter: DatacenterName,
-    ) -> Result<Response, Error> {
-        let remote = read.remote_instances().ok_or_else(|| ApiError::server_error(NO_PATH_TO_DATACENTER))?;
-        let watch = read.remote_watch(&datacenter, Topic::Service(self.service.clone()));
-        if !read.requested.cached {
-            let evaluate = |caller| self.read_stale(read, &*remote, &datacenter, caller);
-            return respond_from_stale_copy(read, &*remote, watch, evaluate).await;
-        }
-        respond_from_remote_cache(read, &*remote, watch, |caller| self.read_cached(read, &*remote, &datacenter, caller))
-            .await
+        read: &'a ParsedRead,
+        datacenter: &'a DatacenterName,
+    ) -> BoxFuture<'a, Result<Response, Error>> {
+        Box::pin(async move {
+            let remote = read.remote_instances().ok_or_else(|| ApiError::server_error(NO_PATH_TO_DATACENTER))?;
+            let watch = read.remote_watch(datacenter, Topic::Service(self.service.clone()));
+            if !read.wants_cached {
+                let evaluate = |caller| self.read_stale(read, &*remote, datacenter, caller);
+                return respond_from_stale_copy(read, &*remote, watch, evaluate).await;
+            }
+            let evaluate = |caller| self.read_cached(read, &*remote, datacenter, caller);
+            respond_from_remote_cache(read, &*remote, watch, evaluate).await
+        })
     }
+}
 
+impl InstanceListing {
     async fn read_stale(
         self: &Arc<Self>,
-        read: &DatacenterRead,
+        read: &ParsedRead,
         remote: &dyn RemoteCatalogs,
         datacenter: &DatacenterName,
         caller: Authority,
@@ -111,7 +117,7 @@ impl InstanceListing {
 
     async fn read_cached(
         self: &Arc<Self>,
-        read: &DatacenterRead,
+        read: &ParsedRead,
         remote: &dyn RemoteCatalogs,
         datacenter: &DatacenterName,
         caller: Authority,
@@ -123,7 +129,7 @@ impl InstanceListing {
 
     async fn render_copy(
         self: &Arc<Self>,
-        read: &DatacenterRead,
+        read: &ParsedRead,
         found: FoundRecords,
         index: Index,
     ) -> Result<FederatedResponse, Error> {
@@ -204,7 +210,7 @@ impl InstanceListing {
 
     async fn render_records(
         self: &Arc<Self>,
-        read: &DatacenterRead,
+        read: &ParsedRead,
         records: FederatedRecords,
     ) -> Result<FederatedResponse, Error> {
         let listing = Arc::clone(self);

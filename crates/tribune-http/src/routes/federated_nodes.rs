@@ -1,11 +1,12 @@
 //! `/v1/catalog/nodes` for a stale read of another datacenter, from this server's copy of it.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use axum::response::Response;
 use futures::future::BoxFuture;
 use tribune_api::render::NodeJson;
-use tribune_api::{ApiError, json};
+use tribune_api::{AddressTranslation, ApiError, Layout, json};
 use tribune_core::federation::{CopyPosition, FederatedRecords, RemoteCatalogs};
 use tribune_core::{Authority, DatacenterName, FoundRecords, Topic};
 
@@ -13,8 +14,18 @@ use crate::error::Error;
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::{AddressPolicy, FederatedResponse, FederatedScope};
+use crate::read::parsed_read::ParsedRead;
+use crate::read::plan::MirrorListing;
 use crate::read::selection::ListSelection;
 use crate::read::stale_copy::respond_from_stale_copy;
+
+/// A request for the nodes of another datacenter.
+struct NodeListing {
+    selection: ListSelection,
+    query: CacheableQuery,
+    addresses: AddressTranslation,
+    layout: Layout,
+}
 
 /// Responds with the selected nodes of `datacenter`. `query` describes the same request to the local datacenter.
 pub(super) fn list_stale_nodes(
@@ -23,25 +34,38 @@ pub(super) fn list_stale_nodes(
     mut query: CacheableQuery,
 ) -> BoxFuture<'_, Result<Response, Error>> {
     FederatedScope::Cached(datacenter.clone()).complete_query(read, &mut query);
-    Box::pin(async move {
-        let remote = read.require_remote_catalogs()?;
-        let watch = read.remote_watch(&datacenter, Topic::Nodes);
-        let evaluate = |caller| read_stale(read, &query, &*remote, &datacenter, caller);
-        respond_from_stale_copy(read, &*remote, watch, evaluate).await
-    })
+    let selection = ListSelection::new(read);
+    let addresses = AddressPolicy::of(read).translation_for(&datacenter);
+    let listing = NodeListing { selection, query, addresses, layout: read.query.layout };
+    read.respond_from_mirror(datacenter, Arc::new(listing))
+}
+
+impl MirrorListing for NodeListing {
+    fn respond<'a>(
+        self: Arc<Self>,
+        read: &'a ParsedRead,
+        datacenter: &'a DatacenterName,
+    ) -> BoxFuture<'a, Result<Response, Error>> {
+        Box::pin(async move {
+            let remote = read.require_remote_catalogs()?;
+            let watch = read.remote_watch(datacenter, Topic::Nodes);
+            let evaluate = |caller| read_stale(read, &self, &*remote, datacenter, caller);
+            respond_from_stale_copy(read, &*remote, watch, evaluate).await
+        })
+    }
 }
 
 async fn read_stale(
-    read: &DatacenterRead,
-    query: &CacheableQuery,
+    read: &ParsedRead,
+    listing: &NodeListing,
     remote: &dyn RemoteCatalogs,
     datacenter: &DatacenterName,
     caller: Authority,
 ) -> Result<Option<(FederatedResponse, CopyPosition)>, Error> {
     let Ok(found) = remote.read_stale_nodes(datacenter, &caller).await else { return Ok(None) };
-    let selection = ListSelection::new(read);
-    let addresses = AddressPolicy::of(read).translation_for(datacenter);
-    let layout = read.query.layout;
+    let selection = listing.selection.clone();
+    let addresses = listing.addresses;
+    let layout = listing.layout;
     let render = move |parts: &[FoundRecords], omission: &AtomicBool| -> Result<Vec<u8>, ApiError> {
         let filter = selection.compile_filter::<NodeJson<'_>>()?;
         let mut entries = Vec::new();
@@ -56,6 +80,6 @@ async fn read_stale(
         }
         json::list_to_vec(entries, layout)
     };
-    let response = FederatedResponse::render(read, query, FederatedRecords::of(found.value), render).await?;
+    let response = FederatedResponse::render(read, &listing.query, FederatedRecords::of(found.value), render).await?;
     Ok(Some((response, found.position)))
 }

@@ -16,8 +16,15 @@ use crate::read::cacheable_query::{CacheableQuery, is_large};
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::{FederatedResponse, FederatedScope, remote_read_error, stable_hash};
 use crate::read::federated_wait::{FederatedEvaluation, LocalDependency, respond_from_remote_cache, wait_for_content};
-use crate::read::response_cache::ResponseKey;
+use crate::read::parsed_read::ParsedRead;
+use crate::read::plan::MirrorListing;
 use crate::read::stale_copy::respond_from_stale_copy;
+
+/// A request for the names and tags of services.
+struct ServiceListing {
+    query: CacheableQuery,
+    layout: Layout,
+}
 
 /// The lists of services that a response merges.
 #[derive(Default)]
@@ -35,26 +42,39 @@ pub(super) fn list_federated_services(
     mut query: CacheableQuery,
 ) -> BoxFuture<'_, Result<Response, Error>> {
     scope.complete_query(read, &mut query);
+    let listing = ServiceListing { query, layout: read.query.layout };
+    if let FederatedScope::Cached(datacenter) = scope {
+        return read.respond_from_mirror(datacenter, Arc::new(listing));
+    }
     Box::pin(async move {
-        if let FederatedScope::Cached(datacenter) = &scope {
-            let remote = read.require_remote_catalogs()?;
-            let watch = read.remote_watch(datacenter, Topic::Services);
-            if !read.requested.cached {
-                let evaluate = |caller| read_stale(read, &query, &*remote, datacenter, caller);
-                return respond_from_stale_copy(read, &*remote, watch, evaluate).await;
-            }
-            let evaluate = |caller| read_cached(read, &query, &*remote, datacenter, caller);
-            return respond_from_remote_cache(read, &*remote, watch, evaluate).await;
-        }
-        let evaluate = |state, caller| read_all(read, &query, state, caller);
+        let evaluate = |state, caller| read_all(read, &listing, state, caller);
         let (response, index) = wait_for_content(read, read.read_state().await?, evaluate).await?;
         Ok(response.into_response_at(read, index).await)
     })
 }
 
+impl MirrorListing for ServiceListing {
+    fn respond<'a>(
+        self: Arc<Self>,
+        read: &'a ParsedRead,
+        datacenter: &'a DatacenterName,
+    ) -> BoxFuture<'a, Result<Response, Error>> {
+        Box::pin(async move {
+            let remote = read.require_remote_catalogs()?;
+            let watch = read.remote_watch(datacenter, Topic::Services);
+            if !read.wants_cached {
+                let evaluate = |caller| read_stale(read, &self, &*remote, datacenter, caller);
+                return respond_from_stale_copy(read, &*remote, watch, evaluate).await;
+            }
+            let evaluate = |caller| read_cached(read, &self, &*remote, datacenter, caller);
+            respond_from_remote_cache(read, &*remote, watch, evaluate).await
+        })
+    }
+}
+
 async fn read_cached(
-    read: &DatacenterRead,
-    query: &CacheableQuery,
+    read: &ParsedRead,
+    listing: &ServiceListing,
     remote: &dyn RemoteCatalogs,
     datacenter: &DatacenterName,
     caller: Authority,
@@ -63,12 +83,12 @@ async fn read_cached(
     let index = list.index;
     let mut lists = ServiceLists::default();
     lists.add(datacenter, Ok(list));
-    Ok((lists.into_rendered(read, query, caller).await?, index))
+    Ok((lists.into_rendered(read, listing, caller).await?, index))
 }
 
 async fn read_stale(
-    read: &DatacenterRead,
-    query: &CacheableQuery,
+    read: &ParsedRead,
+    listing: &ServiceListing,
     remote: &dyn RemoteCatalogs,
     datacenter: &DatacenterName,
     caller: Authority,
@@ -76,17 +96,17 @@ async fn read_stale(
     let Ok(list) = remote.list_stale_services(datacenter, &caller).await else { return Ok(None) };
     let mut lists = ServiceLists::default();
     lists.add(datacenter, Ok(list.value));
-    Ok(Some((lists.into_rendered(read, query, caller).await?, list.position)))
+    Ok(Some((lists.into_rendered(read, listing, caller).await?, list.position)))
 }
 
 async fn read_all(
     read: &DatacenterRead,
-    query: &CacheableQuery,
+    listing: &ServiceListing,
     state: Arc<State>,
     caller: Authority,
 ) -> Result<FederatedEvaluation<FederatedResponse>, Error> {
-    query.note_cached_access(&caller);
-    let (own, local) = LocalDependency::on_records(read, query.topics.clone(), state, caller.clone());
+    listing.query.note_cached_access(&caller);
+    let (own, local) = LocalDependency::on_records(read, listing.query.topics.clone(), state, caller.clone());
     let mut lists = ServiceLists { own: Some(own), ..ServiceLists::default() };
     let mut watch =
         RemoteWatch { datacenters: Vec::new(), topic: Topic::Services, caller: caller.clone(), is_prompt: false };
@@ -97,7 +117,7 @@ async fn read_all(
         let results = join_all(calls).await;
         others.iter().zip(results).for_each(|(datacenter, result)| lists.add(datacenter, result));
     }
-    let output = lists.into_rendered(read, query, caller).await?;
+    let output = lists.into_rendered(read, listing, caller).await?;
     Ok(FederatedEvaluation {
         hash: output.content_hash(),
         entry: Arc::clone(&output.shared.entry),
@@ -124,8 +144,8 @@ impl ServiceLists {
     /// Renders the lists, unless the same ones have been rendered before.
     async fn into_rendered(
         mut self,
-        read: &DatacenterRead,
-        query: &CacheableQuery,
+        read: &ParsedRead,
+        listing: &ServiceListing,
         authority: Authority,
     ) -> Result<FederatedResponse, Error> {
         let age = self.remote.iter().filter_map(|list| list.age).max();
@@ -139,10 +159,10 @@ impl ServiceLists {
         // A sum, because servers order the datacenters differently.
         let signal = self.remote.iter().fold(own_version, |sum, list| sum.wrapping_add(list.index.0));
         let is_provisional = self.own.as_ref().is_some_and(|own| own.state.is_provisional());
-        let key = ResponseKey { authority, query: query.key.clone(), is_provisional };
-        let layout = read.query.layout;
+        let entry = read.cache_entry(&authority, &listing.query.key, is_provisional).await;
+        let layout = listing.layout;
         let prepare = move || (self.is_large(), move |omission: &AtomicBool| self.render(omission, layout));
-        let shared = read.dc.render_version(key, version, false, &read.options.client, prepare).await?;
+        let shared = read.dc.render_version(entry, version, false, &read.options.client, prepare).await?;
         Ok(FederatedResponse { shared, unreachable, age, signal })
     }
 

@@ -22,7 +22,6 @@ use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::{FederatedResponse, stable_hash};
 use crate::read::federated_wait::{FederatedEvaluation, LocalDependency, wait_for_content};
-use crate::read::response_cache::ResponseKey;
 use crate::server_context::ServerContext;
 
 /// What the description of a peer takes from outside the local state.
@@ -95,7 +94,7 @@ async fn describe_peers(
     if layout == Layout::Pretty {
         query.add_parameter("pretty", "");
     }
-    let key = ResponseKey { authority: caller.clone(), query: query.key, is_provisional: state.is_provisional() };
+    let entry = read.cache_entry(&caller, &query.key, state.is_provisional()).await;
     let (own, local) = LocalDependency::on_records(read, query.topics, state, caller);
     let version = stable_hash((own.version, &peers));
 
@@ -107,7 +106,8 @@ async fn describe_peers(
         let mut bodies = peers.iter().map(|peer| peer.to_body(view));
         if is_list { json::list_to_vec(bodies, layout) } else { json::found_to_vec(bodies.next(), layout) }
     };
-    let shared = read.dc.render_version(key, version, false, &read.options.client, move || (is_large, render)).await?;
+    let shared =
+        read.dc.render_version(entry, version, false, &read.options.client, move || (is_large, render)).await?;
     let entry = Arc::clone(&shared.entry);
     let output = FederatedResponse { shared, unreachable, age: None, signal: 0 };
     Ok(FederatedEvaluation { hash: output.content_hash(), output, entry, local, watch })

@@ -216,7 +216,8 @@ async fn callers_that_read_everything_share_a_rendering_of_remote_records() {
         let is_shared = crate::read::shared_rendering::reads_whole_catalog(&authority);
         let key = ResponseKey { authority, query: "remote".to_owned(), is_provisional: false };
         let prepare = || (false, move |_: &AtomicBool| Ok(number.to_string().into_bytes()));
-        let rendering = dc.render_version(key, 7, is_shared, &RenderingClient::any(), prepare).await.unwrap();
+        let entry = dc.response_cache.entry(key).await;
+        let rendering = dc.render_version(entry, 7, is_shared, &RenderingClient::any(), prepare).await.unwrap();
         assert!(!rendering.is_cache_hit, "a hit would reveal the request of another caller");
         bodies.push(rendering.rendered.json.plain.clone());
     }
