@@ -135,6 +135,11 @@ impl CatalogMirror {
 
     /// Repeats a read after each call to the source or a sibling, until its result is final or its time is up.
     async fn wait_for<T>(&self, query: MirrorQuery<'_>, select: CopySelector<'_, T>) -> Result<T, CallError> {
+        // Most reads have nothing to wait for, and need no subscription.
+        if let attempt @ MirrorAttempt { improves_until: None, .. } = self.attempt(query, select) {
+            return self.finish(query, attempt);
+        }
+
         let datacenter = query.datacenter;
         let deadline = Instant::now() + FETCH_WAIT;
         let mut rounds = 0;
@@ -147,7 +152,7 @@ impl CatalogMirror {
                 Some(until) if rounds < ROUNDS_MAX && Instant::now() < deadline => until.min(deadline),
                 _ => return self.finish(query, attempt),
             };
-            // The first attempt has added the datacenter if there is no receiver.
+            // The attempt has just added the datacenter if there is no receiver.
             if let Some(mut receiver) = receiver {
                 debug!(%datacenter, rounds, "waiting for the source because the mirror lacks current records");
                 let before = *receiver.borrow();

@@ -6,7 +6,8 @@ use axum::extract::Request;
 use futures::future::Either;
 use http::{HeaderMap, Uri};
 use tracing::debug;
-use tribune_api::request_token::token_or_anonymous;
+use tribune_api::query_parameters::{PARAMETERS_MAX, may_name};
+use tribune_api::request_token::{TOKEN_PARAMETER, token_or_anonymous};
 use tribune_api::routes::RouteAccess;
 use tribune_api::{ApiError, ApiRoute, QueryParameters};
 use tribune_core::acl::{Access, Resource, TokenSecret};
@@ -104,9 +105,11 @@ pub(crate) async fn authorize_again(
 
 /// Returns the token of a request, or the anonymous token if it has none.
 pub(crate) fn request_token(uri: &Uri, headers: &HeaderMap) -> Result<TokenSecret, ApiError> {
+    // Parsing matters only if it can find a token or fail, which takes an escape or too many parameters.
+    let needs_parsing = |query: &str| may_name(query, TOKEN_PARAMETER) || query.len() > PARAMETERS_MAX;
     let query = match uri.query() {
         // A query of flags alone cannot hold a token, and is not worth parsing.
-        Some(query) if query.contains('=') => QueryParameters::parse(query)?,
+        Some(query) if query.contains('=') && needs_parsing(query) => QueryParameters::parse(query)?,
         _ => QueryParameters::default(),
     };
     Ok(token_or_anonymous(&query, headers))

@@ -391,6 +391,7 @@ impl DatacenterContext {
             is_cache_hit,
             is_behind,
             is_renumbered,
+            remote_contact: None,
         })
     }
 
@@ -436,6 +437,7 @@ impl DatacenterContext {
             is_behind: false,
             is_signaled: false,
             is_renumbered: false,
+            remote_contact: None,
         })
     }
 
@@ -475,7 +477,8 @@ impl DatacenterContext {
             response.extensions_mut().insert(BehindResponse);
         }
         let headers = response.headers_mut();
-        self.insert_read_headers(headers, shared.index, read_options);
+        let contact = shared.remote_contact.unwrap_or_else(|| self.leader_contact(read_options));
+        insert_state_headers(headers, shared.index, read_options.consistency, contact);
         mark_provisional(headers, shared.entry.key().is_provisional);
 
         if shared.rendered.is_filtered {
@@ -484,6 +487,8 @@ impl DatacenterContext {
         if read_options.cached && shared.is_cache_hit {
             headers.insert(CACHE, CACHE_HIT);
             headers.insert(AGE, HeaderValue::from_static("0"));
+        } else if read_options.cached {
+            headers.insert(CACHE, CACHE_MISS);
         }
         response
     }
@@ -503,15 +508,7 @@ impl DatacenterContext {
         index: Index,
         read_options: &EffectiveReadOptions,
     ) {
-        let contact = self.leader_contact(read_options);
-        let known = if contact.known_leader { "true" } else { "false" };
-        let behind = contact.staleness().as_millis();
-        let behind = u64::try_from(behind).unwrap_or(u64::MAX);
-        let consistency = headers::consistency_name(read_options.consistency);
-        headers.insert(EFFECTIVE_CONSISTENCY, HeaderValue::from_static(consistency));
-        headers.insert(INDEX, HeaderValue::from(index.0));
-        headers.insert(KNOWN_LEADER, HeaderValue::from_static(known));
-        headers.insert(LAST_CONTACT, HeaderValue::from(behind));
+        insert_state_headers(headers, index, read_options.consistency, self.leader_contact(read_options));
         if read_options.cached {
             headers.insert(CACHE, CACHE_MISS);
         }
@@ -521,6 +518,16 @@ impl DatacenterContext {
 /// A response extension for a stale blocking query whose index this server has not reached. Another one may have.
 #[derive(Debug, Clone, Copy)]
 pub struct BehindResponse;
+
+/// Inserts the headers that describe the state that was read.
+fn insert_state_headers(headers: &mut HeaderMap, index: Index, consistency: ReadConsistency, contact: LeaderStatus) {
+    let known = if contact.known_leader { "true" } else { "false" };
+    let behind = u64::try_from(contact.staleness().as_millis()).unwrap_or(u64::MAX);
+    headers.insert(EFFECTIVE_CONSISTENCY, HeaderValue::from_static(headers::consistency_name(consistency)));
+    headers.insert(INDEX, HeaderValue::from(index.0));
+    headers.insert(KNOWN_LEADER, HeaderValue::from_static(known));
+    headers.insert(LAST_CONTACT, HeaderValue::from(behind));
+}
 
 /// Marks a response that comes from a provisional catalog.
 pub(crate) fn mark_provisional(headers: &mut HeaderMap, is_provisional: bool) {
@@ -554,6 +561,8 @@ pub(crate) struct CachedRendering {
     is_signaled: bool,
     /// Whether the client's index predates a shift or a restore, so that it does not tell what the client has.
     is_renumbered: bool,
+    /// For the data of another datacenter, the contact with it, which replaces that with the local leader.
+    pub(crate) remote_contact: Option<LeaderStatus>,
 }
 
 #[cfg(test)]

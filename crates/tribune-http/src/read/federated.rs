@@ -14,6 +14,7 @@ use tribune_api::{AddressTranslation, ApiError, Layout, OriginAgent, headers};
 use tribune_core::federation::{ALL_DATACENTERS, FederatedRecords, RemoteCatalogs};
 use tribune_core::lookup::UnknownGroup;
 use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, Index, ReadConsistency};
+use tribune_raft::LeaderStatus;
 
 use crate::error::Error;
 use crate::limits::RENDERED_INLINE_BYTES_MAX;
@@ -138,6 +139,12 @@ impl FederatedResponse {
         let mut response = read.dc.to_response(&self.shared, &read.options, read.takes_gzip).await;
         self.insert_marks(read, response.headers_mut());
         response
+    }
+
+    /// Builds the response from the copy of one datacenter, which the leader headers then describe.
+    pub(crate) async fn into_copy_response(mut self, read: &ParsedRead, index: Index, age: Duration) -> Response {
+        self.shared.remote_contact = Some(LeaderStatus { known_leader: self.age.is_none(), last_contact: Some(age) });
+        self.into_response_at(read, index).await
     }
 
     /// Inserts the headers that mark a response as incomplete or stale, if it is.

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::response::Response;
-use http::HeaderValue;
 use tokio::time::{Instant, timeout_at};
 use tribune_api::ApiError;
 use tribune_api::error::REMOTE_DC_UNREACHABLE;
@@ -13,7 +12,7 @@ use tribune_core::federation::{RemoteCatalogs, RemoteWatch};
 use tribune_core::{Authority, FoundRecords, Index, State, WatchedTopics, reauthorize_after};
 
 use crate::error::Error;
-use crate::read::blocking::{KNOWN_LEADER, LAST_CONTACT, WaitingQuery};
+use crate::read::blocking::WaitingQuery;
 use crate::read::content_index::{describes_content, next_content_index};
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::FederatedResponse;
@@ -196,14 +195,15 @@ where
         }
 
         let index = cached_index(read, &federated, index);
+        let age = federated.age.unwrap_or_default();
         if waiting.is_none() && index > known {
-            return Ok(cached_response(read, federated, index).await);
+            return Ok(federated.into_copy_response(read, index, age).await);
         }
 
         let wait = waiting.get_or_insert_with(|| RemoteCacheWait::new(read));
         let mut until = wait.deadline(index);
         if wait.is_new(&federated, index) || Instant::now() >= until {
-            return Ok(cached_response(read, federated, index).await);
+            return Ok(federated.into_copy_response(read, index, age).await);
         }
         if federated.age.is_some_and(|age| !read.accepts_stale(age + wait.wait)) {
             until = until.min(Instant::now() + EXPIRY_CHECK_INTERVAL);
@@ -235,14 +235,4 @@ fn cached_index(read: &ParsedRead, federated: &FederatedResponse, at_source: Ind
 fn issue_content_index(read: &ParsedRead, entry: &ResponseCacheEntry, hash: u64) -> Index {
     let now = read.dc.index_clock.tick_at(SystemTime::now());
     next_content_index(read.options.index, entry.content_index.advance(now, hash), hash)
-}
-
-/// Builds the response from another datacenter's cached data. The leader headers describe that datacenter.
-pub(super) async fn cached_response(read: &ParsedRead, federated: FederatedResponse, index: Index) -> Response {
-    let age = federated.age;
-    let mut response = federated.into_response_at(read, index).await;
-    let behind = u64::try_from(age.unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
-    response.headers_mut().insert(KNOWN_LEADER, HeaderValue::from_static(if age.is_none() { "true" } else { "false" }));
-    response.headers_mut().insert(LAST_CONTACT, HeaderValue::from(behind));
-    response
 }

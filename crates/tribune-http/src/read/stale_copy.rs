@@ -5,16 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
-use http::{HeaderValue, StatusCode};
+use http::StatusCode;
 use tokio::time::{Instant, timeout_at};
 use tracing::debug;
 use tribune_core::federation::{CopyPosition, IndexOffset, RemoteCatalogs, RemoteWatch};
 use tribune_core::{Authority, Index, reauthorize_after};
 
 use crate::error::Error;
-use crate::read::blocking::LAST_CONTACT;
 use crate::read::federated::FederatedResponse;
-use crate::read::federated_wait::{CACHE_CATCH_UP_MAX, cached_response};
+use crate::read::federated_wait::CACHE_CATCH_UP_MAX;
 use crate::read::parsed_read::ParsedRead;
 use crate::read::response_cache::RenderedJson;
 
@@ -104,12 +103,12 @@ where
             return Ok(hand_back("the client may have seen a service that the stale copy lacks", wait_left));
         }
         if is_new {
-            return Ok(stale_response(read, federated, indexes.after_change(), position.age).await);
+            return Ok(federated.into_copy_response(read, indexes.after_change(), position.age).await);
         }
         let is_from_elsewhere = is_current && indexes.is_client_ahead();
         let mut until = started + if is_from_elsewhere { wait.min(CACHE_CATCH_UP_MAX) } else { wait };
         if Instant::now() >= until {
-            return Ok(stale_response(read, federated, indexes.after_timeout(is_current), position.age).await);
+            return Ok(federated.into_copy_response(read, indexes.after_timeout(is_current), position.age).await);
         }
 
         if !indexes.is_client_ahead() {
@@ -126,13 +125,6 @@ where
         let (_, renewed) = Box::pin(reauthorize_after(&*read.dc.authorizer, &watch.caller, change)).await?;
         watch.caller = renewed;
     }
-}
-
-async fn stale_response(read: &ParsedRead, federated: FederatedResponse, index: Index, age: Duration) -> Response {
-    let mut response = cached_response(read, federated, index).await;
-    let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-    response.headers_mut().insert(LAST_CONTACT, HeaderValue::from(age_ms));
-    response
 }
 
 fn hand_back(reason: &'static str, wait_left: Option<Duration>) -> Response {
