@@ -2,6 +2,7 @@
 
 use std::io;
 use std::pin::pin;
+use std::task::Poll;
 
 use hyper::server::conn::{http1, http2};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -9,12 +10,17 @@ use tokio_util::sync::CancellationToken;
 
 use crate::call::{IoStream, KeepAlive};
 use crate::client_stream::ClientStream;
+use crate::connection_activity::ConnectionActivity;
 use crate::connection_service::ConnectionService;
 use crate::limits::AcceptorLimits;
 use crate::long_poll::{LongPollPredicate, LongPollService};
 use crate::metered_stream::MeteredStream;
 use crate::monitored_stream::{MonitoredStream, NO_PING_TIMEOUT};
 use crate::outgoing_body::StreamExecutor;
+
+/// Minimum number of open streams for batching writes. With fewer there is little to share, and a connection that
+/// carries Raft's heartbeats should not wait for other tasks.
+const BATCHED_STREAMS_MIN: usize = 6;
 
 /// Serves HTTP/1 and HTTP/2 on the connections of one acceptor.
 pub(crate) struct HttpServer {
@@ -83,7 +89,7 @@ impl HttpServer {
         let mut connection = pin!(self.http2.serve_connection(TokioIo::new(stream), service));
         tokio::select! {
             biased;
-            ended = connection.as_mut() => return ended,
+            ended = run_in_batches(connection.as_mut(), &service.activity) => return ended,
             () = closing.cancelled() => connection.as_mut().graceful_shutdown(),
         }
         connection.await
@@ -103,4 +109,51 @@ pub(crate) fn http2_builder<E>(executor: E, limits: &AcceptorLimits) -> http2::B
         .max_header_list_size(u32::try_from(limits.http2_header_bytes_max).unwrap_or(u32::MAX))
         .keep_alive_interval(limits.keep_alive_interval);
     builder
+}
+
+/// Runs an HTTP/2 connection so that responses which are ready together share one TLS record and one write.
+///
+/// Each response wakes the connection, and tokio runs a task right after the one that woke it. The connection therefore
+/// lets the other ready tasks go first. It never waits for a response that is not ready.
+async fn run_in_batches<F: Future + Unpin>(mut connection: F, activity: &ConnectionActivity) -> F::Output {
+    loop {
+        if let Poll::Ready(ended) = futures::poll!(&mut connection) {
+            return ended;
+        }
+        // Resumes when the task is woken.
+        futures::pending!();
+        if activity.open_streams() >= BATCHED_STREAMS_MIN {
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn responses_that_are_ready_together_share_a_write() {
+        const STREAMS: usize = 16;
+        let serving = tokio::spawn(async {
+            let activity = ConnectionActivity::new();
+            let (sender, mut queue) = mpsc::unbounded_channel();
+            for sender in vec![sender; STREAMS] {
+                let stream = activity.open_stream();
+                tokio::spawn(async move { sender.send(stream).is_ok() });
+            }
+            let connection = Box::pin(async move {
+                let mut writes = 0;
+                while queue.recv_many(&mut Vec::new(), STREAMS).await > 0 {
+                    writes += 1;
+                }
+                writes
+            });
+            run_in_batches(connection, &activity).await
+        });
+        let writes: usize = serving.await.unwrap();
+        assert!(writes <= 2, "{writes} writes for {STREAMS} responses");
+    }
 }
