@@ -259,6 +259,7 @@ impl Federation {
         let limiter = ConnectionLimiter::for_callers(&limits, CallerPolicy::Datacenters { is_restricted });
         let acceptor = Acceptor::new(listener, limits)
             .with_limiter(&limiter)
+            .with_request_runtime(self.request_runtime.clone())
             .with_client_filter(move |client| networks.admits(client));
         // Peers must present a server certificate of their datacenter, except to redeem an invitation.
         let acceptor =

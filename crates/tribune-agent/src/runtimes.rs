@@ -3,7 +3,7 @@
 //! | runtime | workload |
 //! |---|---|
 //! | consensus | Raft, its log and its connections; gossip; the leader's tasks |
-//! | requests | HTTP, DNS, the local agent, session leases, agents' connections, and all other calls from nodes |
+//! | requests | HTTP, DNS, the local agent, session leases, and all other connections and calls from nodes |
 //!
 //! The web UI has an additional thread of its own (`node/web_ui.rs`).
 //!
@@ -55,8 +55,11 @@ impl Runtimes {
     }
 }
 
-/// Runs `work` on another runtime, as a part of the current request. It is cancelled when this is dropped.
+/// Runs `work` on `runtime`, as a part of the current request. It is cancelled when this is dropped.
 pub(crate) async fn run_on<T: Send + 'static>(runtime: &Handle, work: impl Future<Output = T> + Send + 'static) -> T {
+    if Handle::current().id() == runtime.id() {
+        return work.await;
+    }
     match AbortOnDropHandle::new(runtime.spawn(in_current_request(work))).await {
         Ok(done) => done,
         Err(error) => match error.try_into_panic() {

@@ -242,7 +242,7 @@ impl ServerAgent {
             replica: self.replica.clone(),
             bootstrap_voter: self.bootstrap_voter.clone(),
             drain: frontend.drain.clone(),
-            api: frontend.for_nodes().into_router(),
+            api: frontend.for_nodes(),
             rpc_service,
             uses_tls: security.uses_tls(),
             requires_certificate,
@@ -265,7 +265,7 @@ impl ServerAgent {
         }
 
         tasks.spawn(async move {
-            acceptor.serve(service.into_router(), stop.cancelled_owned()).await;
+            acceptor.serve(service.into_service(), stop.cancelled_owned()).await;
             "the RPC listener"
         });
         Ok(())

@@ -215,7 +215,9 @@ impl HttpFrontend {
 
     /// Converts the front end into a router, for use as the fallback of other routes.
     pub(crate) fn into_router(self) -> Router {
-        Router::new().fallback(async move |mut request| self.handle(&mut request).await)
+        // The router clones its handler for each request.
+        let frontend = Arc::new(self);
+        Router::new().fallback(async move |mut request| frontend.handle(&mut request).await)
     }
 
     /// Returns why this listener must reject a request, whatever its token, if it must.
@@ -272,7 +274,7 @@ impl HttpFrontend {
     ///
     /// The request is passed down by reference. Each future that owned it would reserve space for it twice, for the
     /// whole duration of a blocking query.
-    async fn handle(&self, request: &mut Request) -> Response {
+    pub(crate) async fn handle(&self, request: &mut Request) -> Response {
         // 1. Attach the route's row, which all later decisions on this node read.
         let route = ApiRoute::classify(request);
         debug!(method = %request.method(), route = route.pattern, "received HTTP request");

@@ -51,7 +51,7 @@ impl StartContext<'_> {
 
         let definitions = settings.definitions.clone();
         let started = LocalAgent::start_with_authorizer(config, catalog, authorities, node_count, definitions);
-        let (agent, mut tasks) = run_on(self.request_runtime, started).await?;
+        let (agent, mut tasks) = run_on(self.request_runtime, Box::pin(started)).await?;
         if imports {
             import_consul_registrations(settings, &agent).await?;
             tasks.resume_sync_after_first_results();

@@ -3,29 +3,31 @@
 //! Only servers may call `/raft/<method>`, and any node the HTTP API. [`NodeCall`] lists the callers of all else.
 //! Applications and web pages are never served on this port.
 
+use std::convert::Infallible;
+use std::mem::take;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
-use axum::extract::{Request, State};
+use axum::body::Body;
+use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use futures::FutureExt;
+use futures::future::BoxFuture;
 use http::header::ORIGIN;
-use http::{Method, StatusCode, Version};
+use http::{HeaderName, Method, StatusCode, Version};
 use metrics::Counter;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
-use tower::ServiceExt;
+use tower::Service;
 use tracing::debug;
 use tribune_api::OriginAgent;
 use tribune_core::check::PROBE_HEADER;
 use tribune_core::{DatacenterName, NodeName};
 use tribune_http::is_addressed_by_ip;
 use tribune_nacos::{ForwardOutcome, ForwardedChange, NacosServer};
-use tribune_net::{ClearText, ClientAddress, PeerIdentity, PeerRole, collect_body};
+use tribune_net::{ClearText, ClientAddress, PeerIdentity, PeerRole, RequestBody, collect_body};
 use tribune_raft::{BODY_BYTES_MAX, RaftMethod, Replica};
 use tribune_rpc::{NodeCall, NodeCaller, accept_reported_origin, is_api_path};
 use tribune_rpc_server::RpcService;
@@ -37,11 +39,15 @@ use super::ca_rotation;
 use super::certificate_issuer::CertificateIssuer;
 use super::enrollment_service::{EnrollmentPort, EnrollmentService};
 use super::replicated_hosts::enrolled_name;
+use crate::listeners::http_frontend::HttpFrontend;
 use crate::listeners::request_drain::RequestDrain;
 use crate::runtimes::run_on;
 
 /// Time within which a request body must end or make progress.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Marks the request of a health check.
+pub(crate) const PROBE: HeaderName = HeaderName::from_static(PROBE_HEADER);
 
 /// The state of the RPC port's handlers.
 pub(crate) struct RpcServer {
@@ -51,7 +57,7 @@ pub(crate) struct RpcServer {
     pub(crate) bootstrap_voter: Arc<BootstrapVoter>,
     pub(crate) drain: RequestDrain,
     /// Handles forwarded HTTP API requests.
-    pub(crate) api: Router,
+    pub(crate) api: HttpFrontend,
     /// Handles all calls that are neither Raft RPCs nor about this server.
     pub(crate) rpc_service: RpcService,
     /// Whether callers use TLS. Without it, every peer that reaches the port is trusted as a server.
@@ -89,8 +95,16 @@ enum RpcTarget {
 }
 
 impl RpcServer {
-    pub(crate) fn into_router(self) -> Router {
-        Router::new().fallback(handle_request).with_state(Arc::new(self))
+    /// Converts the server into a tower service for a listener.
+    pub(crate) fn into_service(
+        self,
+    ) -> impl Service<Request<RequestBody>, Response = Response, Error = Infallible, Future: Send> + Clone + Send {
+        let server = Arc::new(self);
+        tower::service_fn(move |request: Request<RequestBody>| {
+            let server = Arc::clone(&server);
+            let mut request = request.map(Body::new);
+            async move { Ok(handle_request(&server, &mut request).await.into_response()) }
+        })
     }
 
     fn is_encrypted(&self, request: &Request) -> bool {
@@ -136,7 +150,7 @@ impl RpcServer {
     /// whereas nodes connect by IP address. Nodes call the API only over HTTP/2.
     fn refuse_outsiders(&self, request: &Request) -> Result<(), RpcRefusal> {
         let is_of_page = request.headers().contains_key(ORIGIN)
-            || request.headers().contains_key(PROBE_HEADER)
+            || request.headers().contains_key(PROBE)
             || !self.is_encrypted(request) && !is_addressed_by_ip(request.uri(), request.headers());
         let is_of_client = is_api_path(request.uri().path()) && request.version() != Version::HTTP_2;
         if is_of_page || is_of_client {
@@ -146,23 +160,25 @@ impl RpcServer {
         Ok(())
     }
 
-    /// Serves a call that its caller may make, or else the HTTP API.
-    async fn serve(&self, call: Option<NodeCall>, mut request: Request) -> Result<Response, RpcRefusal> {
-        let sender = self.enrolled_sender(&request)?;
-        let Some(call) = call else {
-            // Only a server is believed about where a request entered. What an agent states counts as its own report.
-            if self.identify_caller(&request)? != NodeCaller::Server {
-                accept_reported_origin(&mut request, &self.datacenter);
-            }
-            // The name of an enrolled host comes from its certificate, whatever it states.
-            if let Some(node) = sender
-                && let Some(origin) = request.extensions_mut().get_mut::<Arc<OriginAgent>>()
-            {
-                Arc::make_mut(origin).node = node;
-            }
-            let Ok(response) = self.api.clone().oneshot(request).await;
-            return Ok(response);
-        };
+    /// Serves a request to the HTTP API.
+    async fn serve_api(&self, request: &mut Request) -> Result<Response, RpcRefusal> {
+        let sender = self.enrolled_sender(request)?;
+        // Only a server is believed about where a request entered. What an agent states counts as its own report.
+        if self.identify_caller(request)? != NodeCaller::Server {
+            accept_reported_origin(request, &self.datacenter);
+        }
+        // The name of an enrolled host comes from its certificate, whatever it states.
+        if let Some(node) = sender
+            && let Some(origin) = request.extensions_mut().get_mut::<Arc<OriginAgent>>()
+        {
+            Arc::make_mut(origin).node = node;
+        }
+        Ok(self.api.handle(request).await)
+    }
+
+    /// Serves a call that its caller may make.
+    async fn serve_call(&self, call: NodeCall, request: Request) -> Result<Response, RpcRefusal> {
+        self.enrolled_sender(&request)?;
         let reply = match call {
             NodeCall::Identity => encode_message(&self.id),
             NodeCall::BootstrapVote => {
@@ -271,14 +287,17 @@ impl RpcServer {
     }
 }
 
-async fn handle_request(State(server): State<Arc<RpcServer>>, request: Request) -> Result<Response, RpcRefusal> {
-    server.refuse_outsiders(&request)?;
-    let target = admit(server.identify_caller(&request)?, request.method(), request.uri().path())?;
+/// The request is passed by reference, because each future that owned it would reserve space for it twice.
+async fn handle_request(server: &Arc<RpcServer>, request: &mut Request) -> Result<Response, RpcRefusal> {
+    server.refuse_outsiders(request)?;
+    let target = admit(server.identify_caller(request)?, request.method(), request.uri().path())?;
     // Consensus calls stay on this runtime, because they must be served even under heavy load.
     let call = match target {
-        RpcTarget::Raft(method) => return Ok(Box::pin(server.serve_raft(method, request)).await?.into_response()),
+        RpcTarget::Raft(method) => {
+            return Ok(Box::pin(server.serve_raft(method, take(request))).await?.into_response());
+        }
         RpcTarget::Call(call @ (NodeCall::Identity | NodeCall::BootstrapVote | NodeCall::AgentCa)) => {
-            return Box::pin(server.serve(Some(call), request)).await;
+            return Box::pin(server.serve_call(call, take(request))).await;
         }
         RpcTarget::Call(call) => Some(call),
         RpcTarget::Api => None,
@@ -311,18 +330,33 @@ fn admit(caller: NodeCaller, method: &Method, path: &str) -> Result<RpcTarget, R
 }
 
 /// Serves a request away from the consensus runtime, so that no amount of work can delay a heartbeat.
-async fn serve_on_request_runtime(server: Arc<RpcServer>, call: Option<NodeCall>, request: Request) -> Response {
+async fn serve_on_request_runtime(server: &Arc<RpcServer>, call: Option<NodeCall>, request: &mut Request) -> Response {
     server.requests.increment(1);
-    let write = server.drain.track(&request);
-    let serving = Arc::clone(&server);
-    let reply = async move {
-        let mut response = serving.serve(call, request).await?;
-        serving.rpc_service.add_leader_hint(&mut response);
-        Ok::<_, RpcRefusal>(response)
-    };
-    // Boxed, because each future around it would reserve its size again for the whole of a blocking query.
-    let response = run_on(&server.request_runtime, Box::pin(reply));
-    server.drain.serve_node(write, pin!(response.map(IntoResponse::into_response))).await
+    let write = server.drain.track(request);
+    let serving = serve_boxed(Arc::clone(server), call, take(request));
+    let response = pin!(async {
+        match run_on(&server.request_runtime, serving).await {
+            Ok(mut response) => {
+                server.rpc_service.add_leader_hint(&mut response);
+                response
+            }
+            Err(refusal) => refusal.into_response(),
+        }
+    });
+    server.drain.serve_node(write, response).await
+}
+
+/// Serves a call, or else the HTTP API. Boxed, because each future around it would reserve its size again for the whole
+/// of a blocking query.
+fn serve_boxed(
+    server: Arc<RpcServer>,
+    call: Option<NodeCall>,
+    mut request: Request,
+) -> BoxFuture<'static, Result<Response, RpcRefusal>> {
+    match call {
+        Some(call) => Box::pin(async move { server.serve_call(call, request).await }),
+        None => Box::pin(async move { server.serve_api(&mut request).await }),
+    }
 }
 
 /// Reads a request body, subject to a size limit and a timeout.
