@@ -2,14 +2,16 @@
 //! agree on who the caller is.
 
 use http::header::AUTHORIZATION;
-use http::{HeaderMap, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use tribune_core::acl::TokenSecret;
 
-use crate::headers::TOKEN;
 use crate::query_parameters::QueryParameters;
 
 /// The query parameter that holds a token.
 pub const TOKEN_PARAMETER: &str = "token";
+
+/// A lookup by a string would parse the name each time.
+const TOKEN: HeaderName = HeaderName::from_static(crate::headers::TOKEN);
 
 /// Replaces a malformed token. It is rejected as unknown, whereas a missing token would select the default one.
 const INVALID_TOKEN: &str = "invalid";

@@ -58,7 +58,9 @@ where
     let started = Instant::now();
     let mut deadline = started + stall_max;
     let mut progress = 0;
-    while let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(|_| CollectError::TimedOut)? {
+    while !body.is_end_stream()
+        && let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(|_| CollectError::TimedOut)?
+    {
         let Ok(data) = frame.map_err(CollectError::Broken)?.into_data() else { continue };
         let received = first.len() + all.len() + data.len();
         within(received as u64)?;

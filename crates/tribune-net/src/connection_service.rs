@@ -223,7 +223,17 @@ fn without_body<B: Body<Data = Bytes> + Unpin>(mut response: Response<OutgoingBo
 
 /// Copies a URI out of the connection's read buffer, which it would otherwise keep alive.
 pub(crate) fn copy_uri(uri: &mut Uri) {
-    if let Ok(copy) = Uri::try_from(uri.to_string().as_str()) {
+    let mut copy = Uri::builder();
+    if let Some(scheme) = uri.scheme_str() {
+        copy = copy.scheme(scheme);
+    }
+    if let Some(authority) = uri.authority() {
+        copy = copy.authority(authority.as_str());
+    }
+    if let Some(target) = uri.path_and_query() {
+        copy = copy.path_and_query(target.as_str());
+    }
+    if let Ok(copy) = copy.build() {
         *uri = copy;
     }
 }
@@ -254,4 +264,21 @@ fn memory_exceeded(
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copied_uri_is_equal_and_does_not_share_the_buffer() {
+        for text in ["/v1/kv/a?raw", "https://10.0.0.1:8300/v1/kv/a?raw", "other://host/a", "http://host?a", "host:80"]
+        {
+            let buffer = Bytes::copy_from_slice(text.as_bytes());
+            let mut uri = Uri::from_maybe_shared(buffer.clone()).unwrap();
+            copy_uri(&mut uri);
+            assert_eq!(uri, Uri::from_static(text));
+            assert!(buffer.is_unique(), "{text}");
+        }
+    }
 }

@@ -5,14 +5,14 @@
 //! again. The time of the last chunk is therefore stored in a task-local and watched by the sending task.
 
 use std::cell::Cell;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::memory::MemoryShare;
 use crate::request_counter::CountedRequest;
@@ -40,10 +40,12 @@ pub(crate) fn with_stall_detection<F: Future>(sending: F) -> impl Future<Output 
 /// Resolves when a chunk has been outstanding for `stall_max`. Poll it inside [`with_stall_detection`], after the
 /// sending future.
 pub(crate) async fn wait_for_stall(stall_max: Duration) {
-    let mut timer = pin!(sleep(stall_max));
+    // Most responses are taken at once, and need no timer.
+    let mut timer: Option<Pin<Box<Sleep>>> = None;
     std::future::poll_fn(|cx| {
         let Ok(Some(sent_at)) = CHUNK_SENT_AT.try_with(Cell::get) else { return Poll::Pending };
         let due = sent_at + stall_max;
+        let timer = timer.get_or_insert_with(|| Box::pin(sleep_until(due)));
         if timer.deadline() != due {
             timer.as_mut().reset(due);
         }
@@ -171,6 +173,7 @@ mod tests {
 
     use bytes::Buf;
     use http_body_util::{BodyExt, Full};
+    use tokio::time::sleep;
 
     use super::*;
 

@@ -41,13 +41,12 @@ pub(crate) fn insert_request_id(headers: &mut HeaderMap) {
 }
 
 fn take_trace_id(headers: &mut HeaderMap) -> Option<RequestId> {
-    let is_repeated = headers.get_all(TRACEPARENT).iter().nth(1).is_some();
-    let header = headers.remove(TRACEPARENT)?;
+    let mut values = headers.get_all(TRACEPARENT).into_iter();
+    let id = RequestId::from_traceparent(values.next()?.as_bytes());
+    let is_repeated = values.next().is_some();
+    headers.remove(TRACEPARENT);
     headers.remove(TRACESTATE);
-    if is_repeated {
-        return None;
-    }
-    RequestId::from_traceparent(header.as_bytes())
+    if is_repeated { None } else { id }
 }
 
 #[cfg(test)]

@@ -73,16 +73,16 @@ impl BodyLimit {
 
 /// Buffers the whole request body in memory. Refuses an invitation, unless the body is opaque data: as a name, an
 /// address or a command, it would reach other readers, a resolver or a child process.
-pub(crate) async fn collect_request(mut request: Request, limit: BodyLimit) -> Result<Request, ApiError> {
+pub(crate) async fn collect_request(request: &mut Request, limit: BodyLimit) -> Result<(), ApiError> {
     let body = read_body(std::mem::take(request.body_mut()), limit).await?;
-    let is_opaque = matches!(ApiRoute::of(&request).body, BodyClass::KvValue | BodyClass::Archive);
+    let is_opaque = matches!(ApiRoute::of(request).body, BodyClass::KvValue | BodyClass::Archive);
     if !is_opaque && contains_invitation(&body) {
         return Err(ApiError::bad_request(MISPLACED_INVITATION));
     }
     *request.body_mut() = Body::from(body);
     // Otherwise axum rejects bodies over 2 MB, even though they are already buffered.
-    DefaultBodyLimit::disable().apply(&mut request);
-    Ok(request)
+    DefaultBodyLimit::disable().apply(request);
+    Ok(())
 }
 
 /// Reads the whole body, or fails with the limit that it exceeds.

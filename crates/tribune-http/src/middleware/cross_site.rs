@@ -14,6 +14,9 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri};
 /// The domain reserved for loopback (RFC 6761).
 const LOCALHOST: &str = "localhost";
 
+const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+const FETCH_MODE: HeaderName = HeaderName::from_static("sec-fetch-mode");
+
 /// The names of this agent, and the origins whose pages may use it.
 #[derive(Debug, Clone, Default)]
 pub struct CrossSiteGuard {
@@ -111,7 +114,7 @@ impl CrossSiteGuard {
 /// Returns whether a browser is fetching a subresource for a page of another site. Navigation does not count.
 fn is_cross_site_fetch(headers: &HeaderMap) -> bool {
     let says = |name, value| headers.get(name).is_some_and(|sent: &HeaderValue| sent == value);
-    says("sec-fetch-site", "cross-site") && !says("sec-fetch-mode", "navigate")
+    says(FETCH_SITE, "cross-site") && !says(FETCH_MODE, "navigate")
 }
 
 /// Returns whether the host is an IPv4 address and port, such as `127.0.0.1:8500`, which needs no parsing as a name.

@@ -1,10 +1,10 @@
 //! Per-route request metrics: latency, including blocking waits, and success counts.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use foldhash::HashMap;
 use http::{Method, StatusCode};
 use metrics::{Counter, Histogram, counter, histogram};
 use tribune_api::ApiRoute;
@@ -68,8 +68,8 @@ impl ForwardedRequestMetrics {
         if route.is_unknown() || status == StatusCode::METHOD_NOT_ALLOWED {
             return;
         }
-        let known = self.0.load().get(method).and_then(|routes| routes.get(route.pattern)).cloned();
-        if let Some(metrics) = known {
+        let known = self.0.load();
+        if let Some(metrics) = known.get(method).and_then(|routes| routes.get(route.pattern)) {
             metrics.record_response(status, took);
         } else if let Some(metrics) = self.add_route(method, route.pattern) {
             metrics.record_response(status, took);

@@ -19,7 +19,7 @@ const DATACENTER_SELECTORS: [&str; 3] = ["peer", "sameness-group", "sg"];
 pub(crate) fn check_request_scope(route: &ApiRoute, request: &Request) -> Result<(), ApiError> {
     let raw = request.uri().query().unwrap_or_default();
     let mut names = TENANT_PARAMETERS.into_iter().map(|(name, _)| name).chain(DATACENTER_SELECTORS);
-    let may_have_scope = names.any(|name| may_name(raw, name));
+    let may_have_scope = !raw.is_empty() && names.any(|name| may_name(raw, name));
     let query = if may_have_scope { QueryParameters::parse(raw)? } else { QueryParameters::default() };
 
     if route.subject != RouteSubject::Identity {
@@ -43,7 +43,9 @@ pub(crate) fn check_request_scope(route: &ApiRoute, request: &Request) -> Result
 fn check_tenant(request: &Request, query: &QueryParameters) -> Result<(), ApiError> {
     let is_other = |name: &[u8]| !name.is_empty() && !name.eq_ignore_ascii_case(b"default");
     for (name, feature) in TENANT_HEADERS {
-        if request.headers().get_all(name).iter().any(|value| is_other(value.as_bytes())) {
+        // Comparing a few names is cheaper than parsing and hashing this one.
+        let mut fields = request.headers().iter();
+        if fields.any(|(field, value)| field.as_str().eq_ignore_ascii_case(name) && is_other(value.as_bytes())) {
             let text = format!("Invalid header: {name:?} - {feature} are a Consul Enterprise feature");
             return Err(ApiError::bad_request(text));
         }

@@ -1,9 +1,10 @@
 //! The layer around every handler: authorizes the request, collects its body, runs the handler and records the latency.
 //!
-//! The client controls how long its body takes to arrive, so a request is authorized both before and after that.
+//! The client controls how long its body takes to arrive, so a request is authorized again after waiting for it.
 
 use std::convert::Infallible;
 use std::future::ready;
+use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Instant;
@@ -78,7 +79,7 @@ impl Service<Request> for GuardedRoute {
         }
 
         let guarded = self.clone();
-        Box::pin(async move { Ok(guarded.authorize_and_handle(&service, route, request).await.into_response()) })
+        Box::pin(async move { Ok(guarded.authorize_and_handle(&service, route, &mut request).await.into_response()) })
     }
 }
 
@@ -87,12 +88,12 @@ impl GuardedRoute {
         mut self,
         service: &ServiceContext,
         route: &ApiRoute,
-        mut request: Request,
+        request: &mut Request,
     ) -> Result<Response, Error> {
         let access = route.access(request.method());
         let authorizer = service.authorizer_for(route);
         // This comes first, so that a caller without the permission cannot make this node buffer a body.
-        let mut authority = match authorize_request(service, access, &request).await {
+        let mut authority = match authorize_request(service, access, request).await {
             Ok(authority) => authority,
             Err(error) => {
                 drain_refused_body(request.body_mut()).await;
@@ -103,15 +104,20 @@ impl GuardedRoute {
         let is_first_restore = access == RouteAccess::AclWriteOrFirst && matches!(authority, Authority::Bearer(_));
         if !request.body().is_end_stream() && !is_first_restore {
             let limit = BodyLimit::of(route, &service.origin_of(request.extensions()).settings);
-            request = collect_request(request, limit).await?;
-            // The token may have been revoked while the body arrived.
-            authority = authorize_again(service, authorizer, access, &authority).await?;
+            let mut collecting = pin!(collect_request(request, limit));
+            if let Poll::Ready(collected) = futures::poll!(&mut collecting) {
+                collected?;
+            } else {
+                collecting.await?;
+                // The token may have been revoked while the body arrived.
+                authority = authorize_again(service, authorizer, access, &authority).await?;
+            }
         }
 
         log_authorized(access, &authority);
         let is_guarded_read = request.method() == Method::GET && access.needs_permission();
         request.extensions_mut().insert(authority.clone());
-        let Ok(response) = self.handle(access, request).await;
+        let Ok(response) = self.handle(access, std::mem::take(request)).await;
         if is_guarded_read && response.status().is_success() {
             // The handler may have waited for a leader or in a queue, and does not check this permission itself.
             authorize_again(service, authorizer, access, &authority).await?;
