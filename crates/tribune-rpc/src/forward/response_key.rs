@@ -1,5 +1,6 @@
 //! The key under which a forwarded response is cached and shared.
 
+use std::fmt::Write;
 use std::sync::Arc;
 
 use http::{HeaderValue, header};
@@ -12,6 +13,9 @@ use crate::forward::request::ForwardedRequest;
 
 /// Parameters that control how a request is served rather than its content.
 const MODE_PARAMETERS: [&str; 4] = ["index", "wait", "cached", "dc"];
+
+/// Room for the inputs of a typical key, in bytes. Every read builds one, even for a cache hit.
+const INPUT_BYTES_TYPICAL: usize = 256;
 
 /// Identifies a response. It does not implement `Debug`, because a path or a parameter can contain a secret.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -57,10 +61,11 @@ impl ForwardCacheKey {
             forwarded.entry_settings();
         let settings = (discovery_max_stale, use_cache, translates_addresses, is_pretty);
 
+        let mut inputs = String::with_capacity(INPUT_BYTES_TYPICAL);
+        // Writing to a `String` cannot fail.
+        let _ = writeln!(inputs, "{datacenter}\n{path}\n{pairs:?}\n{token:x} {token_version:x}");
         // `is_cached` separates responses that may come from a remote cache from all others.
-        let caller = format!("{token:x} {token_version:x}");
-        let inputs =
-            format!("{datacenter}\n{path}\n{pairs:?}\n{caller}\n{encoding:?}\n{client:?}\n{settings:?}\n{is_cached}");
+        let _ = write!(inputs, "{encoding:?}\n{client:?}\n{settings:?}\n{is_cached}");
         Self { group: EvictionGroup::Datacenter(datacenter.clone()), inputs: inputs.into() }
     }
 
