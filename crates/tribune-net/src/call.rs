@@ -21,6 +21,7 @@ mod read_clock;
 mod remote_body;
 mod repeatable_wait;
 
+mod http2_client;
 mod http_connection;
 
 mod connector;

@@ -1,6 +1,6 @@
 //! Failure detection for both ends of an HTTP/2 connection between nodes.
 //!
-//! hyper sends the pings, but its timeout is not used: on a slow link, a ping or its response is queued behind data.
+//! The connection sends the pings, but they have no timeout: on a slow link, they or their responses wait behind data.
 //! Instead, the stream fails when no byte arrives. A node that sends a large body would receive nothing for seconds, so
 //! the receiver acknowledges bulk data with an empty frame.
 //!
@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::call::{IoStream, KeepAlive, grace_after};
@@ -41,6 +42,8 @@ pub(crate) struct MonitoredStream<T> {
     keep_alive: KeepAlive,
     /// The requests of a connection that is pinged only while it has some.
     requests: Option<Arc<RequestCounter>>,
+    /// `None` at the serving end, where hyper times the pings.
+    ping_due: Option<Arc<Notify>>,
     last_read: Instant,
     timer: Pin<Box<Sleep>>,
     stage: SilenceStage,
@@ -70,6 +73,7 @@ impl<T: IoStream> MonitoredStream<T> {
             stream,
             keep_alive,
             requests: None,
+            ping_due: None,
             last_read: Instant::now(),
             timer: Box::pin(sleep(keep_alive.interval)),
             stage: SilenceStage::Ping,
@@ -83,6 +87,11 @@ impl<T: IoStream> MonitoredStream<T> {
     /// Expects no response to a ping while `requests`, if given, has none in flight.
     pub(crate) fn pinging_only_during(self, requests: Option<Arc<RequestCounter>>) -> Self {
         Self { requests, ..self }
+    }
+
+    /// Returns a signal that is notified whenever the connection must send a ping.
+    pub(crate) fn watch_pings(&mut self) -> Arc<Notify> {
+        Arc::clone(self.ping_due.get_or_insert_default())
     }
 
     fn is_pinging(&self) -> bool {
@@ -117,7 +126,12 @@ impl<T: IoStream> MonitoredStream<T> {
             let (stage, until) = match self.stage {
                 SilenceStage::Ping if now < ping_at => (SilenceStage::Ping, ping_at),
                 SilenceStage::Ping if !self.is_pinging() => (SilenceStage::Idle, now + IDLE_SILENCE_MAX),
-                SilenceStage::Ping | SilenceStage::FirstPing => (SilenceStage::Response, now + self.keep_alive.timeout),
+                SilenceStage::Ping | SilenceStage::FirstPing => {
+                    if let Some(ping_due) = &self.ping_due {
+                        ping_due.notify_one();
+                    }
+                    (SilenceStage::Response, now + self.keep_alive.timeout)
+                }
                 SilenceStage::Response => {
                     (SilenceStage::Grace, now + grace_after(self.timer.deadline()).unwrap_or_default())
                 }

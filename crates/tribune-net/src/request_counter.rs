@@ -64,7 +64,9 @@ impl Drop for CountedRequest {
     fn drop(&mut self) {
         let now = u64::try_from(self.0.created_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.0.idle_since_ms.store(now, Relaxed);
-        self.0.in_flight.fetch_sub(1, Relaxed);
-        self.0.request_ended.notify_one();
+        // Only the last request makes the connection idle, so the others need not wake its task.
+        if self.0.in_flight.fetch_sub(1, Relaxed) == 1 {
+            self.0.request_ended.notify_one();
+        }
     }
 }

@@ -255,7 +255,8 @@ impl Balancer {
                 let silence = self.liveness.as_ref().map(|checks| checks.rule(&order, candidates, contact_timeout));
                 let routed = RoutedRequest { request, candidates, contact_timeout, silence };
                 if request.kind == RequestKind::Read {
-                    return self.send_read(&order, &routed).await;
+                    // Boxed, so that writes and blocking queries do not carry the state of hedging.
+                    return Box::pin(self.send_read(&order, &routed)).await;
                 }
 
                 match self.send_once(order, &routed).await {
@@ -348,7 +349,7 @@ impl Balancer {
             }
             // After a response that there is no leader, the request goes only to a server that has one.
             if refusal.is_some() || !self.is_proven(endpoint, routed) {
-                if !self.is_responsive(endpoint, routed, ping_until).await {
+                if !Box::pin(self.is_responsive(endpoint, routed, ping_until)).await {
                     continue;
                 }
                 if !self.has_affinity(endpoint, routed) && self.transport.health.lock().is_leaderless(endpoint) {

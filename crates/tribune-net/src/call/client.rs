@@ -190,7 +190,7 @@ impl NodeClient {
     }
 
     /// Like [`NodeTransport::post`], for callers that send one request at a time. A short message uses a dedicated
-    /// HTTP/1.1 connection, which halves its cost. While that is busy, it uses the shared HTTP/2 connection.
+    /// HTTP/1.1 connection, which costs less. While that is busy, it uses the shared HTTP/2 connection.
     pub async fn post_sequential(
         &self,
         to: &NodeEndpoint,
@@ -199,7 +199,7 @@ impl NodeClient {
         deadline: Instant,
     ) -> Result<Bytes, CallError> {
         let is_short = body.len() <= SEQUENTIAL_BYTES_MAX;
-        let response = self.send_over(is_short, to, post_request(path, body)?, deadline).await?;
+        let response = self.send_over(is_short, to, &post_request(path, body)?, deadline).await?;
         read_response(response, deadline).await
     }
 
@@ -218,29 +218,32 @@ impl NodeClient {
     }
 
     /// Sends a request. Retries on a new connection if the previous one closed without processing it.
-    async fn send_over(
+    pub(super) async fn send_over(
         &self,
         is_sequential: bool,
         to: &NodeEndpoint,
-        mut request: Request<Bytes>,
+        request: &Request<Bytes>,
         deadline: Instant,
     ) -> Result<Response<RemoteBody>, CallError> {
         let NodeClientInner { connector, http1, http2, .. } = &*self.0;
         // After a loss, no error may claim that the request was not sent.
         let mut lost = None;
+        let mut repeated: Option<Box<Request<Bytes>>> = None;
         let mut attempts = 0;
         while attempts < SEND_ATTEMPTS_MAX {
             attempts += 1;
             let pool = if is_sequential && !http1.is_busy(to) { http1 } else { http2 };
             let connection = pool.connection(to).map_err(|error| lost.take().unwrap_or(error))?;
-            match connection.send(request, deadline).await {
+            match connection.send(repeated.as_deref().unwrap_or(request), deadline).await {
                 Ok(response) => return Ok(response),
                 Err(SendError::Failed(error)) => return Err(lost.unwrap_or_else(|| error.with_peer(to))),
-                Err(SendError::NotProcessed(back, _)) => request = *back,
-                Err(SendError::Lost(back, error)) => {
+                Err(SendError::Busy | SendError::Closed) => {}
+                Err(SendError::Lost(error)) => {
                     let error = error.with_peer(to);
-                    request = match RepeatableWait::remainder(&back) {
-                        Some(remainder) if connection.is_superseded(connector.material().as_ref()) => remainder,
+                    repeated = match RepeatableWait::remainder(request) {
+                        Some(remainder) if connection.is_superseded(connector.material().as_ref()) => {
+                            Some(Box::new(remainder))
+                        }
                         _ => return Err(error),
                     };
                     debug!(%to, "repeating a blocking query because the certificates of its connection have ended");
@@ -300,7 +303,7 @@ impl NodeTransport for NodeClient {
         request: Request<Bytes>,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Response<RemoteBody>, CallError>> {
-        Box::pin(async move { self.send_over(false, to, request, deadline).await })
+        Box::pin(async move { self.send_over(false, to, &request, deadline).await })
     }
 
     fn last_received(&self, to: &NodeEndpoint) -> Option<Instant> {

@@ -9,12 +9,12 @@
 //! callers share that attempt (single-flight). An HTTP/2 connection counts as established only after the peer's first
 //! frame, because until then the peer may still reject the client certificate.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use foldhash::HashMap;
 use http::{Request, Response};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -205,7 +205,7 @@ pub(crate) struct PooledConnection {
 #[derive(Clone)]
 pub(crate) enum ConnectionState {
     Connecting,
-    Connected(HttpConnection),
+    Connected(Arc<HttpConnection>),
     Failed { error: CallError, since: Instant },
     Closed,
 }
@@ -246,32 +246,32 @@ impl PooledConnection {
     /// Sends a request once the connection is established.
     pub(crate) async fn send(
         &self,
-        request: Request<Bytes>,
+        request: &Request<Bytes>,
         deadline: Instant,
     ) -> Result<Response<RemoteBody>, SendError> {
-        let Some(permit) = self.request_permit(deadline).await.map_err(SendError::Failed)? else {
-            return Err(SendError::NotProcessed(Box::new(request), true));
-        };
+        if self.is_connecting() {
+            let settled = Box::pin(timeout_at(deadline, self.wait_while_connecting()));
+            settled.await.map_err(|_| SendError::Failed(connect_timed_out()))?;
+        }
+        let permit = self.request_permit()?;
         let sent = permit.send(request, deadline).await;
         // `NotSent` comes from a stopping node. Behind a load balancer, a new connection reaches another one.
-        if matches!(sent, Err(SendError::NotProcessed(_, true) | SendError::Failed(CallError::NotSent(_)))) {
+        if matches!(sent, Err(SendError::Closed | SendError::Failed(CallError::NotSent(_)))) {
             self.close();
         }
         sent
     }
 
-    /// Waits until the connection is established. Returns `None` if it is already closed.
-    async fn request_permit(&self, deadline: Instant) -> Result<Option<RequestPermit>, CallError> {
+    async fn wait_while_connecting(&self) {
         let mut state = self.state.subscribe();
-        let settled = state.wait_for(|state| !matches!(state, ConnectionState::Connecting));
-        match timeout_at(deadline, settled).await {
-            Err(_) => Err(connect_timed_out()),
-            Ok(Err(_)) => Ok(None),
-            Ok(Ok(state)) => match &*state {
-                ConnectionState::Connected(connection) => Ok(Some(connection.request_permit())),
-                ConnectionState::Failed { error, .. } => Err(error.clone()),
-                ConnectionState::Connecting | ConnectionState::Closed => Ok(None),
-            },
+        let _settled = state.wait_for(|state| !matches!(state, ConnectionState::Connecting)).await;
+    }
+
+    fn request_permit(&self) -> Result<RequestPermit, SendError> {
+        match &*self.state.borrow() {
+            ConnectionState::Connected(connection) => Ok(connection.request_permit()),
+            ConnectionState::Failed { error, .. } => Err(SendError::Failed(error.clone())),
+            ConnectionState::Connecting | ConnectionState::Closed => Err(SendError::Closed),
         }
     }
 
@@ -325,7 +325,7 @@ impl PooledConnection {
     }
 
     /// Marks the connection as established, unless it was closed while connecting.
-    fn mark_connected(&self, connection: HttpConnection) {
+    fn mark_connected(&self, connection: Arc<HttpConnection>) {
         self.state.send_if_modified(|state| {
             let is_awaited = matches!(state, ConnectionState::Connecting);
             if is_awaited {

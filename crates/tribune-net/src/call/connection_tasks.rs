@@ -13,12 +13,6 @@ impl ConnectionTasks {
     pub(crate) fn executor(&self) -> ConnectionExecutor {
         ConnectionExecutor(Arc::clone(&self.0))
     }
-
-    /// Resolves when all tasks have ended.
-    pub(crate) async fn wait_for_all(&self) {
-        let mut tasks = std::mem::take(&mut *self.0.lock());
-        while tasks.join_next().await.is_some() {}
-    }
 }
 
 impl Drop for ConnectionTasks {

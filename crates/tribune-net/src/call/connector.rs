@@ -83,7 +83,7 @@ impl NodeConnector {
         to: &NodeEndpoint,
         version: HttpVersion,
         clock: &ReadClock,
-    ) -> Result<(HttpConnection, ConnectionDriver, DialedPeer), ConnectError> {
+    ) -> Result<(Arc<HttpConnection>, ConnectionDriver, DialedPeer), ConnectError> {
         match version {
             HttpVersion::Http1 => {
                 let (stream, peer, origin) = self.open_stream(to, ALPN_HTTP1, clock).await?;

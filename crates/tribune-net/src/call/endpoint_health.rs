@@ -16,10 +16,10 @@
 //! request is lost too. While all nodes of a datacenter are ejected, requests to it fail fast and background probes
 //! detect its recovery.
 
-use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
+use foldhash::HashMap;
 use tokio::time::Instant;
 use tribune_core::{Backoff, DatacenterName};
 

@@ -1,46 +1,47 @@
 //! The client side of one HTTP connection, regardless of which side opened it: sending requests, detecting a dead peer,
 //! and closing gracefully.
 //!
-//! HTTP/2 multiplexes requests. HTTP/1.1 carries one at a time at half the cost: one packet each way, whereas HTTP/2
-//! writes headers and body separately and passes both between tasks.
+//! HTTP/2 multiplexes requests. HTTP/1.1 carries one at a time, but costs less: its receiver needs no task per request.
 
 use std::error::Error;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::TryFutureExt;
+use futures::future::BoxFuture;
 use http::uri::{Authority, Scheme};
-use http::{HeaderValue, Request, Response, Uri, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, Uri, header};
 use http_body_util::Full;
-use hyper::client::conn::{http1, http2};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper::body::Incoming;
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout_at};
 use tribune_core::CallError;
 
 use super::connect_error::ConnectError;
-use super::connection_tasks::ConnectionTasks;
 use super::connector::IoStream;
+use super::http2_client::{Http2ResponseBody, Http2Sender};
 use super::protocol_sniffer::{PeerProtocol, ProtocolSniffer};
 use super::remote_body::{RemoteBody, received_body};
 use super::response_markers::STOPPING_HEADER;
-use crate::monitored_stream::{MonitoredStream, NO_PING_TIMEOUT};
+use crate::monitored_stream::MonitoredStream;
 use crate::request_counter::{CountedRequest, RequestCounter};
 use crate::request_id_header::insert_request_id;
 
-/// Flow-control windows per stream and per connection, in bytes. The connection window exceeds the budgets for
-/// responses that clients have not read, so that stalled readers cannot block other requests.
-const STREAM_WINDOW: u32 = 1 << 20;
-const CONNECTION_WINDOW: u32 = 1 << 30;
+/// The headers that describe another connection. HTTP/2 forbids them (RFC 9113, 8.2.2).
+static CONNECTION_HEADERS: [HeaderName; 6] = [
+    header::CONNECTION,
+    header::TE,
+    header::TRANSFER_ENCODING,
+    header::UPGRADE,
+    HeaderName::from_static("keep-alive"),
+    HeaderName::from_static("proxy-connection"),
+];
 
-/// Maximum size of response headers, in bytes.
-const HEADER_BYTES_MAX: u32 = 64 * 1024;
-
-/// Frames that may arrive for cancelled requests before h2 closes the connection. It counts them over the connection's
-/// whole life, so hedged reads and cancelled blocking queries could eventually reach its default of 1,024. The limit
-/// bounds the resets that are queued for a peer that does not read.
-const LATE_FRAMES_MAX: usize = 128 * 1024;
+/// Number of headers that a connection adds to a request: its ID, length and host.
+const ADDED_HEADERS_MAX: usize = 3;
 
 /// Timeout for closing a connection that has no requests in flight.
 const GOAWAY_TIMEOUT: Duration = Duration::from_millis(250);
@@ -65,20 +66,20 @@ impl KeepAlive {
         Self { interval: Duration::from_secs(120), timeout: Duration::from_secs(20), while_idle: true };
 }
 
-/// The client side of a connection. Clones share it.
-#[derive(Clone)]
+/// The client side of a connection.
 pub(crate) struct HttpConnection {
     sender: HttpSender,
     sent_requests: Arc<RequestCounter>,
     origin: RequestOrigin,
 }
 
-#[derive(Clone)]
 enum HttpSender {
-    Http2(http2::SendRequest<Full<Bytes>>),
-    /// Locked until the current request has a response.
-    Http1(Arc<Mutex<http1::SendRequest<Full<Bytes>>>>),
+    Http2(Http2Sender),
+    Http1(Http1Sender),
 }
+
+/// Locked until the current request has a response.
+type Http1Sender = Mutex<http1::SendRequest<Full<Bytes>>>;
 
 /// The scheme and authority of outgoing requests.
 #[derive(Debug, Clone)]
@@ -89,75 +90,81 @@ pub(crate) struct RequestOrigin {
 
 /// The reason a request got no response on this connection.
 pub(crate) enum SendError {
-    /// The request was not processed and is returned. The flag is `true` if the connection accepts no more requests.
-    NotProcessed(Box<Request<Bytes>>, bool),
-    /// The connection closed after the request was sent. It is returned, but may have been processed.
-    Lost(Box<Request<Bytes>>, CallError),
+    /// The request was not processed, but the connection remains open.
+    Busy,
+    /// The request was not processed, and the connection accepts no more.
+    Closed,
+    /// The connection closed after the request was sent, so it may have been processed.
+    Lost(CallError),
     /// The request failed and must not be retried here.
     Failed(CallError),
 }
 
+impl SendError {
+    fn from_http2(error: &h2::Error) -> Self {
+        if error.is_go_away() && error.is_remote() {
+            // A GOAWAY frame names the last stream that may have been processed, and fails only later ones.
+            Self::Closed
+        } else if error.is_reset() && error.reason() == Some(h2::Reason::REFUSED_STREAM) {
+            Self::Busy
+        } else {
+            Self::from_loss(error)
+        }
+    }
+
+    fn from_loss(error: &(dyn Error + 'static)) -> Self {
+        let cause = describe_error(error);
+        Self::Lost(CallError::Unknown(format!("the connection closed before a response arrived: {cause}")))
+    }
+}
+
 /// A permit to send one request. It must be taken while the connection is known to be open, and then keeps it open.
 pub(crate) struct RequestPermit {
-    connection: HttpConnection,
+    connection: Arc<HttpConnection>,
     in_flight: CountedRequest,
 }
 
 impl RequestPermit {
     pub(crate) async fn send(
         self,
-        request: Request<Bytes>,
+        request: &Request<Bytes>,
         deadline: Instant,
     ) -> Result<Response<RemoteBody>, SendError> {
-        let Self { connection: HttpConnection { sender, origin, .. }, in_flight } = self;
-        let (parts, body) = request.into_parts();
-        let unprocessed = |is_over| {
-            let request = Request::from_parts(parts.clone(), body.clone());
-            SendError::NotProcessed(Box::new(request), is_over)
+        let Ok(sent) = timeout_at(deadline, self.exchange(request, deadline)).await else {
+            return Err(SendError::Failed(CallError::Unknown("timed out waiting for a response".to_owned())));
         };
+        let response = sent?;
+        if response.headers().contains_key(STOPPING_HEADER) {
+            return Err(SendError::Failed(CallError::NotSent("the node is stopping".to_owned())));
+        }
+        Ok(response)
+    }
 
-        let mut sent = Request::from_parts(parts.clone(), Full::new(body.clone()));
-        insert_request_id(sent.headers_mut());
-        let result = match sender {
-            HttpSender::Http2(mut http) => {
-                *sent.uri_mut() = origin.absolute_uri(sent.uri());
-                *sent.version_mut() = http::Version::HTTP_2;
-                timeout_at(deadline, http.try_send_request(sent)).await
+    async fn exchange(
+        self,
+        request: &Request<Bytes>,
+        body_deadline: Instant,
+    ) -> Result<Response<RemoteBody>, SendError> {
+        let Self { connection, in_flight } = self;
+        match &connection.sender {
+            HttpSender::Http2(sender) => {
+                let head = outgoing_head(request, connection.origin.absolute_uri(request.uri()));
+                let pending = sender.queue(head, request.body()).await.map_err(|_| SendError::Closed)?;
+                let response = pending.await.map_err(|error| SendError::from_http2(&error))?;
+                Ok(Http2ResponseBody::wrap(response).map(|body| received_body(body, body_deadline, in_flight)))
             }
-            HttpSender::Http1(http) => {
-                let Ok(mut http) = http.try_lock() else { return Err(unprocessed(false)) };
-                sent.headers_mut().extend(origin.host().map(|host| (header::HOST, host)));
-                let sending = async {
-                    // A closed connection returns the request.
-                    let _is_ready = http.ready().await;
-                    http.try_send_request(sent).await
-                };
-                timeout_at(deadline, sending).await
+            HttpSender::Http1(sender) => {
+                // Boxed, because a blocking query would reserve its size for minutes.
+                let response = Box::pin(send_http1(sender, &connection.origin, request)).await?;
+                Ok(response.map(|body| received_body(body, body_deadline, in_flight)))
             }
-        };
-
-        match result {
-            Err(_) => Err(SendError::Failed(CallError::Unknown("timed out waiting for a response".to_owned()))),
-            Ok(Ok(response)) if response.headers().contains_key(STOPPING_HEADER) => {
-                Err(SendError::Failed(CallError::NotSent("the node is stopping".to_owned())))
-            }
-            Ok(Ok(response)) => Ok(response.map(|body| received_body(body, deadline, in_flight))),
-            Ok(Err(error)) if error.message().is_some() => Err(unprocessed(true)),
-            Ok(Err(error)) => Err(match refused_by_peer(error.error()) {
-                Some(is_over) => unprocessed(is_over),
-                None => {
-                    let cause = describe_error(error.error());
-                    let lost = CallError::Unknown(format!("the connection closed before a response arrived: {cause}"));
-                    SendError::Lost(Box::new(Request::from_parts(parts.clone(), body.clone())), lost)
-                }
-            }),
         }
     }
 }
 
 impl HttpConnection {
-    pub(crate) fn request_permit(&self) -> RequestPermit {
-        RequestPermit { connection: self.clone(), in_flight: self.sent_requests.start_request() }
+    pub(crate) fn request_permit(self: &Arc<Self>) -> RequestPermit {
+        RequestPermit { connection: Arc::clone(self), in_flight: self.sent_requests.start_request() }
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -173,13 +180,38 @@ impl HttpConnection {
     }
 }
 
-/// Returns `Some` if the peer signaled that it did not process the request, with `true` if it accepts no more requests.
-fn refused_by_peer(error: &hyper::Error) -> Option<bool> {
-    let cause = error_causes(error).find_map(|cause| cause.downcast_ref::<h2::Error>())?;
-    // A GOAWAY frame names the last stream that may have been processed, and fails only later ones.
-    let sent_goaway = cause.is_go_away() && cause.is_remote();
-    let refused = cause.is_reset() && cause.reason() == Some(h2::Reason::REFUSED_STREAM);
-    (sent_goaway || refused).then_some(sent_goaway)
+async fn send_http1(
+    sender: &Http1Sender,
+    origin: &RequestOrigin,
+    request: &Request<Bytes>,
+) -> Result<Response<Incoming>, SendError> {
+    let Ok(mut sender) = sender.try_lock() else { return Err(SendError::Busy) };
+    // A closed connection returns the request.
+    let _is_ready = sender.ready().await;
+    let mut sent = outgoing_head(request, request.uri().clone()).map(|()| Full::new(request.body().clone()));
+    sent.headers_mut().extend(origin.host().map(|host| (header::HOST, host)));
+    match sender.try_send_request(sent).await {
+        Ok(response) => Ok(response),
+        Err(error) if error.message().is_some() => Err(SendError::Closed),
+        Err(error) => Err(SendError::from_loss(error.error())),
+    }
+}
+
+/// Returns the head to send for `request`, which stays with the caller for another attempt.
+fn outgoing_head(request: &Request<Bytes>, uri: Uri) -> Request<()> {
+    let mut headers = HeaderMap::with_capacity(request.headers().len() + ADDED_HEADERS_MAX);
+    for (name, value) in request.headers() {
+        if !CONNECTION_HEADERS.contains(name) {
+            headers.append(name, value.clone());
+        }
+    }
+    insert_request_id(&mut headers);
+
+    let mut head = Request::new(());
+    *head.method_mut() = request.method().clone();
+    *head.uri_mut() = uri;
+    *head.headers_mut() = headers;
+    head
 }
 
 /// Formats an error and its sources on one line.
@@ -209,39 +241,36 @@ impl RequestOrigin {
 
 /// Drives a connection's I/O and must be run. Dropping it closes the connection and aborts its requests.
 pub(crate) struct ConnectionDriver {
-    connection: Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>,
+    connection: ConnectionIo,
     sent_requests: Arc<RequestCounter>,
-    tasks: ConnectionTasks,
 }
+
+/// Resolves when a connection has ended, with the reason if it failed.
+type ConnectionIo = BoxFuture<'static, Result<(), String>>;
 
 /// Starts an HTTP/2 client connection. Also returns a channel that reports the peer's detected protocol.
 pub(crate) async fn open_http2(
     stream: impl IoStream + 'static,
     origin: RequestOrigin,
     keep_alive: KeepAlive,
-) -> Result<(HttpConnection, ConnectionDriver, watch::Receiver<PeerProtocol>), ConnectError> {
+) -> Result<(Arc<HttpConnection>, ConnectionDriver, watch::Receiver<PeerProtocol>), ConnectError> {
     let (stream, protocol) = ProtocolSniffer::new(stream);
-    let tasks = ConnectionTasks::default();
-    let mut builder = http2::Builder::new(tasks.executor());
-    builder
-        .timer(TokioTimer::new())
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_header_list_size(HEADER_BYTES_MAX)
-        .max_local_error_reset_streams(LATE_FRAMES_MAX)
-        .keep_alive_interval(keep_alive.interval)
-        .keep_alive_timeout(NO_PING_TIMEOUT)
-        .keep_alive_while_idle(keep_alive.while_idle);
-
     let sent_requests = Arc::new(RequestCounter::new());
     let pinged_requests = (!keep_alive.while_idle).then(|| Arc::clone(&sent_requests));
-    let stream = MonitoredStream::new(stream, keep_alive).pinging_only_during(pinged_requests);
-    let started = builder.handshake(TokioIo::new(stream)).await;
-    let (http, connection) = started.map_err(|error| match &*protocol.borrow() {
+    let mut stream = MonitoredStream::new(stream, keep_alive).pinging_only_during(pinged_requests);
+    let ping_due = stream.watch_pings();
+    let started = Box::pin(Http2Sender::start(stream, ping_due)).await;
+    let (sender, task) = started.map_err(|error| match &*protocol.borrow() {
         PeerProtocol::Refused(reason) => reason.clone(),
         _ => ConnectError::Other(CallError::NotSent(describe_error(&error))),
     })?;
-    let (connection, driver) = both_ends(HttpSender::Http2(http), origin, Box::pin(connection), tasks, sent_requests);
+    let io = async move {
+        match task.await {
+            Ok(ended) => ended.map_err(|error| describe_error(&error)),
+            Err(error) => Err(error.to_string()),
+        }
+    };
+    let (connection, driver) = both_ends(HttpSender::Http2(sender), origin, Box::pin(io), sent_requests);
     Ok((connection, driver, protocol))
 }
 
@@ -249,22 +278,22 @@ pub(crate) async fn open_http2(
 pub(crate) async fn open_http1(
     stream: impl IoStream + 'static,
     origin: RequestOrigin,
-) -> Result<(HttpConnection, ConnectionDriver), CallError> {
+) -> Result<(Arc<HttpConnection>, ConnectionDriver), CallError> {
     let started = http1::handshake(TokioIo::new(stream)).await;
     let (http, connection) = started.map_err(|error| CallError::NotSent(describe_error(&error)))?;
-    let sender = HttpSender::Http1(Arc::new(Mutex::new(http)));
-    Ok(both_ends(sender, origin, Box::pin(connection), ConnectionTasks::default(), Arc::new(RequestCounter::new())))
+    let sender = HttpSender::Http1(Mutex::new(http));
+    let io = connection.map_err(|error| describe_error(&error));
+    Ok(both_ends(sender, origin, Box::pin(io), Arc::new(RequestCounter::new())))
 }
 
 fn both_ends(
     sender: HttpSender,
     origin: RequestOrigin,
-    connection: Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>,
-    tasks: ConnectionTasks,
+    connection: ConnectionIo,
     sent_requests: Arc<RequestCounter>,
-) -> (HttpConnection, ConnectionDriver) {
-    let driver = ConnectionDriver { connection, sent_requests: Arc::clone(&sent_requests), tasks };
-    (HttpConnection { sender, sent_requests, origin }, driver)
+) -> (Arc<HttpConnection>, ConnectionDriver) {
+    let driver = ConnectionDriver { connection, sent_requests: Arc::clone(&sent_requests) };
+    (Arc::new(HttpConnection { sender, sent_requests, origin }), driver)
 }
 
 impl ConnectionDriver {
@@ -280,7 +309,11 @@ impl ConnectionDriver {
         let ended = tokio::select! {
             biased;
             () = spoke => Ok(()),
-            ended = &mut self.connection => ended,
+            ended = &mut self.connection => {
+                // The first frame may have arrived just before, and then the driver is still run.
+                self.connection = Box::pin(std::future::ready(Ok(())));
+                ended
+            }
         };
 
         let negotiated = protocol.borrow().clone();
@@ -290,7 +323,7 @@ impl ConnectionDriver {
             PeerProtocol::Refused(reason) => Err(reason),
             PeerProtocol::Undetermined => Err(ConnectError::Other(CallError::NotSent(match ended {
                 Ok(()) => "the peer closed the connection immediately".to_owned(),
-                Err(error) => describe_error(&error),
+                Err(reason) => reason,
             }))),
         }
     }
@@ -298,7 +331,7 @@ impl ConnectionDriver {
     /// Drives the connection until it closes. Calls `on_close` when `enough` resolves or after `idle_timeout` without a
     /// request, then waits for in-flight responses. No [`RequestPermit`] may be taken after `on_close`.
     pub(crate) async fn run(self, idle_timeout: Duration, enough: impl Future<Output = ()>, on_close: impl FnOnce()) {
-        let Self { mut connection, sent_requests, tasks } = self;
+        let Self { mut connection, sent_requests } = self;
         let has_ended = {
             let idle = sent_requests.wait_until_idle(idle_timeout);
             tokio::pin!(enough, idle);
@@ -310,30 +343,15 @@ impl ConnectionDriver {
         };
 
         on_close();
-        // hyper's dispatcher exits as soon as the peer sends GOAWAY, while the tasks complete the responses. It must
-        // then be dropped, or requests submitted too late would never be returned.
-        let second_sender = match has_ended {
-            true => {
-                drop(connection);
-                None
-            }
-            false => Some(connection),
-        };
-
-        let finishing = async {
-            if let Some(connection) = second_sender {
-                let _ended = connection.await;
-            }
-            tasks.wait_for_all().await;
-        };
-
-        tokio::pin!(finishing);
+        if has_ended {
+            return;
+        }
         tokio::select! {
-            () = &mut finishing => return,
+            _ended = &mut connection => return,
             () = sent_requests.wait_until_idle(Duration::ZERO) => {}
         }
         // No requests remain. Send a GOAWAY if the peer is still reading.
-        let _result = tokio::time::timeout(GOAWAY_TIMEOUT, finishing).await;
+        let _result = tokio::time::timeout(GOAWAY_TIMEOUT, connection).await;
     }
 }
 
@@ -341,6 +359,7 @@ impl ConnectionDriver {
 mod tests {
     use std::convert::Infallible;
     use std::io;
+    use std::pin::Pin;
     use std::task::{Context, Poll};
 
     use hyper::server::conn::http2 as server;
@@ -385,6 +404,13 @@ mod tests {
         }
     }
 
+    #[test]
+    fn headers_that_http2_forbids_are_not_sent() {
+        let request = Request::get("/").header("proxy-connection", "close").header("accept", "a").header("accept", "b");
+        let head = outgoing_head(&request.body(Bytes::new()).unwrap(), Uri::default());
+        assert_eq!(head.headers().values().collect::<Vec<_>>(), ["a", "b"]);
+    }
+
     #[tokio::test]
     async fn rejection_is_reported_despite_failed_write() {
         for writes in 0..2 {
@@ -425,13 +451,14 @@ mod tests {
         let deadline = Instant::now() + Duration::from_secs(20);
 
         // This request never completes, so the connection stays open after the GOAWAY.
-        let first = tokio::spawn(connection.request_permit().send(Request::new(Bytes::new()), deadline));
+        let early = connection.request_permit();
+        let first = tokio::spawn(async move { early.send(&Request::new(Bytes::new()), deadline).await });
         let late = connection.request_permit();
         // One thread and no network: after these rounds the GOAWAY has arrived.
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }
-        assert!(matches!(late.send(Request::new(Bytes::new()), deadline).await, Err(SendError::NotProcessed(_, true))));
+        assert!(matches!(late.send(&Request::new(Bytes::new()), deadline).await, Err(SendError::Closed)));
 
         first.abort();
         running.abort();

@@ -1,5 +1,6 @@
 //! Response bodies received from other nodes.
 
+use std::error::Error;
 use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -7,7 +8,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::body::{Body, Frame, SizeHint};
 use tokio::time::{Instant, Sleep};
 
 use super::http_connection::describe_error;
@@ -34,18 +35,22 @@ pub fn remote_body(body: impl Body<Data = Bytes, Error: fmt::Display> + Send + '
 }
 
 /// Wraps an incoming body with a deadline. Its request counts as in flight until the body is dropped.
-pub(crate) fn received_body(frames: Incoming, deadline: Instant, request: CountedRequest) -> RemoteBody {
-    let deadline = Box::pin(tokio::time::sleep_until(deadline));
-    ReceivedBody { frames, deadline, _request: request }.boxed_unsync()
+pub(crate) fn received_body<B>(frames: B, deadline: Instant, request: CountedRequest) -> RemoteBody
+where
+    B: Body<Data = Bytes, Error: Error + 'static> + Unpin + Send + 'static,
+{
+    ReceivedBody { frames, deadline, timer: None, _request: request }.boxed_unsync()
 }
 
-struct ReceivedBody {
-    frames: Incoming,
-    deadline: Pin<Box<Sleep>>,
+struct ReceivedBody<B> {
+    frames: B,
+    deadline: Instant,
+    /// Set at the first wait. Most bodies arrive with their headers.
+    timer: Option<Pin<Box<Sleep>>>,
     _request: CountedRequest,
 }
 
-impl Body for ReceivedBody {
+impl<B: Body<Data = Bytes, Error: Error + 'static> + Unpin> Body for ReceivedBody<B> {
     type Data = Bytes;
     type Error = BodyError;
 
@@ -56,11 +61,11 @@ impl Body for ReceivedBody {
                     BodyError(format!("the response body was interrupted: {}", describe_error(&error)))
                 })
             })),
-            Poll::Pending => self
-                .deadline
-                .as_mut()
-                .poll(cx)
-                .map(|()| Some(Err(BodyError::new("timed out reading the response body")))),
+            Poll::Pending => {
+                let deadline = self.deadline;
+                let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
+                timer.as_mut().poll(cx).map(|()| Some(Err(BodyError::new("timed out reading the response body"))))
+            }
         }
     }
 

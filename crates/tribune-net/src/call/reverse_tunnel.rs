@@ -70,13 +70,15 @@ impl ReverseConnection {
     /// Sends a request to the side that opened the connection.
     pub(crate) async fn send(
         &self,
-        request: Request<Bytes>,
+        request: &Request<Bytes>,
         deadline: Instant,
     ) -> Result<Response<RemoteBody>, CallError> {
         let error = match self.connection.send(request, deadline).await {
             Ok(response) => return Ok(response),
-            Err(SendError::Failed(error) | SendError::Lost(_, error)) => error,
-            Err(SendError::NotProcessed(..)) => CallError::NotSent("the request was returned unprocessed".to_owned()),
+            Err(SendError::Failed(error) | SendError::Lost(error)) => error,
+            Err(SendError::Busy | SendError::Closed) => {
+                CallError::NotSent("the request was returned unprocessed".to_owned())
+            }
         };
         Err(error.with_peer(format_args!("{} in {} (reverse tunnel)", self.address, self.identity.datacenter)))
     }
@@ -211,7 +213,7 @@ async fn request_successor(connection: &PooledConnection, credential: &PeerCrede
     let mut request = Request::new(Bytes::new());
     *request.uri_mut() = Uri::from_static(SUCCESSOR_PATH);
     // A peer that does not comply loses the tunnel when a certificate ends.
-    let is_delivered = connection.send(request, Instant::now() + REQUEST_TIME_MAX).await.is_ok();
+    let is_delivered = connection.send(&request, Instant::now() + REQUEST_TIME_MAX).await.is_ok();
     tracing::debug!(is_delivered, "requested the successor of a reverse tunnel whose certificates are outdated");
     std::future::pending::<()>().await;
 }

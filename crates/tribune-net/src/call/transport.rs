@@ -157,13 +157,12 @@ impl NodeTransport for TwoWayTransport {
     fn send<'a>(
         &'a self,
         to: &'a NodeEndpoint,
-        request: Request<Bytes>,
+        mut request: Request<Bytes>,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Response<RemoteBody>, CallError>> {
         Box::pin(async move {
-            let mut request = request;
             while let Some(tunnel) = self.reverse_connection(to) {
-                let error = match tunnel.send(request.clone(), deadline).await {
+                let error = match tunnel.send(&request, deadline).await {
                     Ok(response) => return Ok(response),
                     Err(error) => error,
                 };
@@ -182,9 +181,9 @@ impl NodeTransport for TwoWayTransport {
                 };
                 tracing::debug!(%to, "repeating a blocking query because its reverse tunnel was replaced");
             }
-            match self.client.send(to, request.clone(), deadline).await {
+            match self.client.send_over(false, to, &request, deadline).await {
                 Err(error) if error.is_unprocessed() => match self.reverse_connection(to) {
-                    Some(connection) => connection.send(request, deadline).await,
+                    Some(connection) => connection.send(&request, deadline).await,
                     None => Err(error),
                 },
                 result => result,
