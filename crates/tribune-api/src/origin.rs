@@ -18,7 +18,8 @@ pub struct OriginAgent {
     pub node: NodeName,
     /// The agent's datacenter.
     pub datacenter: DatacenterName,
-    /// The agent's settings.
+    /// The agent's settings. Most agents have the defaults, which would be two thirds of the header.
+    #[serde(default, skip_serializing_if = "EntrySettings::is_default")]
     pub settings: EntrySettings,
     /// For a write, the address of the client's connection to the agent. Unlike `X-Forwarded-For`, which selects the
     /// nearest instances of a read, the client cannot choose it.
@@ -90,6 +91,12 @@ impl OriginAgent {
     }
 }
 
+impl EntrySettings {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 impl Default for EntrySettings {
     fn default() -> Self {
         Self {
@@ -114,5 +121,13 @@ mod tests {
         assert_eq!(origin.node.as_str(), "nöde 1");
         assert_eq!(origin.settings, EntrySettings { use_cache: false, ..EntrySettings::default() });
         assert_eq!(OriginAgent::from_header(&origin.to_header()), Some(origin));
+    }
+
+    #[test]
+    fn default_settings_are_omitted() {
+        let header = br#"{"node":"web","datacenter":"dc1"}"#;
+        let origin = OriginAgent::from_header(header).unwrap();
+        assert_eq!(origin.settings, EntrySettings::default());
+        assert_eq!(origin.to_header(), header);
     }
 }
