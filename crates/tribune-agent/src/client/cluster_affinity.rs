@@ -37,10 +37,23 @@ struct ChosenCluster {
     choice_started: Instant,
 }
 
+impl ChosenCluster {
+    /// Returns whether these are exactly its servers and all of them name it, so that there is nothing to choose.
+    fn consists_of(&self, servers: &[&GossipMember]) -> bool {
+        self.foreign_servers.is_empty()
+            && self.servers.len() == servers.len()
+            && self.servers.iter().all(|id| servers.iter().any(|server| server.id == *id))
+            && servers.iter().all(|server| server.tags.get(CLUSTER_TAG) == Some(&self.id))
+    }
+}
+
 impl ClusterAffinity {
     /// Returns the servers that belong to this agent's cluster or to no cluster yet.
     pub(crate) fn own_servers<'a>(&self, mut servers: Vec<&'a GossipMember>, now: Instant) -> Vec<&'a GossipMember> {
         let before = self.0.load();
+        if before.as_deref().is_some_and(|chosen| chosen.consists_of(&servers)) {
+            return servers;
+        }
         let chosen = choose_cluster(before.as_deref(), &servers, now);
         if before.as_deref() != chosen.as_ref() {
             self.0.store(chosen.clone().map(Arc::new));
