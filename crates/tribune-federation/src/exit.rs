@@ -145,7 +145,7 @@ impl WanExit {
                 request.headers.insert(name, value);
             }
         }
-        Ok(ClearedRequest { balanced: request.via(&self.own).to_balanced()?, destination: to.clone(), was_trusted })
+        Ok(ClearedRequest { balanced: request.via(&self.own).into_balanced()?, destination: to.clone(), was_trusted })
     }
 
     /// Refuses a request that a datacenter that is not trusted may not receive.

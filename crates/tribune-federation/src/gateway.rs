@@ -447,10 +447,10 @@ impl Gateway {
         if let Some(call) = forwarded.target.node_call() {
             return Box::pin(self.serve_call(call, &forwarded, caller, client, delegated)).await;
         }
+        let route = forwarded.target.route();
         // The query keeps `dc`, which names this datacenter: a redirect must lead here again.
-        let mut request = forwarded.to_request()?.map(Body::from);
-        request.extensions_mut().insert(forwarded.target.route());
-        drop(forwarded);
+        let mut request = forwarded.into_request()?.map(Body::from);
+        request.extensions_mut().insert(route);
         // Keep the address, so that each datacenter counts as a separate client.
         if let Some(client) = client {
             request.extensions_mut().insert(client);

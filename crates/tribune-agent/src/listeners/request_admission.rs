@@ -421,7 +421,7 @@ mod tests {
             let request = request_from(1).header("x-consul-token", secret).header("connection", DEFAULT_TOKEN_HEADER);
             let mut request = request.body(Body::empty()).unwrap();
             agent.update_default_mark(&mut request, true);
-            let mut sent = from_client_request(request).await.unwrap().to_request().unwrap().map(Body::from);
+            let mut sent = from_client_request(request).await.unwrap().into_request().unwrap().map(Body::from);
             assert_eq!(server.own_token(&sent).is_none(), is_anonymous, "{secret}");
             server.update_default_mark(&mut sent, false);
             assert!(!sent.headers().contains_key(DEFAULT_TOKEN_HEADER));

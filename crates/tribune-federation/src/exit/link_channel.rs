@@ -78,7 +78,7 @@ impl LinkChannel {
         deadline: Instant,
     ) -> Result<Response<RemoteBody>, CallError> {
         let request =
-            ForwardedRequest::node_call(NodeCall::Link, body, RequestKind::Read).via(&self.own).to_request()?;
+            ForwardedRequest::node_call(NodeCall::Link, body, RequestKind::Read).via(&self.own).into_request()?;
         self.transport.send(to, request, deadline).await
     }
 

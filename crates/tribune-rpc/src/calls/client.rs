@@ -55,11 +55,12 @@ pub async fn call_endpoint<Q: CallRequest>(
     timeouts: EndpointTimeouts,
 ) -> Result<Q::Reply, ForwardError> {
     let call = encode_call(request, authority)?;
-    let sending = transport.send(endpoint, call.to_request()?, Instant::now() + timeouts.call);
+    let kind = call.kind;
+    let sending = transport.send(endpoint, call.into_request()?, Instant::now() + timeouts.call);
     let sent = timeout(timeouts.silence, sending).await;
     let sent = sent.unwrap_or_else(|_| Err(CallError::Unknown("timed out waiting for a response".to_owned())));
-    let response = sent.map_err(|error| ForwardError::from_call(error, call.kind))?;
-    let (reply, _) = decode_reply(response, call.kind, timeouts.silence).await?;
+    let response = sent.map_err(|error| ForwardError::from_call(error, kind))?;
+    let (reply, _) = decode_reply(response, kind, timeouts.silence).await?;
     Ok(reply)
 }
 

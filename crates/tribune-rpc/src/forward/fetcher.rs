@@ -167,7 +167,8 @@ impl ResponseFetcher {
 
     /// Serves a client's request from the cache or from `datacenter`. Failures become error responses.
     pub async fn handle(&self, datacenter: &DatacenterName, forwarded: ForwardedRequest) -> Response<RemoteBody> {
-        let forwarded = forwarded.with_wan_addresses(datacenter);
+        // Shared, so that neither the nested futures nor the callers that join one fetch copy it.
+        let forwarded = Arc::new(forwarded.with_wan_addresses(datacenter));
         match self.try_handle(datacenter, forwarded).await {
             Ok(response) => response,
             Err(error) => {
@@ -180,7 +181,7 @@ impl ResponseFetcher {
     async fn try_handle(
         &self,
         datacenter: &DatacenterName,
-        mut forwarded: ForwardedRequest,
+        mut forwarded: Arc<ForwardedRequest>,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         // Box the slow paths to keep the cache-hit future small.
         let Some(classified) = self.classify_request(datacenter, &forwarded).await? else {
@@ -191,7 +192,7 @@ impl ResponseFetcher {
             FetchMode::New(join) => Box::pin(self.handle_shared(datacenter, forwarded, classified, join)).await,
             FetchMode::Cached(control) => {
                 // The client's cache policy is applied here, not by the remote side.
-                forwarded.headers.remove(header::CACHE_CONTROL);
+                Arc::make_mut(&mut forwarded).headers.remove(header::CACHE_CONTROL);
                 let Some(response) = self.fresh_response(datacenter, &classified.key, &control) else {
                     return Box::pin(self.fetch_and_cache(datacenter, forwarded, classified, control)).await;
                 };
@@ -206,10 +207,10 @@ impl ResponseFetcher {
     async fn stream_response(
         &self,
         datacenter: &DatacenterName,
-        forwarded: ForwardedRequest,
+        forwarded: Arc<ForwardedRequest>,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         let kind = forwarded.kind;
-        let response = self.transport.send(datacenter, forwarded).await?;
+        let response = self.transport.send(datacenter, Arc::unwrap_or_clone(forwarded)).await?;
         let (mut head, body) = response.into_parts();
         head.headers = request::strip_hop_headers(head.headers);
         if let Some(bytes) = body.size_hint().exact()
@@ -229,7 +230,7 @@ impl ResponseFetcher {
     async fn handle_shared(
         &self,
         datacenter: &DatacenterName,
-        forwarded: ForwardedRequest,
+        forwarded: Arc<ForwardedRequest>,
         classified: ShareableRequest,
         join: JoinPolicy,
     ) -> Result<Response<RemoteBody>, ForwardError> {
@@ -281,7 +282,7 @@ impl ResponseFetcher {
     async fn fetch_and_cache(
         &self,
         datacenter: &DatacenterName,
-        forwarded: ForwardedRequest,
+        forwarded: Arc<ForwardedRequest>,
         classified: ShareableRequest,
         control: CacheControl,
     ) -> Result<Response<RemoteBody>, ForwardError> {
@@ -369,7 +370,7 @@ impl ResponseFetcher {
     async fn fetch_shared(
         &self,
         datacenter: &DatacenterName,
-        forwarded: &ForwardedRequest,
+        forwarded: &Arc<ForwardedRequest>,
         classified: &ShareableRequest,
         join: JoinPolicy,
     ) -> SharedFetch {
@@ -397,7 +398,8 @@ impl ResponseFetcher {
             deltas: if classified.may_be_cached { self.deltas.clone() } else { None },
             memory_permits: self.memory_permits.clone(),
             datacenter: datacenter.clone(),
-            forwarded: ForwardedRequest { hold, ..forwarded.clone() },
+            forwarded: Arc::clone(forwarded),
+            hold,
             key: key.clone(),
             is_reusable,
             fresh_limits,

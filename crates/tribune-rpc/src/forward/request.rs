@@ -284,17 +284,16 @@ impl ForwardedRequest {
     }
 
     /// Builds the HTTP request, with a path as its URI.
-    pub fn to_request(&self) -> Result<Request<Bytes>, ForwardError> {
+    pub fn into_request(self) -> Result<Request<Bytes>, ForwardError> {
         let target = match self.query.as_str() {
             "" => self.target.path().to_owned(),
-            query => format!("{}?{query}", self.target.path()),
+            query => [self.target.path(), "?", query].concat(),
         };
         let unusable = || ForwardError::refused(StatusCode::BAD_REQUEST, "the request path is invalid");
-        let uri: Uri = target.parse().map_err(|_| unusable())?;
-        let mut request = Request::new(self.body.clone());
-        *request.method_mut() = self.method.clone();
-        *request.uri_mut() = uri;
-        request.headers_mut().clone_from(&self.headers);
+        let mut request = Request::new(self.body);
+        *request.method_mut() = self.method;
+        *request.uri_mut() = Uri::try_from(target).map_err(|_| unusable())?;
+        *request.headers_mut() = self.headers;
         if let Some(origin) = &self.origin {
             write_origin(request.headers_mut(), origin);
         }
@@ -302,25 +301,23 @@ impl ForwardedRequest {
     }
 
     /// Builds the request for a balancer.
-    pub fn to_balanced(&self) -> Result<BalancedRequest, ForwardError> {
-        let mut request = self.to_request()?;
-        if let RequestKind::Wait(wait) | RequestKind::Watch(wait) = self.kind
-            && self.is_blocking()
-        {
-            request.extensions_mut().insert(RepeatableWait { until: Instant::now() + wait, with_wait });
-        }
+    pub fn into_balanced(self) -> Result<BalancedRequest, ForwardError> {
+        let started = Instant::now();
+        let kind = self.kind;
+        let is_blocking = self.is_blocking();
+        let is_stale_discovery = self.is_stale_discovery();
         let leader_search_max = match self.target.node_call() {
             Some(NodeCall::Authorize) => AUTHORIZE_LEADER_SEARCH_MAX,
             _ => LEADER_SEARCH_MAX,
         };
-        Ok(BalancedRequest {
-            request,
-            kind: self.kind,
-            is_stale_discovery: self.is_stale_discovery(),
-            leader_search_max,
-            started: Instant::now(),
-            with_wait,
-        })
+
+        let mut request = self.into_request()?;
+        if let RequestKind::Wait(wait) | RequestKind::Watch(wait) = kind
+            && is_blocking
+        {
+            request.extensions_mut().insert(RepeatableWait { until: started + wait, with_wait });
+        }
+        Ok(BalancedRequest { request, kind, is_stale_discovery, leader_search_max, started, with_wait })
     }
 
     /// Returns whether this is a read that a provisional catalog can serve.
@@ -361,7 +358,7 @@ fn with_wait(request: &Request<Bytes>, wait: Duration) -> Request<Bytes> {
 pub fn ping_request(own: &DatacenterName) -> Request<Bytes> {
     let ping = ForwardedRequest::node_call(NodeCall::Ping, Bytes::new(), RequestKind::Read).via(own);
     // Cannot fail, because the path is valid.
-    ping.to_request().unwrap_or_default()
+    ping.into_request().unwrap_or_default()
 }
 
 /// Buffers a client's request, within size and time limits. Fails unless it targets the HTTP API.
@@ -461,13 +458,13 @@ pub fn read_via(headers: &HeaderMap) -> Vec<String> {
 fn move_token(query: &QueryParameters, mut headers: HeaderMap) -> HeaderMap {
     let value = find_token(query, &headers).map(token_header_value);
 
-    headers.remove(TOKEN_HEADER);
     if bearer_token(&headers).is_some() {
         headers.remove(header::AUTHORIZATION);
     }
-    if let Some(value) = value {
-        headers.insert(TOKEN_HEADER, value);
-    }
+    match value {
+        Some(value) => headers.insert(TOKEN_HEADER, value),
+        None => headers.remove(TOKEN_HEADER),
+    };
     headers
 }
 
@@ -556,7 +553,7 @@ mod tests {
         let to = DatacenterName::new("dc2").unwrap();
         let addressed = |uri: &str| {
             let forwarded = forwarded_request(Request::get(uri).body(()).unwrap()).unwrap();
-            forwarded.with_datacenter(&to).to_request().unwrap().uri().to_string()
+            forwarded.with_datacenter(&to).into_request().unwrap().uri().to_string()
         };
         assert_eq!(addressed("/v1/kv/a%2fb?x"), "/v1/kv/a%2fb?x&dc=dc2");
         assert_eq!(addressed("/v1/kv/a?dc=DC2"), "/v1/kv/a?dc=DC2");

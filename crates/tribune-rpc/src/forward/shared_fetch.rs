@@ -17,7 +17,7 @@ use crate::forward::cache::{ForwardCache, ForwardedResponse};
 use crate::forward::delta_receiver::{DIGEST, DeltaReceiver, RebuiltResponse};
 use crate::forward::error::ForwardError;
 use crate::forward::fetcher::{DatacenterTransport, MEMORY_UNIT_BYTES, RESPONSE_BYTES_MAX, read_age};
-use crate::forward::request::{self, ForwardedRequest};
+use crate::forward::request::{self, ForwardedRequest, HoldPolicy};
 use crate::forward::response_key::ForwardCacheKey;
 
 /// A call that fetches, buffers and caches one response. It owns its data, because it may outlast its first caller.
@@ -28,7 +28,9 @@ pub(super) struct SharedFetchCall {
     pub(super) deltas: Option<DeltaReceiver>,
     pub(super) memory_permits: Arc<Semaphore>,
     pub(super) datacenter: DatacenterName,
-    pub(super) forwarded: ForwardedRequest,
+    pub(super) forwarded: Arc<ForwardedRequest>,
+    /// Replaces the policy of the request.
+    pub(super) hold: HoldPolicy,
     pub(super) key: ForwardCacheKey,
     /// Whether the response may be served to later requests.
     pub(super) is_reusable: bool,
@@ -90,12 +92,13 @@ impl SharedFetchCall {
     }
 
     async fn send(&self) -> Result<Response<RemoteBody>, ForwardError> {
+        let forwarded = ForwardedRequest { hold: self.hold, ..ForwardedRequest::clone(&self.forwarded) };
         let Some(deltas) = &self.deltas else {
-            return self.transport.send(&self.datacenter, self.forwarded.clone()).await;
+            return self.transport.send(&self.datacenter, forwarded).await;
         };
         // A blocking query can also start from the response to the plain read before it.
         let base = self.cache.lock().delta_base(&[&self.key, &self.storage_key()]);
-        deltas.send(&*self.transport, &self.datacenter, self.forwarded.clone(), base, &ignore_head).await
+        deltas.send(&*self.transport, &self.datacenter, forwarded, base, &ignore_head).await
     }
 
     fn update_cache(&self, response: &Arc<ForwardedResponse>) {

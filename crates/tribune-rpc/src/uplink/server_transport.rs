@@ -128,18 +128,22 @@ impl DatacenterTransport for ServerTransport {
         datacenter: &'a DatacenterName,
         forwarded: ForwardedRequest,
     ) -> BoxFuture<'a, Result<Response<RemoteBody>, ForwardError>> {
+        self.requests.increment(1);
+        let is_remote = *datacenter != self.own;
+        let forwarded = if is_remote { forwarded.with_datacenter(datacenter) } else { forwarded };
+        let hold = forwarded.hold;
+        let request = match forwarded.into_balanced() {
+            Ok(request) => request,
+            Err(error) => return Box::pin(std::future::ready(Err(error))),
+        };
         Box::pin(async move {
-            self.requests.increment(1);
-            let forwarded = if *datacenter == self.own { forwarded } else { forwarded.with_datacenter(datacenter) };
-            let request = forwarded.to_balanced()?;
-            let response = self.send_with_hold(datacenter, &request, forwarded.hold).await?;
+            let response = self.send_with_hold(datacenter, &request, hold).await?;
             // The server reports in a header that it could not pass the request on.
             if let Some(failure) = ForwardError::from_response(&response) {
                 return Err(failure);
             }
-            // A local server may have responded for another datacenter from its cache.
-            let is_live = response.status().is_success() && read_age(response.headers()).is_zero();
-            if *datacenter == self.own || is_live {
+            // The balancer has noted the contact with this datacenter. A response for another may be from a cache.
+            if is_remote && response.status().is_success() && read_age(response.headers()).is_zero() {
                 self.balancer.note_contact(datacenter);
             }
             Ok(response)

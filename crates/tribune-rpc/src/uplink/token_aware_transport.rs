@@ -35,9 +35,10 @@ impl DatacenterTransport for TokenAwareTransport {
         datacenter: &'a DatacenterName,
         forwarded: ForwardedRequest,
     ) -> BoxFuture<'a, Result<Response<RemoteBody>, ForwardError>> {
+        let token = forwarded.token();
+        let sending = self.servers.send(datacenter, forwarded);
         Box::pin(async move {
-            let token = forwarded.token();
-            let response = self.servers.send(datacenter, forwarded).await?;
+            let response = sending.await?;
             // Only the text tells an unknown token from a missing permission. Other bodies are passed on unread.
             let is_short = response.body().size_hint().exact() == Some(ACL_NOT_FOUND.len() as u64);
             if response.status() != StatusCode::FORBIDDEN || !is_short {
@@ -46,7 +47,7 @@ impl DatacenterTransport for TokenAwareTransport {
             let (head, body) = response.into_parts();
             let text = collect_body(body, ACL_NOT_FOUND.len(), REJECTION_TIMEOUT).await.unwrap_or_default();
             if text == ACL_NOT_FOUND {
-                self.authorizer.confirm_rejection(&token).await;
+                Box::pin(self.authorizer.confirm_rejection(&token)).await;
             }
             Ok(Response::from_parts(head, full_body(text)))
         })
