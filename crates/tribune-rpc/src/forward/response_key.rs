@@ -1,6 +1,5 @@
 //! The key under which a forwarded response is cached and shared.
 
-use std::fmt::Write;
 use std::sync::Arc;
 
 use http::{HeaderValue, header};
@@ -13,16 +12,15 @@ use crate::forward::request::ForwardedRequest;
 
 /// Parameters that control how a request is served rather than its content.
 const MODE_PARAMETERS: [&str; 4] = ["index", "wait", "cached", "dc"];
-
-/// Room for the inputs of a typical key, in bytes. Every read builds one, even for a cache hit.
-const INPUT_BYTES_TYPICAL: usize = 256;
+/// Room for the inputs of most requests.
+const TYPICAL_KEY_BYTES: usize = 256;
 
 /// Identifies a response. It does not implement `Debug`, because a path or a parameter can contain a secret.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct ForwardCacheKey {
     group: EvictionGroup,
     /// Every input that the response depends on, including the datacenter. It is only compared, never parsed.
-    inputs: Arc<str>,
+    inputs: Arc<[u8]>,
 }
 
 /// The responses that evict each other. A full cache evicts from the group that has the most bytes.
@@ -46,26 +44,32 @@ impl ForwardCacheKey {
         let mut pairs: Vec<(&str, &str)> =
             forwarded.query.pairs().filter(|(name, _)| !MODE_PARAMETERS.contains(name)).collect();
         pairs.sort_by_key(|(name, _)| *name);
-        let header = |name: &str| forwarded.headers.get(name).map(HeaderValue::as_bytes);
-        let text = |bytes: Option<&[u8]>| bytes.map(|bytes| bytes.escape_ascii().to_string());
 
         // Responses are per token. Hash it, so that keys do not contain its secret.
         let token = Sha256::digest(forwarded.token().expose_secret());
-        let encoding = text(header(header::ACCEPT_ENCODING.as_str()));
-
         // Include the client address only where it matters, so that clients behind a proxy share responses.
-        let path = forwarded.target.path();
-        let client = forwarded.target.route().depends_on_client_address().then(|| text(header(headers::FORWARDED_FOR)));
+        let depends_on_client = forwarded.target.route().depends_on_client_address();
+        let client = if depends_on_client { forwarded.headers.get(headers::FORWARDED_FOR) } else { None };
         // The origin's node is not needed: all requests of an agent have the same, and other datacenters ignore it.
         let EntrySettings { discovery_max_stale, use_cache, translates_addresses, is_pretty, .. } =
             forwarded.entry_settings();
-        let settings = (discovery_max_stale, use_cache, translates_addresses, is_pretty);
 
-        let mut inputs = String::with_capacity(INPUT_BYTES_TYPICAL);
-        // Writing to a `String` cannot fail.
-        let _ = writeln!(inputs, "{datacenter}\n{path}\n{pairs:?}\n{token:x} {token_version:x}");
+        let mut inputs = Vec::with_capacity(TYPICAL_KEY_BYTES);
+        inputs.extend_from_slice(&token);
+        inputs.extend_from_slice(&token_version.to_le_bytes());
         // `is_cached` separates responses that may come from a remote cache from all others.
-        let _ = write!(inputs, "{encoding:?}\n{client:?}\n{settings:?}\n{is_cached}");
+        inputs.extend([use_cache, translates_addresses, is_pretty, is_cached].map(u8::from));
+        inputs.extend_from_slice(&discovery_max_stale.map_or(u128::MAX, |limit| limit.as_nanos()).to_le_bytes());
+        push_field(&mut inputs, Some(datacenter.as_str().as_bytes()));
+        push_field(&mut inputs, Some(forwarded.target.path().as_bytes()));
+        push_field(&mut inputs, forwarded.headers.get(header::ACCEPT_ENCODING).map(HeaderValue::as_bytes));
+        push_field(&mut inputs, client.map(HeaderValue::as_bytes));
+        for (name, value) in pairs {
+            push_field(&mut inputs, Some(name.as_bytes()));
+            push_field(&mut inputs, Some(value.as_bytes()));
+        }
+        // This ends the parameters, so that none can be mistaken for a cache policy.
+        push_field(&mut inputs, None);
         Self { group: EvictionGroup::Datacenter(datacenter.clone()), inputs: inputs.into() }
     }
 
@@ -77,7 +81,8 @@ impl ForwardCacheKey {
         wants_cached: bool,
         limits: CacheControl,
     ) -> Self {
-        let inputs = format!("{}\n{named_datacenter:?} {wants_cached} {limits:?}", self.inputs);
+        let policy = format!("{named_datacenter:?} {wants_cached} {limits:?}");
+        let inputs: Vec<u8> = [&*self.inputs, policy.as_bytes()].concat();
         Self { inputs: inputs.into(), ..self }
     }
 
@@ -96,12 +101,36 @@ impl ForwardCacheKey {
     }
 }
 
+/// Appends a field behind its length, so that no content can pass for the next field.
+fn push_field(inputs: &mut Vec<u8>, field: Option<&[u8]>) {
+    inputs.extend_from_slice(&field.map_or(usize::MAX, <[u8]>::len).to_le_bytes());
+    inputs.extend_from_slice(field.unwrap_or_default());
+}
+
 #[cfg(test)]
 pub(super) mod tests {
+    use bytes::Bytes;
+
     use super::*;
+    use crate::calls::NodeCall;
+    use crate::forward::query::ForwardedQuery;
+    use crate::forward::request::RequestKind;
 
     pub(crate) fn key_in(datacenter: &str, name: &str) -> ForwardCacheKey {
         let group = EvictionGroup::Datacenter(DatacenterName::new(datacenter).unwrap());
-        ForwardCacheKey { group, inputs: format!("{datacenter} {name}").into() }
+        ForwardCacheKey { group, inputs: format!("{datacenter} {name}").into_bytes().into() }
+    }
+
+    #[test]
+    fn only_the_order_of_different_parameters_is_ignored() {
+        let key = |query: &str| {
+            let mut request = ForwardedRequest::node_call(NodeCall::Lookup, Bytes::new(), RequestKind::Read);
+            request.query = ForwardedQuery::parse(query).unwrap();
+            ForwardCacheKey::of_request(&DatacenterName::new("dc1").unwrap(), 0, &request, false)
+        };
+        assert!(key("a=1&b=2") == key("b=2&a=1"));
+        for (one, other) in [("a=bc", "ab=c"), ("a=1&b=2", "a=1b2"), ("a=1&a=2", "a=2&a=1"), ("", "a")] {
+            assert!(key(one) != key(other), "{one} and {other}");
+        }
     }
 }
