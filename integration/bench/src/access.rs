@@ -9,7 +9,7 @@ use crate::server::START_LIMIT;
 use crate::wire::{Connection, Response, TOKEN, with_token};
 
 /// The management token, used for setup.
-const MANAGEMENT: &str = "6d616e61-6765-4d65-8e74-000000000001";
+pub(crate) const MANAGEMENT: &str = "6d616e61-6765-4d65-8e74-000000000001";
 /// The rules that the benchmarks need. The remaining rules are filler that each authorization has to skip.
 const USED: [&str; 7] = [
     r#"service_prefix "web-" { policy = "write" }"#,
@@ -32,8 +32,8 @@ pub(crate) fn configuration() -> Value {
 }
 
 /// Creates the policy and the token once the leader has created the management token.
-pub(crate) async fn set_up(connection: &mut Connection) -> Result<()> {
-    let own = with_token(MANAGEMENT, "GET", "/v1/acl/token/self", "");
+pub(crate) async fn set_up(connection: &mut Connection, management: &str) -> Result<()> {
+    let own = with_token(management, "GET", "/v1/acl/token/self", "");
     let started = Instant::now();
     while connection.send(&own).await?.status != 200 {
         ensure!(started.elapsed() < START_LIMIT, "management token not available after {START_LIMIT:?}");
@@ -47,12 +47,12 @@ pub(crate) async fn set_up(connection: &mut Connection) -> Result<()> {
     });
     let rules: Vec<_> = USED.iter().map(|rule| (*rule).to_owned()).chain(others).collect();
     let policy = json!({"Name": "bench", "Rules": rules.join("\n")});
-    create(connection, "/v1/acl/policy", &policy).await?;
-    create(connection, "/v1/acl/token", &json!({"SecretID": TOKEN, "Policies": [{"Name": "bench"}]})).await
+    create(connection, management, "/v1/acl/policy", &policy).await?;
+    create(connection, management, "/v1/acl/token", &json!({"SecretID": TOKEN, "Policies": [{"Name": "bench"}]})).await
 }
 
-async fn create(connection: &mut Connection, path: &str, object: &Value) -> Result<()> {
-    let request = with_token(MANAGEMENT, "PUT", path, &object.to_string());
+async fn create(connection: &mut Connection, management: &str, path: &str, object: &Value) -> Result<()> {
+    let request = with_token(management, "PUT", path, &object.to_string());
     let Response { status, body, .. } = connection.send(&request).await?;
     ensure!(status == 200, "{path} returned {status}: {}", String::from_utf8_lossy(&body));
     Ok(())

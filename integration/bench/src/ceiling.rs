@@ -50,11 +50,19 @@ impl BareHyper {
     fn start(
         response: impl Fn(&Request<Incoming>) -> io::Result<Response<Bytes>> + Send + Sync + 'static,
     ) -> Result<Self> {
+        Self::spawn(|listener| serve(listener, Arc::new(response)))
+    }
+
+    /// Runs `server` with a listener on a free loopback port.
+    pub(crate) fn spawn<F>(server: impl FnOnce(std::net::TcpListener) -> F) -> Result<Self>
+    where
+        F: Future<Output = Result<Infallible>> + Send + 'static,
+    {
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         listener.set_nonblocking(true)?;
         let address = listener.local_addr()?;
         let runtime = Runtime::new()?;
-        runtime.spawn(serve(listener, Arc::new(response)));
+        runtime.spawn(server(listener));
         Ok(Self { address, runtime: Some(runtime) })
     }
 }

@@ -9,6 +9,7 @@ mod install;
 mod kv;
 mod memory;
 mod nacos;
+mod production;
 mod register;
 mod renew;
 mod restart;
@@ -19,12 +20,14 @@ mod watch;
 use std::time::Duration;
 
 use anyhow::Result;
+use tokio::runtime::Handle;
 use tribune_integration::TestCluster;
 
 pub(crate) use dns::question as srv_question;
 pub(crate) use fleet::{FleetArguments, FleetFigure, ReadRates};
 pub(crate) use memory::{Baseline, PER_INSTANCE, RAW};
 pub(crate) use nacos::run as nacos;
+pub(crate) use production::{ProductionLoad, ProductionShape};
 pub(crate) use register::{CATALOG_MANY, LOAD_BYTES, LOAD_RATE};
 pub(crate) use restart::{LIMIT as RESTART_LIMIT, SERVING, once as restart};
 pub(crate) use wan::{Distance, INSTANCES as WAN_INSTANCES, round as wan};
@@ -65,6 +68,8 @@ pub(crate) enum Figure {
     Renew,
     /// Two datacenters: plain and cached `?dc=` reads, remote DNS, remote watches, and a remote outage.
     Wan,
+    /// Three servers, TLS, ACLs and a second datacenter: reads, writes and DNS through a client agent.
+    Production,
     /// Many idle datacenters: WAN traffic, connections and CPU time per server. Needs root.
     WanIdle,
     /// TLS, ACLs and client agents: the bytes and CPU time that a change costs. See `--figures`.
@@ -108,6 +113,7 @@ impl Figure {
             | Self::Failover
             | Self::Install
             | Self::Wan
+            | Self::Production
             | Self::WanIdle
             | Self::Fleet => Ok(Readings::new()),
         }
@@ -118,7 +124,7 @@ impl Figure {
 
     /// Returns whether this benchmark runs on the single servers.
     pub(crate) fn is_single(self) -> bool {
-        !matches!(self, Self::Parked | Self::Nacos | Self::Wan | Self::WanIdle | Self::Fleet)
+        !matches!(self, Self::Parked | Self::Nacos | Self::Wan | Self::Production | Self::WanIdle | Self::Fleet)
             && !Self::CLUSTERED.contains(&self)
     }
 
@@ -138,4 +144,9 @@ impl Figure {
             _ => Ok(Readings::new()),
         }
     }
+}
+
+/// Runs a load from blocking code.
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    Handle::current().block_on(future)
 }

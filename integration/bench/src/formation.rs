@@ -1,11 +1,10 @@
 //! Runs the benchmarks that need their own servers: a fresh server, a three-server cluster, or a federation.
 
-use anyhow::Result;
 use serde_json::json;
 use tribune_integration::{ClusterSettings, TestCluster};
 
 use crate::Bench;
-use crate::figure::{self, Distance, Figure, FleetFigure, ReadRates, Readings, WAN_INSTANCES};
+use crate::figure::{self, Distance, Figure, FleetFigure, ProductionLoad, ProductionShape, ReadRates, WAN_INSTANCES};
 use crate::server::Program;
 
 impl Bench {
@@ -31,11 +30,11 @@ impl Bench {
     }
 
     /// Runs the three-server benchmarks, alternating between one cluster per binary.
-    pub(crate) async fn clustered(&mut self, programs: &[Program]) -> Result<()> {
+    pub(crate) async fn clustered(&mut self, programs: &[Program]) {
         let selected: Vec<_> =
             Figure::CLUSTERED.into_iter().filter(|figure| self.arguments.only.contains(figure)).collect();
         if selected.is_empty() {
-            return Ok(());
+            return;
         }
 
         let mut clusters = Vec::new();
@@ -47,47 +46,78 @@ impl Bench {
                 configuration: performance,
                 ..ClusterSettings::default()
             };
-            clusters.push(tokio::task::block_in_place(|| TestCluster::start_with(settings))?);
+            match tokio::task::block_in_place(|| TestCluster::start_with(settings)) {
+                Ok(cluster) => clusters.push((&program.label, cluster)),
+                Err(error) => self.fail(&format!("three servers of {}", program.label), &error),
+            }
         }
 
         for figure in selected {
             let failover = figure == Figure::Failover;
             let rounds = if failover { self.arguments.kills } else { self.arguments.rounds };
             let instances = self.arguments.sizes.last().copied().filter(|_| figure == Figure::Install).unwrap_or(0);
-            for iteration in 0..rounds * programs.len() {
-                let round = iteration / programs.len();
-                let which = (iteration + iteration / programs.len()) % programs.len();
-                let label = &programs[which].label;
-                self.progress.set_status(format!("{label}: {figure:?}, round {} of {rounds}", round + 1));
-                let readings = figure.clustered(&mut clusters[which], instances, &self.options).await;
-                self.note(&format!("{figure:?}"), instances, label, readings);
+            for round in 1..=rounds {
+                for (label, cluster) in &mut clusters {
+                    self.progress.set_status(format!("{label}: {figure:?}, round {round} of {rounds}"));
+                    let readings = figure.clustered(cluster, instances, &self.options).await;
+                    self.note(&format!("{figure:?}"), instances, label, readings);
+                }
+                clusters.reverse();
             }
         }
-        Ok(())
     }
 
     /// Runs the two-datacenter benchmarks at both distances.
-    pub(crate) async fn federated(&mut self, programs: &[Program]) -> Result<()> {
+    pub(crate) async fn federated(&mut self, programs: &[Program]) {
         if !self.arguments.only.contains(&Figure::Wan) {
-            return Ok(());
+            return;
         }
         for distance in Distance::ALL {
             let mut federations = Vec::new();
             for program in programs {
                 self.progress.set_status(format!("{}: starting two datacenters, {distance:?}", program.label));
-                federations.push(distance.start(program).await?);
+                match distance.start(program).await {
+                    Ok(federation) => federations.push((&program.label, federation)),
+                    Err(error) => self.fail(&format!("wan, {distance:?} of {}", program.label), &error),
+                }
             }
             let rounds = self.arguments.rounds;
-            for iteration in 0..rounds * programs.len() {
-                let round = iteration / programs.len();
-                let which = (iteration + iteration / programs.len()) % programs.len();
-                let label = &programs[which].label;
-                self.progress.set_status(format!("{label}: wan, {distance:?}, round {} of {rounds}", round + 1));
-                let readings = figure::wan(&federations[which], distance, &self.options).await;
-                self.note(&format!("wan, {distance:?}"), WAN_INSTANCES, label, readings);
+            for round in 1..=rounds {
+                for (label, federation) in &federations {
+                    self.progress.set_status(format!("{label}: wan, {distance:?}, round {round} of {rounds}"));
+                    let readings = figure::wan(federation, distance, &self.options).await;
+                    self.note(&format!("wan, {distance:?}"), WAN_INSTANCES, label, readings);
+                }
+                federations.reverse();
             }
         }
-        Ok(())
+    }
+
+    /// Measures the production shape. The binaries alternate for each load in each round. Blocks.
+    pub(crate) fn production(&mut self, programs: &[Program]) {
+        if !self.arguments.only.contains(&Figure::Production) {
+            return;
+        }
+        let mut shapes = Vec::new();
+        for program in programs {
+            self.progress.set_status(format!("{}: starting the production shape", program.label));
+            match ProductionShape::start(program) {
+                Ok(shape) => shapes.push((&program.label, shape)),
+                Err(error) => self.fail(&format!("production of {}", program.label), &error),
+            }
+        }
+
+        let rounds = self.arguments.rounds;
+        for round in 1..=rounds {
+            self.progress.set_status(format!("production, round {round} of {rounds}"));
+            for load in ProductionLoad::ALL {
+                for (label, shape) in &shapes {
+                    let readings = shape.round(load, self.options.duration);
+                    self.note(&format!("production, {load:?}"), WAN_INSTANCES, label, readings);
+                }
+            }
+            shapes.reverse();
+        }
     }
 
     /// Measures idle federations of each size, one at a time. The size of a reading is the number of datacenters.
@@ -143,17 +173,6 @@ impl Bench {
                 }
             }
             deployments.reverse();
-        }
-    }
-
-    fn note(&mut self, description: &str, instances: usize, label: &str, readings: Result<Readings>) {
-        match readings {
-            Ok(readings) => {
-                for (measure, value) in readings {
-                    self.records.add(measure, instances, label, value);
-                }
-            }
-            Err(error) => self.failures.push(format!("{description} of {label}: {error:#}")),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use tokio::task::JoinSet;
@@ -22,6 +22,8 @@ pub(crate) struct LoadStats {
     pub(crate) responses: u64,
     /// Number of responses that failed the caller's check.
     pub(crate) wrong: u64,
+    /// The status and the start of the body of one of them.
+    wrong_example: Option<String>,
     /// Latencies in microseconds.
     pub(crate) latencies: Histogram<u64>,
     pub(crate) elapsed: Duration,
@@ -42,7 +44,7 @@ impl LoadStats {
         // Cannot fail for these arguments.
         let latencies = Histogram::new_with_max(LATENCY_MAX.as_micros() as u64, 3)
             .unwrap_or_else(|_| unreachable!("three digits are supported"));
-        Self { responses: 0, wrong: 0, latencies, elapsed: Duration::ZERO }
+        Self { responses: 0, wrong: 0, wrong_example: None, latencies, elapsed: Duration::ZERO }
     }
 
     pub(crate) fn count(&mut self, latency: Duration, right: bool) {
@@ -54,8 +56,24 @@ impl LoadStats {
     pub(crate) fn merge(&mut self, other: &Self) -> Result<()> {
         self.responses += other.responses;
         self.wrong += other.wrong;
+        if self.wrong_example.is_none() {
+            self.wrong_example.clone_from(&other.wrong_example);
+        }
         self.elapsed = self.elapsed.max(other.elapsed);
         Ok(self.latencies.add(&other.latencies)?)
+    }
+
+    /// Fails unless there were responses, and all of them were right.
+    pub(crate) fn verified(self) -> Result<Self> {
+        ensure!(self.responses > 0, "no request was sent");
+        let example = self.wrong_example.as_deref().unwrap_or_default();
+        ensure!(self.wrong == 0, "{} of {} responses were wrong: {example}", self.wrong, self.responses);
+        Ok(self)
+    }
+
+    /// Divides `time` among the responses, in microseconds.
+    pub(crate) fn micros_per_response(&self, time: Duration) -> f64 {
+        time.as_secs_f64() * 1e6 / self.responses as f64
     }
 
     pub(crate) fn per_second(&self) -> f64 {
@@ -86,7 +104,12 @@ where
             let mut stats = LoadStats::new();
             while let Some(since) = pacer.next().await {
                 let response = connection.send(&request(client, stats.responses)).await?;
-                stats.count(since.elapsed(), right(&response));
+                let is_right = right(&response);
+                stats.count(since.elapsed(), is_right);
+                if !is_right && stats.wrong_example.is_none() {
+                    let body = String::from_utf8_lossy(&response.body);
+                    stats.wrong_example = Some(format!("{} {body:.200}", response.status));
+                }
             }
             stats.elapsed = pacer.started.elapsed();
             anyhow::Ok(stats)
@@ -143,6 +166,18 @@ impl RequestPacer {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ceiling::BareHyper;
+    use crate::wire::request;
+
+    #[tokio::test]
+    async fn rejected_requests_fail_verification_with_an_example() {
+        let denied = hyper::Response::builder().status(403).body(Bytes::from_static(b"denied")).unwrap();
+        let server = BareHyper::with_responses([("/".to_owned(), denied)].into()).unwrap();
+        let profile = LoadProfile { clients: 8, duration: Duration::from_millis(50), rate: None };
+        let stats = run(server.address, profile, |_, _| request("GET", "/", ""), |response| response.status == 200);
+        let error = stats.await.unwrap().verified().err().unwrap().to_string();
+        assert!(error.ends_with("were wrong: 403 denied"), "{error}");
+    }
 
     #[test]
     fn slow_responses_are_reflected_in_p99() {

@@ -6,6 +6,7 @@
 
 mod access;
 mod attacks;
+mod bare_proxy;
 mod ceiling;
 mod chart;
 mod dataset;
@@ -26,13 +27,18 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand};
+use tikv_jemallocator::Jemalloc;
 
-use crate::figure::{Baseline, Figure, FleetArguments, IdleArguments, LoadOptions};
+use crate::figure::{Baseline, Figure, FleetArguments, IdleArguments, LoadOptions, Readings};
 use crate::machine::MachineInfo;
 use crate::progress::Progress;
 use crate::record::Records;
 use crate::report::RunInfo;
 use crate::server::{Program, Server};
+
+/// Tribune's allocator, so that the bare servers and the bare proxy are not at a disadvantage.
+#[global_allocator]
+static ALLOCATOR: Jemalloc = Jemalloc;
 
 /// Benchmarks Tribune, alone or against a peer, and prints medians and ratios.
 #[derive(Debug, Parser)]
@@ -50,7 +56,8 @@ struct Arguments {
     #[arg(long, conflicts_with = "peer")]
     access_control: bool,
     /// Benchmarks to run; also available: parked, nacos (fresh server), cluster, renew, failover, install (three
-    /// servers), wan (two datacenters), wan-idle (many datacenters) and fleet (TLS, ACLs and client agents)
+    /// servers), wan (two datacenters), production (a client agent, three servers, TLS and ACLs), wan-idle (many
+    /// datacenters) and fleet (many client agents and watchers)
     #[arg(long, value_delimiter = ',', default_value = "dns,http,register,kv,watch,memory,restart")]
     only: Vec<Figure>,
     /// Numbers of registered instances to measure at, in ascending order
@@ -87,7 +94,7 @@ struct Arguments {
     /// HTTP requests per second while measuring latency
     #[arg(long, default_value_t = 3000)]
     http_rate: u32,
-    /// Write all raw results to this file as JSON
+    /// Write all raw results to this file as JSON, after each round
     #[arg(long, global = true)]
     json: Option<PathBuf>,
     #[command(flatten)]
@@ -108,6 +115,9 @@ const PEER_INSTANCES_MAX: usize = 100_000;
 enum BenchCommand {
     /// Attack the leader of three servers and report the impact on other clients
     Attacks(attacks::AttackArguments),
+    /// Run the proxy that the production benchmark starts
+    #[command(hide = true)]
+    BareProxy(bare_proxy::ProxyArguments),
 }
 
 /// A run in progress.
@@ -116,14 +126,17 @@ struct Bench {
     options: LoadOptions,
     servers: Vec<Server>,
     records: Records,
-    failures: Vec<String>,
+    info: RunInfo,
     progress: Progress,
 }
 
-// Two threads are enough to wake ten thousand watchers quickly, without starving the servers of CPU.
-#[tokio::main(worker_threads = 2)]
-async fn main() -> ExitCode {
-    match measure(Arguments::parse()).await {
+fn main() -> ExitCode {
+    let arguments = Arguments::parse();
+    let result = match &arguments.command {
+        Some(BenchCommand::BareProxy(proxy)) => bare_proxy::run(proxy),
+        Some(BenchCommand::Attacks(_)) | None => measure(arguments),
+    };
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("{error:#}");
@@ -132,6 +145,8 @@ async fn main() -> ExitCode {
     }
 }
 
+// Two threads are enough to wake ten thousand watchers quickly, without starving the servers of CPU.
+#[tokio::main(worker_threads = 2)]
 async fn measure(mut arguments: Arguments) -> Result<()> {
     if arguments.scale {
         arguments.sizes = SCALE_SIZES.to_vec();
@@ -163,56 +178,59 @@ async fn measure(mut arguments: Arguments) -> Result<()> {
 
     let rounds = arguments.rounds;
     let seconds = arguments.seconds;
-    let json = arguments.json.clone();
-    let chart = arguments.chart.clone();
-    let bench = Bench::start(arguments, &programs, progress).await?;
-    let (records, failures) = bench.run(&programs).await?;
-    let run = RunInfo { machine, programs, rounds, seconds, failures };
-    report::print(&run, &records);
-    if let Some(path) = json {
-        report::write(&path, &run, &records)?;
+    let info = RunInfo { machine, programs: programs.clone(), rounds, seconds, failures: Vec::new() };
+    let mut bench = Bench::new(arguments, info, progress);
+    bench.run(&programs).await;
+    report::print(&bench.info, &bench.records);
+    bench.save()?;
+    if let Some(path) = &bench.arguments.chart {
+        let title = "Registrations per second with 64 clients";
+        chart::write(path, &bench.info, &bench.records, figure::CATALOG_MANY, title)?;
     }
-    if let Some(path) = chart {
-        chart::write(&path, &run, &records, figure::CATALOG_MANY, "Registrations per second with 64 clients")?;
-    }
+    ensure!(!bench.records.series.is_empty(), "nothing was measured");
     Ok(())
 }
 
 impl Bench {
-    async fn start(arguments: Arguments, programs: &[Program], progress: Progress) -> Result<Self> {
-        let mut servers = Vec::new();
-        if arguments.only.iter().any(|figure| figure.is_single()) {
-            for program in programs {
-                servers.push(Server::start(program).await?);
-            }
-        }
+    fn new(arguments: Arguments, info: RunInfo, progress: Progress) -> Self {
         let options = LoadOptions {
             duration: Duration::from_secs_f64(arguments.seconds),
             dns_rate: arguments.dns_rate,
             http_rate: arguments.http_rate,
             watchers: arguments.watchers.clone(),
         };
-        Ok(Self { arguments, options, servers, records: Records::default(), failures: Vec::new(), progress })
+        Self { arguments, options, servers: Vec::new(), records: Records::default(), info, progress }
     }
 
-    async fn run(mut self, programs: &[Program]) -> Result<(Records, Vec<String>)> {
-        if !self.servers.is_empty() {
-            self.single().await?;
+    /// Runs the selected benchmarks. One that fails is reported, and the others still run.
+    async fn run(&mut self, programs: &[Program]) {
+        if let Err(error) = self.single(programs).await {
+            self.fail("the remaining single-server benchmarks", &error);
         }
         // The remaining benchmarks start their own servers, and these would interfere.
         self.servers.clear();
         self.parked(programs).await;
         self.nacos(&programs[0]).await;
-        self.clustered(programs).await?;
-        self.federated(programs).await?;
+        self.clustered(programs).await;
+        self.federated(programs).await;
+        tokio::task::block_in_place(|| self.production(programs));
         self.idle(programs);
         tokio::task::block_in_place(|| self.fleet(programs));
         self.progress.end();
-        Ok((self.records, self.failures))
     }
 
     /// Runs the single-server benchmarks at all sizes.
-    async fn single(&mut self) -> Result<()> {
+    async fn single(&mut self, programs: &[Program]) -> Result<()> {
+        if !self.arguments.only.iter().any(|figure| figure.is_single()) {
+            return Ok(());
+        }
+        for program in programs {
+            match Server::start(program).await {
+                Ok(server) => self.servers.push(server),
+                Err(error) => self.fail(&format!("one server of {}", program.label), &error),
+            }
+        }
+
         let mut baselines = Vec::new();
         for server in &self.servers {
             baselines.push(Baseline::take(server).await?);
@@ -221,7 +239,7 @@ impl Bench {
         let mut loaded = 0;
         for size in self.arguments.sizes.clone() {
             if self.arguments.scale && size > PEER_INSTANCES_MAX {
-                self.servers.truncate(1);
+                self.servers.retain(|server| server.program.label == programs[0].label);
             }
             self.grow(loaded, size, &baselines).await?;
             loaded = size;
@@ -265,21 +283,13 @@ impl Bench {
         for round in 0..self.arguments.rounds {
             for iteration in 0..self.servers.len() {
                 let server = &self.servers[(iteration + round) % self.servers.len()];
-                let label = &server.program.label;
+                let label = server.program.label.clone();
                 let number = round + 1;
                 let rounds = self.arguments.rounds;
                 let message = format!("{label}: {figure:?} at {size} instances, round {number} of {rounds}");
                 self.progress.set_status(message);
-                match figure.round(server, size, &self.options).await {
-                    Ok(readings) => {
-                        for (measure, value) in readings {
-                            self.records.add(measure, size, label, value);
-                        }
-                    }
-                    Err(error) => {
-                        self.failures.push(format!("{figure:?} of {label} at {size} instances: {error:#}"));
-                    }
-                }
+                let readings = figure.round(server, size, &self.options).await;
+                self.note(&format!("{figure:?} at {size} instances"), size, &label, readings);
             }
         }
     }
@@ -296,6 +306,34 @@ impl Bench {
             }
         }
         Ok(())
+    }
+
+    /// Records the readings of one round, or its failure.
+    fn note(&mut self, description: &str, instances: usize, label: &str, readings: Result<Readings>) {
+        match readings {
+            Ok(readings) => {
+                for (measure, value) in readings {
+                    self.records.add(measure, instances, label, value);
+                }
+            }
+            Err(error) => self.fail(&format!("{description} of {label}"), &error),
+        }
+        // An interrupted run keeps its results. If the file cannot be written, the last attempt reports that.
+        let _ = self.save();
+    }
+
+    fn fail(&mut self, description: &str, error: &anyhow::Error) {
+        let failure = format!("{description}: {error:#}");
+        self.progress.set_status(format!("not measured: {failure}"));
+        self.info.failures.push(failure);
+    }
+
+    /// Writes the results so far to the file of `--json`.
+    fn save(&self) -> Result<()> {
+        match &self.arguments.json {
+            Some(path) => report::write(path, &self.info, &self.records),
+            None => Ok(()),
+        }
     }
 }
 

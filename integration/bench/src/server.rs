@@ -25,7 +25,7 @@ const CONNECTIONS_MAX: u32 = 15_000;
 pub(crate) struct Program {
     pub(crate) label: String,
     pub(crate) path: PathBuf,
-    /// The version that the binary reports, with its release date if known.
+    /// The version that the binary reports.
     pub(crate) version: String,
     /// Whether its server runs with ACLs enabled.
     pub(crate) access_control: bool,
@@ -53,18 +53,10 @@ impl Program {
         let output = Command::new(path).arg("version").output();
         let output = output.with_context(|| format!("failed to run {}: build or install it first", path.display()))?;
         let output = String::from_utf8_lossy(&output.stdout);
-        let first = output.lines().next().unwrap_or("unknown version").to_owned();
-        let age = if first.contains("v1.8.7") { " (released December 2020)" } else { "" };
-        Ok(Self {
-            label: label.to_owned(),
-            path: path.to_owned(),
-            version: format!("{first}{age}"),
-            access_control: false,
-        })
+        let version = output.lines().next().unwrap_or("unknown version").to_owned();
+        Ok(Self { label: label.to_owned(), path: path.to_owned(), version, access_control: false })
     }
-}
 
-impl Program {
     /// Converts to the test harness's representation.
     pub(crate) fn under_test(&self) -> tribune_integration::Program {
         if self.version.starts_with("Consul") {
@@ -92,7 +84,7 @@ impl Server {
         let mut server = Self { program: program.clone(), dir, ports, child };
         server.wait_until("a leader", START_LIMIT, "/v1/status/leader", |response| response.body.len() > 2).await?;
         if program.access_control {
-            access::set_up(&mut Connection::open(server.http()).await?).await?;
+            access::set_up(&mut Connection::open(server.http()).await?, access::MANAGEMENT).await?;
         }
         server.wait_until("its own node", START_LIMIT, "/v1/catalog/nodes", |response| response.body.len() > 2).await?;
         Ok(server)
@@ -185,7 +177,7 @@ impl Ports {
             "performance": {"raft_multiplier": 1},
             "limits": {"http_max_conns_per_client": CONNECTIONS_MAX},
             "ports": {
-                "http": self.http, "https": -1, "grpc": -1, "dns": self.dns,
+                "http": self.http, "https": -1, "grpc": -1, "grpc_tls": -1, "dns": self.dns,
                 "server": self.server, "serf_lan": self.serf, "serf_wan": -1,
             },
         })

@@ -1,18 +1,16 @@
 //! Three servers: durable writes with one client and with many, consistent reads at the leader and at a follower.
 
-use std::net::SocketAddr;
-
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use tribune_integration::TestCluster;
 
-use super::kv::{KEYS, put};
+use super::kv::{KEYS, fill, put};
 use super::register::{MANY, catalog, run, salt};
 use super::{LoadOptions, Readings};
 use crate::load::{self, LoadProfile};
 use crate::process;
 use crate::record::Measure;
-use crate::wire::{Connection, request};
+use crate::wire::request;
 
 const REGISTER_ONE: Measure = Measure::higher("3 servers: catalog register, 1 client", "registrations/s");
 const REGISTER_MANY: Measure = Measure::higher("3 servers: catalog register, 64 clients", "registrations/s");
@@ -56,14 +54,4 @@ fn read(client: usize, iteration: u64) -> Bytes {
 /// Returns the total bytes that the servers have written to disk so far.
 pub(super) fn written(cluster: &TestCluster) -> Result<u64> {
     cluster.servers().map(|server| process::written_bytes(cluster.node(server).pid())).sum()
-}
-
-/// Writes every key that the read benchmark uses.
-async fn fill(leader: SocketAddr) -> Result<()> {
-    let mut connection = Connection::open(leader).await?;
-    for (client, iteration) in (0..MANY).flat_map(|client| (0..KEYS).map(move |iteration| (client, iteration))) {
-        let response = connection.send(&put(client, iteration, 0)).await?;
-        ensure!(response.status == 200, "KV put returned {}", response.status);
-    }
-    Ok(())
 }

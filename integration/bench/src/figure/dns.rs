@@ -26,6 +26,8 @@ const WINDOW: usize = 32;
 const SERVICES: usize = 1000;
 /// Timeout after which an answer counts as lost.
 const LOST_AFTER: Duration = Duration::from_millis(500);
+/// The same at full speed, where a slow server can take longer than that to work through the outstanding queries.
+const LOST_AT_FULL_SPEED_AFTER: Duration = Duration::from_secs(3);
 /// Advertised EDNS payload size; large enough for ten SRV records and their addresses.
 const EDNS_BYTES: u16 = 4096;
 /// Minimum fraction of correct answers. Kernel buffers may drop a few under full load.
@@ -48,7 +50,7 @@ pub(super) async fn round(server: &Server, instances: usize, options: &LoadOptio
         let fast = query_at_full_speed(address, &questions, duration)?;
         let used = process::processor_time(pid)? - before;
         let paced = query_at_rate(address, &questions, duration, rate)?;
-        let per_query = used.as_secs_f64() * 1e6 / fast.responses as f64;
+        let per_query = fast.micros_per_response(used);
         Ok(vec![(RATE, fast.per_second()), (PROCESSOR, per_query), (LATENCY, paced.p99_ms())])
     })
     .await?
@@ -92,11 +94,18 @@ fn run_query_sockets(address: SocketAddr, questions: &[Vec<u8>], duration: Durat
             }
             // Drain only half a window before moving to the next socket, so that the server always has work.
             for _ in 0..WINDOW / 2 {
-                socket.receive_answer(&mut stats)?;
+                if socket.open > 0 {
+                    socket.receive_answer(&mut stats)?;
+                }
             }
         }
     }
     stats.elapsed = started.elapsed();
+
+    // The outstanding queries are a large part of a slow server's work, and would also disturb the next load.
+    for socket in sockets {
+        socket.drain(&mut stats)?;
+    }
     Ok(stats)
 }
 
@@ -172,13 +181,28 @@ struct QuerySocket {
 
 impl QuerySocket {
     fn open(address: SocketAddr) -> Result<Self> {
-        Ok(Self { socket: connect(address)?, open: 0, next_id: 0 })
+        let socket = connect(address)?;
+        socket.set_read_timeout(Some(LOST_AT_FULL_SPEED_AFTER))?;
+        Ok(Self { socket, open: 0, next_id: 0 })
     }
 
     fn send(&mut self, question: &[u8]) -> Result<()> {
         self.socket.send(&with_id(question, self.next_id))?;
         self.next_id = self.next_id.wrapping_add(1);
         self.open += 1;
+        Ok(())
+    }
+
+    /// Counts the answers that still arrive, and the time until the last of them.
+    fn drain(self, stats: &mut LoadStats) -> Result<()> {
+        self.socket.set_read_timeout(Some(LOST_AFTER))?;
+        let mut buffer = [0; 4096];
+        for _ in 0..self.open {
+            let started = Instant::now();
+            let Ok(length) = self.socket.recv(&mut buffer) else { break };
+            stats.count(Duration::ZERO, is_right(&buffer[..length]));
+            stats.elapsed += started.elapsed();
+        }
         Ok(())
     }
 

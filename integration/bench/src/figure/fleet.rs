@@ -19,7 +19,7 @@ use clap::ValueEnum;
 use tokio::runtime::Handle;
 
 pub(crate) use self::reads::ReadRates;
-use super::Readings;
+use super::{Readings, block_on};
 use crate::server::Program;
 
 /// Options for the `fleet` benchmark.
@@ -124,10 +124,6 @@ impl FleetFigure {
             Self::MassFailure => membership::mass_failure(program, size),
         }
     }
-}
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    Handle::current().block_on(future)
 }
 
 fn join<T>(thread: thread::ScopedJoinHandle<'_, Result<T>>) -> Result<T> {

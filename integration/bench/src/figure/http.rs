@@ -66,7 +66,7 @@ async fn one_mode(server: &Server, instances: usize, options: &LoadOptions, flag
     let fast = run(server.http(), profile, requests.clone()).await?;
     let used = process::processor_time(server.pid())? - before;
     let paced = run(server.http(), LoadProfile { rate: Some(options.http_rate), ..profile }, requests).await?;
-    let per_request = used.as_secs_f64() * 1e6 / fast.responses as f64;
+    let per_request = fast.micros_per_response(used);
     Ok([fast.per_second(), per_request, paced.p99_ms()])
 }
 
@@ -76,8 +76,7 @@ async fn run(address: SocketAddr, profile: LoadProfile, requests: Vec<Bytes>) ->
     let stats =
         load::run(address, profile, pick, |response| response.status == 200 && response.body.len() >= BODY_BYTES_MIN)
             .await?;
-    ensure!(stats.wrong == 0, "{} of {} responses were wrong", stats.wrong, stats.responses);
-    Ok(stats)
+    stats.verified()
 }
 
 fn requests(instances: usize, flag: &str) -> Vec<Bytes> {

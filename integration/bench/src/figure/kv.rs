@@ -1,10 +1,13 @@
 //! Durable KV puts that each change the value, with one client and with many.
 
+use std::net::SocketAddr;
+
 use anyhow::Result;
 use bytes::Bytes;
 
 use super::register::{MANY, run, salt};
 use super::{LoadOptions, Readings};
+use crate::dataset;
 use crate::load::LoadProfile;
 use crate::record::Measure;
 use crate::server::Server;
@@ -25,6 +28,12 @@ pub(super) async fn round(server: &Server, options: &LoadOptions) -> Result<Read
             .push((measure, run(server.http(), profile, move |client, iteration| put(client, iteration, salt)).await?));
     }
     Ok(readings)
+}
+
+/// Writes every key of every client, so that they can be read.
+pub(super) async fn fill(address: SocketAddr) -> Result<()> {
+    let write = |number: usize| put(number % MANY, (number / MANY) as u64, 0);
+    dataset::send_all(address, 0..MANY * KEYS as usize, write).await.map(drop)
 }
 
 pub(super) fn put(client: usize, iteration: u64, salt: u64) -> Bytes {

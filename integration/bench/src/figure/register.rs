@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use bytes::Bytes;
 use serde_json::json;
 use tokio::task::block_in_place;
@@ -73,8 +73,7 @@ where
     R: Fn(usize, u64) -> Bytes + Send + Sync + 'static,
 {
     let stats = load::run(address, profile, request, |response| response.status == 200).await?;
-    ensure!(stats.wrong == 0, "{} of {} requests were rejected", stats.wrong, stats.responses);
-    Ok(stats.per_second())
+    Ok(stats.verified()?.per_second())
 }
 
 fn port(iteration: u64, ring: u64, salt: u64) -> u16 {

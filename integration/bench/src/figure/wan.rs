@@ -19,7 +19,13 @@ use crate::wire::{Connection, TOKEN, request, with_token};
 /// Number of instances registered in each datacenter.
 pub(crate) const INSTANCES: usize = 1000;
 const CLIENTS: usize = 64;
-const DATACENTER: &str = "dc2";
+/// The remote datacenter.
+pub(super) const DATACENTER: &str = "dc2";
+/// The duration of a load that only fills caches and opens connections.
+pub(super) const WARM_UP: Duration = Duration::from_millis(100);
+/// A warm-up in which each client starts with another service, so that all are read however slow that is.
+pub(super) const EVERY_SERVICE: LoadProfile =
+    LoadProfile { clients: INSTANCES / INSTANCES_PER_SERVICE, duration: WARM_UP, rate: None };
 /// Number of changes whose propagation to the watcher is timed. The median is reported.
 const CHANGES: u16 = 15;
 /// A watcher that has not seen a change within this time has missed it.
@@ -90,22 +96,44 @@ pub(crate) async fn round(federation: &Federation, distance: Distance, options: 
     let local_node = federation.dc(0).http(0);
     let remote_node = federation.dc(1).http(0);
     let measures = if distance == Distance::Near { NEAR } else { FAR };
-    let rate = async |more: String| {
-        let profile = LoadProfile { clients: CLIENTS, duration: options.duration, rate: None };
-        let stats = run_queries(local_node, profile, TOKEN, &more).await?;
-        ensure!(stats.wrong == 0, "{} of {} responses to ?passing{more} were wrong", stats.wrong, stats.responses);
-        Ok(stats.per_second())
-    };
-    let plain = rate(format!("&dc={DATACENTER}")).await?;
-    let cached = rate(format!("&dc={DATACENTER}&cached")).await?;
-    let of_local = 100.0 * cached / rate(String::new()).await?;
-    let mut readings = vec![(measures.plain, plain), (measures.cached, cached), (measures.of_local, of_local)];
-    readings.push((measures.dns, dns_rate(federation, options).await?));
+    let plain = health_rate(local_node, &format!("&dc={DATACENTER}"), options.duration).await?;
+    let mut readings = vec![(measures.plain, plain)];
+    readings.extend(cached_and_local(local_node, &measures, options.duration).await?);
+    let dns_address = federation.dc(0).node(0).dns();
+    readings.push((measures.dns, dns_rate(dns_address, Some(DATACENTER), options.duration).await?));
     readings.push((measures.change, change_to_watcher(local_node, remote_node).await?));
     if distance == Distance::Far {
         readings.extend(local(federation, local_node, options).await?);
     }
     Ok(readings)
+}
+
+/// Compares cached remote reads with local reads of the same services, at the same server and with warm caches.
+async fn cached_and_local(address: SocketAddr, measures: &Measures, duration: Duration) -> Result<Readings> {
+    let remote = format!("&dc={DATACENTER}&cached");
+    warm_up(address, &remote).await?;
+    warm_up(address, "").await?;
+
+    // The local reads run between two halves of the cached ones, so that a drift of the machine's speed cancels out.
+    let before = health_rate(address, &remote, duration / 2).await?;
+    let local_first = health_rate(address, "", duration / 2).await?;
+    let local_second = health_rate(address, "", duration / 2).await?;
+    let after = health_rate(address, &remote, duration / 2).await?;
+    let cached = f64::midpoint(before, after);
+    let local = f64::midpoint(local_first, local_second);
+    Ok(vec![(measures.cached, cached), (measures.of_local, 100.0 * cached / local)])
+}
+
+/// Reads the health of every service. `more` is appended to the query string.
+pub(super) async fn warm_up(address: SocketAddr, more: &str) -> Result<()> {
+    let stats = run_queries(address, EVERY_SERVICE, TOKEN, more).await?;
+    stats.verified().with_context(|| format!("warm-up of ?passing{more}")).map(drop)
+}
+
+/// Returns the health reads per second at full speed. `more` is appended to the query string.
+pub(super) async fn health_rate(address: SocketAddr, more: &str, duration: Duration) -> Result<f64> {
+    let stats = run_queries(address, LoadProfile { clients: CLIENTS, duration, rate: None }, TOKEN, more).await?;
+    Ok(stats.verified().with_context(|| format!("?passing{more}"))?.per_second())
 }
 
 /// Reads the health of the data set's services in turn. `more` is appended to the query string.
@@ -127,13 +155,16 @@ pub(super) async fn run_queries(
     load::run(address, profile, pick, |response| response.status == 200 && response.body.len() > 3000).await
 }
 
-async fn dns_rate(federation: &Federation, options: &LoadOptions) -> Result<f64> {
+/// Returns the SRV queries per second for the data set's services, after a warm-up.
+pub(super) async fn dns_rate(address: SocketAddr, datacenter: Option<&str>, duration: Duration) -> Result<f64> {
     let services = INSTANCES / INSTANCES_PER_SERVICE;
     let names = (0..services).map(|service| service_of(service * INSTANCES_PER_SERVICE));
-    let queries: Arc<Vec<_>> = Arc::new(names.map(|name| dns::question(&name, Some(DATACENTER))).collect());
-    let address = federation.dc(0).node(0).dns();
-    let duration = options.duration;
-    tokio::task::spawn_blocking(move || Ok(dns::query_at_full_speed(address, &queries, duration)?.per_second())).await?
+    let queries: Arc<Vec<_>> = Arc::new(names.map(|name| dns::question(&name, datacenter)).collect());
+    tokio::task::spawn_blocking(move || {
+        dns::query_at_full_speed(address, &queries, WARM_UP)?;
+        Ok(dns::query_at_full_speed(address, &queries, duration)?.per_second())
+    })
+    .await?
 }
 
 /// Returns the median time from sending a change to `remote_node` until a watcher at `local_node` receives it, in

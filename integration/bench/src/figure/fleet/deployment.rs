@@ -215,8 +215,8 @@ pub(super) fn settings(program: &Program, servers: &[usize], clients: usize) -> 
         let clients = if number + 1 == servers.len() { clients } else { 0 };
         Member::new(&format!("dc{}", number + 1), *count, clients).joining(if number == 0 { &[] } else { &[0] })
     });
-    // The harness sends no token. Consul 1.8 knows `initial_management` only as `master`.
-    let tokens = json!({"master": TOKEN, "default": TOKEN, "replication": TOKEN});
+    // The harness sends no token.
+    let tokens = json!({"initial_management": TOKEN, "default": TOKEN, "replication": TOKEN});
     let acl = json!({"enabled": true, "default_policy": "deny", "enable_token_replication": true, "tokens": tokens});
     let mut configuration = json!({"primary_datacenter": SOURCE, "acl": acl});
     merge_json(&mut configuration, &long_election_timeout());

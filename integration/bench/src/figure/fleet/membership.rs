@@ -151,7 +151,7 @@ fn read_time(deployment: &Deployment) -> Result<f64> {
     let stats = block_on(reads)?;
     let used = process::processor_time(agent.pid())? - before;
     ensure!(stats.wrong == 0, "{} of {} reads failed", stats.wrong, stats.responses);
-    Ok(used.as_secs_f64() * 1e6 / stats.responses as f64)
+    Ok(stats.micros_per_response(used))
 }
 
 fn list(cluster: &TestCluster, target: &str) -> Result<Vec<Value>> {

@@ -13,12 +13,6 @@ use crate::server::Program;
 use crate::{dataset, process};
 
 const CLIENTS: usize = 64;
-/// Fills the caches before the rounds. Each client starts with another service, so all are read however slow that is.
-const WARM_UP: LoadProfile = LoadProfile {
-    clients: wan::INSTANCES / dataset::INSTANCES_PER_SERVICE,
-    duration: Duration::from_millis(500),
-    rate: None,
-};
 
 /// A datacenter with three servers and a client agent, and a remote one with one server. Both hold the data set.
 pub(crate) struct ReadRates(Deployment);
@@ -67,7 +61,7 @@ impl ReadRates {
             block_on(dataset::load(cluster.http(0), 0, wan::INSTANCES))?;
         }
         for read in &Self::READS {
-            rates.run(read, WARM_UP)?;
+            rates.run(read, wan::EVERY_SERVICE)?;
         }
         Ok(rates)
     }
@@ -84,7 +78,7 @@ impl ReadRates {
         let stats = block_on(wan::run_queries(local.http(entry), profile, READER, read.query))?;
         let used = self.processor_time()? - before;
         ensure!(stats.wrong == 0, "{}: {} of {} responses were wrong", read.rate.name, stats.wrong, stats.responses);
-        Ok(vec![(read.rate, stats.per_second()), (read.time, used.as_secs_f64() * 1e6 / stats.responses as f64)])
+        Ok(vec![(read.rate, stats.per_second()), (read.time, stats.micros_per_response(used))])
     }
 
     fn processor_time(&self) -> Result<Duration> {
