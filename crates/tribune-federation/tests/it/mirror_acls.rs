@@ -7,7 +7,7 @@ use axum::Router;
 use tokio::time::sleep;
 use tribune_core::acl::{AccessLevel, AclKey, AclObject, AclPolicy, Resource, Rule, TokenSecret};
 use tribune_core::federation::{CacheProblem, ClusterId, FederationChange, RemoteCatalogs};
-use tribune_core::{Authority, CallError, FoldedName};
+use tribune_core::{Authority, CallError, FoldedName, Index, Topic};
 
 use crate::mirror::RunningMirror;
 use crate::tokens::{Guard, admit, change, id, put_reader, share_acl_origin, start_mirror};
@@ -64,6 +64,46 @@ impl SecondarySite {
         change(&self.primary, Vec::new(), vec![AclKey::Token(id(number))]);
         self.primary.register("web", "n2");
         sleep(SETTLE).await;
+    }
+
+    /// Lets the token `kept` read all services, but only on `n2`.
+    fn limit_to_second_node(&self) {
+        let rules = [
+            Rule::prefix(Resource::Service, "", AccessLevel::Read),
+            Rule::exact(Resource::Node, "n2", AccessLevel::Read),
+        ];
+        let policy = AclPolicy {
+            id: id(1),
+            name: "policy-1".into(),
+            description: String::new(),
+            text: String::new(),
+            rules: rules.into(),
+            datacenters: Vec::new(),
+        };
+        for store in [&self.home, &self.primary] {
+            change(store, vec![AclObject::Policy(policy.clone())], Vec::new());
+        }
+        self.record_replication();
+    }
+
+    /// Makes a change whose summaries arrive with the waiting call, while the calls for its instances fail.
+    async fn deliver_only_summaries(&self, write: impl FnOnce(&FakeStore)) {
+        sleep(SETTLE).await;
+        self.world.link("dc2", Link::Closed);
+        write(&self.primary);
+        sleep(6 * SETTLE).await;
+    }
+
+    async fn deliver_instances(&self) {
+        self.world.link("dc2", Link::Up(Duration::from_millis(1)));
+        sleep(6 * SETTLE).await;
+    }
+
+    /// Returns the number of services in a `?stale` list, and its index.
+    async fn stale_list(&self, secret: &str) -> (usize, Index) {
+        let caller = Authority::Bearer(TokenSecret::new(secret));
+        let list = self.running.mirror.list_stale_services(&dc("dc2"), &caller).await.unwrap();
+        (list.value.services.len(), list.position.index)
     }
 
     async fn partition(&self) {
@@ -165,20 +205,7 @@ async fn an_overview_has_the_permissions_of_its_token_without_sending_it() {
 #[tokio::test(start_paused = true)]
 async fn the_list_omits_services_that_run_only_on_hidden_nodes() {
     let site = SecondarySite::without_reads();
-    let rules =
-        [Rule::prefix(Resource::Service, "", AccessLevel::Read), Rule::exact(Resource::Node, "n2", AccessLevel::Read)];
-    let policy = AclPolicy {
-        id: id(1),
-        name: "policy-1".into(),
-        description: String::new(),
-        text: String::new(),
-        rules: rules.into(),
-        datacenters: Vec::new(),
-    };
-    for store in [&site.home, &site.primary] {
-        change(store, vec![AclObject::Policy(policy.clone())], Vec::new());
-    }
-    site.record_replication();
+    site.limit_to_second_node();
     site.primary.register("web", "n2");
 
     let caller = Authority::Bearer(TokenSecret::new("kept"));
@@ -190,4 +217,40 @@ async fn the_list_omits_services_that_run_only_on_hidden_nodes() {
         let names: Vec<_> = list.services.iter().map(|(name, _)| name.as_str()).collect();
         assert_eq!((names, list.is_filtered), (vec!["web"], true));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_list_filtered_by_node_gets_its_index_only_with_its_instances() {
+    let site = SecondarySite::without_reads();
+    site.limit_to_second_node();
+    assert_eq!(site.count("web", "kept").await, Ok((0, None)));
+    let old_index = site.primary.newest().index_of(&Topic::Services);
+
+    site.deliver_only_summaries(|primary| primary.register("web", "n2")).await;
+    let new_index = site.primary.newest().index_of(&Topic::Services);
+    assert_eq!(site.stale_list("local").await, (2, new_index), "the summaries have not arrived");
+    let (count, index) = site.stale_list("kept").await;
+    assert_eq!(count, 0);
+    assert!((old_index..new_index).contains(&index), "the list at {index} lacks the change at {new_index}");
+
+    site.deliver_instances().await;
+    assert_eq!(site.stale_list("kept").await, (1, new_index));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_rights_index_stays_below_instances_that_have_not_arrived() {
+    let site = SecondarySite::start().await;
+    site.deliver_only_summaries(|primary| {
+        primary.register("web", "n2");
+        change(primary, Vec::new(), vec![AclKey::Token(id(2))]);
+    })
+    .await;
+    let web = FoldedName::new("web");
+    let caller = Authority::Bearer(TokenSecret::new("kept"));
+    let before = site.running.mirror.read_stale_service(&dc("dc2"), &web, &caller).await.unwrap().position;
+
+    site.deliver_instances().await;
+    let after = site.running.mirror.read_stale_service(&dc("dc2"), &web, &caller).await.unwrap().position;
+    assert!(before.index.max(before.rights_index_max) < after.index, "{before:?}, then {after:?}");
+    assert_eq!(after.rights_index_max, site.primary.newest().index_of(&Topic::GlobalAcl));
 }

@@ -228,6 +228,36 @@ fn a_sibling_passes_on_its_copy_with_its_age_but_not_one_that_was_discarded() {
 }
 
 #[test]
+fn a_slice_wakes_the_watchers_of_the_list_if_that_was_ahead_of_it() {
+    let now = Instant::now();
+    for (case, name, services_index, wakes) in
+        [("an instance", "web", 2, true), ("a first copy", "db", 1, true), ("a check", "web", 1, false)]
+    {
+        let change = || {
+            let mut change = delta(2, &[name], now);
+            change.list.header.services_index = Index(services_index);
+            change
+        };
+        let wake = MirrorAction::WakeTopic(Topic::Services);
+
+        let mut sibling = mirror_in("Live", now);
+        let mut summaries = change();
+        summaries.pages.clear();
+        call(&mut sibling, FeedCallOutcome::Changes(summaries), now);
+        let actions = call(&mut sibling, FeedCallOutcome::Changes(change()), now);
+        assert_eq!(actions.contains(&wake), wakes, "{case} from the source");
+
+        let mut mirror = mirror_in("Failing", now);
+        mirror.handle(MirrorEvent::Needed, now);
+        mirror.handle(tick(false), now);
+        copy_between(&sibling, &mut mirror, now);
+        let slices = sibling.offer_copy(&mirror.held_copy(now).unwrap(), now).unwrap();
+        let actions = mirror.handle(MirrorEvent::SiblingResponded(Box::new(slices), now), now);
+        assert_eq!(actions.contains(&wake), wakes, "{case} from a sibling");
+    }
+}
+
+#[test]
 fn bulk_data_are_not_served_and_their_rejection_ends_the_copying() {
     let start = Instant::now();
     let now = start + SECOND;
