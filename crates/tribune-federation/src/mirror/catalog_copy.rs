@@ -142,6 +142,12 @@ impl CatalogCopy {
         self.slice(topic)?.content.as_ref()
     }
 
+    /// Returns whether a listed service has no slice, or one that may lack a change that the list has.
+    pub(super) fn is_behind_list(&self, topic: &Topic) -> bool {
+        let is_listed = matches!(topic, Topic::Service(_)) && self.index_of(topic).is_some();
+        is_listed && self.slice(topic).is_none_or(|slice| slice.content.is_none() || slice.is_behind_list)
+    }
+
     pub(super) fn slices(&self) -> impl Iterator<Item = (&Topic, &CachedSlice)> {
         self.slices.iter()
     }
@@ -192,6 +198,7 @@ impl CatalogCopy {
     /// Applies a change to a list that was current at `current_at`. Returns the topics whose slices it affects.
     pub(super) fn apply_list(&mut self, update: ServiceListUpdate, current_at: Instant) -> Vec<Topic> {
         let ServiceListUpdate { header, is_full, entries } = update;
+        let is_new_list = is_full || self.header().is_none_or(|old| old.services_index != header.services_index);
         let mut changed = Vec::new();
         if is_full || self.index_of(&Topic::Nodes) != Some(header.nodes_index) {
             changed.push(Topic::Nodes);
@@ -214,7 +221,7 @@ impl CatalogCopy {
             changed.push(Topic::Service(name));
         }
         for topic in &changed {
-            self.mark_outdated(topic, current_at);
+            self.mark_outdated(topic, current_at, is_new_list);
         }
         if is_full {
             self.has_diverged = false;
@@ -261,6 +268,7 @@ impl CatalogCopy {
         self.update_slice(topic, |slice| {
             slice.store(Some(content.unverified()), version);
             slice.outdated_at = outdated_at;
+            slice.is_behind_list = outdated_at.is_some();
             slice.saved = None;
         });
     }
@@ -344,7 +352,7 @@ impl CatalogCopy {
         self.slices.insert(topic.clone(), slice);
     }
 
-    fn mark_outdated(&mut self, topic: &Topic, current_at: Instant) {
+    fn mark_outdated(&mut self, topic: &Topic, current_at: Instant, is_new_list: bool) {
         if !self.slices.contains_key(topic) {
             // This files the topic as missing or as absent.
             self.remove_slice(topic);
@@ -361,6 +369,7 @@ impl CatalogCopy {
             if slice.content.is_some() {
                 // The change can be as old as the last confirmation.
                 slice.outdated_at.get_or_insert(current_at);
+                slice.is_behind_list |= is_new_list;
             }
         });
     }

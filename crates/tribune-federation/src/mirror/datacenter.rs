@@ -395,7 +395,7 @@ impl DatacenterMirror {
             self.wake_all();
         }
         if !has_same_list {
-            self.actions.push(MirrorAction::WakeTopic(Topic::Services));
+            self.wake_list();
         }
         for topic in changed {
             self.note_change(topic);
@@ -407,12 +407,27 @@ impl DatacenterMirror {
         self.actions.push(MirrorAction::WakeTopic(topic));
     }
 
+    /// Notes that a slice was replaced. The list depends on it too, for a caller that may read only some nodes.
+    fn note_new_slice(&mut self, topic: Topic, was_behind_list: bool) {
+        if was_behind_list {
+            self.wake_list();
+        }
+        self.note_change(topic);
+    }
+
     fn discard_copy(&mut self, now: Instant) {
         self.copy = CatalogCopy::new(self.copy.revision());
         // No sibling may bring it back.
         self.decided_at = Some(now);
         self.saved = SaveProgress::default();
         self.wake_all();
+    }
+
+    fn wake_list(&mut self) {
+        let wake = MirrorAction::WakeTopic(Topic::Services);
+        if !self.actions.contains(&wake) {
+            self.actions.push(wake);
+        }
     }
 
     fn wake_all(&mut self) {

@@ -106,6 +106,12 @@ impl CatalogMirror {
             let value = select_records(query, copy, authority, age)?;
             let mut position = position_of(copy, visible_index(copy, service, &value), age);
             position.is_absent = copy.index_of(topic).is_none() && require_read(authority, topic).is_ok();
+            // The position of a hidden service must not show that it is changing.
+            if let Some(awaited) = awaited_index(copy, topic)
+                && value.state.view(authority).service(service.as_str()).is_some()
+            {
+                keep_below(&mut position, awaited);
+            }
             Ok::<_, MirrorReadError>(StaleCopyRead { value, position })
         };
         let read = self.wait_for(query, &select).await?;
@@ -127,7 +133,10 @@ impl CatalogMirror {
                 return Err(MirrorReadError::LeftToSource);
             }
             let value = select_records(query, copy, authority, age)?;
-            let position = position_of(copy, value.state.index_of(topic), age);
+            let mut position = position_of(copy, value.state.index_of(topic), age);
+            if let Some(awaited) = awaited_index(copy, topic) {
+                keep_below(&mut position, awaited);
+            }
             Ok(StaleCopyRead { value, position })
         };
         self.wait_for(query, &select).await
@@ -320,6 +329,20 @@ fn visible_index(copy: &CatalogCopy, service: &FoldedName, found: &FoundRecords)
 fn position_of(copy: &CatalogCopy, index: Index, age: CopyAge) -> CopyPosition {
     let rights_index_max = copy.header().map_or(Index(0), |header| header.acl_index);
     CopyPosition { index, rights_index_max, age: age.elapsed, is_absent: false }
+}
+
+/// Returns the index of a change that the list has announced, and that the slice of `topic` still lacks.
+fn awaited_index(copy: &CatalogCopy, topic: &Topic) -> Option<Index> {
+    let slice = copy.slice(topic).filter(|slice| slice.outdated_at.is_some())?;
+    let held = slice.content.as_ref()?.state().index_of(topic);
+    copy.index_of(topic).filter(|listed| *listed > held)
+}
+
+/// Keeps the indexes of a response below a change that it lacks. Its client would otherwise never get that change.
+fn keep_below(position: &mut CopyPosition, awaited: Index) {
+    let limit = Index(awaited.0.saturating_sub(1));
+    position.index = position.index.min(limit);
+    position.rights_index_max = position.rights_index_max.min(limit);
 }
 
 fn log_hidden(found: &FoundRecords, topic: &Topic) {

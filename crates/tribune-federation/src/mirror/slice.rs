@@ -36,6 +36,8 @@ pub(super) struct CachedSlice {
     pub(super) evicted_bytes: Option<usize>,
     /// The last time at which the content was current, if the source has reported a change since.
     pub(super) outdated_at: Option<Instant>,
+    /// Whether the content may lack a change that the index of the list covers. That of a check is not one.
+    pub(super) is_behind_list: bool,
     pub(super) usage: SliceUsage,
     /// The position of the content in the saved copy.
     pub(super) saved: Option<SlicePosition>,
@@ -87,6 +89,7 @@ impl CachedSlice {
                 self.pending = None;
                 self.transfer = None;
                 self.outdated_at = None;
+                self.is_behind_list = false;
             }
             Some(next) => self.pending = Some(next),
             None => {
@@ -104,6 +107,7 @@ impl CachedSlice {
         self.pending = None;
         self.transfer = None;
         self.outdated_at = None;
+        self.is_behind_list = false;
     }
 }
 

@@ -351,10 +351,11 @@ impl DatacenterMirror {
             self.bulk_source = BulkSource::Datacenter;
         }
 
+        let was_behind_list = self.copy.is_behind_list(&topic);
         self.copy.store_page(&topic, next, bytes, now);
         self.note_delivery(&topic, now);
         if (is_complete || is_lost) && self.copy.index_of(&topic).is_some() {
-            self.note_change(topic);
+            self.note_new_slice(topic, was_behind_list);
         }
     }
 }

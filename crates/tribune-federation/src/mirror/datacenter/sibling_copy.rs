@@ -230,9 +230,10 @@ impl DatacenterMirror {
         let is_current = current_for >= Some(listed);
         let is_own_outdated = self.copy.slice(&topic).is_some_and(|own| own.outdated_at.is_some());
         if self.copy.content(&topic).is_none() || (is_current && is_own_outdated) {
+            let was_behind_list = self.copy.is_behind_list(&topic);
             self.copy.store_whole(&topic, content, if is_current { None } else { Some(current_at) });
             self.note_delivery(&topic, now);
-            self.note_change(topic);
+            self.note_new_slice(topic, was_behind_list);
         }
     }
 }

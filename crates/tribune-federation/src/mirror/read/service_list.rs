@@ -9,7 +9,7 @@ use tribune_core::federation::{RemoteServiceList, StaleCopyRead};
 use tribune_core::state::{OutlineCounts, ServiceOutline};
 use tribune_core::{Authority, CallError, DatacenterName, Index, State, Topic};
 
-use super::{MirrorQuery, position_of};
+use super::{MirrorQuery, keep_below, position_of};
 use crate::mirror::CatalogMirror;
 use crate::mirror::catalog_copy::CatalogCopy;
 use crate::mirror::datacenter::{CopyAge, MirrorReadMode};
@@ -20,6 +20,8 @@ struct ListedSlices {
     authority: Authority,
     /// One for each service, or none if the caller may read no node.
     states: Vec<Arc<State>>,
+    /// Whether any of them may lack a change that the index of the list covers.
+    is_behind: bool,
 }
 
 impl CatalogMirror {
@@ -30,15 +32,17 @@ impl CatalogMirror {
         mode: MirrorReadMode,
     ) -> Result<StaleCopyRead<RemoteServiceList>, CallError> {
         let select = |copy: &CatalogCopy, authority: &Authority, age: CopyAge| {
-            let list = select_list(copy, authority, age, |service| service.tags.clone());
+            let mut list = select_list(copy, authority, age, |service| service.tags.clone());
             let slices = match may_read_every_node(authority) {
                 true => None,
                 false => Some(ListedSlices::select(copy, &list, authority, age)?),
             };
-            Ok::<_, MirrorReadError>((
-                StaleCopyRead { position: position_of(copy, list.index, age), value: list },
-                slices,
-            ))
+            let mut position = position_of(copy, list.index, age);
+            if slices.as_ref().is_some_and(|slices| slices.is_behind) {
+                keep_below(&mut position, list.index);
+                list.index = position.index;
+            }
+            Ok::<_, MirrorReadError>((StaleCopyRead { value: list, position }, slices))
         };
         let (mut read, slices) =
             self.wait_for(MirrorQuery { datacenter, topic: &Topic::Services, caller, mode }, &select).await?;
@@ -76,18 +80,19 @@ impl ListedSlices {
         authority: &Authority,
         age: CopyAge,
     ) -> Result<Self, MirrorReadError> {
-        let mut slices = Self { authority: authority.clone(), states: Vec::new() };
+        let mut slices = Self { authority: authority.clone(), states: Vec::new(), is_behind: false };
         if matches!(authority, Authority::Token(token) if !token.rights.reads_any_below(Resource::Node, "")) {
             return Ok(slices);
         }
         for (name, _) in &list.services {
             let topic = Topic::Service(name.folded());
-            // The arrival of a slice does not wake the watchers of the list, so none may be behind the list's index.
-            let is_behind = age.is_current && copy.slice(&topic).is_some_and(|slice| slice.outdated_at.is_some());
-            match copy.content(&topic) {
-                Some(content) if !is_behind => slices.states.push(Arc::clone(content.state())),
-                _ => return Err(MirrorReadError::MissingInstances),
-            }
+            let content = copy.content(&topic).ok_or(MirrorReadError::MissingInstances)?;
+            slices.states.push(Arc::clone(content.state()));
+            slices.is_behind |= copy.is_behind_list(&topic);
+        }
+        // Older instances are better than none during a partition, but must not pass for current ones.
+        if slices.is_behind && age.is_current {
+            return Err(MirrorReadError::MissingInstances);
         }
         Ok(slices)
     }
