@@ -31,6 +31,7 @@ struct StaleIndexes {
     copy: Index,
     /// The highest index that the source may report for the same data, because of the caller's rights.
     rights_max: Index,
+    offset: IndexOffset,
 }
 
 impl StaleIndexes {
@@ -38,12 +39,19 @@ impl StaleIndexes {
         let offset = IndexOffset::of(caller);
         // Never 0, which clients interpret as a non-blocking query.
         let copy = offset.to_client(position.index.max(Index(1)));
-        Self { known, copy, rights_max: offset.to_client(position.rights_index_max) }
+        Self { known, copy, rights_max: offset.to_client(position.rights_index_max), offset }
     }
 
     /// Returns whether the client has seen data that the copy lacks, or that a rebuilt source has lost.
     fn is_client_ahead(self) -> bool {
         self.known > self.copy.max(self.rights_max)
+    }
+
+    /// Returns whether the client may lack the response, judging by its index alone.
+    fn is_client_behind(self) -> bool {
+        // New rights that hide a service also lower its index, so an index in this range can be from before them.
+        let is_ambiguous = self.copy < self.known && self.known < self.rights_max;
+        self.known < self.copy || (is_ambiguous && self.offset != IndexOffset::default())
     }
 
     /// Returns the index for a response that is new to the client.
@@ -74,6 +82,7 @@ where
     let started = Instant::now();
     let wait = read.dc.jitter.add_to(read.options.wait);
     let max_stale = read.options.max_stale.unwrap_or(Duration::MAX);
+    let first_offset = IndexOffset::of(&watch.caller);
     let mut waiting = None;
     // The body and the signal that the client has, once the copy has reached its index.
     let mut seen: Option<(Arc<RenderedJson>, u64)> = None;
@@ -86,7 +95,14 @@ where
             watch.caller = read.dc.authorizer.renew(&watch.caller).await?;
             continue;
         }
-        let wait_left = waiting.as_ref().map(|_| read.options.wait.saturating_sub(started.elapsed()));
+        // New rights end the wait even with the same body. An ACL lag may have applied them between two requests,
+        // without raising the index, so that the client has never had that body.
+        let has_new_rights = IndexOffset::of(&watch.caller) != first_offset;
+        let wait_left = if has_new_rights {
+            Some(Duration::ZERO)
+        } else {
+            waiting.as_ref().map(|_| read.options.wait.saturating_sub(started.elapsed()))
+        };
         let Some((federated, position)) = evaluated else { return Ok(hand_back("the copy cannot answer", wait_left)) };
         if position.age > max_stale {
             return Ok(hand_back("the copy is older than the request accepts", wait_left));
@@ -97,12 +113,12 @@ where
         let json = Arc::clone(&federated.shared.rendered.json);
         let is_new = match &seen {
             Some((body, signal)) => *signal != federated.signal || !body.same_as(&json),
-            None => indexes.copy > indexes.known,
+            None => indexes.is_client_behind(),
         };
         if position.is_absent && !is_current && indexes.is_client_ahead() {
             return Ok(hand_back("the client may have seen a service that the stale copy lacks", wait_left));
         }
-        if is_new {
+        if is_new || has_new_rights {
             return Ok(federated.into_copy_response(read, indexes.after_change(), position.age).await);
         }
         let is_from_elsewhere = is_current && indexes.is_client_ahead();
@@ -139,6 +155,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_index_that_may_predate_the_rights_does_not_wait() {
+        for (case, known, offset, is_behind) in [
+            ("older data", 9, 0, true),
+            ("the index of the data", 10, 5, false),
+            ("a service that is now hidden", 15, 5, true),
+            ("rights that have never changed", 15, 0, false),
+            ("the index of the rights", 20, 5, false),
+        ] {
+            let offset = IndexOffset(Index(offset));
+            let indexes = StaleIndexes { known: Index(known), copy: Index(10), rights_max: Index(20), offset };
+            assert_eq!(indexes.is_client_behind(), is_behind, "{case}");
+        }
+    }
+
+    #[test]
     fn the_index_falls_only_for_another_history() {
         // The expected indexes are after a change, after a timeout, and after a timeout during a partition.
         for (case, known, copy, rights_max, expected) in [
@@ -147,7 +178,9 @@ mod tests {
             ("an index from a forwarded read", 15, 10, 20, [20, 15, 15]),
             ("a rebuilt source", 90, 10, 5, [10, 10, 90]),
         ] {
-            let indexes = StaleIndexes { known: Index(known), copy: Index(copy), rights_max: Index(rights_max) };
+            let offset = IndexOffset::default();
+            let indexes =
+                StaleIndexes { known: Index(known), copy: Index(copy), rights_max: Index(rights_max), offset };
             let found = [indexes.after_change(), indexes.after_timeout(true), indexes.after_timeout(false)];
             assert_eq!(found, expected.map(Index), "{case}");
         }
