@@ -4,7 +4,6 @@
 //! [`NAME_BYTES_MAX`] and control characters are rejected. Names are case-preserving and case-insensitive: maps are
 //! keyed by [`FoldedName`].
 
-use std::cmp::Ordering;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -29,7 +28,7 @@ pub enum InvalidName {
 }
 
 /// A case-folded name, used as a map key.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct FoldedName(SmolStr);
 
 impl FoldedName {
@@ -46,37 +45,6 @@ impl FoldedName {
     /// The folded text.
     pub fn as_str(&self) -> &str {
         &self.0
-    }
-}
-
-/// Compares in `str` order, eight bytes at a time. A lookup compares a dozen short names, and `str` would call `memcmp`
-/// for each, which musl implements byte by byte.
-#[inline]
-pub(crate) fn compare_names(name: &str, other: &str) -> Ordering {
-    let mut own = name.as_bytes();
-    let mut others = other.as_bytes();
-    while let (Some((word, rest)), Some((other_word, other_rest))) =
-        (own.split_first_chunk(), others.split_first_chunk())
-    {
-        match u64::from_be_bytes(*word).cmp(&u64::from_be_bytes(*other_word)) {
-            Ordering::Equal => (own, others) = (rest, other_rest),
-            unequal => return unequal,
-        }
-    }
-    own.iter().cmp(others)
-}
-
-impl Ord for FoldedName {
-    #[inline]
-    fn cmp(&self, other: &Self) -> Ordering {
-        compare_names(&self.0, &other.0)
-    }
-}
-
-impl PartialOrd for FoldedName {
-    #[inline]
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
     }
 }
 

@@ -1,13 +1,12 @@
 //! The key/value store as plain data: keys, values, entries and changes.
 
-use std::cmp::Ordering;
 use std::fmt;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use crate::ids::{Index, compare_names};
+use crate::ids::Index;
 use crate::session::SessionId;
 
 /// Maximum key length in bytes. Real keys are far shorter; the limit bounds the cost of one key in the prefix index.
@@ -25,7 +24,7 @@ pub enum InvalidKvKey {
 }
 
 /// A key, stored verbatim without folding, trimming or normalization. Keys are ordered bytewise.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "SmolStr")]
 pub struct KvKey(SmolStr);
 
@@ -48,20 +47,6 @@ impl KvKey {
     /// The lower bound of the keys with this prefix, which need not be a valid key.
     pub(crate) fn range_start(prefix: &str) -> Self {
         Self(prefix.into())
-    }
-}
-
-impl Ord for KvKey {
-    #[inline]
-    fn cmp(&self, other: &Self) -> Ordering {
-        compare_names(&self.0, &other.0)
-    }
-}
-
-impl PartialOrd for KvKey {
-    #[inline]
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
     }
 }
 
