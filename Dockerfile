@@ -1,12 +1,13 @@
 # The container image: `docker build -t tribune:0.1.0 .`
 
 FROM docker.io/library/rust:1.95.0-bookworm AS build
+# The image gets this stage's glibc, so update it.
 # Debian removes old versions, so a pinned one would stop installing.
 # hadolint ignore=DL3008
-RUN apt-get update && apt-get install -y --no-install-recommends musl-tools && rm -rf /var/lib/apt/lists/*
+RUN apt-get update && apt-get install -y --no-install-recommends libc6 python3-pip && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
-RUN TRIBUNE_PGO=no packaging/build image-files
+RUN packaging/build image-files
 
 # `packaging/build image` replaces this stage with the files that it has built, using `--build-context`.
 FROM scratch AS files
@@ -26,7 +27,7 @@ EXPOSE 8300 8301 8301/udp 8302 8500 8600 8600/udp
 ENTRYPOINT ["/usr/local/bin/docker-entrypoint.sh"]
 CMD ["agent", "-dev", "-client=0.0.0.0"]
 
-# For the setup scripts in examples/compose.yaml.
+# For the setup scripts in examples/compose.yaml. This BusyBox is static, so it does not depend on the image's glibc.
 FROM image AS with-shell
 COPY --from=docker.io/library/busybox:1.37-musl /bin/busybox /bin/sh
 

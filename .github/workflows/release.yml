@@ -32,13 +32,14 @@ jobs:
     needs: chart
     strategy:
       matrix:
-        # Profile-guided optimization runs the binary, so each architecture builds its own.
+        # packaging/build runs the binary and copies the host's glibc, so each architecture builds its own.
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 240
     steps:
       - uses: actions/checkout@v4
-      - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends musl-tools
+      - name: Update the glibc that goes into the image
+        run: sudo apt-get update && sudo apt-get install -y --no-install-recommends libc6
       - run: packaging/build
       - name: Run the image
         run: docker run --rm "tribune:${GITHUB_REF_NAME#v}" version

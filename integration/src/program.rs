@@ -19,9 +19,6 @@ const OLDER: &str = "TRIBUNE_TEST_OLDER";
 /// Time allowed for a process to exit after SIGTERM.
 const END_LIMIT: Duration = Duration::from_secs(30);
 
-/// Set for instrumented builds, which write their profile only on a clean exit.
-const COUNTS: &str = "LLVM_PROFILE_FILE";
-
 /// The binary to start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Program {
@@ -72,12 +69,8 @@ pub fn request_shutdown(child: &mut Child) -> Result<()> {
     eventually("the process exits", END_LIMIT, || Ok(child.try_wait()?.is_some()))
 }
 
-/// Kills a process that is no longer needed. An instrumented build first gets the chance to exit cleanly.
+/// Kills a process that is no longer needed.
 pub fn end_program(child: &mut Child) {
-    if std::env::var_os(COUNTS).is_some() {
-        // If it does not exit, it is killed below.
-        let _ = request_shutdown(child);
-    }
     // Both calls fail only if the process has already exited.
     let _ = child.kill();
     let _ = child.wait();

@@ -18,7 +18,7 @@ ENVIRONMENT = {
     "KUBERNETES_SERVICE_HOST": "10.96.0.1",
     "KUBERNETES_SERVICE_PORT": "443",
 }
-# The image's real files, if there are any. Otherwise the binaries are dynamically linked and need the host's libraries.
+# The image's real files, including its glibc, if there are any. Otherwise the binaries need the host's libraries.
 IMAGE_ROOT = os.environ.get("TRIBUNE_TEST_IMAGE")
 PROGRAMS = Path(IMAGE_ROOT, "bin") if IMAGE_ROOT else host.IMAGE
 LIBRARIES = [] if IMAGE_ROOT else [path for path in ("/lib", "/lib64") if os.path.exists(path)]

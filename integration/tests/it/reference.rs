@@ -18,7 +18,6 @@ use std::process::Command;
 fn tribune(arguments: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tribune"));
     command.args(arguments).env_clear().env("COLUMNS", "10000");
-    command.envs(std::env::var_os("LLVM_PROFILE_FILE").map(|file| ("LLVM_PROFILE_FILE", file)));
     let output = command.output().unwrap();
     assert!(output.status.success(), "tribune {arguments:?} failed: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
