@@ -49,8 +49,8 @@ pub use call::{
     BalancedRequest, Balancer, BodyError, CONTACT_TIMEOUT, DiscoveredEndpoint, EndpointDiscovery, EndpointStatus,
     FAILURE_HEADER, NOT_FEDERATED, NodeClient, NodeClientConfig, NodeEndpoint, NodeTransport, RESPONSE_BYTES_MAX,
     RemoteBody, RepeatableWait, RequestKind, ReverseTunnel, STOPPING_HEADER, TwoWayTransport, WAN_SILENCE_MAX,
-    add_no_leader_hint, add_provisional_hint, is_leaderless, mark_behind, mark_leaderless, remote_body,
-    wait_for_silence, without_response_markers,
+    add_follower_hint, add_no_leader_hint, add_provisional_hint, is_leaderless, mark_behind, mark_leaderless,
+    remote_body, wait_for_silence,
 };
 pub use caller_policy::CallerPolicy;
 pub use client_connection::ClientConnection;

@@ -369,7 +369,8 @@ impl Replica {
         !configurations.is_empty() && configurations.iter().all(|voters| voters.iter().eq([&self.0.id]))
     }
 
-    pub(crate) fn is_leader_now(&self) -> bool {
+    /// Returns whether this server believes that it is the leader, which no quorum has confirmed.
+    pub fn is_leader_now(&self) -> bool {
         self.0.metrics.borrow_watched().state == ServerState::Leader
     }
 

@@ -27,7 +27,7 @@ use tribune_core::check::PROBE_HEADER;
 use tribune_core::{DatacenterName, NodeName};
 use tribune_http::is_addressed_by_ip;
 use tribune_nacos::{ForwardOutcome, ForwardedChange, NacosServer};
-use tribune_net::{ClearText, ClientAddress, PeerIdentity, PeerRole, RequestBody, collect_body};
+use tribune_net::{ClearText, ClientAddress, PeerIdentity, PeerRole, RequestBody, add_follower_hint, collect_body};
 use tribune_raft::{BODY_BYTES_MAX, RaftMethod, Replica};
 use tribune_rpc::{NodeCall, NodeCaller, accept_reported_origin, is_api_path};
 use tribune_rpc_server::RpcService;
@@ -338,6 +338,9 @@ async fn serve_on_request_runtime(server: &Arc<RpcServer>, call: Option<NodeCall
         match run_on(&server.request_runtime, serving).await {
             Ok(mut response) => {
                 server.rpc_service.add_leader_hint(&mut response);
+                if !server.replica.is_leader_now() {
+                    add_follower_hint(&mut response);
+                }
                 response
             }
             Err(refusal) => refusal.into_response(),

@@ -3,7 +3,7 @@
 //! Reads go to the best node. If it is slow, a hedged request goes to a second node and the first response wins.
 //! Blocking queries and writes go to one node at a time, preceded by a ping if that node has not responded recently. A
 //! dead connection is thus detected within the contact timeout rather than after the full wait, and a write that hits
-//! one is known not to have been sent.
+//! one is known not to have been sent. Within a datacenter, writes prefer the leader.
 //!
 //! A server without a leader reports that immediately for a ping, and after waiting for a leader for a request. The
 //! request was then not processed and goes to another server. Stale reads and open blocking queries also move to a
@@ -249,6 +249,9 @@ impl Balancer {
                     return Err(no_response());
                 }
 
+                if request.kind == RequestKind::Write {
+                    self.transport.health.lock().prefer_leader(&mut order);
+                }
                 if request.is_stale_discovery {
                     self.transport.affinity.lock().reorder(&mut order);
                 }

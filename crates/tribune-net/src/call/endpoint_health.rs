@@ -101,6 +101,8 @@ struct EndpointScore {
     is_not_federated: bool,
     /// The time it last reported having no leader. Cleared by a ping that finds a leader.
     leaderless_at: Option<Instant>,
+    /// The time of its last response, if that said that it is not the leader.
+    follower_at: Option<Instant>,
     last_wanted: Instant,
 }
 
@@ -119,6 +121,7 @@ impl EndpointScore {
             is_probed: false,
             is_not_federated: false,
             leaderless_at: None,
+            follower_at: None,
             last_wanted: now,
         }
     }
@@ -162,6 +165,22 @@ impl EndpointHealth {
             score.ejected_until = Some(now + TRIAL_TIME);
         }
         order
+    }
+
+    /// Reorders a ranking for a write, which costs a follower and the leader another call. Servers that are known as
+    /// followers go last, the most recent one at the end, so that a few writes find a new leader.
+    pub(crate) fn prefer_leader(&self, order: &mut [NodeEndpoint]) {
+        // Nothing moves ahead of or behind a server that is failing, because its rank has a better reason.
+        let is_suspect = |score: &EndpointScore| score.failing_since.is_some() || score.leaderless_at.is_some();
+        let first_suspect = order.iter().position(|endpoint| self.scores.get(endpoint).is_some_and(is_suspect));
+        let healthy = first_suspect.unwrap_or(order.len());
+        order[..healthy].sort_by_key(|endpoint| self.scores.get(endpoint).and_then(|score| score.follower_at));
+    }
+
+    /// Records whether a server has responded as a follower.
+    pub(crate) fn note_follower(&mut self, endpoint: &NodeEndpoint, is_follower: bool, now: Instant) {
+        let score = self.scores.entry(endpoint.clone()).or_insert_with(|| EndpointScore::new(now));
+        score.follower_at = is_follower.then_some(now);
     }
 
     fn is_ejected(&self, endpoint: &NodeEndpoint, now: Instant) -> bool {
@@ -365,6 +384,27 @@ mod tests {
             first.into_iter().for_each(|at| counts[at] += 1);
         }
         counts
+    }
+
+    #[test]
+    fn writes_find_each_new_leader_but_avoid_a_failing_one() {
+        let mut peers = EndpointHealth::default();
+        let candidates = [candidate(1, Some(1)), candidate(2, Some(10)), candidate(3, Some(100))];
+        let mut now = Instant::now();
+        let mut write = |peers: &mut EndpointHealth, leader: u16| {
+            now += secs(1);
+            let mut order = peers.rank(&candidates, now, 0);
+            peers.prefer_leader(&mut order);
+            let port = order[0].address.port();
+            peers.note_follower(&order[0], port != leader, now);
+            port
+        };
+        assert_eq!([3; 4].map(|leader| write(&mut peers, leader)), [1, 2, 3, 3]);
+        assert_eq!([2; 4].map(|leader| write(&mut peers, leader)), [3, 1, 2, 2]);
+
+        let lost_at = Instant::now();
+        peers.note_failure(&candidates[1].endpoint, EndpointFailure::ResponseLost(lost_at), lost_at, 0);
+        assert_eq!(write(&mut peers, 2), 1);
     }
 
     #[test]

@@ -15,6 +15,8 @@ const LEADERLESS_HEADER: HeaderName = HeaderName::from_static("x-tribune-leaderl
 /// Marks any response of a server that has no leader. Unlike with [`LEADERLESS_HEADER`], the response is valid and the
 /// request may have been processed.
 const NO_LEADER_HINT: HeaderName = HeaderName::from_static("x-tribune-no-leader-hint");
+/// Marks any response of a server that is not the leader, and so has to pass writes on.
+const FOLLOWER_HINT: HeaderName = HeaderName::from_static("x-tribune-follower-hint");
 /// Marks any response of a server that has a provisional catalog, with or without a leader.
 const PROVISIONAL_HINT: HeaderName = HeaderName::from_static("x-tribune-provisional-hint");
 /// Set if the server has not reached the index of a stale blocking query. The response is valid, but older than what
@@ -47,6 +49,16 @@ pub(crate) fn has_no_leader_hint<B>(response: &Response<B>) -> bool {
     response.headers().contains_key(NO_LEADER_HINT)
 }
 
+/// Advises the calling node to send its writes to another server, because this one is not the leader.
+pub fn add_follower_hint<B>(response: &mut Response<B>) {
+    response.headers_mut().insert(FOLLOWER_HINT, HeaderValue::from_static("true"));
+}
+
+/// Removes the hint of [`add_follower_hint`], and returns whether it was there.
+pub(crate) fn take_follower_hint<B>(response: &mut Response<B>) -> bool {
+    response.headers_mut().remove(FOLLOWER_HINT).is_some()
+}
+
 /// Tells the calling node that this server may have changes that the log lacks.
 pub fn add_provisional_hint<B>(response: &mut Response<B>) {
     response.headers_mut().insert(PROVISIONAL_HINT, HeaderValue::from_static("true"));
@@ -64,13 +76,4 @@ pub fn mark_behind<B>(response: &mut Response<B>) {
 /// Returns whether [`mark_behind`] has marked the response.
 pub(crate) fn is_behind<B>(response: &Response<B>) -> bool {
     response.headers().contains_key(BEHIND_HEADER)
-}
-
-/// Removes the marks and hints from a forwarded response, because they describe another server.
-pub fn without_response_markers<B>(mut response: Response<B>) -> Response<B> {
-    response.headers_mut().remove(LEADERLESS_HEADER);
-    response.headers_mut().remove(NO_LEADER_HINT);
-    response.headers_mut().remove(PROVISIONAL_HINT);
-    response.headers_mut().remove(BEHIND_HEADER);
-    response
 }

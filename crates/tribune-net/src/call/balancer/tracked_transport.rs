@@ -19,7 +19,7 @@ use super::{
 };
 use crate::call::discovery::NodeEndpoint;
 use crate::call::endpoint_health::{EndpointFailure, EndpointHealth};
-use crate::call::response_markers::{has_no_leader_hint, is_leaderless, is_not_federated};
+use crate::call::response_markers::{has_no_leader_hint, is_leaderless, is_not_federated, take_follower_hint};
 use crate::call::silence::{WAN_SILENCE_MAX, wait_for_silence};
 use crate::call::timeout_grace;
 use crate::call::transport::NodeTransport;
@@ -130,8 +130,10 @@ impl TrackedTransport {
                 Ok(response) if is_not_federated(&response) => {
                     Err(CallError::Refused("the server does not know this datacenter".to_owned()))
                 }
-                Ok(response) => {
+                Ok(mut response) => {
                     if !self.is_wan {
+                        let is_follower = take_follower_hint(&mut response);
+                        self.health.lock().note_follower(&to, is_follower, Instant::now());
                         self.affinity.lock().note_response(&to, &response);
                     }
                     if is_leaderless(&response) || has_no_leader_hint(&response) {
