@@ -80,8 +80,11 @@ impl Http2Sender {
         poll_fn(|cx| streams.poll_ready(cx)).await?;
         self.request_queued.notify_waiters();
         let (response, mut upload) = streams.send_request(head, body.is_empty())?;
-        drop(streams);
         if !body.is_empty() {
+            // h2 keeps one stream beyond the peer's limit even if it is cancelled. With its body, that write would be
+            // applied long after its caller gave up. An error does not prove that the stream has ended.
+            let _opened = poll_fn(|cx| streams.poll_ready(cx)).await;
+            drop(streams);
             // This fails only if the stream has just ended, and then the response has the reason.
             let _ended = upload.send_data(body.clone(), true);
         }
@@ -207,6 +210,22 @@ mod tests {
         timeout(PAUSE, next).await.unwrap().unwrap();
         drop(sender);
         assert_eq!(timeout(PAUSE, server).await.unwrap().unwrap(), ["/held", "/next"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_body_of_a_cancelled_write_is_not_sent_once_the_peer_has_room() {
+        let (near, far) = duplex(1 << 16);
+        let (sender, _task) = Http2Sender::start(near, Arc::default()).await.unwrap();
+        let held = sender.queue(head("/held"), &Bytes::new()).await.unwrap();
+        let mut server = h2::server::Builder::new().max_concurrent_streams(1).handshake::<_, Bytes>(far).await.unwrap();
+        let _accepted = server.accept().await.unwrap().unwrap();
+        assert!(timeout(PAUSE, server.accept()).await.is_err());
+
+        drop(timeout(PAUSE, sender.queue(head("/cancelled"), &Bytes::from_static(b"value"))).await);
+        drop(held);
+        let (mut request, _responder) = timeout(PAUSE, server.accept()).await.unwrap().unwrap().unwrap();
+        assert!(timeout(PAUSE, server.accept()).await.is_err());
+        assert!(timeout(PAUSE, request.body_mut().data()).await.is_err());
     }
 
     #[tokio::test(start_paused = true)]
