@@ -11,7 +11,7 @@ use tribune_core::{
     AgentCommand, AgentDeregistrationTarget, Authority, CallError, Catalog, CheckId, Command, CommandOutcome,
     Deregistration, DeregistrationTarget, FoldedName, Index, KvChange, NodeName, ReadConsistency, SessionChange, Topic,
 };
-use tribune_net::mark_leaderless;
+use tribune_net::{add_follower_hint, mark_leaderless};
 use tribune_rpc::{ForwardingConfig, Uplink};
 use tribune_rpc_server::RpcService;
 
@@ -194,6 +194,32 @@ async fn write_fails_over_from_leaderless_server() {
         read_from_any_server(&uplink).await;
     }
     assert_eq!(slow, 1, "only the first write waits for the leaderless server");
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_go_to_the_leader_until_it_falls_silent() {
+    let world = World::default();
+    world.put("dc1", "a", |_: Request<Bytes>| async {
+        let mut response = ok_response("passed on");
+        add_follower_hint(&mut response);
+        response
+    });
+    world.put("dc1", "b", |_: Request<Bytes>| async { ok_response("written") });
+    world.link("b", Link::Up(Duration::from_millis(50)));
+    let config = ForwardingConfig { seed: 1, ..ForwardingConfig::default() };
+    let uplink = Uplink::new(dc("dc1"), agent(), world.transport("dc1"), world.discovery("dc1"), config);
+    write(&uplink).await;
+    for _ in 0..5 {
+        assert_eq!(write(&uplink).await.1, "written", "the leader is preferred although it is slower");
+    }
+
+    world.link("b", Link::Cut);
+    let later = async {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        write(&uplink).await
+    };
+    let (lost, moved) = futures::join!(write(&uplink), later);
+    assert_eq!((lost.0, moved.1.as_str()), (500, "passed on"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -392,6 +392,9 @@ impl Balancer {
             true => Cow::Owned((request.with_wait)(&request.request, Duration::ZERO)),
             false => request.current(),
         };
+        if request.kind == RequestKind::Write && !self.transport.is_wan {
+            self.transport.health.lock().note_write(endpoint, Instant::now());
+        }
         let blocks = request.kind.blocks();
         let (_, sent, result) = tokio::select! {
             biased;

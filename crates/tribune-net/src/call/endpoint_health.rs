@@ -40,6 +40,9 @@ const EJECTION_MAX: Duration = Duration::from_millis(1500);
 const TRIAL_TIME: Duration = Duration::from_secs(1);
 /// Time for which a server that reported no leader is ranked last. An election takes less.
 const LEADERLESS_TIME: Duration = Duration::from_secs(10);
+/// Silence after a write from which a server is pinged before it gets another one. A write to a server that has stopped
+/// cannot be retried, whereas one that waits for a ping can still go elsewhere.
+const WRITE_SILENCE_MAX: Duration = Duration::from_millis(250);
 /// Maximum number of tracked nodes. Above it, nodes that are not current candidates are dropped.
 const SCORES_MAX: usize = 4096;
 
@@ -103,6 +106,8 @@ struct EndpointScore {
     leaderless_at: Option<Instant>,
     /// The time of its last response, if that said that it is not the leader.
     follower_at: Option<Instant>,
+    /// The time of the first write that was sent to it since the last success.
+    unanswered_write_at: Option<Instant>,
     last_wanted: Instant,
 }
 
@@ -122,6 +127,7 @@ impl EndpointScore {
             is_not_federated: false,
             leaderless_at: None,
             follower_at: None,
+            unanswered_write_at: None,
             last_wanted: now,
         }
     }
@@ -183,6 +189,13 @@ impl EndpointHealth {
         score.follower_at = is_follower.then_some(now);
     }
 
+    /// Records that a write is being sent to a server.
+    pub(crate) fn note_write(&mut self, endpoint: &NodeEndpoint, now: Instant) {
+        if let Some(score) = self.scores.get_mut(endpoint) {
+            score.unanswered_write_at.get_or_insert(now);
+        }
+    }
+
     fn is_ejected(&self, endpoint: &NodeEndpoint, now: Instant) -> bool {
         let Some(score) = self.scores.get(endpoint) else { return false };
         score.is_probed || score.ejected_until.is_some_and(|until| until > now)
@@ -227,9 +240,15 @@ impl EndpointHealth {
         sorted.into_iter().map(|(_, pooled)| pooled).collect()
     }
 
-    /// Returns whether the node responded within `span` and has not since lost a response or reported having no leader.
+    /// Returns whether the node responded within `span` and has not since lost a response, fallen silent after a
+    /// write, or reported having no leader.
     pub(crate) fn responded_recently(&self, endpoint: &NodeEndpoint, now: Instant, span: Duration) -> bool {
-        let is_sound = |score: &&EndpointScore| score.lost_at.is_none() && score.leaderless_at.is_none();
+        let is_overdue = |sent: Instant| now.saturating_duration_since(sent) > WRITE_SILENCE_MAX;
+        let is_sound = |score: &&EndpointScore| {
+            score.lost_at.is_none()
+                && score.leaderless_at.is_none()
+                && !score.unanswered_write_at.is_some_and(is_overdue)
+        };
         let score = self.scores.get(endpoint).filter(is_sound);
         let last = score.and_then(|score| score.last_success);
         last.is_some_and(|last| now.saturating_duration_since(last) <= span)
@@ -278,6 +297,7 @@ impl EndpointHealth {
         score.is_probed = false;
         score.is_not_federated = false;
         score.lost_at = None;
+        score.unanswered_write_at = None;
         score.failing_since = None;
         if let Some(elapsed) = elapsed.map(|elapsed| elapsed.as_secs_f64()) {
             score.round_trip = Some(score.round_trip.map_or(elapsed, |old| old + (elapsed - old) * weight));
