@@ -26,7 +26,7 @@ tags:
   - name: Federation
     description: The state and membership of datacenters.
   - name: ACL
-    description: ACL diagnostics, invitations and the admission of secondary datacenters.
+    description: ACL diagnostics, invitations and the datacenters that replicate ACLs.
 
 paths:
   /v1/tribune/services:
@@ -565,8 +565,8 @@ paths:
       operationId: removeDatacenter
       summary: Remove a datacenter
       description: >-
-        Removes it everywhere and rejects its certificates until it is admitted again. With ACLs, it is forwarded to the
-        primary, and also withdraws the ACL admission.
+        Removes it everywhere and rejects its certificates until it is added again. With ACLs, it is forwarded to the
+        primary, and also stops sharing ACLs with it.
         The local datacenter and the primary cannot be removed. Requires `operator:write`.
       responses:
         "200": {$ref: "#/components/responses/Done"}
@@ -577,16 +577,16 @@ paths:
           content: {text/plain: {schema: {type: string}}}
         default: {$ref: "#/components/responses/Error"}
 
-  /v1/tribune/datacenters/{name}/admit:
+  /v1/tribune/datacenters/{name}/add:
     parameters:
       - {name: name, in: path, required: true, description: The datacenter name., schema: {type: string}}
     put:
       tags: [Federation]
-      operationId: admitDatacenter
-      summary: Admit a new, removed or rebuilt datacenter
+      operationId: addDatacenter
+      summary: Add a new, removed or rebuilt datacenter
       description: >-
-        Lifts a ban, and lets another cluster take the name over for one hour unless its owner is reachable. Requires
-        `operator:write`. With ACLs, it is forwarded to the primary, and also admits the datacenter to ACL data, which
+        Undoes a removal, and lets another cluster take the name over for an hour unless its owner responds. Requires
+        `operator:write`. With ACLs, it is forwarded to the primary, and also shares ACL data with the datacenter, which
         requires `acl:write`. If
         it names the primary and the local ACL data is this datacenter's own, that data is replaced, which requires
         `acl:write` too.
@@ -599,10 +599,10 @@ paths:
           schema: {type: string}
       responses:
         "200":
-          description: The effects of the admission.
+          description: The effects of the request.
           content:
             application/json:
-              schema: {$ref: "#/components/schemas/AdmitOutcome"}
+              schema: {$ref: "#/components/schemas/AddDatacenterOutcome"}
         "400": {$ref: "#/components/responses/BadRequest"}
         "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
@@ -754,17 +754,17 @@ paths:
   /v1/tribune/acl/datacenters:
     get:
       tags: [ACL]
-      operationId: listAdmissions
-      summary: List the datacenters that are admitted to replicate ACLs
+      operationId: listACLDatacenters
+      summary: List the datacenters that may replicate ACLs
       description: Requires `acl:read`.
       parameters:
         - $ref: "#/components/parameters/Datacenter"
       responses:
         "200":
-          description: One entry per admission.
+          description: One entry per datacenter.
           content:
             application/json:
-              schema: {type: array, items: {$ref: "#/components/schemas/Admission"}}
+              schema: {type: array, items: {$ref: "#/components/schemas/ACLDatacenter"}}
         "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
 
@@ -773,9 +773,9 @@ paths:
       - {name: name, in: path, required: true, description: The datacenter name., schema: {type: string}}
     delete:
       tags: [ACL]
-      operationId: withdrawAdmission
-      summary: Withdraw the admission of a datacenter
-      description: Forwarded to the primary datacenter, which cannot itself be withdrawn. Requires `acl:write`.
+      operationId: stopSharingACLs
+      summary: Stop sending ACLs and tokens to a datacenter
+      description: Forwarded to the primary datacenter, whose own name is refused. Requires `acl:write`.
       responses:
         "200": {$ref: "#/components/responses/Done"}
         "400": {$ref: "#/components/responses/BadRequest"}
@@ -1204,7 +1204,7 @@ components:
         Datacenter: {type: string, description: The remote datacenter whose reachability changed.}
         Object:
           type: string
-          enum: [token, policy, role, auth-method, binding-rule, admission, sameness-group, exported-services, restriction]
+          enum: [token, policy, role, auth-method, binding-rule, acl-sharing, sameness-group, exported-services, restriction]
         ObjectID: {type: string, description: "The ID of the ACL object; for a token, its accessor ID."}
         ObjectName: {type: string, description: The name or description of the ACL object or setting.}
         Author:
@@ -1298,13 +1298,13 @@ components:
         Name: {type: string}
         State:
           type: string
-          description: "`local`, `direct`, `relayed via NAME`, `inbound only`, `unreachable` or `rejected`."
-        Trust: {type: string, enum: [trusted, unadmitted, restricted], description: Absent if it was removed.}
-        Removed: {type: boolean, description: Present if it is rejected because an operator removed it.}
+          description: "`local`, `direct`, `relayed via NAME`, `inbound only`, `unreachable` or `removed`."
+        Trust: {type: string, enum: [trusted, not added, restricted], description: Absent if it was removed.}
+        Removed: {type: boolean, description: Present if an operator has removed it.}
         Drained: {type: boolean, description: Whether an operator has drained it for maintenance.}
         Since: {type: string, format: date-time, description: When it entered that state or the server started.}
         Servers: {type: integer, description: Servers that have not left.}
-        ServersAlive: {type: integer, description: Zero while it is unreachable or rejected.}
+        ServersAlive: {type: integer, description: Zero while it is unreachable or removed.}
         RoundTrip: {type: number, nullable: true, description: In seconds.}
         Reason: {type: string, description: Why it is not reached directly.}
         Primary: {type: string, description: The datacenter that it treats as the primary. Empty without ACLs.}
@@ -1312,12 +1312,12 @@ components:
         CertificateExpires: {type: string, format: date-time, nullable: true, description: The earliest of its servers.}
         CacheAge: {type: number, nullable: true, description: Seconds since its cached services were confirmed.}
         ClusterID: {type: string, description: The cluster that owns the name.}
-    AdmitOutcome:
+    AddDatacenterOutcome:
       type: object
-      required: [TakeoverAllowed, ACLAdmitted, Primary]
+      required: [TakeoverAllowed, ACLsShared, Primary]
       properties:
         TakeoverAllowed: {type: boolean, description: Whether this request opened the name to another cluster.}
-        ACLAdmitted: {type: boolean, description: Whether this request admitted the datacenter to ACL data.}
+        ACLsShared: {type: boolean, description: Whether this request let the datacenter replicate ACLs.}
         Primary: {type: string, description: The primary datacenter. Empty if ACLs are disabled.}
     InvitationRequest:
       type: object
@@ -1373,9 +1373,9 @@ components:
         InvitationStatus: {type: string, description: The status of that invitation. Empty if it has been deleted.}
         OtherHosts: {type: integer, description: The number of enrolled hosts that have used the same invitation.}
 
-    Admission:
+    ACLDatacenter:
       type: object
       required: [Datacenter]
       properties:
         Datacenter: {type: string}
-        AccessorID: {type: string, description: The replication token. Absent if the datacenter was admitted by name.}
+        AccessorID: {type: string, description: The replication token. Absent if the datacenter was added by name.}

@@ -55,7 +55,7 @@ class Deployment:
         self.create_token('node_prefix "" { policy = "write" }\nservice_prefix "" { policy = "read" }', AGENT_TOKEN)
         self.create_token(READ_ALL, APP_TOKEN)
         self.create_token(READ_NODES + 'service_prefix "public" { policy = "read" }', DNS_TOKEN)
-        self.servers[0].run("federation", "admit", "dc2")
+        self.servers[0].run("federation", "add", "dc2")
         self.client = self._start("dc1", {"retry_join": addresses, "locality": {"zone": AGENT_ZONE}}, new_address())
         self.dc2 = self._start("dc2", {"server": True, "bootstrap": True, "retry_join_wan": addresses}, new_address())
         self.wait_until_healthy()

@@ -160,7 +160,7 @@ class SharedCa(unittest.TestCase):
         host.run("tribune", "tls", "ca", "create", cwd=directory)
         dc1 = self.install(directory, "dc1")
         dc2 = self.install(directory, "dc2", join=[dc1.address("tribune-wan")])
-        host.output_of(dc1.execute("federation", "admit", "dc2"))
+        host.output_of(dc1.execute("federation", "add", "dc2"))
         dc1.registry().register("db1", "db", "192.0.2.11")
         becomes(lambda: dig(dc2.address("tribune-dns"), "db.service.dc1.consul"), ["192.0.2.11"], timeout=90)
         until("the local management token", lambda: dc2.registry().put("kv/local", 1))

@@ -110,7 +110,7 @@ pub(crate) fn refused_change(refusal: &AclRefusal) -> ApiError {
             AclKey::Token(id) => format!("Cannot find token \"{id}\""),
             AclKey::AuthMethod(name) => format!("cannot find auth method with name {:?}", name.as_str()),
             AclKey::BindingRule(id) => format!("cannot find binding rule {id}"),
-            AclKey::Admission(datacenter) => format!("datacenter {datacenter} is not admitted"),
+            AclKey::Admission(datacenter) => format!("datacenter {datacenter} has not been added to the federation"),
             AclKey::Invitation(id) => return ApiError::not_found(format!("cannot find invitation {id}")),
         },
         AclRefusal::TooManyInvitations => {

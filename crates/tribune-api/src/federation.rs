@@ -31,15 +31,15 @@ pub struct FederationBody {
     pub problems: Vec<FederationProblem>,
 }
 
-/// The effects of `PUT /v1/tribune/datacenters/{name}/admit`.
+/// The effects of `PUT /v1/tribune/datacenters/{name}/add`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct AdmitOutcomeBody {
-    /// Whether the request lifted any ban and lets another cluster take the name over for one hour.
+pub struct AddDatacenterOutcomeBody {
+    /// Whether the request undid any removal and lets another cluster take the name over for one hour.
     pub takeover_allowed: bool,
-    /// Whether the request admitted the datacenter to ACL data and tokens.
-    #[serde(rename = "ACLAdmitted")]
-    pub acl_admitted: bool,
+    /// Whether the request let the datacenter replicate ACLs and, unless it is restricted, receive tokens.
+    #[serde(rename = "ACLsShared")]
+    pub acls_shared: bool,
     /// The primary datacenter. Empty if ACLs are disabled.
     pub primary: String,
 }
@@ -63,12 +63,12 @@ pub struct FederationProblem {
 pub struct DatacenterBody {
     /// The datacenter name.
     pub name: String,
-    /// `local`, `direct`, `relayed via NAME`, `inbound only`, `unreachable` or `rejected`.
+    /// `local`, `direct`, `relayed via NAME`, `inbound only`, `unreachable` or `removed`.
     pub state: String,
     /// How far the server trusts it. `None` if it was removed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trust: Option<DatacenterTrust>,
-    /// Whether it is rejected because an operator removed it, which is not a problem.
+    /// Whether an operator has removed it, which is not a problem.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
     /// Whether an operator has drained it, so that failover and `_all` use it only as a last resort.
@@ -77,7 +77,7 @@ pub struct DatacenterBody {
     pub since: String,
     /// Number of servers that have not left.
     pub servers: usize,
-    /// Number of servers that are known to be running. Zero while the datacenter is unreachable or rejected.
+    /// Number of servers that are known to be running. Zero while the datacenter is unreachable or removed.
     pub servers_alive: usize,
     /// The round-trip time in seconds, if it is reachable and has been measured.
     pub round_trip: Option<f64>,
@@ -140,15 +140,14 @@ impl DatacenterBody {
         self.state == LinkState::Local.to_string()
     }
 
-    /// Returns its trust level if it is restricted or not admitted.
+    /// Returns its trust level if it is restricted or not added.
     pub fn limited_trust(&self) -> Option<DatacenterTrust> {
         self.trust.filter(|trust| *trust != DatacenterTrust::Trusted)
     }
 
-    /// Returns whether it is unreachable or rejected although no operator has removed it.
+    /// Returns whether it is unreachable. A removed datacenter does not count.
     pub fn is_cut_off(&self) -> bool {
-        let states = [LinkState::Unreachable, LinkState::Rejected];
-        !self.removed && states.iter().any(|state| self.state == state.to_string())
+        !self.removed && self.state == LinkState::Unreachable.to_string()
     }
 }
 
@@ -157,7 +156,7 @@ fn summarize(datacenter: &DatacenterStatus) -> DatacenterBody {
     let alive = entry.current_servers().filter(|(_, server)| server.status == WanServerStatus::Alive);
     DatacenterBody {
         name: entry.name.to_string(),
-        state: state.to_string(),
+        state: if entry.is_removed { "removed".to_owned() } else { state.to_string() },
         trust: (!entry.is_removed).then_some(datacenter.trust),
         removed: entry.is_removed,
         drained: entry.drain.is_drained(),

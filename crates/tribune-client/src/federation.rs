@@ -1,7 +1,7 @@
 //! The datacenters of the federation: `/v1/tribune/datacenters` and `/v1/tribune/restrictions`.
 
 use http::Method;
-pub use tribune_api::federation::{AdmitOutcomeBody, DatacenterBody, DatacenterDetails, FederationBody};
+pub use tribune_api::federation::{AddDatacenterOutcomeBody, DatacenterBody, DatacenterDetails, FederationBody};
 pub use tribune_api::peering::PeeringBody;
 
 use crate::api_query::ApiQuery;
@@ -25,16 +25,16 @@ pub fn peering(name: &str) -> ApiQuery<PeeringBody> {
 }
 
 impl Client {
-    /// Removes the datacenter `name` everywhere, and rejects its certificates until it is admitted again.
+    /// Removes the datacenter `name` everywhere, and rejects its certificates until it is added again.
     pub async fn remove_from_federation(&self, name: &str) -> Result<(), Error> {
         self.send_change(&ApiRequest::new(Method::DELETE, &["tribune", "datacenters", name])).await
     }
 
-    /// Lifts the ban on the datacenter `name` and, in the primary, lets it replicate ACLs and receive tokens. Unless it
+    /// Adds the datacenter `name`, even if it was removed, and lets it replicate ACLs and receive tokens. Unless it
     /// is running, a rebuilt cluster may take the name over for one hour. With `replaces_acls`, the ACL data of that
     /// primary may replace the agent's datacenter's replica of another one.
-    pub async fn admit_to_federation(&self, name: &str, replaces_acls: bool) -> Result<AdmitOutcomeBody, Error> {
-        let request = ApiRequest::put(&["tribune", "datacenters", name, "admit"]);
+    pub async fn add_to_federation(&self, name: &str, replaces_acls: bool) -> Result<AddDatacenterOutcomeBody, Error> {
+        let request = ApiRequest::put(&["tribune", "datacenters", name, "add"]);
         self.send_change_and_decode(&request.with_optional("replace-acls", replaces_acls.then_some(""))).await
     }
 
@@ -50,8 +50,8 @@ impl Client {
         self.send_change(&request.in_datacenter(Some(name))).await
     }
 
-    /// Stops sending ACLs and tokens to the datacenter `name`. It is not an error if it is not admitted.
-    pub async fn withdraw_admission(&self, name: &str) -> Result<(), Error> {
+    /// Stops sending ACLs and tokens to the datacenter `name`. It is not an error if it has not been added.
+    pub async fn stop_sharing_acls(&self, name: &str) -> Result<(), Error> {
         self.send_change(&ApiRequest::new(Method::DELETE, &["tribune", "acl", "datacenters", name])).await
     }
 

@@ -4,7 +4,7 @@
 //! | Destination | Receives | Relays |
 //! |---|---|---|
 //! | Trusted | Any request, with any token except a local one | Yes |
-//! | Unadmitted or restricted | Reads without a token, with listed headers | No |
+//! | Not added or restricted | Reads without a token, with listed headers | No |
 //!
 //! A [`WithheldToken`] replaces a token that may not leave. Every response passes [`sanitize_response`].
 
@@ -105,7 +105,7 @@ impl WanExit {
         }
         let (reason, command) = match self.topology.trust(to) {
             DatacenterTrust::Restricted => ("restricted", "federation unrestrict"),
-            DatacenterTrust::Unadmitted | DatacenterTrust::Trusted => ("not admitted", "federation admit"),
+            DatacenterTrust::NotAdded | DatacenterTrust::Trusted => ("not added to the federation", "federation add"),
         };
         debug!(dc = %to, reason, "refusing a request that only a trusted datacenter may receive");
         ForwardError::Denied(format!(

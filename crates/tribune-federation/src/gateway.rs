@@ -145,7 +145,7 @@ impl Gateway {
         if let Some(call) = call
             && call.allows(NodeCaller::Datacenter(DatacenterTrust::Trusted))
         {
-            return Err(forbidden(format!("datacenter {} is not admitted", caller.origin())));
+            return Err(forbidden(format!("datacenter {} has not been added", caller.origin())));
         }
         // An error would be logged with its text, and a path can hold a secret.
         debug!(%from, ?call, "refusing a request because its route is not available to other datacenters");

@@ -69,9 +69,9 @@ impl RemoteCaller {
         }
         // A relay sees everything too.
         let reason = if !self.via.iter().all(|datacenter| log.is_admitted(datacenter, Some(primary))) {
-            "it or its relay is not admitted; run `tribune federation admit` in the primary datacenter"
+            "it or its relay has not been added; run `tribune federation add` in the primary datacenter"
         } else if acl_origin.is_none() || acl_origin != log.federation().acl_origin() {
-            "their ACLs do not have the same origin; run `tribune status` in both to see how to resume ACL replication"
+            "the two have unrelated ACL data; run `tribune status` in both to see how to resume ACL replication"
         } else {
             return CatalogAccess::SharedAcls;
         };

@@ -86,7 +86,7 @@ mod tests {
             WithheldToken { accessor_hash: Some(7), rules: Some(Arc::default()), ..WithheldToken::default() };
         let mut headers = HeaderMap::new();
         headers.insert(WITHHELD_HEADER, withheld.to_header().unwrap());
-        let senders = [DatacenterTrust::Trusted, DatacenterTrust::Unadmitted, DatacenterTrust::Restricted];
+        let senders = [DatacenterTrust::Trusted, DatacenterTrust::NotAdded, DatacenterTrust::Restricted];
         assert_eq!(senders.map(|sender| WithheldToken::trusted_accessor_hash(&headers, sender)), [Some(7), None, None]);
     }
 }

@@ -103,7 +103,7 @@ impl AclDuties {
             let origin = origin.acl_origin(rand::random());
             let command = Command::Federation(Box::new(FederationChange::SetAclOrigin(origin)));
             if let Err(error) = self.replica.propose_as_leader(term, &Authority::unrestricted(), command).await {
-                debug!(%error, "failed to record the ACL origin; retrying");
+                debug!(%error, "failed to record which cluster created the ACL data; retrying");
                 tokio::time::sleep(ROUND_PAUSE).await;
             }
         }
@@ -212,7 +212,7 @@ impl AclDuties {
         let description = match &change {
             AclChange::Put { .. } => "created a built-in ACL object",
             AclChange::Bootstrap { .. } => "created the configured initial management token",
-            AclChange::Admit { .. } => "admitted this datacenter as the primary",
+            AclChange::Admit { .. } => "recorded this datacenter as the primary",
             AclChange::Remove(keys) if matches!(keys[..], [AclKey::BindingRule(_)]) => "deleted a binding rule",
             _ => "deleted expired tokens",
         };

@@ -253,12 +253,12 @@ impl ReplicationRun<'_> {
         if state.has_own_acl_data(own) {
             return format!(
                 "to replace the policies, roles and global tokens of {own} with those of the primary, run \
-                 `tribune federation admit {primary}` on a server of {own}"
+                 `tribune federation add {primary}` on a server of {own}"
             );
         }
         format!(
             "restore the primary's snapshot or, on a server of {own}, promote this datacenter with `tribune \
-             federation primary {own}` or discard this replica with `tribune federation admit -replace-acls {primary}`"
+             federation primary {own}` or discard this replica with `tribune federation add -replace-acls {primary}`"
         )
     }
 

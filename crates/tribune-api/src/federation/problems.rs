@@ -114,7 +114,7 @@ pub(super) fn find(
     let conflicts = status.conflicts.iter().filter(|it| !cut_off.iter().any(|row| is_reason_of(it, row)));
     problems.extend(conflicts.map(|conflict| describe_conflict(conflict, disclosure)));
     problems.extend(status.join_failure.as_deref().map(|error| describe_join_failure(error, disclosure)));
-    problems.extend(remedies.and_then(|remedies| describe_unadmitted(status, &remedies, disclosure)));
+    problems.extend(remedies.and_then(|remedies| describe_not_added(status, &remedies, disclosure)));
     problems.extend(describe_dangling_groups(status, disclosure));
 
     let plain = |text: &String| FederationProblem { text: printable(text), ..FederationProblem::default() };
@@ -200,15 +200,15 @@ fn describe_join_failure(error: &str, disclosure: FederationDisclosure) -> Strin
     explain("retry_join_wan has not joined any other datacenter", error, next, disclosure)
 }
 
-fn describe_unadmitted(
+fn describe_not_added(
     status: &FederationStatus,
     remedies: &FederationRemedies<'_>,
     disclosure: FederationDisclosure,
 ) -> Option<String> {
-    let first = status.unadmitted.first()?;
-    let names = list_distinct(status.unadmitted.iter().map(DatacenterName::as_str));
-    let next = remedies.for_unadmitted(first);
-    Some(explain("A secondary datacenter is not admitted, so it cannot replicate tokens", &names, &next, disclosure))
+    let first = status.not_added.first()?;
+    let names = list_distinct(status.not_added.iter().map(DatacenterName::as_str));
+    let next = remedies.for_not_added(first);
+    Some(explain("A secondary datacenter has not been added, so it cannot replicate tokens", &names, &next, disclosure))
 }
 
 fn describe_dangling_groups(status: &FederationStatus, disclosure: FederationDisclosure) -> Option<String> {
@@ -237,7 +237,7 @@ fn describe_cache(datacenter: &DatacenterName, problem: CacheProblem) -> String 
         ),
         CacheProblem::Denied => format!(
             "Datacenter {datacenter} does not share its services with this one, so lookups get cached instances or \
-             fail. Check that the primary has admitted this datacenter and its relay, and that ACL replication works \
+             fail. Check that the primary has added this datacenter and its relay, and that ACL replication works \
              in both."
         ),
         CacheProblem::AclsBehind => format!(

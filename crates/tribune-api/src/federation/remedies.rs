@@ -1,4 +1,4 @@
-//! Chooses what to do about a datacenter that is cut off or not admitted, and says where to do it.
+//! Chooses what to do about a datacenter that is cut off or not added, and says where to do it.
 //!
 //! Only the primary removes and invites, it cannot be removed itself, and only an invitation makes a CA trusted. Each
 //! remedy is one sentence, because `tribune status` prints the last sentence of a problem as its next step.
@@ -58,11 +58,11 @@ impl FederationRemedies<'_> {
         format!("If {name} does not reconnect, {reconnect}; if it is gone for good, {}.", self.steps_after_loss(name))
     }
 
-    /// Returns the remedy for a secondary that this datacenter, the primary, has not admitted.
-    pub(super) fn for_unadmitted(&self, name: &DatacenterName) -> String {
+    /// Returns the remedy for a secondary that this datacenter, the primary, has not added.
+    pub(super) fn for_not_added(&self, name: &DatacenterName) -> String {
         match self.inviting_primary() {
             Some(primary) => format!("If it is yours, {}.", invitation_steps(name, primary)),
-            None => format!("If it is yours, run `tribune federation admit {name}`."),
+            None => format!("If it is yours, run `tribune federation add {name}`."),
         }
     }
 

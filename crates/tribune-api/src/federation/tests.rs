@@ -108,12 +108,23 @@ fn working_links_and_removals_are_not_problems() {
 }
 
 #[test]
-fn a_restricted_secondary_is_not_reported_as_unadmitted() {
+fn a_rejected_link_is_shown_as_unreachable_unless_the_datacenter_was_removed() {
+    let mut removed = datacenter("old", LinkState::Rejected, "removed by an operator");
+    removed.entry.remove();
+    let status = federation([datacenter("edge", LinkState::Rejected, "unknown CA"), removed]);
+    let body = describe(&status, FederationDisclosure::Summary);
+    let states: Vec<_> = body.datacenters.iter().map(|it| (it.state.as_str(), it.is_cut_off())).collect();
+    assert_eq!(states, [("local", false), ("unreachable", true), ("removed", false)]);
+    check(&status, &["unknown CA. Fix the cause"]);
+}
+
+#[test]
+fn a_restricted_secondary_is_not_reported_as_not_added() {
     let mut status = federation(["office", "shop"].map(|name| datacenter(name, LinkState::Direct, "")));
     let mut state = State::default();
     state.apply(Index(10), &Command::from(FederationChange::Restrict { pattern: "shop".into(), is_restricted: true }));
     status.compare_with(&state, &name("dc1"), true);
-    assert_eq!(status.unadmitted, [name("office")]);
+    assert_eq!(status.not_added, [name("office")]);
 }
 
 #[test]
@@ -233,7 +244,7 @@ fn the_primary_invites_the_secondary_whichever_reports_the_problem() {
     check(&invited("dc2", [awaited("a"), awaited("dc1")]), &[invite]);
     check(&invited("dc1", [rejected("dc2")]), &[invite]);
     check(&invited("dc2", [rejected("a"), rejected("dc1")]), &[invite]);
-    check(&FederationStatus { unadmitted: vec![name("dc2")], ..invited("dc1", []) }, &[invite]);
+    check(&FederationStatus { not_added: vec![name("dc2")], ..invited("dc1", []) }, &[invite]);
     check(&federation([awaited("dc2")]), &["retry_join_wan"]);
 }
 

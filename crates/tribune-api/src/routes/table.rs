@@ -180,7 +180,7 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/tribune/restrictions"                  CACHED  [OPERATOR_READ];
     // Sharing or replacing ACL data, promoting and lifting a restriction also need `acl:write`, which handlers check.
     "/v1/tribune/datacenters/{name}"            CACHED  [OPERATOR_WRITE];
-    "/v1/tribune/datacenters/{name}/admit"      CACHED  [OPERATOR_WRITE];
+    "/v1/tribune/datacenters/{name}/add"        CACHED  [OPERATOR_WRITE];
     "/v1/tribune/datacenters/{name}/drain"      CACHED  [OPERATOR_WRITE];
     "/v1/tribune/datacenters/{name}/primary"    CACHED  [OPERATOR_WRITE];
     "/v1/tribune/restrictions/{pattern}"        CACHED  [OPERATOR_WRITE];

@@ -21,9 +21,9 @@ pub struct FederationStatus {
     pub conflicts: Vec<NameConflict>,
     /// The last error of `retry_join_wan`, while it has not joined any other datacenter.
     pub join_failure: Option<String>,
-    /// The secondaries that cannot replicate ACLs from this datacenter, because it has not admitted them.
+    /// The secondaries that cannot replicate ACLs from this datacenter, because it has not added them.
     /// Restricted ones are omitted.
-    pub unadmitted: Vec<DatacenterName>,
+    pub not_added: Vec<DatacenterName>,
     /// The sameness groups that name other datacenters, none of which is known.
     pub dangling_groups: Vec<SmolStr>,
     /// The datacenters whose services this server would not fully know in a partition.
@@ -61,11 +61,11 @@ impl FederationStatus {
         }
 
         let others = self.datacenters.iter().map(|it| &it.entry).filter(|it| it.name != *own && !it.is_removed);
-        let is_unadmitted = |entry: &&DatacenterEntry| {
+        let is_not_added = |entry: &&DatacenterEntry| {
             let is_secondary = entry.servers.values().any(|server| server.primary.as_ref() == Some(own));
-            is_primary && is_secondary && state.trust(&entry.name, Some(own)) == DatacenterTrust::Unadmitted
+            is_primary && is_secondary && state.trust(&entry.name, Some(own)) == DatacenterTrust::NotAdded
         };
-        self.unadmitted = others.clone().filter(is_unadmitted).map(|entry| entry.name.clone()).collect();
+        self.not_added = others.clone().filter(is_not_added).map(|entry| entry.name.clone()).collect();
 
         let is_unknown = |member: &SmolStr| member != WILDCARD && others.clone().all(|it| member != it.name.as_str());
         let is_dangling = |group: &SamenessGroup| {
@@ -112,7 +112,8 @@ pub enum LinkState {
     InboundOnly,
     /// None of its servers responds.
     Unreachable,
-    /// One side rejects the other's certificate or identity, or it was removed.
+    /// One side rejects the other's certificate or identity, or it was removed. It is displayed as `unreachable`,
+    /// because requests fail in the same way. The reason and the remedy tell the two apart.
     Rejected,
 }
 
@@ -145,8 +146,7 @@ impl fmt::Display for LinkState {
             Self::Direct => f.write_str("direct"),
             Self::Relayed(relay) => write!(f, "relayed via {relay}"),
             Self::InboundOnly => f.write_str("inbound only"),
-            Self::Unreachable => f.write_str("unreachable"),
-            Self::Rejected => f.write_str("rejected"),
+            Self::Unreachable | Self::Rejected => f.write_str("unreachable"),
         }
     }
 }
@@ -158,7 +158,7 @@ impl fmt::Display for NameConflict {
         write!(
             f,
             "two datacenters are called '{datacenter}': cluster {owner} ({}) owns the name, and cluster {claimant} \
-             ({}) is rejected; if it replaces the owner, run `tribune federation admit {datacenter}` on a server of \
+             ({}) is rejected; if it replaces the owner, run `tribune federation add {datacenter}` on a server of \
              the primary (of the other datacenters if {datacenter} is the primary or ACLs are off), or else rename it",
             list(&self.owner_addresses),
             list(&self.claimant_addresses),

@@ -20,8 +20,9 @@ pub enum DatacenterTrust {
     /// It may read only exported services, and is believed only about itself.
     #[default]
     Restricted,
-    /// The primary has not admitted it. It may do what its tokens allow, but receives none.
-    Unadmitted,
+    /// The primary has not added it, so it has no admission. It may do what its tokens allow, but receives none.
+    #[serde(rename = "not added")]
+    NotAdded,
     /// It receives global tokens and relays requests.
     Trusted,
 }
@@ -136,7 +137,7 @@ impl fmt::Display for DatacenterTrust {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Restricted => "restricted",
-            Self::Unadmitted => "unadmitted",
+            Self::NotAdded => "not added",
             Self::Trusted => "trusted",
         })
     }

@@ -273,7 +273,7 @@ mod tests {
         let state = State { federation: restricting("dc*"), ..State::default() };
         assert_eq!(state.trust(&primary, Some(&primary)), DatacenterTrust::Trusted);
         assert_eq!(state.trust(&edge, Some(&primary)), DatacenterTrust::Restricted);
-        assert_eq!(state.trust(&own, Some(&primary)), DatacenterTrust::Unadmitted);
+        assert_eq!(state.trust(&own, Some(&primary)), DatacenterTrust::NotAdded);
     }
 
     #[test]

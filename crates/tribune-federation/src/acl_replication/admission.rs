@@ -46,7 +46,7 @@ impl AclSource {
 
         let own = &self.own;
         let text = format!(
-            "datacenter {from} is not admitted and {reason}: run `tribune federation admit {from}` in {own}, or set \
+            "datacenter {from} has not been added and {reason}: run `tribune federation add {from}` in {own}, or set \
              acl.tokens.replication on the servers of {from} to a token with 'acl:read'"
         );
         Err(forbidden(text))
@@ -62,7 +62,7 @@ impl AclSource {
         if let Some(writer) = self.admission_writer.as_ref().filter(|_| !is_recorded)
             && let Err(error) = writer.write_admission(AclChange::Admit { primary: self.own.clone(), admission }).await
         {
-            tracing::debug!(error = error.reason(), "failed to record the admission of a datacenter");
+            tracing::debug!(error = error.reason(), "failed to record that a datacenter may replicate ACLs");
         }
     }
 }

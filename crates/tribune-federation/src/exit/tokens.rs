@@ -115,7 +115,7 @@ impl WanExit {
     pub(super) fn admits(&self, to: &DatacenterName) -> bool {
         match self.topology.trust(to) {
             DatacenterTrust::Trusted => true,
-            DatacenterTrust::Unadmitted => false,
+            DatacenterTrust::NotAdded => false,
             DatacenterTrust::Restricted => {
                 acl_state(&*self.catalog).is_ok_and(|state| state.is_admitted(to, self.topology.acl_primary().as_ref()))
             }

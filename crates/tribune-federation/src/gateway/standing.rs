@@ -227,8 +227,8 @@ impl Gateway {
             (CatalogAccess::Denied(reason), Some(_)) => return Err(denial(reason)),
             (_, None) => {
                 return Err(denial(&format!(
-                    "it has not admitted {own}, and sends it neither tokens nor their rules; run \
-                     `tribune federation admit {own}` in its primary datacenter"
+                    "{own} has not been added to its federation, and so receives neither tokens nor their rules; run \
+                     `tribune federation add {own}` in its primary datacenter"
                 )));
             }
         };

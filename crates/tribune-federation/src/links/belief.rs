@@ -51,7 +51,7 @@ impl LinkTable {
         let trust = match peer.trust {
             _ if !is_linked => DatacenterTrust::Restricted,
             // A spoke has no other source for the directory.
-            DatacenterTrust::Unadmitted if peer.via.contains(peer.name) => DatacenterTrust::Trusted,
+            DatacenterTrust::NotAdded if peer.via.contains(peer.name) => DatacenterTrust::Trusted,
             trust => trust,
         };
         for entry in update.entries.iter().filter(|entry| entry.is_within_limits()) {
@@ -112,7 +112,7 @@ impl LinkTable {
             self.directory.edit(name, |entry| entry.follow(reported, log));
         } else if is_trusted && peer.is_hub_for(name) {
             self.directory.edit(name, |entry| entry.merge_description(reported));
-        } else if is_trusted || (peer.trust == DatacenterTrust::Unadmitted && is_unknown) {
+        } else if is_trusted || (peer.trust == DatacenterTrust::NotAdded && is_unknown) {
             self.directory.edit(name, |entry| entry.merge_description(&reported.to_hearsay()));
         }
     }
@@ -170,7 +170,7 @@ mod tests {
         let via = ["hub", "hub2"].map(name);
         for (subject, trust, is_believed) in [
             ("spoke", DatacenterTrust::Trusted, true),
-            ("spoke", DatacenterTrust::Unadmitted, true),
+            ("spoke", DatacenterTrust::NotAdded, true),
             ("spoke", DatacenterTrust::Restricted, false),
             ("hub2", DatacenterTrust::Trusted, false),
             ("primary", DatacenterTrust::Trusted, false),

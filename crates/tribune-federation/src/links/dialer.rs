@@ -168,7 +168,7 @@ impl Links {
         self.update(|table| {
             table.set_health(datacenter, health);
             if result.as_ref().is_err_and(|failure| failure.is_withdrawn) {
-                debug!(%datacenter, "marking a datacenter as withdrawn because Consul is in charge there");
+                debug!(%datacenter, "recording that a datacenter has gone back to Consul");
                 return table.directory.edit(datacenter, mark_withdrawn);
             }
             let Some(link) = table.links.get_mut(datacenter) else { return };

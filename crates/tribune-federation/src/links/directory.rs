@@ -298,7 +298,7 @@ impl DatacenterDirectory {
 pub(super) fn removal_reason(name: &DatacenterName) -> String {
     format!(
         "datacenter {name} was removed from the federation; to let it rejoin, run `tribune invite -datacenter={name}` \
-         in the primary or, if all share one CA, `tribune federation admit {name}`"
+         in the primary or, if all share one CA, `tribune federation add {name}`"
     )
 }
 

@@ -199,8 +199,8 @@ impl Links {
 fn response_bytes_max(trust: DatacenterTrust, is_chosen: bool) -> usize {
     match trust {
         DatacenterTrust::Trusted => RESPONSE_BYTES_MAX,
-        DatacenterTrust::Unadmitted if is_chosen => RESPONSE_BYTES_MAX,
-        DatacenterTrust::Unadmitted | DatacenterTrust::Restricted => UNTRUSTED_BYTES_MAX,
+        DatacenterTrust::NotAdded if is_chosen => RESPONSE_BYTES_MAX,
+        DatacenterTrust::NotAdded | DatacenterTrust::Restricted => UNTRUSTED_BYTES_MAX,
     }
 }
 
@@ -213,7 +213,7 @@ mod tests {
         let is_large =
             |trust| [false, true].map(|is_chosen| response_bytes_max(trust, is_chosen) > UNTRUSTED_BYTES_MAX);
         assert_eq!(is_large(DatacenterTrust::Trusted), [true, true]);
-        assert_eq!(is_large(DatacenterTrust::Unadmitted), [false, true]);
+        assert_eq!(is_large(DatacenterTrust::NotAdded), [false, true]);
         assert_eq!(is_large(DatacenterTrust::Restricted), [false, false]);
     }
 }

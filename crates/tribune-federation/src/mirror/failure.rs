@@ -40,8 +40,8 @@ pub(super) enum MirrorReadError {
     #[error("the source did not deliver in time, and the data is not cached or older than max_stale")]
     NoResponse,
     #[error(
-        "Permission denied: the other datacenter does not share its services with this one, which is not admitted or \
-         has ACLs of another origin; run `tribune status` in both"
+        "Permission denied: the other datacenter does not share its services with this one, because this one has not \
+         been added or the two have unrelated ACL data; run `tribune status` in both"
     )]
     Denied,
     #[error("the other datacenter has too many services and tags to cache; read it over HTTP without ?cached")]

@@ -76,7 +76,7 @@ async fn a_change_crosses_the_wan_and_reaches_an_agent_without_the_rest_of_its_s
         let (world, hub) = world();
         register_large(&hub, 500, nodes, 0);
         // Pages from a datacenter that is not trusted are not compressed.
-        world.topology("shop-1").set_trust("hub", DatacenterTrust::Unadmitted);
+        world.topology("shop-1").set_trust("hub", DatacenterTrust::NotAdded);
         let shop = start(&world, config());
         let agent = uplink(&world, &shop, &Arc::default()).catalog();
         let lookup = Lookup::new(LookupSubject::Service(FoldedName::new("large")), LookupScope::of(&dc("hub")));
@@ -112,7 +112,7 @@ pub(crate) fn uplink(world: &World, shop: &RunningMirror, home: &Arc<FakeStore>)
 async fn a_large_service_crosses_a_thin_line_while_others_keep_updating() {
     const RATE: u64 = 256_000 / 8;
     let (world, hub) = world();
-    world.topology("shop-1").set_trust("hub", DatacenterTrust::Unadmitted);
+    world.topology("shop-1").set_trust("hub", DatacenterTrust::NotAdded);
     world.link("hub", Link::Thin(RATE));
     let shop = start(&world, config());
     assert_eq!(shop.count("web").await, Ok((1, None)));

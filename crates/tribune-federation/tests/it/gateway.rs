@@ -365,7 +365,7 @@ fn endless_body() -> Body {
 
 #[tokio::test(start_paused = true)]
 async fn every_call_refuses_other_callers_before_reading_its_body() {
-    use DatacenterTrust::{Restricted, Trusted, Unadmitted};
+    use DatacenterTrust::{NotAdded, Restricted, Trusted};
     use NodeCall::{AclCopy, AclVersion, Feed, Lookup, Ping, RootReport};
 
     let world = World::default();
@@ -376,8 +376,8 @@ async fn every_call_refuses_other_callers_before_reading_its_body() {
         ("dc1", Restricted, vec![Ping, Feed, AclCopy, RootReport, Lookup]),
         ("dc1,dc3", Restricted, vec![Ping, Feed, AclCopy, RootReport, Lookup]),
         ("dc3,dc1", Restricted, vec![]),
-        ("dc1", Unadmitted, vec![Ping, Feed, AclCopy, RootReport, Lookup]),
-        ("dc3,dc1", Unadmitted, vec![Ping, Feed, AclCopy, RootReport, Lookup]),
+        ("dc1", NotAdded, vec![Ping, Feed, AclCopy, RootReport, Lookup]),
+        ("dc3,dc1", NotAdded, vec![Ping, Feed, AclCopy, RootReport, Lookup]),
         ("dc1", Trusted, vec![Ping, Feed, AclCopy, RootReport, Lookup, AclVersion]),
     ] {
         world.topology("dc2").set_trust("dc1", trust);
@@ -481,7 +481,7 @@ async fn an_untrusted_datacenter_cannot_block_a_promotion() {
     *world.topology("dc2").acl_primary.lock().unwrap() = Some(dc("dc1"));
     let forwarder = world.forwarder("dc2");
     for (trust, objections) in
-        [(DatacenterTrust::Trusted, 1), (DatacenterTrust::Unadmitted, 0), (DatacenterTrust::Restricted, 0)]
+        [(DatacenterTrust::Trusted, 1), (DatacenterTrust::NotAdded, 0), (DatacenterTrust::Restricted, 0)]
     {
         world.topology("dc2").set_trust("dc3", trust);
         let findings =

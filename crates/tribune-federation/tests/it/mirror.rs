@@ -340,7 +340,7 @@ async fn wildcards_cover_only_trusted_datacenters() {
     let shop = start(&world, config());
     let local = FoundRecords::new(dc("shop-1"), Arc::default(), Authority::anonymous());
     for (trust, covered) in
-        [(DatacenterTrust::Trusted, 1), (DatacenterTrust::Unadmitted, 0), (DatacenterTrust::Restricted, 0)]
+        [(DatacenterTrust::Trusted, 1), (DatacenterTrust::NotAdded, 0), (DatacenterTrust::Restricted, 0)]
     {
         world.topology("shop-1").set_trust("hub", trust);
         assert_eq!(read_union(&shop.mirror, local.clone(), "web").await.parts.len(), 1 + covered);

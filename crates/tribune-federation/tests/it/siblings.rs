@@ -61,7 +61,7 @@ impl ThinSite {
         world.put_server("hub", "hub", hub.clone(), Router::new());
         world.link("hub", Link::Thin(BYTES_PER_SECOND));
         // Pages from a datacenter that is not trusted are not compressed.
-        world.topology("shop-1").set_trust("hub", DatacenterTrust::Unadmitted);
+        world.topology("shop-1").set_trust("hub", DatacenterTrust::NotAdded);
         Self { world, hub }
     }
 

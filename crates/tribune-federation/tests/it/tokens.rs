@@ -283,7 +283,7 @@ async fn a_datacenter_that_is_not_admitted_sees_no_token_as_target_or_as_relay()
     world.put_echo("edge", "e", Duration::ZERO);
     world.put_echo("dc2", "a", Duration::ZERO);
     put_reader(&home, 1, "global", &[], false);
-    world.topology("dc1").set_trust("edge", DatacenterTrust::Unadmitted);
+    world.topology("dc1").set_trust("edge", DatacenterTrust::NotAdded);
 
     let forwarder = forwarder(&world, &home);
     let shown_in = async |name| {

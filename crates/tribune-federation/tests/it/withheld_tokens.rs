@@ -203,10 +203,10 @@ async fn a_token_with_thousands_of_rules_reads_services_by_name() {
 async fn rules_count_only_from_a_site_that_may_receive_the_catalog() {
     let site = ReadingSite::new();
     site.home.apply(&FederationChange::SetAclOrigin(cluster_of("other")).into());
-    site.assert_denied(WEB, "local", "same origin").await;
+    site.assert_denied(WEB, "local", "unrelated ACL data").await;
     share_acl_origin(&[&site.home]);
     let withdraw = || change(&site.source, Vec::new(), vec![AclKey::Admission(dc("shop-1"))]);
-    assert!(site.watch_during(withdraw).await.0.contains("federation admit"));
+    assert!(site.watch_during(withdraw).await.0.contains("federation add"));
 
     put_reader(&site.source, 9, "anonymous", &[], false);
     assert_eq!(site.fetch(WEB, "local").await.1, "1", "a public catalog needs no admission");
@@ -221,8 +221,8 @@ async fn an_untrusted_destination_gets_rules_only_if_it_is_admitted() {
     site.assert_denied("/v1/kv/a", "global", "does not trust").await;
     site.assert_denied(WEB, "made up", "ACL not found").await;
 
-    site.world.topology("shop-1").set_trust("dc1", DatacenterTrust::Unadmitted);
-    site.assert_denied(WEB, "global", "federation admit dc1").await;
+    site.world.topology("shop-1").set_trust("dc1", DatacenterTrust::NotAdded);
+    site.assert_denied(WEB, "global", "federation add dc1").await;
     assert_eq!(site.world.sent().pop().unwrap().headers["x-tribune-withheld"], r#"{"is_distrusted":true}"#);
 }
 

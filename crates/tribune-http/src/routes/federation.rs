@@ -1,4 +1,4 @@
-//! Handlers for the writes below `/v1/tribune/datacenters/`: admitting, removing, draining and promoting a datacenter.
+//! Handlers for the writes below `/v1/tribune/datacenters/`: adding, removing, draining and promoting a datacenter.
 //!
 //! With ACLs, the primary decides on removals, admissions and restrictions, and the links spread them from its log.
 
@@ -10,7 +10,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::routing::{delete, put};
 use http::Method;
-use tribune_api::federation::{AdmitOutcomeBody, invitation_steps};
+use tribune_api::federation::{AddDatacenterOutcomeBody, invitation_steps};
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, AclChange, AclKey, DatacenterAdmission, Resource};
 use tribune_core::federation::{ALL_DATACENTERS, ClusterId, FederationChange, FederationStatus};
@@ -40,7 +40,7 @@ const REPLACE_ACLS: &str = "replace-acls";
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new()
         .route("/v1/tribune/datacenters/{name}", delete(remove_datacenter))
-        .route("/v1/tribune/datacenters/{name}/admit", put(admit_datacenter))
+        .route("/v1/tribune/datacenters/{name}/add", put(add_datacenter))
         .route("/v1/tribune/datacenters/{name}/drain", put(change_drain).delete(change_drain))
         .route("/v1/tribune/datacenters/{name}/primary", put(primary::set_primary))
         .merge(restrictions::routes())
@@ -55,7 +55,7 @@ pub(super) fn parse_datacenter(PathTail(name): &PathTail) -> Result<DatacenterNa
     }
 }
 
-async fn admit_datacenter(
+async fn add_datacenter(
     context: Authorized<ServerContext>,
     name: PathTail,
     query: Query,
@@ -111,7 +111,7 @@ async fn admit_datacenter(
 
     let primary = context.dc.authorizer.default_policy().map(|_| context.primary_datacenter().to_string());
     let primary = primary.unwrap_or_default();
-    let outcome = AdmitOutcomeBody { takeover_allowed: opens_name, acl_admitted: grants_acls, primary };
+    let outcome = AddDatacenterOutcomeBody { takeover_allowed: opens_name, acls_shared: grants_acls, primary };
     Ok(json::to_vec(&outcome, query.layout)?.into())
 }
 
@@ -265,10 +265,11 @@ impl Authorized<ServerContext> {
 
         tokio::time::timeout(PRIMARY_WAIT_MAX, fetch).await.map_err(|_| {
             let status = status();
-            let reason = status.as_ref().and_then(|it| it.current_error()).unwrap_or("it reported no ACL origin");
+            let reason =
+                status.as_ref().and_then(|it| it.current_error()).unwrap_or("it did not identify its ACL data");
             ApiError::server_error(format!(
-                "{primary} is admitted, but the local ACL data is unchanged; repeat this command once {primary} is \
-                 reachable and has admitted {}: {reason}",
+                "{primary} was added, but the local ACL data is unchanged; repeat this command once {primary} is \
+                 reachable and has added {}: {reason}",
                 self.dc.name()
             ))
         })

@@ -188,7 +188,7 @@ const OPERATORS: &[Row] = &[
     ("GET /v1/tribune/restrictions", "", "operator: r", Refused),
     ("PUT /v1/tribune/restrictions/dc9", "", "operator: w", Refused),
     ("DELETE /v1/tribune/restrictions/dc9", "", "operator: w, acl: w", Refused),
-    ("PUT /v1/tribune/datacenters/dc9/admit", "", "operator: w, acl: w", Refused),
+    ("PUT /v1/tribune/datacenters/dc9/add", "", "operator: w, acl: w", Refused),
     ("DELETE /v1/tribune/datacenters/dc9", "", "operator: w", Refused),
     ("PUT /v1/tribune/datacenters/dc1/drain", "", "operator: w", Refused),
     ("DELETE /v1/tribune/datacenters/dc1/drain", "", "operator: w", Refused),

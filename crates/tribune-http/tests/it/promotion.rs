@@ -42,10 +42,10 @@ async fn a_secondary_admits_its_primary_and_removes_neither_that_nor_itself() {
     let manager = put_manager(&node, false).await;
     for (method, path, status) in [
         ("DELETE", "dc2", 400),
-        ("PUT", "dc2/admit", 400),
-        ("PUT", "_all/admit", 400),
-        ("PUT", "dc3/admit?replace-acls", 400),
-        ("PUT", "dc1/admit", 200),
+        ("PUT", "dc2/add", 400),
+        ("PUT", "_all/add", 400),
+        ("PUT", "dc3/add?replace-acls", 400),
+        ("PUT", "dc1/add", 200),
         ("DELETE", "dc1", 400),
     ] {
         assert_eq!(manager.request(method, &format!("tribune/datacenters/{path}"), "").await.status, status, "{path}");
@@ -76,13 +76,13 @@ async fn add_member(node: &TestNode, name: &DatacenterName) -> DatacenterEntry {
 
 #[tokio::test]
 async fn the_primary_admits_to_acls_and_opens_only_a_name_that_is_stopped_or_banned() {
-    const ADMIT: &str = "tribune/datacenters/dc3/admit";
+    const ADD: &str = "tribune/datacenters/dc3/add";
     let node = start().await;
     let manager = put_manager(&node, false).await;
     let name = DatacenterName::new("dc3").unwrap();
     let check = async |case: &str, is_opened: bool| {
-        let expected = json!({"TakeoverAllowed": is_opened, "ACLAdmitted": true, "Primary": "dc1"});
-        assert_eq!(manager.request("PUT", ADMIT, "").await.json(), expected, "{case}");
+        let expected = json!({"TakeoverAllowed": is_opened, "ACLsShared": true, "Primary": "dc1"});
+        assert_eq!(manager.request("PUT", ADD, "").await.json(), expected, "{case}");
         let state = node.replica.state();
         let entry = state.federation().datacenter(&name);
         assert_eq!(entry.is_some_and(|it| it.open_until.is_some()), is_opened, "{case}");
@@ -100,7 +100,7 @@ async fn the_primary_admits_to_acls_and_opens_only_a_name_that_is_stopped_or_ban
     assert_eq!(manager.request("DELETE", "tribune/datacenters/dc3", "").await.status, 200);
 
     let operator = manager.with_rules("operator", r#"operator = "write""#).await;
-    assert_eq!(operator.request("PUT", ADMIT, "").await.status, 403);
+    assert_eq!(operator.request("PUT", ADD, "").await.status, 403);
     assert!(node.replica.state().federation().datacenter(&name).unwrap().is_removed, "the refusal lifted the ban");
     check("banned", true).await;
 }
@@ -112,7 +112,7 @@ async fn a_secondary_forwards_decisions_to_the_primary_and_records_none() {
     let local = put_manager(&node, true).await;
     let before = node.replica.state();
     for (method, path) in [
-        ("PUT", "tribune/datacenters/dc3/admit"),
+        ("PUT", "tribune/datacenters/dc3/add"),
         ("DELETE", "tribune/datacenters/dc3"),
         ("PUT", "tribune/restrictions/dc3"),
         ("DELETE", "tribune/restrictions/dc3"),
@@ -128,8 +128,8 @@ async fn a_secondary_forwards_decisions_to_the_primary_and_records_none() {
 #[tokio::test]
 async fn an_admission_grants_no_acls_with_acls_disabled() {
     let open = TestNode::start().await;
-    let outcome = open.put("/v1/tribune/datacenters/dc3/admit", "").await.json();
-    assert_eq!(outcome, json!({"TakeoverAllowed": true, "ACLAdmitted": false, "Primary": ""}));
+    let outcome = open.put("/v1/tribune/datacenters/dc3/add", "").await.json();
+    assert_eq!(outcome, json!({"TakeoverAllowed": true, "ACLsShared": false, "Primary": ""}));
     assert_eq!(open.replica.state().acl().admissions().count(), 0);
 }
 
@@ -147,7 +147,7 @@ async fn secondary_of_consul_primary_keeps_its_own_admissions() {
     }
 
     for (method, path, is_admitted) in
-        [("PUT", "tribune/datacenters/dc3/admit", true), ("DELETE", "tribune/acl/datacenters/dc3", false)]
+        [("PUT", "tribune/datacenters/dc3/add", true), ("DELETE", "tribune/acl/datacenters/dc3", false)]
     {
         assert_eq!(manager.request(method, path, "").await.status, 200);
         assert_eq!(node.replica.state().acl().admissions().any(|it| it.datacenter.as_str() == "dc3"), is_admitted);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tribune_core::federation::DatacenterTrust::{self, Restricted, Trusted, Unadmitted};
+use tribune_core::federation::DatacenterTrust::{self, NotAdded, Restricted, Trusted};
 use tribune_net::RequestKind;
 
 use self::NodeCaller::{Agent, Datacenter, OwnGateway, Server, Stranger, Uncertified};
@@ -18,10 +18,10 @@ const SERVERS: &[NodeCaller] = &[Server];
 const NODES: &[NodeCaller] = &[Agent, Server];
 const NODES_AND_UNCERTIFIED: &[NodeCaller] = &[Uncertified, Agent, Server];
 const NODES_AND_DATACENTERS: &[NodeCaller] =
-    &[Agent, Server, Datacenter(Restricted), Datacenter(Unadmitted), Datacenter(Trusted)];
-const DATACENTERS: &[NodeCaller] = &[Datacenter(Restricted), Datacenter(Unadmitted), Datacenter(Trusted)];
+    &[Agent, Server, Datacenter(Restricted), Datacenter(NotAdded), Datacenter(Trusted)];
+const DATACENTERS: &[NodeCaller] = &[Datacenter(Restricted), Datacenter(NotAdded), Datacenter(Trusted)];
 const WAN_PEERS: &[NodeCaller] =
-    &[OwnGateway, Stranger, Datacenter(Restricted), Datacenter(Unadmitted), Datacenter(Trusted)];
+    &[OwnGateway, Stranger, Datacenter(Restricted), Datacenter(NotAdded), Datacenter(Trusted)];
 
 /// Who makes a call, as established by its certificate and the port that it calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

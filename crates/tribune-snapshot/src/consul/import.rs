@@ -469,7 +469,7 @@ pub(super) fn acl_kind(object: &AclObject) -> &'static str {
         AclObject::Token(_) => "ACL tokens",
         AclObject::AuthMethod(_) => "Auth methods",
         AclObject::BindingRule(_) => "Binding rules",
-        AclObject::Admission(_) => "Admissions of datacenters",
+        AclObject::Admission(_) => "Datacenters added to the federation",
         AclObject::Invitation(_) => "Invitations",
     }
 }

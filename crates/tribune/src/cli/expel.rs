@@ -45,7 +45,7 @@ pub(super) fn run(arguments: &ExpelArguments) -> CommandResult {
                  run `sudo tribune backup secret -new` on a server.\n",
             )?;
         } else {
-            print(format!("Earlier backups still admit this host. {SAVE_ADVICE}\n"))?;
+            print(format!("Earlier backups still list this host as enrolled. {SAVE_ADVICE}\n"))?;
         }
         anyhow::Ok(())
     })?;

@@ -1,11 +1,11 @@
-//! `tribune federation`: shows the datacenters, and removes, admits, withdraws, restricts, drains or promotes one.
+//! `tribune federation`: shows the datacenters, and adds, removes, restricts, drains or promotes one.
 
 mod primary;
 pub(super) mod table;
 
 use jiff::Timestamp;
 use tribune_api::error::NO_PATH_TO_DATACENTER;
-use tribune_client::federation::{self, AdmitOutcomeBody, FederationBody};
+use tribune_client::federation::{self, AddDatacenterOutcomeBody, FederationBody};
 use tribune_client::{Client, Error};
 
 use super::connection::{ConnectionArguments, block_on, in_datacenter};
@@ -31,11 +31,15 @@ pub(super) struct FederationArguments {
 
 #[derive(Debug, clap::Subcommand)]
 enum FederationCommand {
-    /// Lets a datacenter take part: lifts its ban, and lets it replicate ACLs and receive tokens.
+    /// Adds a datacenter that uses the same external PKI. Any other is added with tribune invite.
     ///
-    /// It need not have joined yet. If it has joined and is not running, a rebuilt cluster may take over its name for
-    /// one hour. In a datacenter with tokens of its own, admitting the primary replaces them with the primary's.
-    Admit(FederationAdmitArguments),
+    /// The datacenter may then replicate ACLs and, unless it is restricted, receive tokens. It may have been removed,
+    /// or may not have joined yet. If it has joined and is not running, a rebuilt cluster may take over its name for
+    /// one hour.
+    ///
+    /// With any CA, run this in a secondary with the name of the primary to accept a new cluster as that primary. If
+    /// the secondary has policies, roles and global tokens of its own, those of the primary replace them.
+    Add(FederationAddArguments),
     /// Drains a datacenter for maintenance: failover and `_all` use it only if no other has a healthy instance.
     ///
     /// Names that include the datacenter keep working. It must be reachable, and the token needs operator:write there.
@@ -46,7 +50,7 @@ enum FederationCommand {
     /// other datacenter it changes only that one, and a local management token is enough.
     Primary(primary::FederationPrimaryArguments),
     /// Removes a datacenter from all others, whether it is running or not. Its certificates are rejected until it is
-    /// admitted again.
+    /// added again.
     Remove(FederationMemberArguments),
     /// Restricts datacenters in the whole federation, including those that join later. They can read only the services
     /// that are exported to them, and receive no tokens.
@@ -55,11 +59,6 @@ enum FederationCommand {
     Undrain(FederationMemberArguments),
     /// Lifts a restriction in the whole federation.
     Unrestrict(FederationPatternArguments),
-    /// Stops sending ACLs and tokens to a datacenter, without banning its name.
-    ///
-    /// It keeps the data already replicated. A datacenter that joined by invitation also loses the trust in its CA, and
-    /// then needs a new invitation. For a datacenter with a replication token, delete that token instead.
-    Withdraw(FederationMemberArguments),
 }
 
 #[derive(Debug, clap::Args)]
@@ -81,10 +80,16 @@ struct FederationMemberArguments {
 }
 
 #[derive(Debug, clap::Args)]
-struct FederationAdmitArguments {
+struct FederationAddArguments {
     /// Also replaces this datacenter's replicated ACL data with that of NAME, a primary that was rebuilt without it.
     #[arg(long)]
     replace_acls: bool,
+    /// Stops sending ACLs and tokens to NAME instead, without removing it. It keeps the data already replicated.
+    ///
+    /// If it joined by invitation, its CA is no longer accepted either, and it needs a new invitation. If it has a
+    /// replication token, delete that token instead.
+    #[arg(long, conflicts_with = "replace_acls")]
+    undo: bool,
     #[command(flatten)]
     member: FederationMemberArguments,
 }
@@ -92,14 +97,14 @@ struct FederationAdmitArguments {
 pub(super) fn run(arguments: &FederationArguments) -> CommandResult {
     match &arguments.command {
         None => show(arguments),
-        Some(FederationCommand::Admit(arguments)) => admit(arguments),
+        Some(FederationCommand::Add(arguments)) if arguments.undo => undo_add(&arguments.member),
+        Some(FederationCommand::Add(arguments)) => add(arguments),
         Some(FederationCommand::Drain(arguments)) => drain(arguments),
         Some(FederationCommand::Primary(arguments)) => primary::run(arguments),
         Some(FederationCommand::Remove(arguments)) => remove(arguments),
         Some(FederationCommand::Restrict(arguments)) => restrict(arguments),
         Some(FederationCommand::Undrain(arguments)) => undrain(arguments),
         Some(FederationCommand::Unrestrict(arguments)) => unrestrict(arguments),
-        Some(FederationCommand::Withdraw(arguments)) => withdraw(arguments),
     }
 }
 
@@ -139,26 +144,26 @@ fn describe(body: &FederationBody, now: Timestamp) -> String {
     std::iter::once(align_columns(&rows)).chain(problems).collect()
 }
 
-fn admit(arguments: &FederationAdmitArguments) -> CommandResult {
+fn add(arguments: &FederationAddArguments) -> CommandResult {
     let FederationMemberArguments { name, connection } = &arguments.member;
-    let failure = format!("Failed to admit datacenter {name}");
+    let failure = format!("Failed to add datacenter {name}");
     let outcome =
-        connection.send(&failure, async |client| client.admit_to_federation(name, arguments.replace_acls).await)?;
+        connection.send(&failure, async |client| client.add_to_federation(name, arguments.replace_acls).await)?;
     succeed_with(describe_name(name, &outcome) + &describe_acls(name, &outcome, arguments.replace_acls))
 }
 
-/// Describes the effect of an admission on the datacenter's name.
-fn describe_name(name: &str, outcome: &AdmitOutcomeBody) -> String {
+/// Describes the effect of `add` on the datacenter's name.
+fn describe_name(name: &str, outcome: &AddDatacenterOutcomeBody) -> String {
     match outcome.takeover_allowed {
-        true => format!("Any ban on {name} is lifted, and for one hour a rebuilt cluster may take over the name.\n"),
-        false => format!("{name} is not banned. To replace a running cluster, stop it and run this command again.\n"),
+        true => format!("{name} may connect, and for one hour a rebuilt cluster may take over the name.\n"),
+        false => format!("{name} may connect. To replace a running cluster, stop it and run this command again.\n"),
     }
 }
 
-/// Describes the effect of an admission on ACLs.
-fn describe_acls(name: &str, outcome: &AdmitOutcomeBody, replaces_acls: bool) -> String {
-    if outcome.acl_admitted {
-        format!("{name} is admitted: it may replicate ACLs and receive tokens, unless it is restricted.\n")
+/// Describes the effect of `add` on ACLs.
+fn describe_acls(name: &str, outcome: &AddDatacenterOutcomeBody, replaces_acls: bool) -> String {
+    if outcome.acls_shared {
+        format!("{name} is added: it may replicate ACLs and, unless it is restricted, receive tokens.\n")
     } else if outcome.primary.is_empty() {
         String::new()
     } else if replaces_acls {
@@ -193,10 +198,10 @@ fn drain_failed(failure: &str, error: &Error) -> anyhow::Error {
     request_failed(failure, error)
 }
 
-fn withdraw(FederationMemberArguments { name, connection }: &FederationMemberArguments) -> CommandResult {
-    let failure = format!("Failed to withdraw the admission of datacenter {name}");
-    connection.send(&failure, async |client| client.withdraw_admission(name).await)?;
-    succeed_with(format!("Datacenter {name} is no longer admitted.\n"))
+fn undo_add(FederationMemberArguments { name, connection }: &FederationMemberArguments) -> CommandResult {
+    let failure = format!("Failed to stop sharing ACLs with datacenter {name}");
+    connection.send(&failure, async |client| client.stop_sharing_acls(name).await)?;
+    succeed_with(format!("Datacenter {name} no longer receives ACL changes or tokens.\n"))
 }
 
 fn remove(FederationMemberArguments { name, connection }: &FederationMemberArguments) -> CommandResult {
@@ -204,7 +209,7 @@ fn remove(FederationMemberArguments { name, connection }: &FederationMemberArgum
     connection.send(&failure, async |client| client.remove_from_federation(name).await)?;
     succeed_with(format!(
         "Datacenter {name} is removed. To let it return, invite it again: tribune invite -datacenter={name}\nIf it shares \
-         your CA instead, run: tribune federation admit {name}\n"
+         your CA instead, run: tribune federation add {name}\n"
     ))
 }
 
@@ -230,14 +235,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_admission_states_its_effect_on_acls() {
-        let outcome = |acl_admitted, primary: &str| AdmitOutcomeBody {
+    fn adding_a_datacenter_states_its_effect_on_acls() {
+        let outcome = |acls_shared, primary: &str| AddDatacenterOutcomeBody {
             takeover_allowed: true,
-            acl_admitted,
+            acls_shared,
             primary: primary.into(),
         };
         assert!(describe_acls("DC1", &outcome(false, "dc1"), false).starts_with("If this datacenter has tokens"));
-        assert!(describe_acls("dc3", &outcome(true, "dc1"), false).starts_with("dc3 is admitted"));
+        assert!(describe_acls("dc3", &outcome(true, "dc1"), false).starts_with("dc3 is added"));
         assert_eq!(describe_acls("dc3", &outcome(false, ""), false), "");
     }
 

@@ -39,10 +39,10 @@ fn a_new_secondary_learns_how_to_join_and_that_it_needs_an_admission() {
     (0..2).for_each(|number| federation.dc_mut(number).node_mut(0).wait_ready().unwrap());
 
     let secondary = federation.dc(1);
-    let admit = "tribune federation admit NAME in dc1";
+    let admit = "tribune federation add NAME in dc1";
     check_join(secondary, MANAGEMENT, federation.join_address(0), false, &["retry_join_wan", "agent_recovery", admit]);
     check_join(secondary, RECOVERY, federation.join_address(0), true, &[admit]);
-    check_join(federation.dc(0), MANAGEMENT, federation.join_address(1), true, &["tribune federation admit dc2"]);
+    check_join(federation.dc(0), MANAGEMENT, federation.join_address(1), true, &["tribune federation add dc2"]);
 }
 
 #[test]

@@ -48,7 +48,7 @@ const ANSWERS: [(&str, &[&str]); 13] = [
 #[test]
 #[ignore = "slow; run .ci/resilience"]
 fn a_hostile_datacenter_learns_no_secret_and_changes_no_other_answer() {
-    check("hub", &["/v1/tribune/restrictions/edge", "/v1/tribune/datacenters/edge/admit"]);
+    check("hub", &["/v1/tribune/restrictions/edge", "/v1/tribune/datacenters/edge/add"]);
 }
 
 #[test]

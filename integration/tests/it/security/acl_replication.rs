@@ -98,12 +98,13 @@ fn a_certificate_alone_replicates_nothing_until_the_datacenter_is_admitted() {
     create_reader(primary);
     eventually("the primary has responded", LIMIT, || {
         let status = edge.get(1, "/v1/acl/replication")?;
-        Ok(status.status == 200 && (status.text().contains("not admitted") || status.json()?["ReplicatedIndex"] != 0))
+        Ok(status.status == 200
+            && (status.text().contains("has not been added") || status.json()?["ReplicatedIndex"] != 0))
     })
     .unwrap();
     assert_eq!(stored_in(edge, &[MANAGEMENT, READER_POLICY, "global-management"]), [] as [PathBuf; 0]);
 
-    let advice = "tribune federation admit edge";
+    let advice = "tribune federation add edge";
     let status = tribune(edge, 1, &["status"]);
     assert!(status.contains(advice), "{status}");
     eventually("the primary reports it too", LIMIT, || Ok(tribune(primary, 0, &["status"]).contains(advice))).unwrap();
@@ -112,8 +113,8 @@ fn a_certificate_alone_replicates_nothing_until_the_datacenter_is_admitted() {
     let refused = tribune(edge, 1, &["acl", "setup"]);
     assert!(refused.contains(advice) && refused.ends_with("run this command again."), "{refused}");
 
-    let admitted = tribune(primary, 0, &["federation", "admit", "edge"]);
-    assert!(admitted.contains("edge is admitted") && !admitted.contains("take over"), "{admitted}");
+    let admitted = tribune(primary, 0, &["federation", "add", "edge"]);
+    assert!(admitted.contains("edge is added") && !admitted.contains("take over"), "{admitted}");
     let setup = tribune(edge, 1, &["acl", "setup"]);
     assert_eq!(setup.matches("agent and DNS tokens set.").count(), 1, "{setup}");
     let tokens = read(primary, 0, "/v1/acl/tokens", MANAGEMENT).text();
@@ -123,8 +124,8 @@ fn a_certificate_alone_replicates_nothing_until_the_datacenter_is_admitted() {
     let admissions = read(edge, 1, "/v1/tribune/acl/datacenters", MANAGEMENT).json().unwrap();
     assert_eq!(admissions, json!([{"Datacenter": "dc1"}, {"Datacenter": "edge"}]));
 
-    tribune(primary, 0, &["federation", "withdraw", "edge"]);
-    wait_for_replication_error(edge, "not admitted");
+    tribune(primary, 0, &["federation", "add", "-undo", "edge"]);
+    wait_for_replication_error(edge, "has not been added");
     wait_for_token(edge, READER, true);
 }
 

@@ -47,7 +47,7 @@ fn edge_receives_token_from(cluster: &TestCluster) -> bool {
 }
 
 #[test]
-fn restoring_snapshot_without_acls_sends_no_token_to_unadmitted_datacenter() {
+fn restoring_snapshot_without_acls_sends_no_token_to_a_datacenter_not_added() {
     if Program::under_test().is_consul() {
         return skip("Consul has no admissions");
     }
@@ -65,12 +65,12 @@ fn restoring_snapshot_without_acls_sends_no_token_to_unadmitted_datacenter() {
     wait_for_management_token(primary);
     assert!(!edge_receives_token_from(primary), "sent after the leader has recreated the token");
 
-    primary.send_until_ok(0, &with_management_token("PUT", "/v1/tribune/datacenters/edge/admit")).unwrap();
+    primary.send_until_ok(0, &with_management_token("PUT", "/v1/tribune/datacenters/edge/add")).unwrap();
     assert!(edge_receives_token_from(primary), "withheld from an admitted datacenter");
 }
 
 #[test]
-fn secondary_without_replicated_acls_sends_no_token_to_unadmitted_datacenter() {
+fn secondary_without_replicated_acls_sends_no_token_to_a_datacenter_not_added() {
     if Program::under_test().is_consul() {
         return skip("Consul has no admissions");
     }

@@ -118,20 +118,20 @@ fn neither_a_first_join_nor_an_empty_primary_erases_tokens() {
     for number in 0..2 {
         lab.restart(number, &json!({"primary_datacenter": "dc1"}));
     }
-    wait("dc2 asks for an admission", || dc2.reports(&["federation admit dc1"]));
+    wait("dc2 asks for an admission", || dc2.reports(&["federation add dc1"]));
     hold("it keeps its own token until then", 5, || dc2.accepts(&own));
-    step("admit the primary", || dc2.run("federation admit dc1"));
+    step("admit the primary", || dc2.run("federation add dc1"));
     wait("dc2 replicates", || dc2.accepts(&global));
 
     step("rebuild the primary with an empty disk", || lab.dc_mut(0).rebuild());
     hold("the replica stays in effect", 8, || dc2.accepts(&global));
-    step("admit the new cluster", || dc2.run("federation admit dc1"));
+    step("admit the new cluster", || dc2.run("federation add dc1"));
     wait("it joins", || dc2.shows("dc1", "State", "direct"));
     let fresh = step("create a token there", || dc1.create_token("fresh", READ_ALL));
     wait("status explains both remedies", || dc2.reports(&["federation primary dc2", "-replace-acls"]));
     hold("the replica accepts nothing from it", 8, || dc2.accepts(&global).and_then(|()| dc2.rejects(&fresh)));
 
-    step("replace the replica", || dc2.run("federation admit -replace-acls dc1"));
+    step("replace the replica", || dc2.run("federation add -replace-acls dc1"));
     wait("dc2 replicates the new primary", || dc2.accepts(&fresh).and_then(|()| dc2.rejects(&global)));
 }
 

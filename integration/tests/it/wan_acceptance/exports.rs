@@ -125,7 +125,7 @@ fn a_restricted_datacenter_gains_nothing_through_a_relay_and_is_never_one() {
 
     step("the shop removes the bank", || shop.run("federation remove bank"));
     hold("the hub does not believe it", 5, || hub.reaches("bank"));
-    step("the shop admits it again", || shop.run("federation admit bank"));
+    step("the shop admits it again", || shop.run("federation add bank"));
     step("leave only the path through the shop", || lab.heal().and_then(|()| lab.cut(0, 1)));
     let is_cut_off = || hub.fails("GET", "/v1/catalog/services?dc=bank", 500, "");
     wait("the hub loses the bank", is_cut_off);

@@ -40,7 +40,7 @@ fn another_cluster_gets_a_name_only_by_admission_or_from_its_snapshot() {
         wait("the log shows them", || contains(&lab.dc(number).node(0).log(), &both));
     }
     step("an admission would cut the owner off", || {
-        hub.fails("PUT", "/v1/tribune/datacenters/twin/admit", 409, "running")
+        hub.fails("PUT", "/v1/tribune/datacenters/twin/add", 409, "running")
     });
     hold("only the owner serves the name", 5, || {
         ensure!(claimant.reaches("hub").is_err(), "the hub serves the rejected cluster");
@@ -60,8 +60,8 @@ fn another_cluster_gets_a_name_only_by_admission_or_from_its_snapshot() {
     step("rebuild it again", || lab.dc_mut(1).rebuild());
     let rebuilt_id = step("read its new ID", || own_id(&owner));
     step("register another instance", || owner.register("web", "10.3.0.1"));
-    wait("status names the remedy", || hub.reports(&[&rebuilt_id, "tribune federation admit twin"]));
-    step("admit it", || hub.run("federation admit twin"));
+    wait("status names the remedy", || hub.reports(&[&rebuilt_id, "tribune federation add twin"]));
+    step("admit it", || hub.run("federation add twin"));
     wait("it serves the name", || hub.resolves("web.service.twin", &["10.3.0.1"]).and_then(|()| owner.reaches("hub")));
     step("it owns the name", || hub.shows("twin", "ClusterID", &rebuilt_id));
 }
@@ -115,11 +115,11 @@ fn no_conflict_is_reported_after_a_restore_or_an_admission() {
     let snapshot = step("save a snapshot", || twin.get("/v1/snapshot")).body;
     for snapshot in [Some(snapshot), None] {
         step("rebuild the datacenter", || lab.dc_mut(1).rebuild());
-        wait("it is rejected", || hub.shows("twin", "State", "rejected"));
+        wait("it is rejected", || super::links::is_rejected(&hub, "twin", &["two datacenters are called"]));
         wait("it reports the conflict", || twin.reports(&["two datacenters are called"]));
         match snapshot {
             Some(snapshot) => step("restore the snapshot", || restore(&twin, "/v1/snapshot", snapshot)),
-            None => step("admit it", || hub.run("federation admit twin").map(drop)),
+            None => step("admit it", || hub.run("federation add twin").map(drop)),
         }
         // A conflict expires by itself after 90 s, so the usual limit is too long.
         let settled = eventually("no problem is reported", LIMIT / 3, || {

@@ -164,10 +164,10 @@ fn blocking_queries_starve_no_other_request() {
 }
 
 /// Checks that a datacenter is rejected for a reason that contains one of these lowercase words.
-fn is_rejected(agent: &Agent, datacenter: &str, words: &[&str]) -> Result<()> {
+pub(super) fn is_rejected(agent: &Agent, datacenter: &str, words: &[&str]) -> Result<()> {
     let row = agent.row(datacenter)?;
     let reason = row["Reason"].as_str().unwrap_or_default().to_lowercase();
-    ensure!(row["State"] == "rejected" && words.iter().any(|word| reason.contains(word)), "{row}");
+    ensure!(row["State"] == "unreachable" && words.iter().any(|word| reason.contains(word)), "{row}");
     Ok(())
 }
 
@@ -201,7 +201,7 @@ fn status_reports_the_cause_of_a_link_failure() {
     lab.restart(1, &step("issue its certificate", || outsider.server("edge")).configuration());
     for (agent, other) in [(&hub, "edge"), (&edge, "hub")] {
         wait("the reason is the CA", || is_rejected(agent, other, &["unknown ca", "issuer", "authority", " ca "]));
-        wait("status shows the rejection", || agent.reports(&[other, "rejected"]));
+        wait("status shows the rejection", || agent.reports(&[other, "Fix the cause"]));
     }
 
     let valid = step("issue a valid certificate", || lab.authority().server("edge"));

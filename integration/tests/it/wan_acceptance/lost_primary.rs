@@ -18,13 +18,13 @@ fn acls_of_different_origin_never_make_a_service_absent() {
     let [dc1, dc2] = lab.operators();
     step("its instance registers again", || dc1.register("web", SITES[0].1));
     step("invite dc2 again", || lab.invite_again(1));
-    wait("the new cluster may take over the name", || dc2.run("federation admit dc1").map(drop));
+    wait("the new cluster may take over the name", || dc2.run("federation add dc1").map(drop));
     wait("dc2 reaches the primary", || dc2.shows("dc1", "State", "direct"));
     wait("the primary reaches dc2", || dc1.shows("dc2", "State", "direct"));
     wait("the origins differ", || dc2.reports(&["-replace-acls"]));
 
     hold("the other site's service is found or unknown", 5, || check_remote_reads(&lab, is_not_absent));
-    step("complete the recovery", || dc2.run("federation admit -replace-acls dc1"));
+    step("complete the recovery", || dc2.run("federation add -replace-acls dc1"));
     wait("the services resolve again", || check_remote_reads(&lab, resolves));
 }
 

@@ -68,12 +68,12 @@ fn a_removed_datacenter_is_banned_and_one_that_was_forced_to_leave_stays() {
     step("remove a live datacenter", || hub.run("federation remove shop"));
     wait("it is removed everywhere", || both_list(&["hub", "witness"]));
     wait("its name is unknown", || witness.denies_name("consul.service.shop"));
-    wait("it learns that it is rejected", || shop.shows("hub", "State", "rejected"));
+    wait("it learns that it was removed", || super::links::is_rejected(&shop, "hub", &["was removed"]));
     hold("it stays out", 5, || {
         ensure!(shop.reaches("hub").is_err() && shop.reaches("witness").is_err(), "its requests are served");
         both_list(&["hub", "witness"])
     });
-    step("admit it in another datacenter", || witness.run("federation admit shop"));
+    step("admit it in another datacenter", || witness.run("federation add shop"));
     wait("it returns", || both_list(ALL).and_then(|()| shop.reaches("hub")).and_then(|()| witness.reaches("shop")));
 
     let force_leave = "force-leave -wan shop-server-0.shop";

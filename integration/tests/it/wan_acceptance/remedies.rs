@@ -80,7 +80,7 @@ fn the_remedies_for_a_removed_or_lost_site_work_as_printed() {
 
     step("remove it again", || dc1.run("federation remove dc2"));
     wait_for_problem(&dc2, "If dc2 was removed");
-    step("follow the refusal to admit it", || follow(&failure_of(&dc1, "federation admit dc2")?, &[&dc1, &dc2]));
+    step("follow the refusal to admit it", || follow(&failure_of(&dc1, "federation add dc2")?, &[&dc1, &dc2]));
     wait_until_healthy(&dc2);
 
     dc3.kill();

@@ -209,7 +209,7 @@ impl ChangeEntry {
             "role" => ("Role", Some("roles")),
             "auth-method" => ("Auth method", None),
             "binding-rule" => ("Binding rule", None),
-            "admission" => ("Admission of", None),
+            "acl-sharing" => ("ACL sharing with", None),
             "sameness-group" => ("Sameness group", None),
             "exported-services" => ("Export list", None),
             "drain" => ("Drain of", None),

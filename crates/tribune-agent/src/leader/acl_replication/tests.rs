@@ -368,7 +368,7 @@ async fn a_replica_accepts_nothing_from_another_origin_until_it_is_discarded() {
 
     primary.set_origin("rebuilt").await;
     primary.change(Vec::new(), vec![AclKey::Token(id(2))]).await;
-    federation.wait_for_error("`tribune federation admit -replace-acls dc1`").await;
+    federation.wait_for_error("`tribune federation add -replace-acls dc1`").await;
     assert!(status.sync().await, "a write does not wait for a replication that is refused");
     assert_eq!(status.load().source_origin, Some(ClusterId("rebuilt".into())));
     assert!(copy.accessors().contains(&id(2)));
@@ -386,7 +386,7 @@ async fn a_datacenter_that_joins_keeps_its_own_tokens() {
     let bootstrap = AclChange::Bootstrap { token: token(7, "own", &id(1)), reset: None };
     federation.copy.replica.propose(&Authority::unrestricted(), Command::Acl(Box::new(bootstrap))).await.unwrap();
     let replicating = federation.replicate();
-    federation.wait_for_error("run `tribune federation admit dc1`").await;
+    federation.wait_for_error("run `tribune federation add dc1`").await;
     assert_eq!(federation.copy.accessors(), BTreeSet::from([id(7)]));
     assert_eq!(federation.copy.replica.state().acl().secrets_hashed(), None);
     federation.stop(replicating).await;

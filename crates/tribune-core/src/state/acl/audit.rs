@@ -22,7 +22,7 @@ impl AclObject {
             Self::AuthMethod(method) => ("auth-method", &method.name, &method.name),
             Self::BindingRule(rule) => ("binding-rule", rule.id.as_str(), &rule.description),
             Self::Invitation(invitation) => ("invitation", invitation.id.as_str(), invitation.id.as_str()),
-            Self::Admission(admission) => ("admission", admission.datacenter.as_str(), admission.datacenter.as_str()),
+            Self::Admission(admission) => ("acl-sharing", admission.datacenter.as_str(), admission.datacenter.as_str()),
         }
     }
 }

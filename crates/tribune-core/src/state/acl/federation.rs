@@ -32,7 +32,7 @@ impl State {
         } else if self.is_admitted(name, acl_primary) {
             DatacenterTrust::Trusted
         } else {
-            DatacenterTrust::Unadmitted
+            DatacenterTrust::NotAdded
         }
     }
 

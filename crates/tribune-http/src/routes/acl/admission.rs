@@ -1,4 +1,4 @@
-//! `/v1/tribune/acl/datacenters`: the datacenters that may replicate ACLs from the primary. They are admitted in
+//! `/v1/tribune/acl/datacenters`: the datacenters that may replicate ACLs from the primary. They are added in
 //! `routes::federation`.
 
 use axum::Router;
@@ -40,7 +40,7 @@ async fn withdraw_admission(
     }
     if datacenter == context.dc.config.name {
         return Err(ApiError::bad_request(format!(
-            "{datacenter} is the primary datacenter: its admission cannot be withdrawn"
+            "{datacenter} is the primary datacenter, so it always has the ACL data"
         ))
         .into());
     }

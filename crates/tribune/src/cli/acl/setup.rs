@@ -20,7 +20,7 @@ use agent_tokens::AgentTokens;
 /// on the agent. Run it for each agent, with the management token after the first. It reuses existing objects, so it is
 /// safe to repeat. Hosts that were set up with tribune init or an invitation do not need it.
 ///
-/// In a secondary datacenter, pass a management token of the primary, after running tribune federation admit there.
+/// In a secondary datacenter, pass a management token of the primary, after running tribune federation add there.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct AclSetupArguments {
     #[command(flatten)]

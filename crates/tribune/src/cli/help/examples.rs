@@ -27,7 +27,7 @@ const EXAMPLES: &[&str] = &[
     "event -name=deploy -service=web",
     "expel web-1",
     "federation",
-    "federation admit dc2",
+    "federation drain dc2",
     "federation remove dc3",
     "force-leave -prune db-1",
     "health",

@@ -52,9 +52,9 @@ async fn advise_on_failure(client: &Client, error: &Error) -> Option<String> {
     if status == 403 {
         let primary = awaited_primary(client).await?;
         return Some(format!(
-            "This datacenter knows no tokens of {primary} until it has joined and is admitted. Set retry_join_wan on \
+            "This datacenter knows no tokens of {primary} until it has joined and been added. Set retry_join_wan on \
              its servers, or use the token in acl.tokens.agent_recovery, or run tribune join -wan in {primary} with \
-             the address of this server. Then run tribune federation admit NAME in {primary}."
+             the address of this server. Then run tribune federation add NAME in {primary}."
         ));
     }
     let message = message.to_lowercase();
@@ -66,12 +66,12 @@ async fn advise_on_failure(client: &Client, error: &Error) -> Option<String> {
 async fn advise_on_admission(client: &Client) -> Option<String> {
     if let Some(primary) = awaited_primary(client).await {
         return Some(format!(
-            "This datacenter has not replicated ACLs yet. Unless it is admitted or has a replication token, run \
-             tribune federation admit NAME in {primary}."
+            "This datacenter has not replicated ACLs yet. Unless it has been added or has a replication token, run \
+             tribune federation add NAME in {primary}."
         ));
     }
     let federation = query_federation(client, None).await.ok()??;
-    let problem = federation.problems.iter().find(|problem| problem.text.contains("not admitted"))?;
+    let problem = federation.problems.iter().find(|problem| problem.text.contains("has not been added"))?;
     Some(replace_controls(&problem.text))
 }
 

@@ -23,7 +23,7 @@ pub(super) async fn wait_until_in_sync(manager: &Client) -> anyhow::Result<()> {
     while let Some(problem) = replication_problem(manager).await? {
         if Instant::now() > deadline {
             bail!(
-                "{problem}\nJoin this datacenter to the primary, run `tribune federation admit NAME` there with the \
+                "{problem}\nJoin this datacenter to the primary, run `tribune federation add NAME` there with the \
                  name of this one, and run this command again."
             );
         }
