@@ -228,7 +228,10 @@ pub(crate) fn decode_response<T: DeserializeOwned>(
 ) -> Result<ApiQueryResponse<T>, Error> {
     let value = serde_json::from_slice(&reply.body).map_err(|error| Error::Malformed {
         address: reply.address.clone(),
-        reason: format!("unexpected JSON ({error}); check that this is an agent's HTTP address"),
+        reason: format!(
+            "unexpected JSON ({error}); check that this is an agent's HTTP address, and that the agent is not newer \
+             than this client"
+        ),
     })?;
     Ok(ApiQueryResponse::new(value, &reply.headers, source))
 }

@@ -13,8 +13,8 @@ mod provisional;
 
 use std::time::Duration;
 
-pub(crate) use client::body_with_wait;
 pub use client::{EndpointTimeouts, call_endpoint, call_server, responded_at, send_call, wait_ms};
+pub(crate) use client::{body_with_wait, fetch_reply};
 pub use client_report::{ClientReport, REPORTED_CLIENTS_MAX, ReportedClient};
 pub use lookup::{LookupChanges, LookupRequest, LookupResponse, LookupVersion};
 pub use messages::{

@@ -207,6 +207,9 @@ pub enum GossipKeyStage {
     Activating,
     /// The hosts are removing all other keys.
     Retiring,
+    /// A stage that a later version has added. It counts as a rotation in progress.
+    #[serde(other)]
+    Unknown,
 }
 
 impl GossipKeyStage {
@@ -217,6 +220,7 @@ impl GossipKeyStage {
             Self::Installing => Some("step 1 of 3, installing the new key"),
             Self::Activating => Some("step 2 of 3, switching to the new key"),
             Self::Retiring => Some("step 3 of 3, removing the old key"),
+            Self::Unknown => Some("a step that only a newer CLI can describe"),
         }
     }
 }
@@ -337,5 +341,16 @@ impl AutopilotServer {
                 clock_unconfirmed: server.vitals.clock.is_some_and(|clock| clock.agreed.is_none()),
             },
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::GossipKeyStage;
+
+    #[test]
+    fn an_unknown_stage_is_a_rotation_in_progress() {
+        let stage: GossipKeyStage = serde_json::from_str(r#""verifying""#).unwrap();
+        assert!(stage.progress().is_some());
     }
 }

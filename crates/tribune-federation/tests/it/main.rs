@@ -13,6 +13,7 @@ mod leader_loss;
 mod lookups;
 mod mirror;
 mod mirror_acls;
+mod newer_servers;
 mod prepared_queries;
 mod restriction;
 mod routing;

@@ -60,8 +60,8 @@ pub async fn call_endpoint<Q: CallRequest>(
     let sent = timeout(timeouts.silence, sending).await;
     let sent = sent.unwrap_or_else(|_| Err(CallError::Unknown("timed out waiting for a response".to_owned())));
     let response = sent.map_err(|error| ForwardError::from_call(error, kind))?;
-    let (reply, _) = decode_reply(response, kind, timeouts.silence).await?;
-    Ok(reply)
+    let body = collect_reply(response, kind, timeouts.silence).await?;
+    decode_reply(&body, kind)
 }
 
 /// Sends a prepared call. Returns the decoded response and its length in bytes.
@@ -72,7 +72,19 @@ pub async fn send_call<A: DeserializeOwned>(
 ) -> Result<(A, usize), ForwardError> {
     let kind = forwarded.kind;
     let response = transport.send(datacenter, forwarded).await?;
-    decode_reply(response, kind, BODY_STALL_MAX).await
+    let body = collect_reply(response, kind, BODY_STALL_MAX).await?;
+    Ok((decode_reply(&body, kind)?, body.len()))
+}
+
+/// Sends a prepared call and returns the encoded response, for a caller that must tell an undecodable one from none.
+pub(crate) async fn fetch_reply(
+    transport: &dyn DatacenterTransport,
+    datacenter: &DatacenterName,
+    forwarded: ForwardedRequest,
+) -> Result<Bytes, ForwardError> {
+    let kind = forwarded.kind;
+    let response = transport.send(datacenter, forwarded).await?;
+    collect_reply(response, kind, BODY_STALL_MAX).await
 }
 
 fn encode_call<Q: CallRequest>(request: &Q, authority: &Authority) -> Result<ForwardedRequest, ForwardError> {
@@ -80,29 +92,35 @@ fn encode_call<Q: CallRequest>(request: &Q, authority: &Authority) -> Result<For
     Ok(ForwardedRequest::node_call(Q::CALL, encode_message(request)?, kind).on_authority_of(authority))
 }
 
-async fn decode_reply<A: DeserializeOwned>(
+async fn collect_reply(
     response: Response<RemoteBody>,
     kind: RequestKind,
     stall_max: Duration,
-) -> Result<(A, usize), ForwardError> {
+) -> Result<Bytes, ForwardError> {
     let (head, body) = response.into_parts();
     let body = collect_body(body, RESPONSE_BYTES_MAX, stall_max).await;
     if !head.status.is_success() {
         return Err(ForwardError::from_rejection(&head, &body.unwrap_or_default()));
     }
 
-    let unusable = |status, reason: String| match kind {
+    body.map_err(|error| match error {
+        CollectError::TooLong(_) => {
+            unusable(kind, StatusCode::PAYLOAD_TOO_LARGE, format!("more than {RESPONSE_BYTES_MAX} bytes"))
+        }
+        CollectError::TimedOut | CollectError::Broken(_) => unusable(kind, StatusCode::BAD_GATEWAY, error.to_string()),
+    })
+}
+
+fn decode_reply<A: DeserializeOwned>(body: &[u8], kind: RequestKind) -> Result<A, ForwardError> {
+    decode_message(body).map_err(|error| unusable(kind, StatusCode::BAD_GATEWAY, error.to_string()))
+}
+
+/// Returns the error for a response that cannot be used, although the peer has processed the call.
+fn unusable(kind: RequestKind, status: StatusCode, reason: String) -> ForwardError {
+    match kind {
         RequestKind::Write => ForwardError::OutcomeUnknown(reason),
         _ => ForwardError::refused(status, format!("invalid response from another node: {reason}")),
-    };
-    let body = body.map_err(|error| match error {
-        CollectError::TooLong(_) => {
-            unusable(StatusCode::PAYLOAD_TOO_LARGE, format!("more than {RESPONSE_BYTES_MAX} bytes"))
-        }
-        CollectError::TimedOut | CollectError::Broken(_) => unusable(StatusCode::BAD_GATEWAY, error.to_string()),
-    })?;
-    let reply = decode_message(&body).map_err(|error| unusable(StatusCode::BAD_GATEWAY, error.to_string()))?;
-    Ok((reply, body.len()))
+    }
 }
 
 /// Returns the body of a blocking call with another wait, or `None` if its wait cannot be changed.

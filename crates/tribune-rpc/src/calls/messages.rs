@@ -7,14 +7,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::StatusCode;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use tribune_api::error::NO_CLUSTER_LEADER;
-use tribune_core::acl::{AclId, DefaultPolicy, Rights, Rule, TokenSecret};
+use tribune_core::acl::{AccessLevel, AclId, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
 use tribune_core::ephemeral::{CopiesQuery, InstanceCopy};
 use tribune_core::state::{ProvisionalOrigin, SliceChanges, SliceCursor};
 use tribune_core::{
-    AgentCommand, Authority, AuthorizeError, CallError, CommandOutcome, Index, Timestamp, TokenAuthority, TokenSource,
-    Topic,
+    AgentCommand, Authority, AuthorizeError, CallError, CommandOutcome, Index, MaybeKnown, Timestamp, TokenAuthority,
+    TokenSource, Topic,
 };
 
 use super::{CallRequest, NodeCall};
@@ -137,6 +137,7 @@ pub enum AuthorizeResponse {
         /// The policy where no rule matches.
         default: DefaultPolicy,
         /// The rules of all its policies, roles and identities.
+        #[serde(deserialize_with = "deserialize_rules")]
         rules: Vec<Rule>,
         /// Its expiration time.
         expires: Option<Timestamp>,
@@ -179,6 +180,28 @@ impl AuthorizeResponse {
     }
 }
 
+/// A [`Rule`] from a server that may run a later version.
+#[derive(Deserialize)]
+struct ReceivedRule {
+    resource: MaybeKnown<Resource>,
+    name: String,
+    is_prefix: bool,
+    level: MaybeKnown<AccessLevel>,
+}
+
+/// Decodes rules so that they never allow more than they do on the server.
+fn deserialize_rules<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<Rule>, D::Error> {
+    let mut rules = Vec::new();
+    for ReceivedRule { resource, name, is_prefix, level } in Vec::<ReceivedRule>::deserialize(input)? {
+        // This version never checks a permission on a resource that it lacks.
+        let Some(resource) = resource.0 else { continue };
+        // Skipping this rule would let a broader one decide, which may allow more.
+        let level = level.0.unwrap_or(AccessLevel::Deny);
+        rules.push(Rule { resource, name: name.into(), is_prefix, level });
+    }
+    Ok(rules)
+}
+
 impl CallRequest for AgentCommand {
     const CALL: NodeCall = NodeCall::Propose;
     type Reply = Result<CommandOutcome, CallErrorMessage>;
@@ -200,6 +223,7 @@ pub fn encode_message<T: Serialize>(message: &T) -> Result<Bytes, ForwardError> 
 /// Decodes a message from another node.
 pub fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ForwardError> {
     rmp_serde::from_slice(bytes).map_err(|error| {
-        ForwardError::refused(StatusCode::BAD_REQUEST, format!("failed to decode message from another node: {error}"))
+        let reason = format!("failed to decode message from another node, which may run a newer version: {error}");
+        ForwardError::refused(StatusCode::BAD_REQUEST, reason)
     })
 }

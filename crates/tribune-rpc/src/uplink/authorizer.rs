@@ -4,6 +4,7 @@
 //!   cached, and younger than token_ttl ─▶ use it
 //!   else query server ─▶ timely response ─▶ use and cache it
 //!                     ─▶ no response     ─▶ down_policy
+//!                     ─▶ undecodable     ─▶ forget it, and fail
 //! ```
 //!
 //! Unless `down_policy` extends a cached authority, the request is held while the servers may be paused or electing a
@@ -26,7 +27,9 @@ use tribune_core::{
     Authority, AuthorizeError, Authorizer, CallError, LogThrottle, Timestamp, TokenAuthority, TokenSource,
 };
 
-use crate::calls::{AuthorizeResponse, CallErrorMessage, NodeCall, encode_message, leaderless_error, send_call};
+use crate::calls::{
+    AuthorizeResponse, CallErrorMessage, NodeCall, decode_message, encode_message, fetch_reply, leaderless_error,
+};
 use crate::forward::request::{ForwardedRequest, HoldPolicy};
 use crate::uplink::server_transport::{RETRY_PAUSE, ServerTransport};
 
@@ -160,9 +163,17 @@ impl ServerTokens {
         let body = encode_message(&()).map_err(CallError::from)?;
         let call = ForwardedRequest::node_call(NodeCall::Authorize, body, NodeCall::Authorize.kind(None))
             .on_authority_of(&bearer);
-        let response = send_call(&*self.transport, &self.transport.own, ForwardedRequest { hold, ..call }).await;
-        let (response, _): (Result<AuthorizeResponse, CallErrorMessage>, _) =
-            response.map_err(|error| CallError::NotSent(error.to_string()))?;
+        let response = fetch_reply(&*self.transport, &self.transport.own, ForwardedRequest { hold, ..call }).await;
+        let reply = response.map_err(|error| CallError::NotSent(error.to_string()))?;
+        let response: Result<AuthorizeResponse, CallErrorMessage> = match decode_message(&reply) {
+            Ok(response) => response,
+            Err(error) => {
+                // A later version may have rejected the token in a new way, so this must not count as an outage.
+                debug!(%error, "rejecting the token because the response of a server cannot be decoded");
+                self.known.invalidate(secret);
+                return Err(CallError::Denied(format!("cannot resolve the token: {error}")).into());
+            }
+        };
         if matches!(response, Err(CallErrorMessage::NoLeader)) {
             return Ok(None);
         }
@@ -360,7 +371,7 @@ impl Authorizer for UplinkAuthorizer {
             let resolved = self.servers.resolve(secret, hold).await;
             self.resolve_time.record(started.elapsed().as_secs_f64() * 1e3);
             let reason = match resolved {
-                Err(AuthorizeError::Call(error)) => error.reason().to_owned(),
+                Err(AuthorizeError::Call(error)) if !error.is_denied() => error.reason().to_owned(),
                 decided => return decided,
             };
 
