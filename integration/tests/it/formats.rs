@@ -1,9 +1,10 @@
-//! This build reads the configuration, the data directory and the snapshot of every release.
+//! This build reads the configuration, the data directory, the snapshot, the backup and an invitation of every release.
 //!
 //! Each directory in `integration/releases` has those files, and the responses that the release gave with them.
 //! `UPDATE=1` adds the directory of the current version. Existing ones never change.
 
 mod contents;
+mod enums;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -14,15 +15,24 @@ use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
+use tribune_api::invitation::InvitationCode;
+use tribune_api::takeover::TakeoverRoute;
+use tribune_core::Command;
+use tribune_core::acl::InvitedRole;
+use tribune_core::state::SnapshotRecord;
+use tribune_core::takeover::{ActiveRegistry, TakeoverState};
 
-use crate::enrollment::machine::{AGENT_FILE, MANAGEMENT_FILE, Machine, OVERRIDES_FILE};
+use crate::enrollment::machine::{AGENT_FILE, MANAGEMENT_FILE, Machine, OVERRIDES_FILE, succeeded, tribune};
 use crate::repository;
 use crate::wan_acceptance::agent::Agent;
 use crate::wan_acceptance::step::{step, wait};
-use contents::{NODE_READS, REMOTE_ADDRESS, STATE_READS};
+use contents::{BACKUP_READS, HOST_READS, NODE_READS, REMOTE_ADDRESS, STATE_READS};
 
 const HOST_FILE: &str = "server.tar.gz";
 const SNAPSHOT_FILE: &str = "backup.snap";
+const BACKUP_FILE: &str = "datacenter.backup";
+const SECRET_FILE: &str = "backup-secret.txt";
+const INVITATION_FILE: &str = "invitation.txt";
 const RESPONSES_FILE: &str = "responses.json";
 
 /// What the archived configuration has instead of the host's directory and address.
@@ -50,6 +60,7 @@ fn a_server_starts_on_the_files_of_every_release() {
         let reads = [STATE_READS.as_slice(), &NODE_READS].concat();
         // The end of the history moves when the server starts.
         wait("the responses are unchanged", || has_responses(&agent, &release, &reads, "Cursor"));
+        wait("the same hosts are enrolled", || has_responses(&agent, &release, &HOST_READS, "Address"));
         wait("the other datacenter is still cached", || agent.resolves_stale("web.service.dc2", &[REMOTE_ADDRESS]));
         Machine::new("client").joined(&server.invite("-client"));
     }
@@ -67,6 +78,52 @@ fn the_snapshot_of_every_release_can_be_restored() {
         // A restore gives every record a new index.
         wait("the responses are unchanged", || has_responses(&agent, &release, &STATE_READS, "ModifyIndex"));
     }
+}
+
+#[test]
+fn a_datacenter_is_rebuilt_from_the_backup_of_every_release() {
+    for release in releases() {
+        let original = host();
+        step("unpack", || unpack(&release, &original));
+        let mut server = Machine::new("replacement");
+        // Another test may be listening at the address of the recorded server.
+        let mut init = server.host_command("init -force");
+        init.arg(format!("-restore={}", release.join(BACKUP_FILE).display()));
+        init.arg(format!("-secret-file={}", release.join(SECRET_FILE).display()));
+        step("restore", || succeeded(init.output()?));
+        assert_eq!(server.signing_key_line(), original.signing_key_line());
+        server.start();
+
+        let agent = server.with_token(&original.management_token());
+        wait("the responses are unchanged", || has_responses(&agent, &release, &BACKUP_READS, "ModifyIndex"));
+    }
+}
+
+/// It cannot be redeemed, because no invitation lasts longer than a year.
+#[test]
+fn the_invitation_of_every_release_is_parsed() {
+    for release in releases() {
+        let text = fs::read_to_string(release.join(INVITATION_FILE)).unwrap();
+        let code = InvitationCode::parse(&text).unwrap();
+        assert_eq!((&code.role, code.datacenter.as_str()), (&InvitedRole::Client, "dc1"));
+        assert_eq!(code.encode(), text);
+    }
+}
+
+/// The files of a release lack these, because recording them would need a running Consul.
+#[test]
+fn the_takeover_state_of_the_first_release_is_decoded() {
+    let registry = ActiveRegistry::Tribune;
+    let state = TakeoverState { version: 3, registry, is_paused: true, is_idle: true, is_finished: true };
+    let stored = json!({"version": 3, "registry": "Tribune", "is_paused": true, "is_idle": true, "is_finished": true});
+    let entry: Command = serde_json::from_value(json!({"SetTakeover": stored})).unwrap();
+    assert!(matches!(entry, Command::SetTakeover(decoded) if decoded == state));
+    let record: SnapshotRecord = serde_json::from_value(json!({"Takeover": stored})).unwrap();
+    assert_eq!(record, SnapshotRecord::Takeover(state));
+
+    let file = r#"{"Registry": "Tribune", "Paused": true, "Finished": true}"#;
+    let route: TakeoverRoute = serde_json::from_str(file).unwrap();
+    assert_eq!(route, TakeoverRoute { registry, paused: true, finished: true });
 }
 
 fn directory() -> PathBuf {
@@ -90,6 +147,7 @@ fn record(release: &Path) -> Result<()> {
     let agent = server.operator();
     remote.operator().register("web", REMOTE_ADDRESS)?;
     wait("cache the other datacenter", || agent.resolves("web.service.dc2", &[REMOTE_ADDRESS]));
+    enroll_and_expel(&server, "expelled-in-snapshot")?;
     contents::write(&agent, "snapshot")?;
     wait("the Raft snapshot has every write", || {
         let raft = &agent.get("/v1/agent/self")?.json()?["Stats"]["raft"];
@@ -102,15 +160,28 @@ fn record(release: &Path) -> Result<()> {
     server = server.configured(&json!({"raft_snapshot_threshold": 16384}));
     server.start();
     server.wait_for_management();
+    enroll_and_expel(&server, "expelled-in-log")?;
+    Machine::new("enrolled").join("", &server.invite("-client"))?;
     contents::write(&agent, "log")?;
 
     fs::create_dir_all(release)?;
     let read = |target: &&'static str| Ok((*target, agent.get(target)?.json()?));
-    let responses = STATE_READS.iter().chain(&NODE_READS).map(read).collect::<Result<BTreeMap<_, _>>>()?;
+    let targets = STATE_READS.iter().chain(&NODE_READS).chain(&HOST_READS);
+    let responses = targets.map(read).collect::<Result<BTreeMap<_, _>>>()?;
     fs::write(release.join(RESPONSES_FILE), serde_json::to_string_pretty(&responses)? + "\n")?;
     fs::write(release.join(SNAPSHOT_FILE), agent.get("/v1/snapshot")?.body)?;
+    fs::write(release.join(INVITATION_FILE), server.invite("-client"))?;
+    server.run(&format!("backup save {}", release.join(BACKUP_FILE).display()))?;
+    let secret = tribune(&format!("backup secret -data-dir={}", server.path("data").display())).output()?;
+    fs::write(release.join(SECRET_FILE), succeeded(secret)?)?;
     server.kill();
     pack(&server, release)
+}
+
+/// Leaves a used invitation, the tombstone of a host and a rotated gossip key.
+fn enroll_and_expel(server: &Machine, name: &str) -> Result<()> {
+    Machine::new(name).join("", &server.invite("-client"))?;
+    server.run(&format!("expel {name}")).map(drop)
 }
 
 fn pack(server: &Machine, release: &Path) -> Result<()> {

@@ -490,7 +490,7 @@ fn dependencies(manifest: &Path) -> Vec<String> {
 }
 
 /// Every Rust file of the workspace.
-fn sources() -> Vec<PathBuf> {
+pub(crate) fn sources() -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut dirs: Vec<_> = ["crates", "integration", "examples"].map(|name| repository().join(name)).into();
     while let Some(dir) = dirs.pop() {

@@ -24,6 +24,12 @@ pub(super) const STATE_READS: [&str; 12] = [
     "/v1/operator/autopilot/configuration",
 ];
 
+/// A sample of those reads. The state in a backup has the format of a snapshot, which is compared in full.
+pub(super) const BACKUP_READS: [&str; 3] = ["/v1/health/service/db", "/v1/query", "/v1/acl/roles"];
+
+/// Reads of the enrolled hosts, which include the server with its address.
+pub(super) const HOST_READS: [&str; 1] = ["/v1/tribune/hosts"];
+
 /// Reads of what a server stores outside the replicated state.
 pub(super) const NODE_READS: [&str; 3] = ["/v1/agent/services", "/v1/agent/checks", "/v1/tribune/history?kind=session"];
 
