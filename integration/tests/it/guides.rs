@@ -31,7 +31,7 @@ const PRODUCTION: &[&str] = &[
     "operations/backup.md",
 ];
 const SERVER_LOSS: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/server-loss.md"];
-const ENROLLMENT: &[&str] = &["operations/deployment.md", "operations/enrollment.md"];
+const ENROLLMENT: &[&str] = &["operations/deployment.md", "operations/everyday-tasks.md", "operations/enrollment.md"];
 const PRIMARY_LOSS: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/primary-loss.md"];
 const EXTERNAL_PKI: &[&str] = &["operations/external-pki.md"];
 const UPGRADE: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/upgrades.md"];
