@@ -10,9 +10,12 @@ mod migration;
 mod page;
 mod shortest_path;
 
+use tribune_integration::Program;
+
 use lab::Lab;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tribune");
+/// The build under test, which `TRIBUNE_PROGRAM` can select.
+const BINARY: &Program = &Program::Tribune;
 
 const DC1: &str = "admin=10.0.0.10 server1=10.0.1.11 server2=10.0.1.12 server3=10.0.1.13 web1=10.0.1.21";
 const DC2: &str = "server4=10.0.2.11 server5=10.0.2.12 server6=10.0.2.13";
@@ -37,7 +40,7 @@ const EXTERNAL_PKI: &[&str] = &["operations/external-pki.md"];
 const UPGRADE: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/upgrades.md"];
 
 /// Runs all steps of `pages` in order on new `hosts`, on which the binary `installed` is `/usr/bin/tribune`.
-fn follow(name: &str, hosts: &str, installed: &str, pages: &[&str]) {
+fn follow(name: &str, hosts: &str, installed: &Program, pages: &[&str]) {
     let lab = Lab::start(name, hosts, installed);
     pages.iter().for_each(|page| lab.follow(page, &page::read(page)));
 }
@@ -127,7 +130,7 @@ fn two_datacenters_are_deployed_with_an_external_pki() {
 #[test]
 #[ignore = "needs root and network namespaces; run .ci/docs"]
 fn two_datacenters_are_upgraded_one_agent_at_a_time() {
-    let older = std::env::var("TRIBUNE_TEST_OLDER").unwrap_or_else(|_| BINARY.to_owned());
+    let older = Program::older().unwrap_or(Program::Tribune);
     follow("upgrade", &format!("{DC1} {DC2}"), &older, UPGRADE);
 }
 

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use tribune_integration::Program;
+
 use crate::guides::page::Step;
 
 /// Time limit for one run of a script, and for the retries of a step.
@@ -24,7 +26,7 @@ pub(crate) struct Lab {
 
 impl Lab {
     /// Creates `hosts`, a list of `NAME=ADDRESS`, with the binary `installed` as `/usr/bin/tribune`.
-    pub(crate) fn start(name: &str, hosts: &str, installed: &str) -> Self {
+    pub(crate) fn start(name: &str, hosts: &str, installed: &Program) -> Self {
         // Not TMPDIR, which the unprivileged users of the hosts may be unable to enter.
         let directory = PathBuf::from(format!("/tmp/tribune-guides-{}-{name}", std::process::id()));
         std::fs::create_dir(&directory).expect("failed to create the lab directory");
@@ -32,7 +34,7 @@ impl Lab {
             .args(["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "bash"])
             .arg(crate::repository().join("integration/tests/it/guides/lab.sh"))
             .arg(&directory)
-            .args([installed, crate::guides::BINARY])
+            .args([installed, crate::guides::BINARY].map(|program| program.path().expect("failed to find Tribune")))
             .args(hosts.split(' '))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
