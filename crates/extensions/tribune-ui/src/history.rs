@@ -1,5 +1,6 @@
 //! The change history and audit trail, newest first, as a page and as a section of other pages.
 
+mod digest;
 mod entry;
 mod rollout;
 
@@ -10,6 +11,7 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use tribune_api::history::HistoryBody;
 
+pub(crate) use self::digest::HistoryDigest;
 pub(crate) use self::entry::{ChangeEntry, author};
 use self::rollout::{HistoryLine, clock};
 use crate::api::{ApiFailure, ApiSession, ApiTarget, FOLLOW_WAIT};
@@ -21,6 +23,8 @@ use crate::page_request::{PageRequest, with_parameters};
 const PAGE_CHANGES: usize = 100;
 /// Number of rows in the history section of other pages.
 const RECENT_LINES: usize = 12;
+/// A subject with this many changes is folded. Two are common in a deployment, or for an edit and its correction.
+pub(crate) const REPEATS_MIN: usize = 3;
 
 /// One page of the history.
 #[derive(Debug, Default, Deserialize)]
@@ -213,9 +217,10 @@ pub(crate) fn change_list(request: &PageRequest, changes: &[ChangeEntry], lines_
 pub(crate) fn repeated_list(request: &PageRequest, changes: &[(ChangeEntry, usize)]) -> Markup {
     html! {
         ol.changes {
-            li.day { "Repeated changes, with the last of each" }
+            li.day { "Repeated changes (only the latest is shown)" }
             @for (change, count) in changes {
-                li data-key={ "repeated " (change.cursor) } {
+                // Without a key, the script does not highlight the row at each change.
+                li {
                     (clock(change))
                     span.sign.event aria-hidden="true" {}
                     div.what {

@@ -15,10 +15,10 @@ use tribune_api::summary::ServiceSummary;
 use self::causes::{Causes, UnhealthyNode};
 use crate::Site;
 use crate::api::ApiFailure;
-use crate::components::{Condition, StatusCounts, counted, grouped, panel};
+use crate::components::{Condition, StatusCounts, counted, grouped, panel, unavailable};
 use crate::federation::{self, DatacenterHealth, FederationState, datacenters, map};
 use crate::health::{HealthCheckExt, cause_line, group_causes};
-use crate::history::{self, PastChanges};
+use crate::history::{self, HistoryDigest};
 use crate::layout::{self, Content, FEDERATION_SECTIONS, SECTIONS, Tab};
 use crate::page_request::{PageRequest, see_other};
 use crate::services;
@@ -99,7 +99,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let (services, causes, changes, datacenters) = tokio::join!(
         services::load(request, None),
         Causes::load(&request.api),
-        history::recent(&request.api, &[]),
+        HistoryDigest::load(&request.api),
         count_others
     );
     let services = services?;
@@ -118,7 +118,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
 struct OverviewData<'a> {
     services: Vec<ServiceSummary>,
     causes: Causes,
-    changes: Result<PastChanges, ApiFailure>,
+    changes: Result<HistoryDigest, ApiFailure>,
     /// All datacenters, or none if there is only one.
     datacenters: Vec<DatacenterHealth<'a>>,
     signals: &'a ChangeSignals,
@@ -131,6 +131,7 @@ impl OverviewData<'_> {
             |it: &&ServiceSummary| StatusCounts::of(it).condition().is_failure() && self.causes.has_own_failure(it);
         let unhealthy: Vec<_> = self.services.iter().filter(is_listed).collect();
         let instances: usize = self.services.iter().map(ServiceSummary::instances).sum();
+        let changes = self.changes.as_ref().map_or_else(unavailable, |digest| digest.render(request));
         let all_unhealthy = html! { a href={ (request.link(&["services"])) "?status=unhealthy" } { "View all" } };
 
         html! {
@@ -154,7 +155,7 @@ impl OverviewData<'_> {
                     }
                     @if self.signals.federation.failure.is_none() { (datacenters::problems(&self.signals.federation)) }
                 }
-                aside { (history::section(request, &self.changes, &[])) }
+                aside { (panel("History", history::view_all(request, &[]), changes)) }
             }
         }
     }

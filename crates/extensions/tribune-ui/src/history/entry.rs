@@ -87,6 +87,19 @@ impl From<PastChangeBody> for ChangeEntry {
 }
 
 impl ChangeEntry {
+    /// Returns the fields that identify the key, check, instance, node or object that the change applies to.
+    pub(crate) fn subject_id(&self) -> [&str; 8] {
+        let name = match self.kind.as_str() {
+            // A program that takes a lock again does so with a new session of the same name.
+            "session" => &self.session_name,
+            // Configuration entries have only a name.
+            _ if self.object_id.is_empty() => &self.object_name,
+            _ => &self.object_id,
+        };
+        let Self { kind, key, node, service_id, check_id, object, datacenter, .. } = self;
+        [kind, key, node, service_id, check_id, object, name, datacenter].map(String::as_str)
+    }
+
     /// Returns whether the change is worth a line on the page of a service that runs on its node.
     pub(crate) fn affects_whole_node(&self) -> bool {
         match (self.kind.as_str(), self.what.as_str()) {

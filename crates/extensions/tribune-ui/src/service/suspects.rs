@@ -10,7 +10,7 @@ use tribune_api::health::HealthCheck;
 
 use crate::api::{ApiFailure, ApiSession};
 use crate::components::{grouped, panel, unavailable};
-use crate::history::{self, ChangeEntry};
+use crate::history::{self, ChangeEntry, REPEATS_MIN};
 use crate::page_request::PageRequest;
 
 /// How far before a failure the page looks for changes.
@@ -19,8 +19,6 @@ const LOOKBACK: SignedDuration = SignedDuration::from_mins(15);
 const KINDS: &str = "key,instance,node,acl,config,leader,datacenter";
 /// Maximum number of lines for occasional changes, and for repeated ones.
 const LINES_MAX: usize = 6;
-/// A subject with this many changes is folded. Two are common in a deployment, or for an edit and its correction.
-const REPEATS_MIN: usize = 3;
 /// Number of changes per request, which is the API's limit.
 const PAGE_CHANGES: usize = 1000;
 /// Maximum number of requests per search: enough for about 20 changes per second throughout [`LOOKBACK`].
@@ -49,7 +47,7 @@ struct FoldedChanges {
 /// Counts changes by subject, and keeps only the newest few of each.
 #[derive(Default)]
 struct ChangeTally {
-    counts: HashMap<[String; 7], usize>,
+    counts: HashMap<[String; 8], usize>,
     kept: Vec<ChangeEntry>,
 }
 
@@ -91,7 +89,7 @@ impl FoldedChanges {
             @if !self.is_complete {
                 p.note { "There were too many changes to search all 15 minutes. Select View all for earlier ones." }
             } @else if self.occasional.is_empty() && shown.is_empty() {
-                p.note { "No keys, registrations or ACLs changed in the 15 minutes before." }
+                p.note { "No keys, registrations or ACLs changed in the 15 minutes before the failure." }
             }
         }
     }
@@ -100,7 +98,7 @@ impl FoldedChanges {
 impl ChangeTally {
     /// Adds a change that is older than all previous ones.
     fn add(&mut self, change: ChangeEntry) {
-        let count = self.counts.entry(subject_of(&change)).or_default();
+        let count = self.counts.entry(change.subject_id().map(str::to_owned)).or_default();
         *count += 1;
         if *count < REPEATS_MIN {
             self.kept.push(change);
@@ -111,7 +109,7 @@ impl ChangeTally {
         let mut occasional = Vec::new();
         let mut repeated = Vec::new();
         for change in self.kept {
-            let subject = subject_of(&change);
+            let subject = change.subject_id().map(str::to_owned);
             match self.counts.get(&subject).copied() {
                 Some(count) if count < REPEATS_MIN => occasional.push(change),
                 Some(count) => {
@@ -142,12 +140,4 @@ async fn search(api: &ApiSession, mut before: String, since: Timestamp) -> Resul
         }
     }
     Ok(tally.fold(false))
-}
-
-/// Returns the fields that identify the key, instance, node or object that a change applies to.
-fn subject_of(change: &ChangeEntry) -> [String; 7] {
-    let ChangeEntry { kind, key, node, service_id, object, object_id, object_name, datacenter, .. } = change;
-    // Configuration entries have only a name.
-    let name = if object_id.is_empty() { object_name } else { object_id };
-    [kind, key, node, service_id, object, name, datacenter].map(String::clone)
 }

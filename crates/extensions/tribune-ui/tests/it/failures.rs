@@ -69,6 +69,24 @@ async fn a_heartbeat_key_does_not_hide_the_change_before_a_failure() {
 }
 
 #[tokio::test]
+async fn a_heartbeat_key_does_not_fill_the_history_of_the_overview() {
+    const RESPONSES: StubResponses = &[
+        ("/v1/tribune/services", || json!([{"Name": "web", "Passing": 1}])),
+        (
+            "/v1/tribune/history?reverse&limit=100&kind=check",
+            || json!({"Changes": [{"Index": 1, "Kind": "leader", "Node": "s2"}]}),
+        ),
+        ("/v1/tribune/history", || {
+            let beat = json!({"Index": 9, "Kind": "key", "What": "written", "Key": "beat", "PreviousBytes": 1});
+            json!({"Older": "more", "Changes": vec![beat; 500]})
+        }),
+    ];
+    let text = read_text(&Site::over(RESPONSES).get("/ui/dc1").await);
+    assert!(text.contains("s2 became leader") && text.contains("Key beat was changed (500 changes)"), "{text}");
+    assert_eq!(text.matches("beat").count(), 1, "{text}");
+}
+
+#[tokio::test]
 async fn an_incomplete_search_for_changes_is_reported() {
     const ENDLESS: StubResponses = &[
         HEALTH,

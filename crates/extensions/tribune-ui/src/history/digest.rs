@@ -1,0 +1,115 @@
+//! The recent changes of a whole datacenter, thinned out so that frequent changes do not displace rare ones.
+//!
+//! Applications write keys, sessions and tokens all the time, and a check may flap. The history page omits nothing.
+
+use std::collections::HashMap;
+
+use maud::{Markup, html};
+
+use super::{ChangeEntry, PAGE_CHANGES, RECENT_LINES, REPEATS_MIN, change_list, read, repeated_list};
+use crate::api::{ApiFailure, ApiSession};
+use crate::page_request::PageRequest;
+
+/// Number of changes of any kind that are read. An open page reads them again after each change.
+const CHANGES_MAX: usize = 500;
+/// Selects the changes that are also looked for beyond [`CHANGES_MAX`]. The time limit bounds the server's search.
+const RARE_CHANGES: [(&str, &str); 2] = [("kind", "check,instance,node,leader,datacenter,config"), ("since", "1h")];
+/// Maximum number of lines for one subject, for all routine changes together, and for the repeated ones.
+const SHARE_LINES_MAX: usize = 3;
+
+/// A selection of recent changes.
+#[derive(Debug, Default)]
+pub(crate) struct HistoryDigest {
+    /// Newest first.
+    listed: Vec<ChangeEntry>,
+    /// The newest change of each routine subject that changed often, with its number of changes, fewest first.
+    repeated: Vec<(ChangeEntry, usize)>,
+    /// Whether changes were left out in favor of others.
+    has_omissions: bool,
+}
+
+impl HistoryDigest {
+    pub(crate) async fn load(api: &ApiSession) -> Result<Self, ApiFailure> {
+        let mut page = read(api, CHANGES_MAX, &[]).await?;
+        // If this read fails, the list merely ends sooner.
+        if page.older.is_some()
+            && let Ok(rare) = read(api, PAGE_CHANGES, &RARE_CHANGES).await
+        {
+            let oldest = page.changes.last().map_or(u64::MAX, |change| change.index);
+            page.changes.extend(rare.changes.into_iter().filter(|change| change.index < oldest));
+        }
+        Ok(Self::select(&page.changes))
+    }
+
+    /// Selects from changes that are ordered newest first.
+    fn select(changes: &[ChangeEntry]) -> Self {
+        let mut totals: HashMap<_, usize> = HashMap::new();
+        for change in changes {
+            *totals.entry(change.subject_id()).or_default() += 1;
+        }
+
+        let mut digest = Self::default();
+        let mut seen: HashMap<_, usize> = HashMap::new();
+        let mut routine_lines = 0;
+        for change in changes {
+            let total = totals[&change.subject_id()];
+            let position = seen.entry(change.subject_id()).or_default();
+            *position += 1;
+            let is_routine = change.kind == "key" || change.kind == "session" || change.object == "token";
+            if is_routine && total >= REPEATS_MIN {
+                if *position == 1 {
+                    digest.repeated.push((change.clone(), total));
+                }
+            } else if *position > SHARE_LINES_MAX || (is_routine && routine_lines == SHARE_LINES_MAX) {
+                digest.has_omissions = true;
+            } else if digest.listed.len() < PAGE_CHANGES {
+                routine_lines += usize::from(is_routine);
+                digest.listed.push(change.clone());
+            }
+        }
+
+        digest.repeated.sort_by_key(|(_, count)| *count);
+        digest.has_omissions |= digest.repeated.len() > SHARE_LINES_MAX;
+        digest.repeated.truncate(SHARE_LINES_MAX);
+        digest
+    }
+
+    pub(crate) fn render(&self, request: &PageRequest) -> Markup {
+        html! {
+            @if self.listed.is_empty() && self.repeated.is_empty() { p.note { "No recent changes are visible." } }
+            @if !self.listed.is_empty() { (change_list(request, &self.listed, RECENT_LINES)) }
+            @if !self.repeated.is_empty() { (repeated_list(request, &self.repeated)) }
+            @if self.has_omissions { p.note { "Some frequent changes are left out. Select View all to see them." } }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_kind_of_churn_displaces_a_rare_change() {
+        // The kind, its number of distinct subjects, and the expected numbers of listed and repeated lines.
+        for (kind, subjects, expected) in [
+            ("key", 1, (1, 1)),
+            ("key", 20, (1, 3)),
+            ("key", 200, (4, 0)),
+            ("session", 1, (1, 1)),
+            ("check", 1, (4, 0)),
+        ] {
+            let churn = |number: usize| ChangeEntry {
+                kind: kind.to_owned(),
+                key: (number % subjects).to_string(),
+                session: number.to_string(),
+                ..ChangeEntry::default()
+            };
+            let mut changes: Vec<_> = (0..200).map(churn).collect();
+            changes.push(ChangeEntry { kind: "leader".to_owned(), ..ChangeEntry::default() });
+
+            let digest = HistoryDigest::select(&changes);
+            assert_eq!((digest.listed.len(), digest.repeated.len()), expected, "{kind}, {subjects}");
+            assert_eq!(digest.listed.last().unwrap().kind, "leader");
+        }
+    }
+}
