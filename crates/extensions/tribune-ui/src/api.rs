@@ -24,8 +24,9 @@ use crate::render_limit::{PagePermit, ReaderAddress};
 
 /// The `User-Agent` of these requests.
 pub(crate) const PROGRAM: HeaderValue = HeaderValue::from_static("tribune-ui");
-/// Wait time of the blocking queries behind live pages. Proxies close idle requests after a minute.
-pub(crate) const FOLLOW_WAIT: &str = "50s";
+/// Wait time of the blocking queries behind live pages. A lost leader or link wakes no query, so an open page notices
+/// it only after this time. `live.js` relies on it to detect an agent that hangs.
+pub(crate) const FOLLOW_WAIT: &str = "10s";
 /// Pause after a blocking query has failed, so that a live page does not reload in a tight loop.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -220,7 +221,7 @@ impl ApiSession {
     }
 
     /// Returns whether the datacenter has a leader.
-    pub(crate) async fn fetch_has_leader(&self) -> bool {
+    async fn fetch_has_leader(&self) -> bool {
         let response = self.get::<String>(ApiTarget::new("/v1/status/leader")).await;
         response.is_ok_and(|response| !response.value.is_empty())
     }

@@ -36,7 +36,7 @@ fn list(request: &PageRequest, body: &ClientsBody) -> Markup {
             }
             @if clients.len() > SHOWN_MAX { p.note { (clients.len() - SHOWN_MAX) " more" } }
         }
-        @for server in &body.unanswered { p.note { "Not included: " (server) } }
+        @for server in &body.unanswered { p.note { "This list lacks the clients of server " (server) } }
     }
 }
 

@@ -9,20 +9,22 @@ use std::time::Duration;
 use futures::future::join_all;
 use http::StatusCode;
 use jiff::{SignedDuration, Timestamp};
-use tribune_api::federation::{DatacenterBody, FederationBody};
+use tribune_api::federation::{DatacenterBody, FederationBody, FederationProblem};
 use tribune_api::summary::BriefService;
 
 use crate::api::{ApiFailure, ApiSession, ApiTarget, CURRENT_AGE_MAX, DecodedResponse, decode};
 use crate::components::{Condition, StatusCounts, counted};
+use crate::freshness::DataFreshness;
 use crate::page_request::PageRequest;
 
 /// Interval at which a live page that also shows other datacenters is rendered again.
-pub(crate) const REFRESH_WAIT: &str = "10s";
 const REFRESH_SECONDS: i64 = 10;
+/// The state of every link if the servers have not reported it.
+const UNKNOWN_STATE: &str = "unknown";
 /// Certificates that expire sooner than this are highlighted.
 pub(crate) const CERTIFICATE_VALIDITY_MIN: SignedDuration = SignedDuration::from_hours(14 * 24);
 
-/// Returns a part of a page version that changes every [`REFRESH_WAIT`].
+/// Returns a part of a page version that changes every [`REFRESH_SECONDS`].
 pub(crate) fn refresh_period() -> i64 {
     Timestamp::now().as_second() / REFRESH_SECONDS
 }
@@ -33,27 +35,49 @@ pub(crate) struct FederationState {
     pub(crate) body: FederationBody,
     /// The reason the state could not be read. `body` then has only names.
     pub(crate) failure: Option<ApiFailure>,
+    /// The freshness of the agent's own datacenter.
+    pub(crate) own_freshness: DataFreshness,
 }
 
 impl FederationState {
     /// Returns the state without waiting for link probes.
     pub(crate) async fn load(request: &PageRequest) -> Self {
         let own = request.own_api();
-        let failure = match own.get(ApiTarget::new("/v1/tribune/datacenters").parameter("no-wait", "")).await {
-            Ok(response) if response.age > Some(CURRENT_AGE_MAX) => {
-                ApiFailure::new(StatusCode::SERVICE_UNAVAILABLE, "the servers of this datacenter are not responding")
+        let path = ApiTarget::new("/v1/tribune/datacenters").parameter("no-wait", "");
+        match own.get::<FederationBody>(path).await {
+            // A client agent repeats an earlier response only if no server responds.
+            Ok(response) if response.age > Some(Duration::ZERO) => {
+                let members = response.value.datacenters.into_iter().filter(|it| !it.removed);
+                let text = "the servers of this datacenter are not responding";
+                let failure = ApiFailure::new(StatusCode::SERVICE_UNAVAILABLE, text);
+                Self::without_links(members.map(|it| it.name).collect(), failure, DataFreshness::NoServers)
             }
-            Ok(response) => return Self { body: response.value, failure: None },
-            Err(failure) => failure,
-        };
+            Ok(response) => {
+                let own_freshness = DataFreshness::of_own(&own).await;
+                Self { body: response.value, failure: None, own_freshness }
+            }
+            Err(failure) => {
+                let (mut names, own_freshness) = tokio::join!(
+                    own.get_or_default::<Vec<String>>(ApiTarget::new("/v1/catalog/datacenters")),
+                    DataFreshness::of_own(&own),
+                );
+                names.retain(|name| *name != own.datacenter);
+                names.insert(0, own.datacenter.clone());
+                Self::without_links(names, failure, own_freshness)
+            }
+        }
+    }
 
-        let mut names: Vec<String> = own.get_or_default(ApiTarget::new("/v1/catalog/datacenters")).await;
-        names.retain(|name| *name != own.datacenter);
-        names.insert(0, own.datacenter);
-
-        let named = |name| DatacenterBody { name, state: "unknown".to_owned(), ..DatacenterBody::default() };
+    fn without_links(names: Vec<String>, failure: ApiFailure, own_freshness: DataFreshness) -> Self {
+        let named = |name| DatacenterBody { name, state: UNKNOWN_STATE.to_owned(), ..DatacenterBody::default() };
         let body = FederationBody { datacenters: names.into_iter().map(named).collect(), problems: Vec::new() };
-        Self { body, failure: Some(failure) }
+        Self { body, failure: Some(failure), own_freshness }
+    }
+
+    /// Returns the problems other than drains. The server lists one reminder per drain, after all others.
+    pub(crate) fn unplanned_problems(&self) -> &[FederationProblem] {
+        let drains = self.members().filter(|datacenter| datacenter.drained).count();
+        &self.body.problems[..self.body.problems.len().saturating_sub(drains)]
     }
 
     /// Returns the datacenters that have not been removed, the agent's own first.
@@ -69,11 +93,11 @@ impl FederationState {
         self.members().nth(1).is_some()
     }
 
-    /// Reads the services of all members at once. A datacenter that is slow to respond delays this by a glance at most.
+    /// Reads the services of all members at once. A datacenter that is slow to respond delays this only briefly.
     pub(crate) async fn count_services(&self, request: &PageRequest) -> Vec<DatacenterHealth<'_>> {
         join_all(self.members().map(async |link| {
             let services = count_services_in(&request.api_in(&link.name)).await;
-            DatacenterHealth { link, services }
+            DatacenterHealth { link, services, own_freshness: self.own_freshness }
         }))
         .await
     }
@@ -94,6 +118,8 @@ pub(crate) async fn count_services_in(
 pub(crate) struct DatacenterHealth<'a> {
     pub(crate) link: &'a DatacenterBody,
     services: Result<DecodedResponse<Vec<(String, StatusCounts)>>, ApiFailure>,
+    /// The freshness of the agent's own datacenter, through which all others are read.
+    own_freshness: DataFreshness,
 }
 
 impl DatacenterHealth<'_> {
@@ -108,22 +134,32 @@ impl DatacenterHealth<'_> {
         if self.link.is_cut_off() { age.or(Some(Duration::ZERO)) } else { age.filter(|age| *age > CURRENT_AGE_MAX) }
     }
 
-    /// Returns why nothing is known about the services, if that is so. Every datacenter has at least one.
-    pub(crate) fn missing_reason(&self) -> Option<&str> {
+    /// Returns the failure that keeps the present health of the services from being known, in a word or two.
+    pub(crate) fn outage(&self) -> Option<&str> {
         match &self.services {
-            Ok(response) if !response.value.is_empty() => None,
-            Err(_) if self.link.is_cut_off() => Some(&self.link.state),
-            Err(failure) if failure.is_late() => Some("loading"),
-            Err(failure) if failure.status != StatusCode::FORBIDDEN => Some("unavailable"),
-            _ => Some("no access"),
+            _ if self.link.is_cut_off() => Some(self.link.state.as_str()),
+            _ if self.own_freshness == DataFreshness::NoServers => Some("no connection"),
+            _ if self.own_freshness == DataFreshness::NoLeader && self.link.is_local() => Some("no leader"),
+            Err(failure) if !failure.is_late() && failure.status != StatusCode::FORBIDDEN => Some("unavailable"),
+            _ if self.cache_age().is_some() => Some("not updating"),
+            _ => None,
         }
     }
 
-    /// Returns whether the health of the services is known and up to date. Without `node:read`, only their names are.
+    /// Returns why the present health of the services is unknown, which need not be a failure.
+    pub(crate) fn unknown_reason(&self) -> Option<&str> {
+        match self.outage() {
+            Some(outage) => Some(outage),
+            None if self.is_loading() => Some("loading"),
+            // Every datacenter has an instance. Without `node:read`, only the names of services are visible.
+            None if self.services().iter().all(|(_, counts)| counts.total() == 0) => Some("no access"),
+            None => None,
+        }
+    }
+
+    /// Returns whether the health of the services is known and up to date.
     pub(crate) fn is_current(&self) -> bool {
-        self.missing_reason().is_none()
-            && self.cache_age().is_none()
-            && self.services().iter().any(|it| it.1.total() > 0)
+        self.unknown_reason().is_none()
     }
 
     /// Returns whether a request is still running that will bring newer data.
@@ -151,11 +187,12 @@ impl DatacenterHealth<'_> {
 
     /// Describes the services in a few words.
     pub(crate) fn summary(&self) -> String {
+        if let Some(reason) = self.unknown_reason() {
+            return reason.to_owned();
+        }
+        let servers_down = self.link.servers.saturating_sub(self.link.servers_alive);
         match (self.count(Condition::Critical), self.count(Condition::Warning)) {
-            _ if self.link.is_cut_off() => self.link.state.clone(),
-            _ if !self.is_current() => {
-                self.missing_reason().unwrap_or(if self.is_loading() { "loading" } else { "health unknown" }).to_owned()
-            }
+            (0, 0) if servers_down > 0 => counted(servers_down, "server down", "servers down"),
             (0, 0) => counted(self.services().len(), "service", "services"),
             (0, degraded) => format!("{degraded} degraded"),
             (down, 0) => format!("{down} down"),

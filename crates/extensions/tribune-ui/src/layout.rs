@@ -1,4 +1,4 @@
-//! The layout shared by all pages: header, navigation, availability notices and error pages.
+//! The layout shared by all pages: header, navigation and error pages.
 
 use std::time::Duration;
 
@@ -6,13 +6,11 @@ use axum::response::Response;
 use http::StatusCode;
 use jiff::Timestamp;
 use maud::{DOCTYPE, Markup, html};
-use tribune_api::agent::ProvisionalSummary;
 
-use crate::api::{ApiFailure, CURRENT_AGE_MAX};
+use crate::api::ApiFailure;
 use crate::assets::asset_path;
-use crate::components::{Condition, lasting};
-use crate::duration_text::{duration_text, elapsed};
 use crate::federation::FederationState;
+use crate::freshness::{self, DataFreshness};
 use crate::page_request::PageRequest;
 use crate::session::Reader;
 
@@ -28,6 +26,8 @@ pub(crate) struct Content {
     pub(crate) version: Option<String>,
     /// Age of the cached data, if any.
     pub(crate) age: Option<Duration>,
+    /// The freshness that the body was rendered for, if it depends on that.
+    pub(crate) freshness: Option<DataFreshness>,
     /// Whether the browser polls for updates because no blocking query is available.
     is_polled: bool,
 }
@@ -35,7 +35,7 @@ pub(crate) struct Content {
 impl Content {
     /// Creates a static page.
     pub(crate) fn new(tab: Tab, title: impl Into<String>, body: Markup) -> Self {
-        Self { title: title.into(), tab, body, version: None, age: None, is_polled: false }
+        Self { title: title.into(), tab, body, version: None, age: None, freshness: None, is_polled: false }
     }
 
     /// Makes the page live: it is rendered again when `version` changes.
@@ -53,15 +53,15 @@ impl Content {
         if is_incomplete { self.polled() } else { self }
     }
 
-    /// Makes a live page poll, because blocking queries to its datacenter would fail.
+    /// Makes a live page poll, because no blocking query reports the end of an outage.
     pub(crate) fn without_blocking(self) -> Self {
         let is_live = self.version.is_some();
         self.polled_if(is_live)
     }
 
-    /// Returns whether the data is too old to pass as current.
-    pub(crate) fn is_cached(&self) -> bool {
-        self.age > Some(CURRENT_AGE_MAX)
+    /// Records the freshness that the body was rendered for, so that the layout agrees with it.
+    pub(crate) fn rendered_for(self, freshness: DataFreshness) -> Self {
+        Self { freshness: Some(freshness), ..self }
     }
 }
 
@@ -69,10 +69,10 @@ impl Content {
 #[derive(Debug)]
 pub(crate) struct LayoutContext {
     pub(crate) federation: FederationState,
-    /// Whether the agent's own datacenter has a leader.
-    pub(crate) has_leader: bool,
-    /// The servers with a provisional catalog, by name. Only looked up without a leader.
-    pub(crate) provisional: Vec<(String, ProvisionalSummary)>,
+    /// The freshness of the page's datacenter, or of the agent's own for a page about all of them.
+    pub(crate) freshness: DataFreshness,
+    /// The names of that datacenter's servers with a provisional catalog, if they are known.
+    pub(crate) provisional: Vec<String>,
     pub(crate) reader: Reader,
 }
 
@@ -91,6 +91,13 @@ pub(crate) enum Tab {
     Matrix,
     Datacenters,
     None,
+}
+
+impl Tab {
+    /// Returns whether the page shows all datacenters, each with its own freshness.
+    pub(crate) fn is_about_all(self) -> bool {
+        matches!(self, Self::Matrix | Self::Datacenters)
+    }
 }
 
 /// A navigation entry: its label, its path below the datacenter, and the outline of its 16-pixel icon.
@@ -123,6 +130,7 @@ pub(crate) const FEDERATION_SECTIONS: [NavigationEntry; 2] = [
 /// Renders the complete HTML document.
 pub(crate) fn document(request: &PageRequest, content: &Content, context: &LayoutContext) -> Markup {
     let base = &request.site.config.content_path;
+    let is_stale = !context.freshness.is_current() && !content.tab.is_about_all();
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -135,12 +143,12 @@ pub(crate) fn document(request: &PageRequest, content: &Content, context: &Layou
                 link rel="stylesheet" href={ (base) (asset_path("style.css")) };
                 script src={ (base) (asset_path("live.js")) } defer {}
             }
-            body data-now=(Timestamp::now()) data-version=[&content.version] data-polled=[content.is_polled.then_some("")] {
+            body.stale[is_stale] data-now=(Timestamp::now()) data-version=[&content.version] data-polled=[content.is_polled.then_some("")] {
                 a.skip href="#main" { "Skip to content" }
                 (header(request, context))
                 (navigation(request, content.tab, context))
                 main #main {
-                    (notices(request, content, context))
+                    (freshness::notice(request, content, context))
                     (content.body)
                 }
                 (key_help())
@@ -225,40 +233,6 @@ fn datacenter_menu(request: &PageRequest, federation: &FederationState) -> Marku
                             (name) @if datacenter.is_cut_off() { " " span.bad { (datacenter.state) } }
                         }
                     }
-                }
-            }
-        }
-    }
-}
-
-/// Renders a warning if the page's data may be stale.
-fn notices(request: &PageRequest, content: &Content, context: &LayoutContext) -> Markup {
-    let name = &request.api.datacenter;
-    let cut_off = context.federation.datacenter(name).filter(|it| it.is_cut_off());
-    let is_about_all = matches!(content.tab, Tab::Matrix | Tab::Datacenters);
-
-    html! {
-        @if (cut_off.is_some() && !is_about_all) || content.is_cached() {
-            p.notice.warn role="status" {
-                (Condition::Warning.sign())
-                strong {
-                    (name) " "
-                    @match cut_off.and_then(|it| Some((it, it.since.parse().ok()?))) {
-                        Some((it, since)) => { "has been " (it.state) " for " (lasting(since, request.now)) ". " },
-                        None => "is not responding. ",
-                    }
-                }
-                @if let Some(age) = content.age { "Showing cached data from " (duration_text(age)) " ago." }
-            }
-        } @else if !context.has_leader && !request.api.is_remote {
-            p.notice.bad role="status" {
-                (Condition::Critical.sign())
-                strong { "No leader. " }
-                "Reads may be stale, and writes fail until a quorum of servers is available."
-                @for (server, catalog) in &context.provisional {
-                    " " (server) " has kept discovery current in a provisional catalog for "
-                    (duration_text(elapsed(catalog.since, request.now)))
-                    " (nodes that differ: " (catalog.differing_nodes) ")."
                 }
             }
         }

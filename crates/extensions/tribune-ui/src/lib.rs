@@ -21,6 +21,7 @@ mod session;
 
 mod components;
 mod difference;
+mod freshness;
 mod layout;
 
 mod clients;

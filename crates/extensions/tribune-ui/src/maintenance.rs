@@ -100,7 +100,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
                 }
             } @else {
                 (consequences(request, &affected, target.id.is_empty()).await)
-                label { "Reason" input name="reason" required maxlength="200" autofocus placeholder="Shown to everyone who can see it"; }
+                label { "Reason" input name="reason" required maxlength="200" autofocus placeholder="Shown next to the status and in the history"; }
             }
             div.buttons { button.primary { (label) } a.button href=(target.page(request)) { "Cancel" } }
         }
@@ -146,7 +146,7 @@ pub(crate) async fn submit(request: PageRequest, body: Bytes) -> Response {
     let body = html! {
         section.empty {
             h1 { "Saved, but not confirmed by the agent" }
-            p { "Discovery already reflects the change. The agent on " (target.node) " has not responded, and adopts it when it is back." }
+            p { "Discovery already reflects the change. The agent on " (target.node) " has not responded, and will apply the change when it is reachable again." }
             p { a.button.primary href=(target.page(&request)) { "Continue" } }
         }
     };

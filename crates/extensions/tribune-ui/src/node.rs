@@ -10,15 +10,14 @@ use tribune_api::agent::MemberBody;
 use tribune_api::catalog::{NodeBody, NodeService, NodeServices};
 use tribune_api::health::{HealthCheck, HealthEntry};
 
-use crate::api::{ApiFailure, ApiTarget, DecodedResponse};
+use crate::api::{ApiFailure, ApiTarget, DecodedResponse, FOLLOW_WAIT};
 use crate::components::{Condition, cancel_button, counted, dialog, pairs, panel, tag_list};
-use crate::federation::{self, REFRESH_WAIT};
 use crate::health::{FailingSince, HealthCheckExt, HealthEntryExt, combined_condition};
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
 use crate::service::{check_list, instance_state};
 use crate::timeline::StateTimeline;
-use crate::{history, maintenance};
+use crate::{federation, history, maintenance};
 
 /// A node with everything on it.
 pub(crate) struct NodeDetails {
@@ -36,7 +35,7 @@ impl NodeDetails {
         known: Option<&str>,
     ) -> Result<DecodedResponse<Self>, ApiFailure> {
         let path = ApiTarget::new("/v1/health/node").segment(name);
-        let checks = request.api.follow::<Vec<HealthCheck>>(path, known, REFRESH_WAIT).await?;
+        let checks = request.api.follow::<Vec<HealthCheck>>(path, known, FOLLOW_WAIT).await?;
         let found = request.api.get::<Option<NodeServices>>(ApiTarget::new("/v1/catalog/node").segment(name)).await?;
         let Some(NodeServices { node, services }) = found.value else {
             let text = format!("datacenter {} has no node {name} visible to your token", request.api.datacenter);

@@ -17,6 +17,7 @@ use crate::Site;
 use crate::api::ApiFailure;
 use crate::components::{Condition, StatusCounts, counted, grouped, panel, unavailable};
 use crate::federation::{self, DatacenterHealth, FederationState, datacenters, map};
+use crate::freshness::DataFreshness;
 use crate::health::{HealthCheckExt, cause_line, group_causes};
 use crate::history::{self, HistoryDigest};
 use crate::layout::{self, Content, FEDERATION_SECTIONS, SECTIONS, Tab};
@@ -27,8 +28,8 @@ use crate::services;
 const LISTED_MAX: usize = 10;
 /// Maximum number of distinct causes shown for a service.
 const CAUSES_MAX: usize = 2;
-/// Number of one-second polls for changes before the browser must send a new request.
-const POLLS_MAX: usize = 45;
+/// Number of one-second polls for changes before the browser must send a new request. Matches `FOLLOW_WAIT`.
+const POLLS_MAX: usize = 10;
 
 /// Redirects to the agent's own datacenter.
 pub(crate) async fn redirect_home(State(site): State<Arc<Site>>) -> Response {
@@ -49,7 +50,6 @@ pub(crate) async fn show(request: PageRequest) -> Response {
 /// The data used to detect changes. It is small, so that an open page costs almost nothing.
 struct ChangeSignals {
     federation: FederationState,
-    has_leader: bool,
     /// The cursor of the newest visible change.
     cursor: String,
     version: String,
@@ -57,16 +57,15 @@ struct ChangeSignals {
 
 impl ChangeSignals {
     async fn read(request: &PageRequest) -> Self {
-        let own = request.own_api();
-        let (federation, has_leader, newest) =
-            tokio::join!(FederationState::load(request), own.fetch_has_leader(), history::read(&request.api, 1, &[]));
+        let (federation, newest) = tokio::join!(FederationState::load(request), history::read(&request.api, 1, &[]));
         let cursor =
             newest.ok().and_then(|mut page| page.changes.pop()).map(|change| change.cursor).unwrap_or_default();
         let state = |it: &DatacenterBody| format!("{}{}", it.state.replace(' ', "-"), it.servers_alive);
         let links: Vec<_> = federation.members().map(state).collect();
         let period = if federation.is_federated() { federation::refresh_period() } else { 0 };
-        let version = format!("{cursor}/{}/{}/{has_leader}/{period}", links.join(","), federation.body.problems.len());
-        Self { federation, has_leader, cursor, version }
+        let own = federation.own_freshness;
+        let version = format!("{cursor}/{}/{}/{own:?}/{period}", links.join(","), federation.body.problems.len());
+        Self { federation, cursor, version }
     }
 }
 
@@ -89,8 +88,9 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     }
 
     let live = |body, age| Content::new(Tab::Overview, "Overview", body).following(&signals.version, age);
-    if is_known(&signals) {
-        return Ok(live(html! {}, None));
+    let freshness = DataFreshness::of_page(request, &signals.federation).await;
+    if is_known(&signals) && freshness.is_current() {
+        return Ok(live(html! {}, None).rendered_for(freshness));
     }
 
     let count_others = async {
@@ -109,9 +109,11 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         return Ok(live(body, services.age));
     }
 
-    let overview = OverviewData { services: services.value, causes, changes, datacenters, signals: &signals };
+    let freshness = freshness.with_age(services.age);
+    let overview =
+        OverviewData { services: services.value, causes, changes, datacenters, signals: &signals, freshness };
     let is_loading = overview.datacenters.iter().any(DatacenterHealth::is_loading);
-    Ok(live(overview.render(request).await, services.age).polled_if(is_loading))
+    Ok(live(overview.render(request).await, services.age).rendered_for(freshness).polled_if(is_loading))
 }
 
 /// Everything that the page shows.
@@ -122,6 +124,7 @@ struct OverviewData<'a> {
     /// All datacenters, or none if there is only one.
     datacenters: Vec<DatacenterHealth<'a>>,
     signals: &'a ChangeSignals,
+    freshness: DataFreshness,
 }
 
 impl OverviewData<'_> {
@@ -132,6 +135,7 @@ impl OverviewData<'_> {
         let unhealthy: Vec<_> = self.services.iter().filter(is_listed).collect();
         let instances: usize = self.services.iter().map(ServiceSummary::instances).sum();
         let changes = self.changes.as_ref().map_or_else(unavailable, |digest| digest.render(request));
+        let title = if self.freshness.is_current() { "Problems" } else { "Last known problems" };
         let all_unhealthy = html! { a href={ (request.link(&["services"])) "?status=unhealthy" } { "View all" } };
 
         html! {
@@ -145,7 +149,7 @@ impl OverviewData<'_> {
             div.columns {
                 div {
                     @if !unhealthy.is_empty() || !self.causes.nodes.is_empty() {
-                        (panel("Problems", all_unhealthy, self.problems(request, &unhealthy)))
+                        (panel(title, all_unhealthy, self.problems(request, &unhealthy)))
                     }
                     @if !self.causes.planned.is_empty() { (panel("In maintenance", html! {}, self.planned(request))) }
                     @if self.services.is_empty() { (services::nothing(request, 0)) }

@@ -15,13 +15,14 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use jiff::Timestamp;
 use tribune_api::QueryParameters;
-use tribune_api::agent::{MemberBody, ProvisionalSummary};
+use tribune_api::agent::MemberBody;
 use tribune_api::federation::DatacenterBody;
 use tribune_api::query_parameters::PercentEncoded;
 
 use crate::Site;
 use crate::api::{ApiFailure, ApiSession, ApiTarget};
 use crate::federation::FederationState;
+use crate::freshness::DataFreshness;
 use crate::layout::{self, Content, LayoutContext};
 use crate::render_limit::ReaderAddress;
 use crate::session::{self, FormToken, Reader};
@@ -186,28 +187,36 @@ impl PageRequest {
         self.api_in(&self.site.config.datacenter)
     }
 
-    async fn provisional_catalogs(&self) -> Vec<(String, ProvisionalSummary)> {
+    async fn provisional_servers(&self) -> Vec<String> {
         let members: Vec<MemberBody> = self.own_api().get_or_default(ApiTarget::new("/v1/agent/members")).await;
-        members.iter().filter_map(|member| Some((member.name.clone(), member.provisional_catalog()?))).collect()
+        members.into_iter().filter(|member| member.provisional_catalog().is_some()).map(|member| member.name).collect()
     }
 
     /// Builds the response: the page, 204 if the browser's version is current, or an error page.
     pub(crate) async fn respond(&self, content: Result<Content, ApiFailure>) -> Response {
         let federation = FederationState::load(self).await;
         let is_cut_off = federation.datacenter(&self.api.datacenter).is_some_and(DatacenterBody::is_cut_off);
-        let (status, content) = match content {
-            Ok(content) if is_cut_off || content.is_cached() => (StatusCode::OK, content.without_blocking()),
-            Ok(content) if content.version.is_some() && content.version == self.known => {
-                return StatusCode::NO_CONTENT.into_response();
-            }
+        let (status, mut content) = match content {
             Ok(content) => (StatusCode::OK, content),
             Err(failure) => (failure.status, layout::failure(self, &failure, is_cut_off)),
         };
+        let is_about_own = !self.api.is_remote || content.tab.is_about_all();
+        let freshness = match content.freshness {
+            Some(freshness) => freshness,
+            None if is_about_own => federation.own_freshness.with_age(content.age),
+            None => DataFreshness::of_page(self, &federation).await.with_age(content.age),
+        };
+        if !freshness.is_current() {
+            content = content.without_blocking();
+        } else if content.version.is_some() && content.version == self.known {
+            return StatusCode::NO_CONTENT.into_response();
+        }
+
         let version = content.version.as_deref().and_then(|version| HeaderValue::from_str(version).ok());
-        let own = self.own_api();
-        let (has_leader, reader) = tokio::join!(own.fetch_has_leader(), Reader::find(&own));
-        let provisional = if has_leader { Vec::new() } else { self.provisional_catalogs().await };
-        let context = LayoutContext { federation, has_leader, provisional, reader };
+        let reader = Reader::find(&self.own_api()).await;
+        let may_be_provisional = is_about_own && freshness == DataFreshness::NoLeader;
+        let provisional = if may_be_provisional { self.provisional_servers().await } else { Vec::new() };
+        let context = LayoutContext { federation, freshness, provisional, reader };
         let text = Bytes::from(layout::document(self, &content, &context).into_string());
         let mut response = compress(status.into_response(), text, &self.headers);
         let headers = response.headers_mut();

@@ -58,6 +58,10 @@ async fn search(
     datacenter: &DatacenterBody,
     search_term: &str,
 ) -> Result<SearchBody, ApiFailure> {
+    if datacenter.is_cut_off() {
+        return Err(ApiFailure::new(StatusCode::SERVICE_UNAVAILABLE, format!("it is {}", datacenter.state)));
+    }
+
     let api = request.api_in(&datacenter.name);
     let limit = (LINES_MAX + 1).to_string();
     let fetch = async {
@@ -158,7 +162,9 @@ fn service_line(request: &PageRequest, locations: &[(&str, &ServiceSummary)]) ->
         td { @if let Some(first) = locations.first() { a.row-link href=(link(first)) { (first.1.name) } } }
         td.fill { span.tags { @for location @ (datacenter, service) in locations {
             a.tag href=(link(location)) {
-                (StatusCounts::of(service).condition().sign()) (datacenter) " " (service.passing) "/" (service.instances())
+                @if service.instances() == 0 { (Condition::optional_sign(None)) (datacenter) } @else {
+                    (StatusCounts::of(service).condition().sign()) (datacenter) " " (service.passing) "/" (service.instances())
+                }
             }
         } } }
     }

@@ -91,7 +91,7 @@ fn tolerance(state: Option<&AutopilotState>, servers: usize) -> String {
         None => all,
         Some(0) if servers == 1 => format!("{all}; writes fail if it goes down"),
         Some(0) => format!("{all}; cannot tolerate a failure"),
-        Some(more) => format!("{all}; failure tolerance: {more}"),
+        Some(more) => format!("{all}; can tolerate the failure of {more}"),
     }
 }
 

@@ -14,9 +14,10 @@ use tribune_api::health::{HealthCheck, HealthEntry};
 
 use self::elsewhere::OtherDatacenters;
 use self::suspects::FailureSuspects;
-use crate::api::{ApiFailure, ApiTarget};
+use crate::api::{ApiFailure, ApiTarget, FOLLOW_WAIT};
 use crate::components::{Condition, Pages, counted, pairs, tag_list};
-use crate::federation::{self, FederationState, REFRESH_WAIT};
+use crate::federation::{self, FederationState};
+use crate::freshness::DataFreshness;
 use crate::health::{FailingSince, HealthCheckExt, HealthEntryExt, cause_line, count_instances, group_causes};
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
@@ -36,18 +37,21 @@ pub(crate) async fn show(request: PageRequest) -> Response {
 async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let name = request.name();
     let path = ApiTarget::new("/v1/health/service").segment(name);
-    let response = request.api.follow::<Vec<HealthEntry>>(path, request.known.as_deref(), REFRESH_WAIT).await?;
+    let response = request.api.follow::<Vec<HealthEntry>>(path, request.known.as_deref(), FOLLOW_WAIT).await?;
     let request = &request.after_wait();
     let mut instances = response.value;
     instances.sort_by(|a, b| b.condition().cmp(&a.condition()).then_with(|| a.service.id.cmp(&b.service.id)));
 
-    let (since, federation) = tokio::join!(FailingSince::load(&request.api), FederationState::load(request));
+    let federation = FederationState::load(request).await;
+    let (since, freshness) =
+        tokio::join!(FailingSince::load(&request.api), DataFreshness::of_page(request, &federation));
+    let freshness = freshness.with_age(response.age);
     let failing = instances.iter().filter(|it| it.condition().is_failure()).filter_map(|it| it.worst_check(&since));
     let first_failure = failing.filter_map(|check| Some((since.of(check)?, check))).min_by_key(|(time, _)| *time);
     let (timeline, others, (discovery, is_discovery_late), clients, may_write) = tokio::join!(
         StateTimeline::of_service(request, &instances, first_failure.map(|(time, _)| time)),
         OtherDatacenters::load(request, &federation),
-        discovery::section(request, &instances),
+        discovery::section(request, &instances, freshness),
         clients::section(request, name),
         request.api.may_write("service", name),
     );
@@ -68,7 +72,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
 
     let body = html! {
         nav.path aria-label="Breadcrumb" { a rel="up" href=(request.link(&["services"])) { "Services" } }
-        (heading(request, &instances, &since, &others))
+        (heading(request, &instances, &since, &others, freshness))
         div.columns {
             div {
                 @if !instances.is_empty() { (instance_table(request, &instances[pages.range()], &since, may_write)) (pages.links(request)) }
@@ -81,7 +85,8 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     };
 
     let version = format!("{}/{}", response.index, federation::refresh_period());
-    Ok(Content::new(Tab::Services, name, body).following(version, response.age).polled_if(is_incomplete))
+    let content = Content::new(Tab::Services, name, body).rendered_for(freshness);
+    Ok(content.following(version, response.age).polled_if(is_incomplete))
 }
 
 fn heading(
@@ -89,14 +94,17 @@ fn heading(
     instances: &[HealthEntry],
     since: &FailingSince,
     others: &OtherDatacenters<'_>,
+    freshness: DataFreshness,
 ) -> Markup {
     let counts = count_instances(instances);
+    let is_current = freshness.is_current();
     let failing = instances.iter().filter(|it| it.condition().is_failure()).filter_map(|it| it.worst_check(since));
     html! {
         div.heading {
-            h1 { (Condition::optional_sign((counts.total() > 0).then(|| counts.condition()))) (request.name()) }
-            p.muted {
+            h1 { (Condition::optional_sign((is_current && counts.total() > 0).then(|| counts.condition()))) (request.name()) }
+            p.muted.present[is_current] {
                 @match (counts.passing, counts.total()) {
+                    (passing, all) if !is_current => { strong { "Health unknown." } " Last known: " (passing) " of " (all) " passing" },
                     (_, 0) => "No instances visible",
                     (_, all) if counts.condition() == Condition::Critical => { span.state.bad { "Down" } ": 0 of " (all) " passing" },
                     (passing, all) if all == passing => { (counted(all, "instance", "instances")) ", all passing" },
@@ -104,7 +112,7 @@ fn heading(
                 }
                 " in " (request.api.datacenter)
                 @if counts.maintenance > 0 { ", " (counts.maintenance) " in maintenance" }
-                @if counts.passing < counts.total().max(1) { (others.best_alternative(request)) }
+                @if !is_current || counts.passing < counts.total().max(1) { (others.best_alternative(request)) }
             }
             @for (cause, count) in group_causes(failing).iter().take(CAUSES_MAX) {
                 p.cause { span.times { (count) "×" } " " (cause_line(cause)) }
@@ -148,7 +156,8 @@ fn instance_table(request: &PageRequest, instances: &[HealthEntry], since: &Fail
 pub(crate) fn instance_state(request: &PageRequest, instance: &HealthEntry, since: &FailingSince) -> Markup {
     html! {
         @match instance.worst_check(since) {
-            None => span.muted { (counted(instance.checks.len(), "check passing", "checks passing")) },
+            None if instance.checks.is_empty() => span.muted { "No health checks" },
+            None => span.muted.present { (counted(instance.checks.len(), "check passing", "checks passing")) },
             Some(check) => {
                 (check.state(since, request.now))
                 @if check.service_id.is_empty() { " " span.muted { "(whole node)" } }

@@ -90,7 +90,7 @@ fn is_selected(service: &ServiceSummary, search_term: &str, status: &str) -> boo
     let has_status = match status {
         "" => true,
         "unhealthy" => condition_of(service).is_failure(),
-        status => condition_of(service).name() == status,
+        status => service.instances() > 0 && condition_of(service).name() == status,
     };
     has_status && (is_named(&service.name) || service.tags.iter().any(|tag| is_named(tag)))
 }

@@ -41,6 +41,9 @@ const FAULTS: &str = r#"
     return faults.join("\n");
 "#;
 
+/// A script that returns whether the first instance has a filled dot, which means that it is passing now.
+const HAS_FILLED_DOT: &str = "return getComputedStyle(document.querySelector('.instances .sign.ok')).fill !== 'none'";
+
 /// A datacenter as people have it: many services, an unhealthy one, keys.
 fn start() -> TestNode {
     let configuration = json!({"ui_config": {"enabled": true}});
@@ -66,7 +69,7 @@ fn address(node: &TestNode, path: &str) -> String {
 #[test]
 #[ignore = "needs a client; run .ci/docs"]
 fn every_page_is_readable_on_every_screen() {
-    let node = start();
+    let mut node = start();
     let browser = Browser::start(node.dir()).unwrap();
     let paths = [
         "",
@@ -90,6 +93,13 @@ fn every_page_is_readable_on_every_screen() {
     // The missing page is one of the logged errors.
     let console_errors = browser.console_errors().unwrap();
     assert!(console_errors.iter().all(|complaint| complaint.contains("/none ")), "{console_errors:?}");
+
+    browser.open(&address(&node, "/services/service-3")).unwrap();
+    assert_eq!(browser.run(HAS_FILLED_DOT).unwrap(), true);
+    node.kill().unwrap();
+    browser.wait_for_text("body.silent h1", "service-3").unwrap();
+    assert_eq!(browser.run(HAS_FILLED_DOT).unwrap(), false);
+    assert_eq!(browser.run(FAULTS).unwrap(), "");
 }
 
 /// Checks each page for the defects in [`FAULTS`] and for unnamed controls, on a phone and on a desktop.

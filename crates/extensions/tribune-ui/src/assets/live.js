@@ -116,8 +116,15 @@
     if (waiting && !event.target.closest("[data-key]")) show(waiting);
   });
 
-  // The server responds within 50 seconds.
+  // The server holds a request for 10 seconds. An overdue one keeps running, because pages are slow during an outage.
+  const ANSWER_OVERDUE = 20000;
   const ANSWER_TIMEOUT = 65000;
+
+  function markSilent() {
+    // A deferred update would remove the mark.
+    if (waiting) show(waiting, false);
+    body.classList.add("silent");
+  }
 
   // `signal` aborts the request before the timeout.
   async function load(version, signal, news) {
@@ -126,7 +133,10 @@
     // Browsers serialize identical cacheable requests, so without no-store a reload would wait for this one.
     const answer = await fetch(location.href, { headers, cache: "no-store", signal: AbortSignal.any(ends) });
     if (answer.status === 204) return true;
-    show(new DOMParser().parseFromString(await answer.text(), "text/html"), news);
+    const page = new DOMParser().parseFromString(await answer.text(), "text/html");
+    // A proxy in front of a dead agent responds with an error page of its own.
+    if (!page.body.dataset.now) throw new Error(`unexpected response with status ${answer.status}`);
+    show(page, news);
     return answer.ok;
   }
 
@@ -150,13 +160,16 @@
       if (version === undefined) await sleep(interval);
       while (document.hidden) await sleep(500);
       let isWell = false;
+      const overdue = setTimeout(markSilent, ANSWER_OVERDUE);
       try {
         isWell = await load(version, following.signal);
         body.classList.remove("silent");
       } catch (error) {
         // Aborted deliberately: the tab is hidden or a filter changed.
         if (error.name === "AbortError") continue;
-        body.classList.add("silent");
+        markSilent();
+      } finally {
+        clearTimeout(overdue);
       }
       // After a failure, request the current state instead of waiting for a change.
       if (!isWell) delete body.dataset.version;

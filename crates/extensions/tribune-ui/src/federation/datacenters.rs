@@ -6,7 +6,8 @@ use maud::{Markup, html};
 use tribune_api::federation::DatacenterBody;
 
 use super::{
-    CERTIFICATE_VALIDITY_MIN, DatacenterHealth, FederationState, certificate_end, is_primary, map, round_trip_text,
+    CERTIFICATE_VALIDITY_MIN, DatacenterHealth, FederationState, UNKNOWN_STATE, certificate_end, is_primary, map,
+    round_trip_text,
 };
 use crate::components::{Condition, counted, lasting, panel};
 use crate::duration_text::{duration_text, elapsed};
@@ -41,13 +42,15 @@ pub(crate) async fn show(request: PageRequest) -> Response {
 
 /// Renders the problems that the server has diagnosed, each with its remedy.
 pub(crate) fn problems(federation: &FederationState) -> Markup {
+    let unplanned = federation.unplanned_problems().len();
     html! {
         @if let Some(failure) = &federation.failure {
             p.notice { "The state of the links is unknown: " (failure.text) }
         }
-        @for problem in &federation.body.problems {
-            p.notice.warn {
-                (Condition::Warning.sign())
+        @for (position, problem) in federation.body.problems.iter().enumerate() {
+            @let condition = if position < unplanned { Condition::Warning } else { Condition::Maintenance };
+            p.notice.(condition.class()) {
+                (condition.sign())
                 // Commands are quoted in backticks.
                 @for (at, part) in problem.text.split('`').enumerate() { @if at % 2 == 1 { code { (part) } } @else { (part) } }
             }
@@ -82,15 +85,18 @@ fn line(request: &PageRequest, datacenter: &DatacenterHealth<'_>) -> Markup {
                 @if link.drained { " " span.tag { "drained" } }
             }
             td.one-piece {
-                @if let Some(age) = datacenter.cache_age() { span.muted { "cached " (duration_text(age)) " ago" } }
-                @else { (datacenter.summary()) }
+                (datacenter.summary())
+                @if let Some(age) = datacenter.cache_age() { div.muted.small { "cached " (duration_text(age)) " ago" } }
             }
             td.fill {
                 span.bad[link.is_cut_off()] { (link_state(link, request.now)) }
                 @if let Some(details) = details.filter(|it| !it.reason.is_empty()) { div.muted.small { (details.reason) } }
             }
             td.wide.number { (round_trip_text(link)) }
-            td.wide.number { @if link.servers_alive < link.servers { (link.servers_alive) " of " } (link.servers) }
+            td.wide.number {
+                @if link.servers_alive < link.servers { (link.servers_alive) " of " }
+                @if link.state == UNKNOWN_STATE { "?" } @else { (link.servers) }
+            }
             td.wide { @if let Some(details) = details { (details.version) } }
             td.wide.one-piece { @if let Some(end) = certificate_end(link) { (expiry(end, request.now)) } }
         }

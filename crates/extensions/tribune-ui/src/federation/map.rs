@@ -8,7 +8,9 @@ use std::f64::consts::TAU;
 use maud::{Markup, html};
 use tribune_api::federation::DatacenterBody;
 
-use super::{CERTIFICATE_VALIDITY_MIN, DatacenterHealth, certificate_end, is_primary, relay_of, round_trip_text};
+use super::{
+    CERTIFICATE_VALIDITY_MIN, DatacenterHealth, UNKNOWN_STATE, certificate_end, is_primary, relay_of, round_trip_text,
+};
 use crate::components::Condition;
 use crate::duration_text::{duration_text, elapsed};
 use crate::page_request::PageRequest;
@@ -44,7 +46,7 @@ pub(crate) fn render(request: &PageRequest, datacenters: &[DatacenterHealth<'_>]
         }
         ul.legend aria-hidden="true" {
             li.direct { "Direct" } li.relayed { "Relayed" } li.inbound { "Inbound only" } li.cut { "Link down" }
-            li.site { (Condition::Critical.sign()) "Service down" } li.site { span.unreached { "?" } "Unreachable" }
+            li.site { (Condition::Critical.sign()) "Service down" } li.site { span.unreached { "?" } "Health unknown" }
         }
     }
 }
@@ -85,6 +87,7 @@ fn edge(link: &DatacenterBody, from: MapPoint, to: MapPoint, is_labeled: bool) -
         _ if link.is_cut_off() => "cut",
         _ if relay_of(link).is_some() => "relayed",
         "inbound only" => "inbound",
+        UNKNOWN_STATE => "unknown",
         _ => "direct",
     };
     let along = |from: f64, to: f64| percent(from + (to - from) * 0.58);
@@ -113,8 +116,8 @@ fn marker(request: &PageRequest, datacenter: &DatacenterHealth<'_>, point: MapPo
             a href=(request.link_in(&link.name, &[])) {
                 title { (about) }
                 @if is_primary(link) { circle.primary-ring r="16" {} }
-                circle.(class).unreached[link.is_cut_off()] r="12" {}
-                @if link.is_cut_off() { text.name dy="4.5" aria-hidden="true" { "?" } }
+                circle.(class).unreached[condition.is_none()] r="12" {}
+                @if condition.is_none() { text.name dy="4.5" aria-hidden="true" { "?" } }
                 @if let Some(condition) = condition { (condition.sign_in_drawing()) }
                 text.name y=(first_line) { (link.name) @if is_primary(link) { tspan.muted { " primary" } } }
                 @for ((class, note), line) in notes.iter().zip(1..) { text.(class) y=(first_line + line * LINE_HEIGHT) { (note) } }

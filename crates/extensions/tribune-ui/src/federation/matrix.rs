@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use axum::response::Response;
 use maud::{Markup, html};
 
+use super::datacenters::link_state;
 use super::{DatacenterHealth, FederationState, map, relay_of, round_trip_text};
 use crate::components::{Condition, Pages, StatusCounts, choice, counted, filter_field, grouped, panel};
 use crate::duration_text::duration_text;
@@ -66,6 +67,7 @@ pub(crate) async fn show(request: PageRequest) -> Response {
     let body = html! {
         div.heading { h1 { "All services" } p.muted { "Passing and total instances in each datacenter" } }
         (totals(&all, &columns, federation.failure.is_none()))
+        (uncounted(&datacenters))
         div.columns[has_room] {
             div {
                 form.filters {
@@ -80,8 +82,8 @@ pub(crate) async fn show(request: PageRequest) -> Response {
             }
             @if has_room {
                 aside {
-                    (panel("Map", html! { a href=(request.link(&["datacenters"])) { "Details" } }, map::render(&request, &datacenters)))
                     (outages(&request, &all, &columns))
+                    (panel("Map", html! { a href=(request.link(&["datacenters"])) { "Details" } }, map::render(&request, &datacenters)))
                 }
             }
         }
@@ -136,6 +138,15 @@ fn totals(rows: &[MatrixRow<'_>], columns: &[MatrixColumn<'_>], has_link_status:
     }
 }
 
+/// Names the datacenters that the totals leave out, so that a zero is not mistaken for good health everywhere.
+fn uncounted(datacenters: &[DatacenterHealth<'_>]) -> Markup {
+    let describe = |it: &DatacenterHealth<'_>| it.unknown_reason().map(|reason| format!("{} ({reason})", it.link.name));
+    let names: Vec<_> = datacenters.iter().filter_map(describe).collect();
+    html! {
+        p.uncounted { @if !names.is_empty() { "Health unknown, and not counted above: " (names.join(", ")) } }
+    }
+}
+
 fn table(request: &PageRequest, columns: &[MatrixColumn<'_>], rows: &[&MatrixRow<'_>]) -> Markup {
     let is_compact = columns.len() > map::DETAILED_MAX;
     let mut link_bytes = 0;
@@ -176,13 +187,14 @@ fn column_heading(request: &PageRequest, column: &MatrixColumn<'_>) -> Markup {
     html! {
         th scope="col" {
             a href=(request.link_in(&link.name, &["services"])) { (link.name) }
-            small.bad[link.is_cut_off()] {
-                @if let Some(reason) = health.missing_reason() { (reason) }
-                @else if let Some(age) = health.cache_age() { (duration_text(age)) " old" }
+            small.bad[health.outage().is_some()] {
+                @if let Some(reason) = health.unknown_reason() { (reason) }
+                @else if link.drained { "drained" }
                 @else if link.is_local() { "local" }
                 @else if let Some(relay) = relay_of(link) { "via " (relay) }
                 @else { (round_trip_text(link)) }
             }
+            @if let Some(age) = health.cache_age() { small { (duration_text(age)) " old" } }
         }
     }
 }
@@ -193,8 +205,10 @@ fn cell(column: &MatrixColumn<'_>, counts: StatusCounts, link: Option<String>) -
     html! { td.(class) { @if let Some(link) = link { a href=(link) { (text) } } @else { (text) } } }
 }
 
-/// Lists the services that are down somewhere, each with the datacenters in which it is healthy.
+/// Lists the datacenters with an outage, and then the services that are down somewhere, each with the datacenters in
+/// which it is healthy.
 fn outages(request: &PageRequest, rows: &[MatrixRow<'_>], columns: &[MatrixColumn<'_>]) -> Markup {
+    let lost: Vec<_> = columns.iter().map(|column| column.health).filter(|it| it.outage().is_some()).collect();
     let down: Vec<_> = rows.iter().take_while(|row| row.condition() == Condition::Critical).collect();
     let datacenters_where = |row: &MatrixRow<'_>, is_selected: fn(StatusCounts) -> bool| {
         let names = row.current(columns).filter(|(_, counts)| is_selected(*counts)).map(|(name, _)| name.to_owned());
@@ -202,6 +216,7 @@ fn outages(request: &PageRequest, rows: &[MatrixRow<'_>], columns: &[MatrixColum
     };
 
     let list = html! {
+        @if !lost.is_empty() { ul.problems { @for datacenter in &lost { (lost_datacenter(request, datacenter)) } } }
         ul.problems { @for row in down.iter().take(PROBLEMS_MAX) {
             @let failed = datacenters_where(row, |it| it.condition() == Condition::Critical);
             @let healthy = datacenters_where(row, |it| it.passing > 0);
@@ -210,12 +225,26 @@ fn outages(request: &PageRequest, rows: &[MatrixRow<'_>], columns: &[MatrixColum
                 div {
                     a href=(request.link_in(&failed[0], &["services", row.name])) { strong { (row.name) } }
                     " is down in " (failed.join(", "))
-                    @if healthy.is_empty() { div.bad { "No healthy instance in a reachable datacenter" } }
+                    @if healthy.is_empty() { div.bad { "No healthy instance is known in any datacenter" } }
                     @else { div.muted { "Healthy in " (healthy.join(", ")) } }
                 }
             }
         } }
         @if down.len() > PROBLEMS_MAX { p.note { (down.len() - PROBLEMS_MAX) " more" } }
     };
-    html! { @if !down.is_empty() { (panel("Outages", html! {}, list)) } }
+    html! { @if !lost.is_empty() || !down.is_empty() { (panel("Outages", html! {}, list)) } }
+}
+
+fn lost_datacenter(request: &PageRequest, datacenter: &DatacenterHealth<'_>) -> Markup {
+    let link = datacenter.link;
+    html! {
+        li data-key={ "datacenter " (link.name) } {
+            (Condition::Critical.sign())
+            div {
+                a href=(request.link_in(&link.name, &[])) { strong { "Datacenter " (link.name) } }
+                @if link.is_cut_off() { " has been " (link_state(link, request.now)) } @else { ": " (datacenter.summary()) }
+                div.muted { "The health of its services is unknown" }
+            }
+        }
+    }
 }

@@ -1,4 +1,5 @@
-//! The headline of the overview: each current problem in a few words, worst first. Maintenance is not a problem.
+//! The headline of the overview: each current problem in a few words, worst first. Maintenance and drains are
+//! planned, so they are not problems.
 
 use maud::{Markup, html};
 use tribune_api::operator::AutopilotState;
@@ -9,6 +10,7 @@ use super::causes::{Causes, UnhealthyNode};
 use crate::api::ApiTarget;
 use crate::components::{Condition, StatusCounts, counted, grouped};
 use crate::federation::datacenters::link_state;
+use crate::freshness::DataFreshness;
 use crate::health::HealthCheckExt;
 use crate::page_request::PageRequest;
 
@@ -21,24 +23,56 @@ pub(super) async fn render(
     overview: &OverviewData<'_>,
     unhealthy: &[&ServiceSummary],
 ) -> Markup {
-    let mut problems = Vec::from_iter(failed_servers(request, &overview.causes).await);
-    problems.extend([Condition::Critical, Condition::Warning].into_iter().filter_map(|it| services_in(it, unhealthy)));
-    problems.extend(failed_nodes(&overview.causes));
+    let mut problems: Vec<HeadlineProblem> = Vec::new();
+    if overview.freshness.is_current() {
+        let servers = failed_servers(request, &overview.causes).await;
+        problems.extend(servers);
+        problems.extend(services_in(Condition::Critical, unhealthy));
+        problems.extend(services_in(Condition::Warning, unhealthy));
+        problems.extend(failed_nodes(&overview.causes));
+    } else {
+        // The notice above the headline gives the reason.
+        problems.push((Condition::Critical, html! { "The health of " (request.api.datacenter) " is unknown" }));
+    }
     problems.extend(of_federation(request, overview));
     problems.sort_by_key(|(condition, _)| std::cmp::Reverse(*condition));
-    let is_unknown = overview.services.iter().any(|service| service.instances() == 0);
+    let is_unknown = overview.services.is_empty() || overview.services.iter().any(|service| service.instances() == 0);
+    let remarks = remarks(request, overview);
+    // The token may not be allowed to read all services.
+    let healthy =
+        if overview.causes.planned.is_empty() { "All visible services are healthy" } else { "No service is failing" };
 
     html! {
-        @match &problems[..] {
-            [] if is_unknown => h1 { "The health of the services is unknown" },
-            [] if !overview.causes.planned.is_empty() => h1 { (Condition::Passing.sign()) "No service is failing" },
-            [] => h1 { (Condition::Passing.sign()) "All services are healthy" },
-            [(condition, label), others @ ..] => {
-                h1 { (condition.sign()) span { (label) } }
-                @if !others.is_empty() { ul.also { @for (condition, label) in others { li { (condition.sign()) span { (label) } } } } }
-            },
+        @match problems.first() {
+            None if is_unknown => h1 { "The health of the services is unknown" },
+            None => h1 { (Condition::Passing.sign()) span.present { (healthy) } },
+            Some((condition, label)) => h1 { (condition.sign()) span { (label) } },
+        }
+        @if problems.len() > 1 || !remarks.is_empty() {
+            ul.also {
+                @for (condition, label) in problems.iter().skip(1) { li { (condition.sign()) span { (label) } } }
+                @for remark in &remarks { li { (remark) } }
+            }
         }
     }
+}
+
+/// Returns what qualifies the headline without being a failure: drains, and datacenters that the user may not read.
+fn remarks(request: &PageRequest, overview: &OverviewData<'_>) -> Vec<Markup> {
+    let mut remarks = Vec::new();
+    let members = overview.signals.federation.members();
+    let drained: Vec<_> = members.filter(|it| it.drained).map(|it| it.name.as_str()).collect();
+    if !drained.is_empty() {
+        remarks.push(html! { (Condition::Maintenance.sign()) (drained.join(", ")) " drained for maintenance" });
+    }
+
+    let others = overview.datacenters.iter().filter(|it| it.link.name != request.api.datacenter);
+    let hidden = others.filter(|it| !it.is_current() && !it.is_loading() && it.outage().is_none());
+    let hidden: Vec<_> = hidden.map(|it| it.link.name.as_str()).collect();
+    if !hidden.is_empty() {
+        remarks.push(html! { (Condition::optional_sign(None)) "No access to the health of " (hidden.join(", ")) });
+    }
+    remarks
 }
 
 fn is_failed_server(node: &UnhealthyNode) -> bool {
@@ -89,26 +123,28 @@ fn failed_nodes(causes: &Causes) -> Option<HeadlineProblem> {
 fn of_federation(request: &PageRequest, overview: &OverviewData<'_>) -> Vec<HeadlineProblem> {
     let federation = &overview.signals.federation;
     let mut problems = Vec::new();
-    if !overview.signals.has_leader {
+    if request.api.is_remote && federation.own_freshness == DataFreshness::NoLeader {
         problems.push((Condition::Critical, html! { (request.site.config.datacenter) " has no leader" }));
     }
 
     let cut_off: Vec<_> = federation.members().filter(|it| it.is_cut_off()).collect();
-    let drained: Vec<_> = federation.members().filter(|it| it.drained).map(|it| it.name.as_str()).collect();
-    if !drained.is_empty() {
-        problems.push((Condition::Maintenance, html! { (drained.join(", ")) " drained for maintenance" }));
-    }
     let links = match cut_off[..] {
-        // Each drain comes with one warning.
-        [] if federation.body.problems.len() <= drained.len() => None,
+        [] if federation.unplanned_problems().is_empty() => None,
         [] => Some(html! { "The federation needs attention" }),
         [one] => Some(html! { (one.name) " " (link_state(one, request.now)) }),
         _ => Some(html! { (cut_off.len()) " datacenters cannot be reached" }),
     };
     problems.extend(links.map(|label| (Condition::Warning, label)));
 
-    let others = overview.datacenters.iter().filter(|it| it.link.name != request.api.datacenter && it.is_current());
-    let outages: usize = others.map(|it| it.count(Condition::Critical)).sum();
+    // Services are expected to stop in a drained datacenter.
+    let others = overview.datacenters.iter().filter(|it| it.link.name != request.api.datacenter && !it.link.drained);
+    let unknown = others.clone().filter(|it| it.outage().is_some() && !it.link.is_cut_off() && !it.link.is_local());
+    let unknown: Vec<_> = unknown.map(|it| it.link.name.as_str()).collect();
+    if !unknown.is_empty() {
+        problems.push((Condition::Warning, html! { "No current data from " (unknown.join(", ")) }));
+    }
+
+    let outages: usize = others.filter(|it| it.is_current()).map(|it| it.count(Condition::Critical)).sum();
     if outages > 0 {
         let label = counted(outages, "outage", "outages");
         problems.push((

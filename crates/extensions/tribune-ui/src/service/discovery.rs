@@ -10,6 +10,7 @@ use tribune_api::query_parameters::PercentEncoded;
 
 use crate::api::{ApiFailure, ApiTarget};
 use crate::components::{Condition, copyable, counted, panel, shell_word};
+use crate::freshness::DataFreshness;
 use crate::health::HealthEntryExt;
 use crate::page_request::PageRequest;
 
@@ -26,14 +27,29 @@ struct FailoverGroup {
 }
 
 /// Renders the section. Also returns whether the failover target is still being looked up.
-pub(super) async fn section(request: &PageRequest, instances: &[HealthEntry]) -> (Markup, bool) {
+pub(super) async fn section(
+    request: &PageRequest,
+    instances: &[HealthEntry],
+    freshness: DataFreshness,
+) -> (Markup, bool) {
+    if freshness == DataFreshness::NoServers {
+        let text = "Until it reaches a server, this agent can only repeat its earlier answers. Other lookups fail.";
+        return (panel("Discovery", html! {}, html! { p.note { (text) } }), false);
+    }
+
     let failover = search_failover_group(request).await;
     let is_late = failover.as_ref().is_some_and(|(_, found)| found.as_ref().is_err_and(ApiFailure::is_late));
-    let (dns_name, curl) = commands(request);
+    let (dns_name, curl) = commands(request, freshness);
     let passing = instances.iter().filter(|instance| instance.condition() == Condition::Passing).count();
 
     let body = html! {
         div.padded {
+            @if !freshness.is_current() {
+                p.notice {
+                    "These lookups return the last known instances, which may be down. Over HTTP, use " code { "stale" }
+                    ": a read that needs the leader of " (request.api.datacenter) " fails with status 500."
+                }
+            }
             (copyable(&dns_name))
             @match &failover {
                 None => pre.answer { (dns_lines(request, instances)) },
@@ -48,7 +64,7 @@ pub(super) async fn section(request: &PageRequest, instances: &[HealthEntry]) ->
                 },
             }
             (copyable(&curl))
-            pre.answer { (counted(passing, "instance", "instances")) }
+            pre.answer { (counted(passing, "instance", "instances")) @if !freshness.is_current() { " (last known)" } }
         }
     };
     (panel("Discovery", html! {}, body), is_late)
@@ -67,7 +83,7 @@ async fn search_failover_group(request: &PageRequest) -> Option<(String, Result<
 }
 
 /// Returns the `dig` and `curl` commands that look the service up at this agent.
-fn commands(request: &PageRequest) -> (String, String) {
+fn commands(request: &PageRequest, freshness: DataFreshness) -> (String, String) {
     let config = &request.site.config;
     let name = request.name();
     let datacenter = &request.api.datacenter;
@@ -76,8 +92,11 @@ fn commands(request: &PageRequest) -> (String, String) {
     let server = config.dns_port.map(|port| format!("{} -p {port} ", shell_word(&format!("@{host}"))));
     let dns_name = shell_word(&format!("{name}.service.{datacenter_label}{}", config.dns_domain));
     let parameter = if request.api.is_remote { format!("&dc={}", PercentEncoded(datacenter)) } else { String::new() };
-    let address = format!("{}/v1/health/service/{}?passing{parameter}", request.host(), PercentEncoded(name));
-    (format!("dig {}{dns_name} SRV", server.unwrap_or_default()), format!("curl {}", shell_word(&address)))
+    let stale = if freshness.is_current() { "" } else { "&stale" };
+    // Without a token, the request would return only what the anonymous token may read.
+    let token = if request.api.token.is_some() { r#"-H "X-Consul-Token: $CONSUL_HTTP_TOKEN" "# } else { "" };
+    let address = format!("{}/v1/health/service/{}?passing{parameter}{stale}", request.host(), PercentEncoded(name));
+    (format!("dig {}{dns_name} SRV", server.unwrap_or_default()), format!("curl {token}{}", shell_word(&address)))
 }
 
 fn dns_lines(request: &PageRequest, instances: &[HealthEntry]) -> String {

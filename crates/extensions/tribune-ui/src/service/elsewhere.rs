@@ -46,7 +46,7 @@ impl<'a> OtherDatacenters<'a> {
 
     pub(super) fn section(&self, request: &PageRequest) -> Markup {
         let table = html! {
-            table.list {
+            table.list.elsewhere {
                 thead { tr { th { "Datacenter" } th { "Passing" } th.number { "Round trip" } } }
                 tbody { @for (datacenter, counts) in &self.0 { (line(request, datacenter, *counts)) } }
             }
@@ -65,13 +65,14 @@ fn line(request: &PageRequest, datacenter: &DatacenterHealth<'_>, counts: Option
             td.name { (Condition::optional_sign(condition)) a href=(request.link_elsewhere(&link.name)) { (link.name) } }
             td.one-piece {
                 @match (counts, datacenter.cache_age()) {
+                    (Some(counts), None) if condition.is_none() => span.muted { "last known: " (counts.passing) " of " (counts.total()) },
                     (Some(counts), None) => { (counts.bar()) (counts.passing) " of " (counts.total()) },
                     (Some(counts), Some(age)) => span.muted { (counts.passing) " of " (counts.total()) ", " (duration_text(age)) " ago" },
-                    (None, _) => span.muted { (datacenter.missing_reason().filter(|_| !link.is_cut_off()).unwrap_or("unknown")) },
+                    (None, _) => span.muted { (datacenter.unknown_reason().filter(|_| datacenter.outage().is_none()).unwrap_or("unknown")) },
                 }
             }
             td.number {
-                @if link.is_cut_off() { span.bad { (link.state) } } @else if link.is_local() { "local" } @else { (round_trip_text(link)) }
+                @if let Some(outage) = datacenter.outage() { span.bad { (outage) } } @else if link.is_local() { "local" } @else { (round_trip_text(link)) }
             }
         }
     }

@@ -4,6 +4,7 @@
 
 mod accuracy;
 mod failures;
+mod outages;
 
 use std::sync::{Arc, Mutex};
 
@@ -20,7 +21,8 @@ use tribune_ui::Config;
 /// Breaks out of text, attributes, scripts and addresses where something forgets to escape it.
 const HOSTILE: &str = r#""'><script>alert(1)</script><img src=x onerror=alert(1)> javascript:alert(1)"#;
 
-/// The agent's responses by path prefix; other paths get 404.
+/// The agent's responses by path prefix; other paths get 404. A number stands for an empty response with that status,
+/// and `{"Age": SECONDS, "Body": BODY}` for a cached one.
 type StubResponses = &'static [(&'static str, fn() -> Value)];
 
 /// The requests that pages sent: method, path, token and body.
@@ -48,8 +50,7 @@ impl Site {
             let body = String::from_utf8(request.body().to_vec()).unwrap();
             let found = responses.iter().find(|(begins, _)| path.starts_with(begins));
             notes.lock().unwrap().push((method, path, token, body));
-            let (status, body) = found.map_or((404, String::new()), |(_, respond)| (200, respond().to_string()));
-            let response = Response::builder().status(status).header("x-consul-index", "7").body(body.into()).unwrap();
+            let response = stub_response(&found.map_or(json!(404), |(_, respond)| respond()));
             // Nothing ever happens, and the datacenter `silent` never responds.
             let query = request.uri().query().unwrap_or_default();
             let is_waiting = query.contains("&wait=") && query.contains("=quiet") || query.ends_with("dc=silent");
@@ -82,6 +83,17 @@ impl Site {
 
     fn has_requested(&self, prefix: &str) -> bool {
         self.requests.lock().unwrap().iter().any(|(method, path, ..)| format!("{method} {path}").starts_with(prefix))
+    }
+}
+
+fn stub_response(value: &Value) -> Response<Bytes> {
+    let response = Response::builder().header("x-consul-index", "7");
+    if let Some(status) = value.as_u64() {
+        return response.status(u16::try_from(status).unwrap()).body(Bytes::new()).unwrap();
+    }
+    match value["Age"].as_u64() {
+        Some(age) => response.header("age", age).body(Bytes::from(value["Body"].to_string())).unwrap(),
+        None => response.body(Bytes::from(value.to_string())).unwrap(),
     }
 }
 

@@ -8,7 +8,7 @@ use tribune_integration::{
     Backend, Browser, Federation, FederationSettings, Member, Request, Response, TestNode, eventually,
 };
 
-use super::assert_readable;
+use super::{HAS_FILLED_DOT, assert_readable};
 use crate::LIMIT;
 
 const MANAGEMENT: &str = "11111111-eeee-4000-8000-000000000001";
@@ -307,11 +307,21 @@ impl Console {
         self.open("dc1/federation");
         self.sees(".totals", "Datacenters reachable 1of 2");
         self.sees(".matrix td.unknown", "2/2");
+        self.sees("aside", "Datacenter dc2 has been unreachable for");
         for page in ["dc2", "dc2/services", "dc2/services/web"] {
             self.open(page);
             let text = self.sees(".notice", "dc2 has been unreachable for");
             assert!(text.contains("Showing cached data from"), "{page}: {}", self.browser.text("main").unwrap());
         }
+        self.sees(".heading", "Health unknown. Last known: 2 of 2 passing in dc2");
+        assert_eq!(self.browser.run(HAS_FILLED_DOT).unwrap(), false);
+        let lookup = "/v1/health/service/web?passing&dc=dc2&stale";
+        self.sees("aside", lookup);
+        eventually("the suggested request works", LIMIT, || {
+            Ok(self.send(MANAGEMENT, "GET", lookup, "").text().contains("web-9"))
+        })
+        .unwrap();
+
         self.federation.dc(1).resume(0).unwrap();
         eventually("the page recovers", LIMIT, || Ok(!self.browser.text("main")?.contains("has been unreachable")))
             .unwrap();

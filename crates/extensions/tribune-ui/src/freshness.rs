@@ -1,0 +1,107 @@
+//! Whether the data of a datacenter shows its present state, and the notice on every page for which it does not.
+//!
+//! Pages use stale and cached reads, so that they load during an outage. Those succeed with the last known state, which
+//! is usually healthy. The layout therefore marks such a page, and the stylesheet removes its green.
+
+use std::time::Duration;
+
+use maud::{Markup, html};
+use tribune_api::federation::DatacenterBody;
+
+use crate::api::{ApiSession, ApiTarget, CURRENT_AGE_MAX};
+use crate::components::{Condition, lasting};
+use crate::duration_text::duration_text;
+use crate::federation::FederationState;
+use crate::layout::{Content, LayoutContext, Tab};
+use crate::page_request::PageRequest;
+
+/// The time that another datacenter has to name its leader. After that, the age of its data decides.
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// Whether data is current, or else why not.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DataFreshness {
+    Current,
+    /// The datacenter responds, but cannot commit the results of health checks.
+    NoLeader,
+    /// The datacenter does not respond, so the data comes from a cache.
+    Cached,
+    /// This client agent reaches none of its servers, and therefore no datacenter at all.
+    NoServers,
+}
+
+impl DataFreshness {
+    /// Assesses the agent's own datacenter.
+    pub(crate) async fn of_own(own: &ApiSession) -> Self {
+        match own.get::<String>(ApiTarget::new("/v1/status/leader")).await {
+            Ok(leader) if leader.value.is_empty() => Self::NoLeader,
+            Err(failure) if failure.status.is_server_error() => Self::NoServers,
+            // A refusal concerns the user, and the page's own requests report it.
+            _ => Self::Current,
+        }
+    }
+
+    /// Assesses the datacenter of a page.
+    pub(crate) async fn of_page(request: &PageRequest, federation: &FederationState) -> Self {
+        // The page's own session stops waiting once it gets old data, which is also what a lost leader causes.
+        let api = request.api_in(&request.api.datacenter);
+        if !api.is_remote || federation.own_freshness == Self::NoServers {
+            return federation.own_freshness;
+        }
+        if federation.datacenter(&api.datacenter).is_some_and(DatacenterBody::is_cut_off) {
+            return Self::Cached;
+        }
+        match api.within(LEADER_WAIT_MAX, api.get::<String>(ApiTarget::new("/v1/status/leader"))).await {
+            Ok(leader) if leader.value.is_empty() => Self::NoLeader,
+            _ => Self::Current,
+        }
+    }
+
+    /// Takes the age of a response into account.
+    pub(crate) fn with_age(self, age: Option<Duration>) -> Self {
+        if self.is_current() && age > Some(CURRENT_AGE_MAX) { Self::Cached } else { self }
+    }
+
+    pub(crate) fn is_current(self) -> bool {
+        self == Self::Current
+    }
+}
+
+/// Says why a page may not show the present state. Renders nothing if it does.
+pub(crate) fn notice(request: &PageRequest, content: &Content, context: &LayoutContext) -> Markup {
+    let name = if content.tab.is_about_all() { &request.site.config.datacenter } else { &request.api.datacenter };
+    let cut_off = context.federation.datacenter(name).filter(|it| it.is_cut_off());
+    let cause = match context.freshness {
+        DataFreshness::Current => return html! {},
+        DataFreshness::NoServers => html! {
+            strong { "This agent cannot reach the servers of " (request.site.config.datacenter) ". " }
+        },
+        DataFreshness::Cached => html! {
+            strong {
+                (name) " "
+                @match cut_off.and_then(|it| Some((it, it.since.parse().ok()?))) {
+                    Some((it, since)) => { "has been " (it.state) " for " (lasting(since, request.now)) ". " },
+                    None => "is not responding. ",
+                }
+            }
+        },
+        DataFreshness::NoLeader => html! {
+            strong { (name) " has no leader. " }
+            "Writes fail until a majority of its servers can reach each other. "
+            @if !context.provisional.is_empty() {
+                "Until then, agents report to a provisional catalog on " (context.provisional.join(", "))
+                ", which keeps DNS working but may be incomplete. "
+            }
+        },
+    };
+    let shows_health = matches!(content.tab, Tab::Overview | Tab::Services | Tab::Nodes | Tab::Servers);
+
+    html! {
+        p.notice.bad role="status" {
+            (Condition::Critical.sign())
+            (cause)
+            @if let Some(age) = content.age { "Showing cached data from " (duration_text(age)) " ago. " }
+            @if shows_health { "Statuses are the last known ones, so passing is shown in gray." }
+        }
+    }
+}
