@@ -194,7 +194,9 @@ impl LeaderLoop {
             let withheld = unsynced.withhold(&mut members, &lags, state.view(&self.authority), elected.elapsed());
             match withheld {
                 Ok(commands) => self.propose_commands(term, commands).await,
-                Err(error) => warn!(%error, "failed to take the instances of stalled agents out of service"),
+                Err(error) => {
+                    warn!(%error, "failed to take instances out of service whose agents cannot deliver check results")
+                }
             }
             self.propose_commands(term, self.apply_guard(&guard, &mut members, &state)).await;
 

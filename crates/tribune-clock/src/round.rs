@@ -39,7 +39,10 @@ impl ClockRound {
         match (before, agreement.time()) {
             (None, None) => return,
             (None, Some(_)) => debug!(voters, responses = self.readings.len(), "agreed on the time"),
-            (Some(_), None) => warn!("no reachable server's clock shows the agreed time: synchronize the clocks"),
+            (Some(_), None) => warn!(
+                "the system clocks of all reachable servers differ from the time that the servers agreed on earlier: \
+                 check NTP on each server"
+            ),
             (Some(_), Some(_)) => {}
         }
         set_agreed_at_origin(agreement.time());

@@ -242,7 +242,7 @@ impl CatalogMirror {
                     self.0.watchers.wake(MirrorChange::Datacenter(datacenter.clone()));
                 }
                 MirrorAction::ReportMismatch => {
-                    warn!(%datacenter, "cached remote services differ from their source; starting over");
+                    warn!(%datacenter, "cached remote services differ from their source; fetching them again");
                     metrics::counter!("tribune.stream.mismatches").increment(1);
                 }
                 MirrorAction::ReportOversized => {

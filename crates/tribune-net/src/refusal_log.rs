@@ -47,7 +47,7 @@ pub(crate) fn report_excess(client: IpAddr, identity: Option<&PeerIdentity>, act
     let host = identity.and_then(|peer| peer.host.as_ref()).map(|host| host.as_str());
     let admitted = LOG.0.lock().admit(client, Instant::now());
     match admitted {
-        Some(left_out) => warn!(%client, datacenter, host, action, left_out, "a caller exceeded its budget"),
-        None => debug!(%client, datacenter, host, action, "a caller exceeded its budget"),
+        Some(left_out) => warn!(%client, datacenter, host, action, left_out, "a caller exceeded its resource limits"),
+        None => debug!(%client, datacenter, host, action, "a caller exceeded its resource limits"),
     }
 }

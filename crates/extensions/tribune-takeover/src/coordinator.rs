@@ -221,7 +221,10 @@ impl TakeoverCoordinator {
         if state.is_consul_in_charge() && !state.is_paused && !state.is_idle {
             sleep(DNS_GRACE).await;
             if let Err(error) = self.commit(term, state.idle()).await {
-                warn!(error, "failed to record that Tribune's copy is idle; retrying");
+                warn!(
+                    error,
+                    "failed to stop serving Tribune's copy of the catalog now that Consul is in charge; retrying"
+                );
             }
         }
     }

@@ -94,8 +94,8 @@ impl DatacenterBackup {
         let (header, encrypted) = checked.split_at_mut_checked(HEADER_BYTES).context(DAMAGED)?;
         let nonce = Nonce::try_assume_unique_for_key(&header[FORMAT_LINE.len()..]).ok().context(DAMAGED)?;
         let plain = derive_key(secret)?.open_in_place(nonce, Aad::empty(), encrypted).ok().context(
-            "the secret is wrong, unless the backup was forged; use the one that `tribune backup secret` printed in \
-             that datacenter at the time of the backup",
+            "the secret is wrong, or the backup was tampered with; use the secret that `tribune backup secret` printed \
+             in that datacenter at the time of the backup",
         )?;
         let newline = plain.iter().position(|byte| *byte == b'\n').context(DAMAGED)?;
         let manifest = serde_json::from_slice(&plain[..newline]).context(DAMAGED)?;

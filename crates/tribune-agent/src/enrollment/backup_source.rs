@@ -46,7 +46,11 @@ impl BackupSource {
     pub fn open(data_dir: &Path, node_id: &str) -> anyhow::Result<Self> {
         let secret = BackupSecret::read(data_dir)?;
         let stored_id = std::fs::read_to_string(data_dir.join(NODE_ID_FILE))?;
-        ensure!(stored_id.trim() == node_id, "the agent is on another host; run this there, without an address");
+        ensure!(
+            stored_id.trim() == node_id,
+            "the agent is on another host; a backup includes the CA key from the server's disk, so run this on the \
+             server, without -http-addr or CONSUL_HTTP_ADDR"
+        );
         Ok(Self { data_dir: data_dir.to_owned(), secret })
     }
 

@@ -115,7 +115,8 @@ impl HostSetup {
                 ensure!(
                     force || knows_ca_of(&current, code)?,
                     "the invitation belongs to another datacenter than the one that this host has joined, because its \
-                     CA differs. If {} was rebuilt, add -force. Do the same if this host has missed a CA rotation",
+                     CA differs. If {} was rebuilt, or this host has missed a CA rotation, add -force to trust the \
+                     invitation's CA",
                     code.datacenter
                 );
             }
@@ -262,8 +263,8 @@ impl HostSetup {
             current.acl.enabled && (current.primary_datacenter != *name || self.follows_other_primary),
             "{name} is its own primary datacenter. If {0} was promoted in its place, first run `sudo tribune \
              federation primary -force {0}` on a server of {name}, and keep this one running. If {name} is new, undo \
-             `tribune init` with `{reset} -force`, and run only this command. Otherwise enable ACLs, set \
-             primary_datacenter = \"{0}\" on its servers, and restart them",
+             `tribune init` with `{reset} -force`, and repeat this join: a datacenter that joins needs no init. \
+             Otherwise enable ACLs, set primary_datacenter = \"{0}\" on its servers, and restart them",
             code.datacenter
         );
 
@@ -351,7 +352,10 @@ impl HostSetup {
         let sources = ConfigSources { base: Some(config.to_hcl()), text_only: true, ..self.sources.clone() };
         let (settings, _) = Settings::read(&sources)?;
         if let Some(key) = overridden_key(&config, &settings) {
-            bail!("the existing configuration sets {key}, which must have the generated value: remove that key");
+            bail!(
+                "the existing configuration sets {key}, which would override the value that `init` or `join` \
+                 generates: remove that key"
+            );
         }
 
         let files = self.files(&settings)?;

@@ -105,7 +105,11 @@ impl InstalledHost {
     /// Removes nothing while an agent runs, or without `force` if the host [may be needed](Self::may_be_needed).
     pub fn erase(&self, force: bool) -> anyhow::Result<Vec<PathBuf>> {
         let _lock = lock_if_used(&self.data_dir).context("nothing was removed; stop the agent and run this again")?;
-        ensure!(force || !self.may_be_needed(), "this server has rejoined meanwhile; start it, and run this again");
+        ensure!(
+            force || !self.may_be_needed(),
+            "this server has rejoined its datacenter since it left, so nothing was removed; start it, and run this \
+             again"
+        );
         remove_entries(&self.data_dir, DATA_ENTRIES)?;
         if let Some(dir) = &self.config_dir {
             remove_entries(dir, CONFIG_ENTRIES)?;

@@ -259,12 +259,13 @@ impl Redeemer<'_> {
     fn unreachable(&self, reason: String) -> RedemptionError {
         let advice = match self.code.role {
             InvitedRole::Datacenter { .. } => {
-                "Check that this host reaches their WAN port, which is open to it only while their datacenter has an \
-                 invitation that has not expired, and run this again"
+                "Check that this host reaches their WAN port (8302/TCP by default), and run this again. That port \
+                 accepts a new datacenter only while an unexpired invitation exists: see `sudo tribune invite list` on \
+                 one of those servers"
             }
             InvitedRole::Client | InvitedRole::Server => {
-                "Check that this host reaches their port, and run this again. If the address is wrong, repeat `init` \
-                 or `join` on that server with -advertise, and create a new invitation"
+                "Check that this host reaches the server port (8300/TCP by default), and run this again. If the \
+                 address is wrong, repeat `init` or `join` on that server with -advertise, and create a new invitation"
             }
         };
         let mut reason: String = reason.chars().filter(|c| !c.is_control()).take(REASON_CHARS_MAX).collect();

@@ -69,7 +69,8 @@ impl AclDuties {
     async fn run_as(&self, role: RaftRole, primary: DatacenterName) {
         let configured = &self.config.configured_primary;
         if primary != *configured {
-            warn!(%primary, %configured, "a promotion overrides primary_datacenter: update the configuration");
+            warn!(%primary, %configured, "the primary was changed with `tribune federation primary`, which overrides \
+                                          primary_datacenter: update the configuration");
         }
         let RaftRole::Leader { term } = role else { return };
         if primary == self.config.own {

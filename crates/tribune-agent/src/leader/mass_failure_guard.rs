@@ -110,7 +110,9 @@ fn report(was_engaged: bool, is_engaged: bool, failed: usize, members: usize) {
         (false, true) => {
             warn!(
                 failed,
-                members, "mass-failure guard engaged: services with no other instance keep their failed ones"
+                members,
+                "mass-failure guard engaged: most members failed at once, so failed instances stay in DNS for services \
+                 that have no healthy one; check the network"
             );
         }
         (true, false) => info!("mass-failure guard released"),

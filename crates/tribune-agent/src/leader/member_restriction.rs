@@ -55,8 +55,8 @@ impl MemberRestriction {
             if self.warnings.admit((), now).is_some() {
                 warn!(
                     member = %name, %address,
-                    "a member differs from the catalog in its address or node id, which gossip cannot change; if the \
-                     agent is yours, give it an agent token with node:write"
+                    "a member announces another address or node id than the catalog has, and changing those needs an \
+                     ACL token; if the agent is yours, give it an agent token with node:write"
                 );
             }
 

@@ -207,7 +207,8 @@ fn bind_gossip(address: SocketAddr) -> anyhow::Result<GossipSockets> {
 fn bind_metrics(address: SocketAddr, requests: &Handle) -> anyhow::Result<Listener> {
     let _for_requests = requests.enter();
     let listener = listen_tcp("metrics", "ports.metrics", address, false).or_else(|error| {
-        warn!(%error, "serving metrics on a free port instead, which a firewall may block");
+        warn!(%error, "failed to listen on ports.metrics; serving metrics on a free port instead, which a firewall may \
+                       block");
         listen_tcp("metrics", "ports.metrics", SocketAddr::new(address.ip(), 0), false)
     })?;
     Ok(listener.into())

@@ -149,7 +149,7 @@ impl RunningNode {
             debug!(%node, "released the name of a host");
             return Ok(());
         };
-        warn!(%node, %error, "a name may still be taken after the leave; `tribune expel` frees it");
+        warn!(%node, %error, "the node name of a host that has left may still be reserved; `tribune expel` frees it");
 
         // Without the built-in CA, a client agent cannot tell whether any host is enrolled.
         let is_client = matches!(self.parts.role, RunningRole::Client(_));
@@ -157,8 +157,8 @@ impl RunningNode {
             return Ok(());
         }
         Err(format!(
-            "{node} has left, but may still have its name and its token ({error}). Once there is a leader, run \
-             `tribune expel -keep-invitation {node}`"
+            "{node} has left, but its name may still be reserved and its token valid ({error}). Once there is a \
+             leader, run `tribune expel -keep-invitation {node}`"
         ))
     }
 }

@@ -94,7 +94,11 @@ impl CaRotation<'_> {
         self.copy_latest(&reports).await?;
         let state = self.server.replica.confirmed_state().await?;
         let is_expelled = state.acl().is_expelled_server(self.server.own_info.name.as_str());
-        ensure!(!is_expelled, "the leader has been expelled, and must not know the new key; stop it");
+        ensure!(
+            !is_expelled,
+            "the leader has been expelled, and must not learn the new CA key; stop its agent, so that another server \
+             becomes the leader"
+        );
         let servers = state.acl().hosts().filter(|host| host.is_server).map(|host| host.id.clone()).collect();
         let holders = KeyHolders { servers, last_expulsion: state.acl().last_server_expulsion() };
 

@@ -215,8 +215,8 @@ fn describe_dangling_groups(status: &FederationStatus, disclosure: FederationDis
     let first = status.dangling_groups.first()?;
     let names = list_distinct(status.dangling_groups.iter().map(|name| name.as_str()));
     let next = format!(
-        "Join them, correct its members (`tribune config read -kind=sameness-group -name={first}`), or run `tribune \
-         config delete -kind=sameness-group -name={first}`."
+        "Add those datacenters to the federation, correct the group's members (`tribune config read \
+         -kind=sameness-group -name={first}`), or run `tribune config delete -kind=sameness-group -name={first}`."
     );
     Some(explain("A sameness group names only unknown datacenters, so it cannot fail over", &names, &next, disclosure))
 }
@@ -245,8 +245,9 @@ fn describe_cache(datacenter: &DatacenterName, problem: CacheProblem) -> String 
              services. Check that ACL replication works here."
         ),
         CacheProblem::AclsUnknown => format!(
-            "Datacenter {datacenter} has ACL changes that this one lacks and that it cannot send, so most tokens \
-             cannot look up its services. Restore ACL replication here."
+            "Datacenter {datacenter} has ACL changes that this one lacks. This datacenter cannot tell which \
+             permissions were revoked, so most tokens cannot look up the services of {datacenter}. Restore ACL \
+             replication here."
         ),
         CacheProblem::Unsaved => format!(
             "This server cannot save the cached services of datacenter {datacenter}, so a restart during a partition \

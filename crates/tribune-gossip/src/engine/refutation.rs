@@ -61,7 +61,8 @@ impl GossipEngine {
             info!(generation, more, "raising this agent's generation because other members know a later one");
         }
         if let Err(error) = self.foca.change_identity(renewed, &mut self.runtime) {
-            warn!(%error, "failed to raise this agent's generation");
+            warn!(%error, "failed to replace an outdated gossip record of this agent; other members may not see it as \
+                           alive");
         }
 
         self.member_list.note_rejoin(renewed, now);

@@ -158,7 +158,8 @@ async fn change_drain(
 
     context.change_federation(FederationChange::Drain { datacenter: datacenter.clone(), is_drained }).await?;
     if context.dc.replica.confirmed_state().await?.federation().is_drained(&datacenter) != is_drained {
-        return Err(ApiError::new(409, "another change overrides this one: check `tribune federation`").into());
+        let text = "a conflicting change took precedence over this one: check the result with `tribune federation`";
+        return Err(ApiError::new(409, text).into());
     }
     Ok(json::to_vec(&true, query.layout)?.into())
 }

@@ -28,7 +28,8 @@ impl CommitWitness {
         let commit =
             bytes.first_chunk().map(|number| u64::from_le_bytes(*number)).filter(|commit| encode(*commit) == bytes);
         if commit.is_none() {
-            tracing::warn!(path = %path.display(), "replacing damaged commit witness; no registrations are affected, but check the disk");
+            tracing::warn!(path = %path.display(), "replacing a damaged file that is only used to detect lost writes; \
+                                                    no registrations are affected, but check the disk");
         }
         Ok(commit)
     }

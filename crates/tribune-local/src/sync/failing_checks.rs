@@ -35,7 +35,11 @@ impl AgentState {
             let id = check.id.clone();
             let command = reconcile::registration_command(&denied.node, true, None, vec![check]);
             match self.propose(target, &command, &SyncToken::Agent).await {
-                Ok(CommandOutcome::Applied) => warn!(check = %id, "reported a failing check with the agent's token"),
+                Ok(CommandOutcome::Applied) => warn!(
+                    check = %id,
+                    "reported a failing check with the agent's token because its own token was denied; it cannot \
+                     pass again until it is registered with a valid token"
+                ),
                 Err(error) if !error.is_denied() => return Err(error),
                 outcome => debug!(check = %id, ?outcome, "failed to report a failing check with the agent's token"),
             }

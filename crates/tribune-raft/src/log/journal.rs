@@ -216,11 +216,18 @@ fn scan_records(
         return Err(format!("the record at byte {offset} is incomplete, but later ones exist"));
     }
     if written.next().is_some() {
-        tracing::warn!(file = FILE_NAME, offset, "discarded a torn write, which was never acknowledged");
+        tracing::warn!(
+            file = FILE_NAME,
+            offset,
+            "discarded an incomplete write at the end of the Raft log; no acknowledged data was lost"
+        );
     }
 
     if unused.iter().any(Option::is_none) {
-        tracing::warn!(file = FILE_NAME, "found damage in unused sectors; no data was lost, but check the disk");
+        tracing::warn!(
+            file = FILE_NAME,
+            "found damage in unused sectors of the Raft journal; no data was lost, but check the disk"
+        );
     }
     Ok(())
 }

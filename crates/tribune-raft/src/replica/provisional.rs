@@ -134,7 +134,9 @@ impl Replica {
         for changes in replies.into_iter().flatten().flatten() {
             match catalog.adopt(changes) {
                 Ok(touched) => has_changed |= !touched.is_empty(),
-                Err(error) => warn!(%error, "failed to adopt the provisional changes of another server"),
+                Err(error) => {
+                    warn!(%error, "failed to copy what another server has registered without a leader")
+                }
             }
         }
         if has_changed {
@@ -209,7 +211,10 @@ impl Replica {
         let (meta, catalog) = self.new_provisional();
         self.0.provisional.publish(meta, catalog);
         self.0.watches.notify_all();
-        warn!("provisional catalog started: agents keep DNS and stale reads current until there is a leader");
+        warn!(
+            "provisional catalog started: this server has no leader, so it answers DNS and stale reads from a \
+             temporary copy of the catalog that agents keep up to date"
+        );
         true
     }
 

@@ -183,5 +183,8 @@ fn open(gate: &SetOnce<()>) {
 }
 
 fn warn_unconfirmed() {
-    warn!("this server serves no discovery until a leader confirms the end of its log; start the other servers");
+    warn!(
+        "this server answers no DNS or catalog queries until a leader confirms that its data is complete; start the \
+         other servers"
+    );
 }

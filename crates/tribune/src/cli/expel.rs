@@ -32,24 +32,31 @@ pub(super) fn run(arguments: &ExpelArguments) -> CommandResult {
         let expulsion = expelled.map_err(|error| request_failed("Error expelling node", &error))?;
         print(describe_expulsion(&expulsion))?;
         if own_name.is_ok_and(|name| name.eq_ignore_ascii_case(&expulsion.node)) {
-            print("This agent is the expelled one, so it cannot see the servers replace its keys. Stop it.\n")?;
+            print("This agent is the expelled one, so it cannot report the progress of the key rotation. Stop it.\n")?;
             print("To wait until its keys no longer work, repeat this command on another host.\n")?;
             return Ok(());
         }
         key_rotation::follow_key_rotation(&client).await?;
         if expulsion.server {
             print(wait_for_ca(&arguments.connection, 1).await?)?;
-            print("A server has all data of its datacenter. If it was compromised, replace the other tokens too.\n")?;
             print(
-                "It also has the backup secret, and could take the new key from a backup. Before you copy another one, \
-                 run `sudo tribune backup secret -new` on a server.\n",
+                "A server has all data of its datacenter. If the expelled server was compromised, replace all ACL \
+                 tokens too.\n",
+            )?;
+            print(
+                "The expelled server also knows the backup secret, so it could read the new CA key from any backup \
+                 that it obtains. Before you save or copy another backup, run `sudo tribune backup secret -new` on a \
+                 server.\n",
             )?;
         } else {
-            print(format!("Earlier backups still list this host as enrolled. {SAVE_ADVICE}\n"))?;
+            print(format!("Restoring an earlier backup would undo this expulsion. {SAVE_ADVICE}\n"))?;
         }
         anyhow::Ok(())
     })?;
-    succeed_with("The tokens of its applications still work elsewhere. To find them: tribune acl token list\n")
+    succeed_with(
+        "The ACL tokens of applications on that host are still valid. To find the ones to delete: tribune acl token \
+         list\n",
+    )
 }
 
 fn describe_expulsion(expulsion: &ExpulsionBody) -> String {

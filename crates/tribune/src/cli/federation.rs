@@ -178,8 +178,8 @@ fn drain(FederationMemberArguments { name, connection }: &FederationMemberArgume
     let client = connection.build_client()?;
     block_on(async { client.drain_datacenter(name).await.map_err(|error| drain_failed(&failure, &error)) })?;
     succeed_with(format!(
-        "Datacenter {name} is drained. The others follow as soon as they hear of it; check with tribune federation.\n\
-         To undo this, run: tribune federation undrain {name}\n"
+        "Datacenter {name} is drained. Each other datacenter applies this as soon as the change reaches it; check with \
+         tribune federation.\nTo undo this, run: tribune federation undrain {name}\n"
     ))
 }
 
@@ -217,8 +217,8 @@ fn restrict(FederationPatternArguments { pattern, connection }: &FederationPatte
     let failure = format!("Failed to restrict {pattern}");
     connection.send(&failure, async |client| client.restrict_datacenters(pattern).await)?;
     succeed_with(format!(
-        "Datacenters that match {pattern} are restricted. The others follow as soon as they hear of it; check with \
-         tribune federation.\n"
+        "Datacenters that match {pattern} are restricted. Each other datacenter applies this as soon as the change \
+         reaches it; check with tribune federation.\n"
     ))
 }
 

@@ -37,7 +37,8 @@ const UNVERIFIED: &str = "Its membership has not been verified. To do that, run 
 
 #[derive(Debug, Default, PartialEq, clap::Args)]
 pub(super) struct HostArguments {
-    /// Directory to write the configuration to [default: /etc/tribune.d]. Other files in it override that.
+    /// Directory to write the configuration to [default: /etc/tribune.d]. Your own files in it override the generated
+    /// one.
     #[arg(long, value_name = "DIRECTORY")]
     config_dir: Option<PathBuf>,
     /// Directory for the agent's state [default: /var/lib/tribune].
@@ -53,7 +54,7 @@ pub(super) struct HostArguments {
     /// Does not start the packaged service.
     #[arg(long)]
     no_start: bool,
-    /// Does not detect or check the address, and checks neither the ports, the clock nor the membership.
+    /// Skips the detection of this host's address, and the checks of its address, ports, clock and membership.
     #[arg(long)]
     no_verify: bool,
 }

@@ -16,7 +16,7 @@ use super::output::{CommandResult, OutputFormat, format_table, print, row, succe
 pub(super) struct InviteArguments {
     #[command(subcommand)]
     command: Option<InviteCommand>,
-    /// Invites servers to this datacenter. They receive its signing key.
+    /// Invites servers to this datacenter. They receive the private key of its CA.
     #[arg(long)]
     server: bool,
     /// Invites client agents to this datacenter.
@@ -28,11 +28,11 @@ pub(super) struct InviteArguments {
     /// Restricts the invited datacenter, so that it can read only the services that are exported to it.
     #[arg(long)]
     restricted: bool,
-    /// Lets the new host take this name from its holder, which loses its token and its instances. A final `*` matches
-    /// any rest of a name.
+    /// Lets the new host replace the host with this node name, which loses its token and its service instances. End the
+    /// name with `*` to match a prefix.
     #[arg(long, value_name = "NODE")]
     replace: Option<String>,
-    /// Number of hosts that may use the invitation. That of a datacenter has one use.
+    /// Number of hosts that may use the invitation. An invitation for a datacenter always has one use.
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     uses: u32,
     /// Time after which the invitation expires, from 1s to 8760h.
@@ -49,7 +49,7 @@ pub(super) struct InviteArguments {
 enum InviteCommand {
     /// Lists the invitations of this datacenter, without their secrets.
     List(InviteListArguments),
-    /// Lists the enrolled hosts, with the names that they own and the invitations that they have used.
+    /// Lists the hosts that `init` or `join` has set up, with their node names and the invitations that they have used.
     Hosts(InviteListArguments),
     /// Revokes an invitation. The hosts that have already used it stay members.
     Revoke(InviteRevokeArguments),

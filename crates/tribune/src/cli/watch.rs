@@ -18,7 +18,8 @@ use crate::signals::HandledSignals;
 /// Error prefix for a failed query.
 const QUERY_FAILED: &str = "Error querying Consul agent";
 
-/// Prints a view once, or runs a program with the view on its standard input, initially and on every change.
+/// Watches keys, services, nodes, checks or events. Runs a program with the data on its standard input, initially and
+/// on every change. Without a program, prints the data once.
 #[derive(Debug, clap::Args)]
 pub(super) struct WatchArguments {
     #[command(flatten)]

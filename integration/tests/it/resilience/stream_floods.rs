@@ -86,7 +86,7 @@ fn check_flood(server: &Machine, client: &TlsClient, port: SocketAddr, connectio
             );
         }
     }
-    wait("the excess is logged", || contains(&server.read("log"), &["a caller exceeded its budget"]));
+    wait("the excess is logged", || contains(&server.read("log"), &["a caller exceeded its resource limits"]));
     Machine::new(&format!("late-{}", port.port())).joined(&server.invite("-client"));
 }
 

@@ -96,7 +96,7 @@ fn a_leave_without_a_leader_reports_that_the_name_is_still_taken() {
     let host = start_database(&server, &server.invite("-client"));
     let operator = host.with_token(&server.management_token());
     server.kill();
-    step("leave", || operator.fails("PUT", "/v1/agent/leave", 500, "may still have its name"));
+    step("leave", || operator.fails("PUT", "/v1/agent/leave", 500, "its name may still be reserved"));
 }
 
 /// Starts the host `db1` with an instance of `db`.

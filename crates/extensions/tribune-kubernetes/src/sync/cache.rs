@@ -158,7 +158,7 @@ impl ObjectFollower {
                     }
                 }
                 Err(error) => {
-                    warn!(kind = %K::kind(&()), %error, "failed to watch the cluster; keeping what is known");
+                    warn!(kind = %K::kind(&()), %error, "failed to watch the Kubernetes API; keeping its last state");
                     self.status.errors.fetch_add(1, Relaxed);
                     sleep(backoff.next_delay()).await;
                 }

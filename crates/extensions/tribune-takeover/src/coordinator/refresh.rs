@@ -109,7 +109,7 @@ impl<'a> ConsulRefresher<'a> {
         }
         let result = self.run_round().await;
         if let Err(error) = &result {
-            warn!(error, "failed to keep the idle Consul current");
+            warn!(error, "failed to copy Tribune's changes to the idle Consul");
             metrics::counter!("tribune.takeover.refresh_failures").increment(1);
             self.next_round = Instant::now() + RETRY_PAUSE;
         }

@@ -102,7 +102,9 @@ impl TakeoverParticipant {
             let is_failing = last_success.elapsed() >= FAILURE_GRACE;
             if is_failing != is_announced {
                 match progress.failures().next() {
-                    Some(error) => warn!(count, %error, "failed to keep Consul's agent current; retrying"),
+                    Some(error) => {
+                        warn!(count, %error, "failed to copy this agent's registrations to Consul's agent; retrying")
+                    }
                     None => info!("Consul's agent is current again"),
                 }
                 self.config.host.announce_handback(is_failing).await;

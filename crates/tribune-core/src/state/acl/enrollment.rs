@@ -167,7 +167,7 @@ impl State {
             restrictions.set(&name, true);
             if !restrictions.contains(&name) {
                 return Err(EnrollmentRefusal::Invalid(
-                    "the federation has no room for another restriction".to_owned(),
+                    "the federation has reached its limit of restriction patterns".to_owned(),
                 ));
             }
         }

@@ -98,8 +98,8 @@ fn new_code(context: &ServerContext, request: &InvitationRequest, now: Timestamp
     // The request is valid, but the settings of the servers may yield a line that no host would accept.
     if let Err(error) = InvitationCode::parse(&code.encode()) {
         let text = format!(
-            "an invitation cannot hold datacenter {:?}, domain {:?} and addresses {:?}: correct the settings of the \
-             servers, or specify addresses",
+            "one of these is too long or invalid for an invitation: datacenter {:?}, domain {:?}, addresses {:?}. \
+             Correct the settings of the servers, or specify addresses with -address",
             code.datacenter.as_str(),
             code.domain,
             code.addresses

@@ -93,7 +93,10 @@ impl Authorized<ServerContext> {
         self.change_federation(FederationChange::Restrict { pattern: pattern.into(), is_restricted }).await?;
         let state = self.dc.replica.confirmed_state().await?;
         if state.federation().restrictions().contains(pattern) != is_restricted {
-            let text = format!("another change overrides this one, or all {RESTRICTIONS_MAX} patterns have been used");
+            let text = format!(
+                "a conflicting change took precedence over this one, or the federation has reached its limit of \
+                 {RESTRICTIONS_MAX} patterns, which includes lifted ones"
+            );
             return Err(ApiError::new(409, text).into());
         }
         Ok(())

@@ -9,7 +9,7 @@ use tribune_api::hcl::{ConfigFormat, ConfigNode, ConfigValue, SourceLocation};
 
 use crate::cli::flag::config_format_parser;
 
-/// Runs an agent: a server with catalog, health checks, HTTP API and DNS.
+/// Runs a server or client agent, with health checks, the HTTP API and DNS.
 #[derive(Debug)]
 pub(in super::super) struct AgentArguments(pub(super) ConfigSources);
 
@@ -70,8 +70,8 @@ const FLAGS: &[ConfigFlag] = &[
     flag("enable-local-script-checks", "enable_local_script_checks", Switch, "Allow script checks from local files"),
     flag("enable-script-checks", "enable_script_checks", Switch, "Allow script checks from files and the HTTP API"),
     flag("encrypt", "encrypt", Text, "Gossip encryption key"),
-    flag("grpc-port", "ports.grpc", Number, "gRPC port"),
-    flag("grpc-tls-port", "ports.grpc_tls", Number, "gRPC TLS port"),
+    flag("grpc-port", "ports.grpc", Number, "Accepted for compatibility with Consul; has no effect"),
+    flag("grpc-tls-port", "ports.grpc_tls", Number, "Accepted for compatibility with Consul; has no effect"),
     flag("http-port", "ports.http", Port, "HTTP port; -1 or 0 disables HTTP"),
     flag("https-port", "ports.https", Port, "HTTPS port"),
     flag("join", "start_join", Texts, "Same as -retry-join"),
@@ -88,9 +88,9 @@ const FLAGS: &[ConfigFlag] = &[
     flag("node-meta", "node_meta", Pair, "Metadata of this node, key:value; may be repeated"),
     flag("non-voting-server", "non_voting_server", Switch, "Run as a non-voting server"),
     flag("pid-file", "pid_file", Text, "File to write the process ID to"),
-    flag("primary-gateway", "primary_gateways", Texts, "Mesh gateway of the primary datacenter"),
-    flag("protocol", "protocol", Number, "Protocol version"),
-    flag("raft-protocol", "raft_protocol", Number, "Raft protocol version"),
+    flag("primary-gateway", "primary_gateways", Texts, "Accepted for compatibility with Consul; has no effect"),
+    flag("protocol", "protocol", Number, "Accepted for compatibility with Consul; has no effect"),
+    flag("raft-protocol", "raft_protocol", Number, "Accepted for compatibility with Consul; has no effect"),
     flag("read-replica", "read_replica", Switch, "Run as a non-voting server"),
     flag("recursor", "recursors", Texts, "Upstream DNS server for names outside the domain; may be repeated"),
     flag("rejoin", "rejoin_after_leave", Switch, "Rejoin the cluster after a previous leave"),
@@ -100,7 +100,7 @@ const FLAGS: &[ConfigFlag] = &[
     flag("retry-join-wan", "retry_join_wan", Texts, "Address in another datacenter to join, retrying on failure"),
     flag("retry-max", "retry_max", Number, "Maximum number of join attempts"),
     flag("retry-max-wan", "retry_max_wan", Number, "Maximum number of WAN join attempts"),
-    flag("segment", "segment", Text, "Network segment"),
+    flag("segment", "segment", Text, "Network segment of Consul Enterprise; not supported, so it must be empty"),
     flag("serf-lan-allowed-cidrs", "serf_lan_allowed_cidrs", Texts, "Network from which LAN gossip is accepted"),
     flag("serf-lan-bind", "serf_lan", Text, "Bind address for LAN gossip"),
     flag("serf-lan-port", "ports.serf_lan", Port, "LAN gossip port"),
@@ -112,7 +112,7 @@ const FLAGS: &[ConfigFlag] = &[
     flag("syslog", "enable_syslog", Switch, "Write logs to syslog"),
     flag("ui", "ui", Switch, "Serve the web UI"),
     flag("ui-content-path", "ui_content_path", Text, "URL path of the web UI"),
-    flag("ui-dir", "ui_dir", Text, "Directory of web UI files"),
+    flag("ui-dir", "ui_dir", Text, "Accepted for compatibility with Consul; has no effect"),
 ];
 
 impl clap::Args for AgentArguments {
@@ -120,7 +120,7 @@ impl clap::Args for AgentArguments {
         let files =
             |name: &'static str, help: &'static str| Arg::new(name).long(name).action(ArgAction::Append).help(help);
         let command = command
-            .about("Runs an agent: a server with catalog, health checks, HTTP API and DNS")
+            .about("Runs a server or client agent, with health checks, the HTTP API and DNS")
             .arg(
                 Arg::new("dev")
                     .long("dev")

@@ -17,7 +17,7 @@ pub(in crate::cli) struct BackupRestoreArguments {
     /// File with the secret of the backup; - for standard input.
     #[arg(long, value_name = "FILE", requires = "restore")]
     secret_file: Option<PathBuf>,
-    /// Restores an isolated copy, which no existing host or datacenter accepts.
+    /// Tests the backup by restoring an isolated copy, which no existing host or datacenter accepts.
     #[arg(long, requires = "restore")]
     rehearse: bool,
     /// Restores even if something responds at the address of a server in the backup.
@@ -49,8 +49,10 @@ impl BackupRestoreArguments {
             print(format!("This is an isolated copy. To remove it: sudo tribune reset -force -config-dir={dir}\n"))?;
         } else {
             print(format!(
-                "Its hosts and the other datacenters return once a server has the DNS name or address of a lost one: \
-                 {}\nRepeat every expulsion, removal and token deletion since then, and invite later hosts again.\n",
+                "Client hosts and other datacenters reconnect once a server has the DNS name or address of a lost \
+                 server: {}\nChanges made after the backup are lost. If you have expelled hosts, removed datacenters \
+                 or deleted tokens since then, do so again. Hosts that joined after the backup need a new \
+                 invitation.\n",
                 manifest.servers.join(", ")
             ))?;
         }

@@ -13,14 +13,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Enough for several elections, and for thousands of hosts.
 const WAIT_MAX: Duration = Duration::from_secs(300);
 
-const MANUAL_ROTATION: &str = "It still has the gossip key, which only servers with the built-in CA replace. \
-                               Disconnect it, then run: tribune keygen, and tribune keyring -install=NEW, -use=NEW \
-                               and -remove=OLD\n";
+const MANUAL_ROTATION: &str = "The host still has the gossip key, because automatic rotation needs the built-in CA. \
+                               Disconnect the host, then run: tribune keygen, and tribune keyring -install=NEW, \
+                               -use=NEW and -remove=OLD\n";
 
 /// Returns when the expelled host's key no longer works, or after saying why this command cannot tell.
 pub(super) async fn follow_key_rotation(client: &Client) -> anyhow::Result<()> {
     let deadline = Instant::now() + WAIT_MAX;
-    let mut last_seen = "the leader has not reported".to_owned();
+    let mut last_seen = "the leader has not reported any progress".to_owned();
     let conclusion = loop {
         match client.query(&operator::autopilot_state()).await {
             // A leader that has just been elected may not have applied the expulsion yet.
@@ -34,7 +34,8 @@ pub(super) async fn follow_key_rotation(client: &Client) -> anyhow::Result<()> {
                 }
             }
             Err(error) if error.error_response().is_some_and(|(status, _)| status == 403) => {
-                break "This token cannot follow the rotation of the gossip key. With operator:read: tribune status\n";
+                break "This token may not read the progress of the gossip key rotation. To see it, run tribune status \
+                       with a token that has operator:read.\n";
             }
             Err(error) => last_seen = error_text(&error),
         }

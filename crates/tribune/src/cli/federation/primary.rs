@@ -20,7 +20,8 @@ const EXIT_PENDING: u8 = 2;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct FederationPrimaryArguments {
-    /// Proceeds even if NAME lacks ACL changes, or that cannot be checked. Deleted tokens may then work again.
+    /// Proceeds even if NAME has not replicated the latest ACL changes, or that cannot be checked. Deleted tokens may
+    /// then work again.
     #[arg(long)]
     force: bool,
     #[command(flatten)]

@@ -18,8 +18,8 @@ pub(in crate::cli) struct SnapshotRestoreArguments {
     /// The file to restore from; - for standard input.
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// Restores a snapshot of another datacenter, or one of Consul that has rejected records, or has tokens while ACLs
-    /// are disabled.
+    /// Restores the snapshot even if it is from another datacenter, or is a Consul snapshot with records that cannot be
+    /// imported, or with tokens while ACLs are disabled.
     #[arg(long)]
     force: bool,
     #[command(flatten)]

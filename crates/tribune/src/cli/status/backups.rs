@@ -17,7 +17,8 @@ pub(super) fn backup_line(status: &BackupStatus) -> String {
 
 pub(super) fn outdated_backup(status: &BackupStatus, now: Timestamp) -> Option<Problem> {
     let what = if status.has_old_ca {
-        "This server's last backup has a CA that was replaced since, which hosts would reject."
+        "This server's last backup has a CA that was replaced since. Hosts would reject a server that is restored from \
+         it."
     } else if now.duration_since(status.unsaved_since) > AGE_MAX {
         "This server has saved no backup for over two days; see `journalctl -u tribune-backup`."
     } else {

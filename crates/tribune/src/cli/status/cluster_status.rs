@@ -314,7 +314,7 @@ impl ClusterStatus {
         }
         let mut checks = or_note(checks, "the critical checks", &mut unanswered);
         let kept = or_note(kept, "the nodes kept after a mass failure", &mut unanswered);
-        let unmonitored_nodes = or_note(unmonitored, "the monitoring of nodes", &mut unanswered);
+        let unmonitored_nodes = or_note(unmonitored, "the nodes that gossip does not monitor", &mut unanswered);
 
         let has_acls = !acl_copy.as_ref().is_err_and(|reason| reason.contains(ACL_DISABLED));
         let acl_copy = (has_leader && has_acls).then(|| or_note(acl_copy, "ACL replication", &mut unanswered));

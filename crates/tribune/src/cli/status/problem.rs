@@ -45,7 +45,8 @@ fn problem(what: String, next: String) -> Problem {
 pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
     if let Some(route) = status.takeover.filter(|_| status.is_proxied()) {
         let next = "If this lasts, restore the quorum of Tribune's servers and this agent's connection to them.";
-        let held = route.paused.then(|| problem("This agent holds all requests for a takeover.".into(), next.into()));
+        let what = "This agent holds all requests until it learns whether Consul or Tribune is in charge.";
+        let held = route.paused.then(|| problem(what.into(), next.into()));
         let what = "Consul is in charge, but its agent on this host does not respond or has no leader.";
         let next = "Start Consul's agent here, and restore the quorum of Consul's servers.";
         return held.or_else(|| (!status.has_leader).then(|| problem(what.into(), next.into()))).into_iter().collect();
@@ -108,7 +109,8 @@ pub(super) fn warnings(status: &ClusterStatus) -> Vec<Problem> {
 
 fn key_rotation(status: &ClusterStatus) -> Option<Problem> {
     let what = format!("The gossip key is being rotated after an expulsion: {}.", status.gossip_key?.progress()?);
-    let next = "The expelled host can gossip until that is done. If it takes minutes, check the leader's log.";
+    let next = "The expelled host's copy of the old key works until that is done. If it takes minutes, check the \
+                leader's log.";
     Some(problem(what, next.to_owned()))
 }
 
@@ -116,23 +118,27 @@ fn failing_handbacks(status: &ClusterStatus) -> Option<Problem> {
     let first = status.failing_handbacks.first()?;
     let more = and_more(status.failing_handbacks.len());
     let what = format!(
-        "Consul's agent on {first}{more} cannot be kept current. Any datacenter or peer that runs Consul gets \
-         outdated services."
+        "Consul's agent on {first}{more} cannot be updated with the services that are registered in Tribune. Any \
+         datacenter or peer that runs Consul gets outdated services."
     );
     Some(problem(what, format!("On {first}, check that Consul's agent runs. Tribune's log there has the reason.")))
 }
 
 fn failing_refresh(status: &ClusterStatus) -> Option<Problem> {
     let server = status.idle_consul.as_ref()?.refresh_fails_on.as_ref()?;
-    let what = "The idle Consul cannot be kept current. Sites that run Consul get outdated keys, tokens or nodes.";
+    let what = "Tribune cannot copy its changes to the Consul cluster that it has taken over from. Datacenters that \
+                run Consul get outdated keys, tokens or nodes.";
     Some(problem(what.to_owned(), format!("Check that Consul has a leader. Tribune's log on {server} has the reason.")))
 }
 
 fn lost_writes(status: &ClusterStatus) -> Option<Problem> {
     let server = status.idle_consul.as_ref()?.lost_writes_found_by.as_ref()?;
-    let what = "Writes have reached the idle Consul in the last hour, and are lost.";
-    let next =
-        format!("Tribune's log on {server} names the records. Point their writers at an agent of this datacenter.");
+    let what = "Writes have reached Consul instead of Tribune in the last hour. They are lost, because Tribune is in \
+                charge.";
+    let next = format!(
+        "Tribune's log on {server} names the records. Point the applications that wrote them at a Tribune agent of \
+         this datacenter."
+    );
     Some(problem(what.to_owned(), next))
 }
 
@@ -142,8 +148,12 @@ fn old_root(status: &ClusterStatus) -> Option<Problem> {
         let next = "If this lasts for more than a minute, check the log of the leader.";
         return Some(problem("The CA is being rotated, and its old key still works.".to_owned(), next.to_owned()));
     }
-    let what = format!("These may still trust an old key of the CA: {}.", describe_outdated(ca, |_| true)?);
-    let next = "A host follows when it reaches a server, and a datacenter when both it and this one reach the primary.";
+    let what = format!(
+        "Some hosts or datacenters have missed a CA rotation, and may still trust an old key of the CA: {}.",
+        describe_outdated(ca, |_| true)?
+    );
+    let next = "Bring them back online. A host gets the new CA when it reaches a server. Another datacenter gets it \
+                when both datacenters can reach the primary.";
     Some(problem(what, next.to_owned()))
 }
 
@@ -180,7 +190,11 @@ fn wrong_clock(server: &ServerStatus) -> Option<Problem> {
     }
     let direction = if seconds > 0 { "ahead" } else { "behind" };
     let what = format!("The clock of server {} is {} {direction}.", server.name, format_seconds(seconds.abs()));
-    let next = format!("Expiry follows the other servers. Check NTP on {} before it restarts.", server.address);
+    let next = format!(
+        "While it runs, it uses the time of the other servers to expire tokens and invitations. Check NTP on {} before \
+         it restarts.",
+        server.address
+    );
     Some(problem(what, next))
 }
 
@@ -203,7 +217,7 @@ fn lost_leader(status: &ClusterStatus) -> Option<Problem> {
         _ if status.is_remote => "Run tribune status against one of its agents to see its servers.".to_owned(),
         0 => "This agent knows no servers. Join one with tribune join ADDRESS, or check this agent's log.".to_owned(),
         all if alive > all / 2 && status.stalled_nodes.contains(&status.node) => {
-            "There may be one that only this agent does not reach. Run tribune status on another host.".to_owned()
+            "There may be a leader that only this agent does not reach. Run tribune status on another host.".to_owned()
         }
         all if alive > all / 2 => {
             "Wait a few seconds, then check the server logs. A new datacenter elects a leader once bootstrap_expect \
@@ -227,13 +241,19 @@ fn lost_leader(status: &ClusterStatus) -> Option<Problem> {
 
 fn provisional(server: &ServerStatus, now: Timestamp) -> Option<Problem> {
     let catalog = server.provisional?;
+    let changes = match catalog.differing_nodes {
+        0 => "It has no unreplicated changes from agents.".to_owned(),
+        1 => "It has unreplicated changes to the services or checks of 1 node.".to_owned(),
+        count => format!("It has unreplicated changes to the services or checks of {count} nodes."),
+    };
     let what = format!(
-        "Server {} has served discovery from a provisional catalog for {}. Nodes that differ from its log: {}.",
+        "Server {} lost contact with the leader, and has answered DNS and stale reads from a temporary, provisional \
+         catalog for {}. {changes}",
         server.name,
-        format_age(catalog.since, now),
-        catalog.differing_nodes
+        format_age(catalog.since, now)
     );
-    let next = "Agents keep DNS and stale reads current there. This ends within 15 s after it has a leader again.";
+    let next = "Agents keep that catalog up to date. Start any stopped servers, and check the network between them. \
+                The server returns to the replicated catalog within 15 s after it has a leader again.";
     Some(problem(what, next.to_owned()))
 }
 
@@ -244,8 +264,8 @@ fn mass_failure(status: &ClusterStatus) -> Option<Problem> {
         "More than half of the members failed. The mass-failure guard keeps {first}{more} in DNS for services that have \
          no other instance."
     );
-    let next =
-        "Check the network with tribune members. The guard ends when they return, or after mass_failure_timeout.";
+    let next = "Check the network with tribune members. DNS may return dead instances until the members are back or \
+                mass_failure_timeout has passed.";
     Some(problem(what, next.to_owned()))
 }
 
@@ -253,8 +273,8 @@ fn stalled_nodes(status: &ClusterStatus) -> Option<Problem> {
     let first = status.stalled_nodes.first()?;
     let more = and_more(status.stalled_nodes.len());
     let what = format!(
-        "The agent of {first}{more} cannot deliver check results. Its instances leave DNS, unless most agents are \
-         affected."
+        "The agent of {first}{more} cannot deliver check results to the servers. Its instances are removed from DNS \
+         because their health is unknown, unless most agents have this problem."
     );
     let next = format!("On {first}, check the clock, the agent's log, and the connection to the servers' RPC port.");
     Some(problem(what, next))
@@ -264,8 +284,8 @@ fn unmonitored_nodes(status: &ClusterStatus) -> Option<Problem> {
     let first = status.unmonitored_nodes.first()?;
     let more = and_more(status.unmonitored_nodes.len());
     let what = format!("Gossip does not monitor the agent of {first}{more}: its services stay healthy if it fails.");
-    let next =
-        "Check that tribune members lists it on the leader, and the logs of both. If it is gone, deregister the node.";
+    let next = "Run tribune members on the leader. If the node is missing there, look for gossip errors in the logs of \
+                both hosts. If the host no longer exists, deregister the node.";
     Some(problem(what, next.to_owned()))
 }
 
@@ -314,7 +334,8 @@ fn recovering(server: &ServerStatus) -> Option<Problem> {
         _ => "the other servers confirm that the log it received is current",
     };
     let what = format!("Server {} started without its Raft log and cannot vote until {awaited}.", server.name);
-    let next = "Start all other servers. If that is not enough, recover those that have data: tribune operator raft recover -h";
+    let next = "Start all other servers. If they still elect no leader, rebuild the quorum from the servers that have \
+                their data: tribune operator raft recover -h";
     Some(problem(what, next.to_owned()))
 }
 
@@ -388,8 +409,10 @@ fn outdated_acl(copy: &AclCopy) -> Option<Problem> {
         let next = "If this persists, check the link with tribune federation.";
         return copy.confirmed.is_none().then(|| problem(what, next.to_owned()));
     };
-    let next =
-        format!("Tokens deleted in {source} since then still work here. If it is running, check its status too.");
+    let next = format!(
+        "Tokens deleted in {source} since the last successful replication still work here. If {source} is running, run \
+         tribune status there too."
+    );
     Some(problem(format!("ACL replication from {source} is failing: {reason}."), next))
 }
 
@@ -397,7 +420,10 @@ fn overdue_lease(lease: &NodeLeaseBody) -> Option<Problem> {
     let NodeLeaseBody { node, ttl, idle_seconds } = lease;
     let idle = format_seconds(i64::try_from(*idle_seconds).ok().filter(|idle| *idle >= LEASE_IDLE_SECONDS_MAX)?);
     let what = format!("The lease of node {node} has not been renewed for {idle}, so its services may be outdated.");
-    let next = format!("Check the program that registers it, such as the Kubernetes sync. It is removed after {ttl}.");
+    let next = format!(
+        "Check the program that registers it, such as the Kubernetes sync. The node is removed after {ttl} without a \
+         renewal."
+    );
     Some(problem(what, next))
 }
 
@@ -480,7 +506,10 @@ fn describe_earlier_failures(checks: &[CriticalCheck], node: &str) -> String {
     let own = checks.iter().filter(|check| check.node == node && !check.service.is_empty());
     let services: BTreeSet<&str> = own.map(|check| check.service.as_str()).collect();
     let Some(first) = services.first() else { return String::new() };
-    format!(" It is not the cause for {first}{}, which failed there earlier.", and_more(services.len()))
+    format!(
+        " Also check {first}{}, which had failed on that node before it became unreachable.",
+        and_more(services.len())
+    )
 }
 
 fn old_certificate(server: &ServerStatus, now: Timestamp) -> Option<Problem> {
@@ -493,8 +522,8 @@ fn old_certificate(server: &ServerStatus, now: Timestamp) -> Option<Problem> {
         days if days < CERTIFICATE_DAYS_MIN => format!("expires in {days} days"),
         _ => return None,
     };
-    let next =
-        "Create a new one with tribune tls cert create -server, replace the old one, and run tribune reload there.";
+    let next = "Create a new one with tribune tls cert create -server, replace the old one, and run tribune reload \
+                there.";
     Some(problem(format!("The certificate of server {} {when}.", server.name), next.to_owned()))
 }
 

@@ -212,7 +212,7 @@ fn acl_copy_line(copy: &AclCopy, now: Timestamp, style: ReportStyle) -> String {
     let confirmed = match copy.confirmed {
         Some(at) => format!("in sync {} ago", format_age(at, now)),
         // Only the leader's memory has the time, so the replica may well be complete.
-        None => "not confirmed by the current leader".to_owned(),
+        None => "not yet synced by the current leader".to_owned(),
     };
     let mark = if copy.error.is_some() { MARK } else { "  " };
     let line = fit(&format!("{mark}ACL replication from {}: {confirmed}", copy.source), style.columns);
@@ -589,7 +589,8 @@ mod tests {
         let catalog = tribune_api::agent::ProvisionalSummary { since: at(180), differing_nodes: 4 };
         status.servers[1].provisional = Some(catalog);
         let report = report(&status).replace("\n  ", " ");
-        assert!(report.contains("provisional catalog for 3 min. Nodes that differ from its log: 4."), "{report}");
+        assert!(report.contains("provisional catalog for 3 min. It has unreplicated changes"), "{report}");
+        assert!(report.contains("services or checks of 4 nodes."), "{report}");
     }
 
     #[test]
@@ -649,7 +650,7 @@ mod tests {
         let mut status = at_three_in_the_morning();
         status.critical_checks[1].node = "gamma".into();
         let report = report(&status).replace("\n  ", " ");
-        assert!(report.contains("unreachable. It is not the cause for web, which failed there earlier."), "{report}");
+        assert!(report.contains("unreachable. Also check web, which had failed on that node before"), "{report}");
     }
 
     #[test]

@@ -22,7 +22,7 @@ const CONFIRMATION_WAIT: Duration = Duration::from_secs(30);
 const NAMES_MAX: usize = 5;
 
 /// Replaces the CA of a datacenter that `tribune init` or `tribune join` has set up, without interrupting requests.
-/// Hosts and datacenters that are offline follow when they return.
+/// Hosts and datacenters that are offline get the new CA when they reconnect.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct CaRotateArguments {
     #[command(flatten)]
@@ -50,7 +50,12 @@ pub(in crate::cli) async fn wait_for_ca(connection: &ConnectionArguments, genera
         let status = match client.query(&ca::status()).await {
             Ok(response) => response.value,
             Err(_) if started.elapsed() < RETIREMENT_WAIT => continue,
-            Err(error) => return Err(request_failed("Error following the rotation of the CA, which goes on", &error)),
+            Err(error) => {
+                return Err(request_failed(
+                    "Error reading the progress of the CA rotation, which continues on the servers",
+                    &error,
+                ));
+            }
         };
 
         let is_retired = !status.rotating && status.generation >= generation;
@@ -59,7 +64,11 @@ pub(in crate::cli) async fn wait_for_ca(connection: &ConnectionArguments, genera
             return Ok(summary(&status));
         }
         if !is_retired && started.elapsed() > RETIREMENT_WAIT {
-            ensure!(status.generation >= generation, "the leader failed with the new key: run tribune tls ca rotate");
+            ensure!(
+                status.generation >= generation,
+                "the servers have no new CA key, probably because the leader failed before they had copied it: run \
+                 tribune tls ca rotate"
+            );
             bail!("the old root has not been retired yet. The servers keep trying: see tribune status, and their logs");
         }
 
@@ -100,9 +109,11 @@ pub(in crate::cli) fn describe_outdated(
 fn summary(status: &CaStatusBody) -> String {
     let mut text = format!("Rotated the CA to generation {}. The servers reject the old key.\n", status.generation);
     if let Some(outdated) = describe_outdated(status, |_| true) {
-        text.push_str(&format!("These may trust it until they connect again: {outdated}.\n"));
+        text.push_str(&format!(
+            "These hosts or datacenters may trust the old key until they connect again: {outdated}.\n"
+        ));
     }
-    text.push_str("HTTPS clients trust it until you give them ca.pem from the data directory of any agent.\n");
+    text.push_str("HTTPS clients trust the old key until you give them ca.pem from the data directory of any agent.\n");
     text.push_str(&format!("Earlier backups have the old key. {SAVE_ADVICE}\n"));
     text
 }
