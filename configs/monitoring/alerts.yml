@@ -12,6 +12,9 @@ groups:
           severity: warning
         annotations:
           summary: "Cannot scrape {{ $labels.role }} {{ $labels.instance }} in {{ $labels.dc }}"
+          description: >-
+            The agent is down, or Prometheus cannot read its metrics. Read the error on Prometheus's targets page.
+            Status 403 means a wrong token.
 
       # A leader that has lost its quorum still exports a leader's metrics. A datacenter therefore counts as led only
       # if its leader reports all servers healthy, or if the leader and the followers that hear from it are a majority.
@@ -34,6 +37,9 @@ groups:
           severity: critical
         annotations:
           summary: "Datacenter {{ $labels.dc }} has no leader with a quorum"
+          description: >-
+            No majority of the servers follows a leader, so writes fail. Restart the failed servers. If they are
+            permanently lost, recover from lost quorum.
 
       - alert: TribuneServerUnhealthy
         expr: consul_autopilot_healthy{job="tribune"} == 0
@@ -42,6 +48,8 @@ groups:
           severity: warning
         annotations:
           summary: "A server in {{ $labels.dc }} is down or lagging"
+          description: >-
+            A server is down, or lags behind the leader. Run `sudo tribune status` on a server to see which one.
 
       - alert: TribuneNoFailureTolerance
         expr: |
@@ -52,6 +60,8 @@ groups:
           severity: critical
         annotations:
           summary: "Datacenter {{ $labels.dc }} loses its quorum if one more server fails"
+          description: >-
+            Writes will fail if one more server stops. Restart or replace the failed server before you stop another.
 
       - alert: TribuneFrequentElections
         expr: sum by (dc) (increase(consul_raft_state_leader{job="tribune"}[30m])) > 3
@@ -59,6 +69,9 @@ groups:
           severity: warning
         annotations:
           summary: "Datacenter {{ $labels.dc }} keeps electing new leaders"
+          description: >-
+            There were more than three elections in 30 minutes, and each delays writes. Check the servers' CPU, disks
+            and network, or tune elections.
 
       - alert: TribuneMassFailure
         expr: consul_tribune_leader_mass_failure_guard{job="tribune"} == 1
@@ -66,6 +79,8 @@ groups:
           severity: critical
         annotations:
           summary: "More than half of the members of {{ $labels.dc }} have failed"
+          description: >-
+            Most agents failed at once, so DNS may return dead instances. Look for a network partition.
 
   - name: tribune-storage
     rules:
@@ -78,6 +93,9 @@ groups:
           severity: warning
         annotations:
           summary: "Commits in {{ $labels.dc }} take {{ $value | humanize }} ms on average"
+          description: >-
+            Writes are slow. Each waits for the disks of a majority of the servers. Compare
+            `consul_raft_boltdb_storeLogs` across servers to find a slow disk.
 
       - alert: TribuneServerRecovering
         expr: consul_raft_recovering{job="tribune"} == 1
@@ -86,6 +104,9 @@ groups:
           severity: warning
         annotations:
           summary: "Server {{ $labels.instance }} lost its Raft log and still cannot vote"
+          description: >-
+            A server has lost its data, and cannot vote until the others confirm its new copy. Make sure that all other
+            servers are running.
 
       - alert: TribuneSnapshotFailing
         expr: increase(consul_raft_snapshot_failed{job="tribune"}[10m]) > 0
@@ -93,13 +114,18 @@ groups:
           severity: critical
         annotations:
           summary: "Server {{ $labels.instance }} cannot write Raft snapshots"
+          description: >-
+            The server's Raft log grows until it can write a snapshot. Check its free disk space and its log messages.
 
       - alert: TribuneStateDiverged
         expr: increase(consul_raft_state_diverged{job="tribune"}[10m]) > 0
         labels:
           severity: critical
         annotations:
-          summary: "Servers in {{ $labels.dc }} have different states at the same index"
+          summary: "Servers in {{ $labels.dc }} disagree about their data"
+          description: >-
+            Servers have different data after applying the same writes. Save a snapshot, follow the instructions in the
+            leader's log, and report a bug.
 
   - name: tribune-federation
     rules:
@@ -110,6 +136,8 @@ groups:
           severity: warning
         annotations:
           summary: "No server of {{ $labels.dc }} can reach {{ $labels.datacenter }}"
+          description: >-
+            Requests to the other datacenter fail, or get cached answers. Run `tribune federation` to see the reason.
 
       - alert: TribuneACLReplicationFailing
         expr: |
@@ -120,6 +148,9 @@ groups:
           severity: warning
         annotations:
           summary: "Datacenter {{ $labels.dc }} cannot replicate ACLs from the primary"
+          description: >-
+            Tokens that are deleted in the primary keep working in this secondary. Run `sudo tribune status` on one of
+            its servers to see the reason.
 
   - name: tribune-agents
     rules:
@@ -132,6 +163,9 @@ groups:
           severity: warning
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: >-
+            A server certificate that you supplied expires within 14 days. Renew it. Certificates from the built-in CA
+            are renewed automatically.
 
       - alert: TribuneFileDescriptorsLow
         expr: process_open_fds{job="tribune"} / process_max_fds{job="tribune"} > 0.5
@@ -140,3 +174,6 @@ groups:
           severity: warning
         annotations:
           summary: "Agent {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors"
+          description: >-
+            The agent cannot accept connections once it runs out of file descriptors. Raise `LimitNOFILE` in its systemd
+            unit, and restart it.

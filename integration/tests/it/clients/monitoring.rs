@@ -17,7 +17,10 @@ use tribune_integration::{
 use crate::enrollment::machine::{CA_FILE, Machine, succeeded};
 use crate::wan_acceptance::step::wait;
 
-const GUIDE: &str = include_str!("../../../../docs/operations/monitoring.md");
+const GUIDE: &str = concat!(
+    include_str!("../../../../docs/operations/monitoring.md"),
+    include_str!("../../../../docs/operations/external-pki-monitoring.md")
+);
 const METRICS_REFERENCE: &str = include_str!("../../../../docs/reference/metrics.md");
 const ALERTS: &str = include_str!("../../../../configs/monitoring/alerts.yml");
 const DASHBOARD: &str = include_str!("../../../../configs/monitoring/grafana-dashboard.json");

@@ -8,7 +8,9 @@ const PLACEHOLDER: &str = "...";
 #[test]
 fn quoted_messages_occur_in_the_sources() {
     let page = fs::read_to_string(crate::repository().join("docs/operations/troubleshooting.md")).unwrap();
-    let headings = page.lines().filter(|line| line.starts_with("### "));
+    let pki_page = fs::read_to_string(crate::repository().join("docs/operations/external-pki.md")).unwrap();
+    let (_, pki_section) = pki_page.split_once("\n## Troubleshooting\n").unwrap();
+    let headings = page.lines().chain(pki_section.lines()).filter(|line| line.starts_with("### "));
     let messages: Vec<_> = headings.flat_map(|heading| heading.split('`').skip(1).step_by(2)).collect();
     assert!(messages.len() >= 30, "found only {} messages; has the format of the page changed?", messages.len());
 
@@ -16,7 +18,7 @@ fn quoted_messages_occur_in_the_sources() {
         crate::reference::product_sources().iter().map(|source| join_continued_lines(source)).collect();
     let lines: Vec<_> = sources.iter().flat_map(|source| source.lines()).filter(|line| line.contains('"')).collect();
     let missing: Vec<_> = messages.iter().filter(|message| !lines.iter().any(|line| quotes(line, message))).collect();
-    assert!(missing.is_empty(), "troubleshooting.md quotes messages that no longer exist: {missing:#?}");
+    assert!(missing.is_empty(), "the manual quotes messages that no longer exist: {missing:#?}");
 }
 
 /// Joins string literals that continue on the next line after a backslash.
