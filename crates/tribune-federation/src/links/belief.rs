@@ -76,7 +76,7 @@ impl LinkTable {
                 believed.follow(reported, log);
             } else {
                 // A primary that was rebuilt empty has no restrictions, while the old admissions still count here.
-                debug!(dc = %peer.name, "lifting no restriction because the primary's ACLs have another origin");
+                debug!(dc = %peer.name, "lifting no restriction because the primary has unrelated ACL data");
                 for pattern in reported.patterns() {
                     believed.set(pattern, true);
                 }

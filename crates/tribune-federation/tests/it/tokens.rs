@@ -244,7 +244,7 @@ async fn each_read_of_the_cache_has_the_permissions_of_its_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_datacenter_that_is_not_admitted_gets_no_feed() {
+async fn a_datacenter_that_is_not_added_gets_no_feed() {
     let world = World::default();
     let home = Arc::new(FakeStore::default());
     let far = Arc::new(FakeStore::default());
@@ -277,7 +277,7 @@ async fn a_restricted_datacenter_that_denies_its_feed_gets_no_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_datacenter_that_is_not_admitted_sees_no_token_as_target_or_as_relay() {
+async fn a_datacenter_that_is_not_added_sees_no_token_as_target_or_as_relay() {
     let world = World::default();
     let home = Arc::new(FakeStore::default());
     world.put_echo("edge", "e", Duration::ZERO);

@@ -213,7 +213,7 @@ async fn rules_count_only_from_a_site_that_may_receive_the_catalog() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_untrusted_destination_gets_rules_only_if_it_is_admitted() {
+async fn an_untrusted_destination_gets_rules_only_if_it_is_added() {
     let site = ReadingSite::new();
     put_reader(&site.home, 2, "global", &[], false);
     site.world.topology("shop-1").restrict("dc1");

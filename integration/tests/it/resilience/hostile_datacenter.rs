@@ -53,7 +53,7 @@ fn a_hostile_datacenter_learns_no_secret_and_changes_no_other_answer() {
 
 #[test]
 #[ignore = "slow; run .ci/resilience"]
-fn a_hostile_datacenter_that_is_not_admitted_learns_no_secret() {
+fn a_hostile_datacenter_that_is_not_added_learns_no_secret() {
     check("edge", &[]);
 }
 

@@ -85,7 +85,7 @@ fn tribune(cluster: &TestCluster, agent: usize, words: &[&str]) -> String {
 
 #[test]
 #[ignore = "slow; run .ci/run"]
-fn a_certificate_alone_replicates_nothing_until_the_datacenter_is_admitted() {
+fn a_certificate_alone_replicates_nothing_until_the_datacenter_is_added() {
     if Program::under_test().is_consul() {
         return skip("Consul has no admission by name");
     }
