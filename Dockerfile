@@ -7,11 +7,18 @@ FROM docker.io/library/rust:1.95.0-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends libc6 python3-pip && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
-RUN packaging/build image-files
+ARG TARGETARCH
+# The caches keep the downloaded crates, Zig and the compiled dependencies between builds. Cargo detects changes by
+# modification time, so without `touch` it could reuse crates that it compiled from another checkout. A cache is not
+# part of the stage, so the result is moved out of it.
+RUN --mount=type=cache,id=tribune-crates-$TARGETARCH,target=/usr/local/cargo/registry,sharing=locked \
+    --mount=type=cache,id=tribune-tools-$TARGETARCH,target=/root/.cache \
+    --mount=type=cache,id=tribune-target-$TARGETARCH,target=/src/target,sharing=locked \
+    find crates -type f -exec touch {} + && packaging/build image-files && mv target/image-files /image-files
 
 # `packaging/build image` replaces this stage with the files that it has built, using `--build-context`.
 FROM scratch AS files
-COPY --from=build /src/target/image-files/ /
+COPY --from=build /image-files/ /
 
 FROM scratch AS image
 LABEL org.opencontainers.image.title="Tribune" org.opencontainers.image.licenses="Apache-2.0"
