@@ -28,7 +28,7 @@ apt_install() (
         printf '#!/bin/sh\nexit 101\n' | as_root tee /usr/sbin/policy-rc.d >/dev/null
         as_root chmod +x /usr/sbin/policy-rc.d
     fi
-    add_debian_11
+    [[ $* != */bullseye* ]] || add_debian_11
     apt=(as_root env DEBIAN_FRONTEND=noninteractive apt-get -o Acquire::Retries=3 -qq)
     "${apt[@]}" update
     "${apt[@]}" install -y --no-install-recommends --allow-downgrades "$@" >/dev/null
