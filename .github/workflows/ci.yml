@@ -5,6 +5,8 @@ on:
   push:
     branches: [main]
   pull_request:
+  # For release.yml.
+  workflow_call:
 
 permissions:
   contents: read
@@ -43,6 +45,8 @@ jobs:
       - uses: actions/setup-go@v5
         with:
           go-version: stable
+          # The cache needs a Go module at the root of the repository.
+          cache: false
       - uses: azure/setup-helm@v4
       # Without it, the script compiles cargo-nextest.
       - uses: mamba-org/setup-micromamba@v2

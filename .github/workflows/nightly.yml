@@ -1,4 +1,5 @@
-# Runs the checks that are too slow for every change, or whose results change without a commit.
+# Runs the checks that are too slow for every change, or whose results change without a commit. These are the
+# suites of .ci/slow except `consul`, which needs binaries that no script installs.
 name: Nightly
 
 on:
@@ -25,20 +26,21 @@ jobs:
       matrix:
         script:
           [cloud, deny, docs, entry-points, faults, federation, fuzz, go-client, hashicorp, kubernetes, load,
-           nacos, packages, resilience, simulations, soak, upgrades]
+           nacos, resilience, simulations, soak, upgrades]
         include:
           # These need namespaces and mounts. The volumes are there because an overlay file system cannot keep its
           # upper layer on the container's own overlay.
           - script: docs
-            options: --privileged --volume /tmp
+            # Chromium needs more shared memory than the default.
+            options: --privileged --volume /tmp --shm-size=1g
+          - script: federation
+            options: --privileged
           - script: hashicorp
             options: --privileged --volume /tmp
           - script: kubernetes
             options: --privileged --volume /tmp
           - script: resilience
             options: --privileged --volume /tmp
-          - script: packages
-            options: --privileged --volume /tmp --volume /var/lib/containers
     container:
       image: rust:1.95-bookworm
       options: --init ${{ matrix.options }}
@@ -51,5 +53,12 @@ jobs:
         uses: actions/setup-go@v5
         with:
           go-version: stable
+          # The cache needs a Go module at the root of the repository.
+          cache: false
       - uses: mamba-org/setup-micromamba@v2
+      - if: matrix.script == 'cloud'
+        run: apt-get update && apt-get install -y --no-install-recommends python3-venv
       - run: .ci/${{ matrix.script }}
+
+  packages:
+    uses: ./.github/workflows/packages.yml

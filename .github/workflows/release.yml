@@ -1,4 +1,5 @@
-# Builds the artifacts of a tag and attaches them to a draft release, which a maintainer publishes.
+# Publishes a tag once it has passed the gate. Each artifact is built once and checked, and that file is published.
+# The section "Release checklist" of CONTRIBUTING.md explains the jobs.
 name: Release
 
 on:
@@ -8,59 +9,107 @@ on:
 permissions:
   contents: read
 
+env:
+  # packaging/push reads Helm's output.
+  HELM_VERSION: v4.2.0
+
 jobs:
-  chart:
+  # Comes first, so that a wrong tag or a missing changelog entry fails before anything is compiled.
+  prepare:
     runs-on: ubuntu-24.04
     timeout-minutes: 10
+    outputs:
+      image: ${{ steps.names.outputs.IMAGE }}
+      version: ${{ steps.names.outputs.VERSION }}
     steps:
       - uses: actions/checkout@v4
       - uses: azure/setup-helm@v4
-      # This also compares the chart's version with that in Cargo.toml.
-      - run: .ci/helm
-      - name: Check that the tag is the version
+        with:
+          version: ${{ env.HELM_VERSION }}
+      - id: names
+        # Image names must be lowercase.
         run: |
-          grep -qxF "version: ${GITHUB_REF_NAME#v}" packaging/helm/tribune/Chart.yaml ||
-            { echo "$GITHUB_REF_NAME is not the version in Cargo.toml: change one of them" >&2; exit 1; }
-      - run: helm package packaging/helm/tribune --destination target/packages
+          echo "IMAGE=ghcr.io/${GITHUB_REPOSITORY,,}" | tee -a "$GITHUB_ENV" "$GITHUB_OUTPUT"
+          echo "VERSION=${GITHUB_REF_NAME#v}" | tee -a "$GITHUB_ENV" "$GITHUB_OUTPUT"
+      - run: packaging/chart "$IMAGE" target/packages
+      - run: packaging/release-notes "$IMAGE" "$VERSION" "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" >target/packages/notes.md
+      - run: .ci/helm "target/packages/tribune-$VERSION.tgz"
       - uses: actions/upload-artifact@v4
         with:
-          name: chart
+          name: chart-and-notes
           path: target/packages/*
           if-no-files-found: error
+
+  gate:
+    needs: prepare
+    uses: ./.github/workflows/ci.yml
 
   packages:
-    needs: chart
-    strategy:
-      matrix:
-        # packaging/build runs the binary and copies the host's glibc, so each architecture builds its own.
-        runner: [ubuntu-24.04, ubuntu-24.04-arm]
-    runs-on: ${{ matrix.runner }}
-    timeout-minutes: 240
-    steps:
-      - uses: actions/checkout@v4
-      - name: Update the glibc that goes into the image
-        run: sudo apt-get update && sudo apt-get install -y --no-install-recommends libc6
-      - run: packaging/build
-      - name: Run the image
-        run: docker run --rm "tribune:${GITHUB_REF_NAME#v}" version
-      - uses: actions/upload-artifact@v4
-        with:
-          name: ${{ matrix.runner }}
-          path: target/packages/*
-          if-no-files-found: error
+    needs: prepare
+    uses: ./.github/workflows/packages.yml
 
-  release:
-    needs: packages
+  publish:
+    needs: [prepare, gate, packages]
     runs-on: ubuntu-24.04
-    timeout-minutes: 10
+    timeout-minutes: 30
     permissions:
       contents: write
+      packages: write
+      # To sign and store the provenance.
+      id-token: write
+      attestations: write
+    env:
+      IMAGE: ${{ needs.prepare.outputs.image }}
+      VERSION: ${{ needs.prepare.outputs.version }}
+      GH_TOKEN: ${{ github.token }}
     steps:
+      - uses: actions/checkout@v4
+      # A registry lets a tag be overwritten, and a second build would not match the published checksums.
+      - name: Refuse to replace a release
+        run: |
+          released=$(gh api --paginate "repos/$GITHUB_REPOSITORY/releases" --jq '.[].tag_name')
+          if grep -qxF "$GITHUB_REF_NAME" <<<"$released"; then
+            echo "$GITHUB_REF_NAME already has a release: tag a new version, or delete the release if it is a draft" >&2
+            exit 1
+          fi
+      - uses: azure/setup-helm@v4
+        with:
+          version: ${{ env.HELM_VERSION }}
       - uses: actions/download-artifact@v4
         with:
+          path: target/packages
           merge-multiple: true
+      - name: Run the image in Docker
+        run: |
+          docker load --input "target/packages/tribune-image-$VERSION-x86_64.tar"
+          docker run --rm "tribune:$VERSION" version
       - run: sha256sum tribune* >SHA256SUMS
-      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "$GITHUB_REF_NAME" tribune* SHA256SUMS
-        env:
-          GH_TOKEN: ${{ github.token }}
-          GH_REPO: ${{ github.repository }}
+        working-directory: target/packages
+      # Before the push, so that a repository that cannot store attestations publishes nothing.
+      - name: Attest the files
+        uses: actions/attest-build-provenance@v3
+        with:
+          subject-path: target/packages/tribune*
+      # Podman and the attestations use Docker's credentials.
+      - name: Log in to the registry
+        run: |
+          docker login "${IMAGE%%/*}" --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+          helm registry login "${IMAGE%%/*}" --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+      - id: push
+        run: packaging/push "$IMAGE" "$VERSION" target/packages >>"$GITHUB_OUTPUT"
+      - name: Attest the image
+        uses: actions/attest-build-provenance@v3
+        with:
+          subject-name: ${{ env.IMAGE }}
+          subject-digest: ${{ steps.push.outputs.image }}
+          push-to-registry: true
+      - name: Attest the chart
+        uses: actions/attest-build-provenance@v3
+        with:
+          subject-name: ${{ env.IMAGE }}/charts/tribune
+          subject-digest: ${{ steps.push.outputs.chart }}
+      - name: Create the release
+        working-directory: target/packages
+        run: |
+          gh release create "$GITHUB_REF_NAME" --verify-tag --title "Tribune $VERSION" --notes-file notes.md \
+            --prerelease=${{ contains(github.ref_name, '-') }} tribune* SHA256SUMS

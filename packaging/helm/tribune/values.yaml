@@ -16,6 +16,7 @@ domain: consul
 clusterDomain: cluster.local
 
 image:
+  # In a published chart, this is the image of the same release. In a checkout, set it to an image that you have pushed.
   repository: tribune
   # Defaults to the chart version.
   tag: ""

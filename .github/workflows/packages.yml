@@ -1,0 +1,42 @@
+# Builds the binary, the Debian package and the image, tests them, and uploads the files that passed. The nightly
+# workflow calls this too, so that a release does not depend on steps that run only for a tag.
+name: Packages
+
+on:
+  workflow_call:
+
+permissions:
+  contents: read
+
+env:
+  # The scripts call git as root, but the runner's user owns the checkout.
+  GIT_CONFIG_COUNT: 1
+  GIT_CONFIG_KEY_0: safe.directory
+  GIT_CONFIG_VALUE_0: "*"
+
+jobs:
+  build:
+    strategy:
+      fail-fast: false
+      matrix:
+        # packaging/build runs the binary and copies the host's glibc, so each architecture builds its own.
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 240
+    container:
+      image: rust:1.95-bookworm
+      # Podman cannot enable cgroup controllers below the container's own cgroup, because that has processes. Nor can it
+      # keep its overlay file system on the container's own overlay.
+      options: --init --privileged --cgroupns=host --volume /tmp --volume /var/lib/containers
+    steps:
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+      - name: Update the glibc that goes into the image
+        run: apt-get update && apt-get install -y --no-install-recommends libc6
+      - run: .ci/packages
+      - uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.runner }}
+          path: target/packages/*
+          if-no-files-found: error
+          retention-days: 7
