@@ -1,5 +1,6 @@
 //! Lists the variants of every enum that is decoded, so that none changes without a thought for the previous release.
 //! The files of a release cannot show this: they lack the messages between nodes, and only newer builds read them.
+//! `UPDATE=1` rewrites the list.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,14 +20,21 @@ fn decoded_enums_have_the_listed_variants() {
         }
     }
 
-    let list = fs::read_to_string(repository().join(LIST_FILE)).unwrap();
+    let path = repository().join(LIST_FILE);
+    if std::env::var_os("UPDATE").is_some() {
+        let lines: Vec<String> = found.into_iter().collect();
+        fs::write(path, lines.join("\n") + "\n").unwrap();
+        return;
+    }
+
+    let list = fs::read_to_string(path).unwrap();
     let listed: BTreeSet<String> = list.lines().map(str::to_owned).collect();
     let added: Vec<_> = found.difference(&listed).collect();
     let removed: Vec<_> = listed.difference(&found).collect();
     assert!(
         added.is_empty() && removed.is_empty(),
-        "the previous release may be unable to decode this: follow \"Change a format\" in CONTRIBUTING.md, then edit \
-         {LIST_FILE}\nadd: {added:#?}\nremove: {removed:#?}"
+        "the previous release may be unable to decode this: follow \"Change a format\" in CONTRIBUTING.md, then run \
+         UPDATE=1 cargo test --test integration formats::enums\nadded: {added:#?}\nremoved: {removed:#?}"
     );
 }
 
