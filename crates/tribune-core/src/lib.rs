@@ -96,7 +96,7 @@ pub use ids::{
 pub use invitation_text::{INVITATION_PREFIX, contains_invitation, hide_invitations};
 pub use kv::{InvalidKvKey, KV_KEY_BYTES_MAX, KvChange, KvEntry, KvKey, KvPut, KvPutMode, KvRefusal, KvValue};
 pub use log_throttle::LogThrottle;
-pub use maybe_known::MaybeKnown;
+pub use maybe_known::{MaybeKnown, skip_unknown_variants};
 pub use model::{
     CONNECT_PROXY, Check, CheckDefinition, HealthStatus, MeshRole, NamedPort, Node, ServiceAddress, ServiceInstance,
     ServiceWeights, SmallMap, Versioned, shared_text,

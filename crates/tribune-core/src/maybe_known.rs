@@ -100,7 +100,7 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for KnownListVisitor<T> {
 }
 
 /// Decodes a list without the elements whose variant this version lacks.
-pub(crate) fn skip_unknown<'de, D: Deserializer<'de>, T: Deserialize<'de>>(input: D) -> Result<Vec<T>, D::Error> {
+pub fn skip_unknown_variants<'de, D: Deserializer<'de>, T: Deserialize<'de>>(input: D) -> Result<Vec<T>, D::Error> {
     input.deserialize_seq(KnownListVisitor::<T>(PhantomData))
 }
 

@@ -86,7 +86,7 @@ pub struct SliceExports<'a> {
 pub struct SliceChanges {
     /// The new and changed records, as in [`View::slice`]. An instance always comes with its node and all checks.
     /// A subscriber skips the kinds of records that a later version has added.
-    #[serde(deserialize_with = "crate::maybe_known::skip_unknown")]
+    #[serde(deserialize_with = "crate::maybe_known::skip_unknown_variants")]
     pub records: Vec<SnapshotRecord>,
     /// Applied first. Includes the former spellings of changed records, which the subscriber's own subscribers may have.
     pub(super) removed: Vec<RecordName>,

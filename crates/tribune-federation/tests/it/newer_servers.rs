@@ -8,7 +8,7 @@ use http::{Request, Response};
 use serde_json::{Value, json};
 use tribune_core::acl::{Access, DefaultPolicy, Resource, TokenSecret};
 use tribune_core::{AgentCommand, Authority, AuthorizeError, CallError, Catalog as _, NodeName};
-use tribune_rpc::calls::encode_message;
+use tribune_rpc::calls::{ProvisionalReply, decode_message, encode_message};
 use tribune_rpc::forward::response_body::full_body;
 use tribune_rpc::{DownPolicy, ForwardingConfig, Uplink, UplinkAuthorizerConfig};
 
@@ -83,4 +83,11 @@ async fn an_undecodable_outcome_of_a_write_is_unknown_and_is_not_retried() {
         *reply.lock().unwrap() = json!({"Ok": "Applied"});
         catalog.propose(command(), &Authority::Anonymous).await.unwrap();
     }
+}
+
+#[test]
+fn an_unknown_record_of_a_provisional_catalog_is_skipped() {
+    let sent = encode_message(&json!({"Records": [{"Later": 1}, {"Topic": ["Nodes", 7]}]})).unwrap();
+    let reply: ProvisionalReply = decode_message(&sent).unwrap();
+    assert!(matches!(&reply, ProvisionalReply::Records(records) if records.len() == 1), "{reply:?}");
 }

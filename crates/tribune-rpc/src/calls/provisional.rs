@@ -38,7 +38,7 @@ pub enum ProvisionalRequest {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ProvisionalReply {
     /// The records of the node.
-    Records(Vec<SnapshotRecord>),
+    Records(#[serde(deserialize_with = "tribune_core::skip_unknown_variants")] Vec<SnapshotRecord>),
     /// The outcome of the command.
     Outcome(Box<CommandOutcome>),
 }
