@@ -89,7 +89,8 @@ fn is_disagreement_remote(status: &FederationStatus) -> bool {
     primary.state != LinkState::Local || unrestricted.flat_map(named_primaries).all(|name| *name == primary.entry.name)
 }
 
-/// Returns all problems, most severe first.
+/// Returns all problems, most severe first. The list ends with one for each drained member, which is how the web UI
+/// tells planned work from failures.
 pub(super) fn find(
     status: &FederationStatus,
     now: Timestamp,

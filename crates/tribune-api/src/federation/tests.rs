@@ -225,6 +225,26 @@ fn a_drain_is_only_a_warning() {
     assert!(body.datacenters[0].drained && body.problems[0].is_warning);
 }
 
+/// The web UI shows the last problems as planned, as many as there are drained members.
+#[test]
+fn the_problems_end_with_one_for_each_drained_member() {
+    let mut state = State::default();
+    state.apply(Index(1), &Command::from(FederationChange::Drain { datacenter: name("dc1"), is_drained: true }));
+    let mut status = federation([]);
+    status.compare_with(&state, &name("dc1"), false);
+
+    let mut removed = DatacenterStatus { state: LinkState::Unreachable, ..status.datacenters[0].clone() };
+    removed.entry.name = name("removed");
+    removed.entry.is_removed = true;
+    let faulty = with_server(datacenter("faulty", LinkState::Direct, ""), |server| {
+        server.primary = Some(name("faulty"));
+        server.tags.insert(CERTIFICATE_END_TAG.to_owned(), NOW.to_string());
+    });
+    status.datacenters.extend([removed, faulty, datacenter("lost", LinkState::Unreachable, "")]);
+    status.cache_problems.extend([(name("faulty"), CacheProblem::TooLarge)]);
+    check(&status, &["lost has been unreachable", "disagree", "do not all fit", "has expired", "undrain dc1"]);
+}
+
 fn awaited(text: &str) -> DatacenterStatus {
     let entry = DatacenterEntry { is_awaited: true, ..DatacenterEntry::new(name(text)) };
     DatacenterStatus { entry, ..datacenter(text, LinkState::Unreachable, "") }
