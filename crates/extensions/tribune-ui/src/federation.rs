@@ -96,8 +96,9 @@ impl FederationState {
     /// Reads the services of all members at once. A datacenter that is slow to respond delays this only briefly.
     pub(crate) async fn count_services(&self, request: &PageRequest) -> Vec<DatacenterHealth<'_>> {
         join_all(self.members().map(async |link| {
-            let services = count_services_in(&request.api_in(&link.name)).await;
-            DatacenterHealth { link, services, own_freshness: self.own_freshness }
+            let api = request.api_in(&link.name);
+            let services = count_services_in(&api).await;
+            DatacenterHealth { link, services, own_freshness: self.own_freshness, is_own: !api.is_remote }
         }))
         .await
     }
@@ -120,6 +121,8 @@ pub(crate) struct DatacenterHealth<'a> {
     services: Result<DecodedResponse<Vec<(String, StatusCounts)>>, ApiFailure>,
     /// The freshness of the agent's own datacenter, through which all others are read.
     own_freshness: DataFreshness,
+    /// Whether it is the agent's own. `link` does not show that if the state of the links is unknown.
+    is_own: bool,
 }
 
 impl DatacenterHealth<'_> {
@@ -139,7 +142,7 @@ impl DatacenterHealth<'_> {
         match &self.services {
             _ if self.link.is_cut_off() => Some(self.link.state.as_str()),
             _ if self.own_freshness == DataFreshness::NoServers => Some("no connection"),
-            _ if self.own_freshness == DataFreshness::NoLeader && self.link.is_local() => Some("no leader"),
+            _ if self.own_freshness == DataFreshness::NoLeader && self.is_own => Some("no leader"),
             Err(failure) if !failure.is_late() && failure.status != StatusCode::FORBIDDEN => Some("unavailable"),
             _ if self.cache_age().is_some() => Some("not updating"),
             _ => None,

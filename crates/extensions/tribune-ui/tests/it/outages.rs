@@ -81,9 +81,11 @@ async fn discovery_suggests_only_requests_that_work_during_the_outage() {
 
 #[tokio::test]
 async fn outages_include_whole_datacenters() {
+    const NO_LEADER_OR_LINKS: StubResponses = &[("/v1/status/leader", || json!("")), SERVICES];
     for (responses, outage, green_cells) in [
         (UNREACHABLE, "Outages Datacenter dc2 has been unreachable for", 1),
         (NO_LEADER, "Outages Datacenter dc1 : no leader", 1),
+        (NO_LEADER_OR_LINKS, "Outages Datacenter dc1 : no leader", 0),
         (NO_REMOTE_LEADER, "Outages Datacenter dc2 : not updating", 1),
         (NO_SERVERS, "Outages Datacenter dc1 : no connection", 0),
     ] {
