@@ -29,6 +29,10 @@ pub(crate) async fn show(request: PageRequest) -> Response {
 async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let path = ApiTarget::new("/v1/tribune/nodes");
     let response = request.api.follow::<Vec<NodeSummary>>(path, request.known.as_deref(), FOLLOW_WAIT).await?;
+    if let Some(unchanged) = request.unchanged(response.index, response.age).await {
+        return Ok(unchanged);
+    }
+
     let problems = NodeProblems::load(&request.api).await;
     let all = response.value.len();
     let mut nodes = response.value;

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::io::Write;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{FromRequestParts, RawPathParams, State};
@@ -14,6 +15,7 @@ use http::header::{ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LEN
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use jiff::Timestamp;
+use maud::html;
 use tribune_api::QueryParameters;
 use tribune_api::agent::MemberBody;
 use tribune_api::federation::DatacenterBody;
@@ -23,7 +25,7 @@ use crate::Site;
 use crate::api::{ApiFailure, ApiSession, ApiTarget};
 use crate::federation::FederationState;
 use crate::freshness::DataFreshness;
-use crate::layout::{self, Content, LayoutContext};
+use crate::layout::{self, Content, LayoutContext, Tab};
 use crate::render_limit::ReaderAddress;
 use crate::session::{self, FormToken, Reader};
 
@@ -190,6 +192,20 @@ impl PageRequest {
     async fn provisional_servers(&self) -> Vec<String> {
         let members: Vec<MemberBody> = self.own_api().get_or_default(ApiTarget::new("/v1/agent/members")).await;
         members.into_iter().filter(|member| member.provisional_catalog().is_some()).map(|member| member.name).collect()
+    }
+
+    /// Returns content that [`Self::respond`] answers with 204, if the browser has the page at `index` and that is still
+    /// current. An idle page thereby skips its remaining requests after each wait.
+    pub(crate) async fn unchanged(&self, index: u64, age: Option<Duration>) -> Option<Content> {
+        if self.known != Some(index.to_string()) {
+            return None;
+        }
+        let federation = FederationState::load(self).await;
+        let freshness = DataFreshness::of_page(self, &federation).await.with_age(age);
+        if !freshness.is_current() {
+            return None;
+        }
+        Some(Content::new(Tab::None, "", html! {}).following(index, age).rendered_for(freshness))
     }
 
     /// Builds the response: the page, 204 if the browser's version is current, or an error page.

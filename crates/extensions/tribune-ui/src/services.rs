@@ -44,6 +44,10 @@ pub(crate) async fn load(
 
 async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let response = load(request, request.known.as_deref()).await?;
+    if let Some(unchanged) = request.unchanged(response.index, response.age).await {
+        return Ok(unchanged);
+    }
+
     let rates = clients::rates(&request.api).await;
     let all = response.value.len();
     if all == 0

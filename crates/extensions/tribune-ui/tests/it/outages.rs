@@ -136,3 +136,17 @@ async fn a_drain_is_not_a_failure() {
     assert!(text.starts_with("All visible services are healthy dc2 drained for maintenance 1 service"), "{text}");
     assert!(text.contains("Undrain dc2.") && !page.text.contains("notice warn"), "{}", page.text);
 }
+
+/// An open page looks for an outage every few seconds, which must not cost as much as rendering it.
+#[tokio::test]
+async fn an_idle_list_reads_only_its_index_and_its_freshness() {
+    for path in ["/ui/dc1/services", "/ui/dc1/nodes"] {
+        let site = Site::over(HEALTHY);
+        let page = site.send(Request::get(path).header("x-tribune-version", "7"), "").await;
+        assert_eq!(page.status, StatusCode::NO_CONTENT, "{path}");
+        let requests = site.requests.lock().unwrap().clone();
+        for (_, target, ..) in requests {
+            assert!(["index=7", LEADER.0, LINKS.0].into_iter().any(|part| target.contains(part)), "{path}: {target}");
+        }
+    }
+}
