@@ -53,6 +53,16 @@ impl Condition {
 
     /// Renders a dot, a pause sign, a triangle or a cross.
     pub(crate) fn sign(self) -> Markup {
+        if self == Self::Passing {
+            // The stylesheet displays one of the two, so that the label for screen readers changes with the color.
+            // They are not groups, which Chromium announces even if they are not displayed.
+            return html! {
+                svg.sign.ok viewBox="0 0 16 16" role="none" {
+                    circle.current role="img" aria-label="passing" cx="8" cy="8" r="4.5" {}
+                    circle.outdated role="img" aria-label="last known: passing" cx="8" cy="8" r="4.5" {}
+                }
+            };
+        }
         html! { svg.sign.(self.class()) viewBox="0 0 16 16" role="img" aria-label=(self.name()) { (self.shape()) } }
     }
 

@@ -98,7 +98,8 @@ fn cells(request: &PageRequest, nodes: &[NodeSummary]) -> Markup {
     let grid = html! {
         div.padded.cells.dense[nodes.len() > NAMED_MAX] {
             @for node in nodes {
-                @let about = format!("{}, {}", node.node, node.status);
+                // Only a problem is named, because the stylesheet cannot correct a label on a stale page.
+                @let about = if condition_of(node) == Condition::Passing { node.node.clone() } else { format!("{}, {}", node.node, node.status) };
                 a.(condition_of(node).class()) href={ (base) "/" (PercentEncoded(&node.node)) } title=(about) aria-label=(about) { (node.node) }
             }
         }

@@ -96,9 +96,11 @@ fn every_page_is_readable_on_every_screen() {
 
     browser.open(&address(&node, "/services/service-3")).unwrap();
     assert_eq!(browser.run(HAS_FILLED_DOT).unwrap(), true);
+    assert!(has_image(&browser, "passing") && !has_image(&browser, "last known: passing"));
     node.kill().unwrap();
     browser.wait_for_text("body.silent h1", "service-3").unwrap();
     assert_eq!(browser.run(HAS_FILLED_DOT).unwrap(), false);
+    assert!(has_image(&browser, "last known: passing") && !has_image(&browser, "passing"));
     assert_eq!(browser.run(FAULTS).unwrap(), "");
 }
 
@@ -117,6 +119,13 @@ fn assert_readable(browser: &Browser, addresses: impl IntoIterator<Item = String
         assert_eq!(unnamed_elements(browser), [] as [Value; 0], "{address}: screen readers have no name for these");
     }
     assert_eq!(faults, "");
+}
+
+/// Returns whether a screen reader finds an image with this name.
+fn has_image(browser: &Browser, name: &str) -> bool {
+    let tree = browser.develop("Accessibility.getFullAXTree", &json!({})).unwrap();
+    let nodes = tree["nodes"].as_array().unwrap();
+    nodes.iter().any(|node| node["role"]["value"] == "image" && node["name"]["value"] == name)
 }
 
 /// Returns the interactive elements that have no name in the accessibility tree.
