@@ -47,6 +47,7 @@ mod access;
 mod search;
 mod servers;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -71,8 +72,10 @@ pub struct Config {
     pub node: String,
     /// The DNS domain, without leading or trailing dots.
     pub dns_domain: String,
-    /// The DNS port, if one is configured.
-    pub dns_port: Option<u16>,
+    /// An address on which the agent serves DNS, if one is known.
+    pub dns_address: Option<SocketAddr>,
+    /// An address on which the agent serves plain HTTP, if one is known.
+    pub http_address: Option<SocketAddr>,
     /// Whether DNS omits instances in the warning state (`dns_config.only_passing`).
     pub dns_only_passing: bool,
     /// The sessions of logged-in users.

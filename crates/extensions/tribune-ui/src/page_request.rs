@@ -11,7 +11,7 @@ use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use http::header::{ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HOST, VARY};
+use http::header::{ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, VARY};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use jiff::Timestamp;
@@ -109,11 +109,6 @@ impl PageRequest {
     /// Returns the request with the current time, which a blocking query has let pass.
     pub(crate) fn after_wait(&self) -> Self {
         Self { now: Timestamp::now(), ..self.clone() }
-    }
-
-    /// Returns the host and port at which the browser reached the agent.
-    pub(crate) fn host(&self) -> &str {
-        self.headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or("localhost:8500")
     }
 
     /// Returns the URL of a page in this datacenter. Each name is one path segment.

@@ -32,7 +32,8 @@ impl WebInterface {
             node: settings.identity.name.to_string(),
             dns_domain: settings.dns.zone.domain.to_string().trim_matches('.').to_owned(),
             // A port chosen by the OS is not known here.
-            dns_port: settings.network.dns.first().map(|address| address.port()).filter(|port| *port > 0),
+            dns_address: settings.network.dns.iter().find(|address| address.port() > 0).copied(),
+            http_address: settings.network.http.iter().find(|address| address.port() > 0).copied(),
             dns_only_passing: settings.dns.zone.only_passing,
             sessions,
             session_ttl: settings.ui_session_ttl,

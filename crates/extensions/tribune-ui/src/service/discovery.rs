@@ -1,6 +1,7 @@
 //! What DNS and the HTTP API currently return for a service, including where DNS fails over to.
 
 use std::fmt::Write;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use maud::{Markup, html};
@@ -50,6 +51,10 @@ pub(super) async fn section(
                     ": a read that needs the leader of " (request.api.datacenter) " fails with status 500."
                 }
             }
+            div.muted.small {
+                "Run these on node " (request.site.config.node)
+                @if request.api.token.is_some() { ", with your token in " code { "CONSUL_HTTP_TOKEN" } } ":"
+            }
             (copyable(&dns_name))
             @match &failover {
                 None => pre.answer { (dns_lines(request, instances)) },
@@ -82,21 +87,36 @@ async fn search_failover_group(request: &PageRequest) -> Option<(String, Result<
     Some((group, request.api.within(FAILOVER_TIME_MAX, request.api.get(path)).await.map(|response| response.value)))
 }
 
-/// Returns the `dig` and `curl` commands that look the service up at this agent.
+/// Returns the `dig` and `curl` commands that look the service up on this agent's host. The browser's address is of no
+/// use, because it may be a tunnel, and because a server that `init` has set up offers only HTTPS to other hosts.
 fn commands(request: &PageRequest, freshness: DataFreshness) -> (String, String) {
     let config = &request.site.config;
     let name = request.name();
     let datacenter = &request.api.datacenter;
     let datacenter_label = if request.api.is_remote { format!("{datacenter}.") } else { String::new() };
-    let host = request.host().rsplit_once(':').map_or(request.host(), |(host, _)| host).trim_matches(['[', ']']);
-    let server = config.dns_port.map(|port| format!("{} -p {port} ", shell_word(&format!("@{host}"))));
+    let server = config.dns_address.map(local_destination).map(|it| format!("@{} -p {} ", it.ip(), it.port()));
     let dns_name = shell_word(&format!("{name}.service.{datacenter_label}{}", config.dns_domain));
     let parameter = if request.api.is_remote { format!("&dc={}", PercentEncoded(datacenter)) } else { String::new() };
     let stale = if freshness.is_current() { "" } else { "&stale" };
     // Without a token, the request would return only what the anonymous token may read.
     let token = if request.api.token.is_some() { r#"-H "X-Consul-Token: $CONSUL_HTTP_TOKEN" "# } else { "" };
-    let address = format!("{}/v1/health/service/{}?passing{parameter}{stale}", request.host(), PercentEncoded(name));
-    (format!("dig {}{dns_name} SRV", server.unwrap_or_default()), format!("curl {token}{}", shell_word(&address)))
+    let target = format!("/v1/health/service/{}?passing{parameter}{stale}", PercentEncoded(name));
+    let url = match config.http_address.map(local_destination) {
+        Some(address) => shell_word(&format!("{address}{target}")),
+        None => format!(r#""$CONSUL_HTTP_ADDR"{}"#, shell_word(&target)),
+    };
+    (format!("dig {}{dns_name} SRV", server.unwrap_or_default()), format!("curl {token}{url}"))
+}
+
+/// Returns the address at which a program on the same host reaches a listener.
+fn local_destination(listener: SocketAddr) -> SocketAddr {
+    if !listener.ip().is_unspecified() {
+        return listener;
+    }
+    match listener {
+        SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::LOCALHOST, listener.port())),
+        SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::LOCALHOST, listener.port())),
+    }
 }
 
 fn dns_lines(request: &PageRequest, instances: &[HealthEntry]) -> String {

@@ -62,7 +62,8 @@ impl Site {
             datacenter: "dc1".to_owned(),
             node: "n1".to_owned(),
             dns_domain: "consul".to_owned(),
-            dns_port: Some(8600),
+            dns_address: Some("127.0.0.2:8600".parse().unwrap()),
+            http_address: Some("0.0.0.0:8510".parse().unwrap()),
             dns_only_passing: false,
             sessions: Default::default(),
             session_ttl: std::time::Duration::from_secs(3600),
@@ -346,10 +347,11 @@ async fn token_list_shows_roles_and_identities() {
 
 /// The commands can be pasted into a terminal as shown.
 #[tokio::test]
-async fn example_commands_use_the_requested_host() {
+async fn example_commands_use_the_listeners_of_the_agent() {
     let page = Site::over(&[("/v1/health/service/", instance)]).get("/ui/dc1/services/web").await;
-    assert!(page.text.contains("dig @localhost -p 8600 web.service.consul SRV"), "{}", page.text);
-    assert!(page.text.contains("curl 'localhost:8500/v1/health/service/web?passing'"), "{}", page.text);
+    assert!(read_text(&page).contains("Run these on node n1"), "{}", page.text);
+    assert!(page.text.contains("dig @127.0.0.2 -p 8600 web.service.consul SRV"), "{}", page.text);
+    assert!(page.text.contains("curl '127.0.0.1:8510/v1/health/service/web?passing'"), "{}", page.text);
 }
 
 #[tokio::test]
