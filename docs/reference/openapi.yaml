@@ -587,14 +587,12 @@ paths:
       description: >-
         Undoes a removal, and lets another cluster take the name over for an hour unless its owner responds. Requires
         `operator:write`. With ACLs, it is forwarded to the primary, and also shares ACL data with the datacenter, which
-        requires `acl:write`. If
-        it names the primary and the local ACL data is this datacenter's own, that data is replaced, which requires
-        `acl:write` too.
+        requires `acl:write`.
         Returns 409 while the owner of the name is reachable and another cluster claims it.
       parameters:
         - name: replace-acls
           in: query
-          description: Also let the primary replace a replica that came from another cluster. Requires `acl:write`.
+          description: Replace unrelated local ACL data with that of the named primary. Requires `acl:write`.
           allowEmptyValue: true
           schema: {type: string}
       responses:

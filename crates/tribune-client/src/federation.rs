@@ -32,7 +32,7 @@ impl Client {
 
     /// Adds the datacenter `name`, even if it was removed, and lets it replicate ACLs and receive tokens. Unless it
     /// is running, a rebuilt cluster may take the name over for one hour. With `replaces_acls`, the ACL data of that
-    /// primary may replace the agent's datacenter's replica of another one.
+    /// primary replaces that of the agent's datacenter.
     pub async fn add_to_federation(&self, name: &str, replaces_acls: bool) -> Result<AddDatacenterOutcomeBody, Error> {
         let request = ApiRequest::put(&["tribune", "datacenters", name, "add"]);
         self.send_change_and_decode(&request.with_optional("replace-acls", replaces_acls.then_some(""))).await

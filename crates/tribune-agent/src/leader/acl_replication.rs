@@ -253,7 +253,7 @@ impl ReplicationRun<'_> {
         if state.has_own_acl_data(own) {
             return format!(
                 "to replace the policies, roles and global tokens of {own} with those of the primary, run \
-                 `tribune federation add {primary}` on a server of {own}"
+                 `tribune federation add -replace-acls {primary}` on a server of {own}"
             );
         }
         format!(

@@ -34,7 +34,7 @@ const PRIMARY_RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Maximum wait for the replacement of the local ACL data, which follows the wait for the primary.
 const REPLACEMENT_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Allows the primary to replace a replica of another origin.
+/// Allows the primary to replace local ACL data of another origin. That may be the only copy, so it is never implied.
 const REPLACE_ACLS: &str = "replace-acls";
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
@@ -69,7 +69,7 @@ async fn add_datacenter(
     }
     let is_running = context.check_owner(&datacenter).await?;
     let state = context.dc.replica.confirmed_state().await?;
-    let replaces_acls = context.admission_replaces_acls(&state, &datacenter, is_forced);
+    let replaces_acls = is_forced && context.replicates_from(&state, &datacenter);
     let grants_acls = context.admission_grants_acls(&state, &datacenter);
     // Nobody shares the built-in CA, and the CA of another datacenter goes with its admission.
     let lacks_ca = state.acl().hosts().next().is_some() && state.acl().admission(&datacenter).is_none();
@@ -102,7 +102,7 @@ async fn add_datacenter(
         context.change_federation(FederationChange::Admit { datacenter: datacenter.clone(), until }).await?;
     }
     if replaces_acls {
-        context.adopt_acl_origin(&datacenter, is_forced).await?;
+        context.adopt_acl_origin(&datacenter).await?;
     } else if grants_acls {
         let admission = DatacenterAdmission::new(datacenter, None);
         let change = AclChange::Admit { primary: context.dc.config.name.clone(), admission };
@@ -227,22 +227,16 @@ impl Authorized<ServerContext> {
             && state.federation().primary(&self.dc.config.primary_datacenter) == other
     }
 
-    /// Returns whether admitting `other` lets it overwrite the local ACL data. A replica may be the last copy of a lost
-    /// primary's data, so that takes an explicit request.
-    fn admission_replaces_acls(&self, state: &State, other: &DatacenterName, is_forced: bool) -> bool {
-        self.replicates_from(state, other) && (is_forced || state.has_own_acl_data(&self.dc.config.name))
-    }
-
     /// Records the ACL origin of the primary as the local one, which lets replication overwrite the local data.
-    async fn adopt_acl_origin(&self, primary: &DatacenterName, is_forced: bool) -> Result<(), Error> {
+    async fn adopt_acl_origin(&self, primary: &DatacenterName) -> Result<(), Error> {
         let origin = self.fetch_acl_origin(primary).await?;
         let state = self.dc.replica.confirmed_state().await?;
         if state.federation().acl_origin() == Some(&origin) {
             return Ok(());
         }
         self.dc.current_authority(&state, &self.authority).await?.require(Resource::Acl, "", Access::Write)?;
-        if !self.admission_replaces_acls(&state, primary, is_forced) {
-            return Err(ApiError::server_error("the primary or the local ACL data changed meanwhile: retry").into());
+        if !self.replicates_from(&state, primary) {
+            return Err(ApiError::server_error("the primary changed meanwhile: retry").into());
         }
         self.change_federation(FederationChange::SetAclOrigin(origin)).await?;
         // Replication continues in the background if this takes longer.

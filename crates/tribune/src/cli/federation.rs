@@ -37,8 +37,7 @@ enum FederationCommand {
     /// or may not have joined yet. If it has joined and is not running, a rebuilt cluster may take over its name for
     /// one hour.
     ///
-    /// With any CA, run this in a secondary with the name of the primary to accept a new cluster as that primary. If
-    /// the secondary has policies, roles and global tokens of its own, those of the primary replace them.
+    /// With any CA, run this in a secondary with the name of the primary to accept a new cluster as that primary.
     Add(FederationAddArguments),
     /// Drains a datacenter for maintenance: failover and `_all` use it only if no other has a healthy instance.
     ///
@@ -81,7 +80,9 @@ struct FederationMemberArguments {
 
 #[derive(Debug, clap::Args)]
 struct FederationAddArguments {
-    /// Also replaces this datacenter's replicated ACL data with that of NAME, a primary that was rebuilt without it.
+    /// Deletes this datacenter's policies, roles and global tokens, and replicates those of NAME, its primary.
+    ///
+    /// This is needed if this datacenter used to run alone, or if the primary was rebuilt without its ACL data.
     #[arg(long)]
     replace_acls: bool,
     /// Stops sending ACLs and tokens to NAME instead, without removing it. It keeps the data already replicated.
@@ -169,7 +170,7 @@ fn describe_acls(name: &str, outcome: &AddDatacenterOutcomeBody, replaces_acls: 
     } else if replaces_acls {
         "Its policies and global tokens replace those in this datacenter.\n".to_owned()
     } else {
-        "If this datacenter has tokens of its own, the primary's replace them.\n".to_owned()
+        "No ACL data was replaced. If replication needs that, tribune status shows the command.\n".to_owned()
     }
 }
 
@@ -241,7 +242,7 @@ mod tests {
             acls_shared,
             primary: primary.into(),
         };
-        assert!(describe_acls("DC1", &outcome(false, "dc1"), false).starts_with("If this datacenter has tokens"));
+        assert!(describe_acls("DC1", &outcome(false, "dc1"), false).starts_with("No ACL data was replaced"));
         assert!(describe_acls("dc3", &outcome(true, "dc1"), false).starts_with("dc3 is added"));
         assert_eq!(describe_acls("dc3", &outcome(false, ""), false), "");
     }

@@ -118,9 +118,10 @@ fn neither_a_first_join_nor_an_empty_primary_erases_tokens() {
     for number in 0..2 {
         lab.restart(number, &json!({"primary_datacenter": "dc1"}));
     }
-    wait("dc2 asks for an admission", || dc2.reports(&["federation add dc1"]));
-    hold("it keeps its own token until then", 5, || dc2.accepts(&own));
-    step("admit the primary", || dc2.run("federation add dc1"));
+    wait("status names the flag", || dc2.reports(&["run `tribune federation add -replace-acls dc1`"]));
+    step("add the primary without it", || contains(&dc2.run("federation add dc1")?, &["No ACL data was replaced"]));
+    hold("dc2 keeps its own token", 5, || dc2.accepts(&own));
+    step("replace its ACL data", || dc2.run("federation add -replace-acls dc1"));
     wait("dc2 replicates", || dc2.accepts(&global));
 
     step("rebuild the primary with an empty disk", || lab.dc_mut(0).rebuild());

@@ -386,7 +386,7 @@ async fn a_datacenter_that_joins_keeps_its_own_tokens() {
     let bootstrap = AclChange::Bootstrap { token: token(7, "own", &id(1)), reset: None };
     federation.copy.replica.propose(&Authority::unrestricted(), Command::Acl(Box::new(bootstrap))).await.unwrap();
     let replicating = federation.replicate();
-    federation.wait_for_error("run `tribune federation add dc1`").await;
+    federation.wait_for_error("run `tribune federation add -replace-acls dc1`").await;
     assert_eq!(federation.copy.accessors(), BTreeSet::from([id(7)]));
     assert_eq!(federation.copy.replica.state().acl().secrets_hashed(), None);
     federation.stop(replicating).await;
