@@ -54,8 +54,8 @@ fn the_remedy_for_a_lost_server_works_as_printed() {
     wait("all servers vote", || first.has_voters(3));
 
     third.kill();
-    let report = wait_for_problem(&first, "force-leave server3");
-    let remedy = Regex::new(r"permanently lost: tribune (\S+ \S+)").unwrap().captures(&report).expect(&report);
+    let report = wait_for_problem(&first, "invite -server -replace=server3");
+    let remedy = Regex::new("afterward run `sudo tribune ([^`]+)`").unwrap().captures(&report).expect(&report);
     step("follow it without a token", || second.run_as_root(&remedy[1]));
     wait("the server has left Raft", || {
         let peers = first.run("operator raft list-peers")?;

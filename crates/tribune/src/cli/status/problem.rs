@@ -305,11 +305,19 @@ fn failed(status: &ClusterStatus, server: &ServerStatus, now: Timestamp) -> Prob
         None => String::new(),
     };
     let mut next = format!("Restart it on {}.", server.address);
-    // Only a leader can remove a server.
-    if status.has_leader {
-        next += &format!(" If it is permanently lost: tribune force-leave {}", server.name);
+    let name = &server.name;
+    let uses_invitations = status.enrolled_hosts.is_some_and(|count| count > 0);
+    // Only a leader can add or remove a server.
+    if status.has_leader && uses_invitations {
+        next += &format!(
+            " If it is permanently lost, run `sudo tribune invite -server -replace={name}` on another server, and join \
+             a new host named {name} with it. For a host with another name, omit -replace, and afterward run `sudo \
+             tribune force-leave {name}`."
+        );
+    } else if status.has_leader {
+        next += &format!(" If it is permanently lost: tribune force-leave {name}");
     }
-    problem(format!("Server {} failed{ago}.{outlook}", server.name), next)
+    problem(format!("Server {name} failed{ago}.{outlook}"), next)
 }
 
 fn foreign(status: &ClusterStatus, name: &str, address: &str) -> Problem {

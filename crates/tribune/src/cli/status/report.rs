@@ -421,6 +421,15 @@ mod tests {
     }
 
     #[test]
+    fn a_lost_server_is_replaced_by_invitation_if_hosts_are_enrolled() {
+        for (enrolled_hosts, is_advised) in [(Some(3), true), (Some(0), false)] {
+            let status = ClusterStatus { enrolled_hosts, ..at_three_in_the_morning() };
+            let report = report(&status).replace("\n  ", " ");
+            assert_eq!(report.contains("tribune invite -server -replace=gamma"), is_advised, "{report}");
+        }
+    }
+
+    #[test]
     fn problems_are_listed_first_with_advice() {
         let report = report(&at_three_in_the_morning());
         // The first line and the times of day depend on the time zone.
