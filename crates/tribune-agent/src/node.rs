@@ -115,9 +115,10 @@ pub const REFUSED_TAG: &str = "refused";
 pub const ALONE_TAG: &str = "alone";
 
 /// The error of a server that cannot join other datacenters.
-const NO_FEDERATION: &str = "federation requires a certificate on this server. Create a CA once (`tribune tls ca \
-                 create`) and a certificate per server (`tribune tls cert create -server -dc=<datacenter>`), set \
-                 ca_file, cert_file and key_file, and restart";
+const NO_FEDERATION: &str = "federation requires a certificate on this server. Set up the first datacenter \
+                 with `tribune init`, run `tribune invite -datacenter=NAME` there, and set up the other with `tribune \
+                 join -wan -invite-file=FILE`. With an external PKI, issue a certificate per server (`tribune tls \
+                 cert create -server -dc=NAME`), set ca_file, cert_file and key_file, and restart";
 
 /// A running node, shared by its API and its tasks.
 pub(crate) struct RunningNode {

@@ -58,6 +58,7 @@ fn a_join_names_a_missing_certificate_and_a_different_authority() {
     let plain = TestCluster::start(1, 0).unwrap();
     let location = plain.location(0);
     let address = format!("{}:{}", location.host.address, location.ports.serf_wan);
-    check_join(&plain, "", other.join_address(0), false, &["tribune tls cert create -server"]);
-    check_join(other.dc(0), "", &address, false, &["tribune tls cert create -server"]);
+    let remedies = ["tribune invite -datacenter", "tribune tls cert create -server"];
+    check_join(&plain, "", other.join_address(0), false, &remedies);
+    check_join(other.dc(0), "", &address, false, &remedies);
 }

@@ -411,9 +411,11 @@ impl TlsResolver<'_> {
             let addresses = self.config.peek::<Vec<String>>(key).unwrap_or_default();
             if addresses.iter().any(|address| !address.is_empty()) {
                 let reason = format!(
-                    "needs certificates, because traffic between datacenters requires mutual TLS: run `tribune tls \
-                     ca create && tribune tls cert create -server -dc={}`, set ca_file, cert_file and key_file to \
-                     the generated files, and use the same CA in all datacenters",
+                    "needs certificates, because traffic between datacenters requires mutual TLS: remove this key, \
+                     set up the first datacenter with `tribune init`, and add each other one with `tribune invite \
+                     -datacenter=NAME` and `tribune join -wan -invite-file=FILE`; or, for an external PKI, run \
+                     `tribune tls ca create && tribune tls cert create -server -dc={}`, set ca_file, cert_file and \
+                     key_file to the generated files, and use the same CA in all datacenters",
                     self.datacenter
                 );
                 self.config.refuse(key, &reason);
@@ -736,6 +738,7 @@ mod tests {
     fn wan_join_requires_certificates() {
         let dir = TestDir::new();
         refuse("retry_join_wan = [\"10.0.0.1\"]", "retry_join_wan needs certificates");
+        refuse("retry_join_wan = [\"10.0.0.1\"]", "`tribune invite -datacenter=NAME`");
         refuse("start_join_wan = [\"10.0.0.1\"]", "`tribune tls ca create && tribune tls cert create -server -dc=dc1`");
         refuse(&dir.text("retry_join_wan = [\"10.0.0.1\"] ca_file = \"@/ca.pem\""), "retry_join_wan needs");
         resolve(&dir.text(&format!("{FLAT} retry_join_wan = [\"10.0.0.1\"]"))).unwrap();

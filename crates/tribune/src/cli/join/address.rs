@@ -7,10 +7,13 @@ use crate::cli::connection::{ConnectionArguments, block_on};
 use crate::cli::federation::query_federation;
 use crate::cli::output::{CommandResult, replace_controls, request_failed, succeed_with};
 
-const DIFFERENT_CA: &str = "The datacenters have different CAs. Issue the server certificates of both from one CA, or \
-                            let each keep its own by joining with an invitation: tribune invite -datacenter=NAME";
-const NO_WAN_LISTENER: &str = "Check that the address is the WAN port (8302) of a running server, and that the server \
-                               has a certificate: tribune tls cert create -server -dc=NAME";
+const DIFFERENT_CA: &str = "The datacenters have different CAs, so an address is not enough. Run tribune invite \
+                            -datacenter=NAME in the primary, and tribune join -wan -invite-file=FILE in the other \
+                            one. With an external PKI, issue the server certificates of both from one CA instead.";
+const NO_WAN_LISTENER: &str = "Check that the address is the WAN port (8302) of a running server. That port is open \
+                               only if the server has a certificate, which it gets from tribune init or by joining \
+                               with an invitation (tribune invite -datacenter=NAME). With an external PKI: tribune \
+                               tls cert create -server -dc=NAME";
 
 /// Parts of the agent's reason for a failed WAN join, with the step that is missing.
 const WAN_ADVICE: [(&str, &str); 3] = [
