@@ -8,6 +8,7 @@ mod hosts;
 mod interceptor;
 mod interruptions;
 pub(crate) mod machine;
+mod next_steps;
 mod refusals;
 mod request_ids;
 mod signing_keys;

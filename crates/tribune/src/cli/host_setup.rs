@@ -3,12 +3,14 @@
 mod membership_check;
 mod web_ui;
 
+use std::os::unix::net::SocketAddr as UnixSocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use nix::unistd::{Uid, User};
+use tribune_agent::config::settings::Settings;
 use tribune_agent::config::{ConfigSource, ConfigSources};
 use tribune_agent::data_dir::ENROLLED_CONFIG_FILE;
 use tribune_agent::enrollment::{
@@ -32,8 +34,6 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// How long to wait for a server to create its first tokens and to reach the primary, and then for its membership.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
 const SETUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-const UNVERIFIED: &str = "Its membership has not been verified. To do that, run `sudo tribune status`.\n";
 
 #[derive(Debug, Default, PartialEq, clap::Args)]
 pub(super) struct HostArguments {
@@ -119,10 +119,10 @@ impl HostArguments {
         }
         print(format!("Configuration:    {dir}\n"))?;
         print(self.describe_address(outcome))?;
-        if let Some(socket) = outcome.settings.operator_socket_path()
-            && socket != Path::new(DEFAULT_OPERATOR_SOCKET)
-        {
-            print(format!("Commands:         export CONSUL_HTTP_ADDR=unix://{}\n", socket.display()))?;
+        if let Some(address) = custom_socket_address(&outcome.settings) {
+            print(format!("Commands:         export CONSUL_HTTP_ADDR={address}\n"))?;
+        } else if outcome.settings.operator_socket_path().is_some_and(|socket| !fits_socket_address(&socket)) {
+            print("Commands:         need a token, unless you set operator_socket.path to a shorter, absolute path\n")?;
         }
 
         if !starts && outcome.has_new_address {
@@ -136,9 +136,9 @@ impl HostArguments {
             self.start_agent(outcome, claim)?;
         }
         if !starts {
-            print(UNVERIFIED)?;
+            print(describe_unverified(&outcome.settings))?;
         }
-        set_up_backups(outcome, starts)?;
+        set_up_backups(outcome, is_packaged, starts)?;
         if let Some(text) = web_ui::describe_web_ui(&outcome.settings, &setup.config_dir) {
             print(text)?;
         }
@@ -184,11 +184,40 @@ impl HostArguments {
             }
             _ => {
                 print(claim.unverified)?;
-                print(format!("The agent is running. {UNVERIFIED}"))?;
+                print(format!("The agent is running. {}", describe_unverified(settings)))?;
             }
         }
         Ok(())
     }
+}
+
+/// Returns the prefix for a suggested command. A user who has set a host up without root owns its files and its agent.
+pub(super) fn sudo_prefix() -> &'static str {
+    if Uid::effective().is_root() { "sudo " } else { "" }
+}
+
+fn describe_unverified(settings: &Settings) -> String {
+    let sudo = sudo_prefix();
+    // sudo does not pass CONSUL_HTTP_ADDR on.
+    let flag = match custom_socket_address(settings) {
+        Some(address) if !sudo.is_empty() => format!(" -http-addr={address}"),
+        _ => String::new(),
+    };
+    format!("Its membership has not been verified. To do that, run `{sudo}tribune status{flag}`.\n")
+}
+
+/// Returns the address of the operator socket, if the agent can bind it and commands do not find it by themselves.
+fn custom_socket_address(settings: &Settings) -> Option<String> {
+    let socket = settings.operator_socket_path()?;
+    if socket == Path::new(DEFAULT_OPERATOR_SOCKET) || !fits_socket_address(&socket) {
+        return None;
+    }
+    Some(format!("unix://{}", socket.display()))
+}
+
+/// Linux limits the path of a Unix socket to 107 bytes.
+fn fits_socket_address(path: &Path) -> bool {
+    UnixSocketAddr::from_pathname(path).is_ok()
 }
 
 /// Lists the configuration files of a directory that an enrollment does not write.

@@ -6,6 +6,7 @@ use anyhow::Context as _;
 use tribune_agent::enrollment::{DatacenterBackup, HostOutcome, HostSetup, RebuildMode};
 
 use super::read_secret;
+use crate::cli::host_setup::sudo_prefix;
 use crate::cli::output::print;
 
 /// The flags of `tribune init` for a restore.
@@ -45,8 +46,9 @@ impl BackupRestoreArguments {
 
         print(format!("Restored datacenter {} as of {:.0}, with its tokens.\n", manifest.datacenter, manifest.saved))?;
         if self.rehearse {
+            let sudo = sudo_prefix();
             let dir = setup.config_dir.display();
-            print(format!("This is an isolated copy. To remove it: sudo tribune reset -force -config-dir={dir}\n"))?;
+            print(format!("This is an isolated copy. To remove it: {sudo}tribune reset -force -config-dir={dir}\n"))?;
         } else {
             print(format!(
                 "Client hosts and other datacenters reconnect once a server has the DNS name or address of a lost \
