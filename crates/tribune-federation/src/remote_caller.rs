@@ -71,7 +71,8 @@ impl RemoteCaller {
         let reason = if !self.via.iter().all(|datacenter| log.is_admitted(datacenter, Some(primary))) {
             "it or its relay has not been added; run `tribune federation add` in the primary datacenter"
         } else if acl_origin.is_none() || acl_origin != log.federation().acl_origin() {
-            "the two have unrelated ACL data; run `tribune status` in both to see how to resume ACL replication"
+            "the two have unrelated ACL data, or one has none yet; run `tribune status` in both to see how to resume \
+             ACL replication"
         } else {
             return CatalogAccess::SharedAcls;
         };

@@ -41,7 +41,7 @@ pub(super) enum MirrorReadError {
     NoResponse,
     #[error(
         "Permission denied: the other datacenter does not share its services with this one, because this one has not \
-         been added or the two have unrelated ACL data; run `tribune status` in both"
+         been added, has not replicated ACLs yet, or has unrelated ACL data; run `tribune status` in both"
     )]
     Denied,
     #[error("the other datacenter has too many services and tags to cache; read it over HTTP without ?cached")]

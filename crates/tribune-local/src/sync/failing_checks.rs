@@ -38,7 +38,7 @@ impl AgentState {
                 Ok(CommandOutcome::Applied) => warn!(
                     check = %id,
                     "reported a failing check with the agent's token because its own token was denied; it cannot \
-                     pass again until it is registered with a valid token"
+                     pass again until it has a token that may write it"
                 ),
                 Err(error) if !error.is_denied() => return Err(error),
                 outcome => debug!(check = %id, ?outcome, "failed to report a failing check with the agent's token"),

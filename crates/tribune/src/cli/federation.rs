@@ -202,7 +202,9 @@ fn drain_failed(failure: &str, error: &Error) -> anyhow::Error {
 fn undo_add(FederationMemberArguments { name, connection }: &FederationMemberArguments) -> CommandResult {
     let failure = format!("Failed to stop sharing ACLs with datacenter {name}");
     connection.send(&failure, async |client| client.stop_sharing_acls(name).await)?;
-    succeed_with(format!("Datacenter {name} no longer receives ACL changes or tokens.\n"))
+    succeed_with(format!(
+        "Datacenter {name} no longer receives ACL changes or tokens, unless it has a replication token.\n"
+    ))
 }
 
 fn remove(FederationMemberArguments { name, connection }: &FederationMemberArguments) -> CommandResult {
