@@ -149,9 +149,12 @@ fn record(release: &Path) -> Result<()> {
     wait("cache the other datacenter", || agent.resolves("web.service.dc2", &[REMOTE_ADDRESS]));
     enroll_and_expel(&server, "expelled-in-snapshot")?;
     contents::write(&agent, "snapshot")?;
+    let written = raft_index(&agent, "applied_index")?;
     wait("the Raft snapshot has every write", || {
-        let raft = &agent.get("/v1/agent/self")?.json()?["Stats"]["raft"];
-        ensure!(raft["last_snapshot_index"] == raft["applied_index"], "{raft}");
+        // Only a write starts a snapshot, and only if the interval has passed since the previous one.
+        agent.ok("PUT", "/v1/kv/filler", &json!(raft_index(&agent, "applied_index")?))?;
+        let included = raft_index(&agent, "last_snapshot_index")?;
+        ensure!(included >= written, "it ends at index {included} instead of {written}");
         Ok(())
     });
 
@@ -176,6 +179,11 @@ fn record(release: &Path) -> Result<()> {
     fs::write(release.join(SECRET_FILE), succeeded(secret)?)?;
     server.kill();
     pack(&server, release)
+}
+
+fn raft_index(agent: &Agent, name: &str) -> Result<u64> {
+    let description = agent.get("/v1/agent/self")?.json()?;
+    Ok(description["Stats"]["raft"][name].as_str().with_context(|| format!("no {name}"))?.parse()?)
 }
 
 /// Leaves a used invitation, the tombstone of a host and a rotated gossip key.
