@@ -150,14 +150,20 @@ fn add(arguments: &FederationAddArguments) -> CommandResult {
     let failure = format!("Failed to add datacenter {name}");
     let outcome =
         connection.send(&failure, async |client| client.add_to_federation(name, arguments.replace_acls).await)?;
-    succeed_with(describe_name(name, &outcome) + &describe_acls(name, &outcome, arguments.replace_acls))
+    succeed_with(
+        describe_name(name, &outcome, arguments.replace_acls) + &describe_acls(name, &outcome, arguments.replace_acls),
+    )
 }
 
 /// Describes the effect of `add` on the datacenter's name.
-fn describe_name(name: &str, outcome: &AddDatacenterOutcomeBody) -> String {
-    match outcome.takeover_allowed {
-        true => format!("{name} may connect, and for one hour a rebuilt cluster may take over the name.\n"),
-        false => format!("{name} may connect. To replace a running cluster, stop it and run this command again.\n"),
+fn describe_name(name: &str, outcome: &AddDatacenterOutcomeBody, replaces_acls: bool) -> String {
+    if outcome.takeover_allowed {
+        format!("{name} may connect, and for one hour a rebuilt cluster may take over the name.\n")
+    } else if outcome.acls_shared || replaces_acls {
+        format!("{name} may connect.\n")
+    } else {
+        // The command changed nothing, so the operator may have meant to replace the cluster.
+        format!("{name} is already connected. If you meant to replace it, stop it and run this command again.\n")
     }
 }
 
@@ -250,6 +256,15 @@ mod tests {
     }
 
     #[test]
+    fn replacing_a_cluster_is_explained_only_if_adding_changed_nothing() {
+        let unchanged = AddDatacenterOutcomeBody::default();
+        let added = AddDatacenterOutcomeBody { acls_shared: true, ..AddDatacenterOutcomeBody::default() };
+        assert_eq!(describe_name("dc2", &added, false), "dc2 may connect.\n");
+        assert_eq!(describe_name("dc1", &unchanged, true), "dc1 may connect.\n");
+        assert!(describe_name("dc2", &unchanged, false).contains("If you meant to replace it"));
+    }
+
+    #[test]
     fn the_table_is_followed_by_the_problems() {
         let body = json!({"Problems": [{"Text": "Datacenter edge is gone. Look for it."}], "Datacenters": [
             {"Name": "hub", "State": "direct", "Since": "2027-01-15T07:00:00Z", "Servers": 3, "ServersAlive": 2,
@@ -257,11 +272,13 @@ mod tests {
              "CertificateExpires": "2027-06-01T00:00:00Z", "CacheAge": 1.5, "Trust": "trusted", "Drained": true},
             {"Name": "edge", "State": "unreachable", "Since": "2027-01-15T07:59:50Z", "Servers": 1,
              "Reason": "timed out", "Primary": "", "Version": "", "ClusterID": "y", "Trust": "restricted"},
+            {"Name": "old", "State": "removed", "Removed": true, "Since": "2027-01-15T07:59:28Z", "Servers": 0},
         ]});
         let expected = "\
 Datacenter  State                     Since  Servers  RTT    Primary  Version  TLS until   Cache age  Reason
 hub         direct (drained)          1 h    2 of 3   18 ms  hub      0.1.0    2027-06-01  1 s        -
 edge        unreachable (restricted)  10 s   0 of 1   -      -        -        -           -          timed out
+old         removed                   -      -        -      -        -        -           -          -
 
 ! Datacenter edge is gone. Look for it.
 ";

@@ -77,11 +77,8 @@ fn next_steps(status: &RefusalsBody) -> String {
     let (without, with): (Vec<_>, Vec<_>) =
         status.refusals.iter().partition(|refusal| refusal.accessor_id == ANONYMOUS_ID);
     if !without.is_empty() {
-        steps.push(
-            "To assign agent and DNS tokens, on each host: tribune acl setup\n   To create tokens for applications: \
-             tribune acl token create -h"
-                .to_owned(),
-        );
+        steps.push("To create tokens for applications: tribune acl token create -h".to_owned());
+        steps.push("If a host was set up without init or an invitation, give it tokens: tribune acl setup".to_owned());
     }
 
     if let Some(first) = with.first() {
@@ -144,8 +141,8 @@ Token        Lacks      On          Count  Last
 5f6a4fa9 CI  key:write  a, b, c, …  12     2 min ago
 
 Next steps:
-   To assign agent and DNS tokens, on each host: tribune acl setup
    To create tokens for applications: tribune acl token create -h
+   If a host was set up without init or an invitation, give it tokens: tribune acl setup
    To see which rule a token lacks: tribune acl why -accessor=5f6a4fa9-d1e2-4d1a-8f0a-ecdcbd94a800 key:write a
    A fixed entry disappears immediately, or an hour after it was last seen.
 ";

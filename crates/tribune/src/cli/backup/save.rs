@@ -65,9 +65,9 @@ pub(super) fn run(arguments: &BackupSaveArguments) -> CommandResult {
     if arguments.dir.is_some() {
         create_directory(dir)?;
     }
-    write_backup(&file, &backup.encrypt(&source.secret)?)
-        .with_context(|| format!("cannot write {}", file.display()))?;
-    eprintln!("Saved a backup of {} at index {} to {}", manifest.datacenter, meta.index, file.display());
+    let destination = describe_destination(&file);
+    write_backup(&file, &backup.encrypt(&source.secret)?).with_context(|| format!("cannot write to {destination}"))?;
+    eprintln!("Saved a backup of {} at index {} to {destination}", manifest.datacenter, meta.index);
 
     if let Some(keep) = arguments.keep {
         series.prune(&file, keep).context("failed to delete earlier backups")?;
@@ -100,14 +100,29 @@ async fn download_snapshot(client: &Client, stale: bool) -> anyhow::Result<Vec<u
     Ok(archive)
 }
 
+fn describe_destination(file: &Path) -> String {
+    if file == Path::new("-") { "standard output".to_owned() } else { file.display().to_string() }
+}
+
 fn write_backup(file: &Path, content: &[u8]) -> anyhow::Result<()> {
     if file == Path::new("-") {
         let mut output = io::stdout().lock();
-        ensure!(!output.is_terminal(), "standard output is a terminal; redirect it to a file");
+        ensure!(!output.is_terminal(), "it is a terminal; redirect it to a file");
         output.write_all(content)?;
         return Ok(output.flush()?);
     }
     let is_special = file.symlink_metadata().is_ok_and(|found| !found.is_file());
     ensure!(!is_special, "it is not a regular file; use -dir for a directory, or - for standard output");
     Ok(PendingFile::create(file, PRIVATE_MODE)?.commit(content)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dash_is_described_as_standard_output() {
+        assert_eq!(describe_destination(Path::new("-")), "standard output");
+        assert_eq!(describe_destination(Path::new("./-")), "./-");
+    }
 }

@@ -210,6 +210,7 @@ fn datacenter_rows(datacenters: &[DatacenterBody], now: Timestamp, columns: usiz
 
 fn acl_copy_line(copy: &AclCopy, now: Timestamp, style: ReportStyle) -> String {
     let confirmed = match copy.confirmed {
+        Some(at) if copy.error.is_some() => format!("last in sync {} ago", format_age(at, now)),
         Some(at) => format!("in sync {} ago", format_age(at, now)),
         // Only the leader's memory has the time, so the replica may well be complete.
         None => "not yet synced by the current leader".to_owned(),
@@ -536,7 +537,7 @@ mod tests {
         assert!(healthy.contains("\n  ACL replication from dc2: in sync 7 s ago\n"), "{healthy}");
         let failing = report_of(AclCopy { error: Some("it lacks permission 'acl:write'".into()), ..copy });
         assert!(failing.contains("\n! ACL replication from dc2 is failing: it lacks permission"), "{failing}");
-        assert!(failing.contains("\n! ACL replication from dc2: in sync 7 s ago\n"), "{failing}");
+        assert!(failing.contains("\n! ACL replication from dc2: last in sync 7 s ago\n"), "{failing}");
     }
 
     #[test]
