@@ -31,14 +31,17 @@ pub(crate) struct HistoryDigest {
 impl HistoryDigest {
     pub(crate) async fn load(api: &ApiSession) -> Result<Self, ApiFailure> {
         let mut page = read(api, CHANGES_MAX, &[]).await?;
+        let is_truncated = page.older.is_some();
         // If this read fails, the list merely ends sooner.
-        if page.older.is_some()
-            && let Ok(rare) = read(api, PAGE_CHANGES, &RARE_CHANGES).await
-        {
+        if is_truncated && let Ok(rare) = read(api, PAGE_CHANGES, &RARE_CHANGES).await {
             let oldest = page.changes.last().map_or(u64::MAX, |change| change.index);
             page.changes.extend(rare.changes.into_iter().filter(|change| change.index < oldest));
         }
-        Ok(Self::select(&page.changes))
+
+        let mut digest = Self::select(&page.changes);
+        // A heartbeat may have pushed a change of another key out of the first read, and the second one has no keys.
+        digest.has_omissions |= is_truncated && !digest.repeated.is_empty();
+        Ok(digest)
     }
 
     /// Selects from changes that are ordered newest first.
@@ -79,7 +82,7 @@ impl HistoryDigest {
             @if self.listed.is_empty() && self.repeated.is_empty() { p.note { "No recent changes are visible." } }
             @if !self.listed.is_empty() { (change_list(request, &self.listed, RECENT_LINES)) }
             @if !self.repeated.is_empty() { (repeated_list(request, &self.repeated)) }
-            @if self.has_omissions { p.note { "Some frequent changes are left out. Select View all to see them." } }
+            @if self.has_omissions { p.note { "Some changes are left out. Select View all to see them." } }
         }
     }
 }

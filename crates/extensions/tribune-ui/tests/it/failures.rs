@@ -84,6 +84,7 @@ async fn a_heartbeat_key_does_not_fill_the_history_of_the_overview() {
     let text = read_text(&Site::over(RESPONSES).get("/ui/dc1").await);
     assert!(text.contains("s2 became leader") && text.contains("Key beat was changed (500 changes)"), "{text}");
     assert_eq!(text.matches("beat").count(), 1, "{text}");
+    assert!(text.contains("Some changes are left out"), "{text}");
 }
 
 #[tokio::test]
