@@ -37,7 +37,7 @@ pub(super) async fn render(
     problems.extend(of_federation(request, overview));
     problems.sort_by_key(|(condition, _)| std::cmp::Reverse(*condition));
     let is_unknown = overview.services.is_empty() || overview.services.iter().any(|service| service.instances() == 0);
-    let remarks = remarks(request, overview);
+    let remarks = remarks(overview);
     // The token may not be allowed to read all services.
     let healthy =
         if overview.causes.planned.is_empty() { "All visible services are healthy" } else { "No service is failing" };
@@ -58,7 +58,7 @@ pub(super) async fn render(
 }
 
 /// Returns what qualifies the headline without being a failure: drains, and datacenters that the user may not read.
-fn remarks(request: &PageRequest, overview: &OverviewData<'_>) -> Vec<Markup> {
+fn remarks(overview: &OverviewData<'_>) -> Vec<Markup> {
     let mut remarks = Vec::new();
     let members = overview.signals.federation.members();
     let drained: Vec<_> = members.filter(|it| it.drained).map(|it| it.name.as_str()).collect();
@@ -66,8 +66,7 @@ fn remarks(request: &PageRequest, overview: &OverviewData<'_>) -> Vec<Markup> {
         remarks.push(html! { (Condition::Maintenance.sign()) (drained.join(", ")) " drained for maintenance" });
     }
 
-    let others = overview.datacenters.iter().filter(|it| it.link.name != request.api.datacenter);
-    let hidden = others.filter(|it| !it.is_current() && !it.is_loading() && it.outage().is_none());
+    let hidden = overview.datacenters.iter().filter(|it| !it.is_current() && !it.is_loading() && it.outage().is_none());
     let hidden: Vec<_> = hidden.map(|it| it.link.name.as_str()).collect();
     if !hidden.is_empty() {
         remarks.push(html! { (Condition::optional_sign(None)) "No access to the health of " (hidden.join(", ")) });

@@ -121,6 +121,17 @@ async fn an_unreadable_datacenter_is_neither_healthy_nor_an_outage() {
 }
 
 #[tokio::test]
+async fn an_outage_elsewhere_does_not_hide_that_a_datacenter_is_unreadable() {
+    const RESPONSES: StubResponses = &[
+        ("/v1/tribune/datacenters", || links("unreachable")),
+        ("/v1/tribune/services", || json!([{"Name": "web"}])),
+        LEADER,
+    ];
+    let text = read_text(&Site::over(RESPONSES).get("/ui/dc1").await);
+    assert!(text.contains("dc2 unreachable for") && text.contains("No access to the health of dc1"), "{text}");
+}
+
+#[tokio::test]
 async fn a_drain_is_not_a_failure() {
     const DRAINED: StubResponses = &[
         ("/v1/tribune/datacenters", || {
