@@ -11,7 +11,7 @@ use tribune_api::federation::DatacenterBody;
 use crate::api::{ApiSession, ApiTarget, CURRENT_AGE_MAX};
 use crate::components::{Condition, lasting};
 use crate::duration_text::duration_text;
-use crate::federation::FederationState;
+use crate::federation::{FederationState, count_services_in};
 use crate::layout::{Content, LayoutContext, Tab};
 use crate::page_request::PageRequest;
 
@@ -53,7 +53,13 @@ impl DataFreshness {
         }
         match api.within(LEADER_WAIT_MAX, api.get::<String>(ApiTarget::new("/v1/status/leader"))).await {
             Ok(leader) if leader.value.is_empty() => Self::NoLeader,
-            _ => Self::Current,
+            Ok(_) => Self::Current,
+            // A server without a leader still answers the page's stale reads, so only the local copy shows an age.
+            Err(_) => match count_services_in(&api).await {
+                Ok(copy) => Self::Current.with_age(copy.age),
+                Err(failure) if failure.is_late() => Self::Cached,
+                Err(_) => Self::Current,
+            },
         }
     }
 
@@ -95,12 +101,14 @@ pub(crate) fn notice(request: &PageRequest, content: &Content, context: &LayoutC
         },
     };
     let shows_health = matches!(content.tab, Tab::Overview | Tab::Services | Tab::Nodes | Tab::Servers);
+    // Without a leader, even a response that was cached a moment ago has old data.
+    let age = content.age.filter(|_| context.freshness != DataFreshness::NoLeader);
 
     html! {
         p.notice.bad role="status" {
             (Condition::Critical.sign())
             (cause)
-            @if let Some(age) = content.age { "Showing cached data from " (duration_text(age)) " ago. " }
+            @if let Some(age) = age { "Showing cached data from " (duration_text(age)) " ago. " }
             @if shows_health { "Statuses are the last known ones, so passing is shown in gray." }
         }
     }

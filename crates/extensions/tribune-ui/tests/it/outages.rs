@@ -25,6 +25,24 @@ const NO_REMOTE_LEADER: StubResponses = &[
     INSTANCES,
     NODES,
 ];
+const LATE_REMOTE_LEADER: StubResponses = &[
+    ("/v1/status/leader?stale&cached&dc=dc2", || json!(504)),
+    (REMOTE_COUNTS, || json!({"Age": 40, "Body": [{"Name": "web", "Passing": 1}]})),
+    LEADER,
+    LINKS,
+    SERVICES,
+    INSTANCES,
+    NODES,
+];
+const LATE_LEADER_AND_COPY: StubResponses = &[
+    ("/v1/status/leader?stale&cached&dc=dc2", || json!(504)),
+    (REMOTE_COUNTS, || json!(504)),
+    LEADER,
+    LINKS,
+    SERVICES,
+    INSTANCES,
+    NODES,
+];
 const NO_SERVERS: StubResponses =
     &[("/v1/tribune/datacenters", || json!({"Age": 2, "Body": links("direct")})), SERVICES, INSTANCES, NODES];
 
@@ -43,6 +61,8 @@ async fn last_known_health_is_not_presented_as_current() {
         (UNREACHABLE, "dc2", "dc2 has been unreachable for"),
         (NO_LEADER, "dc1", "dc1 has no leader"),
         (NO_REMOTE_LEADER, "dc2", "dc2 has no leader"),
+        (LATE_REMOTE_LEADER, "dc2", "dc2 is not responding"),
+        (LATE_LEADER_AND_COPY, "dc2", "dc2 is not responding"),
         (NO_SERVERS, "dc1", "This agent cannot reach the servers of dc1"),
         (NO_SERVERS, "dc2", "This agent cannot reach the servers of dc1"),
     ] {
@@ -59,6 +79,18 @@ async fn last_known_health_is_not_presented_as_current() {
             assert!(!text.contains("all passing") && !text.contains("are healthy"), "{path}: {text}");
         }
     }
+}
+
+#[tokio::test]
+async fn a_new_cache_entry_does_not_make_data_without_a_leader_look_recent() {
+    const RESPONSES: StubResponses = &[
+        ("/v1/status/leader?stale&cached&dc=dc2", || json!("")),
+        ("/v1/tribune/nodes", || json!({"Age": 1, "Body": [{"Node": "n1", "Status": "passing"}]})),
+        LEADER,
+        LINKS,
+    ];
+    let text = read_text(&Site::over(RESPONSES).get("/ui/dc2/nodes").await);
+    assert!(text.starts_with("dc2 has no leader") && !text.contains("Showing cached data"), "{text}");
 }
 
 #[tokio::test]
