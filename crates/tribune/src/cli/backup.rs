@@ -18,8 +18,10 @@ use super::output::{CommandResult, succeed_with};
 
 pub(super) use save::open_source;
 
-/// What to do when the last backup no longer suffices.
-pub(super) const SAVE_ADVICE: &str = "Run `sudo tribune backup save` on a server, and copy the file to another site.";
+/// What to do when the last backup no longer suffices. A plain `backup save` would write to the current directory,
+/// and leave the old backups in the one that is copied away.
+pub(super) const SAVE_ADVICE: &str = "On each server, run `sudo systemctl start tribune-backup` or your own backup \
+                                      job. Copy the result to another site.";
 
 /// How much of a secret's file is read, in case it is the backup by mistake.
 const SECRET_FILE_BYTES_MAX: u64 = 1024;

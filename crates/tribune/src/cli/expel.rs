@@ -49,7 +49,7 @@ pub(super) fn run(arguments: &ExpelArguments) -> CommandResult {
                  server.\n",
             )?;
         } else {
-            print(format!("Restoring an earlier backup would undo this expulsion. {SAVE_ADVICE}\n"))?;
+            print(format!("Restoring an earlier backup would undo this expulsion.\n{SAVE_ADVICE}\n"))?;
         }
         anyhow::Ok(())
     })?;

@@ -8,10 +8,12 @@ use super::problem::Problem;
 /// The age at which a backup is overdue. It allows for a daily schedule.
 const AGE_MAX: SignedDuration = SignedDuration::from_hours(48);
 
+const RUN_JOB: &str = "Run `sudo systemctl start tribune-backup` or your own backup job";
+
 pub(super) fn backup_line(status: &BackupStatus) -> String {
     match status.saved {
         Some(saved) => format!("\n  Last backup on this server: {saved:.0}\n"),
-        None => "\n  No backup on this server yet. To save one: sudo tribune backup save\n".to_owned(),
+        None => format!("\n  No backup on this server yet.\n  {RUN_JOB}.\n"),
     }
 }
 
@@ -24,8 +26,8 @@ pub(super) fn outdated_backup(status: &BackupStatus, now: Timestamp) -> Option<P
     } else {
         return None;
     };
-    let next = "Run `sudo tribune backup save` here, and copy the file to another site.";
-    Some(Problem { what: what.to_owned(), next: next.to_owned() })
+    let next = format!("{RUN_JOB} here, and copy the result to another site.");
+    Some(Problem { what: what.to_owned(), next })
 }
 
 #[cfg(test)]

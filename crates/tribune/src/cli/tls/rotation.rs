@@ -114,6 +114,6 @@ fn summary(status: &CaStatusBody) -> String {
         ));
     }
     text.push_str("HTTPS clients trust the old key until you give them ca.pem from the data directory of any agent.\n");
-    text.push_str(&format!("Earlier backups have the old key. {SAVE_ADVICE}\n"));
+    text.push_str(&format!("Earlier backups have the old key.\n{SAVE_ADVICE}\n"));
     text
 }
