@@ -30,7 +30,7 @@ impl FederationRemedies<'_> {
             return self.for_rejected_ca(other).unwrap_or_else(|| general.to_owned());
         }
         let steps = self.steps_after_loss(&other.entry.name);
-        format!("Check its servers and the network to their port 8302, or, if it is gone for good, {steps}.")
+        format!("Check its servers and the network to their port 8302; {steps}.")
     }
 
     /// Returns the remedy if all other datacenters are cut off for the same cause.
@@ -43,7 +43,7 @@ impl FederationRemedies<'_> {
         }
         // A spoke loses all others with its hub.
         match primary.map(|primary| &primary.entry.name) {
-            Some(name) => format!("{check}; only if {name} is gone for good, {}.", self.steps_after_loss(name)),
+            Some(name) => format!("{check}; {}.", self.steps_after_loss(name)),
             None => format!("{check}."),
         }
     }
@@ -55,7 +55,7 @@ impl FederationRemedies<'_> {
             Some(primary) => invitation_steps(name, primary),
             None => "set retry_join_wan or, if it has another CA, use a new invitation".to_owned(),
         };
-        format!("If {name} does not reconnect, {reconnect}; if it is gone for good, {}.", self.steps_after_loss(name))
+        format!("If {name} does not reconnect, {reconnect}; {}.", self.steps_after_loss(name))
     }
 
     /// Returns the remedy for a secondary that this datacenter, the primary, has not added.
@@ -85,19 +85,24 @@ impl FederationRemedies<'_> {
         })
     }
 
-    /// Returns the steps for a datacenter that will not return, as part of a sentence.
+    /// Returns the steps for a datacenter whose servers will not return, with their conditions, as part of a sentence.
     fn steps_after_loss(&self, lost: &DatacenterName) -> String {
         let own = &self.local.entry.name;
         if self.primary != Some(lost) {
-            return self.run_in(&format!("federation remove {lost}"), self.primary.unwrap_or(own));
+            // A removal would lock the rebuilt datacenter out.
+            let remove = self.run_in(&format!("federation remove {lost}"), self.primary.unwrap_or(own));
+            return format!("if its servers are lost, restore its backup; only if it is retired, {remove}");
         }
+        let condition = format!("only if {lost} is gone for good");
         // Any datacenter can claim to be the primary, so the operator must supply that name.
         if self.local.trust != DatacenterTrust::Trusted || self.has_other_primary() {
             let follow = self.run_in("federation primary NAME", own);
-            return format!("{follow}, with the name of the trusted datacenter that you have promoted in its place");
+            return format!(
+                "{condition}, {follow}, with the name of the trusted datacenter that you have promoted in its place"
+            );
         }
         let promote = self.run_in(&format!("federation primary {own}"), own);
-        format!("promote one datacenter in its place: to choose this one, {promote}")
+        format!("{condition}, promote one datacenter in its place: to choose this one, {promote}")
     }
 
     /// Returns whether a reachable, trusted datacenter regards itself as the primary.

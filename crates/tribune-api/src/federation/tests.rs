@@ -280,6 +280,7 @@ fn a_lost_primary_is_replaced_once_and_by_a_trusted_datacenter() {
     check(&invited("dc2", [lost("dc1")]), &["federation primary dc2` on a server of dc2"]);
     check(&invited("dc2", [lost("a"), lost("dc1")]), &["only if dc1 is gone for good, promote"]);
     check(&invited("dc2", [lost("a")]), &["federation remove a` on a server of dc1"]);
+    check(&invited("dc1", [lost("a")]), &["restore its backup; only if it is retired, run"]);
 
     let promoted = with_server(datacenter("a", LinkState::Direct, ""), |server| server.primary = Some(name("a")));
     check(&invited("dc2", [promoted, lost("dc1")]), &["federation primary NAME", "disagree"]);

@@ -39,7 +39,7 @@ pub(super) fn run(arguments: &ForceLeaveArguments) -> CommandResult {
         eprintln!("{node} is alive, so force-leave has no effect. Run tribune leave on it{alternative}.");
     } else if let Some((_, datacenter)) = node.rsplit_once('.').filter(|_| wan) {
         eprintln!(
-            "If all of {datacenter} is gone for good, run this in the primary, after promoting another if it was the \
+            "If all of {datacenter} is retired, run this in the primary, after promoting another if it was the \
              primary: tribune federation remove {datacenter}"
         );
     }
