@@ -1291,7 +1291,7 @@ components:
     DatacenterState:
       type: object
       description: The fields from `Reason` on require `operator:read`.
-      required: [Name, State, Drained, Since, Servers, ServersAlive, RoundTrip]
+      required: [Name, State, Drained, Servers, ServersAlive, RoundTrip]
       properties:
         Name: {type: string}
         State:
@@ -1300,7 +1300,10 @@ components:
         Trust: {type: string, enum: [trusted, not added, restricted], description: Absent if it was removed.}
         Removed: {type: boolean, description: Present if an operator has removed it.}
         Drained: {type: boolean, description: Whether an operator has drained it for maintenance.}
-        Since: {type: string, format: date-time, description: When it entered that state or the server started.}
+        Since:
+          type: string
+          format: date-time
+          description: When it entered that state or the server started. Absent if it was removed.
         Servers: {type: integer, description: Servers that have not left.}
         ServersAlive: {type: integer, description: Zero while it is unreachable or removed.}
         RoundTrip: {type: number, nullable: true, description: In seconds.}

@@ -73,7 +73,9 @@ pub struct DatacenterBody {
     pub removed: bool,
     /// Whether an operator has drained it, so that failover and `_all` use it only as a last resort.
     pub drained: bool,
-    /// The time at which it entered that state, in RFC 3339 format.
+    /// The time at which it entered that state, in RFC 3339 format. Empty if it was removed, because only the time
+    /// of the link's state is known.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub since: String,
     /// Number of servers that have not left.
     pub servers: usize,
@@ -160,7 +162,7 @@ fn summarize(datacenter: &DatacenterStatus) -> DatacenterBody {
         trust: (!entry.is_removed).then_some(datacenter.trust),
         removed: entry.is_removed,
         drained: entry.drain.is_drained(),
-        since: format_rfc3339(datacenter.since),
+        since: if entry.is_removed { String::new() } else { format_rfc3339(datacenter.since) },
         servers: entry.current_servers().count(),
         servers_alive: if state.is_reachable() { alive.count() } else { 0 },
         round_trip: datacenter.round_trip.map(|time| time.as_secs_f64()),

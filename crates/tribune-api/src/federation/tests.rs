@@ -115,6 +115,7 @@ fn a_rejected_link_is_shown_as_unreachable_unless_the_datacenter_was_removed() {
     let body = describe(&status, FederationDisclosure::Summary);
     let states: Vec<_> = body.datacenters.iter().map(|it| (it.state.as_str(), it.is_cut_off())).collect();
     assert_eq!(states, [("local", false), ("unreachable", true), ("removed", false)]);
+    assert!(json!(body.datacenters[2]).get("Since").is_none());
     check(&status, &["unknown CA. Fix the cause"]);
 }
 

@@ -272,7 +272,7 @@ mod tests {
              "CertificateExpires": "2027-06-01T00:00:00Z", "CacheAge": 1.5, "Trust": "trusted", "Drained": true},
             {"Name": "edge", "State": "unreachable", "Since": "2027-01-15T07:59:50Z", "Servers": 1,
              "Reason": "timed out", "Primary": "", "Version": "", "ClusterID": "y", "Trust": "restricted"},
-            {"Name": "old", "State": "removed", "Removed": true, "Since": "2027-01-15T07:59:28Z", "Servers": 0},
+            {"Name": "old", "State": "removed", "Removed": true, "Servers": 0},
         ]});
         let expected = "\
 Datacenter  State                     Since  Servers  RTT    Primary  Version  TLS until   Cache age  Reason

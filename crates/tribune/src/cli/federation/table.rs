@@ -20,8 +20,7 @@ pub(in crate::cli) fn cells(datacenter: &DatacenterBody, now: Timestamp) -> Vec<
     let cells = [
         Some(datacenter.name.clone()),
         Some(format!("{}{trust}{drain}", datacenter.state)),
-        // The time is that of the link's state. The time of a removal is not reported.
-        datacenter.since.parse().ok().filter(|_| !datacenter.removed).map(|since| format_age(since, now)),
+        datacenter.since.parse().ok().map(|since| format_age(since, now)),
         (datacenter.servers > 0).then(|| format!("{} of {}", datacenter.servers_alive, datacenter.servers)),
         datacenter.round_trip.filter(|_| !datacenter.is_local()).map(|seconds| format!("{:.0} ms", seconds * 1000.0)),
         Some(details.primary),
