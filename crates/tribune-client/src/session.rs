@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde::{Serialize, Serializer};
+use tribune_api::GoDuration;
 use tribune_api::session::SessionCreateResponse;
 pub use tribune_api::session::SessionEntry;
 pub use tribune_api::summary::LockSummary;
@@ -36,7 +37,7 @@ pub struct NewSession {
 }
 
 fn write_span<S: Serializer>(span: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
-    span.map(|span| format!("{}ms", span.as_millis())).serialize(serializer)
+    span.map(|span| GoDuration::from(span).to_string()).serialize(serializer)
 }
 
 fn write_behavior<S: Serializer>(deletes_keys: &bool, serializer: S) -> Result<S::Ok, S::Error> {
@@ -83,5 +84,16 @@ impl Client {
             Err(Error::Refused { status: 404, .. }) => Ok(false),
             Err(error) => Err(error),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_ttl_is_written_as_consul_writes_it() {
+        let session = NewSession { ttl: Some(Duration::from_secs(15)), ..NewSession::default() };
+        assert_eq!(serde_json::to_value(session).unwrap()["TTL"], "15s");
     }
 }
