@@ -99,14 +99,14 @@ impl HostArguments {
         })
     }
 
-    /// Lists the files, starts the packaged service or says how to start the agent, and prints `next`. If it starts
-    /// the service, it prints `claim` only once the agent works.
+    /// Lists the files, starts the packaged service or says how to start the agent, and prints the next steps. If it
+    /// starts the service, it prints `claim` only once the agent works.
     pub(super) fn finish(
         &self,
         setup: &HostSetup,
         outcome: &HostOutcome,
         claim: SetupClaim<'_>,
-        next: &str,
+        is_first_server: bool,
     ) -> CommandResult {
         let is_packaged = setup.config_dir == Path::new(CONFIG_DIR) && systemctl(&["cat"]).is_ok();
         let starts = is_packaged && !self.no_start;
@@ -128,10 +128,13 @@ impl HostArguments {
         if !starts && outcome.has_new_address {
             print("\nThe address has changed, so stop the agent if it is running.\n")?;
         }
+        let sudo = sudo_prefix();
         if !is_packaged {
-            print(format!("\nStart the agent, unless it is running:\n    tribune agent -config-dir={dir}\n"))?;
+            print(format!("\nStart the agent, unless it is running:\n    {sudo}tribune agent -config-dir={dir}\n"))?;
         } else if self.no_start {
-            print(format!("\nStart the agent, unless it is running:\n    systemctl enable --now {PACKAGE_NAME}\n"))?;
+            print(format!(
+                "\nStart the agent, unless it is running:\n    {sudo}systemctl enable --now {PACKAGE_NAME}\n"
+            ))?;
         } else {
             self.start_agent(outcome, claim)?;
         }
@@ -142,7 +145,11 @@ impl HostArguments {
         if let Some(text) = web_ui::describe_web_ui(&outcome.settings, &setup.config_dir) {
             print(text)?;
         }
-        print(next)?;
+        if is_first_server {
+            let invite = operator_command(&outcome.settings, "invite -server -uses=2");
+            print(format!("\nTo add two more servers, run this here, and `{sudo}tribune join` on each of them:\n"))?;
+            print(format!("    {invite}\n"))?;
+        }
         Ok(ExitCode::SUCCESS)
     }
 
@@ -197,13 +204,18 @@ pub(super) fn sudo_prefix() -> &'static str {
 }
 
 fn describe_unverified(settings: &Settings) -> String {
+    format!("Its membership has not been verified. To do that, run `{}`.\n", operator_command(settings, "status"))
+}
+
+/// Returns a command line that reaches the agent through its operator socket.
+fn operator_command(settings: &Settings, arguments: &str) -> String {
     let sudo = sudo_prefix();
     // sudo does not pass CONSUL_HTTP_ADDR on.
     let flag = match custom_socket_address(settings) {
         Some(address) if !sudo.is_empty() => format!(" -http-addr={address}"),
         _ => String::new(),
     };
-    format!("Its membership has not been verified. To do that, run `{sudo}tribune status{flag}`.\n")
+    format!("{sudo}tribune {arguments}{flag}")
 }
 
 /// Returns the address of the operator socket, if the agent can bind it and commands do not find it by themselves.

@@ -7,10 +7,6 @@ use super::backup::restore::BackupRestoreArguments;
 use super::host_setup::{HostArguments, SetupClaim};
 use super::output::CommandResult;
 
-/// What to do on the first server of a datacenter.
-pub(super) const NEXT_STEPS: &str = "\nTo add two more servers, run this here, and `tribune join` on each of them:\n    \
-                                     tribune invite -server -uses=2\n";
-
 /// Sets up a new datacenter on this host, with mutual TLS, gossip encryption, default-deny ACLs, DNS and the web UI.
 ///
 /// Writes the configuration and the management token, and starts the packaged service. On a reinstalled server, use
@@ -36,12 +32,12 @@ pub(super) fn run(arguments: &InitDatacenterArguments) -> CommandResult {
     let setup = arguments.host.to_setup()?;
     if let Some(file) = &arguments.backup.restore {
         let outcome = arguments.backup.restore_from(file, &setup)?;
-        return arguments.host.finish(&setup, &outcome, SetupClaim::local(""), NEXT_STEPS);
+        return arguments.host.finish(&setup, &outcome, SetupClaim::local(""), true);
     }
     let outcome = setup.init(&datacenter, &arguments.domain)?;
     let success = match outcome.is_new {
         true => format!("Initialized datacenter {datacenter}.\n"),
         false => format!("Datacenter {datacenter} is already initialized on this host.\n"),
     };
-    arguments.host.finish(&setup, &outcome, SetupClaim::local(&success), if outcome.is_new { NEXT_STEPS } else { "" })
+    arguments.host.finish(&setup, &outcome, SetupClaim::local(&success), outcome.is_new)
 }

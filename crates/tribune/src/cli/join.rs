@@ -14,7 +14,6 @@ use tribune_core::acl::InvitedRole;
 
 use super::connection::{ConnectionArguments, block_on};
 use super::host_setup::{HostArguments, SetupClaim};
-use super::init::NEXT_STEPS;
 use super::output::CommandResult;
 
 /// Maximum size of an invitation file, far more than any invitation has.
@@ -80,7 +79,7 @@ fn join_by_invitation(arguments: &JoinArguments, code: &InvitationCode) -> Comma
     let unverified = describe(if outcome.is_new { "is set up to join" } else { "is already set up to join" });
     let inviter = arguments.wan.then_some(&code.datacenter);
     let claim = SetupClaim { verified: &verified, unverified: &unverified, inviter };
-    arguments.host.finish(&setup, &outcome, claim, if outcome.has_management_token { NEXT_STEPS } else { "" })
+    arguments.host.finish(&setup, &outcome, claim, outcome.has_management_token)
 }
 
 /// Asks this host's agent, because `tribune federation primary` changes the Raft log and not the configuration.

@@ -16,6 +16,7 @@ fn next_steps_fit_the_user_and_the_directories() {
     let printed = init(&server);
     let is_root = server.path(AGENT_FILE).metadata().unwrap().uid() == 0;
     assert_eq!(printed.contains("sudo "), is_root, "{printed}");
+    assert_eq!(printed.contains("sudo tribune invite -server"), is_root, "{printed}");
     assert!(!printed.contains("tribune-backup.timer"), "{printed}");
     assert!(printed.contains(&format!("backup secret -data-dir={}", server.path("data").display())), "{printed}");
     assert!(printed.contains(&format!("CONSUL_HTTP_ADDR=unix://{}", server.path(SOCKET_FILE).display())), "{printed}");

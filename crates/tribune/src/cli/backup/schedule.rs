@@ -30,7 +30,9 @@ pub(in crate::cli) fn set_up_backups(outcome: &HostOutcome, is_packaged: bool, i
     {
         command += &format!(" -data-dir={}", dir.display());
     }
-    print(format!("A restore needs the datacenter's backup secret. Store it elsewhere now:\n    {command}\n"))
+    print(format!(
+        "A restore needs the datacenter's backup secret. Store it elsewhere, unless you already have:\n    {command}\n"
+    ))
 }
 
 /// Runs `systemctl enable` or `disable` on the timer. Returns `false` if that fails, as it does without the package.

@@ -7,8 +7,8 @@ use crate::cli::connection::{ConnectionArguments, block_on};
 use crate::cli::federation::query_federation;
 use crate::cli::output::{CommandResult, replace_controls, request_failed, succeed_with};
 
-const DIFFERENT_CA: &str = "The datacenters have different CAs, so an address is not enough. Run tribune invite \
-                            -datacenter=NAME in the primary, and tribune join -wan -invite-file=FILE in the other \
+const DIFFERENT_CA: &str = "The datacenters have different CAs, so an address is not enough. Run sudo tribune invite \
+                            -datacenter=NAME in the primary, and sudo tribune join -wan -invite-file=FILE in the other \
                             one. With an external PKI, issue the server certificates of both from one CA instead.";
 const NO_WAN_LISTENER: &str = "Check that the address is the WAN port (8302) of a running server. That port is open \
                                only if the server has a certificate, which it gets from tribune init or by joining \
