@@ -194,6 +194,8 @@ fn enroll_and_expel(server: &Machine, name: &str) -> Result<()> {
 
 fn pack(server: &Machine, release: &Path) -> Result<()> {
     fs::remove_file(server.path(OVERRIDES_FILE))?;
+    // The server was killed, so its socket remains, and an archive cannot hold one.
+    fs::remove_file(server.path("data/operator.sock"))?;
     let configuration = server.read(AGENT_FILE).replace(&server.path("").display().to_string(), ROOT);
     fs::write(server.path(AGENT_FILE), configuration.replace(&server.address.to_string(), ADDRESS))?;
 
