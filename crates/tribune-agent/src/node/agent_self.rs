@@ -98,7 +98,7 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
         RunningRole::Server(server, federation) => {
             let cluster = server.replica.cluster();
             let known = federation.as_ref().map_or(1, |it| it.forwarder.datacenters().len());
-            stats.extend([server_section(settings, &cluster, known), raft_section(&cluster)]);
+            stats.extend([server_section(settings, &cluster, known), raft_section(&cluster, node.record.id.as_str())]);
             stats.extend(federation.as_ref().map(|it| pool_section("serf_wan", it.members().iter(), false)));
             stats.extend(federation.as_deref().into_iter().flat_map(link_sections));
         }
@@ -223,7 +223,10 @@ fn server_section(settings: &Settings, cluster: &ClusterView, datacenters: usize
     named_section("consul", entries)
 }
 
-fn raft_section(cluster: &ClusterView) -> (String, StatsSection) {
+fn raft_section(cluster: &ClusterView, own_id: &str) -> (String, StatsSection) {
+    // As in Consul, the peers of a voter are the other voters, and a non-voter has none.
+    let voters = || cluster.servers.iter().filter(|it| it.voter);
+    let peers = if voters().any(|it| it.server.id == own_id) { voters().count() - 1 } else { 0 };
     let state = if cluster.is_leader { "Leader" } else { "Follower" };
     let diverged: Vec<&str> = cluster.diverged.iter().map(|server| server.name.as_str()).collect();
     let members = cluster.servers.iter().map(|it| {
@@ -238,7 +241,7 @@ fn raft_section(cluster: &ClusterView) -> (String, StatsSection) {
         ("last_log_index", cluster.last_log.to_string()),
         ("last_snapshot_index", cluster.snapshot.to_string()),
         ("latest_configuration", format!("[{}]", members.collect::<Vec<_>>().join(" "))),
-        ("num_peers", cluster.servers.len().saturating_sub(1).to_string()),
+        ("num_peers", peers.to_string()),
         ("protocol_version", "3".to_owned()),
         ("state", state.to_owned()),
         ("term", cluster.term.to_string()),

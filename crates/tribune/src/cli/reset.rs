@@ -112,10 +112,12 @@ fn leave(arguments: &ResetArguments, host: &InstalledHost) -> anyhow::Result<boo
                 "the agent that responded is not this host's, so nothing was changed. Check -http-addr and \
                  CONSUL_HTTP_ADDR"
             );
-            let peers = own.stats.get("raft").and_then(|raft| raft.get("num_peers"));
+            // `num_peers` does not identify the only voter, because it is also 0 on a non-voter.
+            let servers = own.stats.get("raft").and_then(|raft| raft.get("latest_configuration"));
             ensure!(
-                may_erase() || peers.is_some_and(|count| count != "0"),
-                "this is the only server of datacenter {datacenter}, so nothing was changed. To delete the datacenter \
+                may_erase() || servers.is_some_and(|servers| has_other_voter(servers, &own.config.node_id)),
+                "this is the only server of datacenter {datacenter} that votes, so nothing was changed. If you have \
+                 just added another one, wait until `tribune status` shows it as a voter. To delete the datacenter \
                  with its data, its CA and the secret of its backups: {forced}"
             );
             // The leader refuses this unless the other servers have a quorum by themselves.
@@ -132,4 +134,9 @@ fn leave(arguments: &ResetArguments, host: &InstalledHost) -> anyhow::Result<boo
         ),
     }
     Ok(outcome.is_ok())
+}
+
+/// Returns whether a Raft configuration, written as `[{Suffrage:Voter ID:… Address:…} …]`, has a voter with another ID.
+fn has_other_voter(configuration: &str, own_id: &str) -> bool {
+    configuration.split("{Suffrage:Voter ID:").skip(1).any(|voter| !voter.starts_with(own_id))
 }

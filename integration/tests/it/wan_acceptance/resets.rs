@@ -5,6 +5,7 @@ use std::process::Output;
 
 use anyhow::{Context as _, Result, ensure};
 use regex::Regex;
+use serde_json::json;
 
 use crate::enrollment::machine::{AGENT_FILE, CA_KEY_FILE, Machine, OVERRIDES_FILE, succeeded, tribune};
 use crate::wan_acceptance::agent::contains;
@@ -17,6 +18,7 @@ fn a_reset_costs_neither_the_leader_nor_the_only_copy() {
     let mut second = Machine::new("server-2").joined(&first.invite("-server"));
     let mut client = Machine::new("client-1").joined(&first.invite("-client"));
     wait("both servers vote", || first.has_voters(2));
+    wait("each is the other's peer", || has_peers(&first, "1"));
     step("reset a client", || resets(&mut client, "reset"));
     step("repeat that", || resets(&mut client, "reset"));
     step("its name is free", || client.join("", &first.invite("-client")));
@@ -33,7 +35,13 @@ fn a_reset_costs_neither_the_leader_nor_the_only_copy() {
     wait("the first server votes alone", || first.has_voters(1));
     step("the only server stays", || refuses(&first, "the only server"));
     first.wait_for_management();
-    step("unless it is forced", || resets(&mut first, "reset -force"));
+
+    let replica = Machine::new("replica-1").configured(&json!({"read_replica": true}));
+    let mut replica = replica.joined(&first.invite("-server"));
+    step("a read replica is no peer", || has_peers(&first, "0"));
+    step("nor can it take over", || refuses(&first, "the only server"));
+    step("reset the read replica", || resets(&mut replica, "reset"));
+    step("force the reset of the only server", || resets(&mut first, "reset -force"));
 }
 
 #[test]
@@ -70,6 +78,13 @@ fn a_datacenter_notices_a_second_init_and_its_advice_brings_the_server_back() {
 
 fn find(text: &str, pattern: &str) -> Result<String> {
     Ok(Regex::new(pattern)?.find(text).with_context(|| format!("no {pattern} in: {text}"))?.as_str().to_owned())
+}
+
+fn has_peers(machine: &Machine, expected: &str) -> Result<()> {
+    let own = machine.operator().get("/v1/agent/self")?.json()?;
+    let raft = &own["Stats"]["raft"];
+    ensure!(raft["num_peers"] == expected, "{raft}");
+    Ok(())
 }
 
 fn run_on(machine: &Machine, arguments: &str) -> Result<Output> {
