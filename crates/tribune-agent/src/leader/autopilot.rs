@@ -11,6 +11,7 @@ use tribune_core::autopilot::{
     Autopilot, AutopilotCluster, AutopilotInput, AutopilotMember, AutopilotPeer, AutopilotReport, AutopilotStep,
     Config, RemovalReason,
 };
+use tribune_core::membership::Liveness;
 use tribune_core::{Authority, Command, Timestamp};
 use tribune_gossip::{GossipMember as Gossiped, MemberStatus};
 use tribune_raft::{ClusterAdmin, ClusterAdminError, Replica, ReplicationProgress, ServerInfo};
@@ -67,16 +68,13 @@ impl AutopilotLoop {
 
     async fn run_round(&self, autopilot: &mut Autopilot, progress: &[ReplicationProgress]) {
         let view = self.replica.cluster();
-        // A leaving server requests its own removal from the Raft configuration and must not be re-added meanwhile.
-        let stays = |member: &&Gossiped| {
-            member.status != MemberStatus::Leaving || progress.iter().any(|peer| peer.server.id == member.id)
-        };
-        let servers = self.server_members();
-        let members: Vec<AutopilotMember> = servers
-            .iter()
-            .filter(stays)
-            .map(|member| autopilot_member(member, self.mass_failure_guard.is_off()))
-            .collect();
+        let mut members = Vec::new();
+        for member in self.server_members() {
+            let has_vote = progress.iter().any(|peer| peer.voter && peer.server.id == member.id);
+            let status = effective_status(member.status, has_vote);
+            let liveness = membership::member_liveness(status, self.mass_failure_guard.is_off());
+            members.push(autopilot_member(&member, liveness));
+        }
 
         let cluster = AutopilotCluster {
             term: view.term,
@@ -153,7 +151,15 @@ fn departure_reason(departure: RemovalReason) -> &'static str {
     }
 }
 
-fn autopilot_member(member: &Gossiped, is_confirmed: bool) -> AutopilotMember {
+/// Treats a leaving server without a vote as having left, so that it is neither added nor promoted.
+///
+/// A leaving server requests its own removal. If that arrives before its gossip, the leader adds it as a learner again.
+/// Promoting it just before it stops would leave a single remaining voter without a quorum.
+fn effective_status(status: MemberStatus, has_vote: bool) -> MemberStatus {
+    if status == MemberStatus::Leaving && !has_vote { MemberStatus::Left } else { status }
+}
+
+fn autopilot_member(member: &Gossiped, liveness: Liveness) -> AutopilotMember {
     let address = membership::rpc_address(member).map_or_else(String::new, |address| address.to_string());
     AutopilotMember {
         id: member.id.as_str().into(),
@@ -162,7 +168,7 @@ fn autopilot_member(member: &Gossiped, is_confirmed: bool) -> AutopilotMember {
         version: membership::consul_version(member).unwrap_or_default().into(),
         release: membership::release(member).into(),
         feature_level: membership::feature_level(member),
-        liveness: membership::member_liveness(member.status, is_confirmed),
+        liveness,
         read_replica: !membership::is_voter(member),
     }
 }
@@ -182,4 +188,17 @@ fn autopilot_peer(progress: &ReplicationProgress) -> AutopilotPeer {
 
 pub(crate) fn current_timestamp() -> Timestamp {
     tribune_clock::now().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_leaving_server_counts_as_alive_only_while_it_votes() {
+        let liveness = |status, has_vote| membership::member_liveness(effective_status(status, has_vote), true);
+        assert_eq!(liveness(MemberStatus::Leaving, true), Liveness::Alive);
+        assert_eq!(liveness(MemberStatus::Leaving, false), Liveness::Left);
+        assert_eq!(liveness(MemberStatus::Alive, false), Liveness::Alive);
+    }
 }
