@@ -10,10 +10,17 @@ use crate::wan_acceptance::step::{LIMIT, hold, step, wait};
 
 const WEB: &str = "/v1/health/service/web?dc=twin";
 
-/// Returns the cluster ID of a server of `twin`.
-fn own_id(agent: &Agent) -> Result<String> {
-    let row = agent.row("twin")?;
-    Ok(row["ClusterID"].as_str().filter(|id| !id.is_empty()).with_context(|| format!("no ID in {row}"))?.to_owned())
+/// Waits for the cluster ID of a server of `twin`, which a new cluster has only some time after its first election.
+#[track_caller]
+fn own_id(agent: &Agent) -> String {
+    let mut id = String::new();
+    wait("the cluster has an ID", || {
+        let row = agent.row("twin")?;
+        let found = row["ClusterID"].as_str().filter(|id| !id.is_empty());
+        id = found.with_context(|| format!("no ID in {row}"))?.to_owned();
+        Ok(())
+    });
+    id
 }
 
 pub(crate) fn restore(agent: &Agent, target: &str, snapshot: Vec<u8>) -> Result<()> {
@@ -30,7 +37,7 @@ fn another_cluster_gets_a_name_only_by_admission_or_from_its_snapshot() {
     let [hub, owner, claimant] = lab.servers();
     step("register in both", || owner.register("web", "10.1.0.1").and_then(|()| claimant.register("web", "10.2.0.1")));
     wait("the first cluster joins", || hub.finds(WEB, &["10.1.0.1"]).map(drop));
-    let (owner_id, claimant_id) = step("read the IDs", || Ok((own_id(&owner)?, own_id(&claimant)?)));
+    let (owner_id, claimant_id) = (own_id(&owner), own_id(&claimant));
 
     let join = json!({"retry_join_wan": [lab.join_address(0)]});
     lab.restart(2, &join);
@@ -50,7 +57,7 @@ fn another_cluster_gets_a_name_only_by_admission_or_from_its_snapshot() {
 
     let snapshot = step("save a snapshot", || owner.get("/v1/snapshot")).body;
     step("rebuild the owner", || lab.dc_mut(1).rebuild());
-    let rebuilt_id = step("read its new ID", || own_id(&owner));
+    let rebuilt_id = own_id(&owner);
     wait("the rebuilt cluster is rejected", || hub.reports(&[&owner_id, &rebuilt_id]));
     hold("its empty catalog is never served", 3, || hub.fails("GET", WEB, 500, ""));
     step("restore the snapshot", || restore(&owner, "/v1/snapshot", snapshot));
@@ -58,7 +65,7 @@ fn another_cluster_gets_a_name_only_by_admission_or_from_its_snapshot() {
     step("it has its old identity", || owner.shows("twin", "ClusterID", &owner_id));
 
     step("rebuild it again", || lab.dc_mut(1).rebuild());
-    let rebuilt_id = step("read its new ID", || own_id(&owner));
+    let rebuilt_id = own_id(&owner);
     step("register another instance", || owner.register("web", "10.3.0.1"));
     wait("status names the remedy", || hub.reports(&[&rebuilt_id, "tribune federation add twin"]));
     step("admit it", || hub.run("federation add twin"));
@@ -71,7 +78,7 @@ fn another_cluster_gets_a_name_only_by_admission_or_from_its_snapshot() {
 fn three_servers_rebuilt_with_their_node_ids_are_another_cluster() {
     let mut lab = Lab::start_with_pki([single("hub"), Member::new("twin", 3, 0)], &defaults());
     let [hub, twin] = lab.servers();
-    let old_id = step("read the ID", || own_id(&twin));
+    let old_id = own_id(&twin);
     for server in lab.dc(1).servers() {
         let node = lab.dc_mut(1).node_mut(server);
         step("pin the node ID", || {
@@ -80,7 +87,7 @@ fn three_servers_rebuilt_with_their_node_ids_are_another_cluster() {
         });
     }
     step("rebuild the datacenter", || lab.dc_mut(1).rebuild());
-    let new_id = step("read the new ID", || own_id(&twin));
+    let new_id = own_id(&twin);
     assert_ne!(old_id, new_id);
     wait("the hub rejects it", || hub.reports(&[&old_id, &new_id]));
 }
