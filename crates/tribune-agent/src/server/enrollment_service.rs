@@ -100,7 +100,7 @@ impl EnrollmentService {
         if call == NodeCall::Authorities {
             // An invitation from before a rotation has the hash of an earlier root.
             let certificates = self.rotated_ca().map_or_else(|| self.authorities(), |history| history.roots());
-            let is_confirmed = self.replica.cluster().servers.len() >= 3;
+            let is_confirmed = self.replica.cluster().servers.iter().filter(|it| it.voter).count() >= 3;
             let time = tribune_clock::agreed_time().ok().map(|now| DatacenterTime { now, is_confirmed });
             return encode_message(&OfferedAuthorities { certificates, time });
         }

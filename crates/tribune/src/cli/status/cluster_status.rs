@@ -515,6 +515,7 @@ fn server_statuses(members: &[MemberBody], autopilot: Option<&AutopilotState>) -
             is_healthy: is_alive(member),
             recovery_awaits: tag(member, RECOVERY_TAG).map(str::to_owned),
             provisional: member.provisional_catalog(),
+            is_read_replica: tag(member, "read_replica").is_some(),
             version: tag(member, "tribune").or_else(|| tag(member, "build")).unwrap_or_default().to_owned(),
             certificate_ends: time_in(CERTIFICATE_END_TAG),
             imported_ca_ends: time_in(IMPORTED_CA_END_TAG),

@@ -212,8 +212,9 @@ fn lost_leader(status: &ClusterStatus) -> Option<Problem> {
     if status.has_leader {
         return None;
     }
-    let alive = status.servers.iter().filter(|server| server.is_alive).count();
-    let next = match status.servers.len() {
+    let voters = || status.servers.iter().filter(|server| !server.is_read_replica);
+    let alive = voters().filter(|server| server.is_alive).count();
+    let next = match voters().count() {
         _ if status.is_remote => "Run tribune status against one of its agents to see its servers.".to_owned(),
         0 => "This agent knows no servers. Join one with tribune join ADDRESS, or check this agent's log.".to_owned(),
         all if alive > all / 2 && status.stalled_nodes.contains(&status.node) => {

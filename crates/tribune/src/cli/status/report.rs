@@ -634,6 +634,7 @@ mod tests {
         status.failure_tolerance = None;
         status.servers[0].certificate_ends = Some(at(-3 * 24 * 3600));
         status.servers[1].is_alive = false;
+        status.servers.push(ServerStatus { is_read_replica: true, ..server("delta", "non-voter") });
         let report = report(&status).replace("\n  ", " ");
         for part in [
             "! dc1 has no leader: writes fail",
