@@ -209,6 +209,11 @@ pub(crate) fn relay_of(link: &DatacenterBody) -> Option<&str> {
     link.state.strip_prefix("relayed via ")
 }
 
+/// Returns the time that a request is allowed for the distance to a datacenter, or zero if that has not been measured.
+pub(crate) fn two_round_trips(link: &DatacenterBody) -> Duration {
+    link.round_trip.and_then(|seconds| Duration::try_from_secs_f64(2.0 * seconds).ok()).unwrap_or_default()
+}
+
 /// Formats the round-trip time to another datacenter, or returns an empty string.
 pub(crate) fn round_trip_text(link: &DatacenterBody) -> String {
     match link.round_trip.filter(|_| !link.is_local()).map(|seconds| seconds * 1000.0) {

@@ -5,18 +5,21 @@
 
 use std::time::Duration;
 
+use http::StatusCode;
 use maud::{Markup, html};
 use tribune_api::federation::DatacenterBody;
 
 use crate::api::{ApiSession, ApiTarget, CURRENT_AGE_MAX};
 use crate::components::{Condition, lasting};
 use crate::duration_text::duration_text;
-use crate::federation::{FederationState, count_services_in};
+use crate::federation::{FederationState, count_services_in, two_round_trips};
 use crate::layout::{Content, LayoutContext, Tab};
 use crate::page_request::PageRequest;
 
-/// The time that another datacenter has to name its leader. After that, the age of its data decides.
-const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The time that another datacenter has to name its leader, in addition to two round trips, and the limit of that sum.
+/// After that, the age of its data decides.
+const LEADER_WAIT: Duration = Duration::from_secs(1);
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Whether data is current, or else why not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,17 +51,21 @@ impl DataFreshness {
         if !api.is_remote || federation.own_freshness == Self::NoServers {
             return federation.own_freshness;
         }
-        if federation.datacenter(&api.datacenter).is_some_and(DatacenterBody::is_cut_off) {
+        let link = federation.datacenter(&api.datacenter);
+        if link.is_some_and(DatacenterBody::is_cut_off) {
             return Self::Cached;
         }
-        match api.within(LEADER_WAIT_MAX, api.get::<String>(ApiTarget::new("/v1/status/leader"))).await {
+
+        let limit = LEADER_WAIT.saturating_add(link.map_or(Duration::ZERO, two_round_trips)).min(LEADER_WAIT_MAX);
+        match api.within(limit, api.get::<String>(ApiTarget::new("/v1/status/leader"))).await {
             Ok(leader) if leader.value.is_empty() => Self::NoLeader,
             Ok(_) => Self::Current,
             // A server without a leader still answers the page's stale reads, so only the local copy shows an age.
-            Err(_) => match count_services_in(&api).await {
+            Err(lookup) => match count_services_in(&api).await {
                 Ok(copy) => Self::Current.with_age(copy.age),
-                Err(failure) if failure.is_late() => Self::Cached,
-                Err(_) => Self::Current,
+                // A restricted datacenter may never ask for the leader, so the age of the page's own data decides.
+                Err(_) if lookup.status == StatusCode::FORBIDDEN => Self::Current,
+                Err(_) => Self::Cached,
             },
         }
     }

@@ -13,7 +13,7 @@ use tribune_api::summary::{InstanceSummary, NodeSummary, SearchBody, ServiceSumm
 
 use crate::api::{ApiFailure, ApiSession, ApiTarget, CURRENT_AGE_MAX};
 use crate::components::{Condition, StatusCounts, panel};
-use crate::federation::FederationState;
+use crate::federation::{FederationState, two_round_trips};
 use crate::health::host_and_port;
 use crate::layout::{Content, Tab};
 use crate::page_request::{PageRequest, see_other};
@@ -71,9 +71,7 @@ async fn search(
         let path = ApiTarget::new("/v1/tribune/search").parameter("matching", search_term).parameter("limit", &limit);
         api.get_current::<SearchBody>(path).await.map(|response| response.value)
     };
-    let round_trip =
-        datacenter.round_trip.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()).unwrap_or_default();
-    let limit = SEARCH_TIME.saturating_add(round_trip.saturating_mul(2)).min(SEARCH_TIME_MAX);
+    let limit = SEARCH_TIME.saturating_add(two_round_trips(datacenter)).min(SEARCH_TIME_MAX);
     if api.is_remote { api.within(limit, fetch).await } else { fetch.await }
 }
 

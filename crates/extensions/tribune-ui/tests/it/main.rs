@@ -54,7 +54,13 @@ impl Site {
             // Nothing ever happens, and the datacenter `silent` never responds.
             let query = request.uri().query().unwrap_or_default();
             let is_waiting = query.contains("&wait=") && query.contains("=quiet") || query.ends_with("dc=silent");
-            Box::pin(async move { if is_waiting { std::future::pending().await } else { response } })
+            let is_distant = query.ends_with("dc=distant");
+            Box::pin(async move {
+                if is_distant {
+                    tokio::time::sleep(std::time::Duration::from_millis(1500)).await;
+                }
+                if is_waiting { std::future::pending().await } else { response }
+            })
         });
 
         let config = Config {

@@ -43,6 +43,15 @@ const LATE_LEADER_AND_COPY: StubResponses = &[
     INSTANCES,
     NODES,
 ];
+const FAILED_LEADER_AND_COPY: StubResponses = &[
+    ("/v1/status/leader?stale&cached&dc=dc2", || json!(500)),
+    (REMOTE_COUNTS, || json!(500)),
+    LEADER,
+    LINKS,
+    SERVICES,
+    INSTANCES,
+    NODES,
+];
 const NO_SERVERS: StubResponses =
     &[("/v1/tribune/datacenters", || json!({"Age": 2, "Body": links("direct")})), SERVICES, INSTANCES, NODES];
 
@@ -63,6 +72,7 @@ async fn last_known_health_is_not_presented_as_current() {
         (NO_REMOTE_LEADER, "dc2", "dc2 has no leader"),
         (LATE_REMOTE_LEADER, "dc2", "dc2 is not responding"),
         (LATE_LEADER_AND_COPY, "dc2", "dc2 is not responding"),
+        (FAILED_LEADER_AND_COPY, "dc2", "dc2 is not responding"),
         (NO_SERVERS, "dc1", "This agent cannot reach the servers of dc1"),
         (NO_SERVERS, "dc2", "This agent cannot reach the servers of dc1"),
     ] {
@@ -78,6 +88,31 @@ async fn last_known_health_is_not_presented_as_current() {
             assert!(text.starts_with(notice), "{path}: {text}");
             assert!(!text.contains("all passing") && !text.contains("are healthy"), "{path}: {text}");
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn neither_distance_nor_a_restriction_is_an_outage() {
+    const DISTANT: StubResponses = &[
+        ("/v1/tribune/datacenters", || {
+            json!({"Datacenters": [{"Name": "dc1", "State": "local"},
+                {"Name": "distant", "State": "direct", "RoundTrip": 1.4}]})
+        }),
+        LEADER,
+        SERVICES,
+        INSTANCES,
+    ];
+    const RESTRICTED: StubResponses = &[
+        ("/v1/status/leader?stale&cached&dc=dc2", || json!(403)),
+        (REMOTE_COUNTS, || json!(504)),
+        LEADER,
+        LINKS,
+        SERVICES,
+        INSTANCES,
+    ];
+    for (responses, path) in [(DISTANT, "/ui/distant/services/web"), (RESTRICTED, "/ui/dc2/services/web")] {
+        let page = Site::over(responses).get(path).await;
+        assert!(!is_marked_stale(&page) && page.text.contains("all passing"), "{}", page.text);
     }
 }
 
