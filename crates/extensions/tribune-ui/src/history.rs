@@ -25,6 +25,8 @@ const PAGE_CHANGES: usize = 100;
 const RECENT_LINES: usize = 12;
 /// A subject with this many changes is folded. Two are common in a deployment, or for an edit and its correction.
 pub(crate) const REPEATS_MIN: usize = 3;
+/// The indexes of provisional records are 2^28 ahead of the log. Half of that allows for a log that has since advanced.
+const PROVISIONAL_LEAD_MIN: u64 = 1 << 27;
 
 /// One page of the history.
 #[derive(Debug, Default, Deserialize)]
@@ -54,6 +56,11 @@ impl PastChanges {
     /// Returns whether the history has recorded the write at `index`. It lags slightly behind the state.
     pub(crate) fn has_reached(&self, index: u64) -> bool {
         self.cursor.split('.').next().and_then(|end| end.parse::<u64>().ok()).is_none_or(|end| end > index)
+    }
+
+    /// Returns whether a record with this `ModifyIndex` was written without a leader, which the history never records.
+    pub(crate) fn is_provisional(&self, modify_index: u64) -> bool {
+        modify_index.checked_sub(PROVISIONAL_LEAD_MIN).is_some_and(|index| !self.has_reached(index))
     }
 }
 

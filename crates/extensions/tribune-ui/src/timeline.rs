@@ -108,8 +108,7 @@ impl StateTimeline {
         suspects: &[ChangeEntry],
     ) -> Markup {
         let known_since = complete_since(page).unwrap_or(self.start).max(self.start);
-        let changes: Vec<_> = page.changes.iter().rev().collect();
-        let row = |node, id, current| StateRow::replay(node, id, current, &changes).clipped(self.start, known_since);
+        let row = |node, id, current| StateRow::replay(node, id, current, page).clipped(self.start, known_since);
         let shown = &instances[..instances.len().min(ROWS_MAX)];
         let is_current = |node: &str, id: &str| instances.iter().any(|it| it.node.node == node && it.service.id == id);
         let in_range = page.changes.iter().filter(|change| change.time >= Some(known_since));

@@ -2,6 +2,7 @@
 //!
 //! A change names the status before it, and a check without changes has had its current status all along. Removing an
 //! instance or node also removes its checks without a record, so their last status is known only from an earlier change.
+//! Nothing is recorded without a leader either, so a check from a provisional catalog says nothing about the past.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use tribune_api::health::HealthEntry;
 
 use crate::components::Condition;
 use crate::health::{HealthCheckExt, check_condition, combined_condition};
-use crate::history::ChangeEntry;
+use crate::history::{ChangeEntry, PastChanges};
 
 /// The state of an instance at one time, from least to most notable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,16 +50,20 @@ struct ReplayedInstance<'a> {
 }
 
 impl StateRow {
-    /// Replays `changes`, oldest first, for the instance `id` on `node`. `current` is `None` if it no longer exists.
-    pub(super) fn replay(node: &str, id: &str, current: Option<&HealthEntry>, changes: &[&ChangeEntry]) -> Self {
+    /// Replays the changes for the instance `id` on `node`. `current` is `None` if it no longer exists.
+    pub(super) fn replay(node: &str, id: &str, current: Option<&HealthEntry>, page: &PastChanges) -> Self {
         let is_relevant = |it: &&ChangeEntry| it.node == node && (it.service_id == id || it.service_id.is_empty());
-        let changes: Vec<_> = changes.iter().copied().filter(is_relevant).collect();
-        let mut instance = ReplayedInstance::before(&changes, current);
+        let changes: Vec<_> = page.changes.iter().rev().filter(is_relevant).collect();
+        let mut instance = ReplayedInstance::before(&changes, current, page);
         let mut row = Self::default();
         row.push(Timestamp::MIN, instance.state());
-        for change in changes {
+        for change in &changes {
             instance.apply(change);
             row.push(change.time.unwrap_or(Timestamp::MIN), instance.state());
+        }
+        if has_provisional_check(current, page) {
+            // The state may have changed at any time since the last record.
+            row.push(changes.last().and_then(|change| change.time).unwrap_or(Timestamp::MIN), InstanceState::Unknown);
         }
         row
     }
@@ -98,16 +103,22 @@ impl StateRow {
     }
 }
 
+fn has_provisional_check(current: Option<&HealthEntry>, page: &PastChanges) -> bool {
+    current.is_some_and(|instance| instance.checks.iter().any(|check| page.is_provisional(check.modify_index)))
+}
+
 fn is_removal(change: &ChangeEntry) -> bool {
     change.what == "removed" && ["instance", "node"].contains(&change.kind.as_str())
 }
 
 impl<'a> ReplayedInstance<'a> {
     /// Returns the instance as it was before the first change.
-    fn before(changes: &[&'a ChangeEntry], current: Option<&'a HealthEntry>) -> Self {
+    fn before(changes: &[&'a ChangeEntry], current: Option<&'a HealthEntry>, page: &PastChanges) -> Self {
         let removal = changes.iter().position(|change| is_removal(change));
         let is_intact = removal.is_none() && current.is_some();
+        let has_all_checks = is_intact && !has_provisional_check(current, page);
         let current = current.into_iter().flat_map(|instance| &instance.checks);
+        let current = current.filter(|check| !page.is_provisional(check.modify_index));
         let current = current.filter(|check| is_intact || check.service_id.is_empty());
         let mut checks: BTreeMap<_, _> =
             current.map(|it| (it.check_id.as_str(), (it.condition(), !it.service_id.is_empty()))).collect();
@@ -119,7 +130,7 @@ impl<'a> ReplayedInstance<'a> {
         }
 
         let exists = changes.iter().find(|change| change.kind == "instance").is_none_or(|first| first.what != "added");
-        Self { exists, is_known: is_intact || checks.values().any(|(_, is_own)| *is_own), checks }
+        Self { exists, is_known: has_all_checks || checks.values().any(|(_, is_own)| *is_own), checks }
     }
 
     fn set_check(checks: &mut BTreeMap<&'a str, (Condition, bool)>, change: &'a ChangeEntry, status: &str) {
@@ -161,8 +172,8 @@ mod tests {
         Timestamp::from_second(second).unwrap()
     }
 
-    /// Replays steps of the form `SECOND KIND WHAT [CHECK FROM>TO]`. The check `http` belongs to the instance.
-    fn replay(current: Option<&str>, steps: &[&str]) -> StateRow {
+    /// Returns a history with steps of the form `SECOND KIND WHAT [CHECK FROM>TO]`. The check `http` belongs to the instance.
+    fn history(steps: &[&str]) -> PastChanges {
         let parse = |step: &&str| {
             let words: Vec<_> = step.split([' ', '>']).map(str::to_owned).collect();
             let word = |at: usize| words.get(at).cloned().unwrap_or_default();
@@ -178,7 +189,11 @@ mod tests {
                 ..ChangeEntry::default()
             }
         };
+        let changes = steps.iter().rev().map(parse).collect();
+        PastChanges { cursor: "10.0".to_owned(), changes, ..PastChanges::default() }
+    }
 
+    fn replay(current: Option<&str>, steps: &[&str]) -> StateRow {
         let check = |status: &str| HealthCheck {
             check_id: "http".into(),
             service_id: "web".into(),
@@ -186,8 +201,7 @@ mod tests {
             ..Default::default()
         };
         let current = current.map(|status| HealthEntry { checks: vec![check(status)], ..Default::default() });
-        let changes: Vec<_> = steps.iter().map(parse).collect();
-        StateRow::replay("", "web", current.as_ref(), &changes.iter().collect::<Vec<_>>())
+        StateRow::replay("", "web", current.as_ref(), &history(steps))
     }
 
     fn describe(row: &StateRow) -> String {
@@ -234,6 +248,30 @@ mod tests {
         assert_eq!(describe(&row), "0 not recorded, 3 not registered, 5 passing");
         let row = replay(Some("critical"), &["5 check changed http passing>critical"]).clipped(at(0), at(8));
         assert_eq!(describe(&row), "0 not recorded, 8 critical");
+    }
+
+    #[test]
+    fn a_provisional_check_does_not_color_the_past() {
+        const PROVISIONAL: u64 = 10 + (1 << 28);
+        let row = |id: &str, modify_index: u64, steps: &[&str]| {
+            let check = HealthCheck {
+                check_id: id.into(),
+                service_id: "web".into(),
+                status: "critical".into(),
+                modify_index,
+                ..Default::default()
+            };
+            let current = HealthEntry { checks: vec![check], ..Default::default() };
+            describe(&StateRow::replay("", "web", Some(&current), &history(steps)).clipped(at(0), at(0)))
+        };
+
+        let steps = ["5 instance added", "5 check added http >warning", "7 check changed http warning>passing"];
+        for id in ["tribune-reachable:web", "http"] {
+            assert_eq!(row(id, PROVISIONAL, &steps), "0 not registered, 5 warning, 7 not recorded");
+            assert_eq!(row(id, PROVISIONAL, &[]), "0 not recorded");
+        }
+        // The history merely lags behind a new output.
+        assert_eq!(row("http", 12, &[]), "0 critical");
     }
 
     #[test]
