@@ -33,6 +33,11 @@ fn a_promoted_secondary_replaces_the_primary_everywhere() {
     let revoked = step("create another", || dc1.create_token("revoked", READ_ALL));
     wait("both are replicated", || dc2.accepts(&revoked).and_then(|()| dc3.accepts(&revoked)));
     lab.kill(0);
+    // A server that dialed before the other site had its CA may have used dc1 as a relay until now.
+    for agent in &agents {
+        wait("dc2 reaches dc3 without dc1", || agent.shows("dc3", "State", "direct"));
+    }
+    wait("and dc3 reaches dc2", || dc3.shows("dc2", "State", "direct"));
     step("promote dc2", || contains(&dc2.run("federation primary dc2")?, &["dc1 pending", "dc3 follows"]));
     step("dc3 follows", || dc3.shows("dc3", "Primary", "dc2"));
     step("bootstrap is rejected", || dc2.fails("PUT", "/v1/acl/bootstrap", 403, ""));
