@@ -287,6 +287,8 @@ impl Lab {
         self.wait_for_acls();
         let views = Views::read(self);
         let mut pending: Vec<_> = self.replicas.iter().filter(|replica| replica.can_converge(self)).collect();
+        // Reading hundreds of replicas once must not use up the time that the late ones have to converge.
+        pending.retain(|replica| replica.difference(&views).is_some());
         let mut differences = Vec::new();
         let converged = eventually("all replicas converge", LIMIT, || {
             differences.clear();

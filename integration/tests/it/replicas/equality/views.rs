@@ -143,8 +143,10 @@ impl Views {
             let exported = exports["Services"][0]["Name"].as_str().unwrap();
             for resource in RESOURCES {
                 let target = format!("{}?consistent", resource.path());
+                let mut bodies_by_secret: BTreeMap<&str, Value> = BTreeMap::new();
                 for &(site, token, secret) in &readers {
-                    let mut body = send(cluster, &get(&target, secret)).json().unwrap();
+                    let read = || send(cluster, &get(&target, secret)).json().unwrap();
+                    let mut body = bodies_by_secret.entry(secret.as_str()).or_insert_with(read).clone();
                     if lab.is_restricted && site == RESTRICTED && source != site {
                         resource.keep_exported(&mut body, exported);
                     }
