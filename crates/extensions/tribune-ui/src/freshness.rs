@@ -65,6 +65,8 @@ impl DataFreshness {
                 Ok(copy) => Self::Current.with_age(copy.age),
                 // A restricted datacenter may never ask for the leader, so the age of the page's own data decides.
                 Err(_) if lookup.status == StatusCode::FORBIDDEN => Self::Current,
+                // A mistyped name is not an outage.
+                Err(_) if link.is_none() && federation.failure.is_none() => Self::Current,
                 Err(_) => Self::Cached,
             },
         }

@@ -117,6 +117,14 @@ async fn neither_distance_nor_a_restriction_is_an_outage() {
 }
 
 #[tokio::test]
+async fn a_mistyped_datacenter_is_not_an_outage() {
+    const NO_PATH: StubResponses =
+        &[("/v1/status/leader?stale&dc=dc1", || json!("10.0.0.1:8300")), LINKS, ("/v1/", || json!(500))];
+    let page = Site::over(NO_PATH).get("/ui/dc9/services").await;
+    assert!(page.status.is_server_error() && !page.text.contains("dc9 is not responding"), "{}", page.text);
+}
+
+#[tokio::test]
 async fn a_new_cache_entry_does_not_make_data_without_a_leader_look_recent() {
     const RESPONSES: StubResponses = &[
         ("/v1/status/leader?stale&cached&dc=dc2", || json!("")),
