@@ -44,8 +44,9 @@ impl<'a> HubOperator<'a> {
             let value = if route[2].starts_with("/v1/acl/") { MANAGEMENT } else { "billing" };
             let path = parameter.replace_all(&route[2], value);
             for method in route[1].split(", ") {
-                // These ignore `?dc`.
-                if path.starts_with("/v1/agent/") && (method != "GET" || path.ends_with("/monitor")) {
+                // These ignore `?dc`, and either change the agent or never end.
+                let is_endless = path.ends_with("/monitor") || path.ends_with("/stream");
+                if path.starts_with("/v1/agent/") && (method != "GET" || is_endless) {
                     continue;
                 }
                 let request = |query: &str| Request::new(method, &format!("{path}?{query}"));
