@@ -20,7 +20,7 @@ const DURATION: TypeCheck = check_type::<Duration>;
 /// Space-separated keys. `Silent` keys are those whose absence makes no difference to Tribune's behavior.
 pub(super) const INERT_KEYS: &[(KeyEffect, TypeCheck, &str)] = &[
     (Silent, BOOL, "disable_anonymous_signature disable_host_node_id disable_update_check dns_config.use_cache"),
-    (Silent, DURATION, "acl.disabled_ttl acl_disabled_ttl dns_config.cache_max_age performance.leave_drain_time"),
+    (Silent, DURATION, "acl.disabled_ttl acl_disabled_ttl performance.leave_drain_time"),
     (AlwaysTrue("requests are measured only as consul.api.http"), BOOL, "telemetry.disable_compat_1.9"),
     (AlwaysTrue("there is no remote execution"), BOOL, "disable_remote_exec"),
     (AlwaysTrue("any server may answer a DNS query, not only the leader"), BOOL, "dns_config.allow_stale"),
@@ -28,6 +28,7 @@ pub(super) const INERT_KEYS: &[(KeyEffect, TypeCheck, &str)] = &[
     (Silent, |written| whole_number(written, &(0..=3)).map(drop), "protocol raft_protocol"),
     // Consul overwrites these with the details of its build. Its Go test helper writes `version`.
     (Silent, TEXT, "build_date revision version version_metadata version_prerelease"),
+    (Unsupported("dns_config.max_stale limits the age of cached answers"), DURATION, "dns_config.cache_max_age"),
     (Unsupported("a request body must grow by 64 kB in 10s"), DURATION, "http_config.read_timeout"),
     (
         Unsupported("max_query_time limits waits, and a client that stops reading for 30s is disconnected"),
