@@ -10,6 +10,7 @@ use super::cluster_status::{
 };
 use super::problem::{self, Problem, format_age};
 use crate::cli::federation::{STATUS_UNSUPPORTED, table};
+use crate::cli::host_setup::sudo_prefix;
 use crate::cli::output::replace_controls;
 use crate::columns::{align_columns, wrap_text};
 
@@ -111,11 +112,12 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
 
     text.extend(status.acl_copy.as_ref().map(|copy| acl_copy_line(copy, now, style)));
     text.extend(status.backup.as_ref().map(backup_line));
+    let sudo = sudo_prefix();
     if let Some(count @ 1..) = status.enrolled_hosts {
-        text.push_str(&format!("\n  Enrolled hosts: {count}. To see them: tribune invite hosts\n"));
+        text.push_str(&format!("\n  Enrolled hosts: {count}. To see them: {sudo}tribune invite hosts\n"));
     }
     if let Some(count @ 1..) = status.open_invitations {
-        text.push_str(&format!("\n  Open invitations: {count}. To see them: tribune invite list\n"));
+        text.push_str(&format!("\n  Open invitations: {count}. To see them: {sudo}tribune invite list\n"));
     }
     if status.takeover.is_some() {
         text.push_str("\n  Takeover: Tribune is in charge. Next: tribune takeover finish (or undo)\n");
@@ -581,7 +583,8 @@ mod tests {
     #[test]
     fn open_invitations_are_shown_only_if_there_are_some() {
         let with = |open_invitations| report(&ClusterStatus { open_invitations, ..healthy_status() });
-        assert!(with(Some(2)).contains("\n  Open invitations: 2. To see them: tribune invite list\n"));
+        let line = format!("\n  Open invitations: 2. To see them: {}tribune invite list\n", sudo_prefix());
+        assert!(with(Some(2)).contains(&line));
         assert!(!with(Some(0)).contains("invit") && !with(None).contains("invit"));
     }
 
