@@ -61,8 +61,9 @@ fn resource_use_levels_off_under_churn_restarts_and_link_cuts() {
         churn::report(site, workers);
         wait("nothing is left of the churn", || churn::check_nothing_left(site));
     }
-    usage.assert_leveled_off();
     sites.iter().for_each(SoakSite::assert_no_false_alarms);
+    // This comes last, because a short run may end before the usage has leveled off.
+    usage.assert_leveled_off();
 }
 
 fn run_rounds(sites: &mut [SoakSite; 2], duration: Duration, is_done: &AtomicBool) -> UsageMonitor {

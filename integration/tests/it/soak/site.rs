@@ -128,12 +128,12 @@ impl SoakSite {
         }
     }
 
-    /// Checks that the long-lived servers have truncated their logs several times.
+    /// Checks that the long-lived servers have truncated their logs. One truncation can take several batches.
     pub(super) fn assert_log_was_compacted(&self) {
         for machine in self.long_lived_servers() {
             let count = step("read a metric", || metric(&self.agent_of(machine), "raft_compactLogs_count"));
-            report_measurement(&format!("log compactions on {}", machine.name), count, "at least 3");
-            assert!(count >= 3.0, "{} has compacted its log only {count} times; run for longer", machine.name);
+            report_measurement(&format!("batches of log entries deleted on {}", machine.name), count, "at least 3");
+            assert!(count >= 3.0, "{} has deleted only {count} batches of its log; run for longer", machine.name);
         }
     }
 }
