@@ -95,7 +95,8 @@ fn consul_stays_when_an_agent_or_consul_does_not_respond() {
     let client = site.client();
     let tribune = site.start_proxies(&json!({}));
     let root = Api(tribune.http(client), ROOT);
-    let workload = Workload::prepare(tribune.http(client));
+    // Nothing can be renewed while Consul is stopped, which lasts 50 s: the pause, then the timeouts of the cleanup.
+    let workload = Workload::prepare_with_ttls(tribune.http(client), "600s", "600s");
     let failures = workload.run_during(tribune.http(client), tribune.node(client).dns(), || {
         let stopped = (leader(&tribune) + 1) % 3;
         tribune.pause(stopped).unwrap();

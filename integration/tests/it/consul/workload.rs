@@ -35,11 +35,16 @@ pub(crate) struct Workload {
 impl Workload {
     /// Registers everything through the agent at `address`.
     pub(crate) fn prepare(address: SocketAddr) -> Self {
+        Self::prepare_with_ttls(address, "15s", "60s")
+    }
+
+    /// Like [`Self::prepare`], with the TTLs that the lock depends on. Only [`Self::run_during`] renews them.
+    pub(crate) fn prepare_with_ttls(address: SocketAddr, session_ttl: &str, check_ttl: &str) -> Self {
         let app = Api(address, APP);
         let backend = Backend::start("web", Ipv4Addr::LOCALHOST).unwrap();
         let probe =
             json!({"HTTP": format!("http://{}/", backend.address()), "Interval": "1s", "SuccessBeforePassing": 2});
-        for (id, port, check) in [("probed", 1, probe), ("renewed", 2, json!({"TTL": "60s"}))] {
+        for (id, port, check) in [("probed", 1, probe), ("renewed", 2, json!({"TTL": check_ttl}))] {
             app.put("/v1/agent/service/register", &json!({"ID": id, "Name": "web", "Port": port, "Check": check}));
         }
 
@@ -48,7 +53,8 @@ impl Workload {
         app.put("/v1/agent/service/maintenance/drained?enable=true&reason=repair", &Value::Null);
         app.wait_for("/v1/health/service/web?passing", has_length(2));
         let session = |body| app.put("/v1/session/create", &body)["ID"].as_str().unwrap().to_owned();
-        let holder = session(json!({"TTL": "15s", "Checks": ["serfHealth", "service:renewed", "service:probed"]}));
+        let holder =
+            session(json!({"TTL": session_ttl, "Checks": ["serfHealth", "service:renewed", "service:probed"]}));
         let rival = session(json!({}));
         assert_eq!(app.put(&format!("/v1/kv/app/lock?acquire={holder}"), &json!("held")), true);
 
