@@ -66,16 +66,35 @@ impl TakeoverAttempt<'_> {
         }
         self.require_not_canceled()?;
         self.begin_step("Restoring a snapshot in Consul");
+        Box::pin(self.end_expiring_sessions()).await?;
 
         let copy = self.restore_in_consul(&foreign, primary.as_ref()).await?;
         self.switch(ActiveRegistry::Consul, |_| async {
             self.begin_step("Sending the latest changes");
             let Err(reason) = self.patch_consul(&copy).await else { return Ok(()) };
-            self.note([finding(Note, format!("The pause included a second restore, because {reason}."))]);
+            let advice = "For a shorter pause, see \"How a switch works\" in the manual.";
+            self.note([finding(Note, format!("The pause included a second restore, because {reason}. {advice}"))]);
             self.begin_step("Restoring the final snapshot");
             self.restore_in_consul(&foreign, primary.as_ref()).await.map(drop)
         })
         .await
+    }
+
+    /// Ends the idle Consul's sessions that have a TTL, which nobody renews there. If one expired during the restore,
+    /// Consul would end the restored session with the same ID.
+    ///
+    /// A second restore does not need this: the first restarts all TTLs, and the shortest outlasts a pause.
+    async fn end_expiring_sessions(&self) -> Result<(), String> {
+        let response = self.config.consul.get("/v1/session/list?consistent", &self.request.token).await?;
+        for id in sessions_with_ttl(response.body())? {
+            // The successor of a former leader may have put these sessions back in use.
+            let takeover = self.confirmed_state().await?.takeover();
+            if takeover.registry != ActiveRegistry::Tribune || takeover.is_paused {
+                return Err("the state of the takeover has changed in the meantime".to_owned());
+            }
+            self.put(&format!("/v1/session/destroy/{id}"), &Value::Null).await?;
+        }
+        Ok(())
     }
 
     async fn restore_in_consul(
@@ -139,5 +158,23 @@ impl TakeoverAttempt<'_> {
     async fn put(&self, target: &str, body: &Value) -> Result<Value, String> {
         let response = self.config.consul.put_known_fields(target, Some(&self.request.token), body.clone()).await?;
         serde_json::from_slice(response.body()).map_err(|error| error.to_string())
+    }
+}
+
+/// Returns the IDs of the sessions in Consul's `list` that have a TTL.
+fn sessions_with_ttl(list: &[u8]) -> Result<Vec<String>, String> {
+    let sessions: Vec<Value> = serde_json::from_slice(list).map_err(|error| error.to_string())?;
+    let expiring = sessions.iter().filter(|session| session["TTL"].as_str().is_some_and(|ttl| !ttl.is_empty()));
+    Ok(expiring.filter_map(|session| session["ID"].as_str().map(str::to_owned)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_session_that_holds_the_idle_locks_is_not_ended() {
+        let list = br#"[{"ID": "a", "Name": "tribune-takeover", "TTL": ""}, {"ID": "b", "TTL": "15s"}]"#;
+        assert_eq!(sessions_with_ttl(list).unwrap(), ["b"]);
     }
 }
