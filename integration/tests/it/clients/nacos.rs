@@ -103,6 +103,21 @@ impl NacosSite {
         };
         eventually("all applications have registered again", LIMIT, have_moved).unwrap();
     }
+
+    /// Waits until the catalog has the instances that each server holds, so that they outlast its stop.
+    fn wait_until_synced(&self) {
+        let cluster = self.federation.dc(0);
+        retry(|| {
+            for server in 0..3 {
+                let held = cluster.node(server).json("/v1/agent/services")?;
+                let listed = cluster.node(server).json(&format!("/v1/catalog/node/{}", cluster.name(server)))?;
+                for id in held.as_object().unwrap().keys() {
+                    ensure!(listed["Services"].get(id).is_some(), "{id} is not in {listed}");
+                }
+            }
+            Ok(())
+        });
+    }
 }
 
 impl NacosApplication {
@@ -219,8 +234,11 @@ fn no_instance_is_missing_while_each_server_fails_and_restarts() {
             }
             site.cluster().restart(server).unwrap();
             site.cluster().wait_formed().unwrap();
+            // The Python client registers every 30 seconds at most, so the grace period guarantees it only one attempt,
+            // which the next server's stop must not interrupt.
+            site.wait_until_moved(ALL_CLIENTS.len());
+            site.wait_until_synced();
         }
-        site.wait_until_moved(ALL_CLIENTS.len());
     }
 
     wait_for_catalog(site.cluster().node(3), SERVICE, ALL_CLIENTS.len());
