@@ -37,7 +37,8 @@ fn another_cluster_gets_a_name_only_by_admission_or_from_its_snapshot() {
     let [hub, owner, claimant] = lab.servers();
     step("register in both", || owner.register("web", "10.1.0.1").and_then(|()| claimant.register("web", "10.2.0.1")));
     wait("the first cluster joins", || hub.finds(WEB, &["10.1.0.1"]).map(drop));
-    let (owner_id, claimant_id) = (own_id(&owner), own_id(&claimant));
+    let owner_id = own_id(&owner);
+    let claimant_id = own_id(&claimant);
 
     let join = json!({"retry_join_wan": [lab.join_address(0)]});
     lab.restart(2, &join);
