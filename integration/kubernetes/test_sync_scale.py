@@ -18,8 +18,6 @@ from harness.waiting import figure, until
 ENDPOINTS = int(os.environ.get("TRIBUNE_TEST_ENDPOINTS", 10_000))
 SLICE = 100
 PODS = 1000
-# The minimum time between two rounds of writes, in seconds, from sync/registrar.rs.
-WRITE_INTERVAL = 0.4
 
 
 def address(first, index):
@@ -47,7 +45,7 @@ class Scale(SyncTest):
         self.pod = active_pod()
         self.sync = endpoints_of(self.pod)
 
-    def test_replacing_a_thousand_pods_is_written_in_batches(self):
+    def test_replacing_a_thousand_pods_takes_at_most_a_hundred_writes(self):
         objects.namespace("rollout")
         self.addCleanup(kube.delete, "services", "rollout", "web")
         labels = {"app": "web"}
@@ -68,11 +66,8 @@ class Scale(SyncTest):
         in_parallel(replace, PODS)
         wait_for("10.7.0.1")
         writes = self.sync.metric("transactions_total") - before
-        seconds = time.monotonic() - began
-        # The sync batches by time, so a slower control plane causes more writes.
-        limit = max(100, seconds / WRITE_INTERVAL)
-        figure(f"replacing {PODS} pods in {seconds:.0f} s took {writes:.0f} writes; the limit is {limit:.0f}")
-        self.assertLessEqual(writes, limit)
+        figure(f"replacing {PODS} pods in {time.monotonic() - began:.0f} s took {writes:.0f} writes; the limit is 100")
+        self.assertLessEqual(writes, 100)
         # The pods need at least this many transactions of 128 operations.
         self.assertGreaterEqual(writes, 2 * PODS / 128)
 
