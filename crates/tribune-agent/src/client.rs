@@ -67,7 +67,12 @@ impl EndpointDiscovery for LanDiscovery {
         let to_gateway = |member: &GossipMember| {
             let endpoint =
                 NodeEndpoint { address: membership::rpc_address(member)?, datacenter: self.own_datacenter.clone() };
-            Some(DiscoveredEndpoint { name: member.name.clone(), endpoint, round_trip: member.round_trip })
+            Some(DiscoveredEndpoint {
+                name: member.name.clone(),
+                endpoint,
+                round_trip: member.round_trip,
+                responded_at: None,
+            })
         };
         let servers = self.cluster_affinity.own_servers(servers.iter().collect(), Instant::now());
         servers.into_iter().filter_map(to_gateway).collect()

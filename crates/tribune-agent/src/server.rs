@@ -380,7 +380,7 @@ impl ServerAgent {
         let list = move || {
             let to_endpoint = |server: &ServerInfo| {
                 let endpoint = agent.current_endpoint(server);
-                DiscoveredEndpoint { name: server.id.clone(), endpoint, round_trip: None }
+                DiscoveredEndpoint { name: server.id.clone(), endpoint, round_trip: None, responded_at: None }
             };
             agent.replica.cluster().servers.iter().map(|it| to_endpoint(&it.server)).collect()
         };

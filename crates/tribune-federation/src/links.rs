@@ -279,12 +279,16 @@ fn endpoints_of(table: &LinkTable, datacenter: &DatacenterName) -> Vec<NodeEndpo
 impl EndpointDiscovery for Links {
     fn gateways(&self, datacenter: &DatacenterName) -> Vec<DiscoveredEndpoint> {
         let table = self.0.table.read();
-        let round_trip = table.links.get(datacenter).and_then(|link| link.distance.round_trip);
+        let link = table.links.get(datacenter);
+        let round_trip = link.and_then(|link| link.distance.round_trip);
+        let last_contact = link.and_then(|link| link.last_contact);
+        let linked_address = link.and_then(|link| link.endpoint()).map(|endpoint| endpoint.address);
         let Some(entry) = table.entry(datacenter) else { return Vec::new() };
         let to_gateway = |(name, server): (&SmolStr, &WanServer)| DiscoveredEndpoint {
             name: name.to_string(),
             endpoint: NodeEndpoint { address: server.address, datacenter: datacenter.clone() },
             round_trip,
+            responded_at: if linked_address == Some(server.address) { last_contact } else { None },
         };
         entry.gateways().map(to_gateway).collect()
     }

@@ -64,6 +64,7 @@ impl EndpointDiscovery for AddressBook {
             name: datacenter.to_string(),
             endpoint: NodeEndpoint { address: *address, datacenter: datacenter.clone() },
             round_trip: None,
+            responded_at: None,
         };
         remote.map(candidate).collect()
     }

@@ -302,6 +302,7 @@ impl EndpointDiscovery for Everybody {
             name: host.name.clone(),
             endpoint: NodeEndpoint { address: *address, datacenter: datacenter.clone() },
             round_trip: None,
+            responded_at: None,
         };
         matching.map(candidate).collect()
     }

@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use tokio::time::Instant;
 use tribune_core::DatacenterName;
 
 /// A node's address and the datacenter whose server is expected there.
@@ -30,6 +31,9 @@ pub struct DiscoveredEndpoint {
     pub endpoint: NodeEndpoint,
     /// The round-trip time to the node, if measured.
     pub round_trip: Option<Duration>,
+    /// When the node last responded to a call of the discovery itself, if that uses the same connection as requests.
+    /// A response after the node's last failure ends its ejection.
+    pub responded_at: Option<Instant>,
 }
 
 /// A view of the current membership. It is queried for every request, so it must be fast and non-blocking.

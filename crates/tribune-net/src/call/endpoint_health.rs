@@ -14,7 +14,8 @@
 //! break when a node or middlebox restarts, and ejection would then fail all requests to a datacenter with one gateway.
 //! Such a node only gets a higher cost, is pinged before any request that must not be lost, and is ejected if a later
 //! request is lost too. While all nodes of a datacenter are ejected, requests to it fail fast and background probes
-//! detect its recovery.
+//! detect its recovery. If discovery gets a response first, the node is readmitted without waiting for its next probe,
+//! so that requests work as soon as the status of the link says that they do.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
@@ -95,11 +96,14 @@ struct EndpointScore {
     is_silent: bool,
     /// The time of the first lost response since the last success.
     lost_at: Option<Instant>,
+    /// The time of the last success or failure.
     updated: Instant,
     last_success: Option<Instant>,
     ejected_until: Option<Instant>,
     /// Whether a background task is probing it.
     is_probed: bool,
+    /// Whether a response to discovery overrides its ejection. It is still probed, and pinged before a write.
+    is_readmitted: bool,
     /// Whether it last failed because it does not know the local datacenter.
     is_not_federated: bool,
     /// The time it last reported having no leader. Cleared by a ping that finds a leader.
@@ -124,12 +128,18 @@ impl EndpointScore {
             last_success: None,
             ejected_until: None,
             is_probed: false,
+            is_readmitted: false,
             is_not_federated: false,
             leaderless_at: None,
             follower_at: None,
             unanswered_write_at: None,
             last_wanted: now,
         }
+    }
+
+    /// Returns whether discovery has had a response from the node since the failure that ejected it.
+    fn may_readmit(&self, candidate: &DiscoveredEndpoint) -> bool {
+        self.ejected_until.is_some() && candidate.responded_at.is_some_and(|responded_at| responded_at > self.updated)
     }
 
     fn decay(&mut self, now: Instant) {
@@ -151,6 +161,9 @@ impl EndpointHealth {
         for candidate in candidates {
             if let Some(score) = self.scores.get_mut(&candidate.endpoint) {
                 score.last_wanted = now;
+                if score.may_readmit(candidate) {
+                    score.is_readmitted = true;
+                }
             }
         }
 
@@ -198,12 +211,12 @@ impl EndpointHealth {
 
     fn is_ejected(&self, endpoint: &NodeEndpoint, now: Instant) -> bool {
         let Some(score) = self.scores.get(endpoint) else { return false };
-        score.is_probed || score.ejected_until.is_some_and(|until| until > now)
+        !score.is_readmitted && (score.is_probed || score.ejected_until.is_some_and(|until| until > now))
     }
 
     /// Returns whether the node is ejected until a probe succeeds.
     pub(crate) fn is_probed(&self, endpoint: &NodeEndpoint) -> bool {
-        self.scores.get(endpoint).is_some_and(|score| score.is_probed)
+        self.scores.get(endpoint).is_some_and(|score| score.is_probed && !score.is_readmitted)
     }
 
     /// Returns whether the server recently reported having no leader.
@@ -229,7 +242,8 @@ impl EndpointHealth {
             EndpointStatus {
                 name: candidate.name.clone(),
                 endpoint: candidate.endpoint.clone(),
-                is_available: !self.is_ejected(&candidate.endpoint, now),
+                is_available: !self.is_ejected(&candidate.endpoint, now)
+                    || score.is_some_and(|score| score.may_readmit(candidate)),
                 round_trip: self.measured_round_trip(&candidate.endpoint).or(candidate.round_trip),
                 last_answer: score.and_then(|score| score.last_success),
             }
@@ -241,11 +255,12 @@ impl EndpointHealth {
     }
 
     /// Returns whether the node responded within `span` and has not since lost a response, fallen silent after a
-    /// write, or reported having no leader.
+    /// write, been readmitted, or reported having no leader.
     pub(crate) fn responded_recently(&self, endpoint: &NodeEndpoint, now: Instant, span: Duration) -> bool {
         let is_overdue = |sent: Instant| now.saturating_duration_since(sent) > WRITE_SILENCE_MAX;
         let is_sound = |score: &&EndpointScore| {
             score.lost_at.is_none()
+                && !score.is_readmitted
                 && score.leaderless_at.is_none()
                 && !score.unanswered_write_at.is_some_and(is_overdue)
         };
@@ -261,6 +276,11 @@ impl EndpointHealth {
             Some(EndpointScore { failing_since: Some(since), is_silent, .. }) => is_silent.then_some(*since),
             _ => Some(now),
         }
+    }
+
+    /// Returns the time of the node's first failure since its last success.
+    pub(crate) fn failing_since(&self, endpoint: &NodeEndpoint) -> Option<Instant> {
+        self.scores.get(endpoint)?.failing_since
     }
 
     /// Returns a node's round-trip time, if measured.
@@ -295,6 +315,7 @@ impl EndpointHealth {
         score.ejected_until = None;
         score.last_success = Some(now);
         score.is_probed = false;
+        score.is_readmitted = false;
         score.is_not_federated = false;
         score.lost_at = None;
         score.unanswered_write_at = None;
@@ -334,6 +355,7 @@ impl EndpointHealth {
         let score = self.scores.entry(endpoint.clone()).or_insert_with(|| EndpointScore::new(now));
         score.decay(now);
         score.failures += 1.0;
+        score.is_readmitted = false;
         score.is_not_federated = matches!(failure, EndpointFailure::NotFederated);
         score.is_silent = !matches!(failure, EndpointFailure::Unreachable);
         score.failing_since.get_or_insert(now);
@@ -388,7 +410,12 @@ mod tests {
     fn candidate(port: u16, round_trip_ms: Option<u64>) -> DiscoveredEndpoint {
         let address = SocketAddr::from(([10, 0, 0, 1], port));
         let endpoint = NodeEndpoint { address, datacenter: DatacenterName::new("dc2").unwrap() };
-        DiscoveredEndpoint { name: port.to_string(), endpoint, round_trip: round_trip_ms.map(Duration::from_millis) }
+        DiscoveredEndpoint {
+            name: port.to_string(),
+            endpoint,
+            round_trip: round_trip_ms.map(Duration::from_millis),
+            responded_at: None,
+        }
     }
 
     fn secs(seconds: u64) -> Duration {

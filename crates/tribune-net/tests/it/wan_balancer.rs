@@ -41,6 +41,8 @@ struct SimulatedLink {
     is_busy: bool,
     /// Whether the next request is turned away, as by a server that is stopping.
     is_stopping: bool,
+    /// Whether pings fail although requests work, as with a hostile server.
+    refuses_pings: bool,
     last_received: Option<Instant>,
     requests: usize,
     disconnects: usize,
@@ -64,6 +66,9 @@ impl NodeTransport for SimulatedLinks {
                 return Err(CallError::NotSent("the node is stopping".to_owned()));
             }
             let path = request.uri().path();
+            if path == "/ping" && self.with(to, |link| link.refuses_pings) {
+                return Err(CallError::NotSent("the ping was refused".to_owned()));
+            }
             let work = path.strip_prefix("/wait/").map_or(0, |it| it.parse().unwrap());
             self.with(to, |link| link.requests += usize::from(path != "/ping"));
             // A cold connection needs a handshake.
@@ -102,6 +107,7 @@ impl RemoteServers {
             name: port.to_string(),
             endpoint: NodeEndpoint { address: SocketAddr::from(([10, 0, 0, 1], port)), datacenter: dc("dc2") },
             round_trip: Some(ms(10 + 100 * u64::from(port))),
+            responded_at: None,
         };
         let balancer = Arc::new(Balancer::for_wan(links.clone(), request("/ping"), 1));
         let servers = Self { links, balancer, candidates: (0..count).map(candidate).collect() };
@@ -128,6 +134,15 @@ impl RemoteServers {
     /// Stalls the first `count` servers.
     fn stall(&self, count: usize, time: Duration) {
         self.links.0.lock().iter_mut().take(count).for_each(|link| link.stalled_until = Some(Instant::now() + time));
+    }
+
+    /// Ejects the only server, and then has discovery report a response from it.
+    async fn eject_and_readmit(&mut self) {
+        self.links.0.lock()[0].is_stopping = true;
+        assert!(self.send(RequestKind::Read, "/").await.unwrap().is_err());
+        assert!(self.send(RequestKind::Read, "/").await.unwrap().is_err(), "an earlier response does not readmit it");
+        sleep(ms(1)).await;
+        self.candidates[0].responded_at = Some(Instant::now());
     }
 
     fn total(&self, count: impl Fn(&SimulatedLink) -> usize) -> usize {
@@ -242,4 +257,34 @@ async fn a_request_survives_the_stop_of_one_server_behind_a_shared_address() {
         servers.links.0.lock()[0].is_stopping = true;
         assert!(servers.send(kind, "/").await.unwrap().is_ok(), "{kind:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_response_to_discovery_readmits_a_server() {
+    let mut servers = RemoteServers::new(1, true).await;
+    for kind in KINDS {
+        servers.eject_and_readmit().await;
+        assert!(servers.balancer.statuses(&servers.candidates)[0].is_available, "{kind:?}");
+        assert!(servers.send(kind, "/").await.unwrap().is_ok(), "{kind:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_readmitted_server_is_pinged_before_a_write() {
+    let mut servers = RemoteServers::new(1, true).await;
+    servers.eject_and_readmit().await;
+    servers.stall(1, WAIT);
+    assert!(matches!(servers.send(RequestKind::Write, "/").await.unwrap(), Err(CallError::NotSent(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeated_readmissions_leave_one_probe() {
+    let mut servers = RemoteServers::new(1, true).await;
+    servers.links.0.lock()[0].refuses_pings = true;
+    for _ in 0..10 {
+        assert!(servers.send(RequestKind::Read, "/").await.unwrap().is_ok());
+        servers.eject_and_readmit().await;
+    }
+    sleep(ms(5000)).await;
+    assert_eq!(tokio::runtime::Handle::current().metrics().num_alive_tasks(), 1);
 }

@@ -100,7 +100,12 @@ struct BothKnown;
 impl EndpointDiscovery for BothKnown {
     fn gateways(&self, datacenter: &DatacenterName) -> Vec<DiscoveredEndpoint> {
         let endpoint = NodeEndpoint { address: ([10, 0, 0, 1], 8302).into(), datacenter: datacenter.clone() };
-        vec![DiscoveredEndpoint { name: format!("server.{datacenter}"), endpoint, round_trip: None }]
+        vec![DiscoveredEndpoint {
+            name: format!("server.{datacenter}"),
+            endpoint,
+            round_trip: None,
+            responded_at: None,
+        }]
     }
 
     fn datacenters(&self) -> Vec<DatacenterName> {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tribune_core::Timestamp;
 use tribune_core::federation::{FederationChange, LinkState, RemoteCatalogs as _, WanServer, WanServerStatus};
+use tribune_core::{DatacenterName, Timestamp};
 use tribune_rpc::ForwardError;
 
 use crate::sim::chaos::{cut_all, isolate, repair_all};
@@ -284,6 +284,41 @@ fn the_direct_link_and_the_relay_are_found_silent_together() {
         let lost_for = gateway.links.lost_for(name).unwrap();
         assert!((10 * SECOND..=12 * SECOND).contains(&lost_for), "{lost_for:?}");
     });
+}
+
+#[test]
+fn requests_succeed_as_soon_as_the_link_is_reported_up() {
+    for gateways in [1, 3] {
+        let build = |world: &mut World| add_all(world, &[gateways, 1]);
+        check(build, async |world| {
+            world.federate(&[0, 1]).await;
+            let gateway = &world.gateways(&[1])[0];
+            // The link and the balancer retry on separate schedules, so end the partition at many points of both.
+            for step in 0..20 {
+                world.recover(&[0, 1]).await;
+                isolate(world, 0);
+                assert_eq!(world.fetch(gateway, 0).await, (500, UNREACHABLE.to_owned()));
+                wait_for_link(gateway, &world.sites[0].name, LinkState::Unreachable).await;
+                sleep(step * SECOND / 4).await;
+                repair_all(world);
+                gateway.links.retry_link(&world.sites[0].name);
+                wait_for_link(gateway, &world.sites[0].name, LinkState::Direct).await;
+                let (status, body) = world.fetch(gateway, 0).await;
+                assert_eq!(status, 200, "{gateways} gateways, step {step}: {body}");
+            }
+        });
+    }
+}
+
+/// Returns at the instant at which a gateway reports this state for a datacenter.
+async fn wait_for_link(gateway: &Alive, datacenter: &DatacenterName, state: LinkState) {
+    let mut changes = gateway.links.changes();
+    let reached = async {
+        while gateway.states().get(datacenter) != Some(&state) {
+            changes.changed().await.unwrap();
+        }
+    };
+    assert!(timeout(MINUTE, reached).await.is_ok(), "the link to {datacenter} did not become {state:?}");
 }
 
 #[test]

@@ -182,6 +182,7 @@ impl TrackedTransport {
 /// Pings an ejected node until it responds or has not been a candidate for a while.
 pub(super) async fn probe_until_healthy(reach: Arc<TrackedTransport>, endpoint: NodeEndpoint) {
     let mut waited = Duration::ZERO;
+    let failing_since = reach.health.lock().failing_since(&endpoint);
     loop {
         let next = reach.health.lock().next_probe(&endpoint, Instant::now(), PROBED_FOR);
         let Some(next) = next else { return };
@@ -191,6 +192,11 @@ pub(super) async fn probe_until_healthy(reach: Arc<TrackedTransport>, endpoint: 
             tracing::info!(address = %endpoint.address, datacenter = %endpoint.datacenter, "node is reachable again");
             return;
         };
+        // A readmitted WAN server can serve a request during the probe, and its next ejection starts another task.
+        if reach.is_wan && reach.health.lock().failing_since(&endpoint) != failing_since {
+            tracing::debug!(%endpoint, "ending the probes of an earlier ejection");
+            return;
+        }
         reach.note_failure(&endpoint, &error, None);
         if reach.is_wan {
             // The wait for silence counts toward the backoff, which would otherwise delay the recovery.
