@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use tribune_core::SyncTarget;
-use tribune_core::membership::{Liveness, Member};
-use tribune_core::state::ProvisionalStatus;
+use tribune_core::membership::{Liveness, Member, SyncLag, is_marked_alive};
+use tribune_core::state::{ProvisionalStatus, View};
+use tribune_core::{Authority, SyncTarget};
 use tribune_gossip::{GossipMember, MemberStatus};
-use tribune_local::ProvisionalTargets;
+use tribune_local::{ProvisionalTargets, SYNC_STALL_TIMEOUT};
 use tribune_net::{NodeEndpoint, NodeTransport};
 use tribune_rpc::RemoteProvisionalCatalog;
 
@@ -36,21 +36,48 @@ impl RunningNode {
         let RunningRole::Server(server, _) = &self.parts.role else { return self.update_targets().await };
         tokio::join!(
             self.update_targets(),
-            server.replica.maintain_provisional(|| self.catalog_members()),
+            server.replica.maintain_provisional(|| self.catalog_members(server)),
             announce_status(server),
         );
     }
 
-    fn catalog_members(&self) -> Vec<Member> {
+    fn catalog_members(&self, server: &ServerAgent) -> Vec<Member> {
         let members = self.parts.lan_pool.members();
+        let state = server.replica.discovery().state();
+        let served = state.view(&Authority::Unrestricted);
         let convert = |gossiped: &GossipMember| {
             let mut member = membership::catalog_member(gossiped, &self.record).ok()?;
-            if membership::sync_lag(gossiped).is_some() {
+            if self.is_unconfirmed(gossiped, served) {
                 member.liveness = Liveness::Unconfirmed;
             }
             Some(member)
         };
         members.iter().filter_map(convert).collect()
+    }
+
+    /// Returns whether a live member's check results may be too old for its host to be put back into service.
+    fn is_unconfirmed(&self, member: &GossipMember, served: View<'_>) -> bool {
+        match membership::sync_lag(member) {
+            None => false,
+            // When a long partition heals, the log has the hosts on this side as failed until they have synced with
+            // it. Those that are in service here must count as alive, or the merge of the log would take them out.
+            Some(SyncLag::Pending) => {
+                let is_in_service = served.node(&member.name).is_some_and(|node| is_marked_alive(&node));
+                !is_in_service || self.has_just_returned(member)
+            }
+            Some(SyncLag::Stalled) => true,
+        }
+    }
+
+    /// Returns whether a member has restarted or was on the other side, so that it may really have failed.
+    fn has_just_returned(&self, member: &GossipMember) -> bool {
+        if member.id == self.record.id.as_str() {
+            // This node's `since` is also reset when it refutes its failure after a partition.
+            let agent = &self.parts.local_agent;
+            return !agent.sync_progress().has_synced || agent.has_resumed_states();
+        }
+        // An agent on this side announces no lag until it has been without a leader for this long.
+        member.since.elapsed() < SYNC_STALL_TIMEOUT
     }
 
     /// Tells the local agent which provisional catalogs to sync with.
