@@ -50,9 +50,12 @@ def destroy(pod):
 
 
 def _watch():
+    # Without a version, the API server waits for its cache to reach etcd's latest revision. With an etcd that reports
+    # no progress, that times out unless the latest write was to a pod.
+    target = "/api/v1/pods?fieldSelector=spec.schedulerName=default-scheduler&resourceVersion=0"
     while True:
         with contextlib.suppress(*NOT_YET):
-            for event in kube.watch("/api/v1/pods?fieldSelector=spec.schedulerName=default-scheduler"):
+            for event in kube.watch(target):
                 _handle(event["type"], event["object"])
         time.sleep(0.5)
 
