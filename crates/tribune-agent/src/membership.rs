@@ -202,6 +202,11 @@ pub(crate) fn wan_address(member: &Gossiped) -> Option<SocketAddr> {
     member.tags.get(WAN_ADDRESS_TAG)?.parse().ok()
 }
 
+/// Returns whether a server announces another WAN address than it did in an earlier copy of its tags.
+pub(crate) fn has_changed_wan_address(member: &Gossiped, earlier_tags: &BTreeMap<String, String>) -> bool {
+    earlier_tags.get(WAN_ADDRESS_TAG).is_some_and(|earlier| member.tags.get(WAN_ADDRESS_TAG) != Some(earlier))
+}
+
 /// Converts a member to its Raft server record.
 pub(crate) fn server_info(member: &Gossiped) -> Option<ServerInfo> {
     let name = NodeName::new(member.name.as_str()).ok()?;

@@ -8,7 +8,7 @@ use anyhow::{Context as _, bail};
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 use tribune_api::acl::{NewTokenIds, builtin_policies, management_token};
 use tribune_api::invitation::InvitationCode;
 use tribune_core::acl::{
@@ -26,6 +26,7 @@ use crate::enrollment::messages::ApplicantClaims;
 use crate::enrollment::redemption::{RedemptionError, redeem};
 use crate::enrollment::setup_file::{FirstTokens, InvitingPrimary, PendingSetup};
 use crate::host_port::{named_addresses, resolve_host};
+use crate::membership;
 use crate::server::ServerAgent;
 use crate::server::enrollment_service::EnrollmentService;
 
@@ -74,8 +75,19 @@ impl RunningNode {
             return vec![format!("{host}:{}", own.port())];
         }
         let entry = self.federation().and_then(|federation| federation.links.entry(&settings.datacenter));
-        let addresses = entry.into_iter().flat_map(|entry| entry.addresses()).chain(self.parts.advertised.wan);
-        addresses.map(|address| address.to_string()).collect()
+        let members = self.parts.lan_pool.members();
+        let mut addresses = Vec::from_iter(self.parts.advertised.wan);
+        for (name, server) in entry.iter().flat_map(|entry| entry.gateways()) {
+            // A server announces a new address at the WAN addresses of the others. Behind a load balancer that need
+            // not reach this one, whose entry then stays outdated until the datacenter federates.
+            let member = members.servers().iter().find(|member| member.name == *name);
+            if member.is_some_and(|member| membership::has_changed_wan_address(member, &server.tags)) {
+                debug!(server = %name, address = %server.address, "omitting a former address from an invitation");
+                continue;
+            }
+            addresses.push(server.address);
+        }
+        addresses.iter().map(ToString::to_string).collect()
     }
 
     /// Applies the setup file whenever there is one, and redeems a configured invitation. Never returns on a server.

@@ -2,12 +2,13 @@
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use tribune_integration::{CertificateAuthority, Program};
+use tribune_api::invitation::InvitationCode;
+use tribune_integration::{CertificateAuthority, Host, Program};
 use tribune_net::ca::CertificateHolder;
 
 use crate::enrollment::machine::{CA_FILE, Machine};
 use crate::enrollment::tls_client::{sign, wan_accepts};
-use crate::wan_acceptance::agent::READ_ALL;
+use crate::wan_acceptance::agent::{READ_ALL, contains};
 use crate::wan_acceptance::step::{step, wait};
 
 #[test]
@@ -43,6 +44,31 @@ fn invited_datacenters_discover_each_other_without_a_global_secret() {
     step("register without the primary", || dc3.operator().register("api", "10.3.0.2"));
     wait("dc2 reads dc3", || reader.finds("/v1/health/service/api?dc=dc3", &["10.3.0.2"]).map(drop));
     wait("dc3 reads dc2", || dc3.with_token(&global.secret).reaches("dc2"));
+}
+
+#[test]
+#[ignore = "slow; run .ci/run"]
+fn an_invitation_omits_the_former_wan_address_of_a_server() {
+    // Nothing listens there, so the servers miss each other's announcements, as they can behind a load balancer.
+    let behind_load_balancer = json!({"advertise_addr_wan": Host::loopback().address});
+    let first = Machine::new("dc1-1").configured(&behind_load_balancer).initialized();
+    let mut second = Machine::new("dc1-2").joined(&first.invite("-server"));
+    let former = second.wan().to_string();
+    let invited_to = || InvitationCode::parse(&first.invite("-datacenter=dc2")).unwrap().addresses;
+    let wan_members = || first.run("members -wan");
+    wait("the first server knows the second", || contains(&wan_members()?, &[&former]));
+    assert!(invited_to().contains(&former));
+
+    second.kill();
+    let mut second = second.configured(&behind_load_balancer);
+    second.start();
+    wait("gossip has the new address", || {
+        let members = first.operator().get("/v1/agent/members")?.text();
+        ensure!(!members.contains(&former), "{members}");
+        Ok(())
+    });
+    let addresses = invited_to();
+    assert!(!addresses.contains(&former), "{addresses:?}");
 }
 
 #[test]
