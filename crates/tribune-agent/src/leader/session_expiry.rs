@@ -335,7 +335,8 @@ mod tests {
         let id = datacenter.create(1, Some(TTL), Duration::ZERO).await;
         eventually("the leader keeps the leases", async || datacenter.renew(&id).await.is_ok()).await;
 
-        let written = datacenter.replica.cluster().last_log;
+        // Taken from the state, because Raft's metrics may not show an acknowledged write yet.
+        let written = datacenter.replica.state().index();
         let started = Instant::now();
         // When the last renewal was sent: the server counts from a little later.
         let mut renewed = started;
@@ -346,7 +347,7 @@ mod tests {
             sleep(Duration::from_millis(50)).await;
         }
         assert!(datacenter.session_exists(&id));
-        assert_eq!(datacenter.replica.cluster().last_log, written, "a renewal writes nothing");
+        assert_eq!(datacenter.replica.state().index(), written, "a renewal writes nothing");
         eventually("the session ends", async || !datacenter.session_exists(&id)).await;
         assert!(renewed.elapsed() >= TTL * 2, "it ended before its time");
         assert_eq!(SessionRenewal::from_bytes(&datacenter.renew(&id).await.unwrap()), Some(SessionRenewal::Unknown));

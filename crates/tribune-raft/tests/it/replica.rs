@@ -84,27 +84,33 @@ async fn a_snapshot_and_the_rest_of_the_log_give_the_same_state() {
     again.shutdown().await;
 }
 
+/// Returns the end of the log once Raft's metrics, which lag behind acknowledgements, show every applied entry.
+async fn last_log(replica: &Replica) -> Index {
+    eventually("the metrics catch up", || replica.cluster().last_log >= replica.state().index()).await;
+    replica.cluster().last_log
+}
+
 #[tokio::test]
 async fn repeated_proposal_appends_no_entry() {
     let replica = start(&ReplicaStorage::Memory).await;
     propose(&replica, register(1, "web")).await;
     let state = replica.state();
-    let cluster = replica.cluster();
+    let before = last_log(&replica).await;
     for _ in 0..10 {
         assert_eq!(propose(&replica, register(1, "web")).await, CommandOutcome::Unchanged);
     }
     assert_eq!(replica.state().index(), state.index());
-    assert_eq!(replica.cluster().last_log, cluster.last_log);
+    assert_eq!(last_log(&replica).await, before);
     replica.shutdown().await;
 }
 
 #[tokio::test]
 async fn rejected_proposal_returns_reason_and_appends_no_entry() {
     let replica = start(&ReplicaStorage::Memory).await;
-    let before = replica.cluster().last_log;
+    let before = last_log(&replica).await;
     let outcome = propose(&replica, harness::orphan_check()).await;
     assert!(matches!(outcome, CommandOutcome::Refused(CommandRefusal::MissingInstance { .. })), "{outcome:?}");
-    assert_eq!(replica.cluster().last_log, before);
+    assert_eq!(last_log(&replica).await, before);
     replica.shutdown().await;
 }
 
