@@ -316,7 +316,6 @@ impl Replica {
             if let Err(error) = self.0.raft.shutdown().await {
                 tracing::warn!(%error, "failed to shut down Raft cleanly");
             }
-            self.0.hashes.wait_finished().await;
             // Order matters: an incoming snapshot holds its file until it is dropped.
             let abandoned = self.0.snapshots.abandon_writing();
             self.0.incoming.clear();

@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
-use tokio::task::JoinHandle;
 use tribune_core::State;
 
 use crate::blocking_pool::BlockingPool;
@@ -33,19 +32,11 @@ pub(crate) struct StateHashes {
     offload: BlockingPool,
     known: Arc<Mutex<VecDeque<(u64, String)>>>,
     busy: Arc<AtomicBool>,
-    /// The last computation.
-    computing: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl StateHashes {
     pub(crate) fn new(interval: u64, offload: BlockingPool) -> Self {
-        Self {
-            interval: interval.max(1),
-            offload,
-            known: Arc::default(),
-            busy: Arc::default(),
-            computing: Mutex::default(),
-        }
+        Self { interval: interval.max(1), offload, known: Arc::default(), busy: Arc::default() }
     }
 
     /// Hashes the state if this index is one of those that are compared.
@@ -71,12 +62,13 @@ impl StateHashes {
         }
 
         let busy = self.busy.clone();
-        *self.computing.lock() = Some(tokio::spawn(async move {
+        // A shutdown does not wait for this task: it touches no file, and takes long at low priority on a busy host.
+        tokio::spawn(async move {
             if let Err(error) = offload.run_in_background(work).await {
                 tracing::warn!(%error, "failed to hash the state");
             }
             busy.store(false, Ordering::Release);
-        }));
+        });
     }
 
     /// Depends only on the state and its index, so that all servers choose the same indexes.
@@ -91,13 +83,10 @@ impl StateHashes {
         self.known.lock().iter().cloned().collect()
     }
 
-    /// Waits for the last computation.
-    pub(crate) async fn wait_finished(&self) {
-        let computing = self.computing.lock().take();
-        if let Some(computing) = computing {
-            // A panic only means that there is no hash.
-            let _ = computing.await;
-        }
+    /// Keeps a computation from finishing until the guard is dropped.
+    #[cfg(test)]
+    pub(crate) fn stall(&self) -> impl Drop {
+        self.known.lock()
     }
 }
 

@@ -387,6 +387,16 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn shutdown_does_not_wait_for_a_state_hash() {
+        let replica = start_on(open_log(&TestFile::default(), &TestFile::default())).await;
+        // The periodic comparison of hashes would block on the stall too.
+        replica.0.background_tasks.abort_tasks().await;
+        let _stalled = replica.0.hashes.stall();
+        replica.0.hashes.hash_if_due(replica.0.config.hash_interval, &replica.state());
+        tokio::time::timeout(Duration::from_secs(30), replica.shutdown()).await.expect("the shutdown waited");
+    }
+
+    #[tokio::test]
     async fn database_failure_keeps_journaled_writes() {
         let tables = TestFile::default();
         let journal = TestFile::default();
