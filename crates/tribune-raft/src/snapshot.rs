@@ -152,7 +152,8 @@ impl SnapshotStore {
         let SnapshotLocation::Directory(directory) = self.location.clone() else { return Ok(()) };
         self.discard_received().await;
         let writing = self.acquire_lock(&self.writing).await?;
-        let remove = move || (file::remove_snapshots_before(&directory, index), writing);
+        let is_abandoned = self.is_abandoned.clone();
+        let remove = move || (file::remove_snapshots_before(&directory, index, &is_abandoned), writing);
         self.offload.run_blocking(remove).await?.0
     }
 
@@ -181,7 +182,7 @@ impl SnapshotStore {
             });
             match &decoded {
                 Ok(snapshot) if is_written => *received.lock() = Some(snapshot.meta.clone()),
-                _ => file::remove_received(&directory),
+                _ => file::remove_received(&directory, &is_abandoned),
             }
             decoded.map(|snapshot| ReceivedSnapshot { snapshot, is_written, guard })
         };
@@ -197,9 +198,10 @@ impl SnapshotStore {
             return;
         }
         let received = self.received.clone();
+        let is_abandoned = self.is_abandoned.clone();
         let discard = move || {
             *received.lock() = None;
-            file::remove_received(&directory);
+            file::remove_received(&directory, &is_abandoned);
             drop(guard);
         };
         // The closure cannot panic.
@@ -236,7 +238,7 @@ impl SnapshotStore {
             if let SnapshotLocation::Directory(directory) = &location
                 && received.take_if(|received| *received == written.0).is_some()
             {
-                return (file::finish_received(directory, &written.0), writing);
+                return (file::finish_received(directory, &written.0, &is_abandoned), writing);
             }
             drop(received);
             (location.write_snapshot(&written.0, &written.1, growth, &is_abandoned), writing)

@@ -95,7 +95,7 @@ pub(crate) fn write_snapshot(
     is_abandoned: &AtomicBool,
 ) -> Result<(), io::Error> {
     write_file(directory, UNFINISHED, is_abandoned, |out| encode_snapshot(out, meta, records).map(drop))?;
-    finish_file(directory, UNFINISHED, meta)
+    finish_file(directory, UNFINISHED, meta, is_abandoned)
 }
 
 /// Durably writes received chunks as they are. The file is ignored until [`finish_received`]. Blocks the thread.
@@ -104,14 +104,18 @@ pub(crate) fn write_received(directory: &Path, mut chunks: Chunks, is_abandoned:
 }
 
 /// Promotes the received snapshot to a retained one. Blocks the thread.
-pub(crate) fn finish_received(directory: &Path, meta: &SnapshotMeta) -> Result<(), io::Error> {
-    finish_file(directory, RECEIVED, meta)
+pub(crate) fn finish_received(
+    directory: &Path,
+    meta: &SnapshotMeta,
+    is_abandoned: &AtomicBool,
+) -> Result<(), io::Error> {
+    finish_file(directory, RECEIVED, meta, is_abandoned)
 }
 
 /// Removes the snapshot that was received, if there is one. Blocks.
-pub(crate) fn remove_received(directory: &Path) {
+pub(crate) fn remove_received(directory: &Path, is_abandoned: &AtomicBool) {
     // If removal fails, the next snapshot overwrites the file.
-    let _ = remove_snapshot(&directory.join(RECEIVED));
+    let _ = remove_snapshot(&directory.join(RECEIVED), is_abandoned);
 }
 
 fn write_file(
@@ -126,17 +130,21 @@ fn write_file(
         out.file.sync_all()
     });
     // Remove the incomplete file, because lack of space may be the cause of the failure.
-    written.inspect_err(|_| drop(remove_snapshot(&directory.join(name))))
+    written.inspect_err(|_| drop(remove_snapshot(&directory.join(name), is_abandoned)))
 }
 
 /// Renames a written snapshot to its final name and removes expired ones.
-fn finish_file(directory: &Path, name: &str, meta: &SnapshotMeta) -> Result<(), io::Error> {
+fn finish_file(directory: &Path, name: &str, meta: &SnapshotMeta, is_abandoned: &AtomicBool) -> Result<(), io::Error> {
     tribune_fs::rename_durably(&directory.join(name), &snapshot_path(directory, meta))?;
-    list_snapshots(directory)?.iter().skip(SNAPSHOTS_KEPT).try_for_each(|path| remove_snapshot(path))
+    list_snapshots(directory)?.iter().skip(SNAPSHOTS_KEPT).try_for_each(|path| remove_snapshot(path, is_abandoned))
 }
 
 /// Removes all snapshots that end before the log position `index`, and those that are damaged or unfinished. Blocks.
-pub(crate) fn remove_snapshots_before(directory: &Path, index: u64) -> Result<(), io::Error> {
+pub(crate) fn remove_snapshots_before(
+    directory: &Path,
+    index: u64,
+    is_abandoned: &AtomicBool,
+) -> Result<(), io::Error> {
     // Names start with the position, padded to a fixed width.
     let first_kept = directory.join(format!("{index:020}"));
     for entry in std::fs::read_dir(directory)? {
@@ -147,27 +155,31 @@ pub(crate) fn remove_snapshots_before(directory: &Path, index: u64) -> Result<()
             None => path.ends_with(UNFINISHED),
         };
         if is_removed {
-            remove_snapshot(&path)?;
+            remove_snapshot(&path, is_abandoned)?;
         }
     }
     File::open(directory)?.sync_all()
 }
 
 /// Removes a snapshot, and frees its space in steps where that is possible. Blocks.
-fn remove_snapshot(path: &Path) -> Result<(), io::Error> {
+fn remove_snapshot(path: &Path, is_abandoned: &AtomicBool) -> Result<(), io::Error> {
     let file = File::options().write(true).open(path);
     std::fs::remove_file(path)?;
     // Any remaining space is freed when the file is closed.
-    let _ = file.and_then(|file| shrink_unless_used(&file));
+    let _ = file.and_then(|file| shrink_unless_used(&file, is_abandoned));
     Ok(())
 }
 
 /// Shrinks a file in steps, unless it has another hard link (as in a backup) or is locked because it is being sent to
 /// another server.
-fn shrink_unless_used(file: &File) -> Result<(), io::Error> {
+fn shrink_unless_used(file: &File, is_abandoned: &AtomicBool) -> Result<(), io::Error> {
     let metadata = file.metadata()?;
     if metadata.nlink() == 0 && file.try_lock().is_ok() {
         for steps_left in (1..metadata.len().div_ceil(SYNC_BYTES)).rev() {
+            // The steps protect log writes. Once Raft has stopped, they would only delay the shutdown.
+            if is_abandoned.load(Ordering::Relaxed) {
+                break;
+            }
             file.set_len(steps_left * SYNC_BYTES)?;
             file.sync_data()?;
         }
@@ -501,27 +513,32 @@ mod tests {
     const LONG: u64 = 3 * SYNC_BYTES + 1;
 
     /// Returns how much of a large snapshot is left for the OS to free when it is removed during `use_it`.
-    fn left_after_removal<T>(use_it: impl FnOnce(&Path, &Path) -> T) -> u64 {
+    fn left_after_removal<T>(is_abandoned: bool, use_it: impl FnOnce(&Path, &Path) -> T) -> u64 {
         let directory = tempfile::tempdir().unwrap();
         let path = snapshot_path(directory.path(), &SnapshotMeta::default());
         let file = File::create(&path).unwrap();
         file.set_len(LONG).unwrap();
         let _user = use_it(directory.path(), &path);
-        remove_snapshot(&path).unwrap();
+        remove_snapshot(&path, &AtomicBool::new(is_abandoned)).unwrap();
         assert!(!path.exists());
         file.metadata().unwrap().len()
     }
 
     #[test]
     fn a_snapshot_is_freed_in_steps_unless_it_is_linked_or_being_sent() {
-        assert_eq!(left_after_removal(|_, _| ()), SYNC_BYTES);
+        assert_eq!(left_after_removal(false, |_, _| ()), SYNC_BYTES);
         let link = |directory: &Path, path: &Path| std::fs::hard_link(path, directory.join("backup")).unwrap();
-        assert_eq!(left_after_removal(link), LONG);
+        assert_eq!(left_after_removal(false, link), LONG);
         let send = |directory: &Path, _: &Path| {
             let location = SnapshotLocation::Directory(directory.to_owned());
             OutgoingSnapshot::open(&location, &SnapshotMeta::default(), &State::default()).unwrap()
         };
-        assert_eq!(left_after_removal(send), LONG);
+        assert_eq!(left_after_removal(false, send), LONG);
+    }
+
+    #[test]
+    fn a_snapshot_is_freed_at_once_during_a_shutdown() {
+        assert_eq!(left_after_removal(true, |_, _| ()), LONG);
     }
 
     /// The null device accepts all writes but fails fsync, which reveals when fsync is called.
