@@ -135,8 +135,9 @@ pub struct Index(pub u64);
 impl Index {
     /// The largest index in a response. Clients that store numbers as doubles are exact only up to here.
     pub const MAX: Self = Self((1 << 53) - 1);
-    /// The largest index that a restore or a shift can reach. No log is long enough to get from here to [`Self::MAX`].
-    pub const JUMP_TARGET_MAX: Self = Self(1 << 52);
+    /// The largest index that a restore or a shift can reach. No log is long enough to get from here to [`Self::MAX`],
+    /// even in a read of another datacenter, whose index can be twice the sum of two.
+    pub const JUMP_TARGET_MAX: Self = Self(1 << 50);
     /// How far a restore or an export moves past the index of its state, because the source has kept running and
     /// clients hold its later indexes. Covers two days at 100 writes per second, and fits 127 times into 31 bits.
     pub const RESTORE_MARGIN: u64 = 1 << 24;

@@ -3,6 +3,7 @@
 //! Each write gives its instance a new port, so a set of ports identifies the healthy instances and their versions.
 
 mod equality;
+mod lagging_source;
 pub(crate) mod readers;
 mod reconnects;
 

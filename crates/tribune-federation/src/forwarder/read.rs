@@ -64,7 +64,7 @@ fn add_offset(mut response: Response<RemoteBody>, offset: IndexOffset) -> Respon
     if offset != IndexOffset::default()
         && let Some(index) = headers::read_index(response.headers())
     {
-        response.headers_mut().insert(headers::INDEX, HeaderValue::from(offset.to_client(index).0));
+        response.headers_mut().insert(headers::INDEX, HeaderValue::from(offset.forwarded_index(index).0));
     }
     response
 }

@@ -1,5 +1,5 @@
-//! Stale reads of another datacenter, served from this server's copy with the indexes of a forwarded read. A read that
-//! the copy cannot answer is handed back to the front end, which forwards it.
+//! Stale reads of another datacenter, served from this server's copy with indexes that a forwarded read accepts. A read
+//! that the copy cannot answer is handed back to the front end, which forwards it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,8 +38,8 @@ impl StaleIndexes {
     fn new(known: Index, position: CopyPosition, caller: &Authority) -> Self {
         let offset = IndexOffset::of(caller);
         // Never 0, which clients interpret as a non-blocking query.
-        let copy = offset.to_client(position.index.max(Index(1)));
-        Self { known, copy, rights_max: offset.to_client(position.rights_index_max), offset }
+        let copy = offset.mirror_index(position.index.max(Index(1)));
+        Self { known, copy, rights_max: offset.mirror_index(position.rights_index_max), offset }
     }
 
     /// Returns whether the client has seen data that the copy lacks, or that a rebuilt source has lost.
