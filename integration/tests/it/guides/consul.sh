@@ -67,6 +67,9 @@ for entry in "${hosts[@]::3}"; do start_agent "$entry" dc1 "$dc1_servers"; done
 bootstrap() { consul acl bootstrap -format=json | jq -er .SecretID >management.token; }
 retry bootstrap
 export CONSUL_HTTP_TOKEN=$(<management.token)
+# For consul.service.
+sudo install -m 644 management.token "$LAB/reload.token"
+sudo install -m 644 /dev/null "$LAB/deployments.lock"
 
 consul acl policy create -name=discovery -rules='
     node_prefix "" { policy = "read" }
