@@ -106,6 +106,19 @@ async fn rest(mut stream: TcpStream) -> String {
     rest
 }
 
+/// Hides the time at which hyper rejected a request. Only responses from the handler have a fixed date.
+fn mask_real_dates(responses: &str) -> String {
+    let mut masked = String::new();
+    for line in responses.split_inclusive("\r\n") {
+        if line.starts_with("Date: ") && line.ends_with(" GMT\r\n") {
+            masked.push_str("Date: now\r\n");
+        } else {
+            masked.push_str(line);
+        }
+    }
+    masked
+}
+
 #[tokio::test]
 async fn parking_does_not_change_pipelined_responses() {
     const REQUESTS: [&str; 17] = [
@@ -134,6 +147,7 @@ async fn parking_does_not_change_pipelined_responses() {
         for second in REQUESTS {
             let sent = [first, second, LAST].concat();
             let (got, expected) = tokio::join!(rest(parking.send(&sent).await), rest(plain.send(&sent).await));
+            let (got, expected) = (mask_real_dates(&got), mask_real_dates(&expected));
             assert!(expected.starts_with("HTTP/1."), "{sent}");
             assert!(got == expected, "{sent}\n{got:.500}\n{expected:.500}");
         }
