@@ -147,7 +147,8 @@ async fn parking_does_not_change_pipelined_responses() {
         for second in REQUESTS {
             let sent = [first, second, LAST].concat();
             let (got, expected) = tokio::join!(rest(parking.send(&sent).await), rest(plain.send(&sent).await));
-            let (got, expected) = (mask_real_dates(&got), mask_real_dates(&expected));
+            let got = mask_real_dates(&got);
+            let expected = mask_real_dates(&expected);
             assert!(expected.starts_with("HTTP/1."), "{sent}");
             assert!(got == expected, "{sent}\n{got:.500}\n{expected:.500}");
         }
