@@ -11,17 +11,15 @@ mod token;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use regex::{Regex, RegexBuilder};
+use regex_automata::meta::Regex;
 use smol_str::SmolStr;
 
 use crate::model::SmallMap;
 
-use pattern::{COMPLEXITY_MAX, regex_complexity};
+use pattern::{COMPLEXITY_MAX, RegexBudget, regex_complexity};
 
 pub use parse::{DEPTH_MAX, FilterSyntaxError, TEXT_BYTES_MAX};
-
-/// Maximum size of one compiled regular expression, in bytes. Allows long alternations but not nested repetitions.
-pub const REGEX_BYTES_MAX: usize = 1 << 20;
+pub use pattern::REGEX_BYTES_MAX;
 
 /// The syntax tree of an expression.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -275,7 +273,7 @@ impl Filter {
         if expression.complexity() > COMPLEXITY_MAX {
             return Err(FilterError::TooComplex);
         }
-        compile_expression(&expression, T::FIELDS).map(Self)
+        compile_expression(&expression, T::FIELDS, &mut RegexBudget::default()).map(Self)
     }
 
     /// Whether the expression holds for a value of the type it was compiled for.
@@ -287,21 +285,27 @@ impl Filter {
 fn compile_expression(
     expression: &FilterExpression,
     fields: &'static [FilterField],
+    budget: &mut RegexBudget,
 ) -> Result<CompiledExpression, FilterError> {
-    let check = |term: &FilterExpression| compile_expression(term, fields);
-    let all = |terms: &[FilterExpression]| terms.iter().map(check).collect::<Result<Vec<_>, _>>();
+    let mut all = |terms: &[FilterExpression]| {
+        terms.iter().map(|term| compile_expression(term, fields, budget)).collect::<Result<Vec<_>, _>>()
+    };
     Ok(match expression {
         FilterExpression::Any(terms) => CompiledExpression::Any(all(terms)?),
         FilterExpression::All(terms) => CompiledExpression::All(all(terms)?),
-        FilterExpression::Not(term) => CompiledExpression::Not(Box::new(check(term)?)),
+        FilterExpression::Not(term) => CompiledExpression::Not(Box::new(compile_expression(term, fields, budget)?)),
         FilterExpression::Match(found) => {
-            let compiled = compile_operator(found, fields)?;
+            let compiled = compile_operator(found, fields, budget)?;
             CompiledExpression::Match { path: found.selector.0.clone(), operator: compiled, negated: found.negated }
         }
     })
 }
 
-fn compile_operator(found: &FieldMatch, fields: &'static [FilterField]) -> Result<CompiledOperator, FilterError> {
+fn compile_operator(
+    found: &FieldMatch,
+    fields: &'static [FilterField],
+    budget: &mut RegexBudget,
+) -> Result<CompiledOperator, FilterError> {
     let selector = || found.selector.to_string();
     let kind = found.selector.resolve_type(fields).ok_or_else(|| FilterError::UnknownSelector(selector()))?;
     let wrong_value =
@@ -323,7 +327,10 @@ fn compile_operator(found: &FieldMatch, fields: &'static [FilterField]) -> Resul
             | FilterFieldType::ObjectMap(_),
         ) => Ok(CompiledOperator::Contains(value.clone())),
         (MatchOperator::Matches(pattern), FilterFieldType::Text) => {
-            compile_regex(pattern).map(CompiledOperator::Matches)
+            let compiled = budget.compile(pattern);
+            compiled
+                .map(CompiledOperator::Matches)
+                .map_err(|reason| FilterError::Regex { pattern: pattern.clone(), reason })
         }
         (
             MatchOperator::Empty,
@@ -347,17 +354,6 @@ pub fn parse_bool(text: &str) -> Option<bool> {
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
         _ => None,
     }
-}
-
-fn compile_regex(pattern: &str) -> Result<Regex, FilterError> {
-    let built = RegexBuilder::new(pattern).size_limit(REGEX_BYTES_MAX).dfa_size_limit(REGEX_BYTES_MAX).build();
-    built.map_err(|error| {
-        let reason = match error {
-            regex::Error::CompiledTooBig(_) => format!("compiled size exceeds {REGEX_BYTES_MAX} bytes"),
-            other => other.to_string().lines().last().unwrap_or_default().trim().to_owned(),
-        };
-        FilterError::Regex { pattern: pattern.to_owned(), reason }
-    })
 }
 
 impl CompiledExpression {

@@ -50,12 +50,6 @@ struct InstanceListing {
     layout: Layout,
 }
 
-/// The datacenters that a request searches, and the filter that a healthy instance must pass to end the search.
-struct InstanceSearch {
-    scope: SearchScope,
-    filter: Arc<CompiledFilter>,
-}
-
 /// Responds with the selected instances in `scope`. `query` describes the same request to the local datacenter.
 pub(super) fn list_federated_instances(
     read: &DatacenterRead,
@@ -142,43 +136,64 @@ impl InstanceListing {
 
     /// Responds for a sameness group, or else for all datacenters.
     async fn respond_combined(self: Arc<Self>, read: &DatacenterRead, scope: SearchScope) -> Result<Response, Error> {
-        let search = InstanceSearch { scope, filter: self.compile_filter(read).await? };
         let _waiting = read.note_service_client(&self.service);
-        let evaluate = |state, caller| self.evaluate(read, &search, state, caller);
+        let evaluate = |state, caller| self.evaluate(read, &scope, state, caller);
         let (response, index) = wait_for_content(read, read.read_state().await?, evaluate).await?;
         Ok(response.into_response_at(read, index).await)
     }
 
-    async fn compile_filter(self: &Arc<Self>, read: &DatacenterRead) -> Result<Arc<CompiledFilter>, ApiError> {
-        let listing = Arc::clone(self);
-        let compile = move || match listing.form {
-            InstanceForm::Health => listing.selection.compile_filter::<HealthEntryJson<'_>>().map(Arc::new),
-            InstanceForm::Catalog => listing.selection.compile_filter::<CatalogServiceJson<'_>>().map(Arc::new),
+    fn compile_filter(&self) -> Result<CompiledFilter, ApiError> {
+        match self.form {
+            InstanceForm::Health => self.selection.compile_filter::<HealthEntryJson<'_>>(),
+            InstanceForm::Catalog => self.selection.compile_filter::<CatalogServiceJson<'_>>(),
+        }
+    }
+
+    /// Runs a search. A compiled filter can be a thousand times the size of its text, so none is held during a wait.
+    async fn run_plan(
+        self: &Arc<Self>,
+        read: &DatacenterRead,
+        plan: &LookupPlan,
+    ) -> Result<FederatedRecords, ApiError> {
+        let remote = read.remote_instances();
+        let filter = if self.query.is_slow {
+            let listing = Arc::clone(self);
+            read.options.client.run_in_pool(move || listing.compile_filter().map(Arc::new)).await??
+        } else {
+            Arc::new(self.compile_filter()?)
         };
-        if self.query.is_slow { read.options.client.run_in_pool(compile).await? } else { compile() }
+        if let Some(records) = plan.peek(remote.as_deref(), &|part| self.has_healthy_instance(part, &filter)) {
+            return Ok(records);
+        }
+        drop(filter);
+
+        // Anyone can cause a call by making up a name, so only a service that exists is worth compiling again for.
+        let matches = |part: &FoundRecords| {
+            part.state.view(&part.authority).service(self.service.as_str()).is_some()
+                && self.compile_filter().is_ok_and(|filter| self.has_healthy_instance(part, &filter))
+        };
+        Ok(plan.run(remote.as_deref(), &matches).await)
     }
 
     async fn evaluate(
         self: &Arc<Self>,
         read: &DatacenterRead,
-        search: &InstanceSearch,
+        scope: &SearchScope,
         state: Arc<State>,
         caller: Authority,
     ) -> Result<FederatedEvaluation<FederatedResponse>, Error> {
         self.query.note_cached_access(&caller);
         let (own, local) = LocalDependency::on_records(read, self.query.topics.clone(), state, caller);
-        let scope = search.scope.clone();
         let remote = read.remote_instances();
-        let plan = LookupPlan::for_service(own, &self.service, &LookupScope::Search(scope), remote.as_deref());
+        let plan = LookupPlan::for_service(own, &self.service, &LookupScope::Search(scope.clone()), remote.as_deref());
         let mut plan = plan.map_err(unknown_group_error)?;
-        if search.scope == SearchScope::All && read.query.has_flag(FALLBACKS) {
+        if *scope == SearchScope::All && read.query.has_flag(FALLBACKS) {
             plan = plan.with_fallbacks();
         }
-        let matches = |part: &FoundRecords| self.has_healthy_instance(part, &search.filter);
-        let mut records = plan.run(remote.as_deref(), &matches).await;
+        let mut records = self.run_plan(read, &plan).await?;
         let mut watch = plan.remote_watch(&records);
         // A failover must notice a partition within seconds. A union of many datacenters relies on the heartbeats.
-        watch.is_prompt = search.scope != SearchScope::All;
+        watch.is_prompt = *scope != SearchScope::All;
         // Without a healthy instance anywhere, a member of the group lists its own.
         if records.parts.is_empty() && plan.order.contains(&plan.local.datacenter) {
             records.parts.push(plan.local);
