@@ -134,11 +134,13 @@ impl DecodeError {
 }
 
 /// Parses the first JSON value of a body and ignores the rest, as Go's decoder does. Rejects nesting deeper than 128
-/// levels (in the parser) and records larger than [`record_size::RECORD_BYTES_MAX`].
+/// levels (in the parser), records larger than [`record_size::RECORD_BYTES_MAX`], and bodies that consist of little but
+/// brackets and commas.
 pub fn parse_body(body: &[u8]) -> Result<Value, DecodeError> {
     if body.iter().all(u8::is_ascii_whitespace) {
         return Err(DecodeError::from_reason(DecodeReason::Empty));
     }
+    record_size::check_expansion(body)?;
     let mut reader = serde_json::Deserializer::from_slice(body);
     let value = Value::deserialize(&mut reader).map_err(|error| {
         DecodeError::from_reason(if error.is_eof() {

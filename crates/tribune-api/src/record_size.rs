@@ -17,6 +17,42 @@ const TEXT_BYTES: usize = 24;
 const LIMITED_ELSEWHERE: [(&str, &str); 4] =
     [("KV", "Value"), ("", "Output"), ("Check", "Output"), ("Checks", "Output")];
 
+/// Maximum memory for the objects, lists and values of a parsed body, without their text: a fixed part, which fits a
+/// transaction of short operations, and a multiple of the body's length, which fits any record with real content.
+const PARSED_BYTES_MIN: usize = 512 << 10;
+const PARSED_BYTES_PER_BYTE: usize = 16;
+/// Approximate memory of a parsed object with a few fields, of a short list, and of each further field or item.
+const OBJECT_BYTES: usize = 640;
+const LIST_BYTES: usize = 128;
+const VALUE_BYTES: usize = 64;
+
+/// Rejects JSON that would take far more memory when parsed. `[{"":0},…]` takes a hundred times its length.
+pub(crate) fn check_expansion(body: &[u8]) -> Result<(), DecodeError> {
+    let bytes_max = PARSED_BYTES_MIN + PARSED_BYTES_PER_BYTE * body.len();
+    if body.len() * OBJECT_BYTES <= bytes_max {
+        return Ok(());
+    }
+    let mut parsed_bytes = 0;
+    let mut is_in_string = false;
+    let mut bytes = body.iter();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' => is_in_string = !is_in_string,
+            b'\\' => _ = bytes.next(),
+            _ if is_in_string => {}
+            b'{' => parsed_bytes += OBJECT_BYTES,
+            b'[' => parsed_bytes += LIST_BYTES,
+            b',' => parsed_bytes += VALUE_BYTES,
+            _ => {}
+        }
+        if parsed_bytes > bytes_max {
+            let text = "Request contains too many objects, lists and values: split it into several requests";
+            return Err(DecodeError::from_reason(DecodeReason::Invalid(text.to_owned())));
+        }
+    }
+    Ok(())
+}
+
 /// Rejects a body that contains a record larger than [`RECORD_BYTES_MAX`].
 pub(crate) fn check_body(body: &Value) -> Result<(), DecodeError> {
     check_record("", body)
@@ -108,6 +144,18 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_body_cannot_expand_far_beyond_its_length() {
+        let list_of = |item: &str, count| format!("{{\"Checks\":[{}]}}", vec![item; count].join(","));
+        for item in ["{}", r#"{"":0}"#, "[[[[0]]]]", "0"] {
+            let refusal = crate::decode::parse_body(list_of(item, 100_000).as_bytes()).unwrap_err();
+            assert!(refusal.to_string().contains("too many objects"), "{item}: {refusal}");
+        }
+        assert!(check_expansion(list_of(r#"{"KV":{"Verb":"get","Key":"a"}}"#, 128).as_bytes()).is_ok());
+        assert!(check_expansion(list_of(r#"{"Name":"port","TCP":"db:1","Interval":"9s"}"#, 2000).as_bytes()).is_ok());
+        assert!(check_expansion(format!(r#""\"{}""#, "{[,".repeat(100_000)).as_bytes()).is_ok(), "text is not counted");
     }
 
     #[test]
