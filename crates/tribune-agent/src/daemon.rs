@@ -321,14 +321,20 @@ impl Daemon {
         let limits = share_open_files(&settings.client_limits, CLIENT_SIXTEENTHS);
         let admission = ConnectionLimiter::new(&limits);
         let disconnect = self.disconnect_clients.clone();
-        let acceptor = |listener: Listener| {
+        let frontend = self.node.parts.frontend.clone();
+        let base_acceptor = |listener: Listener| {
             Acceptor::new(listener, limits.clone())
                 .with_limiter(&admission)
                 .with_long_polls(is_likely_blocking)
                 .with_request_ids()
                 .with_grace_end(disconnect.clone())
         };
-        let frontend = self.node.parts.frontend.clone();
+        let takeover = &self.node.parts.takeover.participant;
+        let api_tokens = frontend.token_check(AgentTokenPurpose::Default, takeover.clone());
+        let acceptor = |listener| base_acceptor(listener).with_stranger_limits(&frontend.strangers, api_tokens.clone());
+        let dns_tokens = frontend.token_check(AgentTokenPurpose::Dns, takeover.clone());
+        let lookup_acceptor =
+            |listener| base_acceptor(listener).with_stranger_limits(&frontend.strangers, dns_tokens.clone());
         let plain = bound.http.into_iter().map(|listener| {
             let is_unix = matches!(listener, Listener::Unix(_));
             let frontend = frontend.clone();
@@ -340,7 +346,7 @@ impl Daemon {
         let secured = secured.into_iter().map(|acceptor| (acceptor, frontend.clone().over_tls()));
         // The operator has its own connection limit, so that an overloaded agent can be diagnosed.
         let operator = bound.operator.map(|listener| {
-            (acceptor(listener).with_limiter(&ConnectionLimiter::new(&limits)), frontend.clone().for_operator())
+            (base_acceptor(listener).with_limiter(&ConnectionLimiter::new(&limits)), frontend.clone().for_operator())
         });
         for (acceptor, frontend) in plain.chain(secured).chain(operator) {
             let stop = self.stop_serving.clone();
@@ -362,8 +368,8 @@ impl Daemon {
             self.tasks.spawn_on(serving, &self.request_runtime);
         }
 
-        let over_tls = bound.xds_tls.into_iter().map(|listener| security.https_acceptor(acceptor(listener)));
-        let xds = bound.xds.into_iter().map(acceptor).map(Ok).chain(over_tls).collect::<Result<Vec<_>, _>>()?;
+        let over_tls = bound.xds_tls.into_iter().map(|listener| security.https_acceptor(lookup_acceptor(listener)));
+        let xds = bound.xds.into_iter().map(lookup_acceptor).map(Ok).chain(over_tls).collect::<Result<Vec<_>, _>>()?;
         if !xds.is_empty() {
             let serving = serve_xds(self.node.clone(), xds, self.stop_serving.clone());
             self.tasks.spawn_on(serving.map(|()| "the xDS server"), &self.request_runtime);
@@ -374,7 +380,7 @@ impl Daemon {
             self.tasks.spawn_on(serving.map(|()| "the metrics server"), &self.request_runtime);
         }
 
-        let secured_dns = |listener| security.dns_acceptor(acceptor(listener));
+        let secured_dns = |listener| security.dns_acceptor(lookup_acceptor(listener));
         let over_tls = bound.dns_tls.into_iter().map(secured_dns).collect::<Result<Vec<_>, _>>()?;
         let over_https = bound.dns_https.into_iter().map(secured_dns).collect::<Result<Vec<_>, _>>()?;
         self.serve_nodes(&settings, &security, bound.rpc, bound.wan)?;

@@ -11,5 +11,6 @@ pub(crate) mod rate_limits;
 pub(crate) mod request_admission;
 pub(crate) mod request_drain;
 pub(crate) mod sockets;
+pub(crate) mod token_check;
 pub(crate) mod unix_socket;
 pub(crate) mod web_ui;

@@ -38,13 +38,15 @@ impl ApiError {
     }
 
     /// Creates the error for a request body that was not received. The listener aborts bodies that arrive too slowly
-    /// ([`ErrorKind::TimedOut`], 408) or use too much memory ([`ErrorKind::QuotaExceeded`], 429).
+    /// ([`ErrorKind::TimedOut`], 408), use too much memory ([`ErrorKind::QuotaExceeded`], 429), or be too large for a
+    /// client without a token ([`ErrorKind::PermissionDenied`], 403).
     pub fn body_not_received(reason: &(dyn Error + 'static)) -> Self {
         // The HTTP server wraps the listener's error.
         let wrapped = || reason.source()?.downcast_ref::<io::Error>();
         let status = match reason.downcast_ref().or_else(wrapped).map(io::Error::kind) {
             Some(ErrorKind::TimedOut) => 408,
             Some(ErrorKind::QuotaExceeded) => 429,
+            Some(ErrorKind::PermissionDenied) => 403,
             _ => 400,
         };
         Self::new(status, reason.to_string())

@@ -36,6 +36,11 @@ impl ShareHolder {
         Self { accessor_hash: Some(accessor_hash), ..Self::anonymous(address) }
     }
 
+    /// Returns the client's address, or its /64 network for IPv6.
+    pub fn network(&self) -> IpAddr {
+        self.network
+    }
+
     /// Whether the holder has no valid token.
     pub fn is_anonymous(&self) -> bool {
         self.accessor_hash.is_none()

@@ -32,6 +32,7 @@ use crate::refusal_log::RefusalLog;
 use crate::request_body::RequestBody;
 use crate::request_id_header::RequestIdPolicy;
 use crate::runtime_handoff::{serve_on, take_consensus_prefix};
+use crate::stranger::{StrangerLimiter, TokenCheck};
 use crate::tls::certificates::{TlsCredentials, TlsError};
 use crate::tls::handshake::{self, AcceptorTls, HandshakeError};
 use crate::tls::host_records::HostRecords;
@@ -59,6 +60,7 @@ pub struct Acceptor {
     stream_handler: Option<StreamHandler>,
     request_runtime: Option<Handle>,
     admits_client: Box<dyn Fn(IpAddr) -> bool + Send + Sync>,
+    strangers: Option<(StrangerLimiter, Arc<dyn TokenCheck>)>,
     grace_ended: Option<CancellationToken>,
     request_ids: RequestIdPolicy,
 }
@@ -79,6 +81,7 @@ impl Acceptor {
             stream_handler: None,
             request_runtime: None,
             admits_client: Box::new(|_| true),
+            strangers: None,
             grace_ended: None,
             request_ids: RequestIdPolicy::Inherit,
         }
@@ -88,6 +91,12 @@ impl Acceptor {
     #[must_use]
     pub fn with_limiter(self, admission: &ConnectionLimiter) -> Self {
         Self { limiter: admission.clone(), ..self }
+    }
+
+    /// Applies the limits for strangers to the clients that `tokens` does not accept.
+    #[must_use]
+    pub fn with_stranger_limits(self, limiter: &StrangerLimiter, tokens: Arc<dyn TokenCheck>) -> Self {
+        Self { strangers: Some((limiter.clone(), tokens)), ..self }
     }
 
     /// Closes connections from addresses that `admits` rejects, before reading from them.
@@ -208,6 +217,7 @@ impl Acceptor {
             stream_handler: self.stream_handler,
             request_runtime: self.request_runtime,
             request_ids: self.request_ids,
+            strangers: self.strangers,
             stopped,
             handshake_log: RefusalLog::default(),
         });
@@ -252,6 +262,7 @@ struct ConnectionServer {
     stream_handler: Option<StreamHandler>,
     request_runtime: Option<Handle>,
     request_ids: RequestIdPolicy,
+    strangers: Option<(StrangerLimiter, Arc<dyn TokenCheck>)>,
     stopped: watch::Receiver<bool>,
     /// Log of rejected handshakes.
     handshake_log: RefusalLog,
@@ -475,6 +486,7 @@ impl ConnectionServer {
             clear_text,
             activity: Arc::clone(activity),
             memory: Arc::clone(&permit.memory),
+            stranger: permit.stranger.clone(),
             upload_interval: limits.upload_interval,
             request_ids: self.request_ids,
         };
@@ -510,6 +522,12 @@ impl ConnectionServer {
         // Boxed, so that other connections do not pay for its timers.
         let overstayed: BoxFuture<'_, ()> = if permit.is_uncertified() {
             Box::pin(dismiss_uncertified(activity, closing))
+        } else if let Some(stranger) = &permit.stranger {
+            Box::pin(async {
+                stranger.wait_until_bytes_used().await;
+                closing.cancel();
+                std::future::pending().await
+            })
         } else {
             Box::pin(std::future::pending())
         };

@@ -25,6 +25,7 @@ use crate::connection_activity::ConnectionActivity;
 use crate::limits::AcceptorLimits;
 use crate::memory::MemoryShare;
 use crate::refusal_log::report_excess;
+use crate::stranger::StrangerConnection;
 use crate::tls::identity::PeerIdentity;
 
 /// Maximum number of clients to search for eviction, largest first. Server connections are never evicted, so one client
@@ -41,7 +42,7 @@ const UNCERTIFIED_MEMORY_BYTES_MAX: usize = 16 << 20;
 /// Minimum size of the pools for handshakes and for callers without a certificate.
 const POOL_CONNECTIONS_MIN: usize = 16;
 /// Time for which a connection in these pools is safe from others of its address, so that a crowd makes progress.
-const TURN: Duration = Duration::from_secs(1);
+pub(crate) const TURN: Duration = Duration::from_secs(1);
 
 /// The limit that a new connection exceeds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -106,6 +107,8 @@ pub(crate) struct ConnectionPermit {
     id: ShareId,
     pub(crate) activity: Arc<ConnectionActivity>,
     pub(crate) memory: Arc<MemoryShare>,
+    /// Set if the client had shown no valid token when it connected.
+    pub(crate) stranger: Option<Arc<StrangerConnection>>,
 }
 
 impl ConnectionLimiter {
@@ -230,7 +233,7 @@ impl ConnectionLimiter {
             activity.protect_from_eviction();
         }
         let id = open.insert(budget.holder, 1, AdmittedConnection { activity: Arc::clone(&activity), client_memory });
-        ConnectionPermit { limiter: self.clone(), stage, id, activity, memory }
+        ConnectionPermit { limiter: self.clone(), stage, id, activity, memory, stranger: None }
     }
 
     fn pool(&self, stage: AdmissionStage) -> &AdmissionPool {

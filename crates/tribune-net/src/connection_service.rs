@@ -25,6 +25,7 @@ use crate::request_body::RequestBody;
 use crate::request_counter::CountedRequest;
 use crate::request_id_header::{RequestIdPolicy, insert_request_id};
 use crate::response_charge::ResponseCharge;
+use crate::stranger::{SoleStream, StrangerConnection};
 use crate::tls::identity::PeerIdentity;
 
 /// Approximate memory cost of a pending request, excluding its headers.
@@ -112,6 +113,7 @@ pub(crate) struct ConnectionService {
     pub(crate) clear_text: Option<ClearText>,
     pub(crate) activity: Arc<ConnectionActivity>,
     pub(crate) memory: Arc<MemoryShare>,
+    pub(crate) stranger: Option<Arc<StrangerConnection>>,
     pub(crate) upload_interval: Duration,
     pub(crate) request_ids: RequestIdPolicy,
 }
@@ -150,13 +152,22 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
         if let Some(clear_text) = self.clear_text {
             request.extensions_mut().insert(clear_text);
         }
-        let body = |frames| RequestBody::new(frames, Arc::clone(&held), self.upload_interval);
+        let stranger = self.stranger.as_ref().filter(|stranger| stranger.is_limited());
         // Only the returned future runs with the ID, so a handler must not log or spawn before it is polled.
-        let reply = if has_room {
-            Some((self.handler.0)(request.map(body)))
-        } else {
+        let handle = |request: Request<Incoming>| {
+            let body = |frames| RequestBody::new(frames, Arc::clone(&held), self.upload_interval, stranger.cloned());
+            (self.handler.0)(request.map(body))
+        };
+        let mut turn = None;
+        let reply = if !has_room {
             report_refusal(self.client.0, self.identity.as_ref());
             None
+        } else if let Some(stranger) = stranger {
+            let reply;
+            (reply, turn) = Arc::clone(stranger).serve(request, bytes, handle);
+            Some(reply)
+        } else {
+            Some(handle(request))
         };
         let client = self.client.0;
         Box::pin(in_request(id, span, async move {
@@ -184,7 +195,9 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
             if let Some(stream) = stream {
                 // The request still counts, because the body of a streamed response may keep it.
                 let memory = memory.reserve(bytes + header_bytes(response.headers()));
-                hold_until_sent(&mut response, ResponseCharge { memory, _stream: stream }, wants_header_only);
+                let turn = turn.filter(|_| response.extensions().get::<SoleStream>().is_none());
+                let charge = ResponseCharge { memory, _stream: stream, _turn: turn };
+                hold_until_sent(&mut response, charge, wants_header_only);
             }
             Ok(response)
         }))

@@ -35,6 +35,7 @@ mod request_line;
 mod response_charge;
 mod runtime_handoff;
 mod socket;
+mod stranger;
 
 mod body_collector;
 mod peer_refusals;
@@ -64,6 +65,7 @@ pub use memory::MemoryReservation;
 pub use peer_refusals::PeerRefusals;
 pub use progress::{BODY_STALL_MAX, REQUEST_TIME_MAX};
 pub use request_body::{RequestBody, UPLOAD_BYTES_MIN};
+pub use stranger::{SoleStream, StrangerLimiter, TokenCheck, TokenStatus};
 pub use tls::agent_ca::{AgentCa, CertificateNamePolicy, KeyHolders};
 pub use tls::ca;
 pub use tls::ca_history::{CaHistory, CaVersion};

@@ -23,6 +23,11 @@ const SLOT_BYTES: usize = 512;
 /// Maximum number of entries by which the table may grow beyond the budget, for a burst of requests that get a 429.
 const OVERDRAFT_SLOTS_MAX: usize = 2048;
 
+/// What each frame costs a stranger besides its length: about its entry in a queue of h2.
+const FRAME_BYTES: usize = 256;
+/// Maximum size of one read from a stranger, which bounds the frames by which it can overshoot its limit.
+const STRANGER_READ_BYTES_MAX: usize = 2048;
+
 /// The layout of a frame (RFC 9113, 4.1).
 const HEAD_BYTES: usize = 9;
 const DATA: u8 = 0;
@@ -89,11 +94,16 @@ impl<'a, T> MeteredStream<'a, T> {
     /// Accounts for received bytes before h2 sees them. Returns the reason if the connection must close.
     fn note_received(&mut self, mut bytes: &[u8]) -> Result<(), &'static str> {
         self.received_bytes += bytes.len() as u64;
+        let mut cost = bytes.len();
         while let Some(frame) = self.incoming.next_frame(&mut bytes) {
+            cost += FRAME_BYTES;
             if frame.kind == HEADERS {
                 self.requests += 1;
                 self.awaiting_headers.push_back(frame.stream);
             }
+        }
+        if let Some(stranger) = &self.service.stranger {
+            stranger.note_received(cost);
         }
         if self.requests > self.requests_max || self.received_bytes > self.received_bytes_max {
             return Err("closed its connection, which sent too much without a certificate");
@@ -134,7 +144,16 @@ impl<'a, T> MeteredStream<'a, T> {
 impl<T: AsyncRead + Unpin> AsyncRead for MeteredStream<'_, T> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+        if let Some(stranger) = self.service.stranger.as_ref().filter(|stranger| stranger.is_limited()) {
+            ready!(stranger.poll_readable(cx));
+            let length = buffer.remaining().min(STRANGER_READ_BYTES_MAX);
+            let mut part = ReadBuf::new(buffer.initialize_unfilled_to(length));
+            ready!(Pin::new(&mut self.stream).poll_read(cx, &mut part))?;
+            let received = part.filled().len();
+            buffer.advance(received);
+        } else {
+            ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+        }
         if let Err(reason) = self.note_received(&buffer.filled()[before..]) {
             report_excess(self.service.client.0, self.service.identity.as_ref(), reason);
             buffer.set_filled(before);
@@ -236,6 +255,7 @@ mod tests {
             clear_text: None,
             activity: ConnectionActivity::new(),
             memory: MemoryShare::new(100 * SLOT_BYTES).part(0),
+            stranger: None,
             upload_interval: Duration::ZERO,
             request_ids: RequestIdPolicy::Inherit,
         }

@@ -4,7 +4,7 @@
 use std::io::{self, ErrorKind};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use crate::client_connection::ClientConnection;
 use crate::memory::MemoryReservation;
+use crate::stranger::{STRANGER_BODY_BYTES_MAX, StrangerConnection};
 
 /// Minimum number of bytes that a body must deliver per [`AcceptorLimits::upload_interval`](crate::AcceptorLimits),
 /// sized for the slowest links. A body that completes within the interval may be shorter.
@@ -22,7 +23,8 @@ pub const UPLOAD_BYTES_MIN: usize = 64 * 1024;
 const COPIED_BYTES_MAX: usize = 4096;
 
 /// A request body. Its errors distinguish a client that is too slow ([`ErrorKind::TimedOut`]), one over its memory
-/// budget ([`ErrorKind::QuotaExceeded`]), and one that disconnected.
+/// budget ([`ErrorKind::QuotaExceeded`]), one that sends too much without a token ([`ErrorKind::PermissionDenied`]), and
+/// one that disconnected.
 pub struct RequestBody {
     frames: Incoming,
     /// Held until the response is ready.
@@ -32,11 +34,21 @@ pub struct RequestBody {
     timer: Option<Pin<Box<Sleep>>>,
     /// Bytes received in the current interval.
     bytes: usize,
+    /// Set if the client had shown no valid token when the request began.
+    stranger: Option<Arc<StrangerConnection>>,
+    total_bytes: usize,
+    /// Whether the rest of a stranger's body is being discarded.
+    is_refused: bool,
 }
 
 impl RequestBody {
-    pub(crate) fn new(frames: Incoming, memory: Arc<MemoryReservation>, interval: Duration) -> Self {
-        Self { frames, memory, interval, timer: None, bytes: 0 }
+    pub(crate) fn new(
+        frames: Incoming,
+        memory: Arc<MemoryReservation>,
+        interval: Duration,
+        stranger: Option<Arc<StrangerConnection>>,
+    ) -> Self {
+        Self { frames, memory, interval, timer: None, bytes: 0, stranger, total_bytes: 0, is_refused: false }
     }
 
     /// Returns the connection on which this body arrives.
@@ -55,6 +67,11 @@ impl RequestBody {
             frame.map_err(|_| io::Error::new(ErrorKind::UnexpectedEof, "Request body ended before it was complete"))?;
         let length = frame.data_ref().map_or(0, Bytes::len);
         self.bytes += length;
+        self.total_bytes += length;
+        if self.total_bytes > STRANGER_BODY_BYTES_MAX && self.stranger.as_ref().is_some_and(|it| it.is_limited()) {
+            self.is_refused = true;
+            return Err(too_large_for_stranger());
+        }
         if !self.memory.try_grow(length) {
             metrics::counter!("tribune.http.memory_refused").increment(1);
             let text = "Your address has exceeded this server's per-client memory limit; retry after some of your requests \
@@ -91,17 +108,32 @@ impl Body for RequestBody {
     type Error = io::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        match Pin::new(&mut self.frames).poll_frame(cx) {
-            Poll::Ready(frame) => Poll::Ready(frame.map(|frame| self.receive(frame))),
-            Poll::Pending => self.poll_too_slow(cx).map(|error| Some(Err(error))),
+        if !self.is_refused {
+            let frame = match Pin::new(&mut self.frames).poll_frame(cx) {
+                Poll::Ready(frame) => frame.map(|frame| self.receive(frame)),
+                Poll::Pending => return self.poll_too_slow(cx).map(|error| Some(Err(error))),
+            };
+            // HTTP/2 can end a request early, and a stranger's connection is not read for long.
+            if !self.is_refused || self.stranger.as_ref().is_some_and(|it| it.speaks_http2()) {
+                return Poll::Ready(frame);
+            }
         }
+        // Many HTTP/1 clients do not read the response until they have sent the whole request.
+        while let Some(Ok(_)) = ready!(Pin::new(&mut self.frames).poll_frame(cx)) {}
+        Poll::Ready(Some(Err(too_large_for_stranger())))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.frames.is_end_stream()
+        !self.is_refused && self.frames.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
         self.frames.size_hint()
     }
+}
+
+fn too_large_for_stranger() -> io::Error {
+    let kilobytes = STRANGER_BODY_BYTES_MAX / 1024;
+    let text = format!("Permission denied: a request body of more than {kilobytes} kB needs a valid token");
+    io::Error::new(ErrorKind::PermissionDenied, text)
 }

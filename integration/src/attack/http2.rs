@@ -1,4 +1,4 @@
-//! A hand-written HTTP/2 client that does what no library would: sends requests and never reads the responses.
+//! Attacks over HTTP/2 that send requests and never read the responses.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -9,17 +9,9 @@ use anyhow::{Context, Result};
 
 use super::AttackTarget;
 use crate::http::Request;
+use crate::raw_connection::{ACKNOWLEDGED, PREFACE, SETTINGS, frame, header_frames};
 
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-const HEADERS: u8 = 1;
-const SETTINGS: u8 = 4;
 const PING: u8 = 6;
-const CONTINUATION: u8 = 9;
-const ACKNOWLEDGED: u8 = 1;
-const END_STREAM: u8 = 1;
-const END_HEADERS: u8 = 4;
-/// The largest frame size that every server accepts.
-const FRAME_BYTES_MAX: usize = 16_384;
 
 /// Number of connections with blocking queries, and of queries per connection.
 const CONNECTIONS: u8 = 20;
@@ -91,24 +83,11 @@ impl Http2Connection {
     }
 
     fn send_request(&mut self, stream: u32, path: &str, filler: usize) -> io::Result<()> {
-        // GET, http, then `:path` and `:authority` by their indexes in the static table.
-        let mut block = vec![0x82, 0x86, 0x04];
-        text(&mut block, path.as_bytes());
-        block.push(0x01);
-        text(&mut block, b"localhost");
+        let mut request = Request::new("GET", path);
         if filler > 0 {
-            block.push(0x00);
-            text(&mut block, b"x-filler");
-            text(&mut block, &vec![b'x'; filler]);
+            request = request.header("x-filler", &"x".repeat(filler));
         }
-
-        let parts: Vec<_> = block.chunks(FRAME_BYTES_MAX).collect();
-        for (number, part) in parts.iter().enumerate() {
-            let (kind, first) = if number == 0 { (HEADERS, END_STREAM) } else { (CONTINUATION, 0) };
-            let last = if number + 1 == parts.len() { END_HEADERS } else { 0 };
-            self.stream.write_all(&frame(kind, first | last, stream, part))?;
-        }
-        Ok(())
+        self.stream.write_all(&header_frames(stream, &request, true))
     }
 
     /// Keeps the connection open until the attack ends. Fails if the server closes it.
@@ -119,29 +98,4 @@ impl Http2Connection {
         }
         Ok(())
     }
-}
-
-fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let length = (payload.len() as u32).to_be_bytes();
-    let mut frame = vec![length[1], length[2], length[3], kind, flags];
-    frame.extend_from_slice(&stream.to_be_bytes());
-    frame.extend_from_slice(payload);
-    frame
-}
-
-/// Appends an HPACK string: the length in 7-bit groups, then the raw bytes.
-fn text(block: &mut Vec<u8>, text: &[u8]) {
-    const PREFIX_MAX: usize = 127;
-    match text.len().checked_sub(PREFIX_MAX) {
-        None => block.push(text.len() as u8),
-        Some(mut rest) => {
-            block.push(PREFIX_MAX as u8);
-            while rest >= 128 {
-                block.push((rest % 128) as u8 | 128);
-                rest /= 128;
-            }
-            block.push(rest as u8);
-        }
-    }
-    block.extend_from_slice(text);
 }

@@ -5,6 +5,7 @@ mod exhaustion;
 mod hostile_datacenter;
 mod irregular_servers;
 mod replaced_state;
+mod request_memory;
 mod restarts;
 mod returning_quorum;
 mod slow_servers;

@@ -20,5 +20,6 @@ mod revocation;
 mod routes;
 mod secrets;
 mod small_disk;
+mod strangers;
 mod ui_sessions;
 pub(crate) mod wan_port;

@@ -92,6 +92,18 @@ impl AgentApi {
         Ok(authority)
     }
 
+    /// Lifts the limits for strangers if a caller has a valid token, which the listener cannot find in a Nacos request.
+    pub(crate) async fn recognize(&self, caller: &NacosCaller) {
+        let strangers = self.host.strangers();
+        if caller.token.is_some()
+            && !strangers.is_known(caller.address)
+            && let Ok(authority) = self.authorize(caller.token.as_ref()).await
+            && !caller.holder(Some(&authority)).is_anonymous()
+        {
+            strangers.recognize(caller.address);
+        }
+    }
+
     /// Returns who is charged for a caller, without waiting for its token to be resolved.
     pub(crate) fn cached_holder(&self, caller: &NacosCaller) -> ShareHolder {
         caller.holder(caller.token.as_ref().and_then(|token| self.authorizer.cached(token)).as_ref())

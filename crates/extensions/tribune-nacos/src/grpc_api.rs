@@ -16,7 +16,7 @@ use tonic::body::Body;
 use tonic::server::Grpc;
 use tonic::{Status, Streaming};
 use tower::service_fn;
-use tribune_net::{RequestBody, collect_body};
+use tribune_net::{RequestBody, SoleStream, collect_body};
 
 use crate::http_api::client_address;
 use crate::server::{BODY_BYTES_MAX, BODY_TIMEOUT, NacosServer};
@@ -52,7 +52,10 @@ pub(crate) async fn handle(server: &Arc<NacosServer>, request: Request<RequestBo
                 )
             });
             let mut grpc = Grpc::new(PayloadCodec).max_decoding_message_size(STREAM_MESSAGE_BYTES_MAX);
-            grpc.streaming(open, request.map(RequestBody::into_stream)).await
+            let mut response = grpc.streaming(open, request.map(RequestBody::into_stream)).await;
+            // A client opens this stream before it sends its token, so many of them must not use up an address's requests.
+            response.extensions_mut().insert(SoleStream);
+            response
         }
         _ => Status::unimplemented("this port serves only the gRPC API of Nacos").into_http(),
     }

@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use tribune_core::acl::TokenSecret;
 use tribune_core::ephemeral::{CopiesQuery, InstanceCopy};
 use tribune_core::{Authority, CallError};
-use tribune_net::FairShare;
+use tribune_net::{FairShare, StrangerLimiter};
 
 use crate::registry::{ForwardOutcome, ForwardedChange};
 
@@ -26,6 +26,9 @@ pub trait NacosHost: Send + Sync + 'static {
 
     /// Returns the agent's fair share, which limits watches and reads.
     fn share(&self) -> &FairShare;
+
+    /// Returns the limits for clients that have shown no valid token.
+    fn strangers(&self) -> &StrangerLimiter;
 
     /// Runs a query on a server of this datacenter.
     fn find_copies<'a>(

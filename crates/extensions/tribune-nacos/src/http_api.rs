@@ -58,11 +58,13 @@ async fn route(server: &NacosServer, request: Request<RequestBody>) -> Result<Ht
     let method = head.method.as_str();
     let path = head.uri.path();
     if method == "POST" && LOGIN_PATHS.contains(&path) {
-        return log_in(server, parameters).await;
+        let token = server.api.parse_token(parameters.text("password"))?;
+        return log_in(server, &NacosCaller { token, address, connection }, parameters).await;
     }
 
     let caller =
         &NacosCaller { token: server.api.parse_token(parameters.text_or_header("accessToken"))?, address, connection };
+    server.api.recognize(caller).await;
     let response = Box::pin(dispatch(server, caller, method, path, parameters));
     // Writes are charged by the API, and listeners by their watches. Probes must work on a full agent.
     if method == "GET" && !path.contains("/console/health/") {
@@ -96,11 +98,15 @@ async fn dispatch(
 }
 
 /// The password is the secret of a token, and also serves as the access token.
-async fn log_in(server: &NacosServer, parameters: &RequestParameters<'_>) -> Result<HttpResponse, Error> {
-    let token = server.api.parse_token(parameters.text("password"))?;
+async fn log_in(
+    server: &NacosServer,
+    caller: &NacosCaller,
+    parameters: &RequestParameters<'_>,
+) -> Result<HttpResponse, Error> {
     if server.api.has_access_control() {
         let missing = || Error::Denied("the password must be the secret of an ACL token".to_owned());
-        server.api.authorize(Some(token.as_ref().ok_or_else(missing)?)).await?;
+        server.api.authorize(Some(caller.token.as_ref().ok_or_else(missing)?)).await?;
+        server.api.recognize(caller).await;
     }
     // Also without ACLs, because clients keep the token for hours and ACLs may be enabled meanwhile.
     let token = parameters.get("password").unwrap_or("anonymous");

@@ -19,7 +19,9 @@ use tribune_core::Authorizer;
 use tribune_core::acl::TokenSecret;
 use tribune_core::endpoints::EndpointRequest;
 use tribune_core::lookup::Resolver;
-use tribune_net::{ClientAddress, ClientConnection, FairShare, MemoryReservation, RequestBody, ShareFull};
+use tribune_net::{
+    ClientAddress, ClientConnection, FairShare, MemoryReservation, RequestBody, ShareFull, StrangerLimiter,
+};
 
 use crate::request::AdsRequest;
 use crate::stream::{AdsClient, AdsStream};
@@ -40,6 +42,9 @@ pub trait XdsHost: Send + Sync + 'static {
 
     /// Returns the authorizer that resolves the tokens of clients.
     fn authorizer(&self) -> &dyn Authorizer;
+
+    /// Returns the limits for clients that have shown no valid token.
+    fn strangers(&self) -> &StrangerLimiter;
 
     /// Returns the zone of the agent's node.
     fn zone(&self) -> Option<String>;

@@ -230,6 +230,10 @@ impl AdsStream {
             Ok(Err(error @ AuthorizeError::UnknownToken)) => return Err(Status::permission_denied(error.to_string())),
             Ok(Err(AuthorizeError::Call(_))) | Err(_) => {}
         }
+        // The listener has not seen a token that arrived in the node's metadata.
+        if !self.holder.is_anonymous() {
+            self.server.host.strangers().recognize(self.client.address);
+        }
         Ok(())
     }
 

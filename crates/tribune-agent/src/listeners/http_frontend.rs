@@ -33,14 +33,14 @@ use tracing::debug;
 use tribune_api::error::MISPLACED_INVITATION;
 use tribune_api::in_process::InProcessAgent;
 use tribune_api::query_parameters::routed_path;
-use tribune_api::request_token::find_token;
+use tribune_api::request_token::{find_token, token_or_anonymous};
 use tribune_api::routes::ServedBy;
 use tribune_api::{ApiRoute, QueryParameters, headers};
 use tribune_core::acl::{OPERATOR_SECRET_PREFIX, TokenSecret};
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{Authorizer, contains_invitation};
 use tribune_http::{BehindResponse, CrossSiteGuard, LeaderlessResponse, move_token_to_header, restore_in_redirect};
-use tribune_net::{ClientAddress, FairShare, RequestBody, mark_behind, mark_leaderless};
+use tribune_net::{ClientAddress, FairShare, RequestBody, StrangerLimiter, mark_behind, mark_leaderless};
 use tribune_rpc::accept_origin;
 use tribune_takeover::{IdleCopyGuard, TakeoverParticipant};
 use tribune_ui::ReaderAddress;
@@ -50,6 +50,7 @@ use super::probes::NodeReadiness;
 use super::rate_limits::RateLimits;
 use super::request_admission::RequestAdmission;
 use super::request_drain::RequestDrain;
+use super::token_check::PortTokenCheck;
 use super::web_ui::WebInterface;
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::{AgentTokenPurpose, Settings};
@@ -84,6 +85,8 @@ pub(crate) struct HttpFrontend {
     pub(crate) drain: RequestDrain,
     /// The watches and forwarded requests of all protocols.
     pub(crate) share: FairShare,
+    /// The connections and requests without a valid token, on all ports for clients.
+    pub(crate) strangers: StrangerLimiter,
     admission: Arc<RequestAdmission>,
     listener: ListenerKind,
 }
@@ -129,6 +132,7 @@ impl HttpFrontend {
             readiness: NodeReadiness::default(),
             drain: RequestDrain::default(),
             share: admission.requests.clone(),
+            strangers: StrangerLimiter::default(),
             admission,
             listener: ListenerKind::Http,
         }
@@ -159,6 +163,21 @@ impl HttpFrontend {
         Self { listener: ListenerKind::Datacenters, ..self }
     }
 
+    /// Returns the check of tokens for a port that lends the agent's token for `lent_token` to callers without one.
+    pub(crate) fn token_check(
+        &self,
+        lent_token: AgentTokenPurpose,
+        takeover: Option<Arc<TakeoverParticipant>>,
+    ) -> Arc<PortTokenCheck> {
+        Arc::new(PortTokenCheck {
+            authorizer: Arc::clone(&self.admission.authorizer),
+            failed_lookups: Arc::clone(&self.admission.failed_lookups),
+            tokens: Arc::clone(&self.tokens),
+            lent_token,
+            takeover,
+        })
+    }
+
     fn is_for_nodes(&self) -> bool {
         matches!(self.listener, ListenerKind::Nodes | ListenerKind::Datacenters)
     }
@@ -177,7 +196,10 @@ impl HttpFrontend {
     }
 
     /// Converts the front end into an agent for callers in this process. `prepare` is applied to each request.
-    pub(crate) fn into_agent(self, prepare: fn(&mut http::Request<Bytes>)) -> InProcessAgent {
+    pub(crate) fn into_agent(
+        self,
+        prepare: impl Fn(&mut http::Request<Bytes>) + Send + Sync + 'static,
+    ) -> InProcessAgent {
         InProcessAgent::new(move |mut request| {
             prepare(&mut request);
             Box::pin(self.clone().handle_in_process(request))
@@ -193,9 +215,15 @@ impl HttpFrontend {
 
     /// Converts the front end into the API for the web UI, which makes requests on behalf of its users.
     pub(crate) fn into_page_api(self) -> InProcessAgent {
-        self.into_agent(|request| {
-            if let Some(ReaderAddress(address)) = request.extensions().get().copied() {
-                request.extensions_mut().insert(ClientAddress(address));
+        let strangers = self.strangers.clone();
+        let authorizer = Arc::clone(&self.admission.authorizer);
+        self.into_agent(move |request| {
+            let Some(ReaderAddress(address)) = request.extensions().get().copied() else { return };
+            request.extensions_mut().insert(ClientAddress(address));
+            // A browser sends only a cookie, so the listener has not seen the token.
+            let token = token_or_anonymous(&QueryParameters::default(), request.headers());
+            if authorizer.cached(&token).is_some_and(|authority| authority.secret().is_some()) {
+                strangers.recognize(address);
             }
         })
     }

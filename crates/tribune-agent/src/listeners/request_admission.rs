@@ -55,8 +55,8 @@ pub(crate) struct RequestAdmission {
     pub(super) requests: FairShare,
     unread: FairShare,
     lookups: FairShare,
-    failed_lookups: FailedLookups,
-    authorizer: Arc<dyn Authorizer>,
+    pub(super) failed_lookups: Arc<FailedLookups>,
+    pub(super) authorizer: Arc<dyn Authorizer>,
     tokens: Arc<AgentTokenStore>,
 }
 
@@ -101,7 +101,7 @@ impl RequestAdmission {
             requests: FairShare::new(if is_server { SERVER_REQUESTS_MAX } else { CLIENT_REQUESTS_MAX }),
             unread: FairShare::new(UNREAD_BYTES_MAX),
             lookups: FairShare::new(LOOKUPS_MAX),
-            failed_lookups: FailedLookups::default(),
+            failed_lookups: Arc::default(),
             authorizer,
             tokens,
         }

@@ -18,7 +18,7 @@ use tribune_core::{Authority, CallError};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_local::LocalAgent;
 use tribune_nacos::{ForwardOutcome, ForwardedChange, NacosHost, NacosServer};
-use tribune_net::{Acceptor, FairShare, NodeClient, RequestBody};
+use tribune_net::{Acceptor, FairShare, NodeClient, RequestBody, StrangerLimiter};
 use tribune_rpc::NodeCall;
 
 use super::RunningParts;
@@ -156,6 +156,10 @@ impl NacosHost for NacosAgent {
 
     fn has_long_failed(&self, node: &str) -> bool {
         self.member(node).is_some_and(|it| it.status != MemberStatus::Alive && it.since.elapsed() >= FAILOVER_GRACE)
+    }
+
+    fn strangers(&self) -> &StrangerLimiter {
+        &self.frontend.strangers
     }
 
     fn share(&self) -> &FairShare {

@@ -12,7 +12,7 @@ use tribune_core::endpoints::{EndpointRequest, EndpointSubject};
 use tribune_core::locality::node_zone;
 use tribune_core::{Authorizer, FoldedName};
 use tribune_dns::ServiceQueryObserver;
-use tribune_net::Acceptor;
+use tribune_net::{Acceptor, StrangerLimiter};
 use tribune_xds::{XdsHost, XdsServer, XdsStats};
 
 use super::RunningNode;
@@ -67,6 +67,10 @@ impl XdsHost for XdsAgent {
 
     fn authorizer(&self) -> &dyn Authorizer {
         &*self.node.parts.authorizer
+    }
+
+    fn strangers(&self) -> &StrangerLimiter {
+        &self.node.parts.frontend.strangers
     }
 
     fn zone(&self) -> Option<String> {

@@ -4,15 +4,16 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::ConnectionServer;
-use crate::connection_limiter::ConnectionLimiter;
+use crate::connection_limiter::{ConnectionLimiter, ConnectionPermit};
 use crate::connection_service::SharedHandler;
 use crate::listener::{AcceptedStream, Listener};
 use crate::refusal;
-use crate::refusal_log::RefusalLog;
+use crate::refusal_log::{RefusalLog, report_excess};
 
 /// Backoff after a failed accept, typically because file descriptors are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -73,7 +74,7 @@ impl AcceptLoop {
     ) {
         let exceeded = match self.limiter.try_acquire(client) {
             Ok(permit) => {
-                tasks.spawn(Arc::clone(server).dispatch_client(stream, client, handler.clone(), permit));
+                tasks.spawn(serve_in_turn(Arc::clone(server), stream, client, handler.clone(), permit));
                 return;
             }
             Err(exceeded) => exceeded,
@@ -92,4 +93,29 @@ impl AcceptLoop {
             });
         }
     }
+}
+
+/// Serves a connection. That of a stranger first waits for its turn, unread, and so holds no buffer meanwhile.
+fn serve_in_turn(
+    server: Arc<ConnectionServer>,
+    stream: AcceptedStream,
+    client: IpAddr,
+    handler: SharedHandler,
+    mut permit: ConnectionPermit,
+) -> BoxFuture<'static, ()> {
+    let applying = server.strangers.as_ref().filter(|(limiter, tokens)| limiter.applies_to(client, &**tokens));
+    let Some((limiter, tokens)) = applying.cloned() else {
+        return server.dispatch_client(stream, client, handler, permit);
+    };
+    Box::pin(async move {
+        let stranger = tokio::select! {
+            stranger = limiter.wait_for_turn(client, &tokens, &permit.activity) => stranger,
+            () = tokio::time::sleep(server.limits.header_timeout) => {
+                return report_excess(client, None, "closed a connection without a valid token that got no turn");
+            }
+            () = server.wait_until_over(None, None, &permit) => return,
+        };
+        permit.stranger = stranger;
+        server.dispatch_client(stream, client, handler, permit).await;
+    })
 }

@@ -171,6 +171,7 @@ impl ReverseTunnel {
             clear_text: None,
             activity: Arc::clone(&permit.activity),
             memory: Arc::clone(&permit.memory),
+            stranger: None,
             upload_interval: limits.upload_interval,
             request_ids: RequestIdPolicy::Inherit,
         };

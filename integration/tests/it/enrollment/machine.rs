@@ -200,6 +200,13 @@ impl Machine {
     }
 
     /// Returns the process ID of the running agent.
+    /// Returns the most memory that the agent has had resident.
+    pub(crate) fn peak_resident_mib(&self) -> usize {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+        peak.trim_end_matches("kB").trim().parse::<usize>().unwrap() / 1024
+    }
+
     pub(crate) fn pid(&self) -> u32 {
         self.process.as_ref().unwrap().id()
     }

@@ -52,12 +52,6 @@ async fn send_requests(stream: &mut TlsStream<TcpStream>, requests: u32) -> Resu
     Ok(())
 }
 
-fn peak_resident_mib(server: &Machine) -> usize {
-    let status = fs::read_to_string(format!("/proc/{}/status", server.pid())).unwrap();
-    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
-    peak.trim_end_matches("kB").trim().parse::<usize>().unwrap() / 1024
-}
-
 fn open_files(server: &Machine) -> usize {
     fs::read_dir(format!("/proc/{}/fd", server.pid())).unwrap().count()
 }
@@ -66,7 +60,7 @@ fn open_files(server: &Machine) -> usize {
 fn check_flood(server: &Machine, client: &TlsClient, port: SocketAddr, connections_max: usize, mib_max: usize) {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let files_before = open_files(server);
-    let mib_before = peak_resident_mib(server);
+    let mib_before = server.peak_resident_mib();
     let mut held = Vec::new();
     for (connections, requests) in [(connections_max + 64, 1), (40, 16_000)] {
         for number in 0..connections {
@@ -78,7 +72,7 @@ fn check_flood(server: &Machine, client: &TlsClient, port: SocketAddr, connectio
                 stream
             })));
             let files = open_files(server).saturating_sub(files_before);
-            let mib = peak_resident_mib(server).saturating_sub(mib_before);
+            let mib = server.peak_resident_mib().saturating_sub(mib_before);
             assert!(
                 files <= connections_max + OTHER_FILES_MAX && mib <= mib_max,
                 "{port}: {files} more files and {mib} MiB more after {} connections",

@@ -104,6 +104,7 @@ impl UnaryCall<'_> {
         let stream = self.server.streams.find(connection).await?;
 
         self.caller.token = api.parse_token(token)?;
+        api.recognize(&self.caller).await;
         if request_type == "SubscribeServiceRequest" {
             return self.subscribe(&stream).await;
         }

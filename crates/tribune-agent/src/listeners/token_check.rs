@@ -1,0 +1,73 @@
+//! Decides who counts as a stranger on a port for clients. `tribune_net::StrangerLimiter` has the limits.
+//!
+//! Nobody does if callers without a token may read something, because they may then have thousands of watches on purpose.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use http::{HeaderMap, Uri};
+use tribune_api::QueryParameters;
+use tribune_api::request_token::find_token;
+use tribune_core::acl::{Access, DefaultPolicy, TokenSecret};
+use tribune_core::fair_share::ShareHolder;
+use tribune_core::takeover::ActiveRegistry;
+use tribune_core::{Authority, Authorizer};
+use tribune_net::{TokenCheck, TokenStatus};
+use tribune_takeover::TakeoverParticipant;
+
+use super::failed_lookups::FailedLookups;
+use crate::acl::agent_tokens::AgentTokenStore;
+use crate::config::settings::AgentTokenPurpose;
+
+/// Checks the tokens of requests to one kind of port.
+pub(crate) struct PortTokenCheck {
+    pub(super) authorizer: Arc<dyn Authorizer>,
+    pub(super) failed_lookups: Arc<FailedLookups>,
+    pub(super) tokens: Arc<AgentTokenStore>,
+    /// The agent's token that this port lends to callers without one.
+    pub(super) lent_token: AgentTokenPurpose,
+    pub(super) takeover: Option<Arc<TakeoverParticipant>>,
+}
+
+impl PortTokenCheck {
+    async fn status_of(&self, client: IpAddr, own: Option<TokenSecret>) -> TokenStatus {
+        let has_own = own.is_some();
+        let secret = own.unwrap_or_else(|| self.tokens.load().for_use(self.lent_token));
+        let mut authority = self.authorizer.cached(&secret);
+        if authority.is_none() && self.failed_lookups.allows(ShareHolder::anonymous(client), &secret) {
+            authority = self.authorizer.authorize(&secret).await.ok();
+        }
+        match authority {
+            Some(authority) if has_own && !ShareHolder::new(client, &authority).is_anonymous() => TokenStatus::Valid,
+            Some(authority) if reads_anything(&authority) => TokenStatus::NotNeeded,
+            _ if self.is_open() => TokenStatus::NotNeeded,
+            _ => TokenStatus::Missing,
+        }
+    }
+}
+
+impl TokenCheck for PortTokenCheck {
+    fn is_open(&self) -> bool {
+        // Before the bootstrap anyone may take the first token, and during a migration only Consul knows the tokens.
+        let is_consul_in_charge =
+            self.takeover.as_ref().is_some_and(|it| it.route().registry == ActiveRegistry::Consul);
+        if self.authorizer.default_policy().is_none() || !self.authorizer.has_tokens() || is_consul_in_charge {
+            return true;
+        }
+        let lent = self.tokens.load().for_use(self.lent_token);
+        self.authorizer.cached(&lent).is_some_and(|authority| reads_anything(&authority))
+    }
+
+    fn check(self: Arc<Self>, client: IpAddr, uri: &Uri, headers: &HeaderMap) -> BoxFuture<'static, TokenStatus> {
+        let query = QueryParameters::parse(uri.query().unwrap_or_default()).unwrap_or_default();
+        let own = find_token(&query, headers).map(TokenSecret::new);
+        Box::pin(async move { self.status_of(client, own).await })
+    }
+}
+
+fn reads_anything(authority: &Authority) -> bool {
+    let Authority::Token(token) = authority else { return false };
+    token.rights.default_policy() == DefaultPolicy::Allow
+        || token.rights.rules().any(|rule| rule.level.includes(Access::Read))
+}

@@ -1,0 +1,341 @@
+//! Fixed limits for strangers: the addresses that have shown no valid token, on a port that serves nothing without one.
+//!
+//! ```text
+//!   connection ─▶ known address, or open port? ── yes ─▶ the ordinary budgets
+//!                   │ no                                    ▲ a request has a valid token
+//!                 waits, unread, for a turn ─▶ each request takes a turn too
+//! ```
+//!
+//! The ordinary budgets rest on estimates of what a request holds. These limits count connections, requests and
+//! received bytes instead, so they also hold for a cost that nobody has foreseen. They come on top of the budgets.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum_core::body::Body;
+use axum_core::response::IntoResponse;
+use futures::future::BoxFuture;
+use futures::task::AtomicWaker;
+use http::header::RETRY_AFTER;
+use http::{HeaderMap, Request, Response, StatusCode, Uri};
+use hyper::body::{Body as _, Incoming};
+use moka::sync::Cache;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
+use tracing::debug;
+use tribune_core::client_network;
+use tribune_core::fair_share::{ShareHolder, ShareId, ShareTable};
+
+use crate::connection_activity::ConnectionActivity;
+use crate::connection_limiter::TURN;
+use crate::refusal_log::report_excess;
+
+/// Maximum number of connections that are read from, for all strangers together.
+const CONNECTIONS_MAX: usize = 512;
+/// Maximum number of open requests of all strangers together, including those whose token is being checked.
+const REQUESTS_MAX: usize = 1024;
+/// Maximum number of requests that are served for one address at a time: enough for a browser, probes and logins.
+const ADDRESS_REQUESTS_MAX: usize = 32;
+/// A request counts once more for each such part of its URL and headers.
+const REQUEST_UNIT_BYTES: usize = 8 << 10;
+/// Maximum size of a request body: several times the largest login.
+pub(crate) const STRANGER_BODY_BYTES_MAX: usize = 64 << 10;
+/// The bytes that are read from an HTTP/2 connection, which buffers whatever it reads. After half of them, the client
+/// is asked to reconnect.
+const RECEIVED_BYTES_MAX: usize = 128 << 10;
+/// Maximum number of known addresses. Only a valid token adds one.
+const KNOWN_ADDRESSES_MAX: u64 = 65_536;
+/// Time after which an address has to show a token again. Its open connections stay as they are.
+const KNOWN_TIME_MAX: Duration = Duration::from_secs(3600);
+/// The first pause of a connection that waits for its turn. It doubles up to [`TURN`].
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+
+const TOO_MANY_REQUESTS: &str = "too many concurrent requests without a valid ACL token: send a token, or allow the \
+                                 anonymous token to read";
+
+/// Tells a port who its strangers are.
+pub trait TokenCheck: Send + Sync {
+    /// Returns whether callers without a token are known to be allowed to read. Must not block.
+    fn is_open(&self) -> bool;
+
+    /// Resolves the token of a request from `client`.
+    fn check(self: Arc<Self>, client: IpAddr, uri: &Uri, headers: &HeaderMap) -> BoxFuture<'static, TokenStatus>;
+}
+
+/// The result of a [`TokenCheck`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TokenStatus {
+    /// The request has a valid token, which lifts the limits for its address on all ports.
+    Valid,
+    /// The port allows reads without a token, which lifts the limits for this connection.
+    NotNeeded,
+    /// The request has no token, an unknown one, or one that cannot be resolved now.
+    Missing,
+}
+
+/// A response extension for a stream of which a connection can have only one. It does not count as an open request.
+#[derive(Debug, Clone, Copy)]
+pub struct SoleStream;
+
+/// The limits for the strangers on all ports of an agent. Clones share them.
+#[derive(Clone)]
+pub struct StrangerLimiter {
+    known: Cache<IpAddr, ()>,
+    connections: Arc<TurnTable>,
+    requests: Arc<TurnTable>,
+}
+
+/// A connection that began as a stranger's.
+pub(crate) struct StrangerConnection {
+    limiter: StrangerLimiter,
+    tokens: Arc<dyn TokenCheck>,
+    address: IpAddr,
+    standing: Arc<ConnectionStanding>,
+    turn: StrangerTurn,
+    received_bytes: AtomicUsize,
+    bytes_used: Notify,
+}
+
+/// The place of a connection or request in its table, released on drop.
+pub(crate) struct StrangerTurn {
+    table: Arc<TurnTable>,
+    id: ShareId,
+}
+
+/// Connections or requests, with the time at which each got its turn.
+struct TurnTable {
+    capacity: usize,
+    turns: Mutex<ShareTable<(Arc<ConnectionStanding>, Instant)>>,
+}
+
+struct ConnectionStanding {
+    activity: Arc<ConnectionActivity>,
+    is_limited: AtomicBool,
+    /// The reader that has used up its bytes.
+    paused_reader: AtomicWaker,
+}
+
+impl Default for StrangerLimiter {
+    fn default() -> Self {
+        Self {
+            known: Cache::builder().max_capacity(KNOWN_ADDRESSES_MAX).time_to_idle(KNOWN_TIME_MAX).build(),
+            connections: Arc::new(TurnTable { capacity: CONNECTIONS_MAX, turns: Mutex::default() }),
+            requests: Arc::new(TurnTable { capacity: REQUESTS_MAX, turns: Mutex::default() }),
+        }
+    }
+}
+
+impl StrangerLimiter {
+    /// Lifts the limits for an address that has shown a valid token, also on its open connections.
+    pub fn recognize(&self, address: IpAddr) {
+        if self.known.get(&client_network(address)).is_none() {
+            debug!(%address, "lifting the limits for strangers because the address has shown a valid token");
+            self.known.insert(client_network(address), ());
+            self.connections.release_address(address);
+            self.requests.release_address(address);
+        }
+    }
+
+    /// Returns whether an address has shown a valid token within the last hour.
+    pub fn is_known(&self, address: IpAddr) -> bool {
+        self.known.contains_key(&client_network(address))
+    }
+
+    /// Returns whether a new connection from `address` must [wait for its turn](Self::wait_for_turn).
+    pub(crate) fn applies_to(&self, address: IpAddr, tokens: &dyn TokenCheck) -> bool {
+        !self.is_known(address) && !tokens.is_open()
+    }
+
+    /// Waits until a connection may be read from. Returns `None` if the limits have stopped applying to it meanwhile,
+    /// as for a client that opens thousands of connections before its first request has been checked.
+    pub(crate) async fn wait_for_turn(
+        &self,
+        address: IpAddr,
+        tokens: &Arc<dyn TokenCheck>,
+        activity: &Arc<ConnectionActivity>,
+    ) -> Option<Arc<StrangerConnection>> {
+        let standing = Arc::new(ConnectionStanding {
+            activity: Arc::clone(activity),
+            is_limited: AtomicBool::new(true),
+            paused_reader: AtomicWaker::new(),
+        });
+        let mut pause = PAUSE_MIN;
+        while self.applies_to(address, &**tokens) {
+            if let Some(turn) = self.connections.take_turn(address, 1, &standing) {
+                return Some(Arc::new(StrangerConnection {
+                    limiter: self.clone(),
+                    tokens: Arc::clone(tokens),
+                    address,
+                    standing,
+                    turn,
+                    received_bytes: AtomicUsize::new(0),
+                    bytes_used: Notify::new(),
+                }));
+            }
+            sleep(pause).await;
+            pause = TURN.min(2 * pause);
+        }
+        None
+    }
+}
+
+impl StrangerConnection {
+    /// Returns whether the limits still apply.
+    pub(crate) fn is_limited(&self) -> bool {
+        self.standing.is_limited.load(Relaxed)
+    }
+
+    pub(crate) fn speaks_http2(&self) -> bool {
+        self.received_bytes.load(Relaxed) > 0
+    }
+
+    /// Counts bytes that have arrived over HTTP/2.
+    pub(crate) fn note_received(&self, bytes: usize) {
+        self.received_bytes.fetch_add(bytes, Relaxed);
+    }
+
+    /// Resolves when more may be read over HTTP/2. A client with a token thus only waits for that to be checked.
+    pub(crate) fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<()> {
+        self.standing.paused_reader.register(cx.waker());
+        if self.is_limited() && self.received_bytes.load(Relaxed) >= RECEIVED_BYTES_MAX {
+            return Poll::Pending;
+        }
+        Poll::Ready(())
+    }
+
+    /// Resolves when the client should move to a new connection.
+    pub(crate) async fn wait_until_bytes_used(&self) {
+        self.bytes_used.notified().await;
+    }
+
+    /// Passes a request whose URL and headers take `head_bytes` to `handle`, or responds with 429. Also returns the
+    /// request's turn, which must be held until the response has been sent.
+    pub(crate) fn serve(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+        head_bytes: usize,
+        handle: impl FnOnce(Request<Incoming>) -> BoxFuture<'static, Response<Body>>,
+    ) -> (BoxFuture<'static, Response<Body>>, Option<Arc<StrangerTurn>>) {
+        // Counted before the request gets a task, because tasks can pile up faster than they run.
+        let cost = 1 + head_bytes / REQUEST_UNIT_BYTES;
+        let Some(turn) = self.limiter.requests.take_turn(self.address, cost, &self.standing) else {
+            return (Box::pin(std::future::ready(self.refuse())), None);
+        };
+        let turn = Arc::new(turn);
+        let has_small_body = request.body().size_hint().upper().is_some_and(|it| it <= STRANGER_BODY_BYTES_MAX as u64);
+        let status = Arc::clone(&self.tokens).check(self.address, request.uri(), request.headers());
+        let reply = handle(request);
+        let own_turn = Arc::clone(&turn);
+        let response = async move {
+            let checked = async { self.note_status(status.await, &own_turn) };
+            let response = if has_small_body && !self.has_too_many_requests() {
+                // The check may wait for a server, which a probe or a read from a cache must not.
+                tokio::select! {
+                    biased;
+                    never = async { checked.await; std::future::pending().await } => never,
+                    response = reply => response,
+                }
+            } else {
+                checked.await;
+                if self.has_too_many_requests() {
+                    own_turn.release();
+                    return self.refuse();
+                }
+                reply.await
+            };
+            self.ask_to_reconnect_in_time();
+            response
+        };
+        (Box::pin(response), Some(turn))
+    }
+
+    fn note_status(&self, status: TokenStatus, request: &StrangerTurn) {
+        if status == TokenStatus::Valid {
+            self.limiter.recognize(self.address);
+        }
+        // The address may have become known just before this connection got its turn.
+        if status != TokenStatus::Missing || self.limiter.is_known(self.address) {
+            self.standing.lift_limits();
+            self.turn.release();
+            request.release();
+        }
+    }
+
+    fn has_too_many_requests(&self) -> bool {
+        let held = self.limiter.requests.turns.lock().held_by(ShareHolder::anonymous(self.address));
+        self.is_limited() && held > ADDRESS_REQUESTS_MAX
+    }
+
+    /// Lets a client that never sends a token, such as a probe, move to a new connection before this one is paused.
+    fn ask_to_reconnect_in_time(&self) {
+        if self.is_limited() && self.received_bytes.load(Relaxed) >= RECEIVED_BYTES_MAX / 2 {
+            self.bytes_used.notify_one();
+        }
+    }
+
+    fn refuse(&self) -> Response<Body> {
+        metrics::counter!("tribune.http.strangers_refused").increment(1);
+        report_excess(self.address, None, "rejected a request, because too many without a valid token are open");
+        self.ask_to_reconnect_in_time();
+        (StatusCode::TOO_MANY_REQUESTS, [(RETRY_AFTER, "1")], TOO_MANY_REQUESTS).into_response()
+    }
+}
+
+impl TurnTable {
+    /// Adds an entry. In a full table it replaces the oldest ones of the largest address, whose connections are closed,
+    /// unless that address is hardly larger and has not had its [`TURN`] yet.
+    fn take_turn(
+        self: &Arc<Self>,
+        address: IpAddr,
+        cost: usize,
+        standing: &Arc<ConnectionStanding>,
+    ) -> Option<StrangerTurn> {
+        let holder = ShareHolder::anonymous(address);
+        let mut turns = self.turns.lock();
+        while turns.total() + cost > self.capacity {
+            let (largest, held) = turns.holders().next()?;
+            let (oldest, (_, since)) = turns.entries_of(largest).next()?;
+            if held <= turns.held_by(holder) + cost && since.elapsed() < TURN {
+                return None;
+            }
+            let (evicted, _) = turns.remove(oldest)?;
+            metrics::counter!("tribune.http.strangers_refused").increment(1);
+            report_excess(largest.network(), None, "closed a connection without a valid token to admit another");
+            evicted.activity.request_close();
+        }
+        let id = turns.insert(holder, cost, (Arc::clone(standing), Instant::now()));
+        Some(StrangerTurn { table: Arc::clone(self), id })
+    }
+
+    /// Removes the entries of an address, and lifts the limits of their connections.
+    fn release_address(&self, address: IpAddr) {
+        let mut turns = self.turns.lock();
+        let ids: Vec<ShareId> = turns.entries_of(ShareHolder::anonymous(address)).map(|(id, _)| id).collect();
+        for (standing, _) in ids.into_iter().filter_map(|id| turns.remove(id)) {
+            standing.lift_limits();
+        }
+    }
+}
+
+impl ConnectionStanding {
+    fn lift_limits(&self) {
+        self.is_limited.store(false, Relaxed);
+        self.paused_reader.wake();
+    }
+}
+
+impl StrangerTurn {
+    fn release(&self) {
+        self.table.turns.lock().remove(self.id);
+    }
+}
+
+impl Drop for StrangerTurn {
+    fn drop(&mut self) {
+        self.release();
+    }
+}
