@@ -6,6 +6,7 @@
 
 mod backups;
 mod cluster_status;
+mod fetch;
 mod idle_consul;
 mod problem;
 mod report;

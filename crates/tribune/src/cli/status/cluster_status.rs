@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tribune_agent::enrollment::BackupStatus;
 use tribune_agent::membership::{CERTIFICATE_END_TAG, IMPORTED_CA_END_TAG, RECOVERY_TAG};
 use tribune_api::GoDuration;
@@ -23,23 +22,20 @@ use tribune_client::federation::DatacenterBody;
 use tribune_client::health::{self, HealthCheck};
 use tribune_client::operator::{self, AclReplicationBody, AutopilotServer, AutopilotState, GossipKeyStage};
 use tribune_client::takeover::{self, TakeoverRoute};
-use tribune_client::{ApiQuery, Client, Error, invitation, status};
+use tribune_client::{Client, Error, invitation, status};
 use tribune_core::membership::{AGENT_META_KEY, KEPT_OUTPUT, SyncLag};
 use tribune_core::state::LIVENESS_CHECK;
 use tribune_core::takeover::{ActiveRegistry, TRIBUNE_IS_IDLE};
 use tribune_gossip::MemberStatus;
 
+use super::fetch::{fetch, with_timeout};
 use super::idle_consul::{IdleConsulStatus, failing_handbacks};
 use crate::cli::backup::open_source;
-use crate::cli::connection::in_datacenter;
 use crate::cli::federation::query_federation;
-use crate::cli::output::{error_text, request_failed};
+use crate::cli::output::request_failed;
 
 /// The smallest number of servers that survives the loss of one.
 const FAULT_TOLERANT_SERVERS: usize = 3;
-
-/// Timeout for one request. Anything slower is effectively down for its clients.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Pause before looking again at a node without a liveness check. A new agent may register before the leader has added
 /// the check, which it does about once a second.
@@ -426,30 +422,6 @@ fn or_note<T: Default>(response: Result<T, String>, description: &str, unanswere
         unanswered.push(format!("{description} ({reason})"));
         T::default()
     })
-}
-
-async fn fetch<T: DeserializeOwned>(
-    client: &Client,
-    query: ApiQuery<T>,
-    datacenter: Option<&str>,
-) -> Result<T, String> {
-    let query = in_datacenter(query, datacenter);
-    with_timeout(client.query(&query)).await.map(|response| response.value)
-}
-
-/// Limits a request to [`RESPONSE_TIMEOUT`], and converts its error to text.
-fn with_timeout<T>(request: impl Future<Output = Result<T, Error>>) -> impl Future<Output = Result<T, String>> {
-    // Boxed, because eight of these futures are awaited together.
-    let request = Box::pin(request);
-    async move {
-        match timeout(RESPONSE_TIMEOUT, request).await {
-            Ok(Ok(response)) => Ok(response),
-            Ok(Err(error)) => {
-                Err(error.error_response().map_or_else(|| error_text(&error), |(_, reason)| reason.to_owned()))
-            }
-            Err(_) => Err(format!("no response within {} s", RESPONSE_TIMEOUT.as_secs())),
-        }
-    }
 }
 
 fn tag<'a>(member: &'a MemberBody, name: &str) -> Option<&'a str> {
