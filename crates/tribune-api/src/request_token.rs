@@ -10,6 +10,9 @@ use crate::query_parameters::QueryParameters;
 /// The query parameter that holds a token.
 pub const TOKEN_PARAMETER: &str = "token";
 
+/// The query flag that keeps a request's token in this datacenter, even if the request needs it in the other one.
+pub const WITHHOLD_TOKEN_PARAMETER: &str = "withhold-token";
+
 /// A lookup by a string would parse the name each time.
 const TOKEN: HeaderName = HeaderName::from_static(crate::headers::TOKEN);
 

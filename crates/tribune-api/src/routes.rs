@@ -102,8 +102,6 @@ pub enum WanExposure {
     Confidential,
     /// Any datacenter that is not restricted may call it. One that is not trusted is sent reads without a token.
     Unrestricted,
-    /// As `Unrestricted`, but it needs no token, so not even a trusted datacenter is sent one.
-    Tokenless,
     /// A restricted datacenter may read it too, if the service that the rest of the path names is exported to it.
     ExportedService,
     /// A restricted datacenter may read it too, and gets the names and tags of the services exported to it.
@@ -158,7 +156,8 @@ pub enum ResponseFilter {
     Unfiltered,
     /// Those for nodes and services. This is discovery, for which such a caller's rules are sent along.
     Discovery,
-    /// Those for one resource.
+    /// Those for one resource. If that is nodes or services, other rules only add to the response, so a read with
+    /// `?withhold-token` counts as discovery.
     ByResource(Resource),
     /// With `?keys` or `?recurse`, those for the keys below the rest of the path.
     KeyPrefix,

@@ -3,7 +3,7 @@
 //!
 //! | Destination | Receives | Relays |
 //! |---|---|---|
-//! | Trusted | Any request, with any token except a local one | Yes |
+//! | Trusted | Any request, with its token only if it needs that there and the token is not local | Yes |
 //! | Not added or restricted | Reads without a token, with listed headers | No |
 //!
 //! A [`WithheldToken`] replaces a token that may not leave. Every response passes [`sanitize_response`].
@@ -19,7 +19,7 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, header};
 use tokio::time::Instant;
 use tracing::debug;
-use tribune_api::routes::WanExposure;
+use tribune_api::routes::RouteAccess;
 use tribune_api::{EntrySettings, OriginAgent};
 use tribune_core::acl::TokenSecret;
 use tribune_core::federation::DatacenterTrust;
@@ -125,7 +125,8 @@ impl WanExit {
         // The token has a header of its own by now. Other credentials were meant for this datacenter.
         request.headers.remove(header::COOKIE);
         request.headers.remove(header::AUTHORIZATION);
-        if request.target.node_call() == Some(NodeCall::Feed) || request.target.route().wan == WanExposure::Tokenless {
+        let is_open = request.target.route().access(&request.method) == RouteAccess::Open;
+        if is_open || request.target.node_call() == Some(NodeCall::Feed) {
             request.headers.remove(TOKEN_HEADER);
         }
 

@@ -1,4 +1,4 @@
-//! What a request carries in place of a token that may not leave its datacenter. Only the exit writes the header and
+//! What a request carries in place of a token that does not leave its datacenter. Only the exit writes the header and
 //! only the gateway reads it: like every internal header, it is stripped from the requests of clients and agents.
 
 use std::sync::Arc;
@@ -19,7 +19,7 @@ const WITHHELD_BYTES_MAX: usize = 32 << 10;
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct WithheldToken {
-    /// Whether the sender distrusts the destination. Otherwise the token is local.
+    /// Whether the sender distrusts the destination. Otherwise the token is local, or the request does without it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_distrusted: bool,
     /// Tells tokens apart in the fair shares of a trusted destination.
@@ -53,11 +53,9 @@ impl WithheldToken {
         // DEL is the only character that JSON allows and a header does not.
         let text = serde_json::to_string(self).map_err(|_| invalid_header())?.replace('\u{7f}', "\\u007f");
         if text.len() > WITHHELD_BYTES_MAX {
-            // A global token is withheld from a distrusted destination too.
-            let alternative = if self.is_distrusted { "" } else { ", or use a global token" };
             return Err(ForwardError::Denied(format!(
                 "Permission denied: the token's node and service rules exceed the {WITHHELD_BYTES_MAX} bytes that are \
-                 sent to another datacenter; read one service by name or use prefix rules{alternative}"
+                 sent to another datacenter; read one service by name or use prefix rules"
             )));
         }
         HeaderValue::from_bytes(text.as_bytes()).map_err(|_| invalid_header())

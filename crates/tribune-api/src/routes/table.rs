@@ -16,7 +16,7 @@ use super::RouteKind::{
 };
 use super::RouteSubject::{Catalog, Identity, Other, PreparedQuery, Process, Summary};
 use super::ServedBy::{AnyNode, LocalServer, OwnAgent, Receiver, Server};
-use super::WanExposure::{Closed, Confidential, ExportedList, ExportedService, Tokenless, Unrestricted};
+use super::WanExposure::{Closed, Confidential, ExportedList, ExportedService, Unrestricted};
 
 const ACL_READ: RouteAccess = Needs(Acl, Read);
 const ACL_WRITE: RouteAccess = Needs(Acl, Write);
@@ -65,7 +65,7 @@ classes! {
     //       served_by reuse   wan           rate     body      subject   filter
     AGENT:   OwnAgent, Never,  Closed,       Exempt,  Standard, Other,    Unfiltered;
     NODE:    Receiver, Shared, Unrestricted, Limited, Standard, Other,    Unfiltered;
-    STATUS:  Server,   Shared, Tokenless,    Exempt,  Standard, Identity, Unfiltered;
+    STATUS:  Server,   Shared, Unrestricted, Exempt,  Standard, Identity, Unfiltered;
     SERVER:  Server,   Shared, Unrestricted, Limited, Standard, Other,    Unfiltered;
     ACL:     Server,   Shared, Confidential, Limited, Standard, Other,    Unfiltered;
     CACHED:  Server,   Cached, Unrestricted, Limited, Standard, Other,    Unfiltered;
@@ -146,8 +146,8 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/tribune/clients"                       CACHED  [Needs(Node, Read)];
     "/v1/tribune/maintenance"                   CACHED  [ByName];
     "/v1/tribune/lease/{*node}"                 CACHED  [ByName];
-    "/v1/tribune/leases"                        CACHED  [ByName] filter: ByResource(Node);
-    "/v1/tribune/servers"                       CACHED  [ByName];
+    "/v1/tribune/leases"                        CACHED  [ByName] filter: Discovery;
+    "/v1/tribune/servers"                       CACHED  [ByName] filter: ByResource(Node);
     "/v1/tribune/history"                       CACHED  [ByName] kind: History, filter: ByResource(Service);
     "/v1/tribune/since"                         CACHED  [ByName] filter: Discovery;
     // The handler shows details only to callers with `operator:read`.

@@ -10,7 +10,6 @@ use http::{HeaderValue, StatusCode};
 use tokio::time::timeout;
 use tracing::debug;
 use tribune_api::error::NO_CLUSTER_LEADER;
-use tribune_api::routes::RouteAccess;
 use tribune_core::acl::{AclId, AclToken, DelegatedRules, TokenSecret};
 use tribune_core::federation::{DatacenterTrust, IndexOffset};
 use tribune_core::{
@@ -32,8 +31,8 @@ const CATCH_UP_MAX: Duration = Duration::from_millis(500);
 pub(crate) struct DepartureTerms {
     trust: DatacenterTrust,
     is_admitted: bool,
-    /// `None` unless the token is valid and withheld. The destination watches a token that it receives.
-    withheld: Option<TokenRevision>,
+    /// `None` unless the token is valid here. The destination watches any other, if it receives it.
+    token: Option<TokenRevision>,
 }
 
 /// Identifies a token and its rights in all datacenters, without resolving them.
@@ -54,13 +53,12 @@ struct TokenEvidence {
 impl WanExit {
     /// Returns the current terms for a request with this token.
     pub(crate) fn terms(&self, to: &DatacenterName, secret: &TokenSecret) -> DepartureTerms {
-        let mut terms = DepartureTerms { trust: self.topology.trust(to), is_admitted: self.admits(to), withheld: None };
+        let mut terms = DepartureTerms { trust: self.topology.trust(to), is_admitted: self.admits(to), token: None };
         if *secret != TokenSecret::ANONYMOUS
             && let Ok(state) = acl_state(&*self.catalog)
             && let Some(token) = valid_token(&state, secret)
-            && (token.is_local || terms.trust != DatacenterTrust::Trusted)
         {
-            terms.withheld = Some(TokenRevision::of(&state, token));
+            terms.token = Some(TokenRevision::of(&state, token));
         }
         terms
     }
@@ -68,7 +66,7 @@ impl WanExit {
     /// Returns a future that completes once the `terms` of a token may have changed since this call.
     pub(crate) fn next_terms_change(&self, terms: &DepartureTerms, secret: &TokenSecret) -> BoxFuture<'_, ()> {
         let trust_change = self.topology.next_trust_change();
-        let (Some(_), Ok(state)) = (&terms.withheld, acl_state(&*self.catalog)) else { return trust_change };
+        let (Some(_), Ok(state)) = (&terms.token, acl_state(&*self.catalog)) else { return trust_change };
         let seen = state.index_of(&Topic::Acl);
         let mut wait = RECHECK_INTERVAL_MAX;
         // A token expires without a write.
@@ -85,10 +83,10 @@ impl WanExit {
         })
     }
 
-    /// Fails if a token that was withheld under `terms` has been deleted or has expired. It would otherwise be sent as
+    /// Fails if a token that was valid under `terms` has been deleted or has expired. It would otherwise be sent as
     /// one that only the destination may know.
     pub(crate) fn reject_revoked(&self, terms: &DepartureTerms, secret: &TokenSecret) -> Result<(), ForwardError> {
-        if terms.withheld.is_some() && valid_token(&*acl_state(&*self.catalog)?, secret).is_none() {
+        if terms.token.is_some() && valid_token(&*acl_state(&*self.catalog)?, secret).is_none() {
             return Err(unknown_token());
         }
         Ok(())
@@ -97,11 +95,10 @@ impl WanExit {
     /// Returns a number that changes with a token, its rights or the trust in `to`, which invalidates cached responses.
     pub(crate) fn token_version(&self, to: &DatacenterName, secret: &TokenSecret) -> u64 {
         let Ok(state) = acl_state(&*self.catalog) else { return 0 };
-        let revision = |secret: &TokenSecret| valid_token(&state, secret).map(|token| TokenRevision::of(&state, token));
-        let DepartureTerms { trust, is_admitted, withheld } = self.terms(to, secret);
+        let DepartureTerms { trust, is_admitted, token } = self.terms(to, secret);
         // Outside discovery, the destination applies the anonymous token in place of one that is withheld.
-        let applied = if withheld.is_some() { revision(&TokenSecret::ANONYMOUS) } else { revision(secret) };
-        FixedState::default().hash_one((trust, is_admitted, withheld, applied, lacks_time(&state, secret)))
+        let anonymous = valid_token(&state, &TokenSecret::ANONYMOUS).map(|token| TokenRevision::of(&state, token));
+        FixedState::default().hash_one((trust, is_admitted, token, anonymous, lacks_time(&state, secret)))
     }
 
     /// Returns the offset of the indexes in the discovery reads of a token.
@@ -122,7 +119,26 @@ impl WanExit {
         }
     }
 
-    /// Replaces a token that may not leave for `to` with a [`WithheldToken`].
+    /// Returns whether a request for the trusted datacenter `to` carries the secret of its token.
+    fn sends_secret(&self, to: &DatacenterName, request: &ForwardedRequest, evidence: &TokenEvidence) -> bool {
+        let secret = request.token();
+        let token = evidence.state.acl().token_by_secret(&secret);
+        if secret.is_of_host() || token.is_some_and(|token| token.is_local) || request.withholds_token() {
+            return false;
+        }
+        // The origin of a relayed request has already decided.
+        if !request.is_discovery_read() || request.headers.contains_key(VIA_HEADER) {
+            return true;
+        }
+        // Without ACLs, this datacenter has no rules that the other would accept.
+        let Some(configured) = self.topology.acl_primary() else { return true };
+        // An unknown token may be local to the destination. It may also be a global one that has not arrived here yet,
+        // unless this server has the primary's current state. Only the primary has the secret of that one anyway.
+        let primary = evidence.state.federation().primary(&configured);
+        token.is_none() && (primary == to || (*primary == self.own && !evidence.may_lag))
+    }
+
+    /// Replaces a token that does not leave for `to` with a [`WithheldToken`].
     pub(super) async fn withhold_token(
         &self,
         to: &DatacenterName,
@@ -134,18 +150,18 @@ impl WanExit {
             request.headers.remove(TOKEN_HEADER);
             return Ok(());
         }
-        let TokenEvidence { state, may_lag } = state_for(&*self.catalog, &secret).await?;
-        let token = state.acl().token_by_secret(&secret);
-        // An unknown token may be local to the destination, or a global one that has not been replicated yet.
-        if is_trusted && token.is_none_or(|token| !token.is_local) && !secret.is_of_host() {
-            debug!(dc = %to, is_known = token.is_some(), "passing the token on because it is not a local one");
+        let evidence = state_for(&*self.catalog, &secret).await?;
+        if is_trusted && self.sends_secret(to, request, &evidence) {
+            debug!(dc = %to, "passing the token on because the request needs it there");
             return Ok(());
         }
 
         request.headers.remove(TOKEN_HEADER);
-        let is_open = request.target.route().access(&request.method) == RouteAccess::Open;
-        if is_open || (token.is_none() && self.topology.acl_primary().is_none()) {
-            debug!(dc = %to, "dropping the token because the route is open or ACLs are disabled");
+        let TokenEvidence { state, may_lag } = evidence;
+        let token = state.acl().token_by_secret(&secret);
+        // A global token that remains from a time with ACLs is no longer replicated, so it may have been revoked.
+        if self.topology.acl_primary().is_none() && token.is_none_or(|token| is_trusted && !token.is_local) {
+            debug!(dc = %to, "dropping the token because ACLs are disabled");
             return Ok(());
         }
         // No other datacenter gets the chance to reject it. A relay's own tokens mean nothing at either end.
@@ -167,7 +183,7 @@ impl WanExit {
         let accessor_hash = is_trusted.then(|| FixedState::default().hash_one(&token.accessor));
         let mut withheld = WithheldToken { is_distrusted: !is_trusted, accessor_hash, ..WithheldToken::default() };
         let has_rules = request.is_discovery_read() && self.admits(to);
-        debug!(dc = %to, is_trusted, has_rules, "withholding the token because it is local or the peer is not trusted");
+        debug!(dc = %to, is_trusted, has_rules, is_local = token.is_local, "withholding the token");
         let header = if has_rules {
             withheld.acl_origin = state.federation().acl_origin().cloned();
             let stamp = self.topology.acl_primary().map(|primary| state.acl_stamp(&self.own, &primary));

@@ -24,6 +24,8 @@ pub(super) struct AnonymousFallback<'a> {
     /// The rights of the anonymous token.
     pub(super) rights: &'a Rights,
     pub(super) withheld: &'a WithheldToken,
+    /// Whether the client has asked for that.
+    pub(super) is_requested: bool,
     pub(super) origin: &'a DatacenterName,
     pub(super) own: &'a DatacenterName,
 }
@@ -128,6 +130,8 @@ impl AnonymousFallback<'_> {
         let Self { origin, own, .. } = self;
         let reason = if self.withheld.is_distrusted {
             format!("the token was not sent to {own}, which {origin} does not trust; use one of the agents of {own}")
+        } else if self.is_requested {
+            format!("this needs a token in {own}, and the request has kept it in {origin}")
         } else {
             format!(
                 "the token is local to {origin}, and can only discover services in {own}; use a global token for this \

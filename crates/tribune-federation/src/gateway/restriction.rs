@@ -86,9 +86,7 @@ impl RestrictedAccess {
                 let name = path.rest();
                 if name.is_empty() { Self::Denied } else { Self::Service(path.route().prefix(), name) }
             }
-            WanExposure::Closed | WanExposure::Confidential | WanExposure::Unrestricted | WanExposure::Tokenless => {
-                Self::Denied
-            }
+            WanExposure::Closed | WanExposure::Confidential | WanExposure::Unrestricted => Self::Denied,
         }
     }
 

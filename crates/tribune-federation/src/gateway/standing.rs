@@ -148,7 +148,9 @@ impl Gateway {
         if let Some(withheld) = withheld
             && let Some(Authority::Token(anonymous)) = self.rpc.authorizer().cached(&TokenSecret::ANONYMOUS)
         {
-            let fallback = AnonymousFallback { rights: &anonymous.rights, withheld, origin, own: &self.own };
+            let is_requested = forwarded.withholds_token();
+            let fallback =
+                AnonymousFallback { rights: &anonymous.rights, withheld, is_requested, origin, own: &self.own };
             return Box::pin(fallback.handle(forwarded, serve)).await;
         }
         serve(forwarded).await

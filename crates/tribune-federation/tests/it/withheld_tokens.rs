@@ -9,6 +9,7 @@ use axum::response::{IntoResponse, Response};
 use http::{Method, StatusCode};
 use tokio::time::{sleep, timeout};
 use tribune_api::QueryParameters;
+use tribune_api::routes::{ROUTES, RouteAccess};
 use tribune_core::acl::{
     Access, AccessLevel, AclKey, AclObject, AclPolicy, AclToken, DefaultPolicy, Resource, Rule, TokenSecret,
 };
@@ -130,6 +131,15 @@ impl ReadingSite {
         (body, after > before)
     }
 
+    /// Sends a request, and returns whether its secret has left.
+    async fn reveals(&self, to: &str, method: &Method, uri: &str, secret: &str) -> bool {
+        let before = self.world.sent().len();
+        let mut request = with_token(uri, secret);
+        *request.method_mut() = method.clone();
+        self.forwarder.handle(&dc(to), request).await;
+        self.world.sent()[before..].iter().any(|sent| sent.headers.contains_key("x-consul-token"))
+    }
+
     fn set_restricted(&self, is_restricted: bool) {
         self.source.apply(&FederationChange::Restrict { pattern: "shop-*".into(), is_restricted }.into());
         let trust = if is_restricted { DatacenterTrust::Restricted } else { DatacenterTrust::Trusted };
@@ -150,6 +160,97 @@ async fn a_local_token_reads_with_its_rules_for_the_destination() {
             assert_eq!(site.fetch(WEB, secret).await.1, expected, "{secret} {is_relayed}");
         }
     }
+    assert!(site.world.sent().iter().all(|sent| !sent.headers.contains_key("x-consul-token")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_global_secret_travels_only_with_the_requests_that_need_it() {
+    const DISCOVERY: [&str; 9] = [
+        "/v1/catalog/",
+        "/v1/health/",
+        "/v1/coordinate/node",
+        "/v1/tribune/nodes",
+        "/v1/tribune/instances",
+        "/v1/tribune/search",
+        "/v1/tribune/since",
+        "/v1/tribune/leases",
+        "/v1/query/",
+    ];
+    for route in ROUTES.iter().filter(|route| route.follows_dc()) {
+        let path = route.pattern.replace("query/{*id}", "query/web/execute").replace(['{', '*', '}'], "");
+        let is_discovery = DISCOVERY.iter().any(|it| path.starts_with(it)) || path == "/v1/tribune/services";
+        let site = ReadingSite::new();
+        put_reader(&site.home, 2, "global", &[], false);
+        for method in [Method::GET, Method::HEAD, Method::PUT] {
+            let is_needless = route.access(&method) == RouteAccess::Open || (is_discovery && method.is_safe());
+            assert_eq!(site.reveals("dc1", &method, &path, "global").await, !is_needless, "{method} {path}");
+            let uri = format!("{path}?withhold-token");
+            for secret in ["global", "unknown"] {
+                assert!(!site.reveals("dc1", &method, &uri, secret).await, "{method} {uri} {secret}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_global_token_discovers_with_its_rules_in_every_mode_and_through_a_relay() {
+    for is_relayed in [false, true] {
+        let site = ReadingSite::new();
+        put_reader(&site.home, 2, "global", &[], false);
+        if is_relayed {
+            site.world.topology("shop-1").set_relays("dc1", &["relay"]);
+        }
+        for mode in ["", "stale", "consistent", "cached", "index=1&wait=1s"] {
+            assert_eq!(site.fetch(&format!("{WEB}?{mode}"), "global").await.1, "1", "{mode} {is_relayed}");
+        }
+        site.assert_denied("/v1/kv/a?withhold-token", "global", "has kept it in shop-1").await;
+        assert!(site.world.sent().iter().all(|sent| !sent.headers.contains_key("x-consul-token")));
+        assert!(site.reveals("dc1", &Method::GET, "/v1/kv/a", "global").await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn discovery_sends_an_unknown_token_only_if_it_can_reveal_no_global_secret() {
+    let site = ReadingSite::new();
+    assert!(site.reveals("dc1", &Method::GET, WEB, "new").await, "the primary has all global secrets");
+    assert!(!site.reveals("relay", &Method::GET, WEB, "new").await, "it may not have been replicated yet");
+    assert!(site.reveals("relay", &Method::GET, "/v1/kv/a", "new").await);
+
+    *site.world.topology("shop-1").acl_primary.lock().unwrap() = Some(dc("shop-1"));
+    assert!(site.reveals("relay", &Method::GET, WEB, "new").await, "the primary knows that it is not global");
+    *site.home.refuses.lock().unwrap() = Some(no_leader());
+    assert!(!site.reveals("relay", &Method::GET, WEB, "new").await, "unless its server cannot catch up");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_site_that_has_disabled_acls_vouches_for_no_global_token() {
+    let site = ReadingSite::new();
+    put_reader(&site.home, 2, "global", &[], false);
+    *site.world.topology("shop-1").acl_primary.lock().unwrap() = None;
+    assert!(site.reveals("dc1", &Method::GET, WEB, "global").await);
+    assert_eq!(site.fetch(&format!("{WEB}?withhold-token"), "global").await.1, "0");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_of_the_history_gets_no_rules_that_would_outlast_a_revocation() {
+    const HISTORY: &str = "/v1/tribune/history?withhold-token";
+    let site = ReadingSite::new();
+    assert_eq!(site.fetch(HISTORY, "local").await.0, 200);
+    let mut request = with_token(HISTORY, "local");
+    request.headers_mut().insert("accept", "text/event-stream".parse().unwrap());
+    assert_eq!(site.forwarder.handle(&dc("dc1"), request).await.status(), 403);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blocking_query_follows_a_global_token_that_the_destination_lacks() {
+    let site = ReadingSite::new();
+    // The watches of this site use this secret.
+    change(&site.home, Vec::new(), vec![AclKey::Token(id(1))]);
+    put_reader(&site.home, 2, "local", &[], false);
+    assert_eq!(site.watch_during(|| site.source.register("web", "n3")).await, ("2".to_owned(), true));
+    assert_eq!(site.watch_during(|| set_rules(&site.home, 2, Vec::new())).await.0, "0");
+    let delete = || change(&site.home, Vec::new(), vec![AclKey::Token(id(2))]);
+    assert_eq!(site.watch_during(delete).await.0, "ACL not found");
     assert!(site.world.sent().iter().all(|sent| !sent.headers.contains_key("x-consul-token")));
 }
 
@@ -192,11 +293,7 @@ async fn a_token_with_thousands_of_rules_reads_services_by_name() {
         .extend((0..3000).map(|number| Rule::exact(Resource::Service, format!("service-{number}"), AccessLevel::Read)));
     set_rules(&site.home, 1, rules);
     assert_eq!(site.fetch(WEB, "local").await.1, "1");
-    site.assert_denied("/v1/catalog/services", "local", "prefix rules, or use a global token").await;
-
-    site.world.topology("shop-1").restrict("dc1");
-    let (status, body, _) = site.fetch("/v1/catalog/services", "local").await;
-    assert!(status == 403 && body.contains("prefix rules") && !body.contains("global"), "{status} {body}");
+    site.assert_denied("/v1/catalog/services", "local", "prefix rules").await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -40,8 +40,6 @@ const COLLECTING_BYTES_MAX: usize = 128 << 20;
 pub(super) const MEMORY_UNIT_BYTES: usize = 16 << 10;
 /// An unshared response up to this size is buffered, so that it frees its stream whether or not the client reads it.
 const SHORT_BYTES_MAX: usize = 16 << 10;
-/// The media type of an unbounded streaming response.
-const EVENT_STREAM: &str = "text/event-stream";
 
 /// Sends requests to other datacenters, or to the servers of the local one.
 pub trait DatacenterTransport: Send + Sync + 'static {
@@ -419,9 +417,7 @@ impl ResponseFetcher {
     ) -> Result<Option<ShareableRequest>, ForwardError> {
         let reuse = forwarded.target.route().reuse;
         let unshared = reuse == ResponseReuse::Never;
-        let accepted = forwarded.headers.get(header::ACCEPT);
-        let is_endless = accepted.is_some_and(|accepted| accepted.as_bytes().starts_with(EVENT_STREAM.as_bytes()));
-        if forwarded.method != Method::GET || unshared || is_endless || !forwarded.body.is_empty() {
+        if forwarded.method != Method::GET || unshared || forwarded.is_endless() || !forwarded.body.is_empty() {
             return Ok(None);
         }
 

@@ -10,11 +10,13 @@ use http_body::Body;
 use tokio::time::Instant;
 use tribune_api::address_translation::{ADDRESSES_PARAMETER, WAN_ADDRESSES};
 use tribune_api::query_parameters::WaitLimits;
-use tribune_api::request_token::{TOKEN_PARAMETER, bearer_token, find_token, token_header_value};
+use tribune_api::request_token::{
+    TOKEN_PARAMETER, WITHHOLD_TOKEN_PARAMETER, bearer_token, find_token, token_header_value,
+};
 use tribune_api::routes::{ApiRoute, ResponseFilter, RouteKind};
 use tribune_api::session::SessionCreateRequest;
 use tribune_api::{ApiError, EntrySettings, OriginAgent, QueryParameters, headers};
-use tribune_core::acl::TokenSecret;
+use tribune_core::acl::{Resource, TokenSecret};
 use tribune_core::prepared_query::NEAR_AGENT;
 use tribune_core::{Authority, DatacenterName};
 pub use tribune_net::RequestKind;
@@ -39,6 +41,8 @@ pub const TOKEN_HEADER: HeaderName = HeaderName::from_static(headers::TOKEN);
 /// Marks a request whose token is an agent's `default` token, so that limits treat it as anonymous. It is accepted
 /// from anyone, because it only lowers the sender's priority.
 pub const DEFAULT_TOKEN_HEADER: HeaderName = HeaderName::from_static("x-tribune-default-token");
+/// The media type of a response that never ends.
+const EVENT_STREAM: &str = "text/event-stream";
 /// Prefix of the headers reserved for node-to-node requests.
 const INTERNAL_PREFIX: &str = "x-tribune-";
 /// The headers with that prefix that clients receive.
@@ -169,14 +173,31 @@ impl ForwardedRequest {
         read_token(&self.headers)
     }
 
-    /// Returns whether this reads nodes and services, or executes a prepared query.
+    /// Returns whether the client has asked that its token stay in its datacenter.
+    pub fn withholds_token(&self) -> bool {
+        self.query.has_flag(WITHHOLD_TOKEN_PARAMETER)
+    }
+
+    /// Returns whether the client asks for a response that never ends.
+    pub fn is_endless(&self) -> bool {
+        let accepted = self.headers.get(header::ACCEPT);
+        accepted.is_some_and(|accepted| accepted.as_bytes().starts_with(EVENT_STREAM.as_bytes()))
+    }
+
+    /// Returns whether this reads nodes and services, or executes a prepared query. Another datacenter serves such a
+    /// read with the rules of its token.
     pub fn is_discovery_read(&self) -> bool {
-        match &self.target {
-            RequestTarget::Call(call) => *call == NodeCall::Lookup,
-            RequestTarget::Api(path) => {
-                self.method == Method::GET
-                    && (path.route().filter == ResponseFilter::Discovery || path.executed_query().is_some())
+        let RequestTarget::Api(path) = &self.target else { return self.target.node_call() == Some(NodeCall::Lookup) };
+        if !self.method.is_safe() {
+            return false;
+        }
+        match path.route().filter {
+            ResponseFilter::Discovery => true,
+            // Rules are checked only until the response starts, so a stream would outlast a revocation.
+            ResponseFilter::ByResource(Resource::Node | Resource::Service) => {
+                self.withholds_token() && !self.is_endless()
             }
+            _ => path.executed_query().is_some(),
         }
     }
 
