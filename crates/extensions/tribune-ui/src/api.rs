@@ -1,5 +1,6 @@
 //! The agent's HTTP API on behalf of a user. Every request carries the user's token, so a page cannot show or do
-//! anything that the user could not do through the API.
+//! anything that the user could not do through the API. The token stays in the agent's datacenter until the user allows
+//! another to receive it.
 
 mod patience;
 
@@ -16,6 +17,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tribune_api::in_process::{ApiResponse, InProcessAgent, PendingApiResponse};
 use tribune_api::query_parameters::PercentEncoded;
+use tribune_api::request_token::WITHHOLD_TOKEN_PARAMETER;
 
 pub(crate) use self::patience::CURRENT_AGE_MAX;
 use self::patience::LateRequests;
@@ -129,6 +131,11 @@ impl ApiSession {
             is_silent: Arc::default(),
             ..self.clone()
         }
+    }
+
+    /// Returns whether requests keep the token from their datacenter, whose servers could use it in all others.
+    pub(crate) fn withholds_token(&self) -> bool {
+        self.is_remote && !self.login.as_ref().is_some_and(|login| login.sends_token_to(&self.datacenter))
     }
 
     /// Performs a stale read, which works without a leader. Returns cached data if a remote datacenter does not respond.
@@ -254,8 +261,11 @@ impl ApiSession {
     fn start(&self, request: Builder, path: ApiTarget, body: Bytes) -> Result<PendingApiResponse, ApiFailure> {
         self.require_active_login()?;
 
-        let ApiTarget(target) = path.parameter("dc", &self.datacenter);
-        let request = request.uri(target).header(USER_AGENT, PROGRAM).extension(self.reader);
+        let mut target = path.parameter("dc", &self.datacenter);
+        if self.withholds_token() {
+            target = target.parameter(WITHHOLD_TOKEN_PARAMETER, "");
+        }
+        let request = request.uri(target.0).header(USER_AGENT, PROGRAM).extension(self.reader);
         let pending = self.api.agent.send(request, self.token.clone(), body);
         pending.map_err(|error| ApiFailure::new(StatusCode::BAD_REQUEST, error.to_string()))
     }

@@ -13,6 +13,7 @@ use crate::federation::FederationState;
 use crate::freshness::{self, DataFreshness};
 use crate::page_request::PageRequest;
 use crate::session::Reader;
+use crate::token_consent;
 
 const NOT_LOGGED_IN: &str = "You are not logged in";
 
@@ -149,6 +150,7 @@ pub(crate) fn document(request: &PageRequest, content: &Content, context: &Layou
                 (navigation(request, content.tab, context))
                 main #main {
                     (freshness::notice(request, content, context))
+                    (token_consent::notice(request, content, context))
                     (content.body)
                 }
                 (key_help())
@@ -203,7 +205,7 @@ fn reader_link(request: &PageRequest, reader: &Reader) -> Markup {
         @match reader {
             Reader::Everybody => "",
             Reader::Anonymous => a.reader href=(login) { (user_icon) "Log in" },
-            Reader::Named(name) => a.reader href=(login) title="Your token" { (user_icon) span { (name) } },
+            Reader::Named { name, .. } => a.reader href=(login) title="Your token" { (user_icon) span { (name) } },
         }
     }
 }
@@ -268,7 +270,7 @@ pub(crate) async fn unreadable(request: &PageRequest) -> Option<Markup> {
     let (title, advice) = match Reader::find(&request.own_api()).await {
         Reader::Everybody => return None,
         Reader::Anonymous => (NOT_LOGGED_IN, "Anonymous users have no read access here. Log in with an ACL token."),
-        Reader::Named(_) => ("Your token has no read access here", "Log in with a token whose policies grant it."),
+        Reader::Named { .. } => ("Your token has no read access here", "Log in with a token whose policies grant it."),
     };
     Some(html! { section.empty { h1 { (title) } p { (advice) } (login_button(request)) } })
 }
@@ -283,6 +285,9 @@ pub(crate) fn failure(request: &PageRequest, failure: &ApiFailure, is_cut_off: b
     let (title, advice) = match failure.status {
         StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED if request.api.token.is_none() => {
             (NOT_LOGGED_IN, "This page requires an ACL token with read access.")
+        }
+        StatusCode::FORBIDDEN if request.api.withholds_token() => {
+            ("Access denied", "Your token has not been sent to this datacenter, or lacks the required permission.")
         }
         StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED => {
             ("Access denied", "Log in with a token that has the required permission.")

@@ -23,6 +23,7 @@ mod components;
 mod difference;
 mod freshness;
 mod layout;
+mod token_consent;
 
 mod clients;
 mod health;
@@ -119,6 +120,7 @@ pub fn router(agent: InProcessAgent, config: Config) -> Router {
         .route("/login", get(session::show_login).post(session::log_in))
         .route("/logout", post(session::log_out))
         .route("/{dc}", get(overview::show))
+        .route("/{dc}/send-token", post(token_consent::confirm))
         .route("/{dc}/federation", get(federation::matrix::show))
         .route("/{dc}/datacenters", get(federation::datacenters::show))
         .route("/{dc}/maintenance", get(maintenance::show).post(maintenance::submit))

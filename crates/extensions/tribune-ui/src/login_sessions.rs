@@ -4,7 +4,7 @@
 //! token, sealed with AES-GCM under a key that exists only in this process and only as long as the session. Logging
 //! out, expiry and a restart destroy the key, and with it every copy of the cookie. The agent stores no tokens.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -39,6 +39,8 @@ struct StoredLogin {
     /// The only network from which the session may be used, if the browser's address is known.
     network: Option<IpAddr>,
     expires: Instant,
+    /// The other datacenters that the user has allowed to receive the token. All are members of the federation.
+    token_recipients: BTreeSet<String>,
 }
 
 /// The session that a request belongs to.
@@ -65,7 +67,11 @@ impl LoginSessions {
         evict_at_limit(&mut sessions, SESSIONS_PER_TOKEN_MAX, |session| session.accessor == accessor);
         evict_at_limit(&mut sessions, SESSIONS_MAX, |_| true);
         let network = browser.map(network_of);
-        sessions.insert(id, StoredLogin { key, accessor: accessor.to_owned(), network, expires: now + ttl });
+        let token_recipients = BTreeSet::new();
+        sessions.insert(
+            id,
+            StoredLogin { key, accessor: accessor.to_owned(), network, expires: now + ttl, token_recipients },
+        );
         Some(URL_SAFE_NO_PAD.encode([&id[..], &sealed].concat()))
     }
 
@@ -89,6 +95,18 @@ impl LoginSession {
     /// Whether the session has neither ended nor expired since the request arrived.
     pub(crate) fn is_active(&self) -> bool {
         self.sessions.0.lock().get(&self.id).is_some_and(|session| Instant::now() < session.expires)
+    }
+
+    /// Returns whether the user has allowed another datacenter to receive the token.
+    pub(crate) fn sends_token_to(&self, datacenter: &str) -> bool {
+        self.sessions.0.lock().get(&self.id).is_some_and(|session| session.token_recipients.contains(datacenter))
+    }
+
+    /// Allows a datacenter to receive the token for the rest of the session.
+    pub(crate) fn add_token_recipient(&self, datacenter: &str) {
+        if let Some(session) = self.sessions.0.lock().get_mut(&self.id) {
+            session.token_recipients.insert(datacenter.to_owned());
+        }
     }
 
     pub(crate) fn end(&self) {

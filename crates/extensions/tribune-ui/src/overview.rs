@@ -78,7 +78,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
             break;
         }
         match history::wait_for_change(&request.api, &signals.cursor, &[], "1s").await {
-            // A local token reads the services of another datacenter, but not its history.
+            // A datacenter may share its services, but not its history.
             Err(failure) if failure.status == 403 && signals.cursor.is_empty() && signals.federation.is_federated() => {
                 tokio::time::sleep(std::time::Duration::from_secs(1)).await;
             }

@@ -124,7 +124,7 @@ impl SearchResults<'_> {
                 p.notice.warn { (Condition::Warning.sign()) strong { (datacenter) " was not searched: " } (failure.text) }
             }
             @if self.found.len() + self.failed.len() > 1 {
-                p.muted { "Remote datacenters are searched only by service name. Switch to one to search all of it." }
+                p.muted { "Remote datacenters are searched only by service name. Switch to one to search its nodes and instances too." }
             }
             (section("Services", &["Service", "Datacenters"], &services, |locations| service_line(request, locations)))
             (section("Nodes", &["Node", "Datacenter", "Address"], &nodes, |(datacenter, it)| node_line(request, datacenter, it)))

@@ -96,15 +96,17 @@ pub(crate) enum Reader {
     /// A user without a valid token.
     Anonymous,
     /// A user with a token, identified by its description.
-    Named(String),
+    Named { name: String, is_local: bool },
 }
 
 impl Reader {
     pub(crate) async fn find(api: &ApiSession) -> Self {
         match api.get::<TokenEntry>(ApiTarget::new("/v1/acl/token/self")).await {
             Ok(own) if own.value.accessor_id == ANONYMOUS => Self::Anonymous,
-            Ok(own) if own.value.description.is_empty() => Self::Named(own.value.accessor_id),
-            Ok(own) => Self::Named(own.value.description),
+            Ok(own) => {
+                let TokenEntry { accessor_id, description, local: is_local, .. } = own.value;
+                Self::Named { name: if description.is_empty() { accessor_id } else { description }, is_local }
+            }
             Err(failure) if failure.status == StatusCode::FORBIDDEN => Self::Anonymous,
             Err(_) => Self::Everybody,
         }
@@ -168,9 +170,13 @@ pub(crate) async fn log_in(request: PageRequest, headers: HeaderMap, body: Bytes
         previous.end();
     }
 
-    let base = &request.site.config.content_path;
-    let from = fields.get("from").filter(|from| from.starts_with(base.as_str()) && !from.contains(['\\', '\n']));
-    redirect_with_cookie(&request.site, from.unwrap_or(base), &headers, &cookie, "")
+    redirect_with_cookie(&request.site, return_link(&request.site, &fields), &headers, &cookie, "")
+}
+
+/// Returns the page that a form came from, or the start page unless that is a page of this UI.
+pub(crate) fn return_link<'a>(site: &'a Site, fields: &'a QueryParameters) -> &'a str {
+    let base = site.config.content_path.as_str();
+    fields.get("from").filter(|from| from.starts_with(base) && !from.contains(['\\', '\n'])).unwrap_or(base)
 }
 
 /// Starts a session if there is a token with this secret, and returns the value of its cookie.

@@ -81,7 +81,7 @@ async fn pages_about_all_datacenters_read_only_the_local_copy() {
     let requests = site.requests.lock().unwrap();
     let mut remote: Vec<_> = requests.iter().map(|it| it.1.as_str()).filter(|path| path.contains("dc=dc2")).collect();
     remote.dedup();
-    assert_eq!(remote, ["/v1/tribune/services?brief&stale&cached&dc=dc2"]);
+    assert_eq!(remote, ["/v1/tribune/services?brief&stale&cached&dc=dc2&withhold-token"]);
 }
 
 #[tokio::test]

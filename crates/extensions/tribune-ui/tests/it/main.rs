@@ -53,8 +53,8 @@ impl Site {
             let response = stub_response(&found.map_or(json!(404), |(_, respond)| respond()));
             // Nothing ever happens, and the datacenter `silent` never responds.
             let query = request.uri().query().unwrap_or_default();
-            let is_waiting = query.contains("&wait=") && query.contains("=quiet") || query.ends_with("dc=silent");
-            let is_distant = query.ends_with("dc=distant");
+            let is_waiting = query.contains("&wait=") && query.contains("=quiet") || query.contains("dc=silent");
+            let is_distant = query.contains("dc=distant");
             Box::pin(async move {
                 if is_distant {
                     tokio::time::sleep(std::time::Duration::from_millis(1500)).await;
@@ -298,6 +298,40 @@ async fn login_cookie_authenticates_api_requests() {
     let requests = site.requests.lock().unwrap();
     let (_, _, token, _) = requests.iter().rfind(|(_, path, ..)| path.starts_with("/v1/tribune/services")).unwrap();
     assert_eq!(token, "a-secret");
+}
+
+#[tokio::test]
+async fn the_token_goes_to_another_datacenter_only_after_a_confirmation() {
+    let site = Site::over(&[
+        ("/v1/acl/token/self", || json!({"Description": "me"})),
+        ("/v1/tribune/datacenters", || json!({"Datacenters": [{"Name": "dc1"}, {"Name": "dc2"}, {"Name": "dc3"}]})),
+        ("/v1/kv/", || json!(403)),
+    ]);
+    let log_in = async || {
+        let body = format!("form_token={}&token=a-secret", form_token(&site).await);
+        let page = site.send(Request::post("/ui/login"), &body).await;
+        page.headers[SET_COOKIE].to_str().unwrap().split(';').next().unwrap().to_owned()
+    };
+    let sends_token = async |cookie: &str, datacenter: &str| {
+        site.send(Request::get(format!("/ui/{datacenter}/kv")).header(COOKIE, cookie), "").await;
+        let requests = site.requests.lock().unwrap();
+        !requests.iter().rfind(|(_, path, ..)| path.starts_with("/v1/kv/")).unwrap().1.contains("withhold-token")
+    };
+    let cookie = log_in().await;
+    let page = site.send(Request::get("/ui/dc2/kv").header(COOKIE, &cookie), "").await.text;
+    assert!(page.contains("Send my token to dc2"), "{page}");
+    let form_token = page.split_once("name=\"form_token\" value=\"").unwrap().1.split('"').next().unwrap();
+    let confirm = async |datacenter: &str, form_token: &str| {
+        let request = Request::post(format!("/ui/{datacenter}/send-token")).header(COOKIE, &cookie);
+        site.send(request, &format!("form_token={form_token}&from=/ui/dc2/kv")).await
+    };
+
+    assert_eq!(confirm("dc2", "forged").await.status, StatusCode::CONFLICT);
+    assert_eq!(confirm("dc9", form_token).await.status, StatusCode::NOT_FOUND);
+    assert!(sends_token(&cookie, "dc1").await && !sends_token(&cookie, "dc2").await);
+    assert_eq!(confirm("dc2", form_token).await.headers[LOCATION], "/ui/dc2/kv");
+    assert!(sends_token(&cookie, "dc2").await && !sends_token(&cookie, "dc3").await);
+    assert!(!sends_token(&log_in().await, "dc2").await, "another session has the confirmation");
 }
 
 const WEB: StubResponses = &[
