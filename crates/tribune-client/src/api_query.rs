@@ -4,6 +4,7 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use serde_json::value::RawValue;
+use tribune_api::request_token::WITHHOLD_TOKEN_PARAMETER;
 
 use crate::request::ApiRequest;
 
@@ -42,6 +43,12 @@ impl<T> ApiQuery<T> {
     /// Reads from another datacenter.
     pub fn datacenter(self, name: impl Into<String>) -> Self {
         self.with_parameter("dc", name)
+    }
+
+    /// Keeps the token from the other datacenter. Apart from nodes and services, the result is then what the anonymous
+    /// token may read there.
+    pub fn withhold_token(self) -> Self {
+        self.with_parameter(WITHHOLD_TOKEN_PARAMETER, "")
     }
 
     /// Allows any server to respond, even one without a leader. Fast and highly available, but possibly stale; see

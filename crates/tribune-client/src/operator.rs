@@ -7,6 +7,7 @@ pub use tribune_api::operator::{
     AclReplicationBody, AutopilotConfiguration, AutopilotServer, AutopilotState, CatalogUsage, CatalogUsageBody,
     GossipKeyStage, KeyringPool, RaftConfigurationBody, RaftServerBody,
 };
+pub use tribune_api::servers::{ServerBody, ServersBody};
 
 use tribune_api::headers::SKIPPED_DATACENTERS;
 use tribune_api::operator::KeyringRequest;
@@ -29,6 +30,11 @@ pub fn autopilot_configuration() -> ApiQuery<AutopilotConfiguration> {
 /// Reads autopilot's view of server health.
 pub fn autopilot_state() -> ApiQuery<AutopilotState> {
     ApiQuery::new(ApiRequest::get(&["operator", "autopilot", "state"]))
+}
+
+/// Lists the servers whose nodes the token may read, as gossip reports them.
+pub fn servers() -> ApiQuery<ServersBody> {
+    ApiQuery::new(ApiRequest::get(&["tribune", "servers"]))
 }
 
 /// Counts the nodes, services and instances of a datacenter.

@@ -105,7 +105,10 @@ impl ScopeArguments {
 
     /// Adds the scope to a request.
     pub(super) fn apply_to<T>(&self, query: ApiQuery<T>) -> ApiQuery<T> {
-        let query = in_datacenter(query, self.datacenter());
+        let query = match self.datacenter() {
+            Some(name) => query.datacenter(name),
+            None => query,
+        };
         if self.stale { query.stale() } else { query }
     }
 }
@@ -257,10 +260,10 @@ fn run_to_completion(future: Pin<Box<dyn Future<Output = ()> + '_>>) -> std::io:
     Ok(())
 }
 
-/// Directs a query to `datacenter`, if there is one.
-pub(super) fn in_datacenter<T>(query: ApiQuery<T>, datacenter: Option<&str>) -> ApiQuery<T> {
+/// Directs a query to `datacenter`, if there is one, without sending the token there.
+pub(super) fn withheld_from<T>(query: ApiQuery<T>, datacenter: Option<&str>) -> ApiQuery<T> {
     match datacenter {
-        Some(name) => query.datacenter(name),
+        Some(name) => query.datacenter(name).withhold_token(),
         None => query,
     }
 }

@@ -8,7 +8,7 @@ use tribune_api::error::NO_PATH_TO_DATACENTER;
 use tribune_client::federation::{self, AddDatacenterOutcomeBody, FederationBody};
 use tribune_client::{Client, Error};
 
-use super::connection::{ConnectionArguments, block_on, in_datacenter};
+use super::connection::{ConnectionArguments, block_on, withheld_from};
 use super::output::{CommandResult, OutputFormat, align_columns, request_failed, row, succeed_with, succeed_with_json};
 use crate::columns::wrap_text;
 
@@ -114,7 +114,7 @@ pub(super) async fn query_federation(
     client: &Client,
     datacenter: Option<&str>,
 ) -> Result<Option<FederationBody>, Error> {
-    match client.query(&in_datacenter(federation::status(), datacenter)).await {
+    match client.query(&withheld_from(federation::status(), datacenter)).await {
         Ok(response) => Ok(Some(response.value)),
         Err(Error::Refused { status: 404, .. }) => Ok(None),
         Err(error) => Err(error),

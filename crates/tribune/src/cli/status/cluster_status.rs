@@ -20,7 +20,7 @@ use tribune_client::ca::{self, CaStatusBody};
 use tribune_client::catalog::{self, NodeBody, NodeLeaseBody};
 use tribune_client::federation::DatacenterBody;
 use tribune_client::health::{self, HealthCheck};
-use tribune_client::operator::{self, AclReplicationBody, AutopilotServer, AutopilotState, GossipKeyStage};
+use tribune_client::operator::{self, AclReplicationBody, AutopilotServer, AutopilotState, GossipKeyStage, ServerBody};
 use tribune_client::takeover::{self, TakeoverRoute};
 use tribune_client::{Client, Error, invitation, status};
 use tribune_core::membership::{AGENT_META_KEY, KEPT_OUTPUT, SyncLag};
@@ -320,7 +320,12 @@ impl ClusterStatus {
             true => Err("the new leader has not checked them yet".to_owned()),
             false => Ok(report),
         });
-        let autopilot = has_leader.then(|| or_note(autopilot, "the servers' health", &mut unanswered));
+        // Another datacenter gets no token, so with ACLs it tells only which of its servers are alive.
+        let lacks_token = remote.is_some() && autopilot.as_ref().is_err_and(|it| it.contains("Permission denied"));
+        let listed = if lacks_token { list_servers(client, remote).await } else { Ok(Vec::new()) };
+        let listed = or_note(listed, "the servers", &mut unanswered);
+        let autopilot =
+            (has_leader && !lacks_token).then(|| or_note(autopilot, "the servers' health", &mut unanswered));
         let autopilot = autopilot.filter(|report| !report.servers.is_empty());
         let removed = autopilot.as_ref().map(|report| removed_servers(&members, report)).unwrap_or_default();
         members.retain(|member| !removed.contains(&member.name));
@@ -334,7 +339,7 @@ impl ClusterStatus {
             failure_tolerance: autopilot.as_ref().map(|report| report.failure_tolerance),
             gossip_key: autopilot.as_ref().and_then(|report| report.gossip_key),
             expected_servers: expected_servers(&members),
-            servers: server_statuses(&members, autopilot.as_ref()),
+            servers: if lacks_token { listed } else { server_statuses(&members, autopilot.as_ref()) },
             datacenters: (!is_consul).then_some(federation.datacenters),
             federation_problems: federation.problems,
             maintenance: maintenance(&checks, &since),
@@ -354,6 +359,27 @@ impl ClusterStatus {
             ..Self::default()
         }
     }
+}
+
+/// Returns the servers as the gossip of their datacenter reports them.
+async fn list_servers(client: &Client, remote: Option<&str>) -> Result<Vec<ServerStatus>, String> {
+    let listed = fetch(client, operator::servers(), remote).await?.servers;
+    if listed.is_empty() {
+        return Err("Permission denied: the token may not read their nodes".to_owned());
+    }
+    let describe = |server: ServerBody| ServerStatus {
+        name: server.name,
+        address: without_port(&server.address),
+        is_alive: server.alive,
+        is_healthy: server.alive,
+        version: server.version,
+        ..ServerStatus::default()
+    };
+    Ok(listed.into_iter().map(describe).collect())
+}
+
+fn without_port(address: &str) -> String {
+    address.parse().map_or_else(|_| address.to_owned(), |address: SocketAddr| address.ip().to_string())
 }
 
 /// Checks the permission first, because a denied request would show up in `tribune acl status`.
@@ -503,10 +529,7 @@ fn server_statuses(members: &[MemberBody], autopilot: Option<&AutopilotState>) -
     let of_report = |report: &AutopilotServer| {
         let mut server = ServerStatus {
             name: report.name.clone(),
-            address: report
-                .address
-                .parse()
-                .map_or_else(|_| report.address.clone(), |it: SocketAddr| it.ip().to_string()),
+            address: without_port(&report.address),
             is_alive: report.node_status == MemberStatus::Alive.as_str(),
             version: report.version.clone(),
             ..ServerStatus::default()

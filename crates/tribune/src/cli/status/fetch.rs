@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 use tribune_client::{ApiQuery, Client, Error};
 
-use crate::cli::connection::in_datacenter;
+use crate::cli::connection::withheld_from;
 use crate::cli::output::error_text;
 
 /// Timeout for one request. Anything slower is effectively down for its clients.
@@ -17,12 +17,14 @@ pub(super) async fn fetch<T: DeserializeOwned>(
     query: ApiQuery<T>,
     datacenter: Option<&str>,
 ) -> Result<T, String> {
-    let query = in_datacenter(query, datacenter);
+    let query = withheld_from(query, datacenter);
     with_timeout(client.query(&query)).await.map(|response| response.value)
 }
 
 /// Limits a request to [`RESPONSE_TIMEOUT`], and converts its error to text.
-pub(super) fn with_timeout<T>(request: impl Future<Output = Result<T, Error>>) -> impl Future<Output = Result<T, String>> {
+pub(super) fn with_timeout<T>(
+    request: impl Future<Output = Result<T, Error>>,
+) -> impl Future<Output = Result<T, String>> {
     // Boxed, because eight of these futures are awaited together.
     let request = Box::pin(request);
     async move {

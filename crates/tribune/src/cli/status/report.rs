@@ -98,6 +98,11 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
     if !status.servers.is_empty() {
         text.push_str(&style.table(&servers));
     }
+    if status.is_remote && status.has_leader && status.failure_tolerance.is_none() {
+        let name = &status.datacenter;
+        let note = format!("Note: Raft was not checked. For that, run this against an agent of {name}.");
+        text.push_str(&format!("\n{}\n", paragraph("  ", &note, style)));
+    }
     match status.datacenters.as_deref() {
         None => text.push_str(&format!("\n{}\n", paragraph("  ", &format!("Note: {STATUS_UNSUPPORTED}"), style))),
         // The request failed, which is among the problems.
