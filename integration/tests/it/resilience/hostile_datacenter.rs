@@ -1,6 +1,7 @@
 //! A hostile datacenter, `edge`, records the requests that it receives and forges its responses, while an operator uses
 //! everything at `hub`. `dc2` is an honest secondary.
 
+mod browsing;
 mod operator;
 mod proxy;
 
@@ -62,7 +63,7 @@ fn check(primary: &str, setup: &[&str]) {
     if Program::under_test().is_consul() {
         return skip("Consul trusts every datacenter");
     }
-    let (federation, proxy) = start(primary, setup);
+    let (federation, proxy) = start(primary, &json!({"enabled": true, "default_policy": "allow"}), setup);
     let hub = federation.dc(0);
     let redirect_target = TcpListener::bind((Host::loopback().address, 0)).unwrap();
     let redirect = Forgery::Redirect(redirect_target.local_addr().unwrap());
@@ -117,15 +118,17 @@ fn check(primary: &str, setup: &[&str]) {
     assert!(!federation.dc(2).node(0).log().contains("opened a reverse tunnel"), "requests bypassed the proxy");
 }
 
-fn start(primary: &str, setup: &[&str]) -> (Federation, HostileProxy) {
+fn honest_acl() -> Value {
     let tokens = json!({
         "initial_management": MANAGEMENT, "default": MANAGEMENT, "agent": MANAGEMENT, "replication": MANAGEMENT,
     });
-    let acl = json!({"enabled": true, "default_policy": "deny", "tokens": tokens});
-    let honest = json!({"primary_datacenter": "hub", "acl": acl, "ui_config": {"enabled": true}});
+    json!({"enabled": true, "default_policy": "deny", "tokens": tokens})
+}
+
+fn start(primary: &str, edge_acl: &Value, setup: &[&str]) -> (Federation, HostileProxy) {
+    let honest = json!({"primary_datacenter": "hub", "acl": honest_acl(), "ui_config": {"enabled": true}});
     let advertised = Host::loopback().address;
-    let acl = json!({"enabled": true, "default_policy": "allow"});
-    let hostile = json!({"primary_datacenter": primary, "acl": acl, "advertise_addr_wan": advertised});
+    let hostile = json!({"primary_datacenter": primary, "acl": edge_acl, "advertise_addr_wan": advertised});
     let members = vec![
         Member::new("hub", 1, 1).configured(&honest).joining(&[1]),
         Member::new("dc2", 1, 0).configured(&honest).joining(&[0]),

@@ -111,8 +111,8 @@ impl<'a> HubOperator<'a> {
         }
     }
 
-    /// Runs a command, which may fail. One that keeps retrying is stopped.
-    pub(super) fn run(&self, line: &str) {
+    /// Runs a command, which may fail, and returns what it prints. One that keeps retrying is stopped.
+    pub(super) fn run(&self, line: &str) -> String {
         let output = Command::new("timeout")
             .args(["-s", "KILL", "5"])
             .arg(Program::under_test().path().unwrap())
@@ -124,6 +124,7 @@ impl<'a> HubOperator<'a> {
             .unwrap();
         let error = String::from_utf8_lossy(&output.stderr);
         println!("tribune {line}: {} {}", output.status, error.lines().next().unwrap_or_default());
+        String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
     /// Sends a request with the UI's cookie, and checks that `edge` controls nothing that a client would act on.
