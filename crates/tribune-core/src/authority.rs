@@ -132,10 +132,11 @@ impl Authority {
     pub fn rights_index(&self, state: &State) -> Index {
         match self.source() {
             Some(TokenSource::State { changed_at, .. }) => state.index().min(*changed_at),
-            Some(
-                TokenSource::Server | TokenSource::Configuration | TokenSource::DownPolicy | TokenSource::Delegated(_),
-            )
-            | None => Index(0),
+            Some(TokenSource::Delegated(rules)) => {
+                let token = rules.global_accessor().and_then(|accessor| state.acl().token(accessor));
+                token.and_then(|token| state.acl().changed_at(token)).unwrap_or_default()
+            }
+            Some(TokenSource::Server | TokenSource::Configuration | TokenSource::DownPolicy) | None => Index(0),
         }
     }
 
@@ -273,6 +274,11 @@ impl TokenAuthority {
 /// Names the caller for the log, by its accessor ID and never by its secret.
 impl fmt::Display for Authority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(TokenSource::Delegated(rules)) = self.source()
+            && let Some(accessor) = rules.global_accessor()
+        {
+            return write!(f, "token {accessor}, as reported by another datacenter");
+        }
         match self {
             Self::Unrestricted => f.write_str("this node"),
             Self::Token(_) if self.is_delegated() => f.write_str("a token of another datacenter"),

@@ -97,6 +97,14 @@ impl DelegatedRules {
         Arc::new(TokenAuthority { source, ..TokenAuthority::configured(TokenSecret::ANONYMOUS, rights) })
     }
 
+    /// Returns the accessor of the token, if the sender says that it is a global one.
+    pub(crate) fn global_accessor(&self) -> Option<&AclId> {
+        match &self.basis.as_ref()?.token {
+            DelegatedToken::Global { accessor, .. } => Some(accessor),
+            DelegatedToken::Local { .. } => None,
+        }
+    }
+
     pub(crate) fn rules_in(&self, datacenter: &DatacenterName) -> Option<&CatalogRules> {
         self.named.get(datacenter.as_str().to_ascii_lowercase().as_str()).or(self.others.as_ref())
     }

@@ -1,9 +1,8 @@
 //! The index of a discovery read of another datacenter, which depends on two logs: that datacenter's for the data, and
 //! this one's for the caller's rights. It is based on the sum of both indexes, so a change to either raises it.
 //!
-//! A forwarded read is authorized by the other datacenter, which may not have replicated the new rights yet, while the
-//! mirror applies them. The two responses can differ, so their indexes must too: a forwarded one has twice the sum, and
-//! the mirror's one more. A client that moves to the mirror therefore gets the mirror's response before it waits.
+//! A forwarded response has twice the sum, and the mirror's one more. A client that moves to the mirror therefore gets
+//! the mirror's response before it waits. The odd index also marks a change of rights that leaves the sum as it was.
 //!
 //! A caller whose rights have never changed sees the other datacenter's index as it is.
 

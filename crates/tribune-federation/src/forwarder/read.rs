@@ -24,6 +24,7 @@ impl FederationTransport {
         let is_discovery = forwarded.is_discovery_read();
         let current_offset = || if is_discovery { self.exit.index_offset(&secret) } else { IndexOffset::default() };
         let terms = forwarded.is_blocking().then(|| self.exit.terms(datacenter, &secret));
+        let seen = forwarded.query.seen_index();
         let mut offset = current_offset();
         subtract_offset(&mut forwarded, offset);
 
@@ -44,6 +45,16 @@ impl FederationTransport {
             self.exit.reject_revoked(&terms, &secret)?;
             offset = current_offset();
             forwarded.stop_blocking();
+            let mut response = add_offset(Box::pin(self.send_once(datacenter, forwarded)).await?, offset);
+            // With other rights, the index there can fall by as much as the offset has risen. Clients would then ignore
+            // the response. The next odd index stands for the same one there.
+            if let Some(seen) = seen
+                && offset != IndexOffset::default()
+                && headers::read_index(response.headers()) == Some(seen)
+            {
+                response.headers_mut().insert(headers::INDEX, HeaderValue::from(seen.0 | 1));
+            }
+            return Ok(response);
         }
         Ok(add_offset(Box::pin(self.send_once(datacenter, forwarded)).await?, offset))
     }

@@ -399,6 +399,25 @@ async fn a_blocking_query_follows_a_token_that_is_withheld() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_change_of_rights_never_repeats_the_index_of_a_blocking_query() {
+    // One of these makes the offset rise by exactly as much as the index of the hidden service falls.
+    for other_writes in 0..6 {
+        let site = ReadingSite::new();
+        put_reader(&site.home, 1, "local", &["dc1"], true);
+        for number in 0..other_writes {
+            put_reader(&site.home, 10 + number, &format!("other-{number}"), &[], true);
+        }
+        let before = site.fetch(WEB, "local").await.2;
+        let uri = format!("{WEB}?index={}", before.0);
+        let mut watch = Box::pin(site.fetch(&uri, "local"));
+        assert!(timeout(5 * SECOND, &mut watch).await.is_err(), "the query did not block");
+        set_rules(&site.home, 1, Vec::new());
+        let (_, body, after) = watch.await;
+        assert!(body == "0" && after != before, "{other_writes}: {body} at {after:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_blocking_query_follows_a_restriction_with_a_rising_index() {
     let site = ReadingSite::new();
     assert_eq!(site.watch_during(|| site.set_restricted(true)).await, ("0".to_owned(), true));
