@@ -1,4 +1,4 @@
-//! A source that lacks a change of permissions answers a forwarded read differently from the reader's mirror.
+//! A source that lacks a change of permissions applies it to a forwarded read, as the reader's mirror does.
 
 use serde_json::json;
 use tribune_integration::{Member, Request, Response, eventually};
@@ -11,7 +11,7 @@ const READ_ONE_NODE: &str = r#"node "a" { policy = "read" } service "web" { poli
 
 #[test]
 #[ignore = "slow; run .ci/federation"]
-fn a_blocking_query_that_moves_to_the_mirror_gets_its_new_permissions() {
+fn forwarded_and_mirrored_reads_apply_permissions_that_the_source_lacks() {
     let federation = start(vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 1), Member::new("dc3", 1, 0)]);
     let [primary, home, source] = [0, 1, 2].map(|site| federation.dc(site));
     let token = create_token(&federation, "reader", READ_ONE_NODE);
@@ -29,7 +29,7 @@ fn a_blocking_query_that_moves_to_the_mirror_gets_its_new_permissions() {
         };
         eventually("the mirror applies the new policy", LIMIT, || Ok(instance_count(&read("&stale")) == 2)).unwrap();
         let forwarded = read("");
-        assert_eq!(instance_count(&forwarded), 1, "the source has replicated the policy");
+        assert_eq!(instance_count(&forwarded), 2, "the read has not carried the new rules");
 
         let known = index_of(&forwarded).unwrap();
         let mirrored = read(&format!("&stale&index={known}&wait=2s"));
@@ -37,8 +37,8 @@ fn a_blocking_query_that_moves_to_the_mirror_gets_its_new_permissions() {
         assert_eq!(instance_count(&mirrored), 2);
         assert!(index > known, "clients ignore a response at {index} after one at {known}");
 
-        // Neither body ever gets the other's index.
-        for (mode, expected) in [("&stale", (2, index)), ("", (1, known))] {
+        // Neither response ever gets the other's index.
+        for (mode, expected) in [("&stale", (2, index)), ("", (2, known))] {
             let unchanged = read(&format!("{mode}&index={index}&wait=100ms"));
             assert_eq!((instance_count(&unchanged), index_of(&unchanged).unwrap()), expected, "{mode}");
         }
