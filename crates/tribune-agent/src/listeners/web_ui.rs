@@ -7,6 +7,7 @@ use axum::Router;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::Semaphore;
 use tower::ServiceExt;
 use tribune_api::in_process::InProcessAgent;
 use tribune_net::ClientAddress;
@@ -15,6 +16,9 @@ use tribune_ui::{LoginSessions, ReaderAddress};
 
 use crate::config::settings::Settings;
 use crate::runtimes::run_on;
+
+/// The pages that have been passed to the rendering thread, and that it has not begun.
+static QUEUED_PAGES: Semaphore = Semaphore::const_new(8);
 
 /// The web UI's router and base path.
 pub(crate) struct WebInterface {
@@ -48,7 +52,16 @@ impl WebInterface {
         }
         let page = self.pages.clone().oneshot(request);
         match page_thread() {
-            Some(thread) => run_on(thread, page).await.into_response(),
+            Some(thread) => {
+                // A canceled page keeps its request until the thread gets to it, outside of every limit. So pages wait
+                // here, where they are dropped at once.
+                let queued = QUEUED_PAGES.acquire().await;
+                let page = async move {
+                    drop(queued);
+                    page.await
+                };
+                run_on(thread, page).await.into_response()
+            }
             None => page.await.into_response(),
         }
     }
