@@ -119,6 +119,13 @@ impl Authority {
             && self.secret().and_then(TokenSecret::operated_host).is_some()
     }
 
+    /// Returns whether any rule or the default policy lets the caller read. It reports nothing to the observer.
+    pub fn may_read_anything(&self) -> bool {
+        let Self::Token(token) = self else { return true };
+        token.rights.default_policy() == DefaultPolicy::Allow
+            || token.rights.rules().any(|rule| rule.level.includes(Access::Read))
+    }
+
     /// Returns whether the caller may read every node and service. It reports nothing to the observer.
     pub fn may_read_whole_catalog(&self) -> bool {
         let Self::Token(token) = self else { return true };

@@ -76,6 +76,8 @@ impl ServiceContext {
     /// requests without an address count as one client.
     pub(crate) fn rendering_client(&self, request: &Extensions) -> RenderingClient {
         let address = request.get::<ClientAddress>().map_or(Ipv4Addr::UNSPECIFIED.into(), |client| client.0);
-        RenderingClient::new(address, Arc::clone(&self.pool))
+        let mut client = RenderingClient::new(address, Arc::clone(&self.pool));
+        client.connection = request.get().cloned();
+        client
     }
 }

@@ -17,6 +17,7 @@ use tower::Service;
 use tracing::{Span, debug, debug_span};
 use tribune_trace::{RequestId, in_request};
 
+use crate::client_connection::ClientConnection;
 use crate::connection_activity::{ConnectionActivity, OpenStream};
 use crate::memory::MemoryShare;
 use crate::outgoing_body::OutgoingBody;
@@ -145,6 +146,10 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
         let has_room = self.memory.has_room(bytes);
         let held = Arc::new(memory.reserve(bytes));
         request.extensions_mut().insert(self.client);
+        if request.uri().query().is_some() {
+            // A blocking query charges the response that it keeps while it waits.
+            request.extensions_mut().insert(ClientConnection { memory: Arc::clone(&memory) });
+        }
         if let Some(identity) = &self.identity {
             request.extensions_mut().insert(identity.clone());
         }
@@ -164,7 +169,7 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
             None
         } else if let Some(stranger) = stranger {
             let reply;
-            (reply, turn) = Arc::clone(stranger).serve(request, bytes, handle);
+            (reply, turn) = Arc::clone(stranger).serve(request, bytes - REQUEST_BYTES, handle);
             Some(reply)
         } else {
             Some(handle(request))

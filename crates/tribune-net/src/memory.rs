@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 pub(crate) const COUNTED_BYTES_MIN: usize = 2048;
 /// Responses of at least this size are counted once regardless of holders, because a list that thousands wait for is
 /// rendered once and shared.
-const SHARED_BYTES_MIN: usize = 16 * 1024;
+pub(crate) const SHARED_BYTES_MIN: usize = 16 * 1024;
 /// The divisor of the equal share in a budget that is exceeded by a quarter.
 const OVERDRAWN_DIVISOR: usize = 16;
 

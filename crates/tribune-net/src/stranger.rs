@@ -40,8 +40,8 @@ const CONNECTIONS_MAX: usize = 512;
 const REQUESTS_MAX: usize = 1024;
 /// Maximum number of requests that are served for one address at a time: enough for a browser, probes and logins.
 const ADDRESS_REQUESTS_MAX: usize = 32;
-/// A request counts once more for each such part of its URL and headers.
-const REQUEST_UNIT_BYTES: usize = 8 << 10;
+/// Maximum size of a request's URL and headers. Caches keep names after the request has ended.
+const HEAD_BYTES_MAX: usize = 8 << 10;
 /// Maximum size of a request body: several times the largest login.
 pub(crate) const STRANGER_BODY_BYTES_MAX: usize = 64 << 10;
 /// The bytes that are read from an HTTP/2 connection, which buffers whatever it reads. After half of them, the client
@@ -51,11 +51,17 @@ const RECEIVED_BYTES_MAX: usize = 128 << 10;
 const KNOWN_ADDRESSES_MAX: u64 = 65_536;
 /// Time after which an address has to show a token again. Its open connections stay as they are.
 const KNOWN_TIME_MAX: Duration = Duration::from_secs(3600);
+/// Time for which an idle connection is safe from the others of its own address, whose client may be about to use it.
+const OWN_TURN: Duration = Duration::from_secs(5);
+/// Maximum number of an address's own connections to search for an idle one.
+const SEARCHED_CONNECTIONS_MAX: usize = 2 * ADDRESS_REQUESTS_MAX;
 /// The first pause of a connection that waits for its turn. It doubles up to [`TURN`].
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 
 const TOO_MANY_REQUESTS: &str = "too many concurrent requests without a valid ACL token: send a token, or allow the \
                                  anonymous token to read";
+
+const HEAD_TOO_LARGE: &str = "Permission denied: a URL and headers of more than 8 kB need a valid token";
 
 /// Tells a port who its strangers are.
 pub trait TokenCheck: Send + Sync {
@@ -165,7 +171,7 @@ impl StrangerLimiter {
         });
         let mut pause = PAUSE_MIN;
         while self.applies_to(address, &**tokens) {
-            if let Some(turn) = self.connections.take_turn(address, 1, &standing) {
+            if let Some(turn) = self.connections.take_turn(address, &standing) {
                 return Some(Arc::new(StrangerConnection {
                     limiter: self.clone(),
                     tokens: Arc::clone(tokens),
@@ -221,8 +227,7 @@ impl StrangerConnection {
         handle: impl FnOnce(Request<Incoming>) -> BoxFuture<'static, Response<Body>>,
     ) -> (BoxFuture<'static, Response<Body>>, Option<Arc<StrangerTurn>>) {
         // Counted before the request gets a task, because tasks can pile up faster than they run.
-        let cost = 1 + head_bytes / REQUEST_UNIT_BYTES;
-        let Some(turn) = self.limiter.requests.take_turn(self.address, cost, &self.standing) else {
+        let Some(turn) = self.limiter.requests.take_turn(self.address, &self.standing) else {
             return (Box::pin(std::future::ready(self.refuse())), None);
         };
         let turn = Arc::new(turn);
@@ -232,7 +237,7 @@ impl StrangerConnection {
         let own_turn = Arc::clone(&turn);
         let response = async move {
             let checked = async { self.note_status(status.await, &own_turn) };
-            let response = if has_small_body && !self.has_too_many_requests() {
+            let response = if has_small_body && head_bytes <= HEAD_BYTES_MAX && !self.has_too_many_requests() {
                 // The check may wait for a server, which a probe or a read from a cache must not.
                 tokio::select! {
                     biased;
@@ -244,6 +249,9 @@ impl StrangerConnection {
                 if self.has_too_many_requests() {
                     own_turn.release();
                     return self.refuse();
+                }
+                if self.is_limited() && head_bytes > HEAD_BYTES_MAX {
+                    return (StatusCode::FORBIDDEN, HEAD_TOO_LARGE).into_response();
                 }
                 reply.await
             };
@@ -286,28 +294,28 @@ impl StrangerConnection {
 }
 
 impl TurnTable {
-    /// Adds an entry. In a full table it replaces the oldest ones of the largest address, whose connections are closed,
-    /// unless that address is hardly larger and has not had its [`TURN`] yet.
-    fn take_turn(
-        self: &Arc<Self>,
-        address: IpAddr,
-        cost: usize,
-        standing: &Arc<ConnectionStanding>,
-    ) -> Option<StrangerTurn> {
+    /// Adds an entry, unless the table is full and none can be evicted. The connection of an evicted one is closed.
+    fn take_turn(self: &Arc<Self>, address: IpAddr, standing: &Arc<ConnectionStanding>) -> Option<StrangerTurn> {
         let holder = ShareHolder::anonymous(address);
         let mut turns = self.turns.lock();
-        while turns.total() + cost > self.capacity {
+        if turns.total() >= self.capacity {
             let (largest, held) = turns.holders().next()?;
-            let (oldest, (_, since)) = turns.entries_of(largest).next()?;
-            if held <= turns.held_by(holder) + cost && since.elapsed() < TURN {
-                return None;
-            }
-            let (evicted, _) = turns.remove(oldest)?;
+            let is_larger = held > turns.held_by(holder) + 1;
+            let is_evictable = |(other, since): &(Arc<ConnectionStanding>, Instant)| {
+                if largest == holder {
+                    // A burst of one client must not end its own requests while their token is being checked.
+                    since.elapsed() >= OWN_TURN && other.activity.is_idle()
+                } else {
+                    is_larger || since.elapsed() >= TURN
+                }
+            };
+            let (id, _) = turns.entries_of(largest).take(SEARCHED_CONNECTIONS_MAX).find(|(_, it)| is_evictable(it))?;
+            let (evicted, _) = turns.remove(id)?;
             metrics::counter!("tribune.http.strangers_refused").increment(1);
             report_excess(largest.network(), None, "closed a connection without a valid token to admit another");
             evicted.activity.request_close();
         }
-        let id = turns.insert(holder, cost, (Arc::clone(standing), Instant::now()));
+        let id = turns.insert(holder, 1, (Arc::clone(standing), Instant::now()));
         Some(StrangerTurn { table: Arc::clone(self), id })
     }
 

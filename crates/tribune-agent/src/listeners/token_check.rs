@@ -9,10 +9,10 @@ use futures::future::BoxFuture;
 use http::{HeaderMap, Uri};
 use tribune_api::QueryParameters;
 use tribune_api::request_token::find_token;
-use tribune_core::acl::{Access, DefaultPolicy, TokenSecret};
+use tribune_core::Authorizer;
+use tribune_core::acl::TokenSecret;
 use tribune_core::fair_share::ShareHolder;
 use tribune_core::takeover::ActiveRegistry;
-use tribune_core::{Authority, Authorizer};
 use tribune_net::{TokenCheck, TokenStatus};
 use tribune_takeover::TakeoverParticipant;
 
@@ -40,7 +40,7 @@ impl PortTokenCheck {
         }
         match authority {
             Some(authority) if has_own && !ShareHolder::new(client, &authority).is_anonymous() => TokenStatus::Valid,
-            Some(authority) if reads_anything(&authority) => TokenStatus::NotNeeded,
+            Some(authority) if authority.may_read_anything() => TokenStatus::NotNeeded,
             _ if self.is_open() => TokenStatus::NotNeeded,
             _ => TokenStatus::Missing,
         }
@@ -56,7 +56,7 @@ impl TokenCheck for PortTokenCheck {
             return true;
         }
         let lent = self.tokens.load().for_use(self.lent_token);
-        self.authorizer.cached(&lent).is_some_and(|authority| reads_anything(&authority))
+        self.authorizer.cached(&lent).is_some_and(|authority| authority.may_read_anything())
     }
 
     fn check(self: Arc<Self>, client: IpAddr, uri: &Uri, headers: &HeaderMap) -> BoxFuture<'static, TokenStatus> {
@@ -64,10 +64,4 @@ impl TokenCheck for PortTokenCheck {
         let own = find_token(&query, headers).map(TokenSecret::new);
         Box::pin(async move { self.status_of(client, own).await })
     }
-}
-
-fn reads_anything(authority: &Authority) -> bool {
-    let Authority::Token(token) = authority else { return false };
-    token.rights.default_policy() == DefaultPolicy::Allow
-        || token.rights.rules().any(|rule| rule.level.includes(Access::Read))
 }

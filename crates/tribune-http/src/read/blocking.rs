@@ -299,6 +299,7 @@ impl DatacenterContext {
     ) -> Result<CachedRendering, Error> {
         let until = Instant::now() + self.jitter.add_to(read_options.wait);
         let is_cache_hit = last.is_cache_hit;
+        let _kept = last.source.keep_for(&read_options.client)?;
         loop {
             let after = last.index.max(read_options.index);
             let WatchOutcome { state, authority } =

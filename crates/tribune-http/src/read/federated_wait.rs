@@ -134,8 +134,7 @@ where
     let until = Instant::now() + read.dc.jitter.add_to(read.options.wait);
     let mut first_hash = None;
     let mut is_over = false;
-    // The entry has no state, but the body on which the next delta is based.
-    let mut _last_entry;
+    let mut _kept;
     let mut waiting = None;
     loop {
         let generation = read.server.remote_catalogs().map_or(0, |remote| remote.generation());
@@ -157,7 +156,7 @@ where
 
         // A waiting query must not keep old states alive.
         drop(output);
-        _last_entry = entry;
+        _kept = entry.keep_for(&read.options.client)?;
         waiting.get_or_insert_with(|| read.dc.count_waiting());
         let wait = Box::pin(local.wait(read, &watch, generation, until));
         let (has_changed, renewed) = reauthorize_after(&*read.dc.authorizer, &caller, wait).await?;
@@ -181,8 +180,7 @@ where
     let known = read.options.index;
     let mut caller = read.options.authority.clone();
     let mut waiting = None;
-    // The entry has no state, but the body on which the next delta is based.
-    let mut _last_entry;
+    let mut _kept;
     loop {
         let generation = remote.generation();
         let (federated, index) = evaluate(caller.clone()).await?;
@@ -208,7 +206,7 @@ where
         if federated.age.is_some_and(|age| !read.accepts_stale(age + wait.wait)) {
             until = until.min(Instant::now() + EXPIRY_CHECK_INTERVAL);
         }
-        _last_entry = Arc::clone(&federated.shared.source);
+        _kept = federated.shared.source.keep_for(&read.options.client)?;
         drop(federated);
         watch.caller = caller.clone();
         let change = timeout_at(until, remote.wait_for_change(&watch, generation));

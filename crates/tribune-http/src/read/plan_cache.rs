@@ -90,7 +90,8 @@ impl PlanCache {
     pub(crate) fn take_from(&self, response: &mut Response, uri: &Uri, settings: EntrySettings) {
         let Some(route) = response.extensions_mut().remove::<RoutePlan>() else { return };
         let url = uri.path_and_query().map_or("", |url| url.as_str());
-        if url.len() <= URL_BYTES_MAX {
+        // The response cache keeps nothing for a caller that may read nothing, so its plan would be of no use.
+        if url.len() <= URL_BYTES_MAX && route.plan.authority().may_read_anything() {
             let slots = self.slots.get_or_init(|| (0..PLANS_MAX).map(|_| ArcSwapOption::empty()).collect());
             let slot = self.slot_of(url, route.plan.authority(), &settings);
             slots[slot].store(Some(Arc::new(CachedPlan { url: url.into(), settings, route })));

@@ -16,6 +16,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::{OnceCell, SetOnce};
 use tribune_api::ApiError;
 use tribune_core::client_network;
+use tribune_net::ClientConnection;
 use tribune_raft::lower_thread_priority;
 
 use crate::read::fair_queue::{FairQueue, QueuedWork};
@@ -46,6 +47,8 @@ struct RenderingPoolState {
 pub(crate) struct RenderingClient {
     address: IpAddr,
     pool: Arc<RenderingPool>,
+    /// Set for a request with parameters that has arrived on a connection of this node.
+    pub(crate) connection: Option<ClientConnection>,
 }
 
 /// A task that runs once for all of its holders. It is canceled when all of them have dropped it.
@@ -158,12 +161,12 @@ impl RenderingPoolInner {
 impl RenderingClient {
     /// Creates the client for an address.
     pub(crate) fn new(address: IpAddr, pool: Arc<RenderingPool>) -> Self {
-        Self { address: client_network(address), pool }
+        Self { address: client_network(address), pool, connection: None }
     }
 
     /// Returns the same client with another pool.
     pub(crate) fn with_pool(&self, pool: &Arc<RenderingPool>) -> Self {
-        Self { address: self.address, pool: Arc::clone(pool) }
+        Self { pool: Arc::clone(pool), ..self.clone() }
     }
 
     /// Creates a client with its own pool.

@@ -38,6 +38,9 @@ const ENTRY_IDLE_MAX: Duration = Duration::from_secs(60);
 /// Number of earlier indexes with the same JSON to remember. A client that polls again is at most a few indexes behind.
 const EARLIER_INDEXES_MAX: usize = 8;
 
+const TOO_MANY_LARGE_WATCHES: &str = "Your address has exceeded this server's per-client memory limit: run fewer \
+                                      blocking queries with large responses";
+
 /// Recent queries and their responses.
 pub(crate) struct ResponseCache {
     entries: Cache<ResponseKey, Arc<ResponseCacheEntry>, RandomState>,
@@ -67,6 +70,12 @@ pub(crate) struct ResponseCacheEntry {
     pub(crate) content_index: LastContentIndex,
     /// Whether the callers of this entry use a shared rendering instead.
     pub(crate) sharing: LastSharingDecision,
+}
+
+/// An entry that a blocking query holds. It has no state.
+pub(crate) struct KeptEntry {
+    _entry: Arc<ResponseCacheEntry>,
+    _charged: Option<Bytes>,
 }
 
 /// A response that has been or is being rendered.
@@ -120,7 +129,7 @@ pub(crate) enum ResponseLookup {
 impl ResponseCache {
     pub(crate) fn new(bytes_max: u64) -> Self {
         let weight = |key: &ResponseKey, entry: &Arc<ResponseCacheEntry>| {
-            u32::try_from(ENTRY_OVERHEAD_BYTES + 3 * key.query.len() + entry.size_bytes()).unwrap_or(u32::MAX)
+            u32::try_from(ENTRY_OVERHEAD_BYTES + 4 * key.query.len() + entry.size_bytes()).unwrap_or(u32::MAX)
         };
         Self {
             entries: Cache::builder()
@@ -136,6 +145,10 @@ impl ResponseCache {
     pub(crate) async fn entry(&self, key: ResponseKey) -> Arc<ResponseCacheEntry> {
         if let Some(entry) = self.entries.get(&key).await {
             return entry;
+        }
+        // Anyone can make up names, and their empty responses would fill the cache.
+        if !key.authority.may_read_anything() {
+            return self.live.get_or_create(key);
         }
         Box::pin(self.entries.get_with(key.clone(), async { self.live.get_or_create(key) })).await
     }
@@ -200,7 +213,9 @@ impl ResponseCache {
 
     /// Updates an entry's weight and marks it as used, because it gets no lookups while all its clients are waiting.
     async fn refresh_weight(&self, entry: &Arc<ResponseCacheEntry>) {
-        self.entries.insert(entry.key.clone(), Arc::clone(entry)).await;
+        if entry.key.authority.may_read_anything() {
+            self.entries.insert(entry.key.clone(), Arc::clone(entry)).await;
+        }
     }
 }
 
@@ -220,6 +235,24 @@ impl ResponseCacheEntry {
             content_index: LastContentIndex::default(),
             sharing: LastSharingDecision::default(),
         }
+    }
+
+    /// Keeps the entry while a blocking query waits, because the next response is compared with its body and sent as a
+    /// delta of it. The cache's limit does not cover an entry that it has evicted, so the client is charged.
+    ///
+    /// # Errors
+    ///
+    /// Fails with 429 if the client's memory budget is exhausted.
+    pub(crate) fn keep_for(self: &Arc<Self>, client: &RenderingClient) -> Result<KeptEntry, ApiError> {
+        let mut charged = None;
+        if let (Some(connection), Some(json)) = (&client.connection, self.last_json.load_full()) {
+            let Some(body) = connection.try_keep_response(&json.plain) else {
+                metrics::counter!("tribune.http.memory_refused").increment(1);
+                return Err(ApiError::new(429, TOO_MANY_LARGE_WATCHES));
+            };
+            charged = Some(body);
+        }
+        Ok(KeptEntry { _entry: Arc::clone(self), _charged: charged })
     }
 
     /// Returns the entry's query and authority.

@@ -86,8 +86,7 @@ where
     let mut waiting = None;
     // The body and the signal that the client has, once the copy has reached its index.
     let mut seen: Option<(Arc<RenderedJson>, u64)> = None;
-    // The entry has no state, but the body on which the next delta is based.
-    let mut _last_entry;
+    let mut _kept;
     loop {
         let generation = remote.generation();
         let evaluated = Box::pin(evaluate(watch.caller.clone())).await?;
@@ -134,7 +133,7 @@ where
             // The mirror does not know the request's limit.
             until = until.min(Instant::now() + (max_stale - position.age).min(wait));
         }
-        _last_entry = Arc::clone(&federated.shared.source);
+        _kept = federated.shared.source.keep_for(&read.options.client)?;
         drop(federated);
         waiting.get_or_insert_with(|| read.dc.count_waiting());
         let change = timeout_at(until, remote.wait_for_change(&watch, generation));

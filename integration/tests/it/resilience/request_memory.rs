@@ -245,7 +245,8 @@ fn strangers_hold_little_memory_whatever_they_send_to_any_route() {
 
         // The sweep mixes cheap requests with expensive ones, so each kind also gets all of the strangers' turns.
         let mut attacks = attacker.waiting_reads("/v1/health/service/web");
-        attacks.dedup_by(|a, b| matches!((a, b), (Attack::Whole(a), Attack::Whole(b)) if a.target == b.target));
+        // Hundreds of regular expressions would take minutes to compile, and the other test shows that none is kept.
+        attacks.retain(|attack| matches!(attack, Attack::Whole(request) if !request.target.contains("matches")));
         attacks.extend(writes_and_unfinished("/v1/catalog/register", "1", 60_000));
         attacks.push(Attack::Whole(Request::new("GET", &format!("/v1/kv/{}?index=1", "x".repeat(60_000)))));
         for attack in attacks.chunks(1) {
@@ -277,11 +278,11 @@ fn a_request_holds_a_small_multiple_of_its_bytes() {
             let index = attacker.index_of(&path);
             let mut attacks = attacker.waiting_reads(&path);
             attacks.extend(writes_and_unfinished(&path, &index, 500_000));
-            // A client agent parses the parameters of its own routes only.
-            if target.name == server.name || path.starts_with("/v1/agent/") {
-                attacks.extend(reads_with_parameters(&path, &index, &names));
-            }
             for version in VERSIONS {
+                // Parameters are parsed in the same way for both versions, and by a client agent only for its own routes.
+                if version == HttpVersion::Http2 && (target.name == server.name || path.starts_with("/v1/agent/")) {
+                    attacks.extend(reads_with_parameters(&path, &index, &names));
+                }
                 attacker.reset_peak();
                 let bytes = attacker.send(&attacks, version, 1);
                 attacker.wait_until_processed();
@@ -296,4 +297,60 @@ fn a_request_holds_a_small_multiple_of_its_bytes() {
         }
     }
     report_measurement("the most expensive route", largest.1, "48 MiB and 8 times the bytes");
+}
+
+#[test]
+#[ignore = "slow; run .ci/resilience"]
+fn the_requests_of_a_stranger_leave_nothing_behind() {
+    let server = Machine::new("server-1").initialized();
+    let mut attacker = Attacker::new(&server, "");
+    // Slow pages delay the thread that renders them, and the logins that queue up behind them are canceled at once.
+    let slow_page = [Attack::Whole(Request::new("GET", &format!("/ui/dc1/services/{}", "x".repeat(7000))))];
+    let login = Request::new("POST", "/ui/login").body(vec![b'x'; 110_000]);
+    for number in 0..6000 {
+        if number % 4 == 0 {
+            attacker.send(&slow_page, HttpVersion::Http1, 200);
+            attacker.held.drain(..attacker.held.len().saturating_sub(200));
+        }
+        let from = Ipv4Addr::new(127, 251, 0, (number % 200) as u8);
+        let mut connection = RawConnection::open(from, server.http(), HttpVersion::Http2).unwrap();
+        connection.send(&login);
+        // A connection that is closed before the agent has accepted it costs nothing.
+        attacker.get("/v1/status/leader");
+    }
+    assert!(attacker.growth_mib() <= STRANGERS_MIB_MAX / 2, "{} MiB for canceled pages", attacker.growth_mib());
+
+    attacker.held.clear();
+    attacker.wait_until_processed();
+    attacker.reset_peak();
+    for number in 0..4000 {
+        attacker.get(&format!("/v1/health/service/{number}{}", "x".repeat(7000)));
+    }
+    assert!(attacker.growth_mib() <= WORKING_MIB_MAX, "{} MiB for made-up names", attacker.growth_mib());
+}
+
+#[test]
+#[ignore = "slow; run .ci/resilience"]
+fn the_responses_that_waiting_queries_keep_count_toward_the_budget() {
+    let server = Machine::new("server-1").initialized();
+    let prefix = "x".repeat(1000);
+    let value = serde_json::json!("v".repeat(500_000));
+    step("write a value", || server.operator().ok("PUT", &format!("/v1/kv/{prefix}"), &value));
+    let mut attacker = Attacker::new(&server, &server.management_token());
+    let index = attacker.index_of("/v1/kv/x?recurse");
+    // Each prefix has its own response of 670 kB, so together they are twice the budget.
+    for length in 1..prefix.len() {
+        let target = format!("/v1/kv/{}?recurse&index={index}&wait=10m", &prefix[..length]);
+        attacker.send(&[Attack::Whole(Request::new("GET", &target))], HttpVersion::Http1, 1);
+        attacker.wait_until_processed();
+        let last = attacker.held.back_mut().unwrap();
+        if last.poll_responses().0 > 0 {
+            return assert!(
+                length > 400 && last.received_text().contains(" 429 "),
+                "{length}: {}",
+                last.received_text()
+            );
+        }
+    }
+    panic!("all queries wait, and hold {} MiB", attacker.growth_mib());
 }

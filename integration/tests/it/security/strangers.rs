@@ -11,7 +11,7 @@ use tribune_integration::{HttpVersion, RawConnection, Request};
 
 use crate::enrollment::machine::Machine;
 use crate::wan_acceptance::agent::{READ_ALL, contains, index_of};
-use crate::wan_acceptance::step::{step, wait};
+use crate::wan_acceptance::step::{hold, step, wait};
 
 /// The documented number of open requests.
 const STRANGER_REQUESTS_MAX: usize = 32;
@@ -139,6 +139,41 @@ fn a_large_body_needs_a_token_and_gets_a_response_without_one() {
         });
         step("delete the key", || server.operator().ok("DELETE", "/v1/kv/large", &json!(null)));
     }
+}
+
+#[test]
+fn a_long_url_needs_a_token() {
+    let server = Machine::new("server-1").initialized();
+    let request = Request::new("GET", &format!("/v1/health/service/{}", "x".repeat(9000)));
+    for (token, expected) in [(String::new(), "need a valid token"), (server.management_token(), "200 OK")] {
+        let mut connection =
+            RawConnection::open(Ipv4Addr::new(127, 250, 0, 1), server.http(), HttpVersion::Http1).unwrap();
+        connection.send(&request.clone().header("X-Consul-Token", &token));
+        wait("the response arrives", || {
+            connection.poll_responses();
+            contains(&connection.received_text(), &[expected])
+        });
+    }
+}
+
+#[test]
+#[ignore = "slow; run .ci/run"]
+fn a_client_may_open_all_its_connections_before_it_sends_its_token() {
+    allow_many_files();
+    let server = Machine::new("server-1").initialized();
+    let open = |_| RawConnection::open(Ipv4Addr::new(127, 250, 0, 1), server.http(), HttpVersion::Http1).unwrap();
+    let mut connections: Vec<_> = (0..700).map(open).collect();
+    hold("no connection is closed", 2, || {
+        ensure!(!connections.iter_mut().any(|connection| connection.poll_responses().1), "one was closed");
+        Ok(())
+    });
+    let request = Request::new("GET", "/v1/status/leader").header("X-Consul-Token", &server.management_token());
+    connections.iter_mut().for_each(|connection| connection.send(&request));
+    wait("all are served", || {
+        let served: usize = connections.iter_mut().map(|connection| connection.poll_responses().0).sum();
+        ensure!(served == 700, "{served} were served");
+        Ok(())
+    });
 }
 
 #[test]
