@@ -46,8 +46,8 @@ pub(crate) fn check_expansion(body: &[u8]) -> Result<(), DecodeError> {
             _ => {}
         }
         if parsed_bytes > bytes_max {
-            let text = "Request contains too many objects, lists and values: split it into several requests";
-            return Err(DecodeError::from_reason(DecodeReason::Invalid(text.to_owned())));
+            let text = "too many objects, lists and values: split them into several requests";
+            return Err(DecodeError::from_reason(DecodeReason::Malformed(text.to_owned())));
         }
     }
     Ok(())

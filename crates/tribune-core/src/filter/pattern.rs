@@ -84,7 +84,7 @@ mod tests {
     #[test]
     fn groups_take_no_memory_for_matching() {
         let regex = RegexBudget::default().compile(&"(a?)".repeat(4000)).unwrap();
-        assert_eq!(regex.captures_len(), 1);
+        assert_eq!(regex.group_info().all_group_len(), 1);
     }
 
     #[test]

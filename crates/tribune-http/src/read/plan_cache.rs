@@ -27,6 +27,7 @@ use crate::forwarded_call::VIA;
 use crate::middleware::authorize::authorize_cached;
 use crate::middleware::metrics::RouteMetrics;
 use crate::read::plan::ReadPlan;
+use crate::read::response_cache::is_worth_caching;
 use crate::service_context::ServiceContext;
 
 /// Number of cache slots. A hash of the request selects the slot, so a new plan evicts at most one other.
@@ -90,8 +91,7 @@ impl PlanCache {
     pub(crate) fn take_from(&self, response: &mut Response, uri: &Uri, settings: EntrySettings) {
         let Some(route) = response.extensions_mut().remove::<RoutePlan>() else { return };
         let url = uri.path_and_query().map_or("", |url| url.as_str());
-        // The response cache keeps nothing for a caller that may read nothing, so its plan would be of no use.
-        if url.len() <= URL_BYTES_MAX && route.plan.authority().may_read_anything() {
+        if url.len() <= URL_BYTES_MAX && is_worth_caching(route.plan.authority()) {
             let slots = self.slots.get_or_init(|| (0..PLANS_MAX).map(|_| ArcSwapOption::empty()).collect());
             let slot = self.slot_of(url, route.plan.authority(), &settings);
             slots[slot].store(Some(Arc::new(CachedPlan { url: url.into(), settings, route })));

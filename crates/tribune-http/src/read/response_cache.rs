@@ -146,8 +146,7 @@ impl ResponseCache {
         if let Some(entry) = self.entries.get(&key).await {
             return entry;
         }
-        // Anyone can make up names, and their empty responses would fill the cache.
-        if !key.authority.may_read_anything() {
+        if !is_worth_caching(&key.authority) {
             return self.live.get_or_create(key);
         }
         Box::pin(self.entries.get_with(key.clone(), async { self.live.get_or_create(key) })).await
@@ -213,7 +212,7 @@ impl ResponseCache {
 
     /// Updates an entry's weight and marks it as used, because it gets no lookups while all its clients are waiting.
     async fn refresh_weight(&self, entry: &Arc<ResponseCacheEntry>) {
-        if entry.key.authority.may_read_anything() {
+        if is_worth_caching(&entry.key.authority) {
             self.entries.insert(entry.key.clone(), Arc::clone(entry)).await;
         }
     }
@@ -384,6 +383,12 @@ impl RenderedResponse {
     fn equals_rendering(&self, rendering: &Rendering) -> bool {
         rendering.rendered.get().is_some_and(|rendered| rendered.json.same_as(&self.json))
     }
+}
+
+/// Returns whether the responses of a caller are retained. Anyone without a token could otherwise fill the cache with
+/// empty responses for made-up names. A token that may read nothing here may still read another datacenter.
+pub(crate) fn is_worth_caching(caller: &Authority) -> bool {
+    caller.secret().is_some() || caller.may_read_anything()
 }
 
 fn hash_bytes(bytes: &[u8]) -> u64 {

@@ -223,7 +223,7 @@ fn start_sites() -> [Machine; 3] {
 
 #[test]
 #[ignore = "slow; run .ci/resilience"]
-fn strangers_hold_little_memory_whatever_they_send_to_any_route() {
+fn unauthenticated_requests_to_any_route_hold_little_memory() {
     let [server, client, _other] = start_sites();
     for target in [&server, &client] {
         let mut attacker = Attacker::new(target, "");
@@ -301,7 +301,7 @@ fn a_request_holds_a_small_multiple_of_its_bytes() {
 
 #[test]
 #[ignore = "slow; run .ci/resilience"]
-fn the_requests_of_a_stranger_leave_nothing_behind() {
+fn unauthenticated_requests_leave_no_memory_behind() {
     let server = Machine::new("server-1").initialized();
     let mut attacker = Attacker::new(&server, "");
     // Slow pages delay the thread that renders them, and the logins that queue up behind them are canceled at once.

@@ -73,7 +73,7 @@ fn allow_many_files() {
 
 #[test]
 #[ignore = "slow; run .ci/run"]
-fn a_stranger_gets_few_requests_while_tokens_and_allowed_readers_keep_their_watchers() {
+fn only_unauthenticated_addresses_are_limited_to_few_requests() {
     allow_many_files();
     let server = Machine::new("server-1").initialized();
     let client = Machine::new("web1").joined(&server.invite("-client"));
@@ -177,7 +177,7 @@ fn a_client_may_open_all_its_connections_before_it_sends_its_token() {
 }
 
 #[test]
-fn a_crowd_of_strangers_displaces_no_client_with_a_token() {
+fn unauthenticated_connections_displace_no_client_with_a_token() {
     allow_many_files();
     let server = Machine::new("server-1").initialized();
     let token = server.management_token();
