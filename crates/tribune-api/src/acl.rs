@@ -29,9 +29,9 @@ use crate::decode::{DecodeError, ObjectDecoder, parse_body};
 use crate::error::ApiError;
 
 pub use admission::AdmissionBody;
-pub use auth_method::{AuthMethodBody, AuthMethodJson};
+pub use auth_method::AuthMethodBody;
 pub use authorize::{AuthorizationRequest, AuthorizedJson, decode_authorizations};
-pub use binding_rule::{BindingRuleBody, BindingRuleJson};
+pub use binding_rule::BindingRuleBody;
 pub use bootstrap::{BootstrapJson, BootstrapRequest, bootstrap_token, management_token};
 pub use builtin::{anonymous_token, builtin_policies};
 pub use entries::{
@@ -39,8 +39,7 @@ pub use entries::{
     ExpandedTokenEntry, GrantsEntry, NodeIdentityBody, PolicyEntry, PolicyTemplateBody, RoleEntry, ServiceIdentityBody,
     TemplatedPolicyEntry, TemplatedPolicyVariables, TokenEntry,
 };
-pub use explain::{ExplainRequest, ExplanationJson, RightsChangeJson};
-pub use grants::AclLinkJson;
+pub use explain::{ExplainRequest, RightsChangeJson};
 pub use jwt::{InvalidClaims, JwtConfig};
 pub use login::LoginBody;
 pub use method_config::{AuthMethodConfig, KUBERNETES_METHOD};
@@ -48,7 +47,7 @@ pub use policy::{PolicyBody, PolicyJson, PolicyListEntryJson, refuse_policy_dele
 pub use refusals::{RefusalBody, RefusalsBody};
 pub use role::{RoleBody, RoleJson};
 pub use rules::{InvalidRules, lint_rules, parse_rules};
-pub use template::{TemplateJson, preview_template};
+pub use template::preview_template;
 pub use token::{ExpandedTokenJson, NewTokenIds, TokenBody, TokenFilter, TokenJson, refuse_token_delete};
 
 /// Replaces a secret in responses to callers that may not write tokens.

@@ -1,17 +1,17 @@
 //! Bodies of `/v1/query/…`: prepared query definitions and execution results.
 
 mod decode;
-mod listed;
 
-use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize, Serializer};
 use serde_json::value::RawValue;
-use tribune_core::Versioned;
 use tribune_core::prepared_query::PreparedQueryDefinition;
+use tribune_core::{SmallMap, Versioned};
 
 pub use decode::decode_prepared_query;
-pub use listed::{ListedQuery, ListedQueryFailover, ListedQueryService, ListedQueryTarget, ListedQueryTemplate};
 
-use crate::render::NullablePairsJson;
+use crate::decode::or_default;
 
 /// The only template type.
 const NAME_PREFIX_MATCH: &str = "name_prefix_match";
@@ -19,61 +19,99 @@ const NAME_PREFIX_MATCH: &str = "name_prefix_match";
 /// Replaces a redacted token.
 pub const REDACTED: &str = "<hidden>";
 
-/// JSON representation of a prepared query.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct PreparedQueryJson<'a> {
+/// A prepared query.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PreparedQueryJson {
+    /// The query's ID.
     #[serde(rename = "ID")]
-    id: &'a str,
-    name: &'a str,
-    session: &'a str,
-    token: &'a str,
-    template: QueryTemplateJson<'a>,
-    service: ServiceQueryJson<'a>,
+    pub id: String,
+    /// The query's name, or the prefix of the names that a template matches. May be empty.
+    pub name: String,
+    /// The session whose end deletes the query, or empty.
+    pub session: String,
+    /// The token with which the query runs, [`REDACTED`], or empty.
+    pub token: String,
+    /// The template options.
+    pub template: QueryTemplateJson,
+    /// The instances that the query selects.
+    pub service: ServiceQueryJson,
+    /// The DNS options.
     #[serde(rename = "DNS")]
-    dns: QueryDnsOptions,
-    create_index: u64,
-    modify_index: u64,
+    pub dns: QueryDnsOptions,
+    /// Raft index of creation.
+    pub create_index: u64,
+    /// Raft index of the last change.
+    pub modify_index: u64,
 }
 
-#[derive(Debug, Default, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct QueryTemplateJson<'a> {
-    r#type: &'a str,
-    regexp: &'a str,
-    remove_empty_tags: bool,
+/// The template options of a prepared query.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct QueryTemplateJson {
+    /// `name_prefix_match`, or empty if the query is not a template.
+    #[serde(rename = "Type")]
+    pub kind: String,
+    /// The expression whose groups the template can use, or empty.
+    pub regexp: String,
+    /// Whether tags that render as empty are dropped.
+    pub remove_empty_tags: bool,
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ServiceQueryJson<'a> {
-    service: &'a str,
-    sameness_group: &'a str,
-    failover: QueryFailoverJson<'a>,
-    only_passing: bool,
-    #[serde(rename = "IgnoreCheckIDs")]
-    ignore_check_ids: Option<&'a [String]>,
-    near: &'a str,
-    tags: Option<&'a [String]>,
-    node_meta: NullablePairsJson<'a>,
-    service_meta: NullablePairsJson<'a>,
-    connect: bool,
-    peer: &'a str,
+/// The instances that a prepared query selects.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ServiceQueryJson {
+    /// The service name.
+    pub service: String,
+    /// The sameness group that determines the failover order, or empty.
+    pub sameness_group: String,
+    /// The datacenters to try if there is no healthy local instance.
+    pub failover: QueryFailoverJson,
+    /// Whether instances with a warning are excluded.
+    pub only_passing: bool,
+    /// The checks that do not count toward an instance's health.
+    #[serde(rename = "IgnoreCheckIDs", serialize_with = "null_if_empty", deserialize_with = "or_default")]
+    pub ignore_check_ids: Vec<String>,
+    /// The node by whose distance the instances are sorted, or empty.
+    pub near: String,
+    /// The tags that an instance must have, or must not have if they start with `!`.
+    #[serde(serialize_with = "null_if_empty", deserialize_with = "or_default")]
+    pub tags: Vec<String>,
+    /// The metadata that an instance's node must have.
+    #[serde(serialize_with = "null_if_empty", deserialize_with = "or_default")]
+    pub node_meta: BTreeMap<String, String>,
+    /// The metadata that an instance must have.
+    #[serde(serialize_with = "null_if_empty", deserialize_with = "or_default")]
+    pub service_meta: BTreeMap<String, String>,
+    /// Whether the query selects the service's endpoints in a mesh.
+    pub connect: bool,
+    /// The datacenter that is tried in place of the local one, or empty.
+    pub peer: String,
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct QueryFailoverJson<'a> {
-    nearest_n: u64,
-    datacenters: Option<&'a [String]>,
-    targets: Option<Vec<FailoverTargetJson<'a>>>,
+/// The failover policy of a prepared query.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct QueryFailoverJson {
+    /// Number of nearest datacenters to try first.
+    pub nearest_n: usize,
+    /// The datacenters to try next, in order.
+    #[serde(serialize_with = "null_if_empty", deserialize_with = "or_default")]
+    pub datacenters: Vec<String>,
+    /// An alternative to the other two fields: the targets to try, in order.
+    #[serde(serialize_with = "null_if_empty", deserialize_with = "or_default")]
+    pub targets: Vec<FailoverTargetJson>,
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct FailoverTargetJson<'a> {
-    peer: &'a str,
-    datacenter: &'a str,
+/// A failover target. One of the fields is set.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct FailoverTargetJson {
+    /// The name of a peer.
+    pub peer: String,
+    /// The name of a datacenter.
+    pub datacenter: String,
 }
 
 /// DNS options of a query.
@@ -125,62 +163,68 @@ pub struct QueryMeta {
 /// The query that a name resolves to, with its template rendered.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct QueryExplainResponse<'a> {
+pub struct QueryExplainResponse {
     /// The rendered query.
-    pub query: PreparedQueryJson<'a>,
+    pub query: PreparedQueryJson,
     /// Response metadata.
     #[serde(flatten)]
     pub meta: QueryMeta,
 }
 
-impl<'a> PreparedQueryJson<'a> {
+impl PreparedQueryJson {
     /// Represents a stored query. Its token is shown only to callers with unrestricted access.
-    pub fn from_stored(stored: &'a Versioned<PreparedQueryDefinition>, shows_token: bool) -> Self {
+    pub fn from_stored(stored: &Versioned<PreparedQueryDefinition>, shows_token: bool) -> Self {
         let shown = Self::from(&stored.value);
-        let token = if shown.token.is_empty() || shows_token { shown.token } else { REDACTED };
+        let token = if shown.token.is_empty() || shows_token { shown.token } else { REDACTED.to_owned() };
         Self { token, create_index: stored.created.0, modify_index: stored.modified.0, ..shown }
     }
 }
 
-impl<'a> From<&'a PreparedQueryDefinition> for PreparedQueryJson<'a> {
-    /// Includes every field, even the token, for sending to another server.
-    fn from(query: &'a PreparedQueryDefinition) -> Self {
+impl From<&PreparedQueryDefinition> for PreparedQueryJson {
+    /// Includes every field, even the token.
+    fn from(query: &PreparedQueryDefinition) -> Self {
         let template = QueryTemplateJson {
-            r#type: if query.template.is_some() { NAME_PREFIX_MATCH } else { "" },
-            regexp: &query.template_settings().regexp,
+            kind: if query.template.is_some() { NAME_PREFIX_MATCH } else { "" }.to_owned(),
+            regexp: query.template_settings().regexp.clone(),
             remove_empty_tags: query.template_settings().remove_empty_tags,
         };
 
-        let service = &query.service;
-        let list = |list: &'a [String]| (!list.is_empty()).then_some(list);
-        let targets =
-            service.targets.iter().map(|it| FailoverTargetJson { peer: &it.peer, datacenter: &it.datacenter });
+        let service = query.service.clone();
+        let targets = service.targets.into_iter();
+        let to_map = |pairs: &SmallMap| pairs.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect();
         Self {
-            id: &query.id,
-            name: &query.name,
-            session: &query.session,
-            token: &query.token,
+            id: query.id.to_string(),
+            name: query.name.to_string(),
+            session: query.session.to_string(),
+            token: query.token.to_string(),
             template,
             service: ServiceQueryJson {
-                service: &service.service,
-                sameness_group: &service.sameness_group,
+                service: service.service,
+                sameness_group: service.sameness_group,
                 failover: QueryFailoverJson {
-                    nearest_n: service.nearest_n,
-                    datacenters: list(&service.datacenters),
-                    targets: (!service.targets.is_empty()).then(|| targets.collect()),
+                    nearest_n: usize::try_from(service.nearest_n).unwrap_or(usize::MAX),
+                    datacenters: service.datacenters,
+                    targets: targets
+                        .map(|it| FailoverTargetJson { peer: it.peer, datacenter: it.datacenter })
+                        .collect(),
                 },
                 only_passing: service.only_passing,
-                ignore_check_ids: list(&service.ignore_check_ids),
-                near: &service.near,
-                tags: list(&service.tags),
-                node_meta: NullablePairsJson(&service.node_meta),
-                service_meta: NullablePairsJson(&service.service_meta),
+                ignore_check_ids: service.ignore_check_ids,
+                near: service.near,
+                tags: service.tags,
+                node_meta: to_map(&service.node_meta),
+                service_meta: to_map(&service.service_meta),
                 connect: service.connect,
-                peer: &service.peer,
+                peer: service.peer,
             },
             dns: QueryDnsOptions { ttl: query.dns_ttl.to_string() },
             create_index: 0,
             modify_index: 0,
         }
     }
+}
+
+/// Writes an empty list or map as `null`, as Go writes one that was never set.
+fn null_if_empty<T: Serialize + Default + PartialEq, S: Serializer>(value: &T, out: S) -> Result<S::Ok, S::Error> {
+    if *value == T::default() { out.serialize_none() } else { value.serialize(out) }
 }

@@ -1,7 +1,7 @@
 //! Prepared query definitions: `/v1/query`.
 
 pub use tribune_api::prepared_query::{
-    ListedQuery, ListedQueryFailover, ListedQueryService, ListedQueryTarget, ListedQueryTemplate,
+    FailoverTargetJson, PreparedQueryJson, QueryFailoverJson, QueryTemplateJson, ServiceQueryJson,
 };
 
 use crate::api_query::ApiQuery;
@@ -9,6 +9,6 @@ use crate::request::ApiRequest;
 
 /// Lists the prepared queries that the token may read. Those without a name require `acl:write`.
 /// [`ApiQuery::raw`] yields all of their fields.
-pub fn list() -> ApiQuery<Vec<ListedQuery>> {
+pub fn list() -> ApiQuery<Vec<PreparedQueryJson>> {
     ApiQuery::new(ApiRequest::get(&["query"]))
 }

@@ -2,7 +2,7 @@
 
 use axum::response::Response;
 use maud::{Markup, html};
-use tribune_api::prepared_query::{ListedQuery, ListedQueryFailover, ListedQueryService};
+use tribune_api::prepared_query::{PreparedQueryJson, QueryFailoverJson, ServiceQueryJson};
 
 use crate::api::{ApiFailure, ApiTarget, FOLLOW_WAIT};
 use crate::components::{Pages, counted, tag_list};
@@ -20,7 +20,7 @@ pub(crate) async fn show(request: PageRequest) -> Response {
 async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let response = request
         .api
-        .follow::<Vec<ListedQuery>>(ApiTarget::new("/v1/query"), request.known.as_deref(), FOLLOW_WAIT)
+        .follow::<Vec<PreparedQueryJson>>(ApiTarget::new("/v1/query"), request.known.as_deref(), FOLLOW_WAIT)
         .await?;
     let mut queries = response.value;
     queries.sort_by(|a, b| a.name.cmp(&b.name));
@@ -41,7 +41,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     Ok(Content::new(Tab::Queries, "Prepared queries", body).following(response.index, response.age))
 }
 
-fn line(request: &PageRequest, query: &ListedQuery) -> Markup {
+fn line(request: &PageRequest, query: &PreparedQueryJson) -> Markup {
     let selection = &query.service;
     let is_template = !query.template.kind.is_empty();
     let name = if query.name.is_empty() && !is_template { &query.id } else { &query.name };
@@ -55,8 +55,8 @@ fn line(request: &PageRequest, query: &ListedQuery) -> Markup {
     }
 }
 
-fn failover_text(selection: &ListedQueryService) -> String {
-    let ListedQueryFailover { nearest_n, datacenters, targets } = &selection.failover;
+fn failover_text(selection: &ServiceQueryJson) -> String {
+    let QueryFailoverJson { nearest_n, datacenters, targets } = &selection.failover;
     let group = (!selection.sameness_group.is_empty()).then(|| format!("sameness group {}", selection.sameness_group));
     let nearest = (*nearest_n > 0).then(|| format!("the nearest {}", counted(*nearest_n, "datacenter", "datacenters")));
     let targets = targets.iter().map(|target| format!("{}{}", target.peer, target.datacenter));

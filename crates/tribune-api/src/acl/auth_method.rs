@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use serde::Serialize;
 use serde_json::Value;
 use tribune_core::Versioned;
 use tribune_core::acl::{AclObject, AuthMethod, TokenLocality};
 
 use super::method_config::{AuthMethodConfig, redacted_config, restore_redacted};
-use super::{NAME_CHARS, decode_acl_body};
+use super::{AuthMethodEntry, NAME_CHARS, decode_acl_body};
 use crate::decode::ObjectDecoder;
 use crate::duration::GoDuration;
 use crate::error::ApiError;
@@ -29,26 +28,6 @@ pub struct AuthMethodBody {
     token_ttl: Option<Duration>,
     token_locality: String,
     config: Value,
-}
-
-/// JSON representation of an auth method.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct AuthMethodJson<'a> {
-    #[serde(rename = "MaxTokenTTL", skip_serializing_if = "String::is_empty")]
-    token_ttl: String,
-    name: &'a str,
-    r#type: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    display_name: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    description: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    token_locality: Option<&'static str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    config: Option<Value>,
-    create_index: u64,
-    modify_index: u64,
 }
 
 impl AuthMethodBody {
@@ -132,26 +111,21 @@ fn invalid(reason: &str) -> ApiError {
     ApiError::server_error(format!("Invalid Auth Method: {reason}"))
 }
 
-impl<'a> AuthMethodJson<'a> {
+impl AuthMethodEntry {
     /// Returns `None` if the object is not an auth method. Lists omit the configuration.
-    pub fn from_stored(stored: &'a Versioned<AclObject>, with_config: bool) -> Option<Self> {
+    pub fn from_stored(stored: &Versioned<AclObject>, with_config: bool) -> Option<Self> {
         let AclObject::AuthMethod(method) = &stored.value else { return None };
         Some(Self {
-            token_ttl: GoDuration::text_of(Some(method.token_ttl).filter(|ttl| !ttl.is_zero())).into(),
-            name: &method.name,
-            r#type: &method.kind,
-            display_name: &method.display_name,
-            description: &method.description,
-            token_locality: method.token_locality.map(TokenLocality::as_str),
-            config: with_config.then(|| redacted_config(method)),
+            max_token_ttl: (!method.token_ttl.is_zero()).then(|| GoDuration::from(method.token_ttl).to_string()),
+            name: method.name.to_string(),
+            method_type: method.kind.to_string(),
+            display_name: method.display_name.clone(),
+            description: method.description.clone(),
+            token_locality: method.token_locality.map_or("", TokenLocality::as_str).to_owned(),
+            config: with_config.then(|| serde_json::from_value(redacted_config(method)).unwrap_or_default()),
             create_index: stored.created.0,
             modify_index: stored.modified.0,
         })
-    }
-
-    /// Returns the name, which is the sort key of lists.
-    pub fn name(&self) -> &'a str {
-        self.name
     }
 }
 
@@ -179,7 +153,7 @@ mod tests {
         let method = method(text, None).unwrap();
         let stored = Versioned { value: AclObject::AuthMethod(method), created: Index(3), modified: Index(4) };
         let render = |with_config| {
-            let shown = AuthMethodJson::from_stored(&stored, with_config).unwrap();
+            let shown = AuthMethodEntry::from_stored(&stored, with_config).unwrap();
             String::from_utf8(json::to_vec(&shown, Layout::Compact).unwrap()).unwrap()
         };
         let indexes = r#","CreateIndex":3,"ModifyIndex":4}"#;

@@ -1,12 +1,11 @@
 //! Request and response bodies for binding rules, and their validation.
 
-use serde::Serialize;
 use tribune_core::Versioned;
 use tribune_core::acl::{AclId, AclObject, BindName, BindType, BindingRule, PolicyTemplate};
 use tribune_core::state::AclTable;
 
-use super::decode_acl_body;
 use super::method_config::AuthMethodConfig;
+use super::{BindingRuleEntry, TemplatedPolicyVariables, decode_acl_body};
 use crate::decode::ObjectDecoder;
 use crate::error::ApiError;
 
@@ -20,29 +19,6 @@ pub struct BindingRuleBody {
     bind_type: String,
     bind_name: String,
     template_variable: String,
-}
-
-/// JSON representation of a binding rule.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct BindingRuleJson<'a> {
-    #[serde(rename = "ID")]
-    id: &'a str,
-    description: &'a str,
-    auth_method: &'a str,
-    selector: &'a str,
-    bind_type: &'static str,
-    bind_name: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    bind_vars: Option<BindVarsJson<'a>>,
-    create_index: u64,
-    modify_index: u64,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct BindVarsJson<'a> {
-    name: &'a str,
 }
 
 impl BindingRuleBody {
@@ -142,26 +118,22 @@ fn invalid(reason: &str) -> ApiError {
     ApiError::server_error(format!("Invalid Binding Rule: {reason}"))
 }
 
-impl<'a> BindingRuleJson<'a> {
+impl BindingRuleEntry {
     /// Returns `None` if the object is not a binding rule.
-    pub fn from_stored(stored: &'a Versioned<AclObject>) -> Option<Self> {
+    pub fn from_stored(stored: &Versioned<AclObject>) -> Option<Self> {
         let AclObject::BindingRule(rule) = &stored.value else { return None };
+        let name = rule.template_variable.clone();
         Some(Self {
-            id: rule.id.as_str(),
-            description: &rule.description,
-            auth_method: &rule.auth_method,
-            selector: &rule.selector,
-            bind_type: rule.bind_type.as_str(),
-            bind_name: &rule.bind_name,
-            bind_vars: (!rule.template_variable.is_empty()).then_some(BindVarsJson { name: &rule.template_variable }),
+            id: rule.id.to_string(),
+            description: rule.description.clone(),
+            auth_method: rule.auth_method.to_string(),
+            selector: rule.selector.clone(),
+            bind_type: rule.bind_type.as_str().to_owned(),
+            bind_name: rule.bind_name.clone(),
+            bind_vars: (!name.is_empty()).then_some(TemplatedPolicyVariables { name }),
             create_index: stored.created.0,
             modify_index: stored.modified.0,
         })
-    }
-
-    /// Returns whether the rule belongs to the named auth method.
-    pub fn is_of_method(&self, name: &str) -> bool {
-        self.auth_method.eq_ignore_ascii_case(name)
     }
 }
 
@@ -201,7 +173,7 @@ mod tests {
         let text = r#"{"ID":"95b51331-6921-2f0a-e553-43bb3d69f72d","Description":"","AuthMethod":"j","Selector":"value.user == a","BindType":"templated-policy","BindName":"builtin/service","BindVars":{"Name":"${value.user}"},"CreateIndex":3,"ModifyIndex":4}"#;
         let value = AclObject::BindingRule(rule(text).unwrap());
         let stored = Versioned { value, created: Index(3), modified: Index(4) };
-        let shown = json::to_vec(&BindingRuleJson::from_stored(&stored).unwrap(), Layout::Compact).unwrap();
+        let shown = json::to_vec(&BindingRuleEntry::from_stored(&stored).unwrap(), Layout::Compact).unwrap();
         assert_eq!(String::from_utf8(shown).unwrap(), text);
     }
 

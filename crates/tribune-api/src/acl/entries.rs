@@ -1,4 +1,7 @@
 //! ACL objects and explanations as clients read and write them. Fields are in the same order as in Consul's Go client.
+//!
+//! Servers respond with the same types, except for tokens, policies and roles: Consul's servers order or spell their
+//! fields differently than its command line, and programs read both.
 
 use std::collections::BTreeMap;
 
@@ -292,7 +295,7 @@ pub struct AclExplainRequest {
 }
 
 /// An authorization decision and its source.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AclExplanation {
     /// Whether access is allowed.
@@ -309,24 +312,29 @@ pub struct AclExplanation {
 }
 
 /// A grant that gives a token a rule.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AclRuleSource {
     /// The role that granted the rule, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub role: Option<AclLink>,
     /// The policy that contains the rule.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub policy: Option<AclLink>,
     /// The template that the rule was rendered from. Identities count as templates.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub templated_policy: Option<String>,
     /// Value of the template's variable.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
 }
 
 /// A change to a set of rules.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AclRuleChange {
     /// The rule to remove.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub replace: Option<String>,
     /// The rule to add.
     pub add: String,

@@ -5,7 +5,7 @@ use tribune_core::acl::{AclId, DefaultPolicy, Permission};
 use tribune_core::state::{AccessExplanation, ChangedAccess, GrantSource, GrantedRules, RightsChange, RuleRemedy};
 
 use super::authorize::AuthorizationRequest;
-use super::grants::AclLinkJson;
+use super::{AclExplanation, AclLink, AclRuleChange, AclRuleSource};
 use crate::decode::{DecodeError, ObjectDecoder, parse_body};
 use crate::error::ApiError;
 
@@ -16,40 +16,6 @@ pub struct ExplainRequest {
     pub accessor: Option<AclId>,
     /// The permission to explain.
     pub permission: Permission,
-}
-
-/// JSON representation of an explanation.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct ExplanationJson<'a> {
-    allowed: bool,
-    /// Empty if the default policy decided.
-    rule: String,
-    default_policy: &'static str,
-    granted_by: Vec<RuleSourceJson<'a>>,
-    change: RemedyJson,
-}
-
-/// The role, policy or template through which a token has a rule.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct RuleSourceJson<'a> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    role: Option<AclLinkJson<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    policy: Option<AclLinkJson<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    templated_policy: Option<&'static str>,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    name: &'a str,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct RemedyJson {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    replace: Option<String>,
-    add: String,
 }
 
 /// The permissions that one token would gain and lose through a policy change.
@@ -84,9 +50,9 @@ impl ExplainRequest {
     }
 }
 
-impl<'a> ExplanationJson<'a> {
+impl AclExplanation {
     /// Builds the response. `default` applies if no rule matches.
-    pub fn new(explained: &'a AccessExplanation<'a>, default: DefaultPolicy) -> Self {
+    pub fn new(explained: &AccessExplanation<'_>, default: DefaultPolicy) -> Self {
         let (replace, add) = match &explained.remedy {
             RuleRemedy::Add(rule) => (None, rule),
             RuleRemedy::Replace(old, new) => (Some(old.to_string()), new),
@@ -94,20 +60,25 @@ impl<'a> ExplanationJson<'a> {
         Self {
             allowed: explained.is_allowed,
             rule: explained.rule.as_ref().map(ToString::to_string).unwrap_or_default(),
-            default_policy: if default == DefaultPolicy::Deny { "deny" } else { "allow" },
-            granted_by: explained.sources.iter().map(RuleSourceJson::new).collect(),
-            change: RemedyJson { replace, add: add.to_string() },
+            default_policy: default.as_str().to_owned(),
+            granted_by: explained.sources.iter().map(AclRuleSource::new).collect(),
+            change: AclRuleChange { replace, add: add.to_string() },
         }
     }
 }
 
-impl<'a> RuleSourceJson<'a> {
-    fn new(granted: &GrantedRules<'a>) -> Self {
+impl AclRuleSource {
+    fn new(granted: &GrantedRules<'_>) -> Self {
         let (policy, templated_policy, name) = match granted.source {
-            GrantSource::Policy(policy) => (Some(AclLinkJson::new(&policy.id, &policy.name)), None, ""),
-            GrantSource::Template(template, name) => (None, Some(template.as_str()), name),
+            GrantSource::Policy(policy) => (Some(AclLink::new(&policy.id, &policy.name)), None, ""),
+            GrantSource::Template(template, name) => (None, Some(template.as_str().to_owned()), name),
         };
-        Self { role: granted.role.map(|role| AclLinkJson::new(&role.id, &role.name)), policy, templated_policy, name }
+        Self {
+            role: granted.role.map(|role| AclLink::new(&role.id, &role.name)),
+            policy,
+            templated_policy,
+            name: name.to_owned(),
+        }
     }
 }
 

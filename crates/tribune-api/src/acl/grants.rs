@@ -9,8 +9,8 @@ use tribune_core::acl::{
 };
 use tribune_core::state::AclTable;
 
-use super::NAME_CHARS;
 use super::template::{TemplatedPolicyBody, TemplatedPolicyJson};
+use super::{AclLink, NAME_CHARS, NodeIdentityBody, ServiceIdentityBody};
 use crate::decode::{DecodeError, ObjectDecoder};
 use crate::error::ApiError;
 
@@ -39,40 +39,16 @@ pub(super) struct GrantsBody {
     templates: Vec<TemplatedPolicyBody>,
 }
 
-/// JSON representation of a policy or role link.
-#[derive(Debug, Serialize)]
-pub struct AclLinkJson<'a> {
-    #[serde(rename = "ID")]
-    id: &'a str,
-    #[serde(rename = "Name")]
-    name: &'a str,
-}
-
 /// JSON representation of identities and templated policies, flattened into their owner.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct IdentitiesJson<'a> {
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    service_identities: Vec<ServiceIdentityJson<'a>>,
+    service_identities: Vec<ServiceIdentityBody>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    node_identities: Vec<NodeIdentityJson<'a>>,
+    node_identities: Vec<NodeIdentityBody>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     templated_policies: Vec<TemplatedPolicyJson<'a>>,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ServiceIdentityJson<'a> {
-    service_name: &'a str,
-    #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    datacenters: &'a [SmolStr],
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct NodeIdentityJson<'a> {
-    node_name: &'a str,
-    datacenter: &'a str,
 }
 
 impl LinkBody {
@@ -203,22 +179,18 @@ fn merge_nodes(nodes: &[(String, String)], owner: GrantOwner) -> Result<Vec<Node
     Ok(merged.into_iter().collect())
 }
 
-impl<'a> AclLinkJson<'a> {
-    pub(super) fn new(id: &'a AclId, name: &'a str) -> Self {
-        Self { id: id.as_str(), name }
-    }
-
-    pub(super) fn id(&self) -> &'a str {
-        self.id
+impl AclLink {
+    pub(super) fn new(id: &AclId, name: &str) -> Self {
+        Self { id: id.to_string(), name: name.to_owned() }
     }
 
     /// Returns links to the given policies, omitting those that no longer exist.
-    pub(super) fn to_policies(ids: &'a [AclId], acl: &'a AclTable) -> Vec<Self> {
+    pub(super) fn to_policies(ids: &[AclId], acl: &AclTable) -> Vec<Self> {
         ids.iter().filter_map(|id| Some(Self::new(id, &acl.policy(id)?.name))).collect()
     }
 
     /// Returns links to the given roles.
-    pub(super) fn to_roles(ids: &'a [AclId], acl: &'a AclTable) -> Vec<Self> {
+    pub(super) fn to_roles(ids: &[AclId], acl: &AclTable) -> Vec<Self> {
         ids.iter().filter_map(|id| Some(Self::new(id, &acl.role(id)?.name))).collect()
     }
 }
@@ -229,10 +201,13 @@ impl<'a> IdentitiesJson<'a> {
         let nodes = grants.node_identities.iter();
         Self {
             service_identities: services
-                .map(|it| ServiceIdentityJson { service_name: &it.service, datacenters: &it.datacenters })
+                .map(|it| ServiceIdentityBody {
+                    service_name: it.service.to_string(),
+                    datacenters: it.datacenters.iter().map(SmolStr::to_string).collect(),
+                })
                 .collect(),
             node_identities: nodes
-                .map(|it| NodeIdentityJson { node_name: &it.node, datacenter: &it.datacenter })
+                .map(|it| NodeIdentityBody { node_name: it.node.to_string(), datacenter: it.datacenter.to_string() })
                 .collect(),
             templated_policies: grants.templated_policies.iter().map(TemplatedPolicyJson::new).collect(),
         }

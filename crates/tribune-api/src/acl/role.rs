@@ -5,8 +5,8 @@ use tribune_core::Versioned;
 use tribune_core::acl::{AclId, AclObject, AclRole};
 use tribune_core::state::AclTable;
 
-use super::grants::{AclLinkJson, GrantOwner, GrantsBody, IdentitiesJson};
-use super::{NAME_CHARS, content_hash, decode_acl_body};
+use super::grants::{GrantOwner, GrantsBody, IdentitiesJson};
+use super::{AclLink, NAME_CHARS, content_hash, decode_acl_body};
 use crate::error::ApiError;
 
 /// Maximum length of a role name.
@@ -30,7 +30,7 @@ pub struct RoleJson<'a> {
     name: &'a str,
     description: &'a str,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    policies: Vec<AclLinkJson<'a>>,
+    policies: Vec<AclLink>,
     #[serde(flatten)]
     identities: IdentitiesJson<'a>,
     hash: String,
@@ -100,7 +100,7 @@ impl<'a> RoleJson<'a> {
             id: role.id.as_str(),
             name: &role.name,
             description: &role.description,
-            policies: AclLinkJson::to_policies(&role.grants.policies, acl),
+            policies: AclLink::to_policies(&role.grants.policies, acl),
             identities: IdentitiesJson::new(&role.grants),
             hash: content_hash(&(&role.name, &role.description, &role.grants)),
             create_index: stored.created.0,
@@ -110,7 +110,7 @@ impl<'a> RoleJson<'a> {
 
     /// Returns whether the role is linked to this policy.
     pub fn has_policy(&self, id: &str) -> bool {
-        self.policies.iter().any(|policy| policy.id() == id)
+        self.policies.iter().any(|policy| policy.id == id)
     }
 
     /// Returns the name, which is the sort key of lists.

@@ -8,6 +8,7 @@ use sha2::{Digest, Sha256};
 use smol_str::SmolStr;
 use tribune_core::acl::{AclId, AclPolicy, PolicyTemplate, Resource, Rule, TemplatedPolicy};
 
+use super::PolicyTemplateBody;
 use crate::decode::{DecodeError, ObjectDecoder, parse_body};
 use crate::error::ApiError;
 
@@ -45,16 +46,6 @@ struct VariablesJson<'a> {
     name: &'a str,
 }
 
-/// JSON representation of a template.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct TemplateJson {
-    template_name: &'static str,
-    schema: &'static str,
-    template: String,
-    description: &'static str,
-}
-
 impl TemplatedPolicyBody {
     pub(super) fn decode(value: Value) -> Result<Self, DecodeError> {
         let mut fields = ObjectDecoder::new(value)?;
@@ -88,11 +79,11 @@ impl<'a> TemplatedPolicyJson<'a> {
     }
 }
 
-impl From<PolicyTemplate> for TemplateJson {
+impl From<PolicyTemplate> for PolicyTemplateBody {
     fn from(template: PolicyTemplate) -> Self {
         Self {
-            template_name: template.as_str(),
-            schema: if template.needs_name() { NAME_SCHEMA } else { "" },
+            template_name: template.as_str().to_owned(),
+            schema: if template.needs_name() { NAME_SCHEMA } else { "" }.to_owned(),
             template: write_rules(&template.rules(NAME_PLACEHOLDER)),
             description: match template {
                 PolicyTemplate::Service => {
@@ -104,7 +95,8 @@ impl From<PolicyTemplate> for TemplateJson {
                 PolicyTemplate::NomadClient => "Grants the permissions that a Nomad client requires",
                 PolicyTemplate::ApiGateway => "Grants the permissions that an API gateway requires",
                 PolicyTemplate::Metrics => "Allows scraping the metrics port of every agent, and nothing else",
-            },
+            }
+            .to_owned(),
         }
     }
 }

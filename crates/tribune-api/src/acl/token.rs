@@ -9,11 +9,11 @@ use tribune_core::acl::{
 use tribune_core::state::{AccessScope, AclTable, GrantSource};
 use tribune_core::{Timestamp, Versioned};
 
-use super::grants::{AclLinkJson, GrantOwner, GrantsBody, IdentitiesJson, LinkBody};
+use super::grants::{GrantOwner, GrantsBody, IdentitiesJson, LinkBody};
 use super::policy::ExpandedPolicyJson;
 use super::role::RoleJson;
 use super::template::synthetic_policy;
-use super::{HIDDEN, content_hash, decode_acl_body};
+use super::{AclLink, HIDDEN, content_hash, decode_acl_body};
 use crate::decode::{DecodeError, DecodeReason, ObjectDecoder};
 use crate::duration::GoDuration;
 use crate::error::ApiError;
@@ -69,9 +69,9 @@ pub struct TokenJson<'a> {
     pub(super) secret: &'a str,
     description: &'a str,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    policies: Vec<AclLinkJson<'a>>,
+    policies: Vec<AclLink>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    roles: Vec<AclLinkJson<'a>>,
+    roles: Vec<AclLink>,
     #[serde(flatten)]
     identities: IdentitiesJson<'a>,
     local: bool,
@@ -318,8 +318,8 @@ impl<'a> TokenJson<'a> {
             accessor: token.accessor.as_str(),
             secret: token.secret.plaintext().filter(|_| shows_secret).map_or(HIDDEN, TokenSecret::expose_secret),
             description: &token.description,
-            policies: AclLinkJson::to_policies(&token.grants.policies, acl),
-            roles: AclLinkJson::to_roles(&token.roles, acl),
+            policies: AclLink::to_policies(&token.grants.policies, acl),
+            roles: AclLink::to_roles(&token.roles, acl),
             identities: IdentitiesJson::new(&token.grants),
             local: token.is_local,
             auth_method: token.auth_method.as_deref(),

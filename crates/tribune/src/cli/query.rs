@@ -1,6 +1,6 @@
 //! `tribune query`: lists prepared queries.
 
-use tribune_client::prepared_query::{self, ListedQuery, ListedQueryService};
+use tribune_client::prepared_query::{self, PreparedQueryJson, ServiceQueryJson};
 
 use super::connection::ListingArguments;
 use super::output::{CommandResult, format_table, note_missing_results, row, succeed_with, succeed_with_json};
@@ -14,7 +14,7 @@ pub(super) enum QuerySubcommand {
 
 pub(super) fn run(QuerySubcommand::List(ListingArguments { format, scope }): &QuerySubcommand) -> CommandResult {
     let response = scope.query_response("Error listing prepared queries", prepared_query::list().raw())?;
-    let mut queries: Vec<ListedQuery> = serde_json::from_str(response.value.get())?;
+    let mut queries: Vec<PreparedQueryJson> = serde_json::from_str(response.value.get())?;
     note_missing_results("prepared queries", queries.len(), response.is_filtered);
     if format.is_json() {
         return succeed_with_json(&response.value);
@@ -26,13 +26,13 @@ pub(super) fn run(QuerySubcommand::List(ListingArguments { format, scope }): &Qu
     succeed_with(format_table(&["ID", "Name", "Service", "Tags", "Failover"], queries.iter().map(cells)))
 }
 
-fn cells(ListedQuery { id, name, template, service }: &ListedQuery) -> Vec<String> {
+fn cells(PreparedQueryJson { id, name, template, service, .. }: &PreparedQueryJson) -> Vec<String> {
     // A template matches every name with its prefix.
     let name = if template.kind.is_empty() { name.clone() } else { format!("{name}*") };
     row([id, &name, &service.service, &service.tags.join(", "), &describe_failover(service)])
 }
 
-fn describe_failover(ListedQueryService { sameness_group, peer, failover, .. }: &ListedQueryService) -> String {
+fn describe_failover(ServiceQueryJson { sameness_group, peer, failover, .. }: &ServiceQueryJson) -> String {
     let mut steps = Vec::new();
     if !peer.is_empty() {
         steps.push(format!("starts at {peer}"));

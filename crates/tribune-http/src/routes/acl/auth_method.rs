@@ -6,7 +6,7 @@ use axum::response::Response;
 use axum::routing::{get, put};
 use axum::{Extension, Router};
 use bytes::Bytes;
-use tribune_api::acl::{ACL_NOT_FOUND, AuthMethodBody, AuthMethodConfig, AuthMethodJson};
+use tribune_api::acl::{ACL_NOT_FOUND, AuthMethodBody, AuthMethodConfig, AuthMethodEntry};
 use tribune_api::{ApiError, json};
 use tribune_auth::kubernetes::check_review_config;
 use tribune_core::FoldedName;
@@ -33,8 +33,8 @@ pub(super) fn routes() -> Router<Guarded<ServerContext>> {
 async fn list_methods(read: DatacenterRead) -> Result<Response, Error> {
     let list = |view: View<'_>, layout| {
         let objects = view.state().acl().auth_methods();
-        let mut methods: Vec<_> = objects.filter_map(|stored| AuthMethodJson::from_stored(stored, false)).collect();
-        methods.sort_by_key(AuthMethodJson::name);
+        let mut methods: Vec<_> = objects.filter_map(|stored| AuthMethodEntry::from_stored(stored, false)).collect();
+        methods.sort_by(|a, b| a.name.cmp(&b.name));
         json::list_to_vec(methods, layout)
     };
     read.respond_without_consistency(acl_query("/v1/acl/auth-methods", ""), list).await
@@ -46,7 +46,7 @@ async fn get_method(name: PathTail, read: DatacenterRead) -> Result<Response, Er
     let key = AclKey::AuthMethod(name);
     let render = move |view: View<'_>, layout| {
         let stored = view.state().acl().object(&key);
-        json::found_to_vec(stored.and_then(|stored| AuthMethodJson::from_stored(stored, true)), layout)
+        json::found_to_vec(stored.and_then(|stored| AuthMethodEntry::from_stored(stored, true)), layout)
     };
     let missing = ApiError::not_found(format!("Requested auth method does not exist: {ACL_NOT_FOUND}"));
     respond_if_found(&read, query, render, missing).await
@@ -81,7 +81,7 @@ async fn put_method(
     };
     checked.map_err(|reason| ApiError::server_error(format!("Invalid Auth Method: {reason}")))?;
 
-    let render = |stored: &_, _: &_, layout| json::found_to_vec(AuthMethodJson::from_stored(stored, true), layout);
+    let render = |stored: &_, _: &_, layout| json::found_to_vec(AuthMethodEntry::from_stored(stored, true), layout);
     context.put_acl_object(AclObject::AuthMethod(method), true, query.layout, render).await
 }
 

@@ -4,7 +4,7 @@ use axum::Router;
 use axum::response::Response;
 use axum::routing::{get, put};
 use bytes::Bytes;
-use tribune_api::acl::{ACL_NOT_FOUND, BindingRuleBody, BindingRuleJson, parse_acl_id};
+use tribune_api::acl::{ACL_NOT_FOUND, BindingRuleBody, BindingRuleEntry, parse_acl_id};
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{AclKey, AclObject};
 use tribune_core::state::View;
@@ -29,8 +29,9 @@ async fn list_rules(read: DatacenterRead) -> Result<Response, Error> {
     let method = read.query.get_non_empty("authmethod").map(str::to_owned);
     let query = acl_query("/v1/acl/binding-rules", method.as_deref().unwrap_or_default());
     let list = move |view: View<'_>, layout| {
-        let is_listed = |rule: &BindingRuleJson<'_>| method.as_deref().is_none_or(|name| rule.is_of_method(name));
-        let rules = view.state().acl().binding_rules().filter_map(BindingRuleJson::from_stored);
+        let is_listed =
+            |rule: &BindingRuleEntry| method.as_deref().is_none_or(|name| rule.auth_method.eq_ignore_ascii_case(name));
+        let rules = view.state().acl().binding_rules().filter_map(BindingRuleEntry::from_stored);
         json::list_to_vec(rules.filter(is_listed), layout)
     };
     read.respond_without_consistency(query, list).await
@@ -41,7 +42,7 @@ async fn get_rule(id: PathTail, read: DatacenterRead) -> Result<Response, Error>
     let query = acl_query("/v1/acl/binding-rule/", id.as_str());
     let key = AclKey::BindingRule(id);
     let render = move |view: View<'_>, layout| {
-        json::found_to_vec(view.state().acl().object(&key).and_then(BindingRuleJson::from_stored), layout)
+        json::found_to_vec(view.state().acl().object(&key).and_then(BindingRuleEntry::from_stored), layout)
     };
     let missing = ApiError::not_found(format!("Requested binding rule does not exist: {ACL_NOT_FOUND}"));
     respond_if_found(&read, query, render, missing).await
@@ -65,7 +66,7 @@ async fn put_rule(
         "" => body.into_rule(new_acl_id(), state.acl())?,
         id => body.into_changed(id, state.acl())?,
     };
-    let render = |stored: &_, _: &_, layout| json::found_to_vec(BindingRuleJson::from_stored(stored), layout);
+    let render = |stored: &_, _: &_, layout| json::found_to_vec(BindingRuleEntry::from_stored(stored), layout);
     context.put_acl_object(AclObject::BindingRule(rule), id.is_empty(), query.layout, render).await
 }
 

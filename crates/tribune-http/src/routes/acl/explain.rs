@@ -3,7 +3,7 @@
 use axum::Router;
 use axum::routing::post;
 use bytes::Bytes;
-use tribune_api::acl::{ACL_NOT_FOUND, ExplainRequest, ExplanationJson};
+use tribune_api::acl::{ACL_NOT_FOUND, AclExplanation, ExplainRequest};
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{ANONYMOUS_TOKEN, Access, Resource};
 
@@ -35,5 +35,5 @@ async fn explain(context: Authorized<ServerContext>, query: Query, body: Bytes) 
     }
     let scope = access_scope(&context);
     let explained = state.acl().explain(token, &scope, &request.permission);
-    Ok(json::to_vec(&ExplanationJson::new(&explained, scope.default), query.layout)?.into())
+    Ok(json::to_vec(&AclExplanation::new(&explained, scope.default), query.layout)?.into())
 }

@@ -4,7 +4,7 @@
 use axum::Router;
 use axum::routing::{get, post};
 use bytes::Bytes;
-use tribune_api::acl::{PolicyJson, TemplateJson, preview_template};
+use tribune_api::acl::{PolicyJson, PolicyTemplateBody, preview_template};
 use tribune_api::{ApiError, json};
 use tribune_core::acl::PolicyTemplate;
 
@@ -21,7 +21,7 @@ pub(super) fn routes() -> Router<Guarded<ServerContext>> {
 }
 
 async fn list_templates(query: Query) -> Result<JsonBody, Error> {
-    let templates = PolicyTemplate::ALL.map(|template| (template.as_str(), TemplateJson::from(template)));
+    let templates = PolicyTemplate::ALL.map(|template| (template.as_str(), PolicyTemplateBody::from(template)));
     Ok(json::object_to_vec(templates, query.layout)?.into())
 }
 
@@ -29,7 +29,7 @@ async fn get_template(name: PathTail, query: Query) -> Result<JsonBody, Error> {
     let name = name.require_acl_name("Missing templated policy Name")?;
     let missing = || ApiError::bad_request(format!("Invalid templated policy Name: {name}"));
     let template = PolicyTemplate::parse(&name).ok_or_else(missing)?;
-    Ok(json::to_vec(&TemplateJson::from(template), query.layout)?.into())
+    Ok(json::to_vec(&PolicyTemplateBody::from(template), query.layout)?.into())
 }
 
 async fn preview(name: PathTail, query: Query, body: Bytes) -> Result<JsonBody, Error> {
