@@ -27,7 +27,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand};
-use tikv_jemallocator::Jemalloc;
 
 use crate::figure::{Baseline, Figure, FleetArguments, IdleArguments, LoadOptions, Readings};
 use crate::machine::MachineInfo;
@@ -37,8 +36,9 @@ use crate::report::RunInfo;
 use crate::server::{Program, Server};
 
 /// Tribune's allocator, so that the bare servers and the bare proxy are not at a disadvantage.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
-static ALLOCATOR: Jemalloc = Jemalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Benchmarks Tribune, alone or against a peer, and prints medians and ratios.
 #[derive(Debug, Parser)]
@@ -346,7 +346,7 @@ fn ours(named: Option<&Path>) -> Result<PathBuf> {
     let beside = std::env::current_exe()?.with_file_name("tribune");
     ensure!(
         beside.exists(),
-        "{} not found: run `cargo build --release -p tribune` first, or specify a binary with --ours",
+        "{} not found: run `cargo build --release -p tribune -F jemalloc` first, or specify a binary with --ours",
         beside.display()
     );
     Ok(beside)

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 mod acl_setup;
 mod agent_tokens;
-mod allocator;
 mod battery;
 mod blocking;
 mod certificates;
