@@ -11,7 +11,7 @@ import tomllib
 from pathlib import Path
 
 CONFIG = Path(".config/nextest.toml")
-# The scripts that run several profiles, by the first word of those profiles.
+# The scripts that run several profiles, by the first word of those profiles. `.ci/suite` runs all others.
 SCRIPTS = {"gate": "run", "consul": "consul"}
 LIST = ["cargo", "nextest", "list", "--message-format=json"]
 
@@ -43,8 +43,8 @@ def find_problems(build):
         if profile == "default":
             continue
 
-        script = Path(".ci", SCRIPTS.get(profile.split("-")[0], profile))
-        if not script.exists() or not re.search(rf"(nextest|opt_in_tests) {profile}\s", script.read_text()):
+        script = Path(".ci", SCRIPTS.get(profile.split("-")[0], "suite"))
+        if not re.search(rf"(nextest|opt_in_tests) {profile}\s", script.read_text()):
             yield f"{script} does not run the profile {profile}"
 
         selected = list_tests(build, profile, "all")

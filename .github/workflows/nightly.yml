@@ -47,7 +47,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # .ci/upgrades builds older commits.
+          # .ci/suite upgrades builds older commits.
           fetch-depth: 0
       - if: contains(fromJSON('["cloud", "federation", "go-client", "hashicorp", "nacos"]'), matrix.script)
         uses: actions/setup-go@v5
@@ -58,7 +58,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - if: matrix.script == 'cloud'
         run: apt-get update && apt-get install -y --no-install-recommends python3-venv
-      - run: .ci/${{ matrix.script }}
+      - run: .ci/suite ${{ matrix.script }}
 
   packages:
     uses: ./.github/workflows/packages.yml

@@ -39,7 +39,7 @@ impl Program {
     /// Returns the older Tribune build that `TRIBUNE_TEST_OLDER` specifies.
     pub fn older() -> Result<Self> {
         let Some(path) = std::env::var_os(OLDER) else {
-            bail!("this test needs an older build: run .ci/upgrades, or set {OLDER} to its binary");
+            bail!("this test needs an older build: run .ci/suite upgrades, or set {OLDER} to its binary");
         };
         Ok(Self::Build(path.into()))
     }

@@ -187,7 +187,7 @@ async fn server_detects_a_failed_third_of_a_thousand() {
 
 /// Of the 30 seconds in which their nodes must become critical, two are left for the leader.
 #[tokio::test(start_paused = true)]
-#[ignore = "slow; run .ci/simulations"]
+#[ignore = "slow; run .ci/suite simulations"]
 async fn server_detects_a_failed_third_of_five_thousand() {
     for (members, seed) in [(1250, 0), (2500, 0), (5000, 0), (5000, 1), (5000, 2)] {
         assert!(detect_failed_third(members, seed).await < Duration::from_secs(28));

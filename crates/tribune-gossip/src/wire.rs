@@ -5,7 +5,7 @@
 //!
 //! The encoding is positional, so a released struct or variant cannot gain a field. Add a member tag instead, or a
 //! variant at the end of its enum, which older versions skip or refuse. The same holds for foca's packets: run
-//! `.ci/upgrades` after updating it.
+//! `.ci/suite upgrades` after updating it.
 
 mod bounded;
 

@@ -303,7 +303,7 @@ fn history_with_many_unacknowledged_writes_is_decided() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/load"]
+#[ignore = "slow; run .ci/suite load"]
 fn long_histories_are_checked_quickly() {
     // Eight clients that overlap all the time, 4,000 calls on one key.
     let mut history = Vec::new();

@@ -33,7 +33,7 @@ fn battery_passes_through_every_agent_of_a_cluster() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/entry-points"]
+#[ignore = "slow; run .ci/suite entry-points"]
 fn battery_passes_across_datacenters_in_both_directions() {
     let members = vec![Member::new("dc1", 3, 1), Member::new("dc2", 3, 1)];
     let federation = Federation::start(members).unwrap();

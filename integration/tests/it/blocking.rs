@@ -43,7 +43,7 @@ struct WatcherHistory {
 }
 
 #[test]
-#[ignore = "slow; run .ci/load"]
+#[ignore = "slow; run .ci/suite load"]
 fn ten_thousand_watchers_use_little_memory_and_wake_only_for_their_changes() {
     raise_open_file_limit();
     let configuration = json!({"limits": {"http_max_conns_per_client": WATCHERS + 1000}});

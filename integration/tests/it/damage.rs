@@ -57,7 +57,7 @@ impl Damage {
 }
 
 #[test]
-#[ignore = "slow; run .ci/faults"]
+#[ignore = "slow; run .ci/suite faults"]
 fn damage_to_any_page_of_any_file_loses_nothing_or_stops_the_start() {
     if Program::under_test() != Program::Tribune {
         return skip("another program has other files");

@@ -80,62 +80,62 @@ fn every_shell_block_is_run_or_has_a_skip_reason() {
 }
 
 #[test]
-#[ignore = "needs root and network namespaces; run .ci/docs"]
+#[ignore = "needs root and network namespaces; run .ci/suite docs"]
 fn the_tour_in_the_readme_works() {
     follow("readme", "laptop=192.168.1.2", BINARY, README);
 }
 
 #[test]
-#[ignore = "needs root and network namespaces; run .ci/docs"]
+#[ignore = "needs root and network namespaces; run .ci/suite docs"]
 fn the_tutorial_works_without_root() {
     follow("tutorial", "laptop=192.168.1.2", BINARY, TUTORIAL);
 }
 
 #[test]
-#[ignore = "needs root and network namespaces; run .ci/docs"]
+#[ignore = "needs root and network namespaces; run .ci/suite docs"]
 fn the_requests_in_the_http_api_guide_work() {
     follow("http-api", "laptop=192.168.1.2", BINARY, HTTP_API);
 }
 
 #[test]
-#[ignore = "needs root and network namespaces; run .ci/docs"]
+#[ignore = "needs root and network namespaces; run .ci/suite docs"]
 fn two_datacenters_are_deployed_secured_and_restored() {
     follow("production", &format!("{DC1} {DC2}"), BINARY, PRODUCTION);
 }
 
 #[test]
-#[ignore = "needs root and network namespaces; run .ci/docs"]
+#[ignore = "needs root and network namespaces; run .ci/suite docs"]
 fn the_first_server_is_replaced_without_a_token() {
     follow_required("server-loss", &format!("{DC1} {DC2}"), SERVER_LOSS);
 }
 
 #[test]
-#[ignore = "needs root and network namespaces; run .ci/docs"]
+#[ignore = "needs root and network namespaces; run .ci/suite docs"]
 fn a_secondary_replaces_a_lost_primary() {
     follow_required("primary-loss", &format!("{DC1} {DC2}"), PRIMARY_LOSS);
 }
 
 #[test]
-#[ignore = "needs root and network namespaces; run .ci/docs"]
+#[ignore = "needs root and network namespaces; run .ci/suite docs"]
 fn a_host_enrolls_itself_and_is_expelled() {
     follow("enrollment", &format!("{DC1} {NEW_HOST}"), BINARY, ENROLLMENT);
 }
 
 #[test]
-#[ignore = "needs root and network namespaces; run .ci/docs"]
+#[ignore = "needs root and network namespaces; run .ci/suite docs"]
 fn two_datacenters_are_deployed_with_an_external_pki() {
     follow("external-pki", "admin=10.0.0.10 server1=10.0.1.11 web1=10.0.1.21 server4=10.0.2.11", BINARY, EXTERNAL_PKI);
 }
 
 #[test]
-#[ignore = "needs root and network namespaces; run .ci/docs"]
+#[ignore = "needs root and network namespaces; run .ci/suite docs"]
 fn two_datacenters_are_upgraded_one_agent_at_a_time() {
     let older = Program::older().unwrap_or(Program::Tribune);
     follow("upgrade", &format!("{DC1} {DC2}"), &older, UPGRADE);
 }
 
 #[test]
-#[ignore = "needs root and network namespaces; run .ci/docs"]
+#[ignore = "needs root and network namespaces; run .ci/suite docs"]
 fn two_datacenters_are_deployed_without_the_optional_steps() {
     follow_required("short-production", &format!("{DC1} {DC2}"), PRODUCTION);
 }

@@ -1,4 +1,5 @@
-//! Nomad, Vault and consul-template as clients of an enrolled agent. `.ci/hashicorp` installs them and runs these tests.
+//! Nomad, Vault and consul-template as clients of an enrolled agent. `.ci/suite hashicorp` installs them and runs
+//! these tests.
 
 mod nomad;
 mod template;
@@ -35,5 +36,7 @@ impl Drop for RunningTool {
 
 /// Returns the path in an environment variable.
 fn program(variable: &str) -> PathBuf {
-    std::env::var_os(variable).unwrap_or_else(|| panic!("run .ci/hashicorp, or set {variable} to a binary")).into()
+    std::env::var_os(variable)
+        .unwrap_or_else(|| panic!("run .ci/suite hashicorp, or set {variable} to a binary"))
+        .into()
 }

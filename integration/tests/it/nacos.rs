@@ -1,5 +1,5 @@
-//! The Nacos ports, used by scripted clients. The tests that wait for Nacos's timeouts are run by `.ci/nacos`, and real
-//! clients are in `clients/nacos.rs`.
+//! The Nacos ports, used by scripted clients. The tests that wait for Nacos's timeouts are run by
+//! `.ci/suite nacos`, and real clients are in `clients/nacos.rs`.
 
 mod access;
 mod configs;

@@ -1,4 +1,4 @@
-//! Slow or full disks, slow links and restarts, with real processes. `.ci/resilience` runs these tests.
+//! Slow or full disks, slow links and restarts, with real processes. `.ci/suite resilience` runs these tests.
 
 mod backups;
 mod exhaustion;

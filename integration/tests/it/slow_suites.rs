@@ -36,11 +36,9 @@ fn interrupted_run_resumes_until_the_tree_changes() {
     fs::create_dir(root.join("target")).unwrap();
     fs::write(root.join(".gitignore"), "target").unwrap();
     fs::copy(repository().join(".ci/slow"), root.join(".ci/slow")).unwrap();
-    for suite in ["deny", "docs", "fuzz"] {
-        let script = root.join(".ci").join(suite);
-        fs::write(&script, format!("#!/bin/sh\necho {suite} >>target/ran\neval \"${suite}\"\n")).unwrap();
-        fs::set_permissions(script, fs::Permissions::from_mode(0o755)).unwrap();
-    }
+    let script = root.join(".ci/suite");
+    fs::write(&script, "#!/bin/bash\necho $1 >>target/ran\neval \"${!1}\"\n").unwrap();
+    fs::set_permissions(script, fs::Permissions::from_mode(0o755)).unwrap();
 
     let check = |options, middle_suite, code, ran: &str, results: &str| {
         assert_eq!(run(root, options, middle_suite), (code, ran.to_owned(), results.to_owned()));
@@ -58,10 +56,14 @@ fn interrupted_run_resumes_until_the_tree_changes() {
 fn every_script_outside_the_gate_is_a_slow_suite() {
     let script = fs::read_to_string(repository().join(".ci/slow")).unwrap();
     let suites = script.lines().find_map(|line| line.strip_prefix("all=(")?.strip_suffix(')')).unwrap();
-    let known: Vec<_> = suites.split(' ').chain(["helm", "quick", "run", "slow"]).collect();
+    let known: Vec<_> = suites.split(' ').chain(["helm", "quick", "run", "slow", "suite"]).collect();
 
     for entry in fs::read_dir(repository().join(".ci")).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
         assert!(name.contains('.') || known.contains(&name.as_str()), "add {name} to .ci/slow");
+    }
+    let functions = fs::read_to_string(repository().join(".ci/suite")).unwrap();
+    for name in functions.lines().filter_map(|line| line.strip_prefix("suite_")?.strip_suffix("() {")) {
+        assert!(known.contains(&name), "add {name} to .ci/slow");
     }
 }

@@ -34,7 +34,7 @@ const ROUNDS: u32 = 6;
 const CUT_SECONDS: u64 = 40;
 
 #[test]
-#[ignore = "slow; run .ci/soak"]
+#[ignore = "slow; run .ci/suite soak"]
 fn resource_use_levels_off_under_churn_restarts_and_link_cuts() {
     let minutes: u64 = std::env::var(MINUTES).map_or(60, |text| text.parse().unwrap());
     let mut sites = SoakSite::start_two();

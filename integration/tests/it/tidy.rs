@@ -316,7 +316,8 @@ fn files_are_short_and_descriptively_named() {
 #[test]
 fn ignored_tests_name_the_script_that_runs_them() {
     let attribute = Regex::new(r"(?m)^ *#\[ignore.*").unwrap();
-    let reason = Regex::new(r#"= ".+; run (\.ci/[a-z-]+)"]"#).unwrap();
+    let reason = Regex::new(r#"= ".+; run (\.ci/[a-z-]+)(?: ([a-z-]+))?"]"#).unwrap();
+    let suites = fs::read_to_string(repository().join(".ci/suite")).unwrap();
     for file in sources() {
         for found in attribute.find_iter(&fs::read_to_string(&file).unwrap()) {
             let Some(parts) = reason.captures(found.as_str()) else {
@@ -324,6 +325,13 @@ fn ignored_tests_name_the_script_that_runs_them() {
             };
             let script = &parts[1];
             assert!(repository().join(script).exists(), "{}: {script} does not exist", file.display());
+            if let Some(suite) = parts.get(2).map(|suite| suite.as_str()) {
+                assert!(
+                    suites.contains(&format!("\nsuite_{suite}() ")),
+                    "{}: there is no suite {suite}",
+                    file.display()
+                );
+            }
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::cluster::restart_one_by_one;
 const ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [2, 1, 0], [1, 0, 2], [2, 0, 1], [0, 2, 1], [1, 2, 0]];
 
 #[test]
-#[ignore = "needs an older build; run .ci/upgrades"]
+#[ignore = "needs an older build; run .ci/suite upgrades"]
 fn an_upgrade_in_any_order_and_the_way_back_lose_no_write_and_fail_no_stale_read() {
     let older = Program::older().unwrap();
     let settings = ClusterSettings {
@@ -45,7 +45,7 @@ fn an_upgrade_in_any_order_and_the_way_back_lose_no_write_and_fail_no_stale_read
 }
 
 #[test]
-#[ignore = "needs an older build; run .ci/upgrades"]
+#[ignore = "needs an older build; run .ci/suite upgrades"]
 fn client_agents_and_datacenters_of_both_versions_work_together() {
     let older = Program::older().unwrap();
     let members = vec![Member::new("dc1", 1, 1), Member::new("dc2", 1, 1)];

@@ -1,4 +1,5 @@
-//! Acceptance tests for federation with real processes. They are too slow for the gate; `.ci/federation` runs them.
+//! Acceptance tests for federation with real processes. They are too slow for the gate;
+//! `.ci/suite federation` runs them.
 //!
 //! Each test walks through related requirements in named steps. Times are printed next to their goals but never
 //! asserted, because the tests run with a debug build on a busy machine.

@@ -11,7 +11,7 @@ const GROWTH_BYTES_MAX: usize = 96 << 20;
 const ALONE: &str = "TRIBUNE_DNS_TEST_ALONE";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; run .ci/load"]
+#[ignore = "slow; run .ci/suite load"]
 async fn unique_names_keep_cache_memory_bounded() {
     if std::env::var_os(ALONE).is_none() {
         let mut child = std::process::Command::new(std::env::current_exe().unwrap());

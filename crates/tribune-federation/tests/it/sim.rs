@@ -7,7 +7,7 @@
 //! faults are healed and the federation must converge. `scenarios` has the cases that chance does not produce, and
 //! `traffic` measures idle traffic.
 //!
-//! `TRIBUNE_SIM_SEEDS=1000 .ci/simulations` runs that many seeds, and extends
+//! `TRIBUNE_SIM_SEEDS=1000 .ci/suite simulations` runs that many seeds, and extends
 //! the long partition to a week. `TRIBUNE_SIM_SEED=17` runs one seed and prints its trace. `TRIBUNE_SIM_FIRST` is the
 //! first seed.
 //!

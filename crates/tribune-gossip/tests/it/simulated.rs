@@ -92,7 +92,7 @@ async fn join_burst_batches_member_list_updates() {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "slow; run .ci/simulations"]
+#[ignore = "slow; run .ci/suite simulations"]
 async fn two_hundred_members_converge_and_detect_failure() {
     let network = SimulatedNetwork::new(2);
     let mut hosts = network.hosts(200, &GossipTiming::lan()).await;

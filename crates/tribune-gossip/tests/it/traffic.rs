@@ -65,7 +65,7 @@ async fn traffic_of_fifty() {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "slow; run .ci/simulations"]
+#[ignore = "slow; run .ci/suite simulations"]
 async fn traffic_of_two_hundred() {
     let bytes = measure(200).await;
     assert!(bytes < 4_000.0, "{bytes} B per second and node");

@@ -3,7 +3,7 @@
 //! restarts within a lease, suspended clocks, wiped disks and flipped bits. Each guarantee has its own checker. At the
 //! end all faults are cleared and the servers must make progress, at the [`latency`] of the seed.
 //!
-//! `TRIBUNE_SIM_SEEDS=1000 .ci/simulations` runs that many seeds, each in its own
+//! `TRIBUNE_SIM_SEEDS=1000 .ci/suite simulations` runs that many seeds, each in its own
 //! process; `TRIBUNE_SIM_SEED=17` runs one and prints a trace. `TRIBUNE_SIM_FIRST` is the first seed;
 //! `TRIBUNE_SIM_CLIENTS=lock` runs only that type of client (`catalog`, `chain`, `lock`, `agents`, `undo`).
 
@@ -51,7 +51,7 @@ fn number(name: &str) -> Option<u64> {
 
 /// Runs the seed in `TRIBUNE_SIM_SEED`, or else seed 1. The other tests start this one as a child process.
 #[test]
-#[ignore = "slow; run .ci/simulations"]
+#[ignore = "slow; run .ci/suite simulations"]
 fn one_seed() {
     let Some(seed) = number("TRIBUNE_SIM_SEED") else {
         // A seed sets the panic hook, so it needs a process of its own.
@@ -188,7 +188,7 @@ fn the_same_seed_gives_the_same_trace() {
 
 /// The simulation detects injected faults.
 #[test]
-#[ignore = "slow; run .ci/faults"]
+#[ignore = "slow; run .ci/suite faults"]
 fn the_simulation_finds_planted_faults() {
     if number("TRIBUNE_SIM_SEED").is_some() {
         return;

@@ -67,7 +67,7 @@ fn address(node: &TestNode, path: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs a client; run .ci/docs"]
+#[ignore = "needs a client; run .ci/suite docs"]
 fn every_page_is_readable_on_every_screen() {
     let mut node = start();
     let browser = Browser::start(node.dir()).unwrap();

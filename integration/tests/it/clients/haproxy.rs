@@ -19,7 +19,7 @@ const SMALLER_PAYLOAD: (&str, &str) = ("accepted_payload_size 65535", "accepted_
 const OVER_TCP: (&str, &str) = ("nameserver agent ", "nameserver agent tcp@");
 
 #[test]
-#[ignore = "needs a client; run .ci/docs"]
+#[ignore = "needs a client; run .ci/suite docs"]
 fn haproxy_follows_100_instances_and_never_removes_a_healthy_one() {
     let program = Client::find("haproxy").unwrap();
     let mut fleet = Fleet::start(&json!({}));

@@ -34,7 +34,7 @@ const FAULT_COUNTERS: [&str; 2] = ["consul_raft_snapshot_failed", "consul_raft_s
 const LIMIT: Duration = Duration::from_secs(150);
 
 #[test]
-#[ignore = "slow; run .ci/docs"]
+#[ignore = "slow; run .ci/suite docs"]
 fn the_dashboard_has_data_and_alerts_follow_outages() {
     let program = Client::find("prometheus").unwrap();
     let https = free_port().unwrap();
@@ -79,7 +79,7 @@ fn the_dashboard_has_data_and_alerts_follow_outages() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/docs"]
+#[ignore = "slow; run .ci/suite docs"]
 fn one_token_scrapes_all_enrolled_hosts_and_reads_nothing_else() {
     let server = Machine::new("server1").initialized();
     let client = Machine::new("web1");

@@ -1,5 +1,5 @@
 //! Applications on the real Nacos client libraries, built by `integration/nacos/build`. The gate runs one HTTP and one
-//! gRPC client, and `.ci/nacos` runs the rest.
+//! gRPC client, and `.ci/suite nacos` runs the rest.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -212,13 +212,13 @@ fn an_http_and_a_grpc_client_register_subscribe_and_share_configuration() {
 }
 
 #[test]
-#[ignore = "needs all clients; run .ci/nacos"]
+#[ignore = "needs all clients; run .ci/suite nacos"]
 fn all_clients_register_subscribe_and_share_configuration() {
     use_all_calls(&ALL_CLIENTS);
 }
 
 #[test]
-#[ignore = "needs all clients; run .ci/nacos"]
+#[ignore = "needs all clients; run .ci/suite nacos"]
 fn no_instance_is_missing_while_each_server_fails_and_restarts() {
     let mut site = NacosSite::start();
     let mut applications = site.launch_peers(&ALL_CLIENTS, &[0, 1, 2]);
@@ -247,7 +247,7 @@ fn no_instance_is_missing_while_each_server_fails_and_restarts() {
 }
 
 #[test]
-#[ignore = "needs all clients; run .ci/nacos"]
+#[ignore = "needs all clients; run .ci/suite nacos"]
 fn instances_outlast_their_agent_but_not_their_application() {
     let mut site = NacosSite::start();
     let mut applications = site.launch_peers(&ALL_CLIENTS, &[3]);
@@ -275,7 +275,7 @@ fn instances_outlast_their_agent_but_not_their_application() {
 }
 
 #[test]
-#[ignore = "needs all clients; run .ci/nacos"]
+#[ignore = "needs all clients; run .ci/suite nacos"]
 fn dubbo_calls_the_live_providers() {
     let mut site = NacosSite::start();
     let mut ports = [free_port().unwrap().to_string(), free_port().unwrap().to_string()];
@@ -304,7 +304,7 @@ fn dubbo_calls_the_live_providers() {
 }
 
 #[test]
-#[ignore = "needs all clients; run .ci/nacos"]
+#[ignore = "needs all clients; run .ci/suite nacos"]
 fn no_subscription_that_races_with_a_registration_stays_wrong() {
     let site = NacosSite::start();
     let mut application = site.launch_peers(&["java2"], &[0, 1, 2]).remove(0);

@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The jobs name no service, so only their token keeps the other services out.
 #[test]
-#[ignore = "needs a client; run .ci/docs"]
+#[ignore = "needs a client; run .ci/suite docs"]
 fn prometheus_follows_100_instances_that_its_token_may_read() {
     let program = find_prometheus();
     let mut fleet = Fleet::start(&json!({}));

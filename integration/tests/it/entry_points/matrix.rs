@@ -17,7 +17,7 @@ fn check(has_configuration: bool, has_acl: bool) {
 }
 
 #[test]
-#[ignore = "slow; run .ci/entry-points"]
+#[ignore = "slow; run .ci/suite entry-points"]
 fn default_configuration_without_acls() {
     check(false, false);
 }
@@ -29,7 +29,7 @@ fn default_configuration_with_acls() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/entry-points"]
+#[ignore = "slow; run .ci/suite entry-points"]
 fn custom_configuration_without_acls() {
     check(true, false);
 }

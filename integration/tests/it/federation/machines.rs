@@ -27,7 +27,7 @@ fn start(network: &Network) -> Federation {
 }
 
 #[test]
-#[ignore = "needs root; run .ci/resilience"]
+#[ignore = "needs root; run .ci/suite resilience"]
 fn three_datacenters_survive_partitions_one_way_links_and_packet_loss() {
     let network = Network::create(3 * SERVERS).unwrap();
     let federation = start(&network);

@@ -17,7 +17,7 @@ route add default via 192.168.99.2
 END";
 
 #[test]
-#[ignore = "needs root and network namespaces; run .ci/docs"]
+#[ignore = "needs root and network namespaces; run .ci/suite docs"]
 fn join_names_a_closed_port_and_can_be_repeated() {
     let mut steps = vec![passes("sudo tribune init; sudo tribune invite -server >invitation", "Initialized")];
     for (host, rule, expected) in [
@@ -39,7 +39,7 @@ fn join_names_a_closed_port_and_can_be_repeated() {
 }
 
 #[test]
-#[ignore = "needs root and network namespaces; run .ci/docs"]
+#[ignore = "needs root and network namespaces; run .ci/suite docs"]
 fn a_wrong_address_is_avoided_rejected_or_corrected() {
     let steps = [
         passes(&format!("{ADD_NAT}\nssh new {ADD_NAT}"), ""),
@@ -60,7 +60,7 @@ fn a_wrong_address_is_avoided_rejected_or_corrected() {
 }
 
 #[test]
-#[ignore = "needs root and network namespaces; run .ci/docs"]
+#[ignore = "needs root and network namespaces; run .ci/suite docs"]
 fn a_repeated_join_of_a_site_checks_its_link() {
     let join = format!("{JOIN} -wan");
     let steps = [

@@ -47,7 +47,7 @@ fn a_line_cannot_hide_a_second_command_or_a_copy() {
 }
 
 #[test]
-#[ignore = "needs root and network namespaces; run .ci/docs"]
+#[ignore = "needs root and network namespaces; run .ci/suite docs"]
 fn the_shortest_path_alone_leads_to_failover_by_name() {
     let lab = Lab::start("shortest-path", &format!("{DC1} {DC2}"), BINARY);
     for page in PAGES {

@@ -18,7 +18,7 @@ node_prefix "" { policy = "read" }
 service_prefix "" { policy = "write" }"#;
 
 #[test]
-#[ignore = "needs Nomad and root; run .ci/hashicorp"]
+#[ignore = "needs Nomad and root; run .ci/suite hashicorp"]
 fn a_job_is_discovered_until_it_stops() {
     let server = Machine::new("server").initialized();
     let app = Machine::new("app").joined(&server.invite("-client"));

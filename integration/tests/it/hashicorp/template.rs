@@ -13,7 +13,7 @@ const TEMPLATE: &str = r#"{{ datacenters }} {{ with node }}{{ .Node.Node }}{{ en
 {{- range service "web" }} {{ .Address }}{{ end }}"#;
 
 #[test]
-#[ignore = "needs consul-template; run .ci/hashicorp"]
+#[ignore = "needs consul-template; run .ci/suite hashicorp"]
 fn a_template_follows_keys_and_health() {
     let server = Machine::new("server").initialized();
     let app = Machine::new("app").joined(&server.invite("-client"));

@@ -118,7 +118,7 @@ fn the_http_configuration_also_restricts_nacos_clients() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/nacos"]
+#[ignore = "slow; run .ci/suite nacos"]
 fn one_client_cannot_use_up_the_watches_of_a_client_agent() {
     let federation = start_datacenters(vec![Member::new("dc1", 1, 1)]);
     let agent = federation.dc(0).node(1);

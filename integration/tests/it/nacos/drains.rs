@@ -157,7 +157,7 @@ fn a_drain_outlasts_the_restart_and_the_failure_of_its_agent() {
 }
 
 #[test]
-#[ignore = "waits for timeouts; run .ci/nacos"]
+#[ignore = "waits for timeouts; run .ci/suite nacos"]
 fn a_drain_removes_the_copy_that_a_restarted_agent_left_behind() {
     let mut federation = start_datacenters(vec![Member::new("dc1", 1, 1)]);
     let cluster = federation.dc_mut(0);
@@ -172,7 +172,7 @@ fn a_drain_removes_the_copy_that_a_restarted_agent_left_behind() {
 }
 
 #[test]
-#[ignore = "waits for timeouts; run .ci/nacos"]
+#[ignore = "waits for timeouts; run .ci/suite nacos"]
 fn a_registration_without_a_reachable_server_waits_for_the_drain() {
     let mut federation = start_datacenters(vec![Member::new("dc1", 1, 1)]);
     let cluster = federation.dc_mut(0);
@@ -188,7 +188,7 @@ fn a_registration_without_a_reachable_server_waits_for_the_drain() {
 }
 
 #[test]
-#[ignore = "waits for timeouts; run .ci/nacos"]
+#[ignore = "waits for timeouts; run .ci/suite nacos"]
 fn a_drain_outlasts_the_loss_of_the_quorum() {
     let mut federation = start_datacenters(vec![Member::new("dc1", 3, 0)]);
     let cluster = federation.dc_mut(0);
@@ -204,7 +204,7 @@ fn a_drain_outlasts_the_loss_of_the_quorum() {
 }
 
 #[test]
-#[ignore = "waits for timeouts; run .ci/nacos"]
+#[ignore = "waits for timeouts; run .ci/suite nacos"]
 fn a_drain_outlasts_a_long_stop_of_its_agent_but_not_its_application() {
     let mut federation = start_datacenters(vec![Member::new("dc1", 1, 1)]);
     let cluster = federation.dc_mut(0);

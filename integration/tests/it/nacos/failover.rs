@@ -162,7 +162,7 @@ fn a_pending_call_fails_when_the_agent_stops() {
 }
 
 #[test]
-#[ignore = "waits for timeouts; run .ci/nacos"]
+#[ignore = "waits for timeouts; run .ci/suite nacos"]
 fn instances_that_do_not_return_are_removed_after_a_failure_or_restart() {
     let mut federation = start_datacenters(vec![Member::new("dc1", 3, 2)]);
     let cluster = federation.dc_mut(0);
@@ -192,7 +192,7 @@ fn instances_that_do_not_return_are_removed_after_a_failure_or_restart() {
 }
 
 #[test]
-#[ignore = "waits for timeouts; run .ci/nacos"]
+#[ignore = "waits for timeouts; run .ci/suite nacos"]
 fn a_long_pause_of_an_agent_does_not_expire_its_clients() {
     let federation = start_datacenters(vec![Member::new("dc1", 3, 1)]);
     let cluster = federation.dc(0);
@@ -210,7 +210,7 @@ fn a_long_pause_of_an_agent_does_not_expire_its_clients() {
 }
 
 #[test]
-#[ignore = "waits for timeouts; run .ci/nacos"]
+#[ignore = "waits for timeouts; run .ci/suite nacos"]
 fn instances_move_and_expire_without_a_quorum() {
     let mut federation = start_datacenters(vec![Member::new("dc1", 3, 1)]);
     let cluster = federation.dc_mut(0);
@@ -234,7 +234,7 @@ fn instances_move_and_expire_without_a_quorum() {
 }
 
 #[test]
-#[ignore = "waits for timeouts; run .ci/nacos"]
+#[ignore = "waits for timeouts; run .ci/suite nacos"]
 fn a_server_that_leaves_lets_its_clients_move_first() {
     let mut federation = start_datacenters(vec![Member::new("dc1", 3, 0)]);
     let cluster = federation.dc_mut(0);
@@ -256,7 +256,7 @@ fn a_server_that_leaves_lets_its_clients_move_first() {
 }
 
 #[test]
-#[ignore = "waits for timeouts; run .ci/nacos"]
+#[ignore = "waits for timeouts; run .ci/suite nacos"]
 fn an_inactive_client_is_disconnected_with_an_error() {
     let node = start_node(json!({}));
     let active = GrpcClient::connect(&node, "");

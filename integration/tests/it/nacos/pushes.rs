@@ -20,7 +20,7 @@ fn a_list_and_an_unanswered_notification_are_repeated() {
 }
 
 #[test]
-#[ignore = "waits for timeouts; run .ci/nacos"]
+#[ignore = "waits for timeouts; run .ci/suite nacos"]
 fn only_an_unacknowledged_change_is_repeated() {
     let node = start_node(json!({}));
     let application = GrpcClient::connect(&node, "");
@@ -49,7 +49,7 @@ fn only_an_unacknowledged_change_is_repeated() {
 }
 
 #[test]
-#[ignore = "waits for timeouts; run .ci/nacos"]
+#[ignore = "waits for timeouts; run .ci/suite nacos"]
 fn an_agent_without_servers_is_not_ready_but_keeps_a_subscription() {
     // The default policy denies a token that the agent has never resolved.
     let member = Member::new("dc1", 1, 1).configured(&json!({"acl": {"down_policy": "allow"}}));

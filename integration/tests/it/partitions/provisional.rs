@@ -265,7 +265,7 @@ fn discovery_continues_on_both_sides_of_a_partition() {
 }
 
 #[test]
-#[ignore = "needs root; run .ci/resilience"]
+#[ignore = "needs root; run .ci/suite resilience"]
 fn instances_stay_in_service_when_a_long_partition_heals() {
     /// Long enough for an agent to fail a write, and then to count as stalled.
     const PARTITION: Duration = Duration::from_secs(25);

@@ -72,7 +72,7 @@ fn every_replica_equals_the_view_of_its_token() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn random_histories_keep_every_replica_equal_to_its_source() {
     let members = vec![Member::new("dc1", 1, 1), Member::new("dc2", 3, 1), Member::new("dc3", 1, 1)];
     let mut lab = Lab::start(members, rand::rng().random());

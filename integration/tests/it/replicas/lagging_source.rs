@@ -10,7 +10,7 @@ use crate::wan_acceptance::agent::{READ_ALL, index_of};
 const READ_ONE_NODE: &str = r#"node "a" { policy = "read" } service "web" { policy = "read" }"#;
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn forwarded_and_mirrored_reads_apply_permissions_that_the_source_lacks() {
     let federation = start(vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 1), Member::new("dc3", 1, 0)]);
     let [primary, home, source] = [0, 1, 2].map(|site| federation.dc(site));

@@ -31,7 +31,7 @@ struct Workload {
 }
 
 #[test]
-#[ignore = "slow; run .ci/load"]
+#[ignore = "slow; run .ci/suite load"]
 fn subscribers_reconnect_and_converge_under_heavy_writes() {
     let mut federation = start(vec![Member::new("dc1", 3, 3)]);
     let token = create_token(&federation, "reader", READ_ALL);

@@ -10,7 +10,7 @@ use crate::wan_acceptance::server_names::{NAME, point_name_at, renumbered};
 use crate::wan_acceptance::step::{step, wait};
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn hosts_and_sites_return_to_a_restored_primary_and_secondary() {
     let mut dc1 = Machine::new("dc1-1").initialized();
     let mut follower = Machine::new("dc1-2").joined(&dc1.invite("-server"));
@@ -40,7 +40,7 @@ fn hosts_and_sites_return_to_a_restored_primary_and_secondary() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn a_refused_restore_changes_nothing_and_a_rehearsal_has_another_ca() {
     let server = Machine::new("old").initialized();
     let mut new = Machine::new("new");
@@ -71,7 +71,7 @@ fn a_refused_restore_changes_nothing_and_a_rehearsal_has_another_ca() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn hosts_and_sites_find_a_restored_server_by_its_name_alone() {
     let mut server = Machine::new("server-1").initialized();
     let [client, site] = ["client-1", "site-1"].map(Machine::new);

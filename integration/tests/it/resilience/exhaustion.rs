@@ -145,7 +145,7 @@ fn check_token_client(federation: &Federation, entry: SocketAddr, attack: &str) 
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn anonymous_clients_cannot_displace_a_token_or_delay_a_revocation() {
     let federation = start();
     let server = federation.dc(1).http(0);

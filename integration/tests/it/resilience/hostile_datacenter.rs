@@ -47,13 +47,13 @@ const ANSWERS: [(&str, &[&str]); 13] = [
 ];
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn a_hostile_datacenter_learns_no_secret_and_changes_no_other_answer() {
     check("hub", &["/v1/tribune/restrictions/edge", "/v1/tribune/datacenters/edge/add"]);
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn a_hostile_datacenter_that_is_not_added_learns_no_secret() {
     check("edge", &[]);
 }

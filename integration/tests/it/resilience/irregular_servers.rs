@@ -10,7 +10,7 @@ use crate::enrollment::machine::Machine;
 use crate::wan_acceptance::step::wait;
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn irregular_responses_and_a_redirect_by_name_pass() {
     let server = Machine::new("server").initialized();
     let client = Machine::new("client").joined(&server.invite("-client"));

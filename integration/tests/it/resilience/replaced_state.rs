@@ -26,7 +26,7 @@ fn wait_for_passing(cluster: &TestCluster, server: usize, expected: &[&str]) {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn services_and_node_health_are_corrected_after_a_restore() {
     let mut cluster = start(1, 3);
     for (agent, id) in [(0, "own"), (1, "old"), (2, "left"), (3, "failed")] {
@@ -46,7 +46,7 @@ fn services_and_node_health_are_corrected_after_a_restore() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn a_registration_that_a_quorum_recovery_lost_returns() {
     let mut cluster = start(3, 1);
     let (leader, followers) = cluster.roles().unwrap();

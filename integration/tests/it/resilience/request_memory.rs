@@ -222,7 +222,7 @@ fn start_sites() -> [Machine; 3] {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn unauthenticated_requests_to_any_route_hold_little_memory() {
     let [server, client, _other] = start_sites();
     for target in [&server, &client] {
@@ -265,7 +265,7 @@ fn unauthenticated_requests_to_any_route_hold_little_memory() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn a_request_holds_a_small_multiple_of_its_bytes() {
     let [server, client, _other] = start_sites();
     let rules = format!(r#"{READ_ALL} key_prefix "" {{ policy = "read" }} session_prefix "" {{ policy = "read" }}"#);
@@ -300,7 +300,7 @@ fn a_request_holds_a_small_multiple_of_its_bytes() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn unauthenticated_requests_leave_no_memory_behind() {
     let server = Machine::new("server-1").initialized();
     let mut attacker = Attacker::new(&server, "");
@@ -330,7 +330,7 @@ fn unauthenticated_requests_leave_no_memory_behind() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn the_responses_that_waiting_queries_keep_count_toward_the_budget() {
     let server = Machine::new("server-1").initialized();
     let prefix = "x".repeat(1000);

@@ -28,26 +28,26 @@ enum StopMethod {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn rolling_restart_fails_requests_only_at_the_agent_that_is_down() {
     restart_two_datacenters(StopMethod::Terminate);
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn rolling_kill_loses_no_lock_or_instance() {
     restart_two_datacenters(StopMethod::Kill);
 }
 
 /// Each server leaves as soon as the previous one serves reads again, whether or not it has its vote back.
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn rolling_leave_of_servers_waits_for_another_voter() {
     restart_two_datacenters(StopMethod::Leave);
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn leave_is_refused_if_the_other_servers_would_have_no_quorum() {
     let mut cluster = TestCluster::start_with(ClusterSettings::default()).unwrap();
     let (leader, followers) = cluster.roles().unwrap();

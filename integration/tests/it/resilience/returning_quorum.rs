@@ -46,7 +46,7 @@ fn assert_never_empty(cluster: &TestCluster, agents: &[usize]) {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn no_read_is_empty_while_servers_return() {
     let network = Network::create(5).unwrap();
     let member = Member { hosts: network.hosts().to_vec(), ..Member::new("dc1", 3, 2) };
@@ -73,7 +73,7 @@ fn no_read_is_empty_while_servers_return() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn no_read_on_the_minority_side_is_empty_while_a_partition_heals() {
     let network = Network::create(5).unwrap();
     let member = Member { hosts: network.hosts().to_vec(), ..Member::new("dc1", 3, 2) };

@@ -47,7 +47,7 @@ fn assert_fails_over(cluster: &mut TestCluster, condition: &str) {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn a_dead_leader_is_replaced_after_all_disks_have_become_slow() {
     for fsync in [0, 250, 400, 1000].map(Duration::from_millis) {
         let mut slow = start(0, 0);
@@ -58,7 +58,7 @@ fn a_dead_leader_is_replaced_after_all_disks_have_become_slow() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn the_leader_stays_and_servers_are_healthy_after_all_links_have_become_slow() {
     let mut slow = start(0, 0);
     for round_trip in [100, 200, 400].map(Duration::from_millis) {
@@ -71,7 +71,7 @@ fn the_leader_stays_and_servers_are_healthy_after_all_links_have_become_slow() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn servers_bootstrap_and_fail_over_on_slow_disks_and_links() {
     let mut slow = start(1000, 400);
     assert_stable(&slow.cluster);
@@ -80,7 +80,7 @@ fn servers_bootstrap_and_fail_over_on_slow_disks_and_links() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn status_names_slow_disks_and_links_of_an_idle_cluster_before_any_election() {
     let slow = start(0, 0);
     let leader = slow.cluster.wait_leader().unwrap();
@@ -107,7 +107,7 @@ fn status_names_slow_disks_and_links_of_an_idle_cluster_before_any_election() {
 
 /// The leader runs for a fifth of each second, as under a CPU quota.
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn a_starved_leader_stays() {
     let slow = start(0, 0);
     let cluster = &slow.cluster;
@@ -124,7 +124,7 @@ fn a_starved_leader_stays() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn the_leader_leaves_on_slow_disks_and_links() {
     let slow = start(0, 0);
     let leader = slow.cluster.wait_leader().unwrap();

@@ -10,7 +10,7 @@ const NODES: &str = "/v1/catalog/nodes?dc=dc2";
 const ADDED_NODES: usize = 70;
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn large_transfers_through_a_client_agent_complete_on_a_slow_link() {
     let members = vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 0)];
     let federation = Federation::start_with(FederationSettings::linked(members)).unwrap();

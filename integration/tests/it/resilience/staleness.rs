@@ -58,7 +58,7 @@ fn limited_staleness() -> Value {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn follower_with_a_full_disk_is_stale_and_avoided() {
     let disks: Vec<_> = (0..3).map(|_| SmallDisk::mount().unwrap()).collect();
     let data_dirs = disks.iter().map(SmallDisk::data_dir).collect();
@@ -102,7 +102,7 @@ fn follower_with_a_full_disk_is_stale_and_avoided() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn client_agent_applies_dns_max_stale_without_a_quorum() {
     /// Shorter than the wait of an idle blocking call, at whose end an agent notices in any case.
     const NOTICE_LIMIT: Duration = Duration::from_secs(20);
@@ -130,7 +130,7 @@ fn client_agent_applies_dns_max_stale_without_a_quorum() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn a_failure_does_not_outlast_the_outage_of_a_recursor() {
     /// Shorter than the ten seconds after which a failure is forgotten in any case.
     const RECOVERY_LIMIT: Duration = Duration::from_secs(5);
@@ -171,7 +171,7 @@ fn a_failure_does_not_outlast_the_outage_of_a_recursor() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn server_restarted_without_a_quorum_never_denies_its_last_registration() {
     let mut cluster = TestCluster::start(3, 0).unwrap();
     let (leader, followers) = cluster.roles().unwrap();
@@ -196,7 +196,7 @@ fn server_restarted_without_a_quorum_never_denies_its_last_registration() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn another_datacenter_leaves_a_stale_server() {
     let disks: Vec<_> = (0..3).map(|_| SmallDisk::mount().unwrap()).collect();
     let hub = Member { data_dirs: disks.iter().map(SmallDisk::data_dir).collect(), ..Member::new("dc1", 3, 0) };

@@ -85,7 +85,7 @@ fn check_flood(server: &Machine, client: &TlsClient, port: SocketAddr, connectio
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn a_flood_without_a_certificate_holds_little_memory_and_few_connections() {
     let server = Machine::new("server-1").initialized();
     let client = TlsClient::new(&server, None);
@@ -100,7 +100,7 @@ fn a_flood_without_a_certificate_holds_little_memory_and_few_connections() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn a_flood_from_a_client_host_stays_within_its_budget() {
     let server = Machine::new("server-1").initialized();
     let host = Machine::new("db1").joined(&server.invite("-client"));
@@ -112,7 +112,7 @@ fn a_flood_from_a_client_host_stays_within_its_budget() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn a_flood_from_a_restricted_datacenter_stays_within_its_budget() {
     let server = Machine::new("server-1").initialized();
     let shop = Machine::new("shop-1").federated(&server.invite("-datacenter=shop -restricted"));

@@ -11,7 +11,7 @@ use crate::enrollment::machine::{Machine, succeeded};
 use crate::wan_acceptance::step::{hold, step, wait};
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn a_dead_instance_stays_out_when_its_agent_returns() {
     let mut backend = Backend::start("web", Ipv4Addr::LOCALHOST).unwrap();
     let server = Machine::new("server").initialized();
@@ -33,7 +33,7 @@ fn a_dead_instance_stays_out_when_its_agent_returns() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn an_agent_with_a_wrong_clock_loses_its_instances() {
     let clock = step("build the clock", ShiftedClock::create);
     let mut backend = Backend::start("web", Ipv4Addr::LOCALHOST).unwrap();
@@ -54,7 +54,7 @@ fn an_agent_with_a_wrong_clock_loses_its_instances() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn a_blocked_port_takes_instances_out_unless_it_affects_most_agents() {
     let mut failing = Backend::start("web", Ipv4Addr::LOCALHOST).unwrap();
     let healthy = Backend::start("web", Ipv4Addr::LOCALHOST).unwrap();
@@ -77,7 +77,7 @@ fn a_blocked_port_takes_instances_out_unless_it_affects_most_agents() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn an_instance_never_enters_the_catalog_before_a_failing_check() {
     let server = Machine::new("server").initialized();
     let client = Machine::new("client").joined(&server.invite("-client"));

@@ -24,7 +24,7 @@ const SHARE: usize = 12_288;
 const READ_ALL: &str = r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn anonymous_xds_streams_yield_to_a_token() {
     let (federation, token) = start();
     let agent = federation.dc(0).node(1);
@@ -61,7 +61,7 @@ fn anonymous_xds_streams_yield_to_a_token() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn anonymous_nacos_subscriptions_yield_to_a_token() {
     let (federation, token) = start();
     let agent = federation.dc(0).node(1);

@@ -10,7 +10,7 @@ use crate::wan_acceptance::lab::{Lab, acls, defaults, single};
 use crate::wan_acceptance::step::{hold, report_measurement, step, wait};
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_promoted_secondary_replaces_the_primary_everywhere() {
     let mut lab = Lab::start([single("dc1"), Member::new("dc2", 3, 1), single("dc3")], &defaults());
     let [dc1, dc2, dc3] = lab.servers();
@@ -65,7 +65,7 @@ fn a_promoted_secondary_replaces_the_primary_everywhere() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_datacenter_that_promotes_itself_gains_nothing_elsewhere() {
     let mut lab = Lab::invite([single("dc1"), single("dc2"), single("dc3")]);
     let [dc1, dc2, dc3] = lab.operators();
@@ -94,7 +94,7 @@ fn a_datacenter_that_promotes_itself_gains_nothing_elsewhere() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn local_tokens_replace_a_lost_primary_even_in_a_restricted_datacenter() {
     let mut lab = Lab::invite([single("dc1"), single("dc2"), Member { is_restricted: true, ..single("edge") }]);
     let [_, dc2, edge] = lab.operators();
@@ -109,7 +109,7 @@ fn local_tokens_replace_a_lost_primary_even_in_a_restricted_datacenter() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn neither_a_first_join_nor_an_empty_primary_erases_tokens() {
     let mut lab = Lab::launch_with_pki([single("dc1"), single("dc2")], &acls(None));
     let [dc1, dc2] = lab.servers();
@@ -142,7 +142,7 @@ fn neither_a_first_join_nor_an_empty_primary_erases_tokens() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn an_outdated_secondary_is_not_promoted() {
     let mut lab = Lab::start([single("dc1"), single("dc2"), single("dc3")], &defaults());
     let [dc1, dc2, dc3] = lab.servers();
@@ -167,7 +167,7 @@ fn an_outdated_secondary_is_not_promoted() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn behind_a_relay_only_valid_tokens_read_new_instances() {
     const WEB: &str = "/v1/health/service/web?dc=dc1&cached";
     const BOTH: &[&str] = &["10.1.0.1", "10.1.0.2"];

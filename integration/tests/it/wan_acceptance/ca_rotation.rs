@@ -17,7 +17,7 @@ use crate::wan_acceptance::renewal::{Load, repeat, resolve, watch, write_and_rea
 use crate::wan_acceptance::step::{step, wait};
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn rotations_and_expulsions_under_load_fail_no_request_of_another_host() {
     let [first, second, third] = three_servers();
     let client = Machine::new("client-1").joined(&first.invite("-client"));
@@ -78,7 +78,7 @@ fn rotations_and_expulsions_under_load_fail_no_request_of_another_host() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_site_a_client_and_a_server_that_miss_rotations_return_untouched() {
     let [first, _second, mut server] = three_servers();
     let mut client = Machine::new("client-1").joined(&first.invite("-client"));
@@ -130,7 +130,7 @@ fn a_site_a_client_and_a_server_that_miss_rotations_return_untouched() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_client_host_gets_a_certificate_only_for_its_own_names() {
     let server = Machine::new("dc1-1").configured(&json!({"auto_encrypt": {"dns_san": ["registry.example"]}}));
     let server = server.initialized();
@@ -147,7 +147,7 @@ fn a_client_host_gets_a_certificate_only_for_its_own_names() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_leader_that_expels_itself_and_a_server_that_leaves_name_the_next_step() {
     let [first, second, third] = three_servers();
     let token = first.management_token();
@@ -159,7 +159,7 @@ fn a_leader_that_expels_itself_and_a_server_that_leaves_name_the_next_step() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_server_that_has_left_is_not_added_again_under_another_name() {
     let first = Machine::new("dc1-1").initialized();
     let mut departed = Machine::new("dc1-2").joined(&first.invite("-server"));

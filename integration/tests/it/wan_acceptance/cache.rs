@@ -34,7 +34,7 @@ fn register_instances(hub: &Agent) -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn replicated_services_survive_a_restart_during_a_partition() {
     const CACHED: &str = "/v1/health/service/web-5?dc=hub&cached";
     let edge = Member::new("edge", 1, 1).configured(&json!({"federation": {"replicate_from": ["hub"]}}));
@@ -113,7 +113,7 @@ fn replicated_services_survive_a_restart_during_a_partition() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn queried_services_are_marked_as_stale_until_max_stale() {
     const WEB: &[&str] = &["10.1.0.1"];
     const MAX_STALE: Duration = Duration::from_secs(40);

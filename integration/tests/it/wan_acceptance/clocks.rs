@@ -14,7 +14,7 @@ const MONTH: i64 = 30 * 24 * 60 * MINUTE;
 const STALE_READ: &str = "/v1/catalog/nodes?stale";
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn one_wrong_clock_neither_revives_nor_ends_a_credential() {
     let clock = step("build the clock", ShiftedClock::create);
     let mut first = Machine::new("server-1").initialized();
@@ -62,7 +62,7 @@ fn one_wrong_clock_neither_revives_nor_ends_a_credential() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn join_tolerates_a_harmless_clock_and_names_a_harmful_one() {
     let clock = step("build the clock", ShiftedClock::create);
     let server = Machine::new("server-1").initialized();

@@ -11,7 +11,7 @@ const DRAINED: &str = "10.2.0.1";
 const OTHER: &str = "10.3.0.1";
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_drained_site_is_the_last_resort_until_it_is_undrained() {
     let lab = Lab::invite([with_client("dc1"), with_client("dc2"), single("dc3")]);
     let [dc1, dc2, dc3] = lab.operators();

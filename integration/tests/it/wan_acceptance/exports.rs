@@ -56,7 +56,7 @@ fn is_forbidden(agent: &Agent, datacenter: &str) -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_restricted_datacenter_reads_only_exports_whatever_its_token() {
     const HEALTH: &str = "/v1/health/service/billing?dc=hub";
     let shop = Member::new("shop-1", 1, 1).configured(&json!({"federation": {"replicate_from": ["hub"]}}));
@@ -104,7 +104,7 @@ fn a_restricted_datacenter_reads_only_exports_whatever_its_token() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_restricted_datacenter_gains_nothing_through_a_relay_and_is_never_one() {
     let bootstrap = json!({"config_entries": {"bootstrap": [exports("billing", "shop-*")]}});
     let lab =
@@ -133,7 +133,7 @@ fn a_restricted_datacenter_gains_nothing_through_a_relay_and_is_never_one() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_restriction_survives_a_restore_and_a_restart() {
     let mut lab = Lab::start([single("hub"), single("bank"), single("shop-1")], &defaults());
     let [hub, bank, shop] = lab.servers();

@@ -103,7 +103,7 @@ fn assert_monotonic(agents: &[Agent], target: &str) {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_sameness_group_returns_the_first_member_with_a_healthy_instance() {
     let lab = start();
     let [home, fra, ams] = lab.servers();
@@ -180,7 +180,7 @@ fn a_sameness_group_returns_the_first_member_with_a_healthy_instance() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn all_returns_the_union_of_the_datacenters() {
     let lab = start();
     let [home, fra, ams] = lab.servers();

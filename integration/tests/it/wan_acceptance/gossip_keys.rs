@@ -35,7 +35,7 @@ fn start_impostor(name: &str, server: &Machine) -> Machine {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn an_expulsion_gives_a_new_gossip_key_to_all_other_hosts_even_offline_ones() {
     let server = Machine::new("server-1").initialized();
     let for_servers = server.invite("-server -uses=2");
@@ -68,7 +68,7 @@ fn an_expulsion_gives_a_new_gossip_key_to_all_other_hosts_even_offline_ones() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_host_gets_its_certificate_despite_a_silent_impostor_and_a_wrong_gossip_key() {
     let server = Machine::new("server-1").initialized();
     let mut client = Machine::new("client-1").joined(&server.invite("-client"));

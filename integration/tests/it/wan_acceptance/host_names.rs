@@ -8,7 +8,7 @@ use crate::wan_acceptance::agent::contains;
 use crate::wan_acceptance::step::{step, wait};
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_stopped_host_keeps_its_name_and_its_replacement_gets_no_instances() {
     let server = Machine::new("server-1").initialized();
     let invitation = server.invite("-client -uses=9");
@@ -36,7 +36,7 @@ fn a_stopped_host_keeps_its_name_and_its_replacement_gets_no_instances() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn an_expelled_host_leaves_dns_and_no_restore_brings_it_back() {
     let server = Machine::new("server-1").initialized();
     let invitation = server.invite("-client -uses=9");
@@ -61,7 +61,7 @@ fn an_expelled_host_leaves_dns_and_no_restore_brings_it_back() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn an_agent_with_an_invitation_returns_after_it_has_left() {
     let server = Machine::new("server-1").initialized();
     let invitation = server.invite("-client -uses=9");
@@ -79,7 +79,7 @@ fn an_agent_with_an_invitation_returns_after_it_has_left() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn an_absent_host_is_reaped_with_its_token() {
     let server = Machine::new("server-1").configured(&json!({"reconnect_timeout": "2s"})).initialized();
     let invitation = server.invite("-client -uses=2");
@@ -90,7 +90,7 @@ fn an_absent_host_is_reaped_with_its_token() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_leave_without_a_leader_reports_that_the_name_is_still_taken() {
     let mut server = Machine::new("server-1").initialized();
     let host = start_database(&server, &server.invite("-client"));

@@ -30,7 +30,7 @@ pub(crate) fn restore(agent: &Agent, target: &str, snapshot: Vec<u8>) -> Result<
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn another_cluster_gets_a_name_only_by_admission_or_from_its_snapshot() {
     let second = Member { label: "second".to_owned(), ..single("twin") }.joining(&[]);
     let mut lab = Lab::launch_with_pki([single("hub"), single("twin"), second], &defaults());
@@ -75,7 +75,7 @@ fn another_cluster_gets_a_name_only_by_admission_or_from_its_snapshot() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn three_servers_rebuilt_with_their_node_ids_are_another_cluster() {
     let mut lab = Lab::start_with_pki([single("hub"), Member::new("twin", 3, 0)], &defaults());
     let [hub, twin] = lab.servers();
@@ -94,7 +94,7 @@ fn three_servers_rebuilt_with_their_node_ids_are_another_cluster() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_datacenter_is_renamed_through_its_snapshot() {
     let mut lab = Lab::start_with_pki([single("hub"), single("old"), Member::new("new", 3, 1)], &acls(Some("hub")));
     let [hub, old, new] = lab.servers();
@@ -114,7 +114,7 @@ fn a_datacenter_is_renamed_through_its_snapshot() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn no_conflict_is_reported_after_a_restore_or_an_admission() {
     let mut lab = Lab::start_with_pki([single("hub"), Member::new("twin", 3, 0)], &defaults());
     let [hub, twin] = lab.servers();

@@ -15,7 +15,7 @@ fn assert_hidden(invitation: &str, place: &str, text: &str) {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_misplaced_invitation_is_refused_without_being_repeated() {
     let server = Machine::new("server-1").configured(&json!({"log_level": "debug"})).initialized();
     let invitation = server.invite("-client");
@@ -55,7 +55,7 @@ fn a_misplaced_invitation_is_refused_without_being_repeated() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn an_agent_shows_its_invitation_to_no_child_process_log_or_client() {
     let server = Machine::new("server-1").initialized();
     let invitation = server.invite("-client");

@@ -44,7 +44,7 @@ fn assert_link_tolerates(description: &str, agent: &Agent, disturb: impl Fn() ->
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_slow_link_is_not_a_partition() {
     const STALL: Duration = Duration::from_secs(2);
     // The third datacenter is a possible relay, which must not shorten the patience with the direct link.
@@ -85,7 +85,7 @@ fn a_slow_link_is_not_a_partition() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn cached_names_cost_an_idle_edge_no_traffic() {
     const NAMES: usize = 300;
     const BYTES_PER_MINUTE_MAX: u64 = 15_000;
@@ -117,7 +117,7 @@ fn cached_names_cost_an_idle_edge_no_traffic() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn blocking_queries_starve_no_other_request() {
     const QUERIES: usize = 5000;
     const WATCHED: &str = "/v1/health/service/watched?dc=hub";
@@ -172,7 +172,7 @@ pub(super) fn is_rejected(agent: &Agent, datacenter: &str, words: &[&str]) -> Re
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn status_reports_the_cause_of_a_link_failure() {
     let lonely = single("lonely").configured(&json!({"retry_join_wan": ["127.0.0.1:1"]}));
     let mut lab = Lab::launch_with_pki([single("hub"), single("edge"), lonely], &defaults());

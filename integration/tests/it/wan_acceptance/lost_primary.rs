@@ -11,7 +11,7 @@ use crate::wan_acceptance::step::{hold, step, wait};
 const SITES: [(&str, &str); 2] = [("dc1", "10.1.0.1"), ("dc2", "10.2.0.1")];
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn acls_of_different_origin_never_make_a_service_absent() {
     let mut lab = start();
     step("start again with an empty primary", || lab.rebuild(0, None));
@@ -29,7 +29,7 @@ fn acls_of_different_origin_never_make_a_service_absent() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_primary_rebuilt_from_its_snapshot_lists_the_sites_as_unreachable() {
     let mut lab = start();
     let [dc1] = lab.operators();

@@ -42,7 +42,7 @@ fn measure(hub: &Agent, path: &str, loads: usize) -> Result<(Duration, Duration)
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn the_matrix_of_fifty_datacenters_is_small_and_waits_for_none() {
     // One machine cannot hold a copy of every datacenter in every other.
     let spoke = json!({"federation": {"via": ["hub"], "replicate_from": []}});

@@ -10,7 +10,7 @@ use crate::wan_acceptance::lab::{Lab, defaults, single};
 use crate::wan_acceptance::step::{hold, step, timing, wait};
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn an_unreachable_datacenter_is_remembered_across_a_restart_and_a_long_partition() {
     const ALL: &[&str] = &["dc3", "edge", "hub"];
     let members = [Member::new("hub", 3, 0), Member::new("edge", 3, 1), single("dc3")];
@@ -58,7 +58,7 @@ fn an_unreachable_datacenter_is_remembered_across_a_restart_and_a_long_partition
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_removed_datacenter_is_banned_and_one_that_was_forced_to_leave_stays() {
     const ALL: &[&str] = &["hub", "shop", "witness"];
     let mut lab = Lab::start_with_pki([single("hub"), single("witness"), single("shop")], &defaults());
@@ -87,7 +87,7 @@ fn a_removed_datacenter_is_banned_and_one_that_was_forced_to_leave_stays() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn only_the_primary_removes_and_restricts_datacenters() {
     let mut lab = Lab::invite([single("hub"), single("witness"), single("shop"), single("rogue")]);
     let [hub, witness, _, rogue] = lab.operators();
@@ -113,7 +113,7 @@ fn only_the_primary_removes_and_restricts_datacenters() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn servers_that_leave_on_terminate_are_treated_as_after_a_crash() {
     let leaver = Member::new("leaver", 3, 0).configured(&json!({"leave_on_terminate": true}));
     let mut lab = Lab::start([single("hub"), leaver], &defaults());
@@ -140,7 +140,7 @@ fn servers_that_leave_on_terminate_are_treated_as_after_a_crash() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn first_join_at_a_follower_reaches_a_leader_without_inbound_links() {
     let lab = Lab::launch_with_pki([Member::new("hub", 3, 0), single("edge").joining(&[])], &long_election_timeout());
     let (leader, followers) = step("find the leader", || lab.dc(0).roles());

@@ -29,7 +29,7 @@ fn create_token(machine: &Machine, flags: &str) -> String {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn root_administers_only_its_site_and_replaces_a_lost_management_token() {
     let mut primary = Machine::new("server1").initialized();
     let follower = Machine::new("server2").joined(&primary.invite("-server"));
@@ -52,7 +52,7 @@ fn root_administers_only_its_site_and_replaces_a_lost_management_token() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_site_without_management_tokens_can_be_promoted_but_not_bootstrapped() {
     let mut primary = Machine::new("server1").initialized();
     let secondary = Machine::new("server4").federated(&primary.invite("-datacenter=dc2"));
@@ -73,7 +73,7 @@ fn a_site_without_management_tokens_can_be_promoted_but_not_bootstrapped() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn root_on_a_client_host_diagnoses_and_operates_only_its_agent() {
     let mut server = Machine::new("server1").initialized();
     let token = create_token(&server, "-service-identity=web");
@@ -98,7 +98,7 @@ fn root_on_a_client_host_diagnoses_and_operates_only_its_agent() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn neither_a_check_nor_a_tcp_client_acts_as_the_operator() {
     let server = Machine::new("server1").configured(&json!({"enable_script_checks": true})).initialized();
     let socket = server.path(SOCKET_FILE);
@@ -116,7 +116,7 @@ fn neither_a_check_nor_a_tcp_client_acts_as_the_operator() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn token_update_keeps_other_grants_and_import_prefix_is_a_directory() {
     let server = Machine::new("server1").initialized();
     let accessor = "00000001-1111-4222-8333-000000000001";

@@ -9,7 +9,7 @@ use crate::wan_acceptance::agent::{Agent, contains, index_of};
 use crate::wan_acceptance::step::{step, wait};
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_peering_client_reads_the_exports_of_another_datacenter() {
     let mut hub = Machine::new("hub-1").initialized();
     let operator = hub.operator();

@@ -11,7 +11,7 @@ use crate::wan_acceptance::agent::READ_ALL;
 use crate::wan_acceptance::step::{step, wait};
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_lost_primary_is_restored_under_a_new_ca_and_invites_its_hosts_and_sites_again() {
     let mut lost = Machine::new("lost-1").initialized();
     let mut client = Machine::new("client-1").joined(&lost.invite("-client"));
@@ -47,7 +47,7 @@ fn a_lost_primary_is_restored_under_a_new_ca_and_invites_its_hosts_and_sites_aga
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_lost_secondary_is_invited_again_and_restored() {
     let dc1 = Machine::new("dc1-1").initialized();
     let mut lost = Machine::new("lost-1").federated(&dc1.invite("-datacenter=dc2"));

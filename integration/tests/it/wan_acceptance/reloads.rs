@@ -8,7 +8,7 @@ use super::agent::contains;
 use crate::enrollment::machine::{Machine, succeeded, tribune};
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn init_names_the_ui_and_every_reload_names_unapplied_keys() {
     let mut server = Machine::new("server1");
     let printed = succeeded(server.host_command("init").output().unwrap()).unwrap();

@@ -9,7 +9,7 @@ use crate::wan_acceptance::agent::contains;
 use crate::wan_acceptance::step::{step, wait};
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn the_remedies_for_a_lost_primary_work_as_printed() {
     let mut dc1 = Machine::new("dc1-1").initialized();
     let mut dc2 = Machine::new("dc2-1").federated(&dc1.invite("-datacenter=dc2"));
@@ -44,7 +44,7 @@ fn the_remedies_for_a_lost_primary_work_as_printed() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn the_remedy_for_a_lost_server_works_as_printed() {
     // Autopilot would otherwise remove the server before the remedy does.
     let server = |name: &str| Machine::new(name).configured(&json!({"autopilot": {"cleanup_dead_servers": false}}));
@@ -65,7 +65,7 @@ fn the_remedy_for_a_lost_server_works_as_printed() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn the_remedies_for_a_removed_or_lost_site_work_as_printed() {
     let dc1 = Machine::new("dc1-1").initialized();
     let dc2 = Machine::new("dc2-1").federated(&dc1.invite("-datacenter=dc2"));

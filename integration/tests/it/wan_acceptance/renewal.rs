@@ -29,7 +29,7 @@ const RENEWALS_LIMIT: Duration = Duration::from_secs(400);
 pub(super) type Load<'a> = &'a (dyn Fn(u64) -> Result<()> + Sync);
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn certificates_of_one_minute_are_renewed_under_load_without_a_failed_request() {
     let first = server("dc1-1", LIFETIME).initialized();
     let invitation = first.invite("-server -uses=2");
@@ -67,7 +67,7 @@ fn certificates_of_one_minute_are_renewed_under_load_without_a_failed_request() 
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_site_and_a_client_host_return_after_their_certificates_have_expired() {
     let dc1 = server("dc1-1", LIFETIME_MIN).initialized();
     let mut client = Machine::new("client-1").joined(&dc1.invite("-client"));
@@ -85,7 +85,7 @@ fn a_site_and_a_client_host_return_after_their_certificates_have_expired() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn an_expelled_host_loses_its_token_and_its_connections_at_once() {
     let dc1 = Machine::new("dc1-1").initialized();
     let invitation = dc1.invite("-client -uses=2");
@@ -108,7 +108,7 @@ fn an_expelled_host_loses_its_token_and_its_connections_at_once() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn the_audit_trail_names_an_enrolled_host_by_its_certificate() {
     let dc1 = Machine::new("dc1-1").initialized();
     let host = Machine::new("db1").joined(&dc1.invite("-client"));
@@ -128,7 +128,7 @@ fn the_audit_trail_names_an_enrolled_host_by_its_certificate() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_blocking_query_outlives_the_certificates_of_its_connections() {
     let dc1 = server("dc1-1", LIFETIME_MIN).initialized();
     let client = Machine::new("client-1").joined(&dc1.invite("-client"));

@@ -12,7 +12,7 @@ use crate::wan_acceptance::agent::contains;
 use crate::wan_acceptance::step::{step, wait};
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_reset_costs_neither_the_leader_nor_the_only_copy() {
     let mut first = Machine::new("server-1").initialized();
     let mut second = Machine::new("server-2").joined(&first.invite("-server"));
@@ -45,7 +45,7 @@ fn a_reset_costs_neither_the_leader_nor_the_only_copy() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_datacenter_notices_a_second_init_and_its_advice_brings_the_server_back() {
     let mut first = Machine::new("server-1").initialized();
     let invitation = first.invite("-server -uses=2");

@@ -11,7 +11,7 @@ use crate::wan_acceptance::step::{step, wait};
 const NEW_GOSSIP_KEY: &str = "ICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj8=";
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn parameters_addresses_and_keys_apply_to_the_right_datacenter() {
     let shared = json!({"translate_wan_addrs": true});
     let mut lab = Lab::start([single("hub"), Member::new("edge", 1, 1)], &shared);

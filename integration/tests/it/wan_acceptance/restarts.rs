@@ -35,7 +35,7 @@ fn is_never_absent(agent: &Agent, target: &str, text: &str) -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_restarting_site_never_denies_a_service_of_the_hub() {
     let mut lab = Lab::start([single("hub"), Member::new("site", 1, 1)], &defaults());
     let [hub, site] = lab.servers();

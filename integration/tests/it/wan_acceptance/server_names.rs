@@ -28,7 +28,7 @@ pub(crate) fn renumbered(mut machine: Machine) -> Machine {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_host_and_a_site_follow_the_name_in_their_invitation() {
     let server = Machine::new("server-1").initialized();
     let [client, site] = ["client-1", "site-1"].map(Machine::new);

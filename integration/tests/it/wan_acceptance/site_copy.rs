@@ -19,7 +19,7 @@ const CACHED: &str = "/v1/health/service/web?dc=dc1&cached";
 const ACCEPTED_AGE: Duration = Duration::from_secs(2);
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn the_first_lookup_during_a_partition_finds_the_copy() {
     let metered = single("metered").configured(&json!({"federation": {"replicate_from": []}}));
     let lab = Lab::invite([single("dc1"), with_client("dc2"), metered]);
@@ -34,7 +34,7 @@ fn the_first_lookup_during_a_partition_finds_the_copy() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn servers_that_join_during_a_partition_serve_the_copy() {
     let mut lab = start_with_copy(with_client("dc2"));
     // Unlike a cut, this also silences it for hosts that do not exist yet.
@@ -47,7 +47,7 @@ fn servers_that_join_during_a_partition_serve_the_copy() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_server_that_loses_its_disk_during_a_partition_serves_the_copy() {
     let mut lab = start_with_copy(Member::new("dc2", 3, 1));
     step("isolate dc1", || lab.isolate(0));
@@ -57,7 +57,7 @@ fn a_server_that_loses_its_disk_during_a_partition_serves_the_copy() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn stale_reads_report_the_age_of_the_copy_and_keep_their_index() {
     const BOTH: &[&str] = &["10.1.0.1", "10.1.0.2"];
     let lab = start_with_copy(with_client("dc2"));

@@ -17,7 +17,7 @@ const READ_WEB: &str = r#"service "web" { policy = "read" } node_prefix "" { pol
 const UNKNOWN: &str = "5a7a0c1e-8b0c-4f0e-9d2e-0d4c3b2a1fff";
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn lagging_acls_hold_back_only_the_affected_tokens() {
     const OLD: &str = "10.3.0.1";
     const NEW: &str = "10.3.0.2";
@@ -119,7 +119,7 @@ fn a_local_token_discovers_remote_services_but_reads_no_keys() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_local_token_of_a_restricted_site_reads_the_exports() {
     let lab = Lab::invite([single("hq"), Member { is_restricted: true, ..with_client("shop") }]);
     let [hq] = lab.operators();
@@ -143,7 +143,7 @@ fn a_local_token_of_a_restricted_site_reads_the_exports() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn a_prepared_query_of_another_site_resolves() {
     let lab = Lab::invite([with_client("dc1"), with_client("dc2")]);
     let [dc1, dc2] = lab.operators();
@@ -161,7 +161,7 @@ fn a_prepared_query_of_another_site_resolves() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn waiting_blocking_queries_follow_a_restriction() {
     let lab = Lab::invite([single("hq"), with_client("shop")]);
     let [hq] = lab.operators();

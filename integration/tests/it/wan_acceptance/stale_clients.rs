@@ -17,7 +17,7 @@ use crate::wan_acceptance::step::{step, wait};
 const WEB: &str = "127.0.0.9";
 
 #[test]
-#[ignore = "needs a client; run .ci/federation"]
+#[ignore = "needs a client; run .ci/suite federation"]
 fn prometheus_finds_remote_targets_with_default_settings() {
     let program = find_prometheus();
     let lab = start_partitioned();
@@ -39,14 +39,14 @@ fn prometheus_finds_remote_targets_with_default_settings() {
 }
 
 #[test]
-#[ignore = "needs a client; run .ci/federation"]
+#[ignore = "needs a client; run .ci/suite federation"]
 fn consul_template_renders_remote_instances_with_a_larger_max_stale() {
     const TEMPLATE: &str = r#"{{ range services "@dc1" }}{{ .Name }} {{ end }}
 {{- range service "absent@dc1" }}{{ .Address }}{{ end }}
 {{- range service "web@dc1" }}{{ .Address }}:{{ .Port }}{{ end }}"#;
     let program = std::env::var_os("TRIBUNE_TEST_CONSUL_TEMPLATE").map(PathBuf::from);
     let program =
-        program.expect("run .ci/federation, or set TRIBUNE_TEST_CONSUL_TEMPLATE to the path of consul-template");
+        program.expect("run .ci/suite federation, or set TRIBUNE_TEST_CONSUL_TEMPLATE to the path of consul-template");
     let lab = start_partitioned();
 
     for agent in 0..2 {

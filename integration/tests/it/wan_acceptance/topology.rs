@@ -24,7 +24,7 @@ fn all_are_alive(agents: &[Agent], count: usize) -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn spokes_with_via_dial_only_the_hub() {
     const ALL: &[&str] = &["a", "b", "c", "hub", "plain"];
     let spoke = |name| single(name).configured(&json!({"federation": {"via": ["hub"]}}));
@@ -53,7 +53,7 @@ fn spokes_with_via_dial_only_the_hub() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/federation"]
+#[ignore = "slow; run .ci/suite federation"]
 fn relays_and_reverse_tunnels_need_no_configuration() {
     let mut lab = Lab::start([single("hub"), single("a"), single("b")], &defaults());
     let agents: [Agent; 3] = lab.servers();

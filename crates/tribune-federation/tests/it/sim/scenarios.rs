@@ -363,13 +363,13 @@ fn edge_calling_during_the_first_failed_probe_gets_a_tunnel_request() {
 }
 
 #[test]
-#[ignore = "slow; run .ci/simulations"]
+#[ignore = "slow; run .ci/suite simulations"]
 fn spokes_with_via_are_stable() {
     check_star(true);
 }
 
 #[test]
-#[ignore = "slow; run .ci/simulations"]
+#[ignore = "slow; run .ci/suite simulations"]
 fn spokes_without_via_are_stable() {
     check_star(false);
 }

@@ -19,7 +19,7 @@ const SETTLING: Duration = Duration::from_secs(70);
 const MINUTES: u32 = 5;
 
 #[test]
-#[ignore = "slow; run .ci/simulations"]
+#[ignore = "slow; run .ci/suite simulations"]
 fn idle_traffic() {
     println!("kB per server and minute, with {MESSAGE_OVERHEAD} bytes of overhead per message");
     println!("| topology | datacenters | server | sent, mean | sent, maximum | received, mean |");

@@ -79,7 +79,7 @@ async fn indexes_stay_small_after_quorum_losses_and_restores() {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "slow; run .ci/simulations"]
+#[ignore = "slow; run .ci/suite simulations"]
 async fn indexes_stay_small_after_a_thousand_quorum_losses_and_twenty_restores() {
     check_growth(20, 50).await;
 }

@@ -26,7 +26,7 @@ struct Console {
 }
 
 #[test]
-#[ignore = "needs a client; run .ci/docs"]
+#[ignore = "needs a client; run .ci/suite docs"]
 fn an_operator_handles_an_incident_in_the_browser() {
     let tokens = json!({"initial_management": MANAGEMENT, "agent": MANAGEMENT, "replication": MANAGEMENT});
     let acl = json!({"enabled": true, "default_policy": "deny", "token_ttl": "1s", "tokens": tokens});

@@ -37,7 +37,7 @@ const PAGES: [(&str, &str); 7] = [
 ];
 
 #[test]
-#[ignore = "slow; run .ci/resilience"]
+#[ignore = "slow; run .ci/suite resilience"]
 fn looking_at_a_trusted_datacenter_shows_it_no_secret() {
     if Program::under_test().is_consul() {
         return skip("Consul sends every token along");
