@@ -1,5 +1,5 @@
 # Publishes a tag once it has passed the gate. Each artifact is built once and checked, and that file is published.
-# The section "Release checklist" of CONTRIBUTING.md explains the jobs.
+# packaging/RELEASING.md explains the jobs.
 name: Release
 
 on:

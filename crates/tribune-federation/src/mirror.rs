@@ -12,6 +12,8 @@
 //! permissions to each read. [`DatacenterMirror`] makes all decisions about one datacenter.
 //!
 //! The mirror is outside the log: remote changes must not cost local writes, and it must work without a leader.
+//!
+//! The mirror gets a list before its slices. Until they arrive, a response has an index below the change that it lacks.
 
 mod catalog_copy;
 mod datacenter;

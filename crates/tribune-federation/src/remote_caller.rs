@@ -1,4 +1,7 @@
 //! The datacenter on whose behalf a request arrives, and how far it is trusted.
+//!
+//! One function, `RemoteCaller::catalog_access`, decides whether a datacenter may follow the feed, and whether it may
+//! send a token's rules in place of the token.
 
 use std::sync::Arc;
 

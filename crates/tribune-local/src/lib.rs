@@ -10,6 +10,8 @@
 //!                   ├─▶ AgentSnapshot published
 //!                   └─▶ check_runner: timers ─▶ probe ─▶ registry ─▶ sync (status at once, output later)
 //! ```
+//!
+//! No check passes on a result from before a reboot, and an instance enters the catalog together with its checks.
 
 mod config;
 mod error;

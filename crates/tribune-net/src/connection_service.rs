@@ -1,5 +1,8 @@
 //! The per-connection HTTP service: tags each request with its sender and its ID, and tracks it while in flight. A
 //! client over its memory budget gets a 429 response.
+//!
+//! Memory is charged to the caller that the port's `CallerPolicy` names, until the last frame has been written. A task
+//! that continues a request must run `in_current_request`, so that its events carry the ID.
 
 use std::convert::Infallible;
 use std::net::IpAddr;

@@ -3,6 +3,9 @@
 //! A replica holds the entire state of its datacenter. Writes are proposed to the replicated log; committed entries are
 //! applied to the state, which is published as an immutable snapshot. Reads use these snapshots without locking.
 //! openraft and redb are private to this crate.
+//!
+//! A slow server is not dead: heartbeats do not wait for log writes, late responses count, and elections back off. The
+//! log and snapshots are decoded strictly, because a server that skipped something would diverge.
 
 mod config;
 mod error;

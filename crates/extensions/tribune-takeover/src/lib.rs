@@ -9,6 +9,11 @@
 //! The log records which registry is in charge. To switch, the leader commits a pause, waits until every agent has
 //! drained its writes and holds new requests, copies the state, and commits the end of the pause. An agent that has
 //! confirmed a pause holds requests until a leader tells it how the pause ended, so writes never go to both registries.
+//!
+//! Other sites read the idle Consul until `finish`. So each agent sends its registrations to the idle Consul agent on
+//! its host (the *hand-back*), and the leader copies the rest. In a *survey*, all agents copy their registrations to
+//! the other registry and report, without holding requests. Each warning is a `TakeoverRisk`, which only its own name
+//! accepts.
 
 mod consul_api;
 mod data_dir;

@@ -2,6 +2,8 @@
 //!
 //! Both products read `retry_join_wan`, so the servers know their peers long before a switch. Those would replicate
 //! ACLs and mirror services from a copy that is empty or outdated.
+//!
+//! All WAN traffic passes this one gate.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,6 +2,8 @@
 //!
 //! Such an agent is alive, so its liveness check keeps passing: a critical one would also end its sessions and free its
 //! name. Each instance is taken out of service by a check of its own, as on a node that the mass-failure guard keeps.
+//!
+//! The manual calls such an agent *stalled*. A fault of the servers or of most agents takes nothing out of service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

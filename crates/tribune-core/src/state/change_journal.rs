@@ -2,6 +2,9 @@
 //!
 //! Applying the log fills the journal, so a position in it is valid on every server. It is not part of a snapshot, and
 //! no response depends on it: a subscriber that it no longer covers receives its whole slice again.
+//!
+//! Every change to a node, instance or check must be noted here, or a subscriber's replica would differ from the view
+//! of its token.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,7 @@
 //! Decides which tokens may leave this datacenter, and what is sent in place of the others.
+//!
+//! A token that is not sent is *withheld*. The *token version* is a number in cache keys that changes with its
+//! permissions.
 
 use std::hash::BuildHasher;
 use std::sync::Arc;

@@ -2,6 +2,8 @@
 //!
 //! Unlike in a partition, the cached data is then no longer that of its registry. The mark is a tag on each of its
 //! servers, so the log keeps it and hubs pass it on. A server refutes it, like any wrong description, once it links again.
+//!
+//! The code calls such a datacenter *withdrawn*. Messages and the manual do not use this term.
 
 use tribune_core::federation::DatacenterEntry;
 

@@ -1,6 +1,9 @@
 //! A read query in canonical form: a cache key, built from the route and all parameters that affect the response, and
 //! the topics that the response depends on. Requests with equal keys and equal authority get the same response at the
 //! same index.
+//!
+//! A blocking query returns for every change to its subject, even with the same body, and for none to another subject.
+//! Only a query whose topic is wider than its subject waits for a different body ([`WakeCondition`]).
 
 use std::fmt::Write;
 use std::sync::Arc;

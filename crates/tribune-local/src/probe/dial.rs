@@ -2,6 +2,8 @@
 //!
 //! Nothing is cached or pooled, because an old connection would pass even if the server had stopped accepting new ones.
 //! No proxy is used, because it would see the check's credentials, and its health would count as the service's.
+//!
+//! Every network probe must resolve and connect here, and a check's credentials go only to its own host.
 
 use std::io::{Error, ErrorKind, Result};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};

@@ -7,6 +7,8 @@
 //!
 //! Whoever trusts an earlier root can therefore verify the servers, and learn the current root from them. Nothing leads
 //! the other way, so an earlier key is worthless to those who have retired its root.
+//!
+//! No signing key enters the log. The state of a rotation is each server's CA file, whose [`CaVersion`] only rises.
 
 use serde::{Deserialize, Serialize};
 use x509_parser::certificate::X509Certificate;

@@ -1,4 +1,7 @@
 //! Reads and their consistency modes: linearizable by read index or leader lease, or stale.
+//!
+//! Only reads may rely on the leader's lease. Code that decides the outcome of a write calls
+//! `Replica::confirmed_state`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

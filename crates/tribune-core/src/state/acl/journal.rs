@@ -5,6 +5,9 @@
 //! restores and rebuilt datacenters need no rules: a cursor from another history is simply not found.
 //!
 //! A secondary stores the primary's entries, because another secondary may have stopped between two of its batches.
+//!
+//! Every change to a global ACL object is noted here, with the checksum before it. The version and the checksum of what
+//! a datacenter has are its *ACL stamp*. A secondary records a version of the primary only if its own checksum matches.
 
 use serde::{Deserialize, Serialize};
 

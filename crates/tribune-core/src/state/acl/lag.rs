@@ -12,6 +12,9 @@
 //! have the same ACL origin.
 //!
 //! A forwarded read is authorized at the source, so there the source makes up for the lag: [`AclTable::revise`].
+//!
+//! The *ACL lag* is the changes of rights that a feed's source has and its reader lacks. They apply only to reads of
+//! that copy.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

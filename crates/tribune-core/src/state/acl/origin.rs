@@ -1,5 +1,8 @@
 //! The rules that protect policies, roles and global tokens when the primary datacenter changes: which source may
 //! overwrite them, and when a datacenter may create a first management token. See [`crate::federation::Promotion`].
+//!
+//! The *ACL origin* is the cluster that first created the policies and global tokens. A replica accepts data only from
+//! a primary with the same one. Messages and the manual call data of another origin "unrelated".
 
 use std::collections::BTreeSet;
 

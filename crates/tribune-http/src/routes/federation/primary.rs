@@ -2,6 +2,8 @@
 //!
 //! The primary defines who may do what here, so only a token that is valid here can change it. The request affects no
 //! other datacenter, which is why a local token is enough.
+//!
+//! This is the only way in which a datacenter changes its primary. No link carries a promotion.
 
 use std::sync::Arc;
 
