@@ -199,7 +199,6 @@ impl Machine {
         step("stop the agent", || request_shutdown(&mut process).inspect_err(|_| end_program(&mut process)));
     }
 
-    /// Returns the process ID of the running agent.
     /// Returns the most memory that the agent has had resident.
     pub(crate) fn peak_resident_mib(&self) -> usize {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
@@ -207,6 +206,7 @@ impl Machine {
         peak.trim_end_matches("kB").trim().parse::<usize>().unwrap() / 1024
     }
 
+    /// Returns the process ID of the running agent.
     pub(crate) fn pid(&self) -> u32 {
         self.process.as_ref().unwrap().id()
     }
