@@ -1,16 +1,7 @@
 //! The data directory, which is locked by one process at a time and records its datacenter and node ID.
 //!
-//! ```text
-//!   tribune.json   the marker: format and datacenter
-//!   lock           locked while an agent runs
-//!   node-id        the node's UUID
-//!   raft/          log, vote, snapshots        (tribune-raft)
-//!   local/         the agent's own services    (tribune-local)
-//!   federation/    cached services of other datacenters
-//!   enrollment/    the configuration that an `invitation` has produced
-//! ```
-//!
-//! In a data directory of Consul, all of this is in the subdirectory `tribune`, and nothing else is written.
+//! [`DATA_ENTRIES`] is the only list of its files. In a data directory of Consul, they are all in the subdirectory
+//! `tribune`, and nothing else is written.
 
 mod consul;
 
@@ -31,38 +22,66 @@ pub(crate) use consul::locate;
 /// The data directory format that this version reads and writes.
 const FORMAT: u32 = 2;
 
-/// The subdirectory that holds the Raft log and snapshots.
-pub const RAFT_DIR: &str = "raft";
+/// Defines a constant for each entry of the data directory, and the list of all of them.
+macro_rules! data_entries {
+    ($($(#[$doc:meta])* $visibility:vis $name:ident = $file:literal;)*) => {
+        $($(#[$doc])* $visibility const $name: &str = $file;)*
 
-/// The local agent's subdirectory of the data directory.
-pub(crate) const LOCAL_AGENT_DIR: &str = "local";
+        /// The contents of a data directory, in the order in which `tribune reset` removes them.
+        pub(crate) const DATA_ENTRIES: &[&str] = &[$($name),*];
+    };
+}
 
-/// The gossip subdirectory of the data directory.
-pub(crate) const GOSSIP_DIR: &str = "serf";
-
-/// The file in the data directory with the route that the agent last followed.
-pub(crate) const TAKEOVER_FILE: &str = "takeover.json";
-
-/// The file with a server's copy of the `auto_encrypt` CA and its key.
-pub(crate) const CA_FILE: &str = "auto-encrypt-ca.json";
-
-/// The file with the history of the built-in CA, once that has been rotated.
-pub(crate) const CA_HISTORY_FILE: &str = "ca-history.json";
-
-/// The file with the roots of that history which are still trusted, for HTTPS clients.
-pub const ROTATED_ROOTS_FILE: &str = "ca.pem";
-
-/// The file with the secret that encrypts a server's backups.
-pub(crate) const BACKUP_SECRET_FILE: &str = "backup.secret";
-
-/// The file that describes a server's last backup.
-pub(crate) const LAST_BACKUP_FILE: &str = "last-backup.json";
-
-/// The file with the state of a backup, until the server's first start.
-pub(crate) const RESTORED_STATE_FILE: &str = "restored-state.bin";
-
-/// The subdirectory with the configuration of an agent that has enrolled by itself.
-pub(crate) const ENROLLMENT_DIR: &str = "enrollment";
+// The CA key is removed first, so that no server starts with the rest. What identifies the directory, or permits its
+// removal, goes last.
+data_entries! {
+    /// A server's copy of the built-in CA or of the `auto_encrypt` CA, with its key.
+    pub(crate) CA_FILE = "auto-encrypt-ca.json";
+    /// The secret that encrypts a server's backups.
+    pub(crate) BACKUP_SECRET_FILE = "backup.secret";
+    /// Describes a server's last backup.
+    pub(crate) LAST_BACKUP_FILE = "last-backup.json";
+    /// The state of a backup, until the server's first start.
+    pub(crate) RESTORED_STATE_FILE = "restored-state.bin";
+    /// The subdirectory with the Raft log, the vote and the snapshots.
+    pub RAFT_DIR = "raft";
+    /// The gossip keys and members, and the servers that a client agent has verified.
+    pub(crate) GOSSIP_DIR = "serf";
+    /// The agent's own services and checks.
+    pub(crate) LOCAL_AGENT_DIR = "local";
+    /// The cached services of other datacenters.
+    pub(crate) FEDERATION_DIR = "federation";
+    /// The agent's tokens that were set through the API.
+    pub(crate) AGENT_TOKENS_FILE = "acl-tokens.json";
+    /// Written by an operator to allow another bootstrap of the ACLs.
+    pub(crate) BOOTSTRAP_RESET_FILE = "acl-bootstrap-reset";
+    /// The history of the built-in CA, once that has been rotated.
+    pub(crate) CA_HISTORY_FILE = "ca-history.json";
+    /// The roots of that history which are still trusted, for HTTPS clients.
+    pub ROTATED_ROOTS_FILE = "ca.pem";
+    /// The RPC addresses of the servers, as one of them last reported.
+    pub(crate) SERVERS_FILE = "server-addresses.json";
+    /// The DNS names in a client host's invitation, if there were any.
+    pub(crate) SERVER_NAMES_FILE = "server-names.json";
+    /// What `tribune init` or `tribune join -wan` has left for the server to do.
+    pub(crate) SETUP_FILE = "setup.json";
+    /// The operator socket of an agent that does not use the package's directories.
+    pub(crate) OPERATOR_SOCKET_FILE = "operator.sock";
+    /// The route that the agent last followed in a migration from Consul.
+    pub(crate) TAKEOVER_FILE = "takeover.json";
+    /// The node's UUID.
+    pub(crate) NODE_ID_FILE = "node-id";
+    /// Exists from when a server has left its data to other servers until the directory is opened again.
+    pub(crate) DEPARTED_FILE = "departed";
+    /// Locked while an agent runs.
+    pub(crate) LOCK_FILE = "lock";
+    /// The marker, with the format and the datacenter.
+    pub(crate) MARKER_FILE = "tribune.json";
+    /// The secrets of a joining host, from before its request until its configuration is written.
+    pub(crate) SECRETS_FILE = "enrollment.json";
+    /// The configuration of an agent that has enrolled by itself.
+    pub(crate) ENROLLMENT_DIR = "enrollment";
+}
 
 /// The configuration file that an enrollment writes. It sorts first, so that other files override it.
 pub const ENROLLED_CONFIG_FILE: &str = "00-agent.hcl";
@@ -70,15 +89,8 @@ pub const ENROLLED_CONFIG_FILE: &str = "00-agent.hcl";
 /// The datacenter name used in example commands.
 const EXAMPLE_DATACENTER: &str = "dc1";
 
-/// Exists from when a server has left its data to other servers until the directory is opened again.
-pub(crate) const DEPARTED_FILE: &str = "departed";
-
-pub(crate) const MARKER_FILE: &str = "tribune.json";
-pub(crate) const LOCK_FILE: &str = "lock";
-pub(crate) const NODE_ID_FILE: &str = "node-id";
-
 /// Paths that exist only in a Tribune data directory.
-const TRIBUNE_FILES: [&str; 3] = ["raft/identity", "raft/log.redb", "local"];
+const TRIBUNE_FILES: [&str; 3] = ["raft/identity", "raft/log.redb", LOCAL_AGENT_DIR];
 
 /// An error for a data directory that is not this agent's, or whose marker or node ID is damaged. Unlike an I/O error or
 /// a held lock, it recurs on every start until an operator intervenes.

@@ -36,6 +36,7 @@ use tribune_raft::Replica;
 use tribune_rpc::ForwardingConfig;
 use tribune_takeover::{ConsulAclReader, ConsulDatacenters, LinkReadiness, WanGate};
 
+use crate::data_dir::FEDERATION_DIR;
 use crate::leader::{
     AclReplicator, ConsulAclSource, ReplicationToken, SharedReplicationStatus, watch_datacenter_links,
 };
@@ -55,8 +56,6 @@ use reverse_tunnels::ReverseTunnels;
 pub(crate) use joiner::WanJoiner;
 pub(crate) use members::local_status;
 
-/// The data directory's subdirectory for the cached services of other datacenters.
-const CACHE_DIR: &str = "federation";
 /// Maximum time for which shutdown waits for the cache to be written.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -305,7 +304,7 @@ async fn load_mirror(
 ) -> anyhow::Result<CatalogMirror> {
     let settings = context.settings;
     let defaults = MirrorConfig::new(settings.datacenter.clone());
-    let dir = context.data_dir.map(|data_dir| data_dir.create_subdir(CACHE_DIR)).transpose()?;
+    let dir = context.data_dir.map(|data_dir| data_dir.create_subdir(FEDERATION_DIR)).transpose()?;
     // The limit applies to an estimate of the size in memory, so leave room for the encoding.
     let bytes_max = (defaults.bytes_max as u64).saturating_mul(2);
     let config = MirrorConfig {

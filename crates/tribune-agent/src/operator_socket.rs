@@ -12,9 +12,6 @@ use tokio::net::unix::UCred;
 /// The operator socket of an agent that uses the package's directories.
 pub const DEFAULT_OPERATOR_SOCKET: &str = "/run/tribune/operator.sock";
 
-/// The operator socket of any other agent, in its data directory.
-pub(crate) const OPERATOR_SOCKET_FILE: &str = "operator.sock";
-
 /// Bounds the search for an ancestor, which the reuse of a process ID could turn into a cycle.
 const ANCESTORS_MAX: usize = 256;
 

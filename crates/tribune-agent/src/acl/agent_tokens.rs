@@ -13,10 +13,7 @@ use tracing::{info, warn};
 use tribune_core::acl::TokenSecret;
 
 use crate::config::settings::{AgentTokenPurpose, AgentTokenSet, Settings};
-use crate::data_dir::write_atomically;
-
-/// The persisted token file. It has Consul's name and format: a map from token names to secrets.
-const FILE_NAME: &str = "acl-tokens.json";
+use crate::data_dir::{AGENT_TOKENS_FILE, write_atomically};
 
 /// The key in that file that holds the checksum of the others. Consul ignores it.
 const CHECKSUM_KEY: &str = "checksum";
@@ -68,7 +65,7 @@ impl AgentTokenStore {
     /// Loads the configured tokens and, if `data_dir` is given, the persisted ones. Fails if the file is unreadable:
     /// without those tokens, the servers would deny the agent, and the agent would serve callers that should be denied.
     pub(crate) fn open(configured: AgentTokenSet, data_dir: Option<&Path>) -> anyhow::Result<Self> {
-        let file = data_dir.map(|dir| dir.join(FILE_NAME));
+        let file = data_dir.map(|dir| dir.join(AGENT_TOKENS_FILE));
         let set =
             file.as_deref().map(read_file).transpose().context(
                 "failed to load the tokens set through the API (remove the file, restart, and set them again)",
@@ -146,7 +143,7 @@ impl AgentTokenStore {
 
     /// Sets the tokens that a Consul agent has persisted in `data_dir`. Blocks on disk I/O.
     pub(crate) fn adopt(&self, data_dir: &Path) -> anyhow::Result<()> {
-        let mut changed = read_file(&data_dir.join(FILE_NAME))?;
+        let mut changed = read_file(&data_dir.join(AGENT_TOKENS_FILE))?;
         changed.retain(|kind, secret| self.file.is_some() && self.load().get(*kind) != secret.as_ref());
         changed.into_iter().try_for_each(|(kind, secret)| self.set(kind, secret))
     }
@@ -246,7 +243,7 @@ mod tests {
         open().set(ForRequests, Some(TokenSecret::new("set"))).unwrap();
         assert_eq!(in_use(&open(), ForRequests), "set");
 
-        let file = dir.path().join(FILE_NAME);
+        let file = dir.path().join(AGENT_TOKENS_FILE);
         assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
         let written = std::fs::read_to_string(&file).unwrap();
         assert!(written.contains(r#""default":"set""#), "{written}");
@@ -258,7 +255,10 @@ mod tests {
 
         std::fs::write(&file, "{\"default\":\"s3cret").unwrap();
         let error = format!("{:#}", try_open().err().unwrap());
-        assert!(error.contains(FILE_NAME) && error.contains("remove the file") && !error.contains("s3cret"), "{error}");
+        assert!(
+            error.contains(AGENT_TOKENS_FILE) && error.contains("remove the file") && !error.contains("s3cret"),
+            "{error}"
+        );
         std::fs::remove_file(&file).unwrap();
         open().set(ForRequests, None).unwrap();
         assert_eq!(in_use(&open(), ForRequests), "configured");

@@ -8,7 +8,8 @@ use tribune_core::CheckId;
 use tribune_local::ImportedRegistrations;
 
 use super::{
-    DataDir, LOCAL_AGENT_DIR, MARKER_FILE, NODE_ID_FILE, TRIBUNE_FILES, create_directory, io_error, write_atomically,
+    AGENT_TOKENS_FILE, DataDir, LOCAL_AGENT_DIR, MARKER_FILE, NODE_ID_FILE, TRIBUNE_FILES, create_directory, io_error,
+    write_atomically,
 };
 
 /// Paths that exist in a Consul data directory.
@@ -18,7 +19,7 @@ const CONSUL_FILES: [&str; 5] = ["raft/raft.db", "serf", "checkpoint-signature",
 const OWN_DIR: &str = "tribune";
 
 /// The files that both products write in the same format.
-const IDENTITY_FILES: [&str; 3] = [NODE_ID_FILE, "serf/local.keyring", "acl-tokens.json"];
+const IDENTITY_FILES: [&str; 3] = [NODE_ID_FILE, "serf/local.keyring", AGENT_TOKENS_FILE];
 
 impl DataDir {
     /// Creates `target`, the data directory of a Consul agent that replaces this agent as `node`. Returns the checks

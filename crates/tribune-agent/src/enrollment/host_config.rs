@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use tribune_core::DatacenterName;
 use tribune_core::acl::{AclId, TokenSecret};
 
+use crate::data_dir::OPERATOR_SOCKET_FILE;
 use crate::host_port::split_host_port;
-use crate::operator_socket::{DEFAULT_OPERATOR_SOCKET, OPERATOR_SOCKET_FILE};
+use crate::operator_socket::DEFAULT_OPERATOR_SOCKET;
 
 /// Where the packaged agent's files are written: by `init` and `join`, or by the agent if it enrolls by itself.
 const PACKAGE_CONFIG_DIRS: [&str; 2] = ["/etc/tribune.d", "/var/lib/tribune/enrollment"];

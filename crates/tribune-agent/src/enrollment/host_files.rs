@@ -15,23 +15,20 @@ use tribune_net::{AgentCa, authorities_to_pem};
 
 use super::backup_secret::BackupSecret;
 use super::host_config::HostConfig;
-use super::setup_file::{PendingSetup, SETUP_FILE};
+use super::setup_file::PendingSetup;
 use crate::config::settings::Settings;
 use crate::data_dir::{
     BACKUP_SECRET_FILE, CA_FILE, CA_HISTORY_FILE, ENROLLED_CONFIG_FILE, GOSSIP_DIR, LAST_BACKUP_FILE,
-    RESTORED_STATE_FILE, ROTATED_ROOTS_FILE, create_directory,
+    RESTORED_STATE_FILE, ROTATED_ROOTS_FILE, SECRETS_FILE, SERVER_NAMES_FILE, SERVERS_FILE, SETUP_FILE,
+    create_directory,
 };
 use crate::tls::builtin_ca::configured_names;
-use crate::tls::credential_client::{SERVER_NAMES_FILE, SERVERS_FILE};
 
 /// The file with the management token, next to the configuration of a datacenter's first server.
 pub const MANAGEMENT_TOKEN_FILE: &str = "management.token";
 
 /// The file with the certificate of the datacenter's CA, next to the configuration.
 pub const CA_CERTIFICATE_FILE: &str = "ca.pem";
-
-/// Holds the [`HostSecrets`] from before a request until the configuration is written.
-pub(super) const SECRETS_FILE: &str = "enrollment.json";
 
 /// The configuration has the gossip key and a token, and is read by the agent's group.
 const CONFIG_MODE: u32 = 0o640;

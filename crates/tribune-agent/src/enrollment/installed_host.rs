@@ -9,44 +9,12 @@ use std::{fs, io};
 use anyhow::{Context as _, ensure};
 
 use super::host::HostSetup;
-use super::host_files::{CA_CERTIFICATE_FILE, MANAGEMENT_TOKEN_FILE, SECRETS_FILE};
-use super::setup_file::SETUP_FILE;
+use super::host_files::{CA_CERTIFICATE_FILE, MANAGEMENT_TOKEN_FILE};
 use crate::config::settings::Settings;
 use crate::data_dir::{
-    BACKUP_SECRET_FILE, CA_FILE, CA_HISTORY_FILE, DEPARTED_FILE, ENROLLED_CONFIG_FILE, ENROLLMENT_DIR, GOSSIP_DIR,
-    LAST_BACKUP_FILE, LOCK_FILE, MARKER_FILE, NODE_ID_FILE, RAFT_DIR, RESTORED_STATE_FILE, ROTATED_ROOTS_FILE,
-    TAKEOVER_FILE, lock_if_used,
+    DATA_ENTRIES, DEPARTED_FILE, ENROLLED_CONFIG_FILE, ENROLLMENT_DIR, MARKER_FILE, NODE_ID_FILE, RAFT_DIR,
+    SECRETS_FILE, lock_if_used,
 };
-use crate::operator_socket::OPERATOR_SOCKET_FILE;
-use crate::tls::credential_client::{SERVER_NAMES_FILE, SERVERS_FILE};
-
-/// The contents of a data directory, in the order of their removal. The CA key goes first, so that no server starts
-/// with the rest. What identifies the directory, or permits its removal, goes last.
-const DATA_ENTRIES: &[&str] = &[
-    CA_FILE,
-    BACKUP_SECRET_FILE,
-    LAST_BACKUP_FILE,
-    RESTORED_STATE_FILE,
-    RAFT_DIR,
-    GOSSIP_DIR,
-    "local",
-    "federation",
-    "acl-tokens.json",
-    "acl-bootstrap-reset",
-    CA_HISTORY_FILE,
-    ROTATED_ROOTS_FILE,
-    SERVERS_FILE,
-    SERVER_NAMES_FILE,
-    SETUP_FILE,
-    OPERATOR_SOCKET_FILE,
-    TAKEOVER_FILE,
-    NODE_ID_FILE,
-    DEPARTED_FILE,
-    LOCK_FILE,
-    MARKER_FILE,
-    SECRETS_FILE,
-    ENROLLMENT_DIR,
-];
 
 const CONFIG_ENTRIES: &[&str] = &[MANAGEMENT_TOKEN_FILE, CA_CERTIFICATE_FILE, ENROLLED_CONFIG_FILE];
 

@@ -11,9 +11,7 @@ use tribune_core::DatacenterName;
 use tribune_core::acl::SecretHash;
 use tribune_fs::PRIVATE_MODE;
 
-use crate::data_dir::write_atomically;
-
-pub(super) const SETUP_FILE: &str = "setup.json";
+use crate::data_dir::{SETUP_FILE, write_atomically};
 
 /// The steps that remain.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -22,6 +22,7 @@ use uuid::Uuid;
 use super::acl_primary::run_for_each_primary;
 use super::{current_timestamp, kubernetes_access};
 use crate::config::settings::KubernetesAclSettings;
+use crate::data_dir::BOOTSTRAP_RESET_FILE;
 
 /// Maximum number of expired tokens deleted per log entry, so that one entry does not delay the others.
 const EXPIRED_TOKENS_MAX: usize = 256;
@@ -31,9 +32,6 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Minimum time between rounds. Doubles while rounds fail.
 const ROUND_PAUSE: Duration = Duration::from_secs(1);
-
-/// The file that holds the reset index reported by a rejected bootstrap.
-const BOOTSTRAP_RESET_FILE: &str = "acl-bootstrap-reset";
 
 /// Configuration of the leader's ACL tasks.
 #[derive(Debug, Clone)]

@@ -30,15 +30,9 @@ use tribune_gossip::{GossipPool, MemberStatus};
 use tribune_net::{NodeClient, NodeEndpoint, NodeTransport as _};
 use tribune_rpc::NodeCall;
 
-use crate::data_dir::write_atomically;
+use crate::data_dir::{SERVER_NAMES_FILE, SERVERS_FILE, write_atomically};
 use crate::host_port::resolve_host;
 use crate::membership;
-
-/// The file in the data directory that has the [`RememberedServers`].
-pub(crate) const SERVERS_FILE: &str = "server-addresses.json";
-
-/// The file in the data directory that has the DNS names in a client host's invitation, if there were any.
-pub(crate) const SERVER_NAMES_FILE: &str = "server-names.json";
 
 /// A server's refusal of a token that is not that of a host. Agents recognize it, and repeat it to their operators.
 pub(crate) const NOT_ENROLLED: &str = "this host is no longer enrolled: it was expelled or replaced, has left, or was \
