@@ -4,6 +4,7 @@
 //! `tribune`, and nothing else is written.
 
 mod consul;
+pub(crate) mod owned_files;
 
 use std::cmp::Ordering;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
@@ -16,6 +17,7 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use tribune_core::DatacenterName;
 use tribune_fs::DEFAULT_MODE;
+use tribune_net::AgentCa;
 
 pub(crate) use consul::locate;
 
@@ -321,6 +323,17 @@ fn load_node_id(path: &Path, configured: Option<&str>, generated: &str) -> anyho
         )));
     }
     Ok(persisted)
+}
+
+/// Reads the CA in a data directory. Returns `None` if there is none, and fails if it is damaged.
+pub(crate) fn read_ca_file(data_dir: &Path) -> anyhow::Result<Option<AgentCa>> {
+    let file = data_dir.join(CA_FILE);
+    let read = || {
+        let ca: AgentCa = serde_json::from_slice(&std::fs::read(&file)?)?;
+        ca.validity()?;
+        anyhow::Ok(ca)
+    };
+    file.exists().then(read).transpose().with_context(|| format!("{} cannot be read", file.display()))
 }
 
 /// Calls [`tribune_fs::replace_file`] and adds advice for the operator to its error.

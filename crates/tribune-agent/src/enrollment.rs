@@ -36,9 +36,9 @@ pub use backup_secret::BackupSecret;
 pub use backup_source::{BackupSource, BackupStatus};
 pub use host::restore::RebuildMode;
 pub use host::{HostOutcome, HostSetup};
-pub use host_address::own_addresses;
 pub use host_files::{CA_CERTIFICATE_FILE, FileOwner, MANAGEMENT_TOKEN_FILE};
 pub use installed_host::InstalledHost;
+pub use port_check::own_addresses;
 pub use redemption::RedemptionError;
 pub use setup_file::is_setup_pending;
 

@@ -12,6 +12,7 @@ pub mod data_dir;
 mod host_port;
 pub mod logging;
 pub mod operator_socket;
+mod rpc_message;
 pub mod runtimes;
 pub mod shell;
 mod task_set;

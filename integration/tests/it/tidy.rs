@@ -62,12 +62,13 @@ const EDGES: &[(&str, &[&str])] = &[
     ("tribune", &["core", "fs", "api", "snapshot", "net", "raft", "gossip", "client", "agent"]),
 ];
 /// The top-level modules of `tribune-agent`. Each may use only those before it.
-const AGENT_MODULES: [&str; 26] = [
+const AGENT_MODULES: [&str; 27] = [
     "fuzzer",
     "data_dir",
     "host_port",
     "logging",
     "operator_socket",
+    "rpc_message",
     "runtimes",
     "shell",
     "task_set",

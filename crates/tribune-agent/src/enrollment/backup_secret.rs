@@ -1,14 +1,13 @@
 //! The secret that encrypts the backups of a datacenter. Its first server generates it, and others receive it when they
 //! join. It is never in the log, so a snapshot does not reveal it.
 
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
 use tribune_core::acl::TokenSecret;
 
-use super::host_files::{FileOwner, HostFiles};
+use crate::data_dir::owned_files::write_for_agent;
 use crate::data_dir::{BACKUP_SECRET_FILE, CA_FILE};
 
 /// The length of 32 bytes in Base64.
@@ -52,14 +51,6 @@ impl BackupSecret {
     pub fn expose_secret(&self) -> &str {
         self.0.expose_secret()
     }
-}
-
-/// Writes a private file that belongs to the owner of the data directory, even if root calls this.
-pub(super) fn write_for_agent(data_dir: &Path, name: &str, content: &[u8]) -> anyhow::Result<()> {
-    let metadata = data_dir.metadata()?;
-    let is_root = nix::unistd::Uid::effective().is_root();
-    let owner = is_root.then(|| FileOwner { user: metadata.uid(), group: metadata.gid() });
-    HostFiles { config_dir: data_dir.to_owned(), data_dir: data_dir.to_owned(), owner }.write_data(name, content)
 }
 
 fn require_server(data_dir: &Path) -> anyhow::Result<()> {

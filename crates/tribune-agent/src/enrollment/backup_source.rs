@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use tribune_net::AgentCa;
 
 use super::backup_file::BackupManifest;
-use super::backup_secret::{BackupSecret, write_for_agent};
-use crate::data_dir::{BACKUP_SECRET_FILE, LAST_BACKUP_FILE, NODE_ID_FILE};
-use crate::tls::builtin_ca::read_ca_file;
+use super::backup_secret::BackupSecret;
+use crate::data_dir::owned_files::write_for_agent;
+use crate::data_dir::{BACKUP_SECRET_FILE, LAST_BACKUP_FILE, NODE_ID_FILE, read_ca_file};
 
 /// A server on this host that can be backed up.
 #[derive(Debug)]

@@ -5,30 +5,13 @@ use std::net::IpAddr;
 use anyhow::ensure;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use nix::ifaddrs::getifaddrs;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tribune_api::invitation::InvitationCode;
 use tribune_core::acl::InvitedRole;
 
-use super::port_check::PORT_TIMEOUT;
+use super::port_check::{PORT_TIMEOUT, is_own_address, own_addresses};
 use crate::host_port::resolve_host;
-
-/// Returns the addresses at which other hosts might reach this one.
-pub fn own_addresses() -> Vec<IpAddr> {
-    let mut addresses = Vec::new();
-    for address in getifaddrs().into_iter().flatten().filter_map(|interface| interface.address) {
-        addresses.extend(address.as_sockaddr_in().map(|socket| IpAddr::V4(socket.ip())));
-        let ipv6 = address.as_sockaddr_in6().map(|socket| socket.ip());
-        addresses.extend(ipv6.filter(|ip| !ip.is_unicast_link_local()).map(IpAddr::V6));
-    }
-    addresses.retain(|address| !address.is_loopback());
-    addresses
-}
-
-pub(super) fn is_own_address(address: IpAddr) -> bool {
-    address.is_loopback() || own_addresses().contains(&address)
-}
 
 /// Rejects a foreign address. This is for commands in which no server can try it.
 pub(super) fn require_own_address(address: IpAddr) -> anyhow::Result<()> {

@@ -10,13 +10,14 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 use tribune_core::acl::TokenSecret;
-use tribune_fs::{PRIVATE_MODE, rename_durably};
+use tribune_fs::PRIVATE_MODE;
 use tribune_net::{AgentCa, authorities_to_pem};
 
 use super::backup_secret::BackupSecret;
 use super::host_config::HostConfig;
 use super::setup_file::PendingSetup;
 use crate::config::settings::Settings;
+use crate::data_dir::owned_files::{failed, remove_if_present, write_prepared};
 use crate::data_dir::{
     BACKUP_SECRET_FILE, CA_FILE, CA_HISTORY_FILE, ENROLLED_CONFIG_FILE, GOSSIP_DIR, LAST_BACKUP_FILE,
     RESTORED_STATE_FILE, ROTATED_ROOTS_FILE, SECRETS_FILE, SERVER_NAMES_FILE, SERVERS_FILE, SETUP_FILE,
@@ -215,34 +216,10 @@ impl StoredSecrets {
     }
 }
 
-/// Replaces a file with one that already has its owner and mode. It is private until `prepare` has set them.
-fn write_prepared(
-    file: &Path,
-    content: &[u8],
-    prepare: impl FnOnce(&Path) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    let staged = file.with_added_extension("staged");
-    tribune_fs::replace_file(&staged, content, PRIVATE_MODE).map_err(|error| failed(file, error))?;
-    prepare(&staged)?;
-    let renamed = fs::File::open(&staged).and_then(|it| it.sync_all()).and_then(|()| rename_durably(&staged, file));
-    renamed.map_err(|error| failed(file, error))
-}
-
 pub(super) fn new_host_secret() -> TokenSecret {
     TokenSecret::for_host(uuid::Uuid::new_v4().into_bytes())
 }
 
 pub(super) fn new_secret() -> TokenSecret {
     TokenSecret::new(uuid::Uuid::new_v4().to_string())
-}
-
-pub(super) fn remove_if_present(file: &Path) -> anyhow::Result<()> {
-    match fs::remove_file(file) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(file, error)),
-        _ => Ok(()),
-    }
-}
-
-fn failed(path: &Path, error: io::Error) -> anyhow::Error {
-    anyhow::anyhow!("cannot write {}: {error}; run this as root, or set -config-dir and -data-dir", path.display())
 }

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures::future::{join_all, select_all};
+use nix::ifaddrs::getifaddrs;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::time::{Instant, sleep_until, timeout};
 use tribune_gossip::{echo_response, request_echo};
 
-use super::host_address::is_own_address;
 use crate::config::settings::Settings;
 
 /// Time after which a port counts as closed. It covers two retransmissions of a SYN.
@@ -212,4 +212,20 @@ async fn connect(source: IpAddr, to: SocketAddr) -> io::Result<TcpStream> {
 fn source_for(bind: IpAddr, to: SocketAddr) -> SocketAddr {
     let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     SocketAddr::new(if bind.is_ipv4() == to.is_ipv4() { bind } else { any }, 0)
+}
+
+/// Returns the addresses at which other hosts might reach this one.
+pub fn own_addresses() -> Vec<IpAddr> {
+    let mut addresses = Vec::new();
+    for address in getifaddrs().into_iter().flatten().filter_map(|interface| interface.address) {
+        addresses.extend(address.as_sockaddr_in().map(|socket| IpAddr::V4(socket.ip())));
+        let ipv6 = address.as_sockaddr_in6().map(|socket| socket.ip());
+        addresses.extend(ipv6.filter(|ip| !ip.is_unicast_link_local()).map(IpAddr::V6));
+    }
+    addresses.retain(|address| !address.is_loopback());
+    addresses
+}
+
+pub(crate) fn is_own_address(address: IpAddr) -> bool {
+    address.is_loopback() || own_addresses().contains(&address)
 }

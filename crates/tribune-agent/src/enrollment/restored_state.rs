@@ -10,9 +10,9 @@ use tribune_core::State;
 use tribune_core::state::SnapshotRecord;
 use tribune_raft::{ServerInfo, seed_cluster};
 
-use super::host_files::remove_if_present;
 use crate::config::reset_advice::reset_command_of;
 use crate::config::settings::Settings;
+use crate::data_dir::owned_files::remove_if_present;
 use crate::data_dir::{RAFT_DIR, RESTORED_STATE_FILE};
 
 /// Creates the server's log from the file and deletes that, if there is one.

@@ -55,7 +55,7 @@ impl PendingSetup {
         if *self != Self::default() {
             return write_atomically(&file, serde_json::to_vec(self)?, PRIVATE_MODE);
         }
-        super::host_files::remove_if_present(&file)?;
+        crate::data_dir::owned_files::remove_if_present(&file)?;
         Ok(std::fs::File::open(data_dir)?.sync_all()?)
     }
 }

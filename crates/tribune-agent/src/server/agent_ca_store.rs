@@ -24,10 +24,9 @@ use tribune_raft::ServerInfo;
 use tribune_rpc::NodeCall;
 use tribune_takeover::AgentCaImporter;
 
-use crate::data_dir::{CA_FILE, write_atomically};
+use crate::data_dir::{CA_FILE, read_ca_file, write_atomically};
 use crate::membership::IMPORTED_CA_END_TAG;
 use crate::server::ServerAgent;
-use crate::tls::builtin_ca::read_ca_file;
 
 /// Accessible only to the agent's user.
 const FILE_MODE: u32 = 0o600;

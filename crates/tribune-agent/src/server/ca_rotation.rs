@@ -29,10 +29,10 @@ use tribune_rpc::NodeCall;
 
 use super::ServerAgent;
 use super::host_caller::{raft_addresses, require_host};
-use super::rpc_server::{RpcRefusal, encode_message, read_message};
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::AgentTokenPurpose;
 use crate::membership;
+use crate::rpc_message::{RpcRefusal, encode_message, read_message};
 use crate::tls::builtin_ca::BuiltinCa;
 use crate::tls::certificate_calls::CaReport;
 use crate::tls::security::NodeSecurity;

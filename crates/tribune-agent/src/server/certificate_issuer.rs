@@ -25,9 +25,9 @@ use tribune_takeover::TakeoverParticipant;
 use super::ServerAgent;
 use super::agent_ca_store::AgentCaStore;
 use super::host_caller::{presented_token, raft_addresses, require_host};
-use super::rpc_server::{RpcRefusal, encode_message, read_message};
 use crate::config::settings::{CERTIFICATE_NAMES_MAX, CERTIFICATE_TTL, Settings};
 use crate::membership;
+use crate::rpc_message::{RpcRefusal, encode_message, read_message};
 use crate::tls::builtin_ca::BuiltinCa;
 use crate::tls::certificate_calls::{
     CertificateCall, HttpsCertificateRequest, HttpsCertificateResponse, NodeCertificateResponse,

@@ -27,7 +27,6 @@ use tribune_raft::Replica;
 use tribune_rpc::NodeCall;
 
 use super::host_caller::{gossip_addresses, raft_addresses};
-use super::rpc_server::{RpcRefusal, encode_message, read_message};
 use crate::config::settings::Settings;
 use crate::enrollment::BackupSecret;
 use crate::enrollment::clock_check::DatacenterTime;
@@ -37,6 +36,7 @@ use crate::enrollment::messages::{
 };
 use crate::enrollment::port_check::{PortReport, ServerPorts};
 use crate::membership;
+use crate::rpc_message::{RpcRefusal, encode_message, read_message};
 use crate::tls::builtin_ca::BuiltinCa;
 
 /// Maximum total size of a datacenter's CA certificates, which every other datacenter stores. An RSA one has 1.5 kB.

@@ -38,9 +38,9 @@ use tribune_rpc::NodeCall;
 
 use super::ServerAgent;
 use super::host_caller::{gossip_addresses, presented_token, raft_addresses, require_host};
-use super::rpc_server::{RpcRefusal, encode_message, read_message};
 use crate::config::settings::Settings;
 use crate::data_dir::{GOSSIP_DIR, write_atomically};
+use crate::rpc_message::{RpcRefusal, encode_message, read_message};
 use crate::tls::credential_client::RESPONSE_TIMEOUT;
 
 /// The file, next to the keyring, with the index of the last expulsion that the keyring excludes.

@@ -10,8 +10,8 @@ use tribune_core::acl::{EnrolledHost, TokenSecret};
 use tribune_gossip::GossipPool;
 use tribune_raft::Replica;
 
-use super::rpc_server::RpcRefusal;
 use crate::membership;
+use crate::rpc_message::RpcRefusal;
 use crate::tls::credential_client::NOT_ENROLLED;
 
 /// Returns the token of a call, or else the anonymous one.

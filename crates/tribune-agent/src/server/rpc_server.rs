@@ -7,7 +7,6 @@ use std::convert::Infallible;
 use std::mem::take;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -17,8 +16,6 @@ use futures::future::BoxFuture;
 use http::header::ORIGIN;
 use http::{HeaderName, Method, StatusCode, Version};
 use metrics::Counter;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tower::Service;
 use tracing::debug;
@@ -27,7 +24,7 @@ use tribune_core::check::PROBE_HEADER;
 use tribune_core::{DatacenterName, NodeName};
 use tribune_http::is_addressed_by_ip;
 use tribune_nacos::{ForwardOutcome, ForwardedChange, NacosServer};
-use tribune_net::{ClearText, ClientAddress, PeerIdentity, PeerRole, RequestBody, add_follower_hint, collect_body};
+use tribune_net::{ClearText, ClientAddress, PeerIdentity, PeerRole, RequestBody, add_follower_hint};
 use tribune_raft::{BODY_BYTES_MAX, RaftMethod, Replica};
 use tribune_rpc::{NodeCall, NodeCaller, accept_reported_origin, is_api_path};
 use tribune_rpc_server::RpcService;
@@ -41,10 +38,8 @@ use super::enrollment_service::{EnrollmentPort, EnrollmentService};
 use super::replicated_hosts::enrolled_name;
 use crate::listeners::http_frontend::HttpFrontend;
 use crate::listeners::request_drain::RequestDrain;
+use crate::rpc_message::{RpcRefusal, encode_message, read_body, read_message};
 use crate::runtimes::run_on;
-
-/// Time within which a request body must end or make progress.
-const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Marks the request of a health check.
 pub(crate) const PROBE: HeaderName = HeaderName::from_static(PROBE_HEADER);
@@ -82,9 +77,6 @@ pub(crate) struct RpcServer {
 
 /// The error for clients that call this port by mistake.
 const NOT_FOR_CLIENTS: &str = "this port is for calls between nodes; the HTTP API is served on ports.http (8500)";
-
-/// A rejected call's status and error message.
-pub(crate) type RpcRefusal = (StatusCode, String);
 
 /// What a request on this port asks for.
 #[derive(Clone, Copy)]
@@ -360,21 +352,6 @@ fn serve_boxed(
         Some(call) => Box::pin(async move { server.serve_call(call, request).await }),
         None => Box::pin(async move { server.serve_api(&mut request).await }),
     }
-}
-
-/// Reads a request body, subject to a size limit and a timeout.
-pub(crate) async fn read_body(request: Request, bytes_max: usize) -> Result<Bytes, RpcRefusal> {
-    let collected = collect_body(request.into_body(), bytes_max, BODY_TIMEOUT).await;
-    collected.map_err(|error| (error.status(), error.to_string()))
-}
-
-pub(super) async fn read_message<T: DeserializeOwned>(call: NodeCall, request: Request) -> Result<T, RpcRefusal> {
-    let message = rmp_serde::from_slice(&read_body(request, call.spec().request_bytes_max).await?);
-    message.map_err(|error| (StatusCode::BAD_REQUEST, format!("failed to decode the request body: {error}")))
-}
-
-pub(crate) fn encode_message<T: Serialize>(message: &T) -> Result<Vec<u8>, RpcRefusal> {
-    rmp_serde::to_vec_named(message).map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
 
 #[cfg(test)]

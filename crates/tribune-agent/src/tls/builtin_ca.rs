@@ -1,7 +1,7 @@
 //! The CA in a server's data directory. With `auto_encrypt.builtin_ca`, the server signs its own certificate with it,
 //! so renewal depends on no other node and works after any time offline.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use super::agent_certificate::{DUE_CHECK_INTERVAL, RenewalSchedule};
 use super::trusted_roots::TrustedRoots;
 use crate::config::reset_advice::reset_command_of;
 use crate::config::settings::Settings;
-use crate::data_dir::{CA_FILE, RejectedDataDir, write_atomically};
+use crate::data_dir::{CA_FILE, RejectedDataDir, read_ca_file, write_atomically};
 
 /// Delay after a failed renewal.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
@@ -157,17 +157,6 @@ impl BuiltinCa {
         }
         install(https, names)
     }
-}
-
-/// Reads the CA in a data directory. Returns `None` if there is none, and fails if it is damaged.
-pub(crate) fn read_ca_file(data_dir: &Path) -> anyhow::Result<Option<AgentCa>> {
-    let file = data_dir.join(CA_FILE);
-    let read = || {
-        let ca: AgentCa = serde_json::from_slice(&std::fs::read(&file)?)?;
-        ca.validity()?;
-        anyhow::Ok(ca)
-    };
-    file.exists().then(read).transpose().with_context(|| format!("{} cannot be read", file.display()))
 }
 
 /// Returns the names besides the cluster's domain for which a root that this server generates is valid.

@@ -11,9 +11,9 @@ use super::{HostOutcome, HostSetup, is_set_up};
 use crate::data_dir::ENROLLED_CONFIG_FILE;
 use crate::enrollment::backup_file::BackupManifest;
 use crate::enrollment::backup_secret::BackupSecret;
-use crate::enrollment::host_address::own_addresses;
 use crate::enrollment::host_config::HostConfig;
 use crate::enrollment::host_files::{HostContent, HostSecrets};
+use crate::enrollment::port_check::own_addresses;
 use crate::enrollment::restored_state::encode_state;
 use crate::enrollment::setup_file::PendingSetup;
 
