@@ -285,7 +285,8 @@ impl Daemon {
         }
         // A signal also precedes a reboot, after which the host still needs its token.
         if self.node.leave_requested.is_cancelled() {
-            self.node.release_own_name().await;
+            let released = self.node.host_name().release_own_name(&self.node.parts.authorities).await;
+            *self.node.release_failure.lock() = released.err();
         }
         let lan = &self.node.parts.lan_pool;
         match &self.node.parts.role {

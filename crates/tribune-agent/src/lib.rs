@@ -31,6 +31,7 @@ pub mod enrollment;
 mod gossip;
 mod leader;
 mod listeners;
+mod local_server;
 mod tls;
 
 // The roles of a node.

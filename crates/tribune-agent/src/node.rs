@@ -4,13 +4,13 @@ mod access_control;
 mod agent_authorizer;
 mod agent_self;
 mod auto_reload;
-mod ca_rotation;
 mod debug_config;
 mod enrollment;
 mod events;
 mod foreign_servers;
 mod host_info;
 pub(crate) mod host_name;
+mod identity_tasks;
 mod keyring_sync;
 mod local_agent;
 mod login;
@@ -68,7 +68,6 @@ use crate::listeners::sockets::ServedAddresses;
 use crate::listeners::web_ui::WebInterface;
 use crate::logging::{LogFormat, LogHandle};
 use crate::membership::{self, AdvertisedAddresses};
-use crate::server::certificate_issuer::CertificateIssuer;
 use crate::tls::security::NodeSecurity;
 use crate::watch::ConfiguredWatches;
 use crate::{telemetry, version};
@@ -137,7 +136,7 @@ pub(crate) struct RunningNode {
     /// Set once this node has stopped and saved its data. The error is why it did not leave the datacenter first.
     pub(crate) has_left: watch::Sender<Option<Result<(), String>>>,
     /// Why this host has kept its name although it has left.
-    release_failure: Mutex<Option<String>>,
+    pub(crate) release_failure: Mutex<Option<String>>,
     /// The failed servers at whose address another datacenter responds: their IP addresses by name.
     foreign_servers: Mutex<BTreeMap<String, String>>,
     /// User events that have arrived and concern this node.
@@ -229,17 +228,6 @@ impl RunningNode {
             resolver = resolver.with_foreign(Arc::new(ConsulExit::new(Arc::new(server.replica.clone()), on_consul)));
         }
         resolver
-    }
-
-    /// Returns the issuer of a server that has `auto_encrypt.allow_tls`.
-    pub(crate) fn certificate_issuer(&self) -> Option<CertificateIssuer> {
-        let RunningRole::Server(server, federation) = &self.parts.role else { return None };
-        let federation = federation.clone();
-        let wan_members = Box::new(move || federation.as_deref().map(Federation::members).unwrap_or_default());
-        let lan_pool = self.parts.lan_pool.clone();
-        let takeover = self.parts.takeover.participant.clone();
-
-        CertificateIssuer::new(server, &self.parts.security, lan_pool, wan_members, takeover, self.settings.load_full())
     }
 
     /// Returns the federation, or the reason this node has none.
@@ -520,7 +508,7 @@ impl AgentOperations for RunningNode {
                 && !wan
                 && let Ok(name) = NodeName::new(node)
             {
-                self.release_name(&name, caller).await.map_err(host_error)?;
+                self.host_name().release_name(&name, caller).await.map_err(host_error)?;
             }
             match forced {
                 true => Ok(()),

@@ -12,7 +12,6 @@ mod host_caller;
 mod raft_transport;
 mod replicated_hosts;
 pub(crate) mod rpc_server;
-mod server_addresses;
 mod server_expulsion;
 
 use std::sync::Arc;
@@ -22,14 +21,14 @@ use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
+use tracing::info;
 use tribune_auth::CatalogAuthorizer;
 use tribune_core::state::AccessScope;
-use tribune_core::{Authorizer, DatacenterName, NoAccessControl};
+use tribune_core::{Authorizer, NoAccessControl};
 use tribune_federation::SiblingServers;
 use tribune_gossip::{CLUSTER_TAG, GossipPool, MemberStatus};
 use tribune_http::ServiceClients;
-use tribune_net::{Acceptor, CallerPolicy, ConnectionLimiter, DiscoveredEndpoint, NodeClient, NodeEndpoint};
+use tribune_net::{Acceptor, CallerPolicy, ConnectionLimiter, DiscoveredEndpoint};
 use tribune_raft::{ClusterAdminError, LogRecoveryStage, Replica, ReplicaStorage, ServerInfo};
 use tribune_rpc_server::ServiceClientObserver;
 
@@ -41,6 +40,8 @@ use crate::leader::session_expiry::SessionLeases;
 use crate::leader::{LeaderLoop, SharedHealthReport, announce_leaders, share_registered_addresses};
 use crate::listeners::connection_limits::{NODE_SIXTEENTHS, share_open_files};
 use crate::listeners::listener_context::NodeListenerContext;
+use crate::local_server::LocalServer;
+use crate::local_server::server_addresses::ServerAddresses;
 use crate::membership;
 use crate::start_context::StartContext;
 use crate::task_set::TaskSet;
@@ -54,7 +55,6 @@ use gossip_keys::GossipKeyRotation;
 use raft_transport::HttpRaftTransport;
 use replicated_hosts::ReplicatedHosts;
 use rpc_server::RpcServer;
-use server_addresses::ServerAddresses;
 
 /// How long a server that leaves waits for others to take over. Autopilot promotes a new server after ten seconds.
 pub(crate) const SUCCESSOR_WAIT: Duration = Duration::from_secs(15);
@@ -87,16 +87,12 @@ pub(crate) struct ServerAgent {
     pub(crate) health_report: SharedHealthReport,
     /// The clients that request each service, over HTTP or DNS.
     pub(crate) service_clients: Arc<ServiceClients>,
-    pub(crate) rpc_client: NodeClient,
+    pub(crate) local: LocalServer,
     /// The CA for the HTTPS certificates of client agents, with `auto_encrypt.allow_tls`.
     pub(crate) agent_ca: Option<Arc<AgentCaStore>>,
     /// `None` without the built-in CA, because members that are not enrolled could not fetch a new key.
     pub(crate) key_rotation: Option<Arc<GossipKeyRotation>>,
-    datacenter: DatacenterName,
-    own_info: ServerInfo,
-    addresses: Arc<ServerAddresses>,
     bootstrap_voter: Arc<BootstrapVoter>,
-    pool: GossipPool,
     /// The runtime that serves client requests.
     request_runtime: Handle,
 }
@@ -148,19 +144,23 @@ impl ServerAgent {
         tribune_clock::require_agreement();
         let replica = Replica::start(config).await?;
         let rotates_keys = security.builtin_ca.is_some() && pool.is_encrypted();
+        let local = LocalServer {
+            replica: replica.clone(),
+            pool: pool.clone(),
+            rpc_client: new_client(&consensus),
+            datacenter: settings.datacenter.clone(),
+            own_info,
+            addresses,
+        };
         let server = Self {
-            key_rotation: rotates_keys.then(|| GossipKeyRotation::open(settings, &replica, pool)),
+            key_rotation: rotates_keys.then(|| GossipKeyRotation::open(settings, local.clone())),
             authorizer: create_authorizer(settings, &replica),
             service_clients: Arc::new(ServiceClients::new(replica.clone(), advertised.lan.ip())),
             replica,
             health_report: SharedHealthReport::default(),
-            rpc_client: new_client(&consensus),
+            local,
             agent_ca,
-            datacenter: settings.datacenter.clone(),
-            own_info,
-            addresses,
             bootstrap_voter: Arc::default(),
-            pool: pool.clone(),
             request_runtime: request_runtime.clone(),
         };
         if server.replica.cluster_id().is_some() {
@@ -173,7 +173,7 @@ impl ServerAgent {
     /// Puts the id of this server's cluster into its tags, as soon as it belongs to one.
     async fn announce_cluster_id(&self) {
         let cluster = self.replica.wait_joined().await.to_owned();
-        self.announce_tag(CLUSTER_TAG, Some(cluster)).await;
+        self.local.announce_tag(CLUSTER_TAG, Some(cluster)).await;
     }
 
     /// Maintains the tag that makes agents sync after a restore. Never returns.
@@ -182,7 +182,7 @@ impl ServerAgent {
         loop {
             let restored = self.replica.state().restored().at.0;
             if restored != announced {
-                self.announce_tag(membership::RESTORED_TAG, Some(restored.to_string())).await;
+                self.local.announce_tag(membership::RESTORED_TAG, Some(restored.to_string())).await;
                 announced = restored;
             }
             tokio::time::sleep(RESTORE_CHECK_INTERVAL).await;
@@ -199,17 +199,10 @@ impl ServerAgent {
                 LogRecoveryStage::AwaitingLog => Some(membership::AWAITS_LOG.to_owned()),
                 LogRecoveryStage::AwaitingVoters => Some(membership::AWAITS_VOTERS.to_owned()),
             };
-            self.announce_tag(membership::RECOVERY_TAG, awaited).await;
+            self.local.announce_tag(membership::RECOVERY_TAG, awaited).await;
             if stages.changed().await.is_err() {
                 return;
             }
-        }
-    }
-
-    /// Sets or removes one of this server's gossip tags.
-    pub(crate) async fn announce_tag(&self, name: &str, value: Option<String>) {
-        if let Err(error) = self.pool.set_tag(name, value).await {
-            warn!(%error, tag = name, "failed to update a gossip tag");
         }
     }
 
@@ -237,10 +230,6 @@ impl ServerAgent {
         let acceptor = security.rpc_acceptor(acceptor.with_request_runtime(self.request_runtime.clone()))?;
         let acceptor = acceptor.with_host_records(Arc::new(ReplicatedHosts::new(self.replica.clone())));
         let service = RpcServer {
-            datacenter: settings.datacenter.clone(),
-            id: self.own_info.id.clone(),
-            replica: self.replica.clone(),
-            bootstrap_voter: self.bootstrap_voter.clone(),
             drain: frontend.drain.clone(),
             api: frontend.for_nodes(),
             rpc_service,
@@ -251,7 +240,6 @@ impl ServerAgent {
             nacos,
             takeover,
             agent: self.clone(),
-            request_runtime: self.request_runtime.clone(),
             requests: metrics::counter!("rpc.request"),
         };
 
@@ -259,7 +247,7 @@ impl ServerAgent {
             let server = self.clone();
             let stop = stop.clone();
             tasks.spawn(async move {
-                stop.run_until_cancelled(store.run(&server, &server.own_info.id)).await;
+                stop.run_until_cancelled(store.run(&server.local)).await;
                 "the auto_encrypt CA sync task"
             });
         }
@@ -281,13 +269,13 @@ impl ServerAgent {
     ) {
         if let NodeRole::Server { bootstrap: BootstrapMode::Expect(expected), .. } = settings.cluster.role {
             let bootstrapper = Bootstrapper {
-                own_info: self.own_info.clone(),
+                own_info: self.local.own_info.clone(),
                 bootstrap_expect: expected,
                 replica: self.replica.clone(),
-                pool: self.pool.clone(),
+                pool: self.local.pool.clone(),
                 voter: self.bootstrap_voter.clone(),
-                rpc_client: self.rpc_client.clone(),
-                datacenter: self.datacenter.clone(),
+                rpc_client: self.local.rpc_client.clone(),
+                datacenter: self.local.datacenter.clone(),
             };
             let stop = stop.clone();
             tasks.spawn(async move {
@@ -312,14 +300,16 @@ impl ServerAgent {
         let server = self.clone();
         let stopped = stop.clone();
         tasks.spawn(async move {
-            stopped.run_until_cancelled(server.addresses.update_membership(&server.replica, &server.own_info)).await;
+            stopped
+                .run_until_cancelled(server.local.addresses.update_membership(&server.replica, &server.local.own_info))
+                .await;
             "the server address task"
         });
         if settings.acl.enabled {
             let server = self.clone();
             let stopped = stop.clone();
             tasks.spawn(async move {
-                stopped.run_until_cancelled(share_registered_addresses(&server.replica, &server.pool)).await;
+                stopped.run_until_cancelled(share_registered_addresses(&server.replica, &server.local.pool)).await;
                 "the registered address task"
             });
         }
@@ -349,8 +339,8 @@ impl ServerAgent {
 
         let leader_loop = LeaderLoop::new(
             self.replica.clone(),
-            self.pool.clone(),
-            self.rpc_client.clone(),
+            self.local.pool.clone(),
+            self.local.rpc_client.clone(),
             self.health_report.clone(),
             record,
             settings,
@@ -369,23 +359,18 @@ impl ServerAgent {
         })
     }
 
-    /// Returns the current endpoint of another server.
-    pub(crate) fn current_endpoint(&self, server: &ServerInfo) -> NodeEndpoint {
-        NodeEndpoint { address: self.addresses.next_address(server), datacenter: self.datacenter.clone() }
-    }
-
     /// Returns the members of the Raft cluster by their IDs, which unlike gossip's names cannot be forged.
     pub(crate) fn siblings(&self) -> SiblingServers {
         let agent = self.clone();
         let list = move || {
             let to_endpoint = |server: &ServerInfo| {
-                let endpoint = agent.current_endpoint(server);
+                let endpoint = agent.local.current_endpoint(server);
                 DiscoveredEndpoint { name: server.id.clone(), endpoint, round_trip: None, responded_at: None }
             };
             agent.replica.cluster().servers.iter().map(|it| to_endpoint(&it.server)).collect()
         };
-        let transport = Arc::new(self.rpc_client.clone());
-        SiblingServers { own_name: self.own_info.id.clone(), list: Arc::new(list), transport }
+        let transport = Arc::new(self.local.rpc_client.clone());
+        SiblingServers { own_name: self.local.own_info.id.clone(), list: Arc::new(list), transport }
     }
 
     /// Waits until another server leads and the other voters have a quorum without this one.
@@ -399,7 +384,7 @@ impl ServerAgent {
             }
             match tokio::time::timeout_at(
                 deadline,
-                self.unless_leader_changes(admin.prepare_removal(&self.own_info.id)),
+                self.unless_leader_changes(admin.prepare_removal(&self.local.own_info.id)),
             )
             .await
             {
@@ -415,15 +400,16 @@ impl ServerAgent {
     /// Returns whether this server is in a Raft configuration that has other servers, or is about to get one.
     fn is_needed_by_others(&self) -> bool {
         let servers = self.replica.cluster().servers;
-        let members = self.pool.members();
-        let mut others = members.iter().filter(|it| it.status == MemberStatus::Alive && it.id != self.own_info.id);
-        servers.iter().any(|it| it.server.id == self.own_info.id)
+        let members = self.local.pool.members();
+        let mut others =
+            members.iter().filter(|it| it.status == MemberStatus::Alive && it.id != self.local.own_info.id);
+        servers.iter().any(|it| it.server.id == self.local.own_info.id)
             && (servers.len() > 1 || others.any(membership::is_server))
     }
 
     /// Removes this server from the Raft configuration, unless it is the only server.
     pub(crate) async fn leave_consensus(&self) -> Result<(), String> {
-        let others = self.replica.cluster().servers.iter().any(|it| it.server.id != self.own_info.id);
+        let others = self.replica.cluster().servers.iter().any(|it| it.server.id != self.local.own_info.id);
         if !others {
             info!("this is the only server of its datacenter; keeping its Raft membership and data");
             return Ok(());
@@ -458,7 +444,7 @@ impl ServerAgent {
         let admin = self.replica.admin();
         let started = Instant::now();
         loop {
-            match self.unless_leader_changes(admin.remove_server(&self.own_info.id)).await {
+            match self.unless_leader_changes(admin.remove_server(&self.local.own_info.id)).await {
                 // A new leader may not have heard from all the others yet.
                 Err(ClusterAdminError::BreaksQuorum(_)) if started.elapsed() < QUORUM_CONTACT_WAIT => {}
                 Err(ClusterAdminError::Unknown(_) | ClusterAdminError::InProgress | ClusterAdminError::NoLeader(_)) => {

@@ -62,7 +62,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("tribune", &["core", "fs", "api", "snapshot", "net", "raft", "gossip", "client", "agent"]),
 ];
 /// The top-level modules of `tribune-agent`. Each may use only those before it.
-const AGENT_MODULES: [&str; 27] = [
+const AGENT_MODULES: [&str; 28] = [
     "fuzzer",
     "data_dir",
     "host_port",
@@ -78,6 +78,7 @@ const AGENT_MODULES: [&str; 27] = [
     "config",
     "membership",
     "start_context",
+    "local_server",
     "acl",
     "tls",
     "enrollment",

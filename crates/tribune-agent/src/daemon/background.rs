@@ -83,7 +83,9 @@ impl Daemon {
         self.tasks.spawn(async move {
             let renewing = OptionFuture::from(node.parts.security.builtin_ca.as_ref().map(|builtin| builtin.run()));
             let certifying = join(renewing, join(Box::pin(node.follow_ca()), Box::pin(node.watch_failed_servers())));
-            stop.run_until_cancelled(Box::pin(join(certifying, join(node.complete_setup(), node.keep_name())))).await;
+            let name = node.host_name();
+            let enrolling = join(node.complete_setup(), name.keep_name(&node.leave_requested));
+            stop.run_until_cancelled(Box::pin(join(certifying, enrolling))).await;
             stop.cancelled().await;
             "the enrollment task"
         });

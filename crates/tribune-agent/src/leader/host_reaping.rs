@@ -9,7 +9,9 @@ use tribune_core::membership::HostAbsences;
 use tribune_core::{Authority, Topic};
 use tribune_raft::Replica;
 
-use super::{ROUND_INTERVAL, ROUND_PAUSE};
+/// Minimum and maximum time between two rounds.
+const ROUND_PAUSE: Duration = Duration::from_secs(1);
+const ROUND_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of hosts that one log entry removes, each with its instances.
 const REAPED_HOSTS_MAX: usize = 128;

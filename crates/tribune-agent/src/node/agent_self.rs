@@ -73,7 +73,7 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
     stats.extend(node.parts.security.certificate_expiry().map(certificate_section));
     stats.extend(nacos_section(node).into_iter().chain(xds_section(node)));
 
-    if node.has_lost_name() {
+    if node.host_name().has_lost_name() {
         stats.extend([named_section("enrollment", [("lost", crate::tls::credential_client::NOT_ENROLLED.to_owned())])]);
     }
 

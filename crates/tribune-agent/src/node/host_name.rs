@@ -1,19 +1,24 @@
 //! An agent's part in the ownership of names: giving one up, and taking its own back with a configured invitation.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, warn};
 use tribune_core::acl::{EnrollmentRefusal, InvitedRole};
-use tribune_core::{AgentCommand, Authority, Backoff, CallError, NodeName};
+use tribune_core::{AgentCommand, Authority, Backoff, CallError, Catalog, NodeName};
 use tribune_net::authorities_hash;
+use tribune_raft::Replica;
 
-use super::{RunningNode, RunningRole};
+use crate::acl::token_authority::TokenAuthorities;
 use crate::config::reset_advice::reset_command_of;
-use crate::config::settings::AgentTokenPurpose;
+use crate::config::settings::{AgentTokenPurpose, Settings};
 use crate::enrollment::messages::ApplicantClaims;
 use crate::enrollment::redemption::{RedemptionError, redeem};
 use crate::tls::credential_client::NOT_ENROLLED;
+use crate::tls::security::NodeSecurity;
 
 /// How long a leave waits for the servers to free a name. It must also work without a leader.
 pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -21,24 +26,31 @@ pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delays before an invitation is presented again to servers that did not respond.
 const RETURN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
-impl RunningNode {
-    /// Gives up this host's name and token, if it is enrolled.
-    pub(crate) async fn release_own_name(&self) {
-        let node = &self.record.name;
+/// This agent's claim to its name, and its way to free the names of others.
+pub(crate) struct HostName<'a> {
+    pub(crate) settings: &'a ArcSwap<Settings>,
+    pub(crate) security: &'a NodeSecurity,
+    pub(crate) catalog: Arc<dyn Catalog>,
+    /// `None` on a client agent.
+    pub(crate) replica: Option<&'a Replica>,
+}
+
+impl HostName<'_> {
+    /// Gives up this host's name and token, if it is enrolled. The error is for the operator.
+    pub(crate) async fn release_own_name(&self, authorities: &TokenAuthorities) -> Result<(), String> {
+        let node = &self.settings.load().identity.name.clone();
         if !self.may_be_enrolled(node) || self.has_lost_name() {
-            return;
+            return Ok(());
         }
         let release = async {
-            let authority = self.parts.authorities.of(AgentTokenPurpose::Agent).await;
+            let authority = authorities.of(AgentTokenPurpose::Agent).await;
             match self.propose_leave(node, &authority.map_err(|error| CallError::NotSent(error.to_string()))?).await {
                 // The agent's token is not that of a host, so it holds no name.
                 Err(CallError::Denied(_)) => Ok(()),
                 outcome => outcome,
             }
         };
-        if let Err(failure) = self.await_release(node, Box::pin(release)).await {
-            *self.release_failure.lock() = Some(failure);
-        }
+        self.await_release(node, Box::pin(release)).await
     }
 
     /// Frees the name of a host that `caller` has forced to leave, if it is enrolled.
@@ -52,21 +64,18 @@ impl RunningNode {
     /// Returns whether the servers have told this agent that it is no longer enrolled.
     pub(super) fn has_lost_name(&self) -> bool {
         // A server that has a leader still takes part, and one that leads never asks for a new verdict.
-        let takes_part = match &self.parts.role {
-            RunningRole::Server(server, _) => server.replica.leader_status().known_leader,
-            RunningRole::Client(_) => false,
-        };
-        !takes_part && *self.parts.security.has_lost_name.borrow()
+        let takes_part = self.replica.is_some_and(|replica| replica.leader_status().known_leader);
+        !takes_part && *self.security.has_lost_name.borrow()
     }
 
     /// Reclaims a client agent's name at startup and after each loss, such as by a long partition.
-    pub(crate) async fn keep_name(&self) {
-        let mut verdicts = self.parts.security.has_lost_name.subscribe();
+    pub(crate) async fn keep_name(&self, leave_requested: &CancellationToken) {
+        let mut verdicts = self.security.has_lost_name.subscribe();
         self.reclaim_name().await;
         // A refusal until now may have preceded the new enrollment. One that still holds is repeated.
         verdicts.mark_unchanged();
         let mut was_lost = false;
-        while verdicts.changed().await.is_ok() && !self.leave_requested.is_cancelled() {
+        while verdicts.changed().await.is_ok() && !leave_requested.is_cancelled() {
             let is_lost = self.has_lost_name();
             if is_lost && !was_lost {
                 error!(why = NOT_ENROLLED, "the servers refuse this agent");
@@ -90,11 +99,11 @@ impl RunningNode {
         let mut code = code.clone();
         loop {
             // The invitation may name a retired root, and whoever has its key must not receive the token.
-            if let Some(root) = self.parts.security.roots.history().and_then(|history| history.trusted_roots().pop()) {
+            if let Some(root) = self.security.roots.history().and_then(|history| history.trusted_roots().pop()) {
                 code.ca_hash = authorities_hash(&[root]);
             }
             let claims = ApplicantClaims::Host {
-                node: self.record.name.clone(),
+                node: settings.identity.name.clone(),
                 is_server: false,
                 token: token.clone(),
                 previous_token: Some(token.clone()),
@@ -126,15 +135,14 @@ impl RunningNode {
     /// Only servers have the records, so a client agent goes by the settings that an enrollment writes.
     fn may_be_enrolled(&self, node: &NodeName) -> bool {
         let settings = self.settings.load();
-        match &self.parts.role {
-            RunningRole::Server(server, _) => server.replica.state().acl().host_named(node.as_str()).is_some(),
-            RunningRole::Client(_) => settings.acl.enabled && settings.tls.awaits_certificate,
+        match self.replica {
+            Some(replica) => replica.state().acl().host_named(node.as_str()).is_some(),
+            None => settings.acl.enabled && settings.tls.awaits_certificate,
         }
     }
 
     async fn propose_leave(&self, node: &NodeName, authority: &Authority) -> Result<(), CallError> {
-        let catalog = self.parts.role.catalog();
-        catalog.propose(AgentCommand::Leave(node.clone()), authority).await.map(drop)
+        self.catalog.propose(AgentCommand::Leave(node.clone()), authority).await.map(drop)
     }
 
     /// A failure does not stop the leave: the name stays taken, which is safe. The error is for the operator.
@@ -152,8 +160,7 @@ impl RunningNode {
         warn!(%node, %error, "the node name of a host that has left may still be reserved; `tribune expel` frees it");
 
         // Without the built-in CA, a client agent cannot tell whether any host is enrolled.
-        let is_client = matches!(self.parts.role, RunningRole::Client(_));
-        if is_client && self.parts.security.remembered_servers.addresses().is_empty() {
+        if self.replica.is_none() && self.security.remembered_servers.addresses().is_empty() {
             return Ok(());
         }
         Err(format!(

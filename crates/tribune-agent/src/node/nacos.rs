@@ -189,8 +189,10 @@ impl NacosHost for NacosAgent {
                 .map(|it| &it.server)
                 .filter(|it| it.name.as_str() != self.name && !is_failed(it.name.as_str()));
             let calls = others.map(|server| async move {
-                let outcome =
-                    self.client.call(&own.current_endpoint(server), NodeCall::Nacos.path(), change, deadline).await;
+                let outcome = self
+                    .client
+                    .call(&own.local.current_endpoint(server), NodeCall::Nacos.path(), change, deadline)
+                    .await;
                 let log = |error: &_| debug!(server = %server.name, %error, "failed to forward a Nacos request");
                 outcome.inspect_err(log).ok()
             });

@@ -85,9 +85,9 @@ impl ServerOperations for RunningNode {
     }
 
     fn prepare_server_expulsion<'a>(&'a self, node: &'a NodeName) -> BoxFuture<'a, Result<(), OperationError>> {
-        Box::pin(
-            async move { self.require_server()?.prepare_expulsion(node).await.map_err(OperationError::BadRequest) },
-        )
+        Box::pin(async move {
+            self.require_server()?.local.prepare_expulsion(node).await.map_err(OperationError::BadRequest)
+        })
     }
 
     fn invitation_endpoint(&self, role: &InvitedRole) -> Result<InvitationEndpoint, OperationError> {
@@ -106,7 +106,7 @@ impl ServerOperations for RunningNode {
             let is_read = call.method.is_safe();
             let request = build_request(call)?;
             let deadline = Instant::now() + REQUEST_TIME_MAX;
-            match server.rpc_client.send(&server.current_endpoint(&leader), request, deadline).await {
+            match server.local.rpc_client.send(&server.local.current_endpoint(&leader), request, deadline).await {
                 Ok(response) => collect_response(response).await,
                 Err(CallError::NotSent(reason)) => Err(OperationError::NoLeader(reason)),
                 Err(CallError::Unknown(reason)) if is_read => Err(OperationError::NoLeader(reason)),
@@ -133,7 +133,8 @@ impl ServerOperations for RunningNode {
                         return Err(host_error("gossip lists the server as failed"));
                     }
                     let request = build_request(call.clone())?;
-                    let sent = server.rpc_client.send(&server.current_endpoint(other), request, deadline).await;
+                    let sent =
+                        server.local.rpc_client.send(&server.local.current_endpoint(other), request, deadline).await;
                     collect_response(sent.map_err(host_error)?).await
                 };
                 let response = tokio::time::timeout_at(deadline, response).await;
@@ -145,7 +146,7 @@ impl ServerOperations for RunningNode {
     }
 
     fn gossip_key_stage(&self) -> Option<GossipKeyStage> {
-        Some(self.key_rotation()?.stage())
+        Some(self.require_server().ok()?.key_rotation.as_ref()?.stage())
     }
 
     fn list_servers(&self, caller: &Authority) -> ServersBody {
@@ -259,7 +260,7 @@ impl ServerOperations for RunningNode {
         let servers = cluster.servers.iter().map(|it| RaftServerBody {
             id: it.server.id.clone(),
             node: name_of(&it.server.id).unwrap_or_else(|| "(unknown)".to_owned()),
-            address: server.current_endpoint(&it.server).address.to_string(),
+            address: server.local.current_endpoint(&it.server).address.to_string(),
             leader: cluster.leader.as_ref().is_some_and(|leader| leader.id == it.server.id),
             protocol_version: "3".to_owned(),
             voter: it.voter,

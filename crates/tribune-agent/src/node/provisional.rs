@@ -107,7 +107,7 @@ impl RunningNode {
             }
             RunningRole::Server(own, _) => {
                 let known = own.replica.cluster().servers.into_iter().find(|it| it.server.id == member.id)?;
-                own.current_endpoint(&known.server)
+                own.local.current_endpoint(&known.server)
             }
             RunningRole::Client(uplink) => uplink.servers().into_iter().find(|it| it.name == member.name)?.endpoint,
         };
@@ -131,7 +131,7 @@ async fn announce_status(server: &ServerAgent) {
         let status = server.replica.provisional_status();
         let is_due = id_of(status) != id_of(announced) || announced_at.elapsed() >= COUNT_INTERVAL;
         if is_due && status != announced {
-            server.announce_tag(ProvisionalStatus::TAG, status.map(|status| status.to_string())).await;
+            server.local.announce_tag(ProvisionalStatus::TAG, status.map(|status| status.to_string())).await;
             record_gauges(status);
             announced = status;
             announced_at = Instant::now();

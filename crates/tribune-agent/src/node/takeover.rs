@@ -231,7 +231,7 @@ impl TakeoverHost for AgentTakeoverHost {
         match &self.role {
             RunningRole::Client(uplink) => uplink.servers().into_iter().map(|server| server.endpoint).collect(),
             RunningRole::Server(server, _) => {
-                server.replica.cluster().leader.iter().map(|it| server.current_endpoint(it)).collect()
+                server.replica.cluster().leader.iter().map(|it| server.local.current_endpoint(it)).collect()
             }
         }
     }

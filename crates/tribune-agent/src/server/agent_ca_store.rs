@@ -25,8 +25,8 @@ use tribune_rpc::NodeCall;
 use tribune_takeover::AgentCaImporter;
 
 use crate::data_dir::{CA_FILE, read_ca_file, write_atomically};
+use crate::local_server::LocalServer;
 use crate::membership::IMPORTED_CA_END_TAG;
-use crate::server::ServerAgent;
 
 /// Accessible only to the agent's user.
 const FILE_MODE: u32 = 0o600;
@@ -79,9 +79,9 @@ impl AgentCaStore {
     }
 
     /// Compares the CA with that of the other servers for as long as this server runs.
-    pub(crate) async fn run(&self, server: &ServerAgent, own_id: &str) {
+    pub(crate) async fn run(&self, server: &LocalServer) {
         loop {
-            let pause = match self.synchronize(server, own_id).await {
+            let pause = match self.synchronize(server).await {
                 Ok(true) => SETTLED_INTERVAL,
                 Ok(false) => UNSETTLED_INTERVAL,
                 Err(error) => {
@@ -103,7 +103,8 @@ impl AgentCaStore {
     }
 
     /// Returns whether a majority of the voters has the CA of this server.
-    async fn synchronize(&self, server: &ServerAgent, own_id: &str) -> anyhow::Result<bool> {
+    async fn synchronize(&self, server: &LocalServer) -> anyhow::Result<bool> {
+        let own_id = server.own_info.id.as_str();
         let cluster = server.replica.cluster();
         let voters: Vec<&ServerInfo> = cluster.servers.iter().filter(|it| it.voter).map(|it| &it.server).collect();
         let others = voters.iter().filter(|voter| voter.id != own_id).map(|voter| fetch_ca(server, voter));
@@ -164,7 +165,7 @@ impl AgentCaImporter for AgentCaStore {
 }
 
 /// Returns the CA of another server, `Some(None)` if it has none, and `None` if that is unknown.
-async fn fetch_ca(server: &ServerAgent, other: &ServerInfo) -> Option<Option<AgentCa>> {
+async fn fetch_ca(server: &LocalServer, other: &ServerInfo) -> Option<Option<AgentCa>> {
     let to = server.current_endpoint(other);
     let deadline = Instant::now() + FETCH_TIMEOUT;
     let response = server.rpc_client.post(&to, NodeCall::AgentCa.path(), Bytes::new(), deadline).await.ok()?;

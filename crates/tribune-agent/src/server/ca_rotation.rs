@@ -27,10 +27,10 @@ use tribune_net::{AgentCa, CaHistory, CaVersion, KeyHolders, NodeEndpoint, TlsCr
 use tribune_raft::Replica;
 use tribune_rpc::NodeCall;
 
-use super::ServerAgent;
 use super::host_caller::{raft_addresses, require_host};
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::AgentTokenPurpose;
+use crate::local_server::LocalServer;
 use crate::membership;
 use crate::rpc_message::{RpcRefusal, encode_message, read_message};
 use crate::tls::builtin_ca::BuiltinCa;
@@ -65,7 +65,7 @@ const DRAIN_TIME: Duration = Duration::from_secs(5);
 
 /// One server's part in the rotations of its CA.
 pub(crate) struct CaRotation<'a> {
-    pub(crate) server: &'a ServerAgent,
+    pub(crate) server: &'a LocalServer,
     pub(crate) builtin: &'a Arc<BuiltinCa>,
     pub(crate) security: &'a NodeSecurity,
     pub(crate) tokens: &'a AgentTokenStore,

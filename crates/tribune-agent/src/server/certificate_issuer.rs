@@ -22,7 +22,6 @@ use tribune_raft::Replica;
 use tribune_rpc::NodeCall;
 use tribune_takeover::TakeoverParticipant;
 
-use super::ServerAgent;
 use super::agent_ca_store::AgentCaStore;
 use super::host_caller::{presented_token, raft_addresses, require_host};
 use crate::config::settings::{CERTIFICATE_NAMES_MAX, CERTIFICATE_TTL, Settings};
@@ -33,7 +32,6 @@ use crate::tls::certificate_calls::{
     CertificateCall, HttpsCertificateRequest, HttpsCertificateResponse, NodeCertificateResponse,
 };
 use crate::tls::credential_client::NOT_ENROLLED;
-use crate::tls::security::NodeSecurity;
 
 const CA_NOT_IMPORTED: &str = "Consul's CA has not been imported yet: run `tribune takeover check`";
 
@@ -43,15 +41,15 @@ pub(crate) type WanMemberSource = Box<dyn Fn() -> Vec<GossipMember> + Send + Syn
 /// Issues certificates to client agents.
 pub(crate) struct CertificateIssuer {
     pub(crate) ca_store: Arc<AgentCaStore>,
-    credentials: TlsCredentials,
-    builtin_ca: Option<Arc<BuiltinCa>>,
-    authorizer: Arc<dyn Authorizer>,
-    replica: Replica,
-    lan_pool: GossipPool,
-    wan_members: WanMemberSource,
-    takeover: Option<Arc<TakeoverParticipant>>,
-    settings: Arc<Settings>,
-    refusal_throttle: Mutex<LogThrottle<Instant>>,
+    pub(crate) credentials: TlsCredentials,
+    pub(crate) builtin_ca: Option<Arc<BuiltinCa>>,
+    pub(crate) authorizer: Arc<dyn Authorizer>,
+    pub(crate) replica: Replica,
+    pub(crate) lan_pool: GossipPool,
+    pub(crate) wan_members: WanMemberSource,
+    pub(crate) takeover: Option<Arc<TakeoverParticipant>>,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) refusal_throttle: Mutex<LogThrottle<Instant>>,
 }
 
 /// A request that has passed the check of the gossip key.
@@ -63,29 +61,6 @@ struct IssuerRequest {
 }
 
 impl CertificateIssuer {
-    /// Returns the issuer of a server that has `auto_encrypt.allow_tls`.
-    pub(crate) fn new(
-        server: &ServerAgent,
-        security: &NodeSecurity,
-        lan_pool: GossipPool,
-        wan_members: WanMemberSource,
-        takeover: Option<Arc<TakeoverParticipant>>,
-        settings: Arc<Settings>,
-    ) -> Option<Self> {
-        Some(Self {
-            ca_store: server.agent_ca.clone()?,
-            credentials: security.issuer(&settings)?,
-            builtin_ca: security.builtin_ca.clone(),
-            authorizer: server.authorizer.clone(),
-            replica: server.replica.clone(),
-            lan_pool,
-            wan_members,
-            takeover,
-            settings,
-            refusal_throttle: Mutex::new(LogThrottle::per_minute(1)),
-        })
-    }
-
     /// Responds to one of the calls that need no certificate.
     pub(crate) async fn respond(&self, call: NodeCall, request: Request) -> Result<Vec<u8>, RpcRefusal> {
         let request = self.read_request(call, request).await?;

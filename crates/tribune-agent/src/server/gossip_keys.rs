@@ -29,17 +29,16 @@ use tracing::{debug, info, warn};
 use tribune_api::headers::TOKEN;
 use tribune_api::operator::GossipKeyStage;
 use tribune_core::acl::TokenSecret;
-use tribune_core::{AuthorizeError, NodeName};
+use tribune_core::{AuthorizeError, Authorizer, NodeName};
 use tribune_fs::PRIVATE_MODE;
-use tribune_gossip::{GossipPool, KeyError, Keyring, MemberStatus, generate_key};
+use tribune_gossip::{KeyError, Keyring, MemberStatus, generate_key};
 use tribune_net::NodeTransport as _;
-use tribune_raft::Replica;
 use tribune_rpc::NodeCall;
 
-use super::ServerAgent;
 use super::host_caller::{gossip_addresses, presented_token, raft_addresses, require_host};
 use crate::config::settings::Settings;
 use crate::data_dir::{GOSSIP_DIR, write_atomically};
+use crate::local_server::LocalServer;
 use crate::rpc_message::{RpcRefusal, encode_message, read_message};
 use crate::tls::credential_client::RESPONSE_TIMEOUT;
 
@@ -79,9 +78,7 @@ pub(crate) struct GossipKeysResponse {
 
 /// Rotates the gossip key while this server leads.
 pub(crate) struct GossipKeyRotation {
-    replica: Replica,
-    pool: GossipPool,
-    own_name: NodeName,
+    pub(crate) server: LocalServer,
     rotated_after: AtomicU64,
     file: Option<PathBuf>,
     /// The stage of the rotation that is due, if one is.
@@ -89,16 +86,14 @@ pub(crate) struct GossipKeyRotation {
 }
 
 impl GossipKeyRotation {
-    pub(super) fn open(settings: &Settings, replica: &Replica, pool: &GossipPool) -> Arc<Self> {
-        pool.manage_keyring();
+    pub(super) fn open(settings: &Settings, server: LocalServer) -> Arc<Self> {
+        server.pool.manage_keyring();
         let file = settings.data_dir.as_ref().map(|dir| dir.join(GOSSIP_DIR).join(ROTATED_FILE));
         let stored: Option<u64> = file.as_ref().and_then(|file| std::fs::read_to_string(file).ok()?.parse().ok());
         // Without its keyring file a server is back at `encrypt`, which an expelled host may know.
-        let has_configured_key = pool.keyring().as_deref() == settings.cluster.gossip_key.as_ref();
+        let has_configured_key = server.pool.keyring().as_deref() == settings.cluster.gossip_key.as_ref();
         Arc::new(Self {
-            replica: replica.clone(),
-            pool: pool.clone(),
-            own_name: settings.identity.name.clone(),
+            server,
             rotated_after: AtomicU64::new(if has_configured_key { 0 } else { stored.unwrap_or(0) }),
             file,
             stage: Mutex::new(GossipKeyStage::Installing),
@@ -107,7 +102,7 @@ impl GossipKeyRotation {
 
     /// Returns whether an expelled host may have one of this server's keys.
     pub(crate) fn is_due(&self) -> bool {
-        self.rotated_after.load(Ordering::Acquire) != self.replica.state().acl().last_expulsion().0
+        self.rotated_after.load(Ordering::Acquire) != self.server.replica.state().acl().last_expulsion().0
     }
 
     /// Returns the stage, which only the leader knows.
@@ -145,24 +140,24 @@ impl GossipKeyRotation {
 
     /// Returns the term in which this server leads, unless it is expelled itself and so must not choose the keys.
     fn leading_term(&self) -> Option<u64> {
-        let cluster = self.replica.cluster();
-        let is_expelled = self.replica.state().acl().is_expelled_server(self.own_name.as_str());
+        let cluster = self.server.replica.cluster();
+        let is_expelled = self.server.replica.state().acl().is_expelled_server(self.server.own_info.name.as_str());
         (cluster.is_leader && !is_expelled).then_some(cluster.term)
     }
 
     async fn rotate(&self, term: u64) -> anyhow::Result<()> {
         // A server that has just restarted may still be applying expulsions that its keys already exclude.
-        let expulsion = self.replica.confirmed_state().await?.acl().last_expulsion().0;
+        let expulsion = self.server.replica.confirmed_state().await?.acl().last_expulsion().0;
         if !self.is_due() {
             return Ok(());
         }
 
         // A host that is expelled from now on may get this key. Its higher index then starts another rotation.
         info!(expulsion, "rotating the gossip key after an expulsion");
-        let current = self.pool.keyring().context("gossip is not encrypted")?;
+        let current = self.server.pool.keyring().context("gossip is not encrypted")?;
         let stages = plan_rotation(&current, &generate_key())?;
         for (stage, keyring) in stages {
-            let guard = self.pool.lock_keyring().await;
+            let guard = self.server.pool.lock_keyring().await;
             ensure!(self.leading_term() == Some(term), "this server is no longer the leader");
             let is_saved = guard.replace(keyring).await;
             ensure!(is_saved, "the keyring could not be saved");
@@ -179,13 +174,13 @@ impl GossipKeyRotation {
 
     /// Waits only for enrolled hosts, so that invented members delay nothing.
     async fn announce_to_hosts(&self) {
-        let names: Vec<NodeName> = self.replica.state().acl().hosts().map(|host| host.node.clone()).collect();
+        let names: Vec<NodeName> = self.server.replica.state().acl().hosts().map(|host| host.node.clone()).collect();
         let mut announcements = FuturesUnordered::new();
         for name in names {
             if announcements.len() >= HOSTS_AT_ONCE {
                 announcements.next().await;
             }
-            if name != self.own_name {
+            if name != self.server.own_info.name {
                 announcements.push(self.announce_to(name));
             }
         }
@@ -194,76 +189,71 @@ impl GossipKeyRotation {
 
     async fn announce_to(&self, host: NodeName) {
         for attempt in 1..=ANNOUNCEMENTS_MAX {
-            let member = self.pool.members().get(host.as_str()).cloned();
+            let member = self.server.pool.members().get(host.as_str()).cloned();
             let Some(member) = member.filter(|member| member.status == MemberStatus::Alive) else { return };
-            let Err(reason) = self.pool.announce_keyring(&member).await else { return };
+            let Err(reason) = self.server.pool.announce_keyring(&member).await else { return };
             debug!(%host, attempt, %reason, "a host did not confirm the new gossip keys");
         }
     }
 
     /// Removes failed members that are not enrolled: an expelled host and those that it invented fail without the key.
     async fn prune_strangers(&self) {
-        let state = self.replica.state();
+        let state = self.server.replica.state();
         if state.acl().last_expulsion().0 == 0 {
             return;
         }
         let mut strangers = Vec::new();
-        for member in self.pool.members().iter() {
+        for member in self.server.pool.members().iter() {
             if member.status == MemberStatus::Failed && state.acl().host_named(&member.name).is_none() {
                 strangers.push(member.name.clone());
             }
         }
         for name in strangers {
             debug!(member = %name, "pruning a failed member because it is not enrolled");
-            self.pool.force_leave(&name, true).await;
+            self.server.pool.force_leave(&name, true).await;
         }
     }
-}
 
-impl ServerAgent {
     /// Responds to [`NodeCall::GossipKeys`]. The response must be sent over TLS.
-    pub(super) async fn serve_gossip_keys(&self, request: Request) -> Result<Vec<u8>, RpcRefusal> {
-        let Some(rotation) = &self.key_rotation else {
-            return Err((StatusCode::FORBIDDEN, "this call needs auto_encrypt.builtin_ca and encrypt".to_owned()));
-        };
+    pub(super) async fn respond(&self, authorizer: &dyn Authorizer, request: Request) -> Result<Vec<u8>, RpcRefusal> {
         let secret = presented_token(&request);
         let GossipKeysRequest { is_forwarded } = read_message(NodeCall::GossipKeys, request).await?;
         // Catches up with the leader if the token is too new for this server.
-        match self.authorizer.authorize(&secret).await {
+        match authorizer.authorize(&secret).await {
             Ok(_) | Err(AuthorizeError::UnknownToken) => {}
             Err(error) => return Err(unavailable(error)),
         }
-        require_host(&self.replica.state(), &secret)?;
+        require_host(&self.server.replica.state(), &secret)?;
 
-        let term = rotation.leading_term();
+        let term = self.leading_term();
         if term.is_none() && !is_forwarded {
             return self.fetch_keys_from_leader(&secret).await.map_err(unavailable);
         }
 
         // The keys are read first, so a host that is still enrolled afterward gets none from after its expulsion.
-        let rotated_after = rotation.rotated_after.load(Ordering::Acquire);
-        let keyring = self.pool.keyring().ok_or_else(|| unavailable("gossip is not encrypted"))?;
-        let state = self.replica.confirmed_state().await.map_err(unavailable)?;
+        let rotated_after = self.rotated_after.load(Ordering::Acquire);
+        let keyring = self.server.pool.keyring().ok_or_else(|| unavailable("gossip is not encrypted"))?;
+        let state = self.server.replica.confirmed_state().await.map_err(unavailable)?;
         require_host(&state, &secret)?;
-        if term.is_none() || term != rotation.leading_term() {
+        if term.is_none() || term != self.leading_term() {
             return Err(unavailable("the leader has changed, or was expelled"));
         }
         encode_message(&GossipKeysResponse {
             keys: keyring.keys().map(str::to_owned).collect(),
             rotated_after,
-            rpc_addresses: raft_addresses(&self.replica),
-            gossip_addresses: gossip_addresses(&self.replica, &self.pool),
+            rpc_addresses: raft_addresses(&self.server.replica),
+            gossip_addresses: gossip_addresses(&self.server.replica, &self.server.pool),
         })
     }
 
     async fn fetch_keys_from_leader(&self, secret: &TokenSecret) -> anyhow::Result<Vec<u8>> {
-        let leader = self.replica.cluster().leader.context("No cluster leader")?;
+        let leader = self.server.replica.cluster().leader.context("No cluster leader")?;
         let mut token = HeaderValue::from_bytes(secret.expose_secret().as_bytes())?;
         token.set_sensitive(true);
         let body = Bytes::from(rmp_serde::to_vec_named(&GossipKeysRequest { is_forwarded: true })?);
         let request = http::Request::post(NodeCall::GossipKeys.path()).header(TOKEN, token).body(body)?;
-        let to = self.current_endpoint(&leader);
-        Ok(self.rpc_client.fetch(&to, request, Instant::now() + RESPONSE_TIMEOUT).await?.to_vec())
+        let to = self.server.current_endpoint(&leader);
+        Ok(self.server.rpc_client.fetch(&to, request, Instant::now() + RESPONSE_TIMEOUT).await?.to_vec())
     }
 }
 

@@ -9,7 +9,7 @@ use tribune_core::{CallError, DatacenterName};
 use tribune_net::{NodeClient, NodeEndpoint, NodeTransport as _};
 use tribune_raft::{BODY_BYTES_MAX, RaftMethod, RaftTransport, ServerInfo};
 
-use super::server_addresses::ServerAddresses;
+use crate::local_server::server_addresses::ServerAddresses;
 
 const _: () = assert!(BODY_BYTES_MAX <= tribune_net::RESPONSE_BYTES_MAX, "responses must fit");
 

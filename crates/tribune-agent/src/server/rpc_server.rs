@@ -16,22 +16,21 @@ use futures::future::BoxFuture;
 use http::header::ORIGIN;
 use http::{HeaderName, Method, StatusCode, Version};
 use metrics::Counter;
-use tokio::runtime::Handle;
 use tower::Service;
 use tracing::debug;
 use tribune_api::OriginAgent;
+use tribune_core::NodeName;
 use tribune_core::check::PROBE_HEADER;
-use tribune_core::{DatacenterName, NodeName};
 use tribune_http::is_addressed_by_ip;
 use tribune_nacos::{ForwardOutcome, ForwardedChange, NacosServer};
 use tribune_net::{ClearText, ClientAddress, PeerIdentity, PeerRole, RequestBody, add_follower_hint};
-use tribune_raft::{BODY_BYTES_MAX, RaftMethod, Replica};
+use tribune_raft::{BODY_BYTES_MAX, RaftMethod};
 use tribune_rpc::{NodeCall, NodeCaller, accept_reported_origin, is_api_path};
 use tribune_rpc_server::RpcService;
 use tribune_takeover::{TakeoverCoordinator, TakeoverRequest};
 
 use super::ServerAgent;
-use super::bootstrap::{BootstrapVoteRequest, BootstrapVoter};
+use super::bootstrap::BootstrapVoteRequest;
 use super::ca_rotation;
 use super::certificate_issuer::CertificateIssuer;
 use super::enrollment_service::{EnrollmentPort, EnrollmentService};
@@ -46,10 +45,6 @@ pub(crate) const PROBE: HeaderName = HeaderName::from_static(PROBE_HEADER);
 
 /// The state of the RPC port's handlers.
 pub(crate) struct RpcServer {
-    pub(crate) datacenter: DatacenterName,
-    pub(crate) id: String,
-    pub(crate) replica: Replica,
-    pub(crate) bootstrap_voter: Arc<BootstrapVoter>,
     pub(crate) drain: RequestDrain,
     /// Handles forwarded HTTP API requests.
     pub(crate) api: HttpFrontend,
@@ -67,10 +62,7 @@ pub(crate) struct RpcServer {
     pub(crate) nacos: Option<Arc<NacosServer>>,
     /// Coordinates a migration from Consul.
     pub(crate) takeover: Arc<TakeoverCoordinator>,
-    /// Serves the calls about gossip keys.
     pub(crate) agent: ServerAgent,
-    /// The runtime that serves everything except consensus calls.
-    pub(crate) request_runtime: Handle,
     /// Counts everything but consensus calls.
     pub(crate) requests: Counter,
 }
@@ -106,13 +98,13 @@ impl RpcServer {
     /// Returns the caller's role. Over TLS, only a certificate can establish the server role.
     fn identify_caller(&self, request: &Request) -> Result<NodeCaller, RpcRefusal> {
         match request.extensions().get::<PeerIdentity>() {
-            Some(peer) if peer.datacenter == self.datacenter => {
+            Some(peer) if peer.datacenter == self.agent.local.datacenter => {
                 Ok(if peer.role == PeerRole::Server { NodeCaller::Server } else { NodeCaller::Agent })
             }
             // If certificates are optional, one for another datacenter is treated like none.
             Some(peer) if self.requires_certificate => {
                 debug!(from = %peer.datacenter, "refusing a call because its certificate is for another datacenter");
-                let own = &self.datacenter;
+                let own = &self.agent.local.datacenter;
                 let other = &peer.datacenter;
                 let text = format!("this is datacenter {own}, but the certificate is for {other}");
                 Err((StatusCode::FORBIDDEN, text))
@@ -129,7 +121,7 @@ impl RpcServer {
     fn enrolled_sender(&self, request: &Request) -> Result<Option<NodeName>, RpcRefusal> {
         let peer = request.extensions().get::<PeerIdentity>();
         let Some(host) = peer.and_then(PeerIdentity::client_host) else { return Ok(None) };
-        let Some(name) = enrolled_name(&self.replica, host) else {
+        let Some(name) = enrolled_name(&self.agent.replica, host) else {
             debug!(%host, "refusing a request because the record of its host was deleted");
             let text = "this host is no longer enrolled: run `tribune join` with a new invitation";
             return Err((StatusCode::FORBIDDEN, text.to_owned()));
@@ -157,7 +149,7 @@ impl RpcServer {
         let sender = self.enrolled_sender(request)?;
         // Only a server is believed about where a request entered. What an agent states counts as its own report.
         if self.identify_caller(request)? != NodeCaller::Server {
-            accept_reported_origin(request, &self.datacenter);
+            accept_reported_origin(request, &self.agent.local.datacenter);
         }
         // The name of an enrolled host comes from its certificate, whatever it states.
         if let Some(node) = sender
@@ -172,10 +164,10 @@ impl RpcServer {
     async fn serve_call(&self, call: NodeCall, request: Request) -> Result<Response, RpcRefusal> {
         self.enrolled_sender(&request)?;
         let reply = match call {
-            NodeCall::Identity => encode_message(&self.id),
+            NodeCall::Identity => encode_message(&self.agent.local.own_info.id),
             NodeCall::BootstrapVote => {
                 let proposal: BootstrapVoteRequest = read_message(call, request).await?;
-                encode_message(&self.bootstrap_voter.handle_request(&proposal, &self.replica))
+                encode_message(&self.agent.bootstrap_voter.handle_request(&proposal, &self.agent.replica))
             }
             NodeCall::AgentCa => self.agent_ca(&request),
             NodeCall::CaHistory | NodeCall::CaKey => Box::pin(self.share_builtin_ca(call, request)).await,
@@ -216,7 +208,7 @@ impl RpcServer {
             RaftMethod::Propose => Some(self.drain.start_write()),
             _ => None,
         };
-        let response = self.replica.serve(method, body).await;
+        let response = self.agent.replica.serve(method, body).await;
         response.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
     }
 
@@ -241,7 +233,7 @@ impl RpcServer {
         let Some(builtin) = self.enrollment.builtin_ca.as_ref().filter(|_| is_encrypted) else {
             return Err((StatusCode::FORBIDDEN, "this call requires TLS and auto_encrypt.builtin_ca".to_owned()));
         };
-        ca_rotation::respond(call, builtin, &self.replica, request).await
+        ca_rotation::respond(call, builtin, &self.agent.replica, request).await
     }
 
     async fn apply_nacos_change(&self, request: Request) -> Result<Vec<u8>, RpcRefusal> {
@@ -267,10 +259,13 @@ impl RpcServer {
             return Err((StatusCode::FORBIDDEN, "this call requires TLS; set a certificate on all servers".to_owned()));
         }
         if call == NodeCall::GossipKeys {
-            return self.agent.serve_gossip_keys(request).await;
+            let Some(rotation) = &self.agent.key_rotation else {
+                return Err((StatusCode::FORBIDDEN, "this call needs auto_encrypt.builtin_ca and encrypt".to_owned()));
+            };
+            return rotation.respond(&*self.agent.authorizer, request).await;
         }
         let sealed = read_body(request, NodeCall::Keyring.spec().request_bytes_max).await?;
-        self.agent.pool.handle_sealed_keyring_request(&sealed).map_err(|reason| (StatusCode::FORBIDDEN, reason))
+        self.agent.local.pool.handle_sealed_keyring_request(&sealed).map_err(|reason| (StatusCode::FORBIDDEN, reason))
     }
 
     fn issuer(&self) -> Result<&CertificateIssuer, RpcRefusal> {
@@ -327,10 +322,10 @@ async fn serve_on_request_runtime(server: &Arc<RpcServer>, call: Option<NodeCall
     let write = server.drain.track(request);
     let serving = serve_boxed(Arc::clone(server), call, take(request));
     let response = pin!(async {
-        match run_on(&server.request_runtime, serving).await {
+        match run_on(&server.agent.request_runtime, serving).await {
             Ok(mut response) => {
                 server.rpc_service.add_leader_hint(&mut response);
-                if !server.replica.is_leader_now() {
+                if !server.agent.replica.is_leader_now() {
                     add_follower_hint(&mut response);
                 }
                 response

@@ -4,9 +4,9 @@ use tracing::info;
 use tribune_core::NodeName;
 use tribune_raft::ClusterAdminError;
 
-use super::ServerAgent;
+use crate::local_server::LocalServer;
 
-impl ServerAgent {
+impl LocalServer {
     /// Checks that the datacenter can do without a server, and takes the leadership from it.
     pub(crate) async fn prepare_expulsion(&self, node: &NodeName) -> Result<(), String> {
         let servers = self.replica.cluster().servers;

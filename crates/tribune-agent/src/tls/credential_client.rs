@@ -69,7 +69,7 @@ pub(crate) struct CredentialClient {
     /// Where `retry_join` suggests that servers are, for a host that has lost its data directory.
     pub(super) configured: Vec<SocketAddr>,
     pub(super) datacenter: DatacenterName,
-    pub(super) pool: GossipPool,
+    pub(crate) pool: GossipPool,
     pub(super) client: NodeClient,
 }
 

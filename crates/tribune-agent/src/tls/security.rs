@@ -159,11 +159,6 @@ impl NodeSecurity {
         tls.set_rules(settings.tls.datacenter_rules(&settings.datacenter, host_role));
     }
 
-    /// Returns the credentials for issuing certificates to client agents, if this server does so.
-    pub(crate) fn issuer(&self, settings: &Settings) -> Option<TlsCredentials> {
-        self.rpc.clone().filter(|_| settings.tls.issues_certificates)
-    }
-
     /// Returns the task that obtains this client agent's certificate from the servers, if so configured.
     pub(crate) fn certificate_renewal(
         &self,

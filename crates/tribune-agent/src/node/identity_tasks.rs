@@ -1,12 +1,55 @@
-//! A node's part in the rotation of the built-in CA: its tasks, and the operations of the API.
+//! Hands the parts of a running node to the tasks and operations that maintain its identity.
 
+use parking_lot::Mutex;
 use tribune_api::ca::CaStatusBody;
+use tribune_core::LogThrottle;
 use tribune_http::OperationError;
 
-use super::RunningNode;
+use super::host_name::HostName;
+use super::keyring_sync::KeyringSync;
+use super::{RunningNode, RunningRole};
+use crate::federation::Federation;
 use crate::server::ca_rotation::{CaRotation, is_held_by_expelled};
+use crate::server::certificate_issuer::CertificateIssuer;
 
 impl RunningNode {
+    pub(crate) fn host_name(&self) -> HostName<'_> {
+        let replica = self.require_server().ok().map(|server| &server.replica);
+        let catalog = self.parts.role.catalog();
+        HostName { settings: &self.settings, security: &self.parts.security, catalog, replica }
+    }
+
+    /// Returns the issuer of a server that issues certificates to client agents.
+    pub(crate) fn certificate_issuer(&self) -> Option<CertificateIssuer> {
+        let RunningRole::Server(server, federation) = &self.parts.role else { return None };
+        let federation = federation.clone();
+        Some(CertificateIssuer {
+            ca_store: server.agent_ca.clone()?,
+            credentials: self.parts.security.rpc.clone()?,
+            builtin_ca: self.parts.security.builtin_ca.clone(),
+            authorizer: server.authorizer.clone(),
+            replica: server.replica.clone(),
+            lan_pool: self.parts.lan_pool.clone(),
+            wan_members: Box::new(move || federation.as_deref().map(Federation::members).unwrap_or_default()),
+            takeover: self.parts.takeover.participant.clone(),
+            settings: self.settings.load_full(),
+            refusal_throttle: Mutex::new(LogThrottle::per_minute(1)),
+        })
+    }
+
+    /// Follows the leader's keyring, and rotates it as the leader. Returns only if that does not apply to this node.
+    pub(crate) async fn maintain_keyring(&self) {
+        let settings = self.settings.load_full();
+        let rotation = self.require_server().ok().and_then(|server| server.key_rotation.as_deref());
+        if !self.parts.lan_pool.is_encrypted() || (rotation.is_none() && !settings.tls.awaits_certificate) {
+            return;
+        }
+        let client = self.parts.security.credential_client(&settings, &self.parts.lan_pool);
+        KeyringSync { client, tokens: &self.parts.tokens, rotation, leave_requested: &self.leave_requested }
+            .run()
+            .await;
+    }
+
     /// Follows the rotations of the CA. Never returns.
     pub(crate) async fn follow_ca(&self) {
         let security = &self.parts.security;
@@ -57,7 +100,7 @@ impl RunningNode {
 
     fn ca_rotation(&self) -> Option<CaRotation<'_>> {
         let security = &self.parts.security;
-        let server = self.require_server().ok()?;
+        let server = &self.require_server().ok()?.local;
         Some(CaRotation { server, builtin: security.builtin_ca.as_ref()?, security, tokens: &self.parts.tokens })
     }
 }
