@@ -12,10 +12,10 @@ use tribune_net::{DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint};
 use tribune_rpc::{ForwardingConfig, Uplink, UplinkAuthorizerConfig};
 
 use crate::config::settings::Settings;
+use crate::identity::credential_client::RememberedServers;
+use crate::identity::security::NodeSecurity;
+use crate::identity::verified_servers::VerifiedServers;
 use crate::membership;
-use crate::tls::credential_client::RememberedServers;
-use crate::tls::security::NodeSecurity;
-use crate::tls::verified_servers::VerifiedServers;
 
 use cluster_affinity::{ClusterAffinity, forget_replaced_servers};
 

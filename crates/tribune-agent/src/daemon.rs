@@ -35,6 +35,7 @@ use crate::acl::token_authority::TokenAuthorities;
 use crate::config::settings::{AgentTokenPurpose, LeaveSettings, Settings};
 use crate::data_dir::DataDir;
 use crate::gossip::start_lan_pool;
+use crate::identity::security::NodeSecurity;
 use crate::leader::{AclDuties, AclDutiesConfig, ReplicaAdmissionWriter};
 use crate::listeners::connection_limits::{CLIENT_SIXTEENTHS, share_open_files};
 use crate::listeners::encrypted_dns::{serve_dns_over_https, serve_dns_over_tls};
@@ -47,7 +48,6 @@ use crate::node::{NacosFrontend, RunningNode, RunningParts, RunningRole, Takeove
 use crate::server::UncertifiedServices;
 use crate::start_context::StartContext;
 use crate::task_set::TaskSet;
-use crate::tls::security::NodeSecurity;
 use crate::watch::ConfiguredWatches;
 use crate::{config, membership};
 
@@ -61,7 +61,7 @@ const RESPONSE_GRACE: Duration = Duration::from_millis(400);
 /// The longest time that leaving the datacenter adds to a shutdown: the sum of the timeouts of its steps.
 pub const LEAVE_TIME_MAX: Duration = crate::server::SUCCESSOR_WAIT
     .saturating_add(crate::node::nacos::LEAVE_DELAY)
-    .saturating_add(crate::node::host_name::RELEASE_TIMEOUT)
+    .saturating_add(crate::identity::hosts::host_name::RELEASE_TIMEOUT)
     .saturating_add(crate::federation::description::ANNOUNCE_TIMEOUT)
     .saturating_add(crate::listeners::request_drain::DRAIN_TIMEOUT)
     .saturating_add(crate::server::LEAVE_TIMEOUT);

@@ -37,16 +37,16 @@ use tribune_rpc::ForwardingConfig;
 use tribune_takeover::{ConsulAclReader, ConsulDatacenters, LinkReadiness, WanGate};
 
 use crate::data_dir::FEDERATION_DIR;
+use crate::identity::hosts::enrollment_service::EnrollmentService;
+use crate::identity::security::NodeSecurity;
 use crate::leader::{
     AclReplicator, ConsulAclSource, ReplicationToken, SharedReplicationStatus, watch_datacenter_links,
 };
 use crate::listeners::connection_limits::{WAN_SIXTEENTHS, share_open_files};
 use crate::listeners::listener_context::NodeListenerContext;
 use crate::server::ServerAgent;
-use crate::server::enrollment_service::EnrollmentService;
 use crate::start_context::StartContext;
 use crate::task_set::TaskSet;
-use crate::tls::security::NodeSecurity;
 
 use cache_files::CacheFiles;
 use description::ServerDescriber;

@@ -1,7 +1,6 @@
 //! Starts the gossip pool of a node from its settings.
 
 pub(crate) mod coordinate_updater;
-pub(crate) mod keyring_servers;
 pub(crate) mod retry_join;
 
 use std::path::PathBuf;
@@ -11,13 +10,12 @@ use tribune_core::membership::SyncLag;
 use tribune_gossip::{CLUSTER_TAG, Config, GossipPool, GossipTasks, GossipTiming};
 
 use crate::data_dir::{self, DataDir, GOSSIP_DIR};
+use crate::identity::gossip_keys::keyring_servers::TlsKeyringServers;
+use crate::identity::security::NodeSecurity;
 use crate::listeners::connection_limits::{GOSSIP_SIXTEENTHS, open_files_share};
 use crate::listeners::sockets::GossipSockets;
 use crate::membership;
 use crate::start_context::StartContext;
-use crate::tls::security::NodeSecurity;
-
-use keyring_servers::TlsKeyringServers;
 
 pub(crate) async fn start_lan_pool(
     context: &StartContext<'_>,

@@ -14,7 +14,6 @@ mod config_entries;
 mod datacenter_links;
 mod ephemeral_instances;
 mod gossip_quorum;
-mod host_reaping;
 #[cfg(test)]
 mod isolated_leader;
 mod kubernetes_access;
@@ -40,6 +39,7 @@ use tribune_net::NodeClient;
 use tribune_raft::{RaftRole, Replica};
 
 use crate::config::settings::Settings;
+use crate::identity::hosts::reaping::reap_hosts;
 use crate::membership;
 
 pub(crate) use acl::{AclDuties, AclDutiesConfig, read_bootstrap_reset, remove_bootstrap_reset};
@@ -137,7 +137,7 @@ impl LeaderLoop {
                             self.watch_members(term),
                             ephemeral_instances::remove_from_failed_nodes(&self.replica, &self.pool, term),
                             self.autopilot.run(term),
-                            Box::pin(host_reaping::reap_hosts(&self.replica, term, self.reconnect_timeout)),
+                            Box::pin(reap_hosts(&self.replica, term, self.reconnect_timeout)),
                             config_entries::create_missing_entries(&self.replica, term, &self.bootstrap_entries),
                             self.certified_servers.certify_servers()
                         );

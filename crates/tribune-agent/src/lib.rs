@@ -27,12 +27,13 @@ mod start_context;
 
 // The components of a node.
 mod acl;
-pub mod enrollment;
+pub mod backup;
 mod gossip;
+mod identity;
 mod leader;
 mod listeners;
 mod local_server;
-mod tls;
+pub mod setup;
 
 // The roles of a node.
 mod client;

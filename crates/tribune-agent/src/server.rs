@@ -1,18 +1,10 @@
 //! The parts specific to a server: its Raft replica, its leader tasks, and the RPC port for the datacenter's other
 //! nodes.
 
-mod agent_ca_store;
 mod bootstrap;
-pub(crate) mod ca_rotation;
-pub(crate) mod certificate_issuer;
 pub(crate) mod disk_usage;
-pub(crate) mod enrollment_service;
-pub(crate) mod gossip_keys;
-mod host_caller;
 mod raft_transport;
-mod replicated_hosts;
 pub(crate) mod rpc_server;
-mod server_expulsion;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -32,10 +24,15 @@ use tribune_net::{Acceptor, CallerPolicy, ConnectionLimiter, DiscoveredEndpoint}
 use tribune_raft::{ClusterAdminError, LogRecoveryStage, Replica, ReplicaStorage, ServerInfo};
 use tribune_rpc_server::ServiceClientObserver;
 
+use crate::backup::restored_state::apply_restored_state;
 use crate::config::settings::{BootstrapMode, NodeRole, Settings};
 use crate::data_dir::RAFT_DIR;
-use crate::enrollment::restored_state::apply_restored_state;
-use crate::enrollment::setup_file::PendingSetup;
+use crate::identity::ca::agent_ca_store::AgentCaStore;
+use crate::identity::certificates::issuer::CertificateIssuer;
+use crate::identity::gossip_keys::rotation::GossipKeyRotation;
+use crate::identity::hosts::enrollment_service::EnrollmentService;
+use crate::identity::hosts::replicated_hosts::ReplicatedHosts;
+use crate::identity::security::NodeSecurity;
 use crate::leader::session_expiry::SessionLeases;
 use crate::leader::{LeaderLoop, SharedHealthReport, announce_leaders, share_registered_addresses};
 use crate::listeners::connection_limits::{NODE_SIXTEENTHS, share_open_files};
@@ -43,17 +40,12 @@ use crate::listeners::listener_context::NodeListenerContext;
 use crate::local_server::LocalServer;
 use crate::local_server::server_addresses::ServerAddresses;
 use crate::membership;
+use crate::setup::setup_file::PendingSetup;
 use crate::start_context::StartContext;
 use crate::task_set::TaskSet;
-use crate::tls::security::NodeSecurity;
 
-use agent_ca_store::AgentCaStore;
 use bootstrap::{BootstrapVoter, Bootstrapper};
-use certificate_issuer::CertificateIssuer;
-use enrollment_service::EnrollmentService;
-use gossip_keys::GossipKeyRotation;
 use raft_transport::HttpRaftTransport;
-use replicated_hosts::ReplicatedHosts;
 use rpc_server::RpcServer;
 
 /// How long a server that leaves waits for others to take over. Autopilot promotes a new server after ten seconds.

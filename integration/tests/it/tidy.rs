@@ -62,7 +62,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("tribune", &["core", "fs", "api", "snapshot", "net", "raft", "gossip", "client", "agent"]),
 ];
 /// The top-level modules of `tribune-agent`. Each may use only those before it.
-const AGENT_MODULES: [&str; 28] = [
+const AGENT_MODULES: [&str; 29] = [
     "fuzzer",
     "data_dir",
     "host_port",
@@ -80,8 +80,9 @@ const AGENT_MODULES: [&str; 28] = [
     "start_context",
     "local_server",
     "acl",
-    "tls",
-    "enrollment",
+    "backup",
+    "identity",
+    "setup",
     "leader",
     "listeners",
     "gossip",

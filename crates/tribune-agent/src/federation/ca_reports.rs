@@ -12,7 +12,7 @@ use tribune_net::CaHistory;
 use tribune_raft::Replica;
 
 use super::Federation;
-use crate::tls::trusted_roots::TrustedRoots;
+use crate::identity::ca::trusted_roots::TrustedRoots;
 
 /// Interval between checks for a datacenter to report to. They cause no traffic.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -15,9 +15,9 @@ use tribune_net::PeerIdentity;
 use tribune_rpc::NodeCall;
 use tribune_takeover::WanGate;
 
+use crate::identity::hosts::enrollment_service::{EnrollmentPort, EnrollmentService};
 use crate::listeners::request_drain::RequestDrain;
 use crate::runtimes::run_on;
-use crate::server::enrollment_service::{EnrollmentPort, EnrollmentService};
 use crate::server::rpc_server::PROBE;
 
 struct WanService {

@@ -19,8 +19,8 @@ use tribune_gossip::{GossipMember, GossipPool, MemberSnapshot, MemberStatus};
 use tribune_net::{NodeClient, NodeEndpoint};
 use tribune_raft::{Replica, ServerInfo};
 
+use crate::identity::server_proof::confirms_identity;
 use crate::membership;
-use crate::tls::identity::confirms_identity;
 
 /// Maximum number of concurrent calls. High enough that many unresponsive members delay the others only briefly.
 const CALLS_MAX: usize = 64;

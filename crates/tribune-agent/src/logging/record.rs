@@ -171,6 +171,7 @@ pub(super) fn module_name(target: &str) -> &str {
         ("tribune_gossip", "agent.gossip"),
         ("tribune_net", "agent.net"),
         ("tribune_agent::leader", "agent.leader"),
+        ("tribune_agent::identity::hosts::reaping", "agent.leader"),
         ("tribune_agent", "agent"),
         ("tribune", "agent"),
     ];

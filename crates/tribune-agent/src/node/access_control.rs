@@ -13,8 +13,8 @@ use tribune_rpc::DownPolicy;
 
 use super::{RunningNode, RunningRole};
 use crate::config::settings::AgentTokenPurpose;
-use crate::enrollment::is_setup_pending;
 use crate::membership::ACCESS_CONTROL_TAG;
+use crate::setup::is_setup_pending;
 
 /// Delay before retrying a token that is unknown or could not be resolved by any server.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);

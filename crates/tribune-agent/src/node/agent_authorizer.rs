@@ -11,8 +11,8 @@ use tribune_core::{Authority, AuthorizeError, Authorizer, CallError, NodeName, T
 
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::AgentTokenPurpose;
-use crate::tls::agent_certificate::CertificateRenewal;
-use crate::tls::credential_client::NOT_ENROLLED;
+use crate::identity::certificates::renewal::CertificateRenewal;
+use crate::identity::credential_client::NOT_ENROLLED;
 
 pub(crate) struct AgentAuthorizer {
     datacenter: Arc<dyn Authorizer>,

@@ -74,7 +74,10 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
     stats.extend(nacos_section(node).into_iter().chain(xds_section(node)));
 
     if node.host_name().has_lost_name() {
-        stats.extend([named_section("enrollment", [("lost", crate::tls::credential_client::NOT_ENROLLED.to_owned())])]);
+        stats.extend([named_section(
+            "enrollment",
+            [("lost", crate::identity::credential_client::NOT_ENROLLED.to_owned())],
+        )]);
     }
 
     let refusals = node.parts.security.refusals.current();

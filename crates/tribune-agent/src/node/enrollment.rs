@@ -22,13 +22,13 @@ use tribune_net::authorities_hash;
 use tribune_raft::Replica;
 
 use super::{RunningNode, RunningRole};
-use crate::enrollment::messages::ApplicantClaims;
-use crate::enrollment::redemption::{RedemptionError, redeem};
-use crate::enrollment::setup_file::{FirstTokens, InvitingPrimary, PendingSetup};
 use crate::host_port::{named_addresses, resolve_host};
+use crate::identity::hosts::enrollment_messages::ApplicantClaims;
+use crate::identity::hosts::enrollment_service::EnrollmentService;
+use crate::identity::hosts::redemption::{RedemptionError, redeem};
 use crate::membership;
 use crate::server::ServerAgent;
-use crate::server::enrollment_service::EnrollmentService;
+use crate::setup::setup_file::{FirstTokens, InvitingPrimary, PendingSetup};
 
 /// Interval between checks for a setup file, and between attempts to apply it.
 const SETUP_INTERVAL: Duration = Duration::from_secs(1);

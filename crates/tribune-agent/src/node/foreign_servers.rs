@@ -14,7 +14,7 @@ use tribune_net::NodeEndpoint;
 use tribune_rpc::NodeCall;
 
 use super::{RunningNode, RunningRole};
-use crate::enrollment::messages::OfferedAuthorities;
+use crate::identity::hosts::enrollment_messages::OfferedAuthorities;
 use crate::membership::rpc_address;
 
 /// The pauses between two rounds. Client agents are many, so they ask less often.

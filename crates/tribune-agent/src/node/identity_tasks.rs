@@ -5,12 +5,12 @@ use tribune_api::ca::CaStatusBody;
 use tribune_core::LogThrottle;
 use tribune_http::OperationError;
 
-use super::host_name::HostName;
-use super::keyring_sync::KeyringSync;
 use super::{RunningNode, RunningRole};
 use crate::federation::Federation;
-use crate::server::ca_rotation::{CaRotation, is_held_by_expelled};
-use crate::server::certificate_issuer::CertificateIssuer;
+use crate::identity::ca::rotation::{CaRotation, is_held_by_expelled};
+use crate::identity::certificates::issuer::CertificateIssuer;
+use crate::identity::gossip_keys::sync::KeyringSync;
+use crate::identity::hosts::host_name::HostName;
 
 impl RunningNode {
     pub(crate) fn host_name(&self) -> HostName<'_> {

@@ -28,12 +28,12 @@ use tribune_net::{BODY_STALL_MAX, NodeTransport as _, REQUEST_TIME_MAX, RemoteBo
 use tribune_rpc::write_origin;
 
 use super::{NO_FEDERATION, RunningNode, RunningRole};
-use crate::enrollment::is_setup_pending;
 use crate::federation::{Federation, local_status};
 use crate::leader::{read_bootstrap_reset, remove_bootstrap_reset};
 use crate::membership;
 use crate::server::ServerAgent;
 use crate::server::disk_usage::measure_disk_usage;
+use crate::setup::is_setup_pending;
 
 /// Maximum response size of a forwarded call, in bytes.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;

@@ -9,9 +9,9 @@ use tribune_rpc::Uplink;
 
 use crate::client;
 use crate::federation::Federation;
+use crate::identity::security::NodeSecurity;
 use crate::server::ServerAgent;
 use crate::start_context::StartContext;
-use crate::tls::security::NodeSecurity;
 
 /// The running components of a node's role.
 #[derive(Clone)]

@@ -27,8 +27,8 @@ use super::{RunningNode, RunningParts, RunningRole};
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::{AgentTokenPurpose, ConsulAgentSettings, ConsulApiSettings, Settings};
 use crate::data_dir::{TAKEOVER_FILE, write_atomically};
+use crate::identity::security::NodeSecurity;
 use crate::membership::{TAKEOVER_TAG, is_server};
-use crate::tls::security::NodeSecurity;
 
 /// The parts of a migration that this node has. Only the coordinator exists without a `takeover` block.
 #[derive(Clone, Default)]

@@ -20,8 +20,8 @@ use tribune_net::{NodeClient, NodeEndpoint};
 use tribune_raft::{Replica, ServerInfo};
 use tribune_rpc::NodeCall;
 
+use crate::identity::server_proof::confirms_identity;
 use crate::membership;
-use crate::tls::identity::confirms_identity;
 
 /// How long a vote is binding. Longer than a bootstrapper takes to collect all votes.
 const VOTE_BINDING_TIME: Duration = Duration::from_secs(10);

@@ -31,10 +31,10 @@ use tribune_takeover::{TakeoverCoordinator, TakeoverRequest};
 
 use super::ServerAgent;
 use super::bootstrap::BootstrapVoteRequest;
-use super::ca_rotation;
-use super::certificate_issuer::CertificateIssuer;
-use super::enrollment_service::{EnrollmentPort, EnrollmentService};
-use super::replicated_hosts::enrolled_name;
+use crate::identity::ca::rotation::respond_with_ca;
+use crate::identity::certificates::issuer::CertificateIssuer;
+use crate::identity::hosts::enrollment_service::{EnrollmentPort, EnrollmentService};
+use crate::identity::hosts::replicated_hosts::enrolled_name;
 use crate::listeners::http_frontend::HttpFrontend;
 use crate::listeners::request_drain::RequestDrain;
 use crate::rpc_message::{RpcRefusal, encode_message, read_body, read_message};
@@ -233,7 +233,7 @@ impl RpcServer {
         let Some(builtin) = self.enrollment.builtin_ca.as_ref().filter(|_| is_encrypted) else {
             return Err((StatusCode::FORBIDDEN, "this call requires TLS and auto_encrypt.builtin_ca".to_owned()));
         };
-        ca_rotation::respond(call, builtin, &self.agent.replica, request).await
+        respond_with_ca(call, builtin, &self.agent.replica, request).await
     }
 
     async fn apply_nacos_change(&self, request: Request) -> Result<Vec<u8>, RpcRefusal> {

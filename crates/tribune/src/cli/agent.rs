@@ -15,9 +15,9 @@ use tracing::{error, info, warn};
 use tribune_agent::config::ConfigSources;
 use tribune_agent::config::settings::Settings;
 use tribune_agent::data_dir::{RejectedDataDir, check_format, create_directory};
-use tribune_agent::enrollment::{MANAGEMENT_TOKEN_FILE, RedemptionError, awaited_enrollment};
 use tribune_agent::logging::{LogHandle, LoggingThread};
 use tribune_agent::runtimes::Runtimes;
+use tribune_agent::setup::{MANAGEMENT_TOKEN_FILE, RedemptionError, awaited_enrollment};
 use tribune_agent::telemetry;
 use tribune_agent::{Daemon, DaemonExit, LEAVE_TIME_MAX};
 

@@ -10,7 +10,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use tribune_agent::enrollment::{BackupSecret, DatacenterBackup};
+use tribune_agent::backup::{BackupSecret, DatacenterBackup};
 use tribune_core::State;
 
 use super::host_setup::DATA_DIR;

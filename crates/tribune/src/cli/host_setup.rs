@@ -13,10 +13,10 @@ use nix::unistd::{Uid, User};
 use tribune_agent::config::settings::Settings;
 use tribune_agent::config::{ConfigSource, ConfigSources};
 use tribune_agent::data_dir::ENROLLED_CONFIG_FILE;
-use tribune_agent::enrollment::{
+use tribune_agent::operator_socket::DEFAULT_OPERATOR_SOCKET;
+use tribune_agent::setup::{
     CONFIG_DIR, FileOwner, HostOutcome, HostSetup, MANAGEMENT_TOKEN_FILE, is_setup_pending, own_addresses,
 };
-use tribune_agent::operator_socket::DEFAULT_OPERATOR_SOCKET;
 use tribune_agent::shell::withhold_secrets;
 use tribune_core::DatacenterName;
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use tribune_agent::config::INVITATION_VARIABLE;
-use tribune_agent::enrollment::{HostSetup, InstalledHost};
+use tribune_agent::setup::{HostSetup, InstalledHost};
 use tribune_api::invitation::InvitationCode;
 use tribune_client::agent;
 use tribune_core::acl::InvitedRole;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-use tribune_agent::enrollment::{CONFIG_DIR, InstalledHost};
+use tribune_agent::setup::{CONFIG_DIR, InstalledHost};
 use tribune_client::agent;
 
 use super::backup::schedule::switch_timer;

@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use tribune_agent::enrollment::{DatacenterBackup, HostOutcome, HostSetup, RebuildMode};
+use tribune_agent::backup::DatacenterBackup;
+use tribune_agent::setup::{HostOutcome, HostSetup, RebuildMode};
 
 use super::read_secret;
 use crate::cli::host_setup::sudo_prefix;

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use tribune_agent::enrollment::HostOutcome;
+use tribune_agent::setup::HostOutcome;
 use tribune_agent::shell::withhold_secrets;
 
 use crate::cli::host_setup::{DATA_DIR, sudo_prefix};

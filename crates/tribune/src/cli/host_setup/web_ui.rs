@@ -5,7 +5,7 @@ use std::path::Path;
 
 use tribune_agent::config::settings::Settings;
 use tribune_agent::data_dir::ROTATED_ROOTS_FILE;
-use tribune_agent::enrollment::{CA_CERTIFICATE_FILE, MANAGEMENT_TOKEN_FILE};
+use tribune_agent::setup::{CA_CERTIFICATE_FILE, MANAGEMENT_TOKEN_FILE};
 
 use super::sudo_prefix;
 

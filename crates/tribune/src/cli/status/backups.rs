@@ -1,7 +1,7 @@
 //! What `tribune status` says about backups. Only root and the agent's user on a server can see them.
 
 use jiff::{SignedDuration, Timestamp};
-use tribune_agent::enrollment::BackupStatus;
+use tribune_agent::backup::BackupStatus;
 
 use super::problem::Problem;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde::Serialize;
 use tokio::time::sleep;
-use tribune_agent::enrollment::BackupStatus;
+use tribune_agent::backup::BackupStatus;
 use tribune_agent::membership::{CERTIFICATE_END_TAG, IMPORTED_CA_END_TAG, RECOVERY_TAG};
 use tribune_api::GoDuration;
 use tribune_api::acl::ACL_DISABLED;

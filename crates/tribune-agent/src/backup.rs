@@ -1,0 +1,11 @@
+//! Backups of an enrolled datacenter: the encrypted file, its secret, and the state that a restore leaves for the
+//! server. `tribune init -restore` sets up the host in `setup/host/restore.rs`.
+
+pub(crate) mod backup_file;
+pub(crate) mod backup_secret;
+mod backup_source;
+pub(crate) mod restored_state;
+
+pub use backup_file::{BACKUP_BYTES_MAX, BackupManifest, DatacenterBackup};
+pub use backup_secret::BackupSecret;
+pub use backup_source::{BackupSource, BackupStatus};

@@ -1,0 +1,173 @@
+//! Keeps the CA for the HTTPS certificates of client agents (`auto_encrypt`) the same on all servers.
+//!
+//! The key is not in the Raft log or in snapshots. Each server stores it in a file and copies it from the other servers
+//! over mutual TLS. A server uses a CA only when a majority of the voters has it, and the leader generates one only
+//! when a majority has none, so a CA that is in use survives leader changes. If a leader fails before its new CA was
+//! copied, its successor generates another, and the newer one wins.
+//!
+//! In a live migration, the servers import Consul's CA instead. They generate none while Consul is in charge, because
+//! HTTPS clients would not trust it.
+
+use std::path::PathBuf;
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::anyhow;
+use bytes::Bytes;
+use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout};
+use tracing::{info, warn};
+use tribune_core::takeover::ActiveRegistry;
+use tribune_net::{AgentCa, NodeTransport as _};
+use tribune_raft::ServerInfo;
+use tribune_rpc::NodeCall;
+use tribune_takeover::AgentCaImporter;
+
+use crate::data_dir::{CA_FILE, read_ca_file, write_atomically};
+use crate::local_server::LocalServer;
+use crate::membership::IMPORTED_CA_END_TAG;
+
+/// Accessible only to the agent's user.
+const FILE_MODE: u32 = 0o600;
+
+/// How often servers are compared until a majority has the same CA, and from then on.
+const UNSETTLED_INTERVAL: Duration = Duration::from_millis(500);
+const SETTLED_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How long another server may take to respond.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// One server's copy of the CA.
+#[derive(Default)]
+pub(crate) struct AgentCaStore {
+    /// `None` keeps the CA in memory.
+    file: Option<PathBuf>,
+    stored: Mutex<Option<AgentCa>>,
+    active: watch::Sender<Option<AgentCa>>,
+    pub(crate) is_builtin: bool,
+    /// Whether this server stands in front of a Consul agent.
+    is_migrating: bool,
+    /// An imported CA, which competes with those of the servers in the next comparison.
+    offered: Mutex<Option<AgentCa>>,
+    offer_added: Notify,
+}
+
+impl AgentCaStore {
+    /// Reads the CA from a data directory. Fails if the file is damaged.
+    pub(crate) fn open(data_dir: Option<&PathBuf>, is_migrating: bool) -> anyhow::Result<Self> {
+        let stored = data_dir.map(|data_dir| read_ca_file(data_dir)).transpose();
+        let stored =
+            stored.map_err(|error| anyhow!("{error:#}; remove it, and the CA is copied from another server"))?;
+        let file = data_dir.map(|data_dir| data_dir.join(CA_FILE));
+        Ok(Self { file, stored: Mutex::new(stored.flatten()), is_migrating, ..Self::default() })
+    }
+
+    /// Creates the store of the built-in CA, which only publishes it. See `rotation.rs`.
+    pub(crate) fn builtin(active: watch::Sender<Option<AgentCa>>) -> Self {
+        Self { active, is_builtin: true, ..Self::default() }
+    }
+
+    /// The CA that this server has on disk, for other servers.
+    pub(crate) fn stored(&self) -> Option<AgentCa> {
+        self.stored.lock().clone().filter(AgentCa::is_usable)
+    }
+
+    /// The CA to issue and publish, once a majority of the voters is known to have it.
+    pub(crate) fn active(&self) -> watch::Receiver<Option<AgentCa>> {
+        self.active.subscribe()
+    }
+
+    /// Compares the CA with that of the other servers for as long as this server runs.
+    pub(crate) async fn run(&self, server: &LocalServer) {
+        loop {
+            let pause = match self.synchronize(server).await {
+                Ok(true) => SETTLED_INTERVAL,
+                Ok(false) => UNSETTLED_INTERVAL,
+                Err(error) => {
+                    warn!(error = format!("{error:#}"), "failed to store the auto_encrypt CA");
+                    SETTLED_INTERVAL
+                }
+            };
+            // The tag stays after the replacement, so that `tribune status` reports that too.
+            if let Some(end) = self.imported_ca_end() {
+                server.announce_tag(IMPORTED_CA_END_TAG, Some(end.to_string())).await;
+            }
+            let _elapsed = timeout(pause, self.offer_added.notified()).await;
+        }
+    }
+
+    fn imported_ca_end(&self) -> Option<u64> {
+        let ca = self.stored().filter(|ca| ca.import_index().is_some())?;
+        Some(ca.usable_until()?.duration_since(UNIX_EPOCH).ok()?.as_secs())
+    }
+
+    /// Returns whether a majority of the voters has the CA of this server.
+    async fn synchronize(&self, server: &LocalServer) -> anyhow::Result<bool> {
+        let own_id = server.own_info.id.as_str();
+        let cluster = server.replica.cluster();
+        let voters: Vec<&ServerInfo> = cluster.servers.iter().filter(|it| it.voter).map(|it| &it.server).collect();
+        let others = voters.iter().filter(|voter| voter.id != own_id).map(|voter| fetch_ca(server, voter));
+        let mut responses: Vec<Option<AgentCa>> = join_all(others).await.into_iter().flatten().collect();
+        let own_votes = usize::from(voters.iter().any(|voter| voter.id == own_id));
+        let is_majority = |other_votes: usize| other_votes + own_votes > voters.len() / 2;
+
+        let stored = self.stored();
+        let offered = self.offered.lock().take();
+        let awaits_import = self.is_migrating && server.replica.takeover().registry == ActiveRegistry::Consul;
+        let known = responses.iter().flatten().chain(&stored).chain(&offered);
+        let newest = match known.max_by_key(|ca| (ca.import_index(), ca.validity().ok(), &ca.id)) {
+            Some(newest) => newest.clone(),
+            None if cluster.is_leader && !awaits_import && is_majority(responses.len()) => {
+                AgentCa::generate(uuid::Uuid::new_v4().to_string())?
+            }
+            None => return Ok(false),
+        };
+        if stored.as_ref() != Some(&newest) {
+            self.store(newest.clone()).await?;
+        }
+
+        responses.retain(|ca| ca.as_ref() == Some(&newest));
+        let is_settled = is_majority(responses.len());
+        if is_settled && self.active.borrow().as_ref() != Some(&newest) {
+            self.active.send_replace(Some(newest));
+        }
+        Ok(is_settled)
+    }
+
+    async fn store(&self, ca: AgentCa) -> anyhow::Result<()> {
+        if let Some(file) = self.file.clone() {
+            let text = serde_json::to_string(&ca)?;
+            tokio::task::spawn_blocking(move || write_atomically(&file, &text, FILE_MODE)).await??;
+        }
+        info!(id = ca.id, "stored the auto_encrypt CA");
+        let root = ca.certificate.clone();
+        let replaced = self.stored.lock().replace(ca);
+        if replaced.is_some_and(|replaced| replaced.certificate != root) {
+            warn!("the auto_encrypt CA has a new root: HTTPS clients of client agents need /v1/connect/ca/roots again");
+        }
+        Ok(())
+    }
+}
+
+impl AgentCaImporter for AgentCaStore {
+    fn import(&self, ca: AgentCa) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let is_imported = |known: &Option<AgentCa>| known.as_ref().is_some_and(|known| known.has_same_signer(&ca));
+            if !is_imported(&self.stored()) {
+                *self.offered.lock() = Some(ca.clone());
+                self.offer_added.notify_one();
+            }
+            // `self` owns the sender, so the channel cannot close.
+            let _is_closed = self.active().wait_for(is_imported).await.is_err();
+        })
+    }
+}
+
+/// Returns the CA of another server, `Some(None)` if it has none, and `None` if that is unknown.
+async fn fetch_ca(server: &LocalServer, other: &ServerInfo) -> Option<Option<AgentCa>> {
+    let to = server.current_endpoint(other);
+    let deadline = Instant::now() + FETCH_TIMEOUT;
+    let response = server.rpc_client.post(&to, NodeCall::AgentCa.path(), Bytes::new(), deadline).await.ok()?;
+    rmp_serde::from_slice::<Option<AgentCa>>(&response).ok().map(|ca| ca.filter(AgentCa::is_usable))
+}

@@ -1,0 +1,341 @@
+//! Replaces the built-in CA on the servers of a datacenter.
+//!
+//! ```text
+//!   the leader signs with a new key ─▶ the other servers copy it ─▶ agents renew ─▶ the leader retires the old root
+//! ```
+//!
+//! The state of a rotation is the CA file of each server, and every server copies the latest one. So a new leader
+//! resumes it, a server that was offline catches up in the same way, and neither the log nor a restore is involved.
+//! The calls use no client certificate: that of a server which was offline is no longer accepted, and a server that has
+//! left can forge one until the old root is retired.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use axum::extract::Request;
+use futures::future::join_all;
+use http::StatusCode;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, info, warn};
+use tribune_api::ca::OutdatedPeer;
+use tribune_core::acl::{AclId, TokenSecret};
+use tribune_core::{Backoff, Index, State};
+use tribune_gossip::MemberStatus;
+use tribune_net::{AgentCa, CaHistory, CaVersion, KeyHolders, NodeEndpoint, TlsCredentials};
+use tribune_raft::Replica;
+use tribune_rpc::NodeCall;
+
+use super::builtin_ca::BuiltinCa;
+use super::trusted_roots::announced_version;
+use crate::acl::agent_tokens::AgentTokenStore;
+use crate::config::settings::AgentTokenPurpose;
+use crate::identity::certificates::calls::CaReport;
+use crate::identity::hosts::host_caller::{raft_addresses, require_host};
+use crate::identity::security::NodeSecurity;
+use crate::local_server::LocalServer;
+use crate::membership;
+use crate::rpc_message::{RpcRefusal, encode_message, read_message};
+
+/// Interval between checks for whether anything has to be done. They cause no traffic.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The delays between comparisons while there is a reason to expect a later CA.
+const COMPARISON_BACKOFF: Backoff = Backoff::new(CHECK_INTERVAL, Duration::from_secs(2));
+
+/// Interval between comparisons without such a reason, for a server that gossip does not reach.
+const COMPARISON_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Delay after a failure to lock out an expelled server.
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
+
+/// How long another server may take to respond.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Maximum number of members that are asked in one round if no Raft server responds.
+const CLAIMED_SERVERS_MAX: usize = 16;
+
+/// How long the leader waits for live hosts to renew. They spread their requests over up to 20 seconds. A host that
+/// misses it loses its connections, and then renews.
+const RENEWAL_WAIT: Duration = Duration::from_secs(40);
+
+/// Time for the requests on connections with old certificates to end, before those are aborted.
+const DRAIN_TIME: Duration = Duration::from_secs(5);
+
+/// One server's part in the rotations of its CA.
+pub(crate) struct CaRotation<'a> {
+    pub(crate) server: &'a LocalServer,
+    pub(crate) builtin: &'a Arc<BuiltinCa>,
+    pub(crate) security: &'a NodeSecurity,
+    pub(crate) tokens: &'a AgentTokenStore,
+}
+
+/// The response of another server.
+struct ServerCaReport {
+    endpoint: NodeEndpoint,
+    is_voter: bool,
+    report: CaReport,
+}
+
+impl CaRotation<'_> {
+    /// Copies later CAs, and completes rotations while this server leads. Never returns.
+    pub(crate) async fn run(&self) {
+        tokio::join!(
+            Box::pin(self.follow_servers()),
+            Box::pin(self.follow_expulsions()),
+            Box::pin(self.complete_rotations())
+        );
+    }
+
+    /// Starts a rotation, even during another one, whose key a server that was expelled since may have.
+    pub(crate) async fn start(&self) -> anyhow::Result<()> {
+        let reports = self.ask_raft_servers().await;
+        self.copy_latest(&reports).await?;
+        let state = self.server.replica.confirmed_state().await?;
+        let is_expelled = state.acl().is_expelled_server(self.server.own_info.name.as_str());
+        ensure!(
+            !is_expelled,
+            "the leader has been expelled, and must not learn the new CA key; stop its agent, so that another server \
+             becomes the leader"
+        );
+        let servers = state.acl().hosts().filter(|host| host.is_server).map(|host| host.id.clone()).collect();
+        let holders = KeyHolders { servers, last_expulsion: state.acl().last_server_expulsion() };
+
+        let current = self.builtin.current();
+        let mut names = self.builtin.configured_names.clone();
+        if reports.len() + 1 < self.server.replica.cluster().servers.len() {
+            // A server that has not responded may need any of the current names.
+            names.extend(current.permitted_names.iter().cloned());
+        }
+        names.extend(reports.into_iter().flat_map(|other| other.report.configured_names));
+
+        let next = current.rotate(self.builtin.domain(), &names, holders)?;
+        let generation = next.version.generation;
+        ensure!(self.store(next).await?, "another rotation has just changed the CA; try again");
+        info!(generation, "started a rotation of the datacenter's CA");
+        Ok(())
+    }
+
+    /// Returns the enrolled hosts that have not announced `version`.
+    pub(crate) fn outdated_hosts(&self, version: CaVersion) -> Vec<OutdatedPeer> {
+        let state = self.server.replica.state();
+        let members = self.server.pool.members();
+        let mut outdated = Vec::new();
+        for host in state.acl().hosts() {
+            let member = members.get(host.node.as_str());
+            if member.map(announced_version).unwrap_or_default() < version {
+                let reachable = member.is_some_and(|member| member.status == MemberStatus::Alive);
+                outdated.push(OutdatedPeer { name: host.node.to_string(), reachable });
+            }
+        }
+        outdated
+    }
+
+    async fn follow_servers(&self) {
+        let roots = &self.security.roots;
+        let mut announced = CaVersion::default();
+        let mut backoff = COMPARISON_BACKOFF;
+        let mut compared = Instant::now();
+        let mut reported = String::new();
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            roots.announce(&self.server.pool, &mut announced).await;
+            if self.server.replica.cluster().is_leader {
+                // The other nodes learn from the leader whom to ask for the roots after a restart.
+                self.security.remembered_servers.replace(raft_addresses(&self.server.replica)).await;
+            }
+            // The others may reject this server because its root has been retired.
+            let is_cut_off = !self.server.replica.leader_status().known_leader;
+            let may_lag = is_cut_off || roots.version().is_rotating() || roots.lags_behind_servers(&self.server.pool);
+            if !may_lag {
+                backoff.reset();
+            }
+            let interval = if may_lag { backoff.delay() } else { COMPARISON_INTERVAL };
+            if compared.elapsed() < interval {
+                continue;
+            }
+
+            let mut reports = self.ask_raft_servers().await;
+            if reports.is_empty() && is_cut_off {
+                reports = self.ask_claimed_servers().await;
+            }
+            let reason = self.copy_latest(&reports).await.err().map(|error| format!("{error:#}")).unwrap_or_default();
+            if !reason.is_empty() && reason != reported {
+                warn!(why = %reason, "failed to copy the datacenter's new CA; retrying");
+            }
+            reported = reason;
+            compared = Instant::now();
+            let _elapsed = backoff.next_delay();
+        }
+    }
+
+    async fn follow_expulsions(&self) {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if self.server.replica.cluster().is_leader
+                && let Err(error) = self.lock_out_expelled().await
+            {
+                warn!(why = format!("{error:#}"), "failed to lock out an expelled server; retrying");
+                sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    async fn lock_out_expelled(&self) -> anyhow::Result<()> {
+        let replica = &self.server.replica;
+        // The key is replaced even if the removal has to wait for a quorum.
+        let removal = Box::pin(self.server.remove_expelled_servers()).await;
+        let may_be_due = is_held_by_expelled(&self.builtin.current(), &replica.state());
+        if may_be_due {
+            // A new leader may lack the last entries of the log, or a rotation that its predecessor has started.
+            self.copy_latest(&self.ask_raft_servers().await).await?;
+            let state = replica.confirmed_state().await?;
+            if is_held_by_expelled(&self.builtin.current(), &state) {
+                Box::pin(self.start()).await?;
+            }
+        }
+        Ok(removal?)
+    }
+
+    async fn complete_rotations(&self) {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if self.security.roots.version().is_rotating()
+                && self.server.replica.cluster().is_leader
+                && let Err(error) = self.retire_old_roots().await
+            {
+                warn!(why = format!("{error:#}"), "failed to retire the old root of the datacenter's CA; retrying");
+            }
+        }
+    }
+
+    async fn retire_old_roots(&self) -> anyhow::Result<()> {
+        let mut ca = self.builtin.current();
+        let renewed = async {
+            while self.outdated_hosts(ca.version).iter().any(|host| host.reachable) {
+                sleep(CHECK_INTERVAL).await;
+            }
+        };
+        if timeout(RENEWAL_WAIT, renewed).await.is_err() {
+            debug!("no longer waiting for the hosts that have not renewed their certificates");
+        }
+        sleep(DRAIN_TIME).await;
+
+        let reports = self.ask_raft_servers().await;
+        let cluster = self.server.replica.cluster();
+        if !cluster.is_leader || self.builtin.current() != ca {
+            debug!("keeping the old root because the leader or the CA has changed");
+            return Ok(());
+        }
+        // Tags can be forged, but these responses cannot. Without a majority, the retirement would cost the quorum.
+        let root = ca.certificate_der()?;
+        let holders = 1 + reports.iter().filter(|other| other.is_voter && other.report.history.root == root).count();
+        let voters = cluster.servers.iter().filter(|member| member.voter).count();
+        ensure!(holders > voters / 2, "only {holders} of {voters} voters have the new key; check the others' logs");
+
+        ca.retire_predecessors();
+        self.store(ca).await.map(drop)
+    }
+
+    /// Copies a CA that supersedes this server's. The one that most servers have comes first, so that a server which
+    /// has left cannot outbid them with the old key.
+    async fn copy_latest(&self, reports: &[ServerCaReport]) -> anyhow::Result<()> {
+        let own = self.builtin.current().history()?;
+        let votes = |history: &CaHistory| reports.iter().filter(|other| other.report.history == *history).count();
+        let later = reports.iter().filter(|other| other.report.history.supersedes(&own));
+        let Some(source) = later.max_by_key(|other| (votes(&other.report.history), other.report.history.version))
+        else {
+            return Ok(());
+        };
+
+        // The token goes only to a server that proves that it has the new key.
+        let root = std::slice::from_ref(&source.report.history.root);
+        let client = self.security.client_trusting(TlsCredentials::trusting(root, self.builtin.domain())?);
+        let token = self.tokens.load().for_use(AgentTokenPurpose::Agent);
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
+        let response = Box::pin(client.call(&source.endpoint, NodeCall::CaKey.path(), &token, deadline)).await;
+        let ca: AgentCa = response.with_context(|| source.endpoint.to_string())?;
+        self.store(ca).await.map(drop)
+    }
+
+    async fn store(&self, ca: AgentCa) -> anyhow::Result<bool> {
+        let builtin = Arc::clone(self.builtin);
+        spawn_blocking(move || builtin.adopt(ca)).await?
+    }
+
+    async fn ask_raft_servers(&self) -> Vec<ServerCaReport> {
+        let mut calls = Vec::new();
+        for member in &self.server.replica.cluster().servers {
+            let is_expelled = self.server.replica.state().acl().is_expelled_server(member.server.name.as_str());
+            if member.server.id != self.server.own_info.id && !is_expelled {
+                calls.push(self.ask(self.server.current_endpoint(&member.server), member.voter));
+            }
+        }
+        join_all(calls).await.into_iter().flatten().collect()
+    }
+
+    /// Asks the servers in gossip, for a server that has no log yet or whose peers have all been replaced.
+    async fn ask_claimed_servers(&self) -> Vec<ServerCaReport> {
+        let own = self.security.roots.version();
+        let mut calls = Vec::new();
+        for member in self.server.pool.members().servers() {
+            if calls.len() < CLAIMED_SERVERS_MAX
+                && announced_version(member) > own
+                && let Some(address) = membership::rpc_address(member)
+            {
+                calls.push(self.ask(NodeEndpoint { address, datacenter: self.server.datacenter.clone() }, false));
+            }
+        }
+        join_all(calls).await.into_iter().flatten().collect()
+    }
+
+    async fn ask(&self, endpoint: NodeEndpoint, is_voter: bool) -> Option<ServerCaReport> {
+        let client = self.security.client_trusting(self.security.wan_tls()?);
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
+        let report = client.call(&endpoint, NodeCall::CaHistory.path(), &(), deadline).await.ok()?;
+        Some(ServerCaReport { endpoint, is_voter, report })
+    }
+}
+
+/// Returns whether a server was expelled after the key was made. A rebuilt datacenter starts its indexes again.
+pub(crate) fn is_held_by_expelled(ca: &AgentCa, state: &State) -> bool {
+    let expulsion = state.acl().last_server_expulsion();
+    expulsion != Index(0) && expulsion != ca.holders.last_expulsion
+}
+
+/// Responds to [`NodeCall::CaHistory`] or [`NodeCall::CaKey`].
+pub(crate) async fn respond_with_ca(
+    call: NodeCall,
+    builtin: &BuiltinCa,
+    replica: &Replica,
+    request: Request,
+) -> Result<Vec<u8>, RpcRefusal> {
+    // It is read first, so that the caller is not judged by a state from before the key.
+    let ca = builtin.current();
+    if call == NodeCall::CaHistory {
+        let history = ca.history().map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+        return encode_message(&CaReport { history, configured_names: builtin.configured_names.clone() });
+    }
+
+    let token: TokenSecret = read_message(call, request).await?;
+    let state = replica.stale_state().unwrap_or_else(|| replica.state());
+    let mut server = enrolled_server(&state, &token);
+    // This state may lack an expulsion. The servers that the key was made for need no quorum, which may depend on them.
+    if server.as_ref().is_some_and(|id| !ca.holders.servers.contains(id)) {
+        let confirmed = replica.confirmed_state().await;
+        let confirmed = confirmed.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
+        server = enrolled_server(&confirmed, &token);
+    }
+    let Some(host) = server else {
+        debug!("refusing the signing key because the token is not that of an enrolled server");
+        let text = "acl.tokens.agent is not the token of an enrolled server: join with a new invitation for a server";
+        return Err((StatusCode::FORBIDDEN, text.to_owned()));
+    };
+    debug!(%host, generation = ca.version.generation, "sending the signing key to an enrolled server");
+    encode_message(&ca)
+}
+
+fn enrolled_server(state: &State, secret: &TokenSecret) -> Option<AclId> {
+    require_host(state, secret).ok().filter(|host| host.is_server).map(|host| host.id.clone())
+}

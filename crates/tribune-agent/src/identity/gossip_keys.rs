@@ -1,0 +1,6 @@
+//! The gossip keys: the leader's rotation after an expulsion, the copy that each enrolled host keeps, and the calls
+//! with which members confirm `tribune keyring`.
+
+pub(crate) mod keyring_servers;
+pub(crate) mod rotation;
+pub(crate) mod sync;

@@ -1,0 +1,309 @@
+//! The gossip keys of a datacenter with the built-in CA. The leader's keyring is the source of truth: enrolled hosts
+//! copy it with their token, and the leader replaces it after each expulsion.
+//!
+//! ```text
+//!   Current ─ expulsion ─▶ Installing ─▶ Activating ─▶ Retiring ─▶ Current
+//!   [old]                  [old, new]    [new, old]    [new]
+//! ```
+//!
+//! Members in adjacent stages understand each other. A new leader that finds a rotation unfinished starts over with
+//! another key, so neither keys nor stages are in the log.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use axum::extract::Request;
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use http::{HeaderValue, StatusCode};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+use tracing::{debug, info, warn};
+use tribune_api::headers::TOKEN;
+use tribune_api::operator::GossipKeyStage;
+use tribune_core::acl::TokenSecret;
+use tribune_core::{AuthorizeError, Authorizer, NodeName};
+use tribune_fs::PRIVATE_MODE;
+use tribune_gossip::{KeyError, Keyring, MemberStatus, generate_key};
+use tribune_net::NodeTransport as _;
+use tribune_rpc::NodeCall;
+
+use crate::config::settings::Settings;
+use crate::data_dir::{GOSSIP_DIR, write_atomically};
+use crate::identity::credential_client::RESPONSE_TIMEOUT;
+use crate::identity::hosts::host_caller::{gossip_addresses, presented_token, raft_addresses, require_host};
+use crate::local_server::LocalServer;
+use crate::rpc_message::{RpcRefusal, encode_message, read_message};
+
+/// The file, next to the keyring, with the index of the last expulsion that the keyring excludes.
+const ROTATED_FILE: &str = "rotated-after";
+
+/// Interval between checks for an expulsion. Also the time between two stages, in which messages in flight arrive.
+const STEP_PAUSE: Duration = Duration::from_millis(500);
+
+/// Delay after a rotation has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+
+/// Maximum number of hosts that fetch an announced keyring concurrently.
+const HOSTS_AT_ONCE: usize = 32;
+
+/// Announcements per host and stage. The rotation then goes on without the host, which catches up by itself.
+const ANNOUNCEMENTS_MAX: usize = 2;
+
+/// Keys that a rotation keeps until its last stage. Interrupted rotations must not fill the keyring.
+const OLD_KEYS_MAX: usize = 15;
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct GossipKeysRequest {
+    /// Whether a follower has passed it on, which happens at most once.
+    pub(crate) is_forwarded: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct GossipKeysResponse {
+    /// The primary key first.
+    pub(crate) keys: Vec<String>,
+    /// The index of the last expulsion for which a rotation has finished.
+    pub(crate) rotated_after: u64,
+    pub(crate) rpc_addresses: Vec<SocketAddr>,
+    pub(crate) gossip_addresses: Vec<SocketAddr>,
+}
+
+/// Rotates the gossip key while this server leads.
+pub(crate) struct GossipKeyRotation {
+    pub(crate) server: LocalServer,
+    rotated_after: AtomicU64,
+    file: Option<PathBuf>,
+    /// The stage of the rotation that is due, if one is.
+    stage: Mutex<GossipKeyStage>,
+}
+
+impl GossipKeyRotation {
+    pub(crate) fn open(settings: &Settings, server: LocalServer) -> Arc<Self> {
+        server.pool.manage_keyring();
+        let file = settings.data_dir.as_ref().map(|dir| dir.join(GOSSIP_DIR).join(ROTATED_FILE));
+        let stored: Option<u64> = file.as_ref().and_then(|file| std::fs::read_to_string(file).ok()?.parse().ok());
+        // Without its keyring file a server is back at `encrypt`, which an expelled host may know.
+        let has_configured_key = server.pool.keyring().as_deref() == settings.cluster.gossip_key.as_ref();
+        Arc::new(Self {
+            server,
+            rotated_after: AtomicU64::new(if has_configured_key { 0 } else { stored.unwrap_or(0) }),
+            file,
+            stage: Mutex::new(GossipKeyStage::Installing),
+        })
+    }
+
+    /// Returns whether an expelled host may have one of this server's keys.
+    pub(crate) fn is_due(&self) -> bool {
+        self.rotated_after.load(Ordering::Acquire) != self.server.replica.state().acl().last_expulsion().0
+    }
+
+    /// Returns the stage, which only the leader knows.
+    pub(crate) fn stage(&self) -> GossipKeyStage {
+        if self.is_due() { *self.stage.lock() } else { GossipKeyStage::Current }
+    }
+
+    /// Records that the saved keyring is newer than this expulsion. Losing the record costs one more rotation.
+    pub(crate) async fn record_rotation(&self, expulsion: u64) {
+        let previous = self.rotated_after.swap(expulsion, Ordering::AcqRel);
+        let Some(file) = self.file.clone().filter(|_| previous != expulsion) else { return };
+        let write = move || write_atomically(&file, expulsion.to_string(), PRIVATE_MODE);
+        if let Ok(Err(error)) = spawn_blocking(write).await {
+            warn!(%error, "failed to record the rotation of the gossip key");
+        }
+    }
+
+    /// Never returns.
+    pub(crate) async fn run(&self) {
+        loop {
+            sleep(STEP_PAUSE).await;
+            let Some(term) = self.leading_term() else { continue };
+            if !self.is_due() {
+                self.prune_strangers().await;
+                continue;
+            }
+            let outcome = Box::pin(self.rotate(term)).await;
+            *self.stage.lock() = GossipKeyStage::Installing;
+            if let Err(error) = outcome {
+                warn!(%error, "failed to rotate the gossip key; the leader will start over");
+                sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    /// Returns the term in which this server leads, unless it is expelled itself and so must not choose the keys.
+    fn leading_term(&self) -> Option<u64> {
+        let cluster = self.server.replica.cluster();
+        let is_expelled = self.server.replica.state().acl().is_expelled_server(self.server.own_info.name.as_str());
+        (cluster.is_leader && !is_expelled).then_some(cluster.term)
+    }
+
+    async fn rotate(&self, term: u64) -> anyhow::Result<()> {
+        // A server that has just restarted may still be applying expulsions that its keys already exclude.
+        let expulsion = self.server.replica.confirmed_state().await?.acl().last_expulsion().0;
+        if !self.is_due() {
+            return Ok(());
+        }
+
+        // A host that is expelled from now on may get this key. Its higher index then starts another rotation.
+        info!(expulsion, "rotating the gossip key after an expulsion");
+        let current = self.server.pool.keyring().context("gossip is not encrypted")?;
+        let stages = plan_rotation(&current, &generate_key())?;
+        for (stage, keyring) in stages {
+            let guard = self.server.pool.lock_keyring().await;
+            ensure!(self.leading_term() == Some(term), "this server is no longer the leader");
+            let is_saved = guard.replace(keyring).await;
+            ensure!(is_saved, "the keyring could not be saved");
+            *self.stage.lock() = stage;
+            self.announce_to_hosts().await;
+            sleep(STEP_PAUSE).await;
+        }
+        ensure!(self.leading_term() == Some(term), "this server is no longer the leader");
+        self.record_rotation(expulsion).await;
+        metrics::counter!("tribune.enrollment.key_rotations").increment(1);
+        info!(expulsion, "rotated the gossip key");
+        Ok(())
+    }
+
+    /// Waits only for enrolled hosts, so that invented members delay nothing.
+    async fn announce_to_hosts(&self) {
+        let names: Vec<NodeName> = self.server.replica.state().acl().hosts().map(|host| host.node.clone()).collect();
+        let mut announcements = FuturesUnordered::new();
+        for name in names {
+            if announcements.len() >= HOSTS_AT_ONCE {
+                announcements.next().await;
+            }
+            if name != self.server.own_info.name {
+                announcements.push(self.announce_to(name));
+            }
+        }
+        while announcements.next().await.is_some() {}
+    }
+
+    async fn announce_to(&self, host: NodeName) {
+        for attempt in 1..=ANNOUNCEMENTS_MAX {
+            let member = self.server.pool.members().get(host.as_str()).cloned();
+            let Some(member) = member.filter(|member| member.status == MemberStatus::Alive) else { return };
+            let Err(reason) = self.server.pool.announce_keyring(&member).await else { return };
+            debug!(%host, attempt, %reason, "a host did not confirm the new gossip keys");
+        }
+    }
+
+    /// Removes failed members that are not enrolled: an expelled host and those that it invented fail without the key.
+    async fn prune_strangers(&self) {
+        let state = self.server.replica.state();
+        if state.acl().last_expulsion().0 == 0 {
+            return;
+        }
+        let mut strangers = Vec::new();
+        for member in self.server.pool.members().iter() {
+            if member.status == MemberStatus::Failed && state.acl().host_named(&member.name).is_none() {
+                strangers.push(member.name.clone());
+            }
+        }
+        for name in strangers {
+            debug!(member = %name, "pruning a failed member because it is not enrolled");
+            self.server.pool.force_leave(&name, true).await;
+        }
+    }
+
+    /// Responds to [`NodeCall::GossipKeys`]. The response must be sent over TLS.
+    pub(crate) async fn respond(&self, authorizer: &dyn Authorizer, request: Request) -> Result<Vec<u8>, RpcRefusal> {
+        let secret = presented_token(&request);
+        let GossipKeysRequest { is_forwarded } = read_message(NodeCall::GossipKeys, request).await?;
+        // Catches up with the leader if the token is too new for this server.
+        match authorizer.authorize(&secret).await {
+            Ok(_) | Err(AuthorizeError::UnknownToken) => {}
+            Err(error) => return Err(unavailable(error)),
+        }
+        require_host(&self.server.replica.state(), &secret)?;
+
+        let term = self.leading_term();
+        if term.is_none() && !is_forwarded {
+            return self.fetch_keys_from_leader(&secret).await.map_err(unavailable);
+        }
+
+        // The keys are read first, so a host that is still enrolled afterward gets none from after its expulsion.
+        let rotated_after = self.rotated_after.load(Ordering::Acquire);
+        let keyring = self.server.pool.keyring().ok_or_else(|| unavailable("gossip is not encrypted"))?;
+        let state = self.server.replica.confirmed_state().await.map_err(unavailable)?;
+        require_host(&state, &secret)?;
+        if term.is_none() || term != self.leading_term() {
+            return Err(unavailable("the leader has changed, or was expelled"));
+        }
+        encode_message(&GossipKeysResponse {
+            keys: keyring.keys().map(str::to_owned).collect(),
+            rotated_after,
+            rpc_addresses: raft_addresses(&self.server.replica),
+            gossip_addresses: gossip_addresses(&self.server.replica, &self.server.pool),
+        })
+    }
+
+    async fn fetch_keys_from_leader(&self, secret: &TokenSecret) -> anyhow::Result<Vec<u8>> {
+        let leader = self.server.replica.cluster().leader.context("No cluster leader")?;
+        let mut token = HeaderValue::from_bytes(secret.expose_secret().as_bytes())?;
+        token.set_sensitive(true);
+        let body = Bytes::from(rmp_serde::to_vec_named(&GossipKeysRequest { is_forwarded: true })?);
+        let request = http::Request::post(NodeCall::GossipKeys.path()).header(TOKEN, token).body(body)?;
+        let to = self.server.current_endpoint(&leader);
+        Ok(self.server.rpc_client.fetch(&to, request, Instant::now() + RESPONSE_TIMEOUT).await?.to_vec())
+    }
+}
+
+/// Returns the keyrings that lead from `current` to only `new_key`.
+fn plan_rotation(current: &Keyring, new_key: &str) -> Result<[(GossipKeyStage, Keyring); 3], KeyError> {
+    let installed = Keyring::from_keys(current.keys().take(OLD_KEYS_MAX).chain([new_key]))?;
+    let mut activated = installed.clone();
+    activated.use_key(new_key)?;
+    Ok([
+        (GossipKeyStage::Installing, installed),
+        (GossipKeyStage::Activating, activated),
+        (GossipKeyStage::Retiring, Keyring::new(new_key)?),
+    ])
+}
+
+fn unavailable(reason: impl ToString) -> RpcRefusal {
+    (StatusCode::SERVICE_UNAVAILABLE, reason.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn are_compatible(one: &Keyring, other: &Keyring) -> bool {
+        one.contains(other.primary()) && other.contains(one.primary())
+    }
+
+    fn plan(current: &Keyring) -> [Keyring; 3] {
+        plan_rotation(current, &generate_key()).unwrap().map(|(_, keyring)| keyring)
+    }
+
+    #[test]
+    fn adjacent_stages_are_compatible_even_if_a_new_leader_starts_over() {
+        let old = Keyring::new(&generate_key()).unwrap();
+        let [installed, activated, retired] = plan(&old);
+        for (behind, ahead) in [(&old, &installed), (&installed, &activated), (&activated, &retired)] {
+            assert!(are_compatible(behind, ahead));
+            assert!(are_compatible(&plan(behind)[0], ahead));
+            assert!(are_compatible(&plan(ahead)[0], behind));
+        }
+        assert!(!retired.contains(old.primary()));
+    }
+
+    #[test]
+    fn interrupted_rotations_never_fill_the_keyring() {
+        let mut keyring = Keyring::new(&generate_key()).unwrap();
+        for _ in 0..40 {
+            let [installed, ..] = plan(&keyring);
+            assert_eq!(installed.primary(), keyring.primary());
+            keyring = installed;
+        }
+    }
+}

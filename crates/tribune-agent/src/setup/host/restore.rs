@@ -1,0 +1,129 @@
+//! `init -restore` on one host. Nothing is written until the backup and the configuration have passed all checks.
+
+use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::time::Duration;
+
+use anyhow::{bail, ensure};
+use tribune_core::acl::SecretHash;
+use tribune_core::state::{DatacenterRebuild, SnapshotRecord};
+
+use super::{HostOutcome, HostSetup, is_set_up};
+use crate::backup::backup_file::BackupManifest;
+use crate::backup::backup_secret::BackupSecret;
+use crate::backup::restored_state::encode_state;
+use crate::data_dir::ENROLLED_CONFIG_FILE;
+use crate::identity::hosts::port_check::own_addresses;
+use crate::setup::host_config::HostConfig;
+use crate::setup::host_files::{HostContent, HostSecrets};
+use crate::setup::setup_file::PendingSetup;
+
+/// How long a server of the backup has to accept a connection before it counts as lost.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How a restored datacenter relates to the one that was saved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RebuildMode {
+    /// It replaces that one, unless one of its servers responds.
+    Checked,
+    /// It replaces that one.
+    Forced,
+    /// It is a copy with another CA and no addresses of other datacenters, so neither can affect the other.
+    Rehearsal,
+}
+
+impl HostSetup {
+    /// Makes this host the only server of the datacenter in a backup.
+    pub fn restore(
+        &self,
+        manifest: &BackupManifest,
+        records: Vec<SnapshotRecord>,
+        mut secret: BackupSecret,
+        mode: RebuildMode,
+    ) -> anyhow::Result<HostOutcome> {
+        let current = self.current_settings()?;
+        let purpose = if mode == RebuildMode::Rehearsal { "rehearsal" } else { "restore" };
+        let backup = format!("a {purpose} of {} as of {}", manifest.datacenter, manifest.saved);
+        if is_set_up(&current) {
+            let generated = std::fs::read_to_string(self.config_dir.join(ENROLLED_CONFIG_FILE)).unwrap_or_default();
+            ensure!(generated.contains(&backup), self.already_set_up(&current));
+            return self.unchanged(current);
+        }
+
+        let config = self.new_config(&manifest.datacenter, &manifest.primary_datacenter, &manifest.domain, true);
+        let mut plan = self.plan(HostConfig { backup: Some(backup), ..config })?;
+        let detects_address = self.verifies && self.advertise.is_none() && current.network.rpc.ip().is_unspecified();
+        if detects_address
+            && let Some(address) = reused_address(&manifest.servers, &own_addresses())
+            && address != plan.settings.network.advertise
+        {
+            plan = self.plan(HostConfig { advertise: Some(address.to_string()), ..plan.config })?;
+        }
+        self.check_chosen_address(&plan.settings)?;
+        if mode == RebuildMode::Checked {
+            require_lost_servers(manifest)?;
+        }
+
+        let rebuild = DatacenterRebuild {
+            datacenter: manifest.datacenter.clone(),
+            node: plan.settings.identity.name.clone(),
+            token: SecretHash::of(&plan.config.token),
+            now: tribune_clock::now().into(),
+            is_rehearsal: mode == RebuildMode::Rehearsal,
+        };
+        let state = rebuild.build_state(records)?;
+        let mut ca = manifest.ca.clone();
+        if rebuild.is_rehearsal {
+            secret = BackupSecret::generate();
+            ca = HostSecrets::generate(&plan.settings)?.ca;
+            // No expelled server has this key, so it needs no rotation.
+            ca.holders.last_expulsion = state.acl().last_server_expulsion();
+        }
+
+        plan.files.install(&HostContent {
+            config: plan.config,
+            authorities: ca.history()?.trusted_roots(),
+            ca: Some(ca),
+            backup_secret: Some(secret),
+            restored_state: Some(encode_state(&state)?),
+            rpc_addresses: Vec::new(),
+            management_token: None,
+            setup: PendingSetup::default(),
+        })?;
+        Ok(HostOutcome { is_new: true, has_new_address: false, has_management_token: false, settings: plan.settings })
+    }
+}
+
+/// Returns the address that this host has taken over from a lost server. Hosts are known to reach it, whereas the
+/// default one may be that of a NAT interface.
+fn reused_address(servers: &[String], own: &[IpAddr]) -> Option<IpAddr> {
+    let addresses = servers.iter().filter_map(|server| server.parse::<SocketAddr>().ok());
+    addresses.map(|address| address.ip()).find(|address| own.contains(address))
+}
+
+/// Two clusters with one CA and one identity would split the hosts and the other datacenters between them.
+fn require_lost_servers(manifest: &BackupManifest) -> anyhow::Result<()> {
+    for address in manifest.servers.iter().filter_map(|address| address.parse::<SocketAddr>().ok()) {
+        if TcpStream::connect_timeout(&address, PROBE_TIMEOUT).is_ok() {
+            bail!(
+                "a server of {} still responds at {address}, so nothing was changed. Its data is newer than the \
+                 backup: add this host with `tribune join`, after `tribune operator raft recover` if there is no \
+                 leader. To test the backup, add -rehearse. If something else has that address now, add -force",
+                manifest.datacenter
+            );
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_address_of_a_lost_server_is_preferred() {
+        let servers = ["192.168.56.11:8300", "192.168.56.12:8300"].map(str::to_owned);
+        let own = [IpAddr::from([10, 0, 2, 15]), IpAddr::from([192, 168, 56, 12])];
+        assert_eq!(reused_address(&servers, &own), Some(own[1]));
+        assert_eq!(reused_address(&servers, &own[..1]), None);
+    }
+}
