@@ -25,6 +25,7 @@ mod reload;
 mod takeover;
 mod tls;
 mod tokens;
+mod trust;
 mod ui;
 mod unix_sockets;
 mod watches;
@@ -61,6 +62,7 @@ pub use takeover::{ConsulAgentSettings, ConsulApiSettings, TakeoverSettings};
 pub use tls::TlsSettings;
 pub(crate) use tls::{CERTIFICATE_NAMES_MAX, CERTIFICATE_TTL};
 pub use tokens::{AgentTokenPurpose, AgentTokenSet};
+pub use trust::{AgentCertificates, NodeTrust, PeerCheck};
 pub use unix_sockets::UnixSocketSettings;
 
 /// The complete settings of a node.

@@ -14,6 +14,7 @@ use std::time::{Duration, SystemTime};
 use tribune_core::DatacenterName;
 use tribune_net::{ClientAuth, DatacenterRules, HostRole, ISSUED_DAYS, TlsCredentials, TlsFiles, TlsVersion};
 
+use super::trust::{AgentCertificates, NodeTrust, PeerCheck};
 use crate::config::{Config, ConfigType};
 
 /// Startup logs a warning if a certificate expires within this time.
@@ -34,6 +35,8 @@ const BUILTIN_CA: &str = "auto_encrypt.builtin_ca";
 /// The TLS settings of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TlsSettings {
+    /// How nodes authenticate each other.
+    pub trust: NodeTrust,
     /// Certificates for traffic between nodes. `None` if no CA is configured, in which case that traffic is plaintext.
     pub files: Option<TlsFiles>,
     /// Certificates for HTTPS. `None` if there is no certificate to present.
@@ -77,6 +80,11 @@ impl TlsSettings {
             (shapes, tls.builtin_ca_ttl, tls.verify_incoming_rpc, tls.verify_incoming_https, inside)
         };
         kind(self) == kind(other)
+    }
+
+    /// Returns whether HTTPS uses a certificate that the servers issue to this client agent.
+    pub fn https_awaits_certificate(&self) -> bool {
+        self.trust.awaits_certificate() && self.https_files.as_ref().is_some_and(|files| files.cert_file.is_none())
     }
 
     /// Returns the client authentication policy of the RPC port.
@@ -152,11 +160,28 @@ impl TlsResolver<'_> {
         let of_https = self.read_verify_incoming("https", "verify_incoming_https");
         let is_optional_for_rpc = self.is_optional(of_rpc.as_ref(), verify_outgoing, &rpc_files);
         let (issues_certificates, awaits_certificate) = self.resolve_auto_encrypt(&rpc_files);
+        let agents = match (issues_certificates, awaits_certificate) {
+            (true, _) => AgentCertificates::Issued,
+            (_, true) => AgentCertificates::Requested,
+            _ => AgentCertificates::Installed,
+        };
         let verify_incoming_rpc = match awaits_certificate {
             // A client agent accepts no RPCs, and it will be issued a certificate.
             true => false,
             false if is_optional_for_rpc => false,
             false => self.verifies_nodes(of_rpc, &rpc_files),
+        };
+        let peers = if is_optional_for_rpc {
+            PeerCheck::Optional
+        } else if verify_incoming_rpc {
+            PeerCheck::Mutual
+        } else {
+            PeerCheck::ServersOnly
+        };
+        let trust = match builtin_ca_ttl {
+            _ if !rpc_files.has_authority() => NodeTrust::Plaintext,
+            Some(certificate_ttl) => NodeTrust::EnrolledServer { peers, certificate_ttl },
+            None => NodeTrust::External { peers, agents, accepts_host_names },
         };
 
         self.refuse_plain_federation(&rpc_files);
@@ -182,6 +207,7 @@ impl TlsResolver<'_> {
             false => for_https.filter(|_| https_files.has_certificate()),
         };
         TlsSettings {
+            trust,
             files: files.filter(|_| rpc_files.has_authority()),
             https_files: for_https,
             https_awaits_certificate,
