@@ -20,7 +20,7 @@ pub fn startup_banner(settings: &Settings, daemon: &Daemon) -> String {
     let segment = if is_server { "<all>" } else { "<default>" };
     let encrypted = settings.cluster.gossip_key.is_some();
     let secured = daemon.node.parts.security.uses_tls();
-    let auto_encrypt = settings.tls.issues_certificates || settings.tls.awaits_certificate;
+    let auto_encrypt = settings.tls.trust.issues_certificates() || settings.tls.trust.awaits_certificate();
     let lines = [
         ("Version", format!("'{}'", version::TRIBUNE)),
         ("Node ID", format!("'{}'", daemon.node_id())),

@@ -108,7 +108,7 @@ impl LeaderLoop {
             bootstrap_expect: settings.cluster.bootstrap_expect(),
             initial_config: settings.autopilot.clone(),
             health_report,
-            requires_enrollment: settings.acl.enabled && settings.tls.builtin_ca_ttl.is_some(),
+            requires_enrollment: settings.acl.enabled && settings.tls.trust.has_ca_key(),
         };
         Self {
             replica,

@@ -128,7 +128,7 @@ impl ServerAgent {
             ..tribune_raft::Config::with_settings(storage, own_info.clone(), settings.raft)
         };
 
-        let agent_ca = settings.tls.issues_certificates.then(|| match &security.builtin_ca {
+        let agent_ca = settings.tls.trust.issues_certificates().then(|| match &security.builtin_ca {
             Some(builtin) => Ok(AgentCaStore::builtin(builtin.published.clone())),
             None => AgentCaStore::open(settings.data_dir.as_ref(), settings.takeover.agent.is_some()),
         });
@@ -210,7 +210,7 @@ impl ServerAgent {
     ) -> anyhow::Result<()> {
         let NodeListenerContext { settings, frontend, rpc_service, nacos, takeover } = context;
         let limits = share_open_files(&settings.node_limits, NODE_SIXTEENTHS);
-        let requires_certificate = settings.tls.verify_incoming_rpc;
+        let requires_certificate = settings.tls.trust.requires_certificate();
         let callers = if security.uses_tls() {
             CallerPolicy::Nodes { datacenter: settings.datacenter.clone(), requires_certificate }
         } else {

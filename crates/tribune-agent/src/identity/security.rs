@@ -24,7 +24,7 @@ use super::certificates::renewal::CertificateRenewal;
 use super::credential_client::{CredentialClient, RememberedServers};
 use super::verified_servers::VerifiedServers;
 use crate::acl::agent_tokens::AgentTokenStore;
-use crate::config::settings::{self, Settings};
+use crate::config::settings::{self, NodeTrust, Settings};
 use crate::membership::{self, CERTIFICATE_END_TAG};
 
 /// How long silent servers may delay the start of an enrolled host.
@@ -33,6 +33,7 @@ const STARTUP_SURVEY_WAIT: Duration = Duration::from_secs(1);
 /// A node's TLS credentials, shared between clones.
 #[derive(Clone)]
 pub(crate) struct NodeSecurity {
+    pub(crate) trust: NodeTrust,
     /// Credentials for traffic between nodes. `None` means plaintext.
     pub(crate) rpc: Option<TlsCredentials>,
     https: Option<TlsCredentials>,
@@ -42,8 +43,6 @@ pub(crate) struct NodeSecurity {
     pub(crate) roots: Arc<TrustedRoots>,
     /// The certificates that connecting nodes must present.
     rpc_client_auth: ClientAuth,
-    /// Whether to fall back to plaintext for nodes without TLS.
-    is_rpc_tls_optional: bool,
     https_client_auth: ClientAuth,
     /// Why other nodes will reject the certificate that was loaded last.
     certificate_problem: Arc<Mutex<Option<String>>>,
@@ -81,7 +80,7 @@ impl NodeSecurity {
             https,
             rpc_client_auth: settings.tls.rpc_auth(&settings.datacenter),
             https_client_auth: settings.tls.https_auth(),
-            is_rpc_tls_optional: settings.tls.is_optional_for_rpc,
+            trust: settings.tls.trust,
             lan_source: specific_address(settings.network.rpc.ip()),
             wan_source: settings.network.wan.and_then(|wan| specific_address(wan.ip())),
             certificate_problem: Arc::new(Mutex::new(settings.tls.certificate_problem.clone())),
@@ -142,7 +141,7 @@ impl NodeSecurity {
     /// Sets which certificates this datacenter accepts besides those that name a role. Host names are looked up in
     /// `pool`.
     pub(crate) fn set_datacenter_rules(&self, settings: &Settings, pool: &GossipPool) {
-        if let Some(https) = self.https.as_ref().filter(|_| settings.tls.https_awaits_certificate) {
+        if let Some(https) = self.https.as_ref().filter(|_| settings.tls.https_awaits_certificate()) {
             let datacenter = settings.datacenter.clone();
             https.set_rules(DatacenterRules {
                 datacenter,
@@ -166,7 +165,7 @@ impl NodeSecurity {
         pool: &GossipPool,
         tokens: Arc<AgentTokenStore>,
     ) -> Option<CertificateRenewal> {
-        let credentials = self.rpc.clone().filter(|_| settings.tls.awaits_certificate)?;
+        let credentials = self.rpc.clone().filter(|_| settings.tls.trust.awaits_certificate())?;
         let network = &settings.network;
         let is_served =
             [&network.https, &network.dns_tls, &network.dns_https, &network.xds_tls].iter().any(|it| !it.is_empty())
@@ -175,7 +174,7 @@ impl NodeSecurity {
         Some(CertificateRenewal {
             node: settings.identity.name.clone(),
             tokens,
-            https: self.https.clone().filter(|_| is_served && settings.tls.https_awaits_certificate),
+            https: self.https.clone().filter(|_| is_served && settings.tls.https_awaits_certificate()),
             roots: self.roots.clone(),
             survey: self.root_survey(settings)?,
             requested_names: settings.tls.requested_names.clone(),
@@ -191,7 +190,7 @@ impl NodeSecurity {
     pub(crate) fn credential_client(&self, settings: &Settings, pool: &GossipPool) -> CredentialClient {
         let mut configured = Vec::new();
         // These addresses are guesses, so a token goes there only if the server must prove its role first.
-        if settings.acl.enabled && !self.is_rpc_tls_optional {
+        if settings.acl.enabled && !self.trust.is_tls_optional() {
             let joined = settings.cluster.lan.retry_join.iter().filter_map(|entry| entry.parse::<SocketAddr>().ok());
             configured.extend(joined.map(|gossip| SocketAddr::new(gossip.ip(), settings.network.rpc.port())));
         }
@@ -265,7 +264,7 @@ impl NodeSecurity {
 
     fn lan_client_with(&self, config: NodeClientConfig) -> NodeClient {
         let client = match &self.rpc {
-            Some(tls) if self.is_rpc_tls_optional => NodeClient::tls(tls.clone(), true).with_optional_tls(),
+            Some(tls) if self.trust.is_tls_optional() => NodeClient::tls(tls.clone(), true).with_optional_tls(),
             Some(tls) => NodeClient::tls(tls.clone(), true),
             None => NodeClient::plain(),
         };
@@ -293,7 +292,7 @@ impl NodeSecurity {
 
     /// Adds TLS to the RPC port.
     pub(crate) fn rpc_acceptor(&self, acceptor: Acceptor) -> Result<Acceptor, TlsError> {
-        let acceptor = if self.is_rpc_tls_optional { acceptor.with_optional_tls() } else { acceptor };
+        let acceptor = if self.trust.is_tls_optional() { acceptor.with_optional_tls() } else { acceptor };
         match &self.rpc {
             Some(tls) if tls.has_certificate() => acceptor.with_tls(tls.clone(), self.rpc_client_auth.clone()),
             _ => Ok(acceptor),

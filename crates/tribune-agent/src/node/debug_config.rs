@@ -215,9 +215,9 @@ fn acl_fields(settings: &Settings) -> DebugFields {
 fn encryption_fields(settings: &Settings) -> DebugFields {
     let tls = &settings.tls;
     let mut rpc = tls_file_fields(tls.files.as_ref());
-    rpc["VerifyIncoming"] = json!(tls.verify_incoming_rpc);
-    rpc["VerifyOutgoing"] = json!(tls.files.is_some() && !tls.is_optional_for_rpc);
-    rpc["VerifyServerHostname"] = json!(tls.files.is_some() && !tls.accepts_host_names);
+    rpc["VerifyIncoming"] = json!(tls.trust.requires_certificate());
+    rpc["VerifyOutgoing"] = json!(tls.files.is_some() && !tls.trust.is_tls_optional());
+    rpc["VerifyServerHostname"] = json!(tls.files.is_some() && !tls.trust.accepts_host_names());
     let mut https = tls_file_fields(tls.https_files.as_ref());
     https["VerifyIncoming"] = json!(tls.verify_incoming_https);
 
@@ -227,14 +227,14 @@ fn encryption_fields(settings: &Settings) -> DebugFields {
         "EncryptVerifyOutgoing": stage != EncryptionStage::SendsPlaintext,
     });
     vec![
-        ("AutoEncryptAllowTLS", json!(tls.issues_certificates)),
-        ("AutoEncryptTLS", json!(tls.awaits_certificate)),
+        ("AutoEncryptAllowTLS", json!(tls.trust.issues_certificates())),
+        ("AutoEncryptTLS", json!(tls.trust.awaits_certificate())),
         ("DisableKeyringFile", json!(!settings.cluster.persists_keyring)),
         ("EnableAgentTLSForChecks", json!(tls.shows_certificate_to_checks)),
         ("EncryptKey", json!(HIDDEN)),
         ("ServerName", json!(tls.server_name.as_deref().unwrap_or_default())),
         ("StaticRuntimeConfig", gossip),
-        ("TLS", json!({"AutoTLS": tls.awaits_certificate, "HTTPS": https, "InternalRPC": rpc})),
+        ("TLS", json!({"AutoTLS": tls.trust.awaits_certificate(), "HTTPS": https, "InternalRPC": rpc})),
     ]
 }
 

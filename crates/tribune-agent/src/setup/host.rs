@@ -414,7 +414,7 @@ impl HostPlan {
 /// Returns whether a host already has a CA. A server that has lost its data directory has none.
 fn is_set_up(settings: &Settings) -> bool {
     let has_ca_key = settings.data_dir.as_ref().is_some_and(|dir| dir.join(CA_FILE).try_exists().unwrap_or(true));
-    settings.tls.files.is_some() && (settings.tls.builtin_ca_ttl.is_none() || has_ca_key)
+    settings.tls.files.is_some() && (!settings.tls.trust.has_ca_key() || has_ca_key)
 }
 
 /// Returns a key that the enrollment depends on and that another source overrides.

@@ -175,7 +175,7 @@ impl HostArguments {
         }
         systemctl(&["enable", "--now"]).context(failed)?;
         // The server needs backups even if it becomes a member only after this command has given up.
-        if settings.tls.builtin_ca_ttl.is_some() {
+        if settings.tls.trust.has_ca_key() {
             switch_timer("enable");
         }
         settings.data_dir.as_deref().map_or(Ok(()), wait_for_setup)?;

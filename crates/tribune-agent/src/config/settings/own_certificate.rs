@@ -80,7 +80,7 @@ fn check_client(tls: &TlsCredentials, settings: &Settings) -> Option<ExpectedRej
     if error == SelfCheckError::UnknownIssuer {
         return Some(ExpectedRejection { peers: "servers with the same ca_file", error, is_certain: false });
     }
-    let is_certain = settings.tls.verify_incoming_rpc;
+    let is_certain = settings.tls.trust.requires_certificate();
     Some(ExpectedRejection { peers: "servers that require a certificate", error, is_certain })
 }
 

@@ -41,23 +41,8 @@ pub struct TlsSettings {
     pub files: Option<TlsFiles>,
     /// Certificates for HTTPS. `None` if there is no certificate to present.
     pub https_files: Option<TlsFiles>,
-    /// Whether HTTPS uses a certificate that the servers issue to this client agent.
-    pub https_awaits_certificate: bool,
-    /// Whether other nodes must present a certificate.
-    pub verify_incoming_rpc: bool,
-    /// Whether plaintext is allowed with nodes that lack TLS, for a rolling migration of a datacenter to TLS.
-    pub is_optional_for_rpc: bool,
     /// Whether HTTPS clients must present a certificate.
     pub verify_incoming_https: bool,
-    /// Whether a certificate with hostnames but no role is accepted, within the datacenter, for the member that it
-    /// names.
-    pub accepts_host_names: bool,
-    /// Whether this server issues certificates to client agents that have none.
-    pub issues_certificates: bool,
-    /// With `auto_encrypt.builtin_ca`, the lifetime of the certificates that this server signs for itself and others.
-    pub builtin_ca_ttl: Option<Duration>,
-    /// Whether this client agent obtains its certificate from the servers.
-    pub awaits_certificate: bool,
     /// Additional DNS names and addresses for the HTTPS certificate that servers issue.
     pub requested_names: Vec<String>,
     /// Whether health checks present this node's certificate to services that request one.
@@ -75,9 +60,7 @@ impl TlsSettings {
             let purposes = [&tls.files, &tls.https_files];
             let shape = |files: &TlsFiles| (files.cert_file.is_some(), files.min_version, files.cipher_suites.clone());
             let shapes = purposes.map(|files| files.as_ref().map(shape));
-            let awaits = (tls.awaits_certificate, tls.https_awaits_certificate, tls.requested_names.clone());
-            let inside = (tls.accepts_host_names, tls.issues_certificates, tls.is_optional_for_rpc, awaits);
-            (shapes, tls.builtin_ca_ttl, tls.verify_incoming_rpc, tls.verify_incoming_https, inside)
+            (shapes, tls.trust, tls.verify_incoming_https, tls.requested_names.clone())
         };
         kind(self) == kind(other)
     }
@@ -89,7 +72,7 @@ impl TlsSettings {
 
     /// Returns the client authentication policy of the RPC port.
     pub fn rpc_auth(&self, datacenter: &DatacenterName) -> ClientAuth {
-        match self.verify_incoming_rpc {
+        match self.trust.requires_certificate() {
             true => ClientAuth::Node(Some(datacenter.clone())),
             false => ClientAuth::Optional,
         }
@@ -99,10 +82,10 @@ impl TlsSettings {
     pub(crate) fn datacenter_rules(&self, datacenter: &DatacenterName, host_role: HostRole) -> DatacenterRules {
         DatacenterRules {
             datacenter: datacenter.clone(),
-            issues_certificates: self.issues_certificates,
-            awaits_certificate: self.awaits_certificate,
-            has_own_ca: self.builtin_ca_ttl.is_some(),
-            host_role: self.accepts_host_names.then_some(host_role),
+            issues_certificates: self.trust.issues_certificates(),
+            awaits_certificate: self.trust.awaits_certificate(),
+            has_own_ca: self.trust.has_ca_key(),
+            host_role: self.trust.accepts_host_names().then_some(host_role),
         }
     }
 
@@ -148,47 +131,34 @@ impl TlsResolver<'_> {
     pub(super) fn resolve(&mut self, serves_https: bool) -> TlsSettings {
         let mut rpc_files = self.read_files("internal_rpc");
         let mut https_files = self.read_files("https");
-        let builtin_ca_ttl = self.resolve_builtin_ca(&mut rpc_files, &mut https_files);
+        let certificate_ttl = self.resolve_builtin_ca(&mut rpc_files, &mut https_files);
         let [verify_outgoing, verify_names] = self.read_verify_outgoing(&rpc_files);
-        let accepts_host_names =
-            !matches!(verify_names, Some((_, true))) && rpc_files.has_authority() && !rpc_files.is_builtin;
         let files = self.load_files(&rpc_files);
         let is_same = rpc_files.files == https_files.files;
         let for_https = if is_same { files.clone() } else { self.load_files(&https_files) };
 
         let of_rpc = self.read_verify_incoming("internal_rpc", "verify_incoming_rpc");
         let of_https = self.read_verify_incoming("https", "verify_incoming_https");
-        let is_optional_for_rpc = self.is_optional(of_rpc.as_ref(), verify_outgoing, &rpc_files);
-        let (issues_certificates, awaits_certificate) = self.resolve_auto_encrypt(&rpc_files);
-        let agents = match (issues_certificates, awaits_certificate) {
-            (true, _) => AgentCertificates::Issued,
-            (_, true) => AgentCertificates::Requested,
-            _ => AgentCertificates::Installed,
-        };
-        let verify_incoming_rpc = match awaits_certificate {
+        let is_optional = self.is_optional(of_rpc.as_ref(), verify_outgoing, &rpc_files);
+        let agents = self.resolve_auto_encrypt(&rpc_files);
+        let peers = match agents {
+            _ if is_optional => PeerCheck::Optional,
             // A client agent accepts no RPCs, and it will be issued a certificate.
-            true => false,
-            false if is_optional_for_rpc => false,
-            false => self.verifies_nodes(of_rpc, &rpc_files),
+            AgentCertificates::Requested => PeerCheck::ServersOnly,
+            _ if self.verifies_nodes(of_rpc, &rpc_files) => PeerCheck::Mutual,
+            _ => PeerCheck::ServersOnly,
         };
-        let peers = if is_optional_for_rpc {
-            PeerCheck::Optional
-        } else if verify_incoming_rpc {
-            PeerCheck::Mutual
-        } else {
-            PeerCheck::ServersOnly
-        };
-        let trust = match builtin_ca_ttl {
+        let trust = match certificate_ttl {
             _ if !rpc_files.has_authority() => NodeTrust::Plaintext,
             Some(certificate_ttl) => NodeTrust::EnrolledServer { peers, certificate_ttl },
-            None => NodeTrust::External { peers, agents, accepts_host_names },
+            None => NodeTrust::External { peers, agents, accepts_host_names: !matches!(verify_names, Some((_, true))) },
         };
 
         self.refuse_plain_federation(&rpc_files);
         let (shows_certificate_to_checks, server_name) = self.resolve_checks(&rpc_files);
         let verify_incoming_https = of_https.as_ref().is_some_and(|(_, is_enabled)| *is_enabled);
-        let https_awaits_certificate = awaits_certificate && !https_files.has_certificate();
-        let is_verified = https_awaits_certificate || verify_incoming_rpc && is_same;
+        let https_awaits_certificate = agents == AgentCertificates::Requested && !https_files.has_certificate();
+        let is_verified = https_awaits_certificate || peers == PeerCheck::Mutual && is_same;
         if let (Some((key, true)), true) = (&of_https, serves_https && !is_verified) {
             self.require_certificates(key, &https_files);
         }
@@ -210,14 +180,7 @@ impl TlsResolver<'_> {
             trust,
             files: files.filter(|_| rpc_files.has_authority()),
             https_files: for_https,
-            https_awaits_certificate,
-            verify_incoming_rpc,
-            is_optional_for_rpc,
             verify_incoming_https,
-            accepts_host_names,
-            issues_certificates,
-            builtin_ca_ttl,
-            awaits_certificate,
             requested_names: self.read_requested_names(),
             shows_certificate_to_checks,
             server_name,
@@ -384,8 +347,8 @@ impl TlsResolver<'_> {
         Some(ttl)
     }
 
-    /// Returns whether this server issues certificates, and whether this client agent obtains one from the servers.
-    fn resolve_auto_encrypt(&mut self, named: &ConfiguredTlsFiles) -> (bool, bool) {
+    /// Returns this node's part in `auto_encrypt`.
+    fn resolve_auto_encrypt(&mut self, named: &ConfiguredTlsFiles) -> AgentCertificates {
         let description = "issue certificates to client agents that have none; they need the gossip key and, with \
                            ACLs, node:write";
         let issues =
@@ -409,7 +372,11 @@ impl TlsResolver<'_> {
                        gossip key";
             self.config.warn("auto_encrypt.allow_tls", reason);
         }
-        (issues && can_issue, awaits)
+        match awaits {
+            true => AgentCertificates::Requested,
+            false if issues && can_issue => AgentCertificates::Issued,
+            false => AgentCertificates::Installed,
+        }
     }
 
     /// Returns whether health checks present this node's certificate, and the name expected of services that share it.
@@ -620,13 +587,13 @@ mod tests {
         let text = format!("{FLAT} verify_incoming = true verify_server_hostname = true ports {{ https = 8501 }}");
         let (tls, warnings) = resolve(&dir.text(&text)).unwrap();
         assert_eq!(warnings, []);
-        assert!(tls.verify_incoming_rpc && tls.verify_incoming_https);
+        assert!(tls.trust.requires_certificate() && tls.verify_incoming_https);
         assert!(tls.files.is_some() && tls.files == tls.https_files);
         let dc1 = DatacenterName::new("dc1").unwrap();
         assert_eq!(tls.rpc_auth(&dc1), ClientAuth::Node(Some(dc1.clone())));
         assert_eq!(tls.https_auth(), ClientAuth::Required);
         let (tls, _) = resolve(&dir.text(&format!("{FLAT} verify_incoming_rpc = true"))).unwrap();
-        assert_eq!((tls.verify_incoming_rpc, tls.verify_incoming_https), (true, false));
+        assert_eq!((tls.trust.requires_certificate(), tls.verify_incoming_https), (true, false));
     }
 
     #[test]
@@ -646,7 +613,7 @@ mod tests {
             ("tls { defaults { verify_incoming = false } }", "tls.defaults.verify_incoming"),
         ] {
             let (tls, warnings) = resolve(text);
-            assert!(!tls.verify_incoming_rpc, "{text}");
+            assert!(!tls.trust.requires_certificate(), "{text}");
             let [warning] = &warnings[..] else { panic!("{warnings:?}") };
             assert!(warning.text.starts_with(&format!("{key} is false: any host")), "{warning}");
         }
@@ -659,10 +626,10 @@ mod tests {
         let resolve = |text: &str| resolve(&dir.text(&format!("{FLAT} {text}"))).unwrap();
         let one_side = "verify_incoming = false verify_outgoing = true";
         for text in ["", "verify_incoming = false", "verify_outgoing = false", one_side] {
-            assert!(!resolve(text).0.is_optional_for_rpc, "{text}");
+            assert!(!resolve(text).0.trust.is_tls_optional(), "{text}");
         }
         let (tls, warnings) = resolve("verify_incoming = false verify_outgoing = false");
-        assert!(tls.is_optional_for_rpc && !tls.verify_incoming_rpc);
+        assert!(tls.trust.is_tls_optional() && !tls.trust.requires_certificate());
         let [warning] = &warnings[..] else { panic!("{warnings:?}") };
         assert!(warning.text.contains("traffic with nodes that lack certificates is unencrypted"), "{warning}");
     }
@@ -676,7 +643,7 @@ mod tests {
              tls_min_version = \"tls12\" }} }}"
         );
         let (tls, warnings) = resolve(&dir.text(&text)).unwrap();
-        assert!(tls.verify_incoming_rpc && !tls.verify_incoming_https);
+        assert!(tls.trust.requires_certificate() && !tls.verify_incoming_https);
 
         let files = tls.files.unwrap();
         let https = tls.https_files.unwrap();
@@ -755,7 +722,7 @@ mod tests {
             Settings::read(&ConfigSources { files, is_dev: true, text_only: true, ..ConfigSources::default() })
         };
         let (settings, warnings) = check(format!("{text} key_file = \"/no/key.pem\"")).unwrap();
-        assert_eq!((settings.tls.verify_incoming_rpc, warnings), (true, Vec::new()));
+        assert_eq!((settings.tls.trust.requires_certificate(), warnings), (true, Vec::new()));
         let refused = check(text.to_owned()).unwrap_err().to_string();
         assert!(refused.contains("requires a key: also set key_file"), "{refused}");
     }
@@ -781,17 +748,20 @@ mod tests {
         };
         let agent = "data_dir = \"@\" bind_addr = \"127.0.0.1\" auto_encrypt { tls = true } verify_incoming = true ";
         let (tls, warnings) = resolve(false, &format!("{agent} ca_file = \"@/ca.pem\"")).unwrap();
-        assert_eq!((tls.awaits_certificate, tls.issues_certificates, warnings), (true, false, Vec::new()));
+        assert_eq!(
+            (tls.trust.awaits_certificate(), tls.trust.issues_certificates(), warnings),
+            (true, false, Vec::new())
+        );
         assert!(resolve(false, agent).unwrap_err().contains("auto_encrypt.tls needs the servers' CA"));
 
         let server = format!("{FLAT} auto_encrypt {{ allow_tls = true }}");
         let (tls, warnings) = resolve(true, &server).unwrap();
-        assert!(tls.issues_certificates && !tls.awaits_certificate);
+        assert!(tls.trust.issues_certificates() && !tls.trust.awaits_certificate());
         assert!(warnings[0].text.contains("limit this to agents with the gossip key"), "{warnings:?}");
         let (_, warnings) = resolve(true, &format!("{server} encrypt = \"cg8StVXbQJ0gPvMd9o7yrg==\"")).unwrap();
         assert_eq!(warnings, []);
         let (tls, warnings) = resolve(true, "auto_encrypt { allow_tls = true }").unwrap();
-        assert!(!tls.issues_certificates && warnings[0].text.contains("has no effect without"), "{warnings:?}");
+        assert!(!tls.trust.issues_certificates() && warnings[0].text.contains("has no effect without"), "{warnings:?}");
     }
 
     #[test]

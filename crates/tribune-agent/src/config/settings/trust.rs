@@ -180,19 +180,6 @@ mod tests {
         }
     }
 
-    fn flags_of(tls: &TlsSettings) -> Behavior {
-        Behavior {
-            uses_tls: tls.files.is_some(),
-            requires_certificate: tls.verify_incoming_rpc,
-            is_tls_optional: tls.is_optional_for_rpc,
-            accepts_host_names: tls.accepts_host_names,
-            issues_certificates: tls.issues_certificates,
-            has_ca_key: tls.builtin_ca_ttl.is_some(),
-            awaits_certificate: tls.awaits_certificate,
-            https_awaits_certificate: tls.https_awaits_certificate,
-        }
-    }
-
     #[test]
     fn every_combination_of_keys_has_the_expected_trust() {
         let mut texts = vec![String::new()];
@@ -202,7 +189,6 @@ mod tests {
         for text in texts {
             let tls = resolve(&text);
             assert_eq!(tls.as_ref().map(behavior_of), expected(&text), "{text}");
-            assert_eq!(tls.as_ref().map(behavior_of), tls.as_ref().map(flags_of), "{text}");
         }
     }
 }

@@ -17,7 +17,7 @@ use tribune_net::{AgentCa, AgentKey, TlsCredentials};
 
 use super::trusted_roots::TrustedRoots;
 use crate::config::reset_advice::reset_command_of;
-use crate::config::settings::Settings;
+use crate::config::settings::{NodeTrust, Settings};
 use crate::data_dir::{CA_FILE, RejectedDataDir, read_ca_file, write_atomically};
 use crate::identity::certificates::renewal::{DUE_CHECK_INTERVAL, RenewalSchedule};
 
@@ -53,9 +53,8 @@ impl BuiltinCa {
         https: Option<&TlsCredentials>,
         roots: &Arc<TrustedRoots>,
     ) -> anyhow::Result<Option<Self>> {
-        let (Some(ttl), Some(rpc), Some(data_dir)) = (settings.tls.builtin_ca_ttl, rpc, &settings.data_dir) else {
-            return Ok(None);
-        };
+        let NodeTrust::EnrolledServer { certificate_ttl: ttl, .. } = settings.tls.trust else { return Ok(None) };
+        let (Some(rpc), Some(data_dir)) = (rpc, &settings.data_dir) else { return Ok(None) };
         let advice = format!(
             "If other servers have the data, run `{} -force`, and then `tribune join` with a new invitation for a \
              server",

@@ -76,7 +76,9 @@ impl EnrollmentService {
             _ if authorities.is_empty() => "a certificate; `tribune init` sets up a datacenter that has one".to_owned(),
             _ if !are_within_limits(&authorities) => format!("a ca_file with at most {AUTHORITIES_MAX} CAs"),
             _ if is_host && !self.lan_pool.is_encrypted() => "a gossip key (encrypt)".to_owned(),
-            InvitedRole::Client if !self.settings.tls.issues_certificates => "auto_encrypt.allow_tls".to_owned(),
+            InvitedRole::Client if !self.settings.tls.trust.issues_certificates() => {
+                "auto_encrypt.allow_tls".to_owned()
+            }
             InvitedRole::Server if self.builtin_ca.is_none() => {
                 "the built-in CA of `tribune init`; with your own, use `tribune tls cert create -server`".to_owned()
             }

@@ -91,7 +91,7 @@ impl HostName<'_> {
         let settings = self.settings.load_full();
         let Some(code) = &settings.invitation else { return };
         let Some(token) = settings.acl.tokens.get(AgentTokenPurpose::Agent) else { return };
-        if code.role != InvitedRole::Client || !settings.tls.awaits_certificate {
+        if code.role != InvitedRole::Client || !settings.tls.trust.awaits_certificate() {
             return;
         }
 
@@ -137,7 +137,7 @@ impl HostName<'_> {
         let settings = self.settings.load();
         match self.replica {
             Some(replica) => replica.state().acl().host_named(node.as_str()).is_some(),
-            None => settings.acl.enabled && settings.tls.awaits_certificate,
+            None => settings.acl.enabled && settings.tls.trust.awaits_certificate(),
         }
     }
 

@@ -13,7 +13,7 @@ const TIMER: &str = "tribune-backup.timer";
 
 /// On a server, enables the timer if the packaged service was started, and says how to keep the backups safe.
 pub(in crate::cli) fn set_up_backups(outcome: &HostOutcome, is_packaged: bool, is_started: bool) -> anyhow::Result<()> {
-    if outcome.settings.tls.builtin_ca_ttl.is_none() {
+    if !outcome.settings.tls.trust.has_ca_key() {
         return Ok(());
     }
     if is_started && switch_timer("enable") {
