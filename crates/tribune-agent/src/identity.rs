@@ -1,12 +1,14 @@
 //! How nodes prove who they are: CAs, certificates, enrolled hosts and gossip keys. Each folder has both sides of its
 //! subject, that of the servers and that of the client agents.
 //!
-//! | Trust mode | Configured by | A server's certificate | A client agent's certificate | New gossip key |
+//! The trust mode is [`NodeTrust`](crate::config::settings::NodeTrust):
+//!
+//! | Mode | Chosen by | CA | The node's certificate | The gossip key changes |
 //! |---|---|---|---|---|
-//! | Plaintext | no `ca_file` | none | none | `tribune keyring` |
-//! | Enrolled | `tribune init` and `join` | signed by itself | issued for its host's record | after each expulsion |
-//! | External | `ca_file` and `cert_file` | the operator's | the operator's | `tribune keyring` |
-//! | External, `auto_encrypt` | also `allow_tls` or `tls` | the operator's | issued by a server | `tribune keyring` |
+//! | `Plaintext` | no `ca_file` | none | none | by `tribune keyring` |
+//! | `EnrolledServer` | `init`, `join` | built in | signed by itself | after each expulsion |
+//! | `EnrolledClient` | `join` | built in | issued for its host's token | after each expulsion |
+//! | `External` | `ca_file` | the operator's | the operator's, or issued by `auto_encrypt` | by `tribune keyring` |
 //!
 //! Only an enrolled datacenter has the built-in CA, which can be rotated and is part of its backups. What `init`, `join`
 //! and `reset` do to a host's files is in `setup/`, and backups are in `backup/`.

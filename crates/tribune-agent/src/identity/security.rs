@@ -173,6 +173,7 @@ impl NodeSecurity {
                 || network.metrics.is_some();
         Some(CertificateRenewal {
             node: settings.identity.name.clone(),
+            trust: self.trust,
             tokens,
             https: self.https.clone().filter(|_| is_served && settings.tls.https_awaits_certificate()),
             roots: self.roots.clone(),

@@ -27,10 +27,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const CALLS_MAX: usize = 8;
 
 impl RunningNode {
-    /// Keeps the list of foreign servers current. Never returns.
+    /// Keeps the list of foreign servers current. Returns only without the built-in CA.
     pub(crate) async fn watch_failed_servers(&self) {
         let is_server = matches!(self.parts.role, RunningRole::Server(..));
-        loop {
+        while self.parts.security.trust.is_enrolled() {
             sleep(if is_server { SERVER_PAUSE } else { CLIENT_PAUSE }).await;
             let mut found = BTreeMap::new();
             for (server, address) in self.failed_servers().into_iter().take(CALLS_MAX) {
@@ -46,21 +46,17 @@ impl RunningNode {
         }
     }
 
-    /// Returns the RPC addresses of the failed servers by name, if the datacenter has the built-in CA.
+    /// Returns the RPC addresses of the failed servers by name.
     fn failed_servers(&self) -> BTreeMap<String, SocketAddr> {
         let mut failed = BTreeMap::new();
         let members = self.parts.lan_pool.members();
-        match &self.parts.role {
-            RunningRole::Server(server, _) if self.parts.security.builtin_ca.is_some() => {
-                // After a restart, only Raft remembers a server that failed earlier.
-                for peer in &server.replica.cluster().servers {
-                    if members.get(peer.server.name.as_str()).is_none() {
-                        failed.insert(peer.server.name.to_string(), peer.server.address);
-                    }
+        if let RunningRole::Server(server, _) = &self.parts.role {
+            // After a restart, only Raft remembers a server that failed earlier.
+            for peer in &server.replica.cluster().servers {
+                if members.get(peer.server.name.as_str()).is_none() {
+                    failed.insert(peer.server.name.to_string(), peer.server.address);
                 }
             }
-            RunningRole::Client(_) if !self.parts.security.remembered_servers.addresses().is_empty() => {}
-            RunningRole::Server(..) | RunningRole::Client(_) => return failed,
         }
         for member in members.servers().iter().filter(|member| member.status == MemberStatus::Failed) {
             if let Some(address) = rpc_address(member) {

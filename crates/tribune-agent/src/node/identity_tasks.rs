@@ -41,7 +41,7 @@ impl RunningNode {
     pub(crate) async fn maintain_keyring(&self) {
         let settings = self.settings.load_full();
         let rotation = self.require_server().ok().and_then(|server| server.key_rotation.as_deref());
-        if !self.parts.lan_pool.is_encrypted() || (rotation.is_none() && !settings.tls.trust.awaits_certificate()) {
+        if !self.parts.lan_pool.is_encrypted() || !settings.tls.trust.is_enrolled() {
             return;
         }
         let client = self.parts.security.credential_client(&settings, &self.parts.lan_pool);

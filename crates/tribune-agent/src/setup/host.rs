@@ -209,6 +209,8 @@ impl HostSetup {
         let grant = grant.context("the server's response is incomplete; run the same version on all hosts")?;
         let config = HostConfig {
             primary_datacenter: grant.primary_datacenter,
+            // Only servers with the built-in CA report their RPC addresses.
+            has_builtin_ca: !grant.rpc_addresses.is_empty(),
             servers: grant.servers,
             server_names: named_addresses(&code.addresses),
             gossip_key: grant.gossip_key,
@@ -321,6 +323,7 @@ impl HostSetup {
             primary_datacenter: primary.clone(),
             domain: domain.to_owned(),
             is_server,
+            has_builtin_ca: true,
             node: self.node.clone(),
             advertise: self.advertise.clone(),
             data_dir: self.data_dir.clone().or_else(|| self.default_data_dir.clone()),

@@ -34,11 +34,6 @@ ui_config {
 "#;
 
 const CLIENT_KEYS: &str = r#"
-# The servers issue and renew this agent's certificate.
-auto_encrypt {
-  tls = true
-}
-
 # Metrics are served to the network over HTTPS, and need a token. The API and DNS are served to this host only.
 ports {
   metrics = 8303
@@ -56,6 +51,8 @@ pub(super) struct HostConfig {
     pub(super) primary_datacenter: DatacenterName,
     pub(super) domain: String,
     pub(super) is_server: bool,
+    /// False for a client host whose servers have the operator's certificates.
+    pub(super) has_builtin_ca: bool,
     pub(super) node: Option<String>,
     pub(super) advertise: Option<String>,
     pub(super) data_dir: Option<PathBuf>,
@@ -73,8 +70,14 @@ impl HostConfig {
         let origin = self.backup.clone().unwrap_or(origin);
         let header =
             format!("# Written for {origin}. To change a key, set it in another file, which overrides this one.");
-        let role = if self.is_server { SERVER_KEYS } else { CLIENT_KEYS };
+        let role = if self.is_server { SERVER_KEYS.to_owned() } else { self.client_keys() };
         format!("{header}\n\n{}{role}\n{}", self.identity_keys(), self.security_keys())
+    }
+
+    fn client_keys(&self) -> String {
+        let comment = "# The servers issue and renew this agent's certificate.";
+        let block = format!("auto_encrypt {{\n  tls        = true\n  builtin_ca = {}\n}}", self.has_builtin_ca);
+        format!("\n{comment}\n{block}\n{CLIENT_KEYS}")
     }
 
     fn identity_keys(&self) -> String {

@@ -151,6 +151,9 @@ impl TlsResolver<'_> {
         let trust = match certificate_ttl {
             _ if !rpc_files.has_authority() => NodeTrust::Plaintext,
             Some(certificate_ttl) => NodeTrust::EnrolledServer { peers, certificate_ttl },
+            None if agents == AgentCertificates::Requested && self.config.peek(BUILTIN_CA) == Some(true) => {
+                NodeTrust::EnrolledClient { peers }
+            }
             None => NodeTrust::External { peers, agents, accepts_host_names: !matches!(verify_names, Some((_, true))) },
         };
 
@@ -311,17 +314,20 @@ impl TlsResolver<'_> {
         })
     }
 
-    /// Returns the lifetime of the certificates of the built-in CA, if that is enabled, and marks the files that use it.
+    /// Returns the lifetime of the certificates of the built-in CA, if this server has it, and marks the files that
+    /// use it.
     fn resolve_builtin_ca(&mut self, rpc: &mut ConfiguredTlsFiles, https: &mut ConfiguredTlsFiles) -> Option<Duration> {
         const TTL: &str = "auto_encrypt.certificate_ttl";
         let description = "sign and renew the certificates of this server and of client agents with the CA that \
-                           `tribune init` or `tribune join` has stored in the data directory";
+                           `tribune init` or `tribune join` has stored in the data directory; on a client agent with \
+                           `auto_encrypt.tls`, follow the rotations of that CA and of the gossip key";
         let is_enabled = self.config.get(BUILTIN_CA, false, description);
         let description = "lifetime of the certificates of `auto_encrypt.builtin_ca`, from 10s to 8760h";
         let ttl = self.config.get(TTL, CERTIFICATE_TTL, description);
-        if !is_enabled {
+        let is_client = !self.is_server && self.config.peek("auto_encrypt.tls") == Some(true);
+        if !is_enabled || is_client {
             if self.config.is_written(TTL) {
-                self.config.warn(TTL, &format!("has no effect without {BUILTIN_CA}: set it on the servers"));
+                self.config.warn(TTL, &format!("has an effect only on servers with {BUILTIN_CA}"));
             }
             return None;
         }

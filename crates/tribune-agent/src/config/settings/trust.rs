@@ -16,6 +16,11 @@ pub enum NodeTrust {
         /// The lifetime of the certificates that this server signs for itself and others.
         certificate_ttl: Duration,
     },
+    /// A client agent that `join` has set up in such a datacenter.
+    EnrolledClient {
+        /// What the servers must prove.
+        peers: PeerCheck,
+    },
     /// The operator's CA, as in Consul.
     External {
         /// What other nodes must prove.
@@ -61,6 +66,11 @@ impl NodeTrust {
         self.peers() == Some(PeerCheck::Optional)
     }
 
+    /// Returns whether the datacenter has the built-in CA, and so rotates its CA and its gossip key by itself.
+    pub fn is_enrolled(self) -> bool {
+        matches!(self, Self::EnrolledServer { .. } | Self::EnrolledClient { .. })
+    }
+
     /// Returns whether this is a server with the key of the built-in CA.
     pub fn has_ca_key(self) -> bool {
         matches!(self, Self::EnrolledServer { .. })
@@ -73,7 +83,7 @@ impl NodeTrust {
 
     /// Returns whether this client agent obtains its certificate from the servers.
     pub fn awaits_certificate(self) -> bool {
-        matches!(self, Self::External { agents: AgentCertificates::Requested, .. })
+        matches!(self, Self::EnrolledClient { .. } | Self::External { agents: AgentCertificates::Requested, .. })
     }
 
     /// Returns whether a certificate without a role is accepted for the member that it names.
@@ -84,7 +94,9 @@ impl NodeTrust {
     fn peers(self) -> Option<PeerCheck> {
         match self {
             Self::Plaintext => None,
-            Self::EnrolledServer { peers, .. } | Self::External { peers, .. } => Some(peers),
+            Self::EnrolledServer { peers, .. } | Self::EnrolledClient { peers } | Self::External { peers, .. } => {
+                Some(peers)
+            }
         }
     }
 }
@@ -119,6 +131,7 @@ mod tests {
         is_tls_optional: bool,
         accepts_host_names: bool,
         issues_certificates: bool,
+        is_enrolled: bool,
         has_ca_key: bool,
         awaits_certificate: bool,
         https_awaits_certificate: bool,
@@ -134,9 +147,11 @@ mod tests {
         let outgoing = switch("verify_outgoing");
         let verifies_names = switch("verify_server_hostname") == Some(true);
         let requests = !is_server && has("auto_encrypt { tls");
-        let has_ca_key = has("auto_encrypt { builtin_ca");
+        let has_builtin_ca = has("auto_encrypt { builtin_ca");
+        let has_ca_key = has_builtin_ca && !requests;
         let has_credentials = has_ca && (has("cert_file") || has_ca_key);
         let awaits_certificate = requests && !has("cert_file");
+        let is_enrolled = has_ca_key || (has_builtin_ca && awaits_certificate);
 
         let lacks_ca = !has_ca && (outgoing == Some(true) || verifies_names || awaits_certificate);
         let lacks_credentials = incoming == Some(true) && !awaits_certificate && !has_credentials;
@@ -148,8 +163,9 @@ mod tests {
             uses_tls: has_ca,
             requires_certificate: !awaits_certificate && incoming.unwrap_or(has_credentials),
             is_tls_optional: has_ca && incoming == Some(false) && outgoing == Some(false),
-            accepts_host_names: has_ca && !verifies_names && !has_ca_key,
+            accepts_host_names: has_ca && !verifies_names && !is_enrolled,
             issues_certificates: has_ca_key || (is_server && has_credentials && has("auto_encrypt { allow_tls")),
+            is_enrolled,
             has_ca_key,
             awaits_certificate,
             https_awaits_certificate: awaits_certificate && !has("tls { https"),
@@ -174,6 +190,7 @@ mod tests {
             is_tls_optional: tls.trust.is_tls_optional(),
             accepts_host_names: tls.trust.accepts_host_names(),
             issues_certificates: tls.trust.issues_certificates(),
+            is_enrolled: tls.trust.is_enrolled(),
             has_ca_key: tls.trust.has_ca_key(),
             awaits_certificate: tls.trust.awaits_certificate(),
             https_awaits_certificate: tls.https_awaits_certificate(),

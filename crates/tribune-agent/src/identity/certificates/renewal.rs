@@ -20,7 +20,7 @@ use super::calls::{
     CaReport, CertificateCall, HttpsCertificateRequest, HttpsCertificateResponse, NodeCertificateResponse,
 };
 use crate::acl::agent_tokens::AgentTokenStore;
-use crate::config::settings::AgentTokenPurpose;
+use crate::config::settings::{AgentTokenPurpose, NodeTrust};
 use crate::identity::ca::root_survey::RootSurvey;
 use crate::identity::ca::trusted_roots::TrustedRoots;
 use crate::identity::credential_client::{CredentialClient, RESPONSE_TIMEOUT};
@@ -63,6 +63,7 @@ const ROOTS_INTERVAL: Duration = Duration::from_secs(3600);
 /// Obtains and renews the certificates in this agent's credentials.
 pub(crate) struct CertificateRenewal {
     pub(crate) node: NodeName,
+    pub(crate) trust: NodeTrust,
     pub(crate) tokens: Arc<AgentTokenStore>,
     pub(crate) pool: GossipPool,
     pub(crate) credentials: TlsCredentials,
@@ -115,15 +116,14 @@ impl CertificateRenewal {
 
     /// Follows the rotations of the built-in CA. A new root makes both certificates due.
     async fn keep_roots(&self) {
+        if !self.trust.is_enrolled() {
+            return;
+        }
         let mut announced = CaVersion::default();
         let mut backoff = ROOTS_BACKOFF;
         let mut fetched = Instant::now();
         loop {
             sleep(DUE_CHECK_INTERVAL).await;
-            // Only servers with the built-in CA report their addresses.
-            if self.client.remembered.addresses().is_empty() {
-                continue;
-            }
             self.roots.announce(&self.pool, &mut announced).await;
             let may_lag = self.roots.lags_behind_servers(&self.pool) || self.roots.is_outdated(&self.credentials);
             if !may_lag {

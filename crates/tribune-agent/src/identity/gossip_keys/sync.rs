@@ -43,10 +43,6 @@ pub(crate) struct KeyringSync<'a> {
 impl KeyringSync<'_> {
     /// Follows the leader's keyring, and rotates it as the leader. Never returns.
     pub(crate) async fn run(&self) {
-        // Only servers with the built-in CA report their addresses, at the latest with the first certificate.
-        while self.rotation.is_none() && self.client.remembered.addresses().is_empty() {
-            sleep(CHECK_INTERVAL).await;
-        }
         self.client.pool.manage_keyring();
         let rotating = OptionFuture::from(self.rotation.map(GossipKeyRotation::run));
         tokio::join!(rotating, self.follow_keyring());

@@ -160,7 +160,7 @@ impl HostName<'_> {
         warn!(%node, %error, "the node name of a host that has left may still be reserved; `tribune expel` frees it");
 
         // Without the built-in CA, a client agent cannot tell whether any host is enrolled.
-        if self.replica.is_none() && self.security.remembered_servers.addresses().is_empty() {
+        if self.replica.is_none() && !self.security.trust.is_enrolled() {
             return Ok(());
         }
         Err(format!(
