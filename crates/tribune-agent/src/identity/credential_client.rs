@@ -7,15 +7,16 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use http::{HeaderValue, Request};
+use futures::{StreamExt as _, TryFutureExt as _};
+use http::{HeaderValue, Request, StatusCode};
 use rand::seq::SliceRandom as _;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
@@ -27,14 +28,17 @@ use tribune_core::acl::TokenSecret;
 use tribune_core::{CallError, DatacenterName};
 use tribune_fs::PRIVATE_MODE;
 use tribune_gossip::{GossipPool, MemberStatus};
-use tribune_net::{NodeClient, NodeEndpoint, NodeTransport as _};
+use tribune_net::{NodeClient, NodeEndpoint, NodeTransport as _, RESPONSE_BYTES_MAX, collect_body};
 use tribune_rpc::NodeCall;
 
 use crate::data_dir::{SERVER_NAMES_FILE, SERVERS_FILE, write_atomically};
 use crate::host_port::resolve_host;
 use crate::membership;
 
-/// A server's refusal of a token that is not that of a host. Agents recognize it, and repeat it to their operators.
+/// The code with which a server refuses a token that is not that of a host. No other refusal of a call has it.
+pub(crate) const NOT_ENROLLED_STATUS: StatusCode = StatusCode::GONE;
+
+/// What operators are told about that refusal.
 pub(crate) const NOT_ENROLLED: &str = "this host is no longer enrolled: it was expelled or replaced, has left, or was \
                                        absent for too long. Stop its agent, and run `tribune join` with a new \
                                        invitation. If none of that applies, check acl.tokens.agent";
@@ -64,7 +68,7 @@ pub(crate) struct RememberedServers {
 #[derive(Clone)]
 pub(crate) struct CredentialClient {
     pub(crate) remembered: Arc<RememberedServers>,
-    /// Whether the last verdict of a server on the agent's token was [`NOT_ENROLLED`].
+    /// Whether the last verdict of a server on the agent's token was [`NOT_ENROLLED_STATUS`].
     pub(crate) has_lost_name: watch::Sender<bool>,
     /// Where `retry_join` suggests that servers are, for a host that has lost its data directory.
     pub(crate) configured: Vec<SocketAddr>,
@@ -137,27 +141,55 @@ impl CredentialClient {
         secret: &TokenSecret,
         body: Vec<u8>,
     ) -> anyhow::Result<T> {
-        let mut token = HeaderValue::from_bytes(secret.expose_secret().as_bytes()).context("acl.tokens.agent")?;
-        token.set_sensitive(true);
-        let request = Request::post(call.path()).header(TOKEN, token).body(Bytes::from(body))?;
+        let request = request_with_token(call, secret, body)?;
 
         // A client for this call only, so that no connection without a certificate stays open.
         let client = &self.client.clone().without_certificate();
+        let is_refused = AtomicBool::new(false);
         let send = |address: SocketAddr| {
             let to = NodeEndpoint { address, datacenter: self.datacenter.clone() };
-            let request = request.clone();
-            async move { client.fetch(&to, request, Instant::now() + RESPONSE_TIMEOUT).await }
+            call_as_host(client, to, request.clone()).inspect_err(|error| {
+                is_refused.fetch_or(error.is_denied(), Ordering::Relaxed);
+            })
         };
         // Any HTTP client can cause a check of its access, and must not be able to cause lookups.
         let names: &[String] = if call == NodeCall::AgentAccess { &[] } else { &self.remembered.names };
         let response = first_success_or_by_name(servers, names, send).await;
-        if matches!(call, NodeCall::Certificate | NodeCall::GossipKeys) {
-            let is_refused = response.as_ref().is_err_and(|error| format!("{error:#}").contains(NOT_ENROLLED));
-            if is_refused || response.is_ok() {
-                self.has_lost_name.send_replace(is_refused);
-            }
+        let is_verdict = response.is_ok() || is_refused.load(Ordering::Relaxed);
+        if is_verdict && matches!(call, NodeCall::Certificate | NodeCall::GossipKeys) {
+            self.has_lost_name.send_replace(response.is_err());
         }
         rmp_serde::from_slice(&response?).context("failed to decode the response of a server")
+    }
+}
+
+/// Builds a call that presents a token instead of a certificate.
+pub(crate) fn request_with_token(
+    call: NodeCall,
+    secret: &TokenSecret,
+    body: Vec<u8>,
+) -> anyhow::Result<Request<Bytes>> {
+    let mut token = HeaderValue::from_bytes(secret.expose_secret().as_bytes()).context("acl.tokens.agent")?;
+    token.set_sensitive(true);
+    Ok(Request::post(call.path()).header(TOKEN, token).body(Bytes::from(body))?)
+}
+
+/// Sends such a call. The error is [`CallError::Denied`] only if the server responds that the host is not enrolled.
+pub(crate) async fn call_as_host(
+    client: &NodeClient,
+    to: NodeEndpoint,
+    call: Request<Bytes>,
+) -> Result<Bytes, CallError> {
+    let (head, body) = client.send(&to, call, Instant::now() + RESPONSE_TIMEOUT).await?.into_parts();
+    let body = collect_body(body, RESPONSE_BYTES_MAX, RESPONSE_TIMEOUT).await;
+    decode_response(head.status, body.map_err(|error| CallError::Unknown(error.to_string()))?)
+}
+
+fn decode_response(status: StatusCode, body: Bytes) -> Result<Bytes, CallError> {
+    match status {
+        StatusCode::OK => Ok(body),
+        NOT_ENROLLED_STATUS => Err(CallError::Denied(String::from_utf8_lossy(&body).into_owned())),
+        _ => Err(CallError::Refused(String::from_utf8_lossy(&body).into_owned())),
     }
 }
 
@@ -218,7 +250,9 @@ where
         match timeout(HEDGE_DELAY, calls.next()).await {
             Ok(Some(Ok(response))) => return Ok(response),
             // The refusal of a real server explains more than the silence of another address.
-            Ok(Some(Err(error))) if !matches!(failure, Some(CallError::Refused(_))) => failure = Some(error),
+            Ok(Some(Err(error))) if !matches!(failure, Some(CallError::Refused(_) | CallError::Denied(_))) => {
+                failure = Some(error)
+            }
             Ok(Some(Err(_))) | Err(_) => {}
             Ok(None) => break,
         }
@@ -233,6 +267,13 @@ mod tests {
 
     fn addresses(count: u16) -> Vec<SocketAddr> {
         (1..=count).map(|port| SocketAddr::from(([127, 0, 0, 1], port))).collect()
+    }
+
+    #[test]
+    fn loss_of_enrollment_is_recognized_by_its_code_alone() {
+        let is_denied = |status, text| decode_response(status, Bytes::from(text)).unwrap_err().is_denied();
+        assert!(is_denied(NOT_ENROLLED_STATUS, "any other wording"));
+        assert!(!is_denied(StatusCode::FORBIDDEN, NOT_ENROLLED));
     }
 
     #[tokio::test(start_paused = true)]

@@ -26,7 +26,7 @@ use super::calls::{CertificateCall, HttpsCertificateRequest, HttpsCertificateRes
 use crate::config::settings::{CERTIFICATE_NAMES_MAX, CERTIFICATE_TTL, Settings};
 use crate::identity::ca::agent_ca_store::AgentCaStore;
 use crate::identity::ca::builtin_ca::BuiltinCa;
-use crate::identity::credential_client::NOT_ENROLLED;
+use crate::identity::credential_client::{NOT_ENROLLED, NOT_ENROLLED_STATUS};
 use crate::identity::hosts::host_caller::{presented_token, raft_addresses, require_host};
 use crate::membership;
 use crate::rpc_message::{RpcRefusal, encode_message, read_message};
@@ -69,7 +69,7 @@ impl CertificateIssuer {
         let host = self.identify_host(&request)?;
         if !is_permitted {
             let advice = format!("set acl.tokens.agent to a token with node:write on {:?}", request.node);
-            return Err(self.deny(request.source, format!("Permission denied: {advice}")));
+            return Err(self.deny(request.source, forbidden(format!("Permission denied: {advice}"))));
         }
 
         let response = if call == NodeCall::HttpsCertificate {
@@ -113,10 +113,10 @@ impl CertificateIssuer {
         match self.authorizer.authorize(&request.secret).await {
             Ok(authority) => Ok(authority.allows(resource, &request.node, Access::Write)),
             Err(error @ AuthorizeError::UnknownToken) if self.builtin_ca.is_some() => {
-                Err(self.deny(source, format!("{error}: {NOT_ENROLLED}")))
+                Err(self.deny(source, (NOT_ENROLLED_STATUS, format!("{error}: {NOT_ENROLLED}"))))
             }
             Err(error @ AuthorizeError::UnknownToken) => {
-                Err(self.deny(source, format!("{error}: set acl.tokens.agent to a token that exists")))
+                Err(self.deny(source, forbidden(format!("{error}: set acl.tokens.agent to a token that exists"))))
             }
             Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, error.to_string())),
         }
@@ -128,21 +128,21 @@ impl CertificateIssuer {
             return Ok(None);
         }
         let state = self.replica.state();
-        let host = require_host(&state, &request.secret).map_err(|(_, reason)| self.deny(request.source, reason))?;
+        let host = require_host(&state, &request.secret).map_err(|refusal| self.deny(request.source, refusal))?;
         if !host.node.as_str().eq_ignore_ascii_case(&request.node) {
             let reason = format!("Permission denied: this host is enrolled as {}; set node_name to that", host.node);
-            return Err(self.deny(request.source, reason));
+            return Err(self.deny(request.source, forbidden(reason)));
         }
         Ok(Some(host.id.clone()))
     }
 
-    fn deny(&self, source: Option<IpAddr>, reason: String) -> RpcRefusal {
+    fn deny(&self, source: Option<IpAddr>, refusal: RpcRefusal) -> RpcRefusal {
         metrics::counter!("tribune.auto_encrypt.denied").increment(1);
         let admitted = self.refusal_throttle.lock().admit((), Instant::now());
         if let Some(more) = admitted {
-            warn!(?source, %reason, more, "denied a certificate request (auto_encrypt)");
+            warn!(?source, reason = %refusal.1, more, "denied a certificate request (auto_encrypt)");
         }
-        forbidden(reason)
+        refusal
     }
 
     /// Issues the certificate that a client agent presents to servers.

@@ -17,27 +17,24 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use axum::extract::Request;
-use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use http::{HeaderValue, StatusCode};
+use http::StatusCode;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tracing::{debug, info, warn};
-use tribune_api::headers::TOKEN;
 use tribune_api::operator::GossipKeyStage;
 use tribune_core::acl::TokenSecret;
-use tribune_core::{AuthorizeError, Authorizer, NodeName};
+use tribune_core::{AuthorizeError, Authorizer, CallError, NodeName};
 use tribune_fs::PRIVATE_MODE;
 use tribune_gossip::{KeyError, Keyring, MemberStatus, generate_key};
-use tribune_net::NodeTransport as _;
 use tribune_rpc::NodeCall;
 
 use crate::config::settings::Settings;
 use crate::data_dir::{GOSSIP_DIR, write_atomically};
-use crate::identity::credential_client::RESPONSE_TIMEOUT;
+use crate::identity::credential_client::{NOT_ENROLLED_STATUS, call_as_host, request_with_token};
 use crate::identity::hosts::host_caller::{gossip_addresses, presented_token, raft_addresses, require_host};
 use crate::local_server::LocalServer;
 use crate::rpc_message::{RpcRefusal, encode_message, read_message};
@@ -227,7 +224,7 @@ impl GossipKeyRotation {
 
         let term = self.leading_term();
         if term.is_none() && !is_forwarded {
-            return self.fetch_keys_from_leader(&secret).await.map_err(unavailable);
+            return self.fetch_keys_from_leader(&secret).await;
         }
 
         // The keys are read first, so a host that is still enrolled afterward gets none from after its expulsion.
@@ -246,14 +243,16 @@ impl GossipKeyRotation {
         })
     }
 
-    async fn fetch_keys_from_leader(&self, secret: &TokenSecret) -> anyhow::Result<Vec<u8>> {
-        let leader = self.server.replica.cluster().leader.context("No cluster leader")?;
-        let mut token = HeaderValue::from_bytes(secret.expose_secret().as_bytes())?;
-        token.set_sensitive(true);
-        let body = Bytes::from(rmp_serde::to_vec_named(&GossipKeysRequest { is_forwarded: true })?);
-        let request = http::Request::post(NodeCall::GossipKeys.path()).header(TOKEN, token).body(body)?;
-        let to = self.server.current_endpoint(&leader);
-        Ok(self.server.rpc_client.fetch(&to, request, Instant::now() + RESPONSE_TIMEOUT).await?.to_vec())
+    async fn fetch_keys_from_leader(&self, secret: &TokenSecret) -> Result<Vec<u8>, RpcRefusal> {
+        let leader = self.server.replica.cluster().leader.ok_or_else(|| unavailable("No cluster leader"))?;
+        let body = encode_message(&GossipKeysRequest { is_forwarded: true })?;
+        let request = request_with_token(NodeCall::GossipKeys, secret, body).map_err(unavailable)?;
+        match call_as_host(&self.server.rpc_client, self.server.current_endpoint(&leader), request).await {
+            Ok(response) => Ok(response.to_vec()),
+            // The leader knows of an expulsion before this server does.
+            Err(CallError::Denied(reason)) => Err((NOT_ENROLLED_STATUS, reason)),
+            Err(error) => Err(unavailable(error)),
+        }
     }
 }
 

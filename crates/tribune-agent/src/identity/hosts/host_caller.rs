@@ -3,14 +3,13 @@
 use std::net::SocketAddr;
 
 use axum::extract::Request;
-use http::StatusCode;
 use tribune_api::headers::TOKEN;
 use tribune_core::State;
 use tribune_core::acl::{EnrolledHost, TokenSecret};
 use tribune_gossip::GossipPool;
 use tribune_raft::Replica;
 
-use crate::identity::credential_client::NOT_ENROLLED;
+use crate::identity::credential_client::{NOT_ENROLLED, NOT_ENROLLED_STATUS};
 use crate::membership;
 use crate::rpc_message::RpcRefusal;
 
@@ -25,7 +24,7 @@ pub(crate) fn presented_token(request: &Request) -> TokenSecret {
 /// Returns the host that enrolled with this token. No other token stands in for it, whatever its permissions.
 pub(crate) fn require_host<'a>(state: &'a State, secret: &TokenSecret) -> Result<&'a EnrolledHost, RpcRefusal> {
     let host = state.acl().token_by_secret(secret).and_then(|token| state.acl().host(&token.accessor));
-    host.ok_or_else(|| (StatusCode::FORBIDDEN, format!("Permission denied: {NOT_ENROLLED}")))
+    host.ok_or_else(|| (NOT_ENROLLED_STATUS, format!("Permission denied: {NOT_ENROLLED}")))
 }
 
 /// Returns the RPC addresses that a host should remember: those in Raft, because any member can claim to be a server.
