@@ -447,7 +447,7 @@ impl AgentOperations for RunningNode {
             let failures = match federation {
                 Some(federation) => {
                     let join = async |address: SocketAddr| {
-                        federation.join(address).await.err().map(|reason| (address, reason))
+                        federation.join_with_advice(address).await.err().map(|reason| (address, reason))
                     };
                     join_all(addresses.iter().copied().map(join)).await.into_iter().flatten().collect()
                 }

@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use tribune_core::federation::LinkState;
 use tribune_core::{Backoff, DatacenterName};
+use tribune_federation::WanJoinError;
 use tribune_gossip::{ConsulAgentFound, is_consul_agent};
 use tribune_raft::Replica;
 
@@ -30,19 +31,36 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(300);
 /// Maximum number of concurrent lookups or joins.
 const CALLS_MAX: usize = 16;
 
+const DIFFERENT_CA: &str = "If the datacenters have different CAs, an address is not enough. Run sudo tribune invite \
+                            -datacenter=NAME in the primary, and sudo tribune join -wan -invite-file=FILE in the other \
+                            one. With an external PKI, issue the server certificates of both from one CA instead.";
+const NO_WAN_LISTENER: &str = "Check that the address is the WAN port (8302) of a running server. That port is open \
+                               only if the server has a certificate, which it gets from tribune init or by joining \
+                               with an invitation (tribune invite -datacenter=NAME). With an external PKI: tribune \
+                               tls cert create -server -dc=NAME";
+
 impl Federation {
+    /// Joins at an operator's request. The error names the step that may be missing.
+    pub(crate) async fn join_with_advice(&self, address: SocketAddr) -> Result<DatacenterName, String> {
+        self.join(address).await.map_err(|error| match error {
+            WanJoinError::Unreachable(reason) => format!("{reason}. {NO_WAN_LISTENER}"),
+            WanJoinError::Handshake(reason) => format!("{reason}. {DIFFERENT_CA}"),
+            WanJoinError::Other(reason) => reason,
+        })
+    }
+
     /// Joins through the server at `address`, and returns its datacenter.
-    pub(crate) async fn join(&self, address: SocketAddr) -> Result<DatacenterName, String> {
-        self.gate.require_open()?;
+    pub(crate) async fn join(&self, address: SocketAddr) -> Result<DatacenterName, WanJoinError> {
+        self.gate.require_open().map_err(WanJoinError::Other)?;
         // Nothing may be sent there, not even to find out whether it is a Consul agent.
         if let Some(reason) = self.links.address_rejection(address) {
-            return Err(reason);
+            return Err(WanJoinError::Other(reason));
         }
         match self.links.join(address).await {
             Ok(datacenter) => Ok(datacenter),
             Err(error) => {
                 let is_consul = self.links.datacenter_at(address).is_none() && is_consul_agent(address).await;
-                Err(if is_consul { ConsulAgentFound.to_string() } else { error.to_string() })
+                Err(if is_consul { WanJoinError::Other(ConsulAgentFound.to_string()) } else { error })
             }
         }
     }
@@ -209,7 +227,7 @@ impl WanJoiner {
             let datacenter = federation.links.datacenter_at(address).or_else(|| known.get(&address).cloned());
             let result = match datacenter.filter(|it| it == own || others.get(it) == Some(&true)) {
                 Some(reachable) => Ok(reachable),
-                None => federation.join(address).await,
+                None => federation.join(address).await.map_err(|error| error.to_string()),
             };
             (address, names, result)
         });

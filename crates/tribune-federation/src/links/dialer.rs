@@ -54,17 +54,26 @@ const REPORTED_CHANGE_MIN: Duration = Duration::from_millis(10);
 
 /// The reason joining through an address failed: the server is unreachable, or one side rejects the other.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct WanJoinError(String);
+pub enum WanJoinError {
+    /// No connection to the address could be made.
+    #[error("{0}")]
+    Unreachable(String),
+    /// One side has refused the TLS handshake.
+    #[error("{0}")]
+    Handshake(String),
+    /// Any other reason.
+    #[error("{0}")]
+    Other(String),
+}
 
 impl Links {
     /// Joins the federation through the server at `address`, and returns its datacenter, which may be the local one.
     pub fn join(&self, address: SocketAddr) -> BoxFuture<'_, Result<DatacenterName, WanJoinError>> {
         Box::pin(async move {
             if let Some(reason) = self.address_rejection(address) {
-                return Err(WanJoinError(reason));
+                return Err(WanJoinError::Other(reason));
             }
-            let failed = |error: CallError| WanJoinError(error.reason().to_owned());
+            let failed = |error: CallError| WanJoinError::Other(error.reason().to_owned());
             let loaded = self.wait_for(|table| table.directory.own_entry().map(drop));
             timeout(RECHECK_INTERVAL, loaded).await.map_err(|_| failed(no_state_error()))?;
 
@@ -72,9 +81,13 @@ impl Links {
             let own = &self.0.config.datacenter;
             let unknown = NodeEndpoint { address, datacenter: own.clone() };
             let response = self.0.transports.unverified.ping(&unknown, Instant::now() + RECHECK_INTERVAL).await;
-            let response = response.map_err(|error| failed(error.without_peer(&unknown)))?;
+            let response = response.map_err(|error| match error.without_peer(&unknown) {
+                CallError::NotSent(reason) => WanJoinError::Unreachable(reason),
+                CallError::Refused(reason) => WanJoinError::Handshake(reason),
+                error => failed(error),
+            })?;
             let Some(datacenter) = responding_datacenter(&response) else {
-                return Err(WanJoinError("this is not the WAN port of a server (ports.serf_wan)".to_owned()));
+                return Err(WanJoinError::Other("this is not the WAN port of a server (ports.serf_wan)".to_owned()));
             };
             let endpoint = |address| NodeEndpoint { address, datacenter: datacenter.clone() };
             match self.exchange_to_join(&endpoint(address)).await {
@@ -86,7 +99,7 @@ impl Links {
                         .map(endpoint)
                         .collect();
                     join_all(others.iter().map(|other| self.announce(other))).await;
-                    Err(WanJoinError(reason))
+                    Err(WanJoinError::Other(reason))
                 }
             }
         })

@@ -7,21 +7,6 @@ use crate::cli::connection::{ConnectionArguments, block_on};
 use crate::cli::federation::query_federation;
 use crate::cli::output::{CommandResult, replace_controls, request_failed, succeed_with};
 
-const DIFFERENT_CA: &str = "The datacenters have different CAs, so an address is not enough. Run sudo tribune invite \
-                            -datacenter=NAME in the primary, and sudo tribune join -wan -invite-file=FILE in the other \
-                            one. With an external PKI, issue the server certificates of both from one CA instead.";
-const NO_WAN_LISTENER: &str = "Check that the address is the WAN port (8302) of a running server. That port is open \
-                               only if the server has a certificate, which it gets from tribune init or by joining \
-                               with an invitation (tribune invite -datacenter=NAME). With an external PKI: tribune \
-                               tls cert create -server -dc=NAME";
-
-/// Parts of the agent's reason for a failed WAN join, with the step that is missing.
-const WAN_ADVICE: [(&str, &str); 3] = [
-    ("not issued by a trusted ca", DIFFERENT_CA),
-    ("does not trust the ca", DIFFERENT_CA),
-    ("connection refused", NO_WAN_LISTENER),
-];
-
 pub(super) fn run(addresses: &[String], is_wan: bool, connection: &ConnectionArguments) -> CommandResult {
     if addresses.is_empty() {
         bail!("At least one address to join must be specified.");
@@ -49,19 +34,15 @@ pub(super) fn run(addresses: &[String], is_wan: bool, connection: &ConnectionArg
     })
 }
 
-/// Returns the step that a failed WAN join lacks, if it is known.
+/// Returns the step that a denied WAN join lacks, if it is known. The agent itself explains a failed connection.
 async fn advise_on_failure(client: &Client, error: &Error) -> Option<String> {
-    let (status, message) = error.error_response()?;
-    if status == 403 {
-        let primary = awaited_primary(client).await?;
-        return Some(format!(
-            "This datacenter knows no tokens of {primary} until it has joined and been added. Set retry_join_wan on \
-             its servers, or use the token in acl.tokens.agent_recovery, or run tribune join -wan in {primary} with \
-             the address of this server. Then run tribune federation add NAME in {primary}."
-        ));
-    }
-    let message = message.to_lowercase();
-    WAN_ADVICE.iter().find(|(part, _)| message.contains(part)).map(|(_, advice)| (*advice).to_owned())
+    let (403, _) = error.error_response()? else { return None };
+    let primary = awaited_primary(client).await?;
+    Some(format!(
+        "This datacenter knows no tokens of {primary} until it has joined and been added. Set retry_join_wan on its \
+         servers, or use the token in acl.tokens.agent_recovery, or run tribune join -wan in {primary} with the \
+         address of this server. Then run tribune federation add NAME in {primary}."
+    ))
 }
 
 /// Returns advice if a secondary may lack its admission after a WAN join. The join has succeeded in any case, so a
