@@ -248,7 +248,8 @@ fn end_with(result: CommandResult) -> ExitCode {
         // The error may quote a file or standard input.
         let text = format!("{error:#}");
         eprintln!("{}", hide_invitations(&text));
-        if text.contains("code: 403") || text.contains("Permission denied:") {
+        // Some denials, such as that of a transaction, have another status and only Consul's fixed text.
+        if error.is::<output::RequestDenied>() || text.contains("Permission denied:") {
             connection::suggest_sudo();
         }
         ExitCode::FAILURE

@@ -14,6 +14,9 @@ use crate::operator_socket::DEFAULT_OPERATOR_SOCKET;
 /// Where the packaged agent's files are written: by `init` and `join`, or by the agent if it enrolls by itself.
 const PACKAGE_CONFIG_DIRS: [&str; 2] = ["/etc/tribune.d", "/var/lib/tribune/enrollment"];
 
+/// The start of the file, by which `tribune reset` recognizes it. It is part of the format, so it cannot be reworded.
+pub(super) const GENERATED_MARK: &str = "# Written for ";
+
 const SERVER_KEYS: &str = r#"
 # This server signs and renews its own certificate, and those of client agents, with the CA in its data directory.
 auto_encrypt {
@@ -69,7 +72,7 @@ impl HostConfig {
         let origin = self.invitation.as_ref().map_or("`tribune init`".to_owned(), |id| format!("invitation {id}"));
         let origin = self.backup.clone().unwrap_or(origin);
         let header =
-            format!("# Written for {origin}. To change a key, set it in another file, which overrides this one.");
+            format!("{GENERATED_MARK}{origin}. To change a key, set it in another file, which overrides this one.");
         let role = if self.is_server { SERVER_KEYS.to_owned() } else { self.client_keys() };
         format!("{header}\n\n{}{role}\n{}", self.identity_keys(), self.security_keys())
     }

@@ -19,6 +19,16 @@ const TEXT_CHARACTERS_MAX: usize = 100;
 /// The result of a command: an exit code, or an error that has not been printed yet.
 pub(super) type CommandResult = anyhow::Result<ExitCode>;
 
+/// The error of a request that the agent has refused with status 403.
+#[derive(Debug)]
+pub(super) struct RequestDenied(String);
+
+impl std::fmt::Display for RequestDenied {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
 /// The `-format` flag of a command that prints either text or JSON.
 #[derive(Debug, clap::Args)]
 pub(super) struct OutputFormat {
@@ -165,7 +175,11 @@ pub(super) fn indent_json(json: &str) -> String {
 
 /// Builds the error for a failed request, prefixed with `failure`, as in `Error listing nodes: …`.
 pub(super) fn request_failed(failure: &str, error: &Error) -> anyhow::Error {
-    anyhow!("{failure}: {}", error_text(error))
+    let text = format!("{failure}: {}", error_text(error));
+    match error.error_response() {
+        Some((403, _)) => anyhow::Error::msg(RequestDenied(text)),
+        _ => anyhow!(text),
+    }
 }
 
 /// Formats an error with the wording that scripts match on.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use tribune_agent::setup::{CONFIG_DIR, InstalledHost};
-use tribune_client::agent;
+use tribune_client::{agent, operator};
 
 use super::backup::schedule::switch_timer;
 use super::connection::ConnectionArguments;
@@ -105,26 +105,21 @@ fn leave(arguments: &ResetArguments, host: &InstalledHost) -> anyhow::Result<boo
     let datacenter = &host.settings.datacenter;
     let forced = arguments.forced_command();
     let may_erase = || arguments.force || !host.may_be_needed();
-    let outcome = match connection.query("Error querying agent", agent::info()) {
-        Ok(own) => {
-            ensure!(
-                host.has_node_id(&own.config.node_id),
-                "the agent that responded is not this host's, so nothing was changed. Check -http-addr and \
-                 CONSUL_HTTP_ADDR"
-            );
-            // `num_peers` does not identify the only voter, because it is also 0 on a non-voter.
-            let servers = own.stats.get("raft").and_then(|raft| raft.get("latest_configuration"));
-            ensure!(
-                may_erase() || servers.is_some_and(|servers| has_other_voter(servers, &own.config.node_id)),
-                "this is the only server of datacenter {datacenter} that votes, so nothing was changed. If you have \
-                 just added another one, wait until `tribune status` shows it as a voter. To delete the datacenter \
-                 with its data, its CA and the secret of its backups: {forced}"
-            );
-            // The leader refuses this unless the other servers have a quorum by themselves.
-            connection.send("Error leaving", async |client| client.leave_datacenter().await)
-        }
-        Err(error) => Err(error),
-    };
+    let own = connection.query("Error querying agent", agent::info());
+    ensure!(
+        own.as_ref().ok().is_none_or(|own| host.has_node_id(&own.config.node_id)),
+        "the agent that responded is not this host's, so nothing was changed. Check -http-addr and CONSUL_HTTP_ADDR"
+    );
+    let is_only_voter = own.and_then(|_| Ok(!may_erase() && !has_other_voter(&connection, host)?));
+    ensure!(
+        !matches!(is_only_voter, Ok(true)),
+        "this is the only server of datacenter {datacenter} that votes, so nothing was changed. If you have just added \
+         another one, wait until `tribune status` shows it as a voter. To delete the datacenter with its data, its CA \
+         and the secret of its backups: {forced}"
+    );
+    // The leader refuses this unless the other servers have a quorum by themselves.
+    let leave = |_| connection.send("Error leaving", async |client| client.leave_datacenter().await);
+    let outcome = is_only_voter.and_then(leave);
     match &outcome {
         Ok(()) => print(format!("Left datacenter {datacenter}.\n"))?,
         Err(error) if may_erase() => eprintln!("{error:#}\nResetting this host nevertheless."),
@@ -136,7 +131,8 @@ fn leave(arguments: &ResetArguments, host: &InstalledHost) -> anyhow::Result<boo
     Ok(outcome.is_ok())
 }
 
-/// Returns whether a Raft configuration, written as `[{Suffrage:Voter ID:… Address:…} …]`, has a voter with another ID.
-fn has_other_voter(configuration: &str, own_id: &str) -> bool {
-    configuration.split("{Suffrage:Voter ID:").skip(1).any(|voter| !voter.starts_with(own_id))
+/// Returns whether this server's own Raft configuration has another voter. It needs no leader.
+fn has_other_voter(connection: &ConnectionArguments, host: &InstalledHost) -> anyhow::Result<bool> {
+    let raft = connection.query("Error reading the Raft configuration", operator::raft_configuration().stale())?;
+    Ok(raft.servers.iter().any(|server| server.voter && !host.has_node_id(&server.id)))
 }
