@@ -273,11 +273,7 @@ impl Federation {
         let links = self.links.clone();
         let client = self.client.clone();
         let tunnels = ReverseTunnels { links, client, limiter, wan_service: wan_service.clone() };
-        let stopped = stop.clone();
-        tasks.spawn(async move {
-            stopped.run_until_cancelled(tunnels.run()).await;
-            "the reverse tunnel task"
-        });
+        tasks.spawn_until(&stop, "the reverse tunnel task", async move { tunnels.run().await });
         tasks.spawn(async move {
             acceptor.serve(wan_service, stop.cancelled_owned()).await;
             "the WAN listener"

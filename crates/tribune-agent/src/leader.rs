@@ -40,6 +40,7 @@ use tribune_raft::{RaftRole, Replica};
 
 use crate::config::settings::Settings;
 use crate::identity::hosts::reaping::reap_hosts;
+use crate::local_server::LocalServer;
 use crate::membership;
 
 pub(crate) use acl::{AclDuties, AclDutiesConfig, read_bootstrap_reset, remove_bootstrap_reset};
@@ -86,21 +87,16 @@ pub(crate) struct LeaderLoop {
 }
 
 impl LeaderLoop {
-    /// Creates the loop for the server that owns `replica` and is a member of `pool`.
+    /// Creates the loop of a server.
     pub(crate) fn new(
-        replica: Replica,
-        pool: GossipPool,
-        rpc_client: NodeClient,
+        server: LocalServer,
         health_report: SharedHealthReport,
         own_record: Node,
         settings: &Settings,
     ) -> Self {
-        let certified_servers = Arc::new(CertifiedServers::new(
-            pool.clone(),
-            replica.clone(),
-            Some(rpc_client).filter(NodeClient::uses_tls),
-            settings.datacenter.clone(),
-        ));
+        let LocalServer { replica, pool, rpc_client, datacenter, .. } = server;
+        let tls_client = Some(rpc_client).filter(NodeClient::uses_tls);
+        let certified_servers = Arc::new(CertifiedServers::new(pool.clone(), replica.clone(), tls_client, datacenter));
         let autopilot = AutopilotLoop {
             replica: replica.clone(),
             mass_failure_guard: Arc::new(MassFailureGuard::new(settings.mass_failure_timeout)),

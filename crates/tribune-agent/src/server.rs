@@ -42,7 +42,7 @@ use crate::local_server::server_addresses::ServerAddresses;
 use crate::membership;
 use crate::setup::setup_file::PendingSetup;
 use crate::start_context::StartContext;
-use crate::task_set::TaskSet;
+use crate::task_set::{TaskSet, may_complete};
 
 use bootstrap::{BootstrapVoter, Bootstrapper};
 use raft_transport::HttpRaftTransport;
@@ -236,12 +236,8 @@ impl ServerAgent {
         };
 
         if let Some(store) = self.agent_ca.clone().filter(|store| !store.is_builtin) {
-            let server = self.clone();
-            let stop = stop.clone();
-            tasks.spawn(async move {
-                stop.run_until_cancelled(store.run(&server.local)).await;
-                "the auto_encrypt CA sync task"
-            });
+            let local = self.local.clone();
+            tasks.spawn_until(&stop, "the auto_encrypt CA sync task", async move { store.run(&local).await });
         }
 
         tasks.spawn(async move {
@@ -260,50 +256,26 @@ impl ServerAgent {
         stop: CancellationToken,
     ) {
         if let NodeRole::Server { bootstrap: BootstrapMode::Expect(expected), .. } = settings.cluster.role {
-            let bootstrapper = Bootstrapper {
-                own_info: self.local.own_info.clone(),
-                bootstrap_expect: expected,
-                replica: self.replica.clone(),
-                pool: self.local.pool.clone(),
-                voter: self.bootstrap_voter.clone(),
-                rpc_client: self.local.rpc_client.clone(),
-                datacenter: self.local.datacenter.clone(),
-            };
-            let stop = stop.clone();
-            tasks.spawn(async move {
-                stop.run_until_cancelled(bootstrapper.wait_for_datacenter()).await;
-                stop.cancelled().await;
-                "the bootstrap task"
-            });
+            let voter = self.bootstrap_voter.clone();
+            let bootstrapper = Bootstrapper { local: self.local.clone(), bootstrap_expect: expected, voter };
+            let bootstrapping = async move { bootstrapper.wait_for_datacenter().await };
+            tasks.spawn_until(&stop, "the bootstrap task", may_complete(bootstrapping));
         }
 
         let server = self.clone();
-        let stopped = stop.clone();
-        tasks.spawn(async move {
-            let announce = async {
-                server.announce_cluster_id().await;
-                tokio::join!(server.announce_log_recovery(), server.announce_restores());
-            };
-            stopped.run_until_cancelled(announce).await;
-            stopped.cancelled().await;
-            "the gossip tag task"
+        tasks.spawn_until(&stop, "the gossip tag task", async move {
+            server.announce_cluster_id().await;
+            tokio::join!(server.announce_log_recovery(), server.announce_restores());
         });
 
-        let server = self.clone();
-        let stopped = stop.clone();
-        tasks.spawn(async move {
-            stopped
-                .run_until_cancelled(server.local.addresses.update_membership(&server.replica, &server.local.own_info))
-                .await;
-            "the server address task"
+        let local = self.local.clone();
+        tasks.spawn_until(&stop, "the server address task", async move {
+            local.addresses.update_membership(&local.replica, &local.own_info).await;
         });
         if settings.acl.enabled {
-            let server = self.clone();
-            let stopped = stop.clone();
-            tasks.spawn(async move {
-                stopped.run_until_cancelled(share_registered_addresses(&server.replica, &server.local.pool)).await;
-                "the registered address task"
-            });
+            let local = self.local.clone();
+            let sharing = async move { share_registered_addresses(&local.replica, &local.pool).await };
+            tasks.spawn_until(&stop, "the registered address task", sharing);
         }
 
         let replica = self.replica.clone();
@@ -314,11 +286,7 @@ impl ServerAgent {
         });
 
         let replica = self.replica.clone();
-        let stopped = stop.clone();
-        tasks.spawn(async move {
-            stopped.run_until_cancelled(replica.keep_time()).await;
-            "the clock task"
-        });
+        tasks.spawn_until(&stop, "the clock task", async move { replica.keep_time().await });
 
         let session_leases = SessionLeases::new(self.replica.clone());
         let stopped = stop.clone();
@@ -329,14 +297,7 @@ impl ServerAgent {
         // Run on the runtime that receives renewals, so that sessions do not expire while it is too busy to serve them.
         tasks.spawn_on(measuring, &self.request_runtime);
 
-        let leader_loop = LeaderLoop::new(
-            self.replica.clone(),
-            self.local.pool.clone(),
-            self.local.rpc_client.clone(),
-            self.health_report.clone(),
-            record,
-            settings,
-        );
+        let leader_loop = LeaderLoop::new(self.local.clone(), self.health_report.clone(), record, settings);
         tasks.spawn(async move {
             leader_loop.run(stop).await;
             "the leader loop"

@@ -12,38 +12,71 @@ use crate::client::lookup_reports::report_lookups;
 use crate::federation::{Federation, WanJoiner};
 use crate::gossip::coordinate_updater::CoordinateUpdater;
 use crate::gossip::retry_join::PoolJoiner;
-use crate::node::RunningRole;
+use crate::node::{RunningNode, RunningRole};
+use crate::task_set::may_complete;
 use crate::telemetry::{self, MetricsSender};
 
 impl Daemon {
     pub(super) fn start_background_tasks(&mut self) {
         self.join_pools();
-        self.start_certificate_renewal();
-        self.start_enrollment_tasks();
-        self.start_keyring_sync();
-        self.start_server_verification();
+        self.start_identity_tasks();
+        self.start_node_tasks();
         self.start_metrics();
-        self.follow_events();
-        self.follow_sync_requests();
         self.start_lookup_reports();
-        self.follow_provisional_catalogs();
-        self.follow_configuration();
         self.start_coordinate_updates();
         self.start_watches();
-        self.follow_access_control();
         self.follow_takeover();
-        self.follow_readiness();
     }
 
-    /// Starts the login, if one is configured, and the checks behind the readiness probe.
-    fn follow_readiness(&mut self) {
+    /// Runs a task of the node until it stops serving.
+    fn spawn<F>(&mut self, name: &'static str, task: impl FnOnce(Arc<RunningNode>) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.tasks.spawn_until(&self.stop_serving, name, task(self.node.clone()));
+    }
+
+    /// Starts maintaining this node's certificates, its enrollment and its gossip keys.
+    fn start_identity_tasks(&mut self) {
         let node = self.node.clone();
-        let stop = self.stop_serving.clone();
-        self.tasks.spawn(async move {
-            stop.run_until_cancelled(Box::pin(join(node.stay_logged_in(), node.become_ready()))).await;
-            stop.cancelled().await;
-            "the readiness task"
-        });
+        let settings = node.settings.load_full();
+        let security = node.parts.security.clone();
+        if let Some(renewal) = security.certificate_renewal(&settings, &node.parts.lan_pool, node.parts.tokens.clone())
+        {
+            self.spawn("the certificate renewal task", |_| may_complete(renewal.run()));
+        }
+        if !settings.cluster.is_server() && security.uses_tls() {
+            self.spawn("the server verification task", async move |node| {
+                security.verified_servers.run(&node.parts.lan_pool, &security, &settings.datacenter).await;
+            });
+        }
+        self.spawn("the keyring task", async |node| may_complete(node.maintain_keyring()).await);
+
+        let enrollment = async move {
+            let renewing = OptionFuture::from(node.parts.security.builtin_ca.as_ref().map(|builtin| builtin.run()));
+            let certifying = join(renewing, join(Box::pin(node.follow_ca()), Box::pin(node.watch_failed_servers())));
+            let name = node.host_name();
+            Box::pin(join(certifying, join(node.complete_setup(), name.keep_name(&node.leave_requested)))).await;
+        };
+        self.tasks.spawn_until(&self.stop_leading, "the enrollment task", may_complete(enrollment));
+    }
+
+    /// Starts the tasks that follow the datacenter, the agent's tokens and the configuration.
+    fn start_node_tasks(&mut self) {
+        self.spawn("the user event task", async |node| may_complete(node.follow_events()).await);
+        self.spawn("the sync request task", async |node| node.follow_sync_requests().await);
+        self.spawn("the provisional catalog task", async |node| node.follow_provisional_catalogs().await);
+        self.spawn("the recursor task", async |node| may_complete(node.follow_recursors()).await);
+        self.spawn("the reload task", async |node| may_complete(Box::pin(node.reload_on_changes())).await);
+        self.spawn("the token task", async |node| may_complete(node.follow_tokens()).await);
+        self.spawn("the login task", async |node| may_complete(Box::pin(node.stay_logged_in())).await);
+        self.spawn("the readiness task", async |node| may_complete(Box::pin(node.become_ready())).await);
+        if self.node.settings.load().acl.enabled {
+            self.spawn("the DNS token task", async |node| may_complete(node.follow_dns_authority()).await);
+        }
+        if self.node.settings.load().cluster.is_server() {
+            self.spawn("the ACL task", async |node| may_complete(node.watch_access_control()).await);
+        }
     }
 
     /// Starts joining the configured addresses.
@@ -62,86 +95,6 @@ impl Daemon {
         }
     }
 
-    /// Starts requesting and renewing this agent's certificate from the servers, if so configured.
-    fn start_certificate_renewal(&mut self) {
-        let security = &self.node.parts.security;
-        let settings = self.node.settings.load();
-        let tokens = self.node.parts.tokens.clone();
-        let Some(renewal) = security.certificate_renewal(&settings, &self.node.parts.lan_pool, tokens) else { return };
-        let stop = self.stop_serving.clone();
-        self.tasks.spawn(async move {
-            stop.run_until_cancelled(renewal.run()).await;
-            stop.cancelled().await;
-            "the certificate renewal task"
-        });
-    }
-
-    /// Starts renewing a server's own certificate, following the CA, and completing the setup of its datacenter.
-    fn start_enrollment_tasks(&mut self) {
-        let node = self.node.clone();
-        let stop = self.stop_leading.clone();
-        self.tasks.spawn(async move {
-            let renewing = OptionFuture::from(node.parts.security.builtin_ca.as_ref().map(|builtin| builtin.run()));
-            let certifying = join(renewing, join(Box::pin(node.follow_ca()), Box::pin(node.watch_failed_servers())));
-            let name = node.host_name();
-            let enrolling = join(node.complete_setup(), name.keep_name(&node.leave_requested));
-            stop.run_until_cancelled(Box::pin(join(certifying, enrolling))).await;
-            stop.cancelled().await;
-            "the enrollment task"
-        });
-    }
-
-    fn start_keyring_sync(&mut self) {
-        let node = self.node.clone();
-        let stop = self.stop_serving.clone();
-        self.tasks.spawn(async move {
-            stop.run_until_cancelled(Box::pin(node.maintain_keyring())).await;
-            stop.cancelled().await;
-            "the keyring task"
-        });
-    }
-
-    /// Starts verifying server certificates, if this is a client agent that uses TLS.
-    fn start_server_verification(&mut self) {
-        let node = self.node.clone();
-        let stop = self.stop_serving.clone();
-        if !(matches!(node.parts.role, RunningRole::Client(_)) && node.parts.security.uses_tls()) {
-            return;
-        }
-        self.tasks.spawn(async move {
-            let security = &node.parts.security;
-            let datacenter = node.settings.load().datacenter.clone();
-            stop.run_until_cancelled(security.verified_servers.run(&node.parts.lan_pool, security, &datacenter)).await;
-            "the server verification task"
-        });
-    }
-
-    /// Starts tracking changes to the agent's tokens and their permissions.
-    fn follow_access_control(&mut self) {
-        let node = self.node.clone();
-        let (is_server, enabled) = {
-            let settings = node.settings.load();
-            (settings.cluster.is_server(), settings.acl.enabled)
-        };
-        let stop = self.stop_serving.clone();
-        self.tasks.spawn(async move {
-            let of_dns = async {
-                if enabled {
-                    node.follow_dns_authority().await
-                }
-            };
-            let of_servers = async {
-                if is_server {
-                    node.watch_access_control().await
-                }
-            };
-            let following = async { tokio::join!(of_dns, of_servers, node.follow_tokens()) };
-            stop.run_until_cancelled(following).await;
-            stop.cancelled().await;
-            "the ACL task"
-        });
-    }
-
     fn follow_takeover(&mut self) {
         let takeover = self.node.parts.takeover.clone();
         let stop = self.stop_leading.clone();
@@ -151,25 +104,6 @@ impl Daemon {
             "the takeover task"
         };
         self.tasks.spawn_on(following, &self.request_runtime);
-    }
-
-    fn follow_events(&mut self) {
-        let node = self.node.clone();
-        let stop = self.stop_serving.clone();
-        self.tasks.spawn(async move {
-            stop.run_until_cancelled(node.follow_events()).await;
-            stop.cancelled().await;
-            "the user event task"
-        });
-    }
-
-    fn follow_sync_requests(&mut self) {
-        let node = self.node.clone();
-        let stop = self.stop_serving.clone();
-        self.tasks.spawn(async move {
-            stop.run_until_cancelled(node.follow_sync_requests()).await;
-            "the sync request task"
-        });
     }
 
     fn start_lookup_reports(&mut self) {
@@ -182,25 +116,6 @@ impl Daemon {
             "the lookup report task"
         };
         self.tasks.spawn_on(reporting, &self.request_runtime);
-    }
-
-    fn follow_provisional_catalogs(&mut self) {
-        let node = self.node.clone();
-        let stop = self.stop_serving.clone();
-        self.tasks.spawn(async move {
-            stop.run_until_cancelled(node.follow_provisional_catalogs()).await;
-            "the provisional catalog task"
-        });
-    }
-
-    fn follow_configuration(&mut self) {
-        let node = self.node.clone();
-        let stop = self.stop_serving.clone();
-        self.tasks.spawn(async move {
-            stop.run_until_cancelled(join(node.follow_recursors(), Box::pin(node.reload_on_changes()))).await;
-            stop.cancelled().await;
-            "the configuration task"
-        });
     }
 
     /// Keeps this node's coordinate in the catalog up to date, from the round trips to the other members.

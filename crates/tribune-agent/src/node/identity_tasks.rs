@@ -1,5 +1,6 @@
 //! Hands the parts of a running node to the tasks and operations that maintain its identity.
 
+use futures::future::OptionFuture;
 use parking_lot::Mutex;
 use tribune_api::ca::CaStatusBody;
 use tribune_core::LogThrottle;
@@ -65,17 +66,9 @@ impl RunningNode {
                 let _ = tokio::task::spawn_blocking(move || security.update_probe_credentials(&settings.tls)).await;
             }
         };
-        let rotating = async {
-            if let Some(rotation) = self.ca_rotation() {
-                rotation.run().await;
-            }
-        };
-        let reporting = async {
-            if let Some((rotation, federation)) = self.ca_rotation().zip(self.federation()) {
-                federation.report_rotations(&rotation.server.replica, &security.roots).await;
-            }
-        };
-        tokio::join!(updating_checks, Box::pin(rotating), Box::pin(reporting));
+        let Some(rotation) = self.ca_rotation() else { return updating_checks.await };
+        let reporting = self.federation().map(|it| it.report_rotations(&rotation.server.replica, &security.roots));
+        tokio::join!(updating_checks, Box::pin(rotation.run()), Box::pin(OptionFuture::from(reporting)));
     }
 
     /// Starts a rotation on the leader.

@@ -14,13 +14,13 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
-use tribune_core::DatacenterName;
-use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
-use tribune_net::{NodeClient, NodeEndpoint};
+use tribune_gossip::{GossipMember, MemberStatus};
+use tribune_net::NodeEndpoint;
 use tribune_raft::{Replica, ServerInfo};
 use tribune_rpc::NodeCall;
 
 use crate::identity::server_proof::confirms_identity;
+use crate::local_server::LocalServer;
 use crate::membership;
 
 /// How long a vote is binding. Longer than a bootstrapper takes to collect all votes.
@@ -81,20 +81,16 @@ impl BootstrapVoter {
 
 /// Bootstraps the datacenter of a server, or waits until another one has.
 pub(crate) struct Bootstrapper {
-    pub(crate) own_info: ServerInfo,
+    pub(crate) local: LocalServer,
     pub(crate) bootstrap_expect: usize,
-    pub(crate) replica: Replica,
-    pub(crate) pool: GossipPool,
     pub(crate) voter: Arc<BootstrapVoter>,
-    pub(crate) rpc_client: NodeClient,
-    pub(crate) datacenter: DatacenterName,
 }
 
 impl Bootstrapper {
     /// Returns as soon as this server has a datacenter, bootstrapped by itself or by another one.
     pub(crate) async fn wait_for_datacenter(&self) {
         let mut logged_count = 0;
-        while !has_datacenter(&self.replica) {
+        while !has_datacenter(&self.local.replica) {
             let servers = self.matching_servers();
             if servers.len() != logged_count {
                 logged_count = servers.len();
@@ -110,7 +106,9 @@ impl Bootstrapper {
             } else {
                 Box::pin(self.verify_servers(servers)).await
             };
-            if servers.len() >= self.bootstrap_expect && servers.iter().all(|server| self.own_info.id <= server.id) {
+            if servers.len() >= self.bootstrap_expect
+                && servers.iter().all(|server| self.local.own_info.id <= server.id)
+            {
                 self.try_bootstrap(&servers).await;
             }
             sleep(CHECK_INTERVAL).await;
@@ -125,33 +123,36 @@ impl Bootstrapper {
                 && membership::is_server(member)
                 && member.tags.get("expect") == Some(&expected)
         };
-        self.pool.members().iter().filter(is_expected).filter_map(membership::server_info).collect()
+        self.local.pool.members().iter().filter(is_expected).filter_map(membership::server_info).collect()
     }
 
     /// Returns the servers that confirm their ID over RPC. Without gossip encryption, any node could claim to be a
     /// server with the lowest ID and block the bootstrap.
     async fn verify_servers(&self, servers: Vec<ServerInfo>) -> Vec<ServerInfo> {
         let calls = servers.into_iter().map(async |server| {
-            let is_itself = server.id == self.own_info.id
-                || confirms_identity(&self.rpc_client, &self.endpoint(&server), &server.id).await;
+            let is_itself = server.id == self.local.own_info.id
+                || confirms_identity(&self.local.rpc_client, &self.endpoint(&server), &server.id).await;
             is_itself.then_some(server)
         });
         stream::iter(calls).buffer_unordered(CALLS_MAX).filter_map(ready).collect().await
     }
 
     fn endpoint(&self, server: &ServerInfo) -> NodeEndpoint {
-        NodeEndpoint { address: server.address, datacenter: self.datacenter.clone() }
+        NodeEndpoint { address: server.address, datacenter: self.local.datacenter.clone() }
     }
 
     async fn try_bootstrap(&self, servers: &[ServerInfo]) {
         let started = Instant::now();
-        let request = BootstrapVoteRequest { bootstrapper: self.own_info.id.clone() };
+        let request = BootstrapVoteRequest { bootstrapper: self.local.own_info.id.clone() };
         for server in servers {
-            let vote = if server.id == self.own_info.id {
-                Ok(self.voter.handle_request(&request, &self.replica))
+            let vote = if server.id == self.local.own_info.id {
+                Ok(self.voter.handle_request(&request, &self.local.replica))
             } else {
                 let deadline = Instant::now() + RESPONSE_TIMEOUT;
-                self.rpc_client.call(&self.endpoint(server), NodeCall::BootstrapVote.path(), &request, deadline).await
+                self.local
+                    .rpc_client
+                    .call(&self.endpoint(server), NodeCall::BootstrapVote.path(), &request, deadline)
+                    .await
             };
             match vote {
                 Ok(BootstrapVote::Granted) => {}
@@ -170,7 +171,7 @@ impl Bootstrapper {
         if started.elapsed() > VOTE_BINDING_TIME / 2 {
             return warn!("bootstrap vote took too long; retrying");
         }
-        match self.replica.admin().bootstrap(servers, rand::random()).await {
+        match self.local.replica.admin().bootstrap(servers, rand::random()).await {
             Ok(()) => info!(servers = servers.len(), "bootstrapped the datacenter"),
             Err(error) => warn!(%error, "failed to bootstrap the datacenter"),
         }
