@@ -180,7 +180,6 @@ impl NodeSecurity {
             survey: self.root_survey(settings)?,
             requested_names: settings.tls.requested_names.clone(),
             omitted_names: self.omitted_names.clone(),
-            pool: pool.clone(),
             credentials,
             client: self.credential_client(settings, pool),
             refusals: self.refusals.clone(),

@@ -31,6 +31,7 @@ use tribune_takeover::{TakeoverCoordinator, TakeoverRequest};
 
 use super::ServerAgent;
 use super::bootstrap::BootstrapVoteRequest;
+use crate::config::settings::NodeTrust;
 use crate::identity::ca::rotation::respond_with_ca;
 use crate::identity::certificates::issuer::CertificateIssuer;
 use crate::identity::hosts::enrollment_service::{EnrollmentPort, EnrollmentService};
@@ -50,10 +51,9 @@ pub(crate) struct RpcServer {
     pub(crate) api: HttpFrontend,
     /// Handles all calls that are neither Raft RPCs nor about this server.
     pub(crate) rpc_service: RpcService,
-    /// Whether callers use TLS. Without it, every peer that reaches the port is trusted as a server.
-    pub(crate) uses_tls: bool,
-    /// Whether callers without a certificate are limited to requesting one.
-    pub(crate) requires_certificate: bool,
+    /// Without TLS, every peer that reaches the port is trusted as a server. If a certificate is required, callers
+    /// without one may only request one.
+    pub(crate) trust: NodeTrust,
     /// Issues certificates to client agents. `None` if they must bring their own.
     pub(crate) issuer: Option<CertificateIssuer>,
     /// Redeems the invitations of hosts.
@@ -92,7 +92,7 @@ impl RpcServer {
     }
 
     fn is_encrypted(&self, request: &Request) -> bool {
-        self.uses_tls && request.extensions().get::<ClearText>().is_none()
+        self.trust != NodeTrust::Plaintext && request.extensions().get::<ClearText>().is_none()
     }
 
     /// Returns the caller's role. Over TLS, only a certificate can establish the server role.
@@ -102,14 +102,14 @@ impl RpcServer {
                 Ok(if peer.role == PeerRole::Server { NodeCaller::Server } else { NodeCaller::Agent })
             }
             // If certificates are optional, one for another datacenter is treated like none.
-            Some(peer) if self.requires_certificate => {
+            Some(peer) if self.trust.requires_certificate() => {
                 debug!(from = %peer.datacenter, "refusing a call because its certificate is for another datacenter");
                 let own = &self.agent.local.datacenter;
                 let other = &peer.datacenter;
                 let text = format!("this is datacenter {own}, but the certificate is for {other}");
                 Err((StatusCode::FORBIDDEN, text))
             }
-            None if self.requires_certificate => Ok(NodeCaller::Uncertified),
+            None if self.trust.requires_certificate() => Ok(NodeCaller::Uncertified),
             _ if self.is_encrypted(request) => Ok(NodeCaller::Agent),
             // Without TLS, nothing tells nodes apart.
             _ => Ok(NodeCaller::Server),

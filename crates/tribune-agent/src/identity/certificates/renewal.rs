@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 use tribune_core::acl::TokenSecret;
 use tribune_core::{Backoff, NodeName};
-use tribune_gossip::{GossipPool, MemberStatus};
+use tribune_gossip::MemberStatus;
 use tribune_net::{AgentKey, CaHistory, CaVersion, ISSUED_DAYS, PeerRefusals, TlsCredentials};
 use tribune_rpc::NodeCall;
 
@@ -65,7 +65,6 @@ pub(crate) struct CertificateRenewal {
     pub(crate) node: NodeName,
     pub(crate) trust: NodeTrust,
     pub(crate) tokens: Arc<AgentTokenStore>,
-    pub(crate) pool: GossipPool,
     pub(crate) credentials: TlsCredentials,
     /// The credentials of the HTTPS port, if it needs an issued certificate.
     pub(crate) https: Option<TlsCredentials>,
@@ -124,8 +123,9 @@ impl CertificateRenewal {
         let mut fetched = Instant::now();
         loop {
             sleep(DUE_CHECK_INTERVAL).await;
-            self.roots.announce(&self.pool, &mut announced).await;
-            let may_lag = self.roots.lags_behind_servers(&self.pool) || self.roots.is_outdated(&self.credentials);
+            self.roots.announce(&self.client.pool, &mut announced).await;
+            let may_lag =
+                self.roots.lags_behind_servers(&self.client.pool) || self.roots.is_outdated(&self.credentials);
             if !may_lag {
                 backoff.reset();
             }
@@ -163,7 +163,7 @@ impl CertificateRenewal {
 
     /// Returns the delay for a request that all agents make after the same event.
     fn random_delay(&self) -> Duration {
-        let spread = SPREAD_PER_MEMBER.mul_f64(self.pool.members().len() as f64).min(RENEWAL_DELAY_MAX);
+        let spread = SPREAD_PER_MEMBER.mul_f64(self.client.pool.members().len() as f64).min(RENEWAL_DELAY_MAX);
         spread.mul_f64(rand::random())
     }
 
@@ -220,7 +220,7 @@ impl CertificateRenewal {
         secret: &TokenSecret,
         body: &[u8],
     ) -> anyhow::Result<T> {
-        let proof = self.pool.seal_proof(body).to_vec();
+        let proof = self.client.pool.seal_proof(body).to_vec();
         let message = CertificateCall { node: self.node.to_string(), body: body.to_vec(), proof };
         let encoded = rmp_serde::to_vec_named(&message)?;
         Box::pin(self.client.call(self.client.candidates(), call, secret, encoded)).await
@@ -250,7 +250,7 @@ impl CertificateRenewal {
     /// Returns whether every server advertises a certificate with another expiry than `issuer_end`. Failed servers
     /// count, so that a failure does not make agents reconnect to the others.
     fn is_issuer_replaced(&self, issuer_end: &str) -> bool {
-        let members = self.pool.members();
+        let members = self.client.pool.members();
         let servers = members.servers().iter().filter(|it| it.status != MemberStatus::Left);
         let mut expires_at = servers.map(|server| server.tags.get(membership::CERTIFICATE_END_TAG)).peekable();
         expires_at.peek().is_some() && expires_at.all(|end| end.is_some_and(|end| end != issuer_end))
