@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use arc_swap::ArcSwapOption;
+use futures::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -274,10 +275,7 @@ impl Federation {
         let client = self.client.clone();
         let tunnels = ReverseTunnels { links, client, limiter, wan_service: wan_service.clone() };
         tasks.spawn_until(&stop, "the reverse tunnel task", async move { tunnels.run().await });
-        tasks.spawn(async move {
-            acceptor.serve(wan_service, stop.cancelled_owned()).await;
-            "the WAN listener"
-        });
+        tasks.spawn(acceptor.serve(wan_service, stop.cancelled_owned()).map(|()| "the WAN listener"));
         Ok(())
     }
 }

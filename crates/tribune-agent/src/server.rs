@@ -9,6 +9,7 @@ pub(crate) mod rpc_server;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use futures::FutureExt as _;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -239,10 +240,7 @@ impl ServerAgent {
             tasks.spawn_until(&stop, "the auto_encrypt CA sync task", async move { store.run(&local).await });
         }
 
-        tasks.spawn(async move {
-            acceptor.serve(service.into_service(), stop.cancelled_owned()).await;
-            "the RPC listener"
-        });
+        tasks.spawn(acceptor.serve(service.into_service(), stop.cancelled_owned()).map(|()| "the RPC listener"));
         Ok(())
     }
 
@@ -277,12 +275,7 @@ impl ServerAgent {
             tasks.spawn_until(&stop, "the registered address task", sharing);
         }
 
-        let replica = self.replica.clone();
-        let stopped = stop.clone();
-        tasks.spawn(async move {
-            announce_leaders(replica, stopped).await;
-            "the leader announcement task"
-        });
+        tasks.spawn(announce_leaders(self.replica.clone(), stop.clone()).map(|()| "the leader announcement task"));
 
         let replica = self.replica.clone();
         tasks.spawn_until(&stop, "the clock task", async move { replica.keep_time().await });
@@ -297,10 +290,7 @@ impl ServerAgent {
         tasks.spawn_on(measuring, &self.request_runtime);
 
         let leader_loop = LeaderLoop::new(self.local.clone(), self.health_report.clone(), record, settings);
-        tasks.spawn(async move {
-            leader_loop.run(stop).await;
-            "the leader loop"
-        });
+        tasks.spawn(leader_loop.run(stop).map(|()| "the leader loop"));
     }
 
     /// Returns the callback that counts the lookups that other nodes report.
