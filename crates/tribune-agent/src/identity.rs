@@ -10,8 +10,8 @@
 //! | `EnrolledClient` | `join` | built in | issued for its host's token | after each expulsion |
 //! | `External` | `ca_file` | the operator's | the operator's, or issued by `auto_encrypt` | by `tribune keyring` |
 //!
-//! Only an enrolled datacenter has the built-in CA, which can be rotated and is part of its backups. What `init`, `join`
-//! and `reset` do to a host's files is in `setup/`, and backups are in `backup/`.
+//! Only an enrolled datacenter has the built-in CA, which can be rotated and is part of its backups. What `init`,
+//! `join` and `reset` do to a host's files is in `setup/`, and backups are in `backup/`.
 
 pub(crate) mod ca;
 pub(crate) mod certificates;
