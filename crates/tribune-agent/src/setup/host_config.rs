@@ -158,3 +158,41 @@ acl {{
         )
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::settings::{NodeTrust, Settings};
+    use crate::config::{ConfigSource, ConfigSources};
+
+    fn trust_of_client(has_builtin_ca: bool) -> NodeTrust {
+        let datacenter = DatacenterName::new("dc1").unwrap();
+        let config = HostConfig {
+            invitation: None,
+            backup: None,
+            primary_datacenter: datacenter.clone(),
+            datacenter,
+            domain: "consul".to_owned(),
+            is_server: false,
+            has_builtin_ca,
+            node: Some("web1".to_owned()),
+            advertise: Some("127.0.0.1".to_owned()),
+            data_dir: Some("/no/data".into()),
+            ca_file: "/no/ca.pem".into(),
+            servers: Vec::new(),
+            server_names: Vec::new(),
+            gossip_key: tribune_gossip::generate_key(),
+            token: TokenSecret::for_host([7; 16]),
+        };
+        let files = vec![ConfigSource::Fragment(config.to_hcl())];
+        let sources = ConfigSources { files, text_only: true, ..ConfigSources::default() };
+        Settings::read(&sources).unwrap().0.tls.trust
+    }
+
+    #[test]
+    fn client_configuration_records_the_kind_of_ca() {
+        assert!(matches!(trust_of_client(true), NodeTrust::EnrolledClient { .. }));
+        let external = trust_of_client(false);
+        assert!(external.awaits_certificate() && !external.is_enrolled(), "{external:?}");
+    }
+}
