@@ -549,11 +549,15 @@ paths:
                     type: array
                     items:
                       type: object
-                      required: [Text]
+                      required: [Kind, Severity, Subject, What, Next]
                       properties:
-                        Text: {type: string, description: Ends with what to do.}
-                        CertificateOf: {type: string, description: The datacenter whose server certificate expires.}
-                        IsWarning: {type: boolean, description: Whether `tribune status` still exits with 0.}
+                        Kind: {type: string, description: "Such as `datacenter-unreachable`. More may be added."}
+                        Severity:
+                          type: string
+                          description: "`critical`, `warning` or `planned`. Treat any other as `critical`."
+                        Subject: {type: string, description: The name of the datacenter or sameness group concerned.}
+                        What: {type: string, description: The description. Its wording may change.}
+                        Next: {type: string, description: The remedy. Its wording may change.}
         "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
 
@@ -1297,6 +1301,7 @@ components:
         State:
           type: string
           description: "`local`, `direct`, `relayed via NAME`, `inbound only`, `unreachable` or `removed`."
+        Relay: {type: string, description: The datacenter through which it is reached. Present if the link is relayed.}
         Trust: {type: string, enum: [trusted, not added, restricted], description: Absent if it was removed.}
         Removed: {type: boolean, description: Present if an operator has removed it.}
         Drained: {type: boolean, description: Whether an operator has drained it for maintenance.}

@@ -8,4 +8,4 @@ pub(crate) mod restored_state;
 
 pub use backup_file::{BACKUP_BYTES_MAX, BackupManifest, DatacenterBackup};
 pub use backup_secret::BackupSecret;
-pub use backup_source::{BackupSource, BackupStatus};
+pub use backup_source::BackupSource;

@@ -18,28 +18,19 @@ use tribune_raft::ServerInfo;
 use crate::config::settings::{BootstrapMode, NodeRole, Settings};
 use crate::version;
 
+pub(crate) use tribune_api::agent::{AWAITS_LOG, CERTIFICATE_END_TAG, IMPORTED_CA_END_TAG, RECOVERY_TAG};
+
 /// The value of [`ROLE_TAG`] for client agents.
 const CLIENT_ROLE: &str = "node";
 
 /// The tag with the address at which other datacenters reach a server.
 const WAN_ADDRESS_TAG: &str = "wan_address";
 
-/// The tag of a server that cannot vote because it is recovering its Raft log. The value names the step it is waiting
-/// for.
-pub const RECOVERY_TAG: &str = "raft_recovery";
-/// The value of [`RECOVERY_TAG`] while the server waits for a leader to send the log.
-pub const AWAITS_LOG: &str = "log";
 /// The value of [`RECOVERY_TAG`] while the server waits for the other voters to confirm that the log is current.
 pub(crate) const AWAITS_VOTERS: &str = "voters";
 
 /// The tag with the index at which a server's state was last restored, if ever.
 pub(crate) const RESTORED_TAG: &str = "restored";
-
-/// The tag with the expiry of a member's certificate, in seconds since the Unix epoch.
-pub const CERTIFICATE_END_TAG: &str = "tls_ends";
-
-/// The tag with the time at which a server replaces an imported `auto_encrypt` CA, in seconds since the Unix epoch.
-pub const IMPORTED_CA_END_TAG: &str = "ca_ends";
 
 /// The tag that shows whether a member has ACLs enabled: `1` or `0`.
 pub(crate) const ACCESS_CONTROL_TAG: &str = "acls";

@@ -15,6 +15,7 @@ mod login;
 mod metrics_port;
 pub(crate) mod nacos;
 mod operator;
+mod problems;
 mod provisional;
 mod readiness;
 mod recursors;
@@ -40,6 +41,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::Level;
 use tribune_api::agent::{AgentMetrics, AgentSelf, AgentVersion, MemberBody};
+use tribune_api::diagnosis::BackupStatus;
 use tribune_core::acl::TokenSecret;
 use tribune_core::lookup::Resolver;
 use tribune_core::{Authority, Authorizer, NodeName};
@@ -137,6 +139,8 @@ pub(crate) struct RunningNode {
     pub(crate) release_failure: Mutex<Option<String>>,
     /// The failed servers at whose address another datacenter responds: their IP addresses by name.
     foreign_servers: Mutex<BTreeMap<String, String>>,
+    /// The backups of an enrolled server, as of a few seconds ago.
+    backup: Mutex<Option<BackupStatus>>,
     /// User events that have arrived and concern this node.
     received_events: ReceivedEvents,
     /// Ids of the pool's events that were already checked, whether they concern this node or not.
@@ -162,6 +166,7 @@ impl RunningNode {
             has_left: watch::Sender::new(None),
             release_failure: Mutex::default(),
             foreign_servers: Mutex::default(),
+            backup: Mutex::default(),
             received_events: ReceivedEvents::default(),
             seen_event_ids: Mutex::default(),
             ui_sessions: tribune_ui::LoginSessions::default(),

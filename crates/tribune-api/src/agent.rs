@@ -11,6 +11,19 @@ use tribune_core::state::ProvisionalStatus;
 pub use definition::{AgentCheckDefinition, DefinitionOrigin, ServiceDefinition};
 
 use crate::decode::{DecodeError, ObjectDecoder, parse_body};
+use crate::diagnosis::BackupStatus;
+
+/// The tag of a server that cannot vote because it is recovering its Raft log. The value names the step it is waiting
+/// for.
+pub const RECOVERY_TAG: &str = "raft_recovery";
+/// The value of [`RECOVERY_TAG`] while the server waits for a leader to send the log.
+pub const AWAITS_LOG: &str = "log";
+
+/// The tag with the expiry of a member's certificate, in seconds since the Unix epoch.
+pub const CERTIFICATE_END_TAG: &str = "tls_ends";
+
+/// The tag with the time at which a server replaces an imported `auto_encrypt` CA, in seconds since the Unix epoch.
+pub const IMPORTED_CA_END_TAG: &str = "ca_ends";
 
 /// Body of `/v1/agent/check/update/:id`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -111,6 +124,9 @@ pub struct AgentSelf {
     pub stats: BTreeMap<String, BTreeMap<String, String>>,
     /// Metadata of the node.
     pub meta: BTreeMap<String, String>,
+    /// The backups of an enrolled server, which Consul does not have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupStatus>,
 }
 
 /// The part of `/v1/agent/self` that most clients read.

@@ -11,6 +11,8 @@ use tribune_core::federation::{
 };
 use tribune_core::{DatacenterName, Timestamp};
 
+use crate::agent::CERTIFICATE_END_TAG;
+use crate::diagnosis::Problem;
 use crate::timestamp::format_rfc3339;
 
 pub use problems::primary_disagreement;
@@ -18,8 +20,6 @@ pub use remedies::invitation_steps;
 
 /// The server tag that holds its version.
 const VERSION_TAG: &str = "tribune";
-/// The server tag that holds the expiry of its certificate, in Unix seconds.
-const CERTIFICATE_END_TAG: &str = "tls_ends";
 
 /// The federation as one server sees it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ pub struct FederationBody {
     /// The local datacenter, then the others by name.
     pub datacenters: Vec<DatacenterBody>,
     /// The problems, most severe first.
-    pub problems: Vec<FederationProblem>,
+    pub problems: Vec<Problem>,
 }
 
 /// The effects of `PUT /v1/tribune/datacenters/{name}/add`.
@@ -44,19 +44,6 @@ pub struct AddDatacenterOutcomeBody {
     pub primary: String,
 }
 
-/// A problem of the federation.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct FederationProblem {
-    /// The problem in prose. The last sentence says what to do.
-    pub text: String,
-    /// The datacenter whose server certificate expires, if that is the problem.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub certificate_of: Option<String>,
-    /// Whether the federation counts as healthy despite it.
-    pub is_warning: bool,
-}
-
 /// The state of one datacenter.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -65,6 +52,9 @@ pub struct DatacenterBody {
     pub name: String,
     /// `local`, `direct`, `relayed via NAME`, `inbound only`, `unreachable` or `removed`.
     pub state: String,
+    /// The datacenter through which it is reached, if the link is relayed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub relay: Option<String>,
     /// How far the server trusts it. `None` if it was removed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trust: Option<DatacenterTrust>,
@@ -159,6 +149,10 @@ fn summarize(datacenter: &DatacenterStatus) -> DatacenterBody {
     DatacenterBody {
         name: entry.name.to_string(),
         state: if entry.is_removed { "removed".to_owned() } else { state.to_string() },
+        relay: match state {
+            LinkState::Relayed(relay) if !entry.is_removed => Some(relay.to_string()),
+            _ => None,
+        },
         trust: (!entry.is_removed).then_some(datacenter.trust),
         removed: entry.is_removed,
         drained: entry.drain.is_drained(),

@@ -1,5 +1,5 @@
 //! Consul's wire format: JSON bodies, query parameters, headers, error texts, and conversions to and from the core
-//! types. The crate is pure: it performs no I/O, never blocks and makes no decisions.
+//! types. The crate is pure: it performs no I/O and never blocks. Its only decisions are those of [`diagnosis`].
 //!
 //! Types that serialize a response borrow from the core's views and have names ending in Json (`NodeJson`).
 //! Deserialized types own their fields, and their names end in Body (`NodeBody`) where the core has a type with the
@@ -61,6 +61,7 @@ pub mod takeover;
 pub mod txn;
 
 pub mod address_translation;
+pub mod diagnosis;
 pub mod failure_cause;
 pub mod render;
 

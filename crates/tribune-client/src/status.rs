@@ -1,5 +1,8 @@
 //! The Raft leader and voters of a datacenter: `/v1/status/…`.
 
+use serde_json::value::RawValue;
+use tribune_api::diagnosis::StatusQuery;
+
 use crate::api_query::ApiQuery;
 use crate::request::ApiRequest;
 
@@ -11,4 +14,14 @@ pub fn leader() -> ApiQuery<String> {
 /// Lists the addresses of all voters.
 pub fn peers() -> ApiQuery<Vec<String>> {
     ApiQuery::new(ApiRequest::get(&["status", "peers"]))
+}
+
+/// Reads some of the facts from which a datacenter is [diagnosed](tribune_api::diagnosis).
+pub fn facts(facts: StatusQuery) -> ApiQuery<Box<RawValue>> {
+    let segments: Vec<&str> = facts.path.split('/').collect();
+    let mut query = ApiQuery::new(ApiRequest::get(&segments));
+    if let Some(filter) = facts.filter() {
+        query = query.filter(filter);
+    }
+    if facts.is_stale { query.stale() } else { query }
 }

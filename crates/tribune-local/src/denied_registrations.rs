@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use tribune_core::{AgentCommand, AgentDeregistrationTarget, CallError};
+use tribune_core::{AgentCommand, AgentDeregistrationTarget, CallError, NodeName};
 
 /// The currently denied registrations, at most one entry each. An entry is removed when the write succeeds or a full
 /// sync no longer needs it.
@@ -53,12 +53,17 @@ impl DeniedRegistrations {
     }
 }
 
+/// Returns the name under which a denied registration of the node itself is listed.
+pub fn node_subject(node: &NodeName) -> String {
+    format!("node {node}")
+}
+
 /// Returns human-readable names for the subjects of a command.
 fn subjects_of(command: &AgentCommand) -> Vec<String> {
     match command {
         AgentCommand::Register(put) => match (&put.service, put.checks.as_slice()) {
             (Some(service), _) => vec![format!("service {}", service.id)],
-            (None, []) => vec![format!("node {}", put.node.name)],
+            (None, []) => vec![node_subject(&put.node.name)],
             (None, checks) => checks.iter().map(|check| format!("check {}", check.id)).collect(),
         },
         AgentCommand::Deregister { target: AgentDeregistrationTarget::Instance(id), .. } => {

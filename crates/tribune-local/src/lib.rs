@@ -53,6 +53,7 @@ pub use agent_state::AgentStats;
 pub use alert::AlertConfig;
 pub use child_environment::{GOSSIP_KEY_VARIABLE, LOCAL_CONFIG_VARIABLE, withhold_secrets};
 pub use config::{CheckSettings, Config, FileDefinitions, ScriptPolicy, StoreLocation};
+pub use denied_registrations::node_subject;
 pub use error::Error;
 pub use import::{FIRST_RESULT_WAIT, ImportedRegistrations, ImportedTtlResult};
 pub use owned_child::OwnedChild;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use http::StatusCode;
 use jiff::{SignedDuration, Timestamp};
-use tribune_api::federation::{DatacenterBody, FederationBody, FederationProblem};
+use tribune_api::federation::{DatacenterBody, FederationBody};
 use tribune_api::summary::BriefService;
 
 use crate::api::{ApiFailure, ApiSession, ApiTarget, CURRENT_AGE_MAX, DecodedResponse, decode};
@@ -17,7 +17,7 @@ use crate::components::{Condition, StatusCounts, counted};
 use crate::freshness::DataFreshness;
 use crate::page_request::PageRequest;
 
-/// Interval at which a live page that also shows other datacenters is rendered again.
+/// Interval at which a live page that shows problems or other datacenters is rendered again.
 const REFRESH_SECONDS: i64 = 10;
 /// The state of every link if the servers have not reported it.
 const UNKNOWN_STATE: &str = "unknown";
@@ -72,12 +72,6 @@ impl FederationState {
         let named = |name| DatacenterBody { name, state: UNKNOWN_STATE.to_owned(), ..DatacenterBody::default() };
         let body = FederationBody { datacenters: names.into_iter().map(named).collect(), problems: Vec::new() };
         Self { body, failure: Some(failure), own_freshness }
-    }
-
-    /// Returns the problems other than drains. The server lists one reminder per drain, after all others.
-    pub(crate) fn unplanned_problems(&self) -> &[FederationProblem] {
-        let drains = self.members().filter(|datacenter| datacenter.drained).count();
-        &self.body.problems[..self.body.problems.len().saturating_sub(drains)]
     }
 
     /// Returns the datacenters that have not been removed, the agent's own first.
@@ -202,11 +196,6 @@ impl DatacenterHealth<'_> {
             (down, degraded) => format!("{down} down, {degraded} degraded"),
         }
     }
-}
-
-/// Returns the datacenter that relays to this one, if any.
-pub(crate) fn relay_of(link: &DatacenterBody) -> Option<&str> {
-    link.state.strip_prefix("relayed via ")
 }
 
 /// Returns the time that a request is allowed for the distance to a datacenter, or zero if that has not been measured.

@@ -28,6 +28,7 @@ mod token_consent;
 mod clients;
 mod health;
 mod history;
+mod problems;
 mod timeline;
 
 mod federation;

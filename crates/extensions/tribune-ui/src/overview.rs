@@ -8,6 +8,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
+use tribune_api::diagnosis::{Problem, ProblemKind};
 use tribune_api::federation::DatacenterBody;
 use tribune_api::query_parameters::PercentEncoded;
 use tribune_api::summary::ServiceSummary;
@@ -16,13 +17,13 @@ use self::causes::{Causes, UnhealthyNode};
 use crate::Site;
 use crate::api::ApiFailure;
 use crate::components::{Condition, StatusCounts, counted, grouped, panel, unavailable};
-use crate::federation::{self, DatacenterHealth, FederationState, datacenters, map};
+use crate::federation::{self, DatacenterHealth, FederationState, map};
 use crate::freshness::DataFreshness;
 use crate::health::{HealthCheckExt, cause_line, group_causes};
 use crate::history::{self, HistoryDigest};
 use crate::layout::{self, Content, FEDERATION_SECTIONS, SECTIONS, Tab};
 use crate::page_request::{PageRequest, see_other};
-use crate::services;
+use crate::{problems, services};
 
 /// Maximum number of entries in each list. The services page lists the rest.
 const LISTED_MAX: usize = 10;
@@ -47,7 +48,7 @@ pub(crate) async fn show(request: PageRequest) -> Response {
     request.respond(content).await
 }
 
-/// The data used to detect changes. It is small, so that an open page costs almost nothing.
+/// The data used to detect changes. It is small, so that an open page costs little between two renders.
 struct ChangeSignals {
     federation: FederationState,
     /// The cursor of the newest visible change.
@@ -62,7 +63,8 @@ impl ChangeSignals {
             newest.ok().and_then(|mut page| page.changes.pop()).map(|change| change.cursor).unwrap_or_default();
         let state = |it: &DatacenterBody| format!("{}{}", it.state.replace(' ', "-"), it.servers_alive);
         let links: Vec<_> = federation.members().map(state).collect();
-        let period = if federation.is_federated() { federation::refresh_period() } else { 0 };
+        // Most problems, such as a full disk, leave no trace in the history.
+        let period = federation::refresh_period();
         let own = federation.own_freshness;
         let version = format!("{cursor}/{}/{}/{own:?}/{period}", links.join(","), federation.body.problems.len());
         Self { federation, cursor, version }
@@ -96,7 +98,8 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let count_others = async {
         if signals.federation.is_federated() { signals.federation.count_services(request).await } else { Vec::new() }
     };
-    let (services, causes, changes, datacenters) = tokio::join!(
+    let (problems, services, causes, changes, datacenters) = tokio::join!(
+        problems::load(request, &signals.federation, freshness),
         services::load(request, None),
         Causes::load(&request.api),
         HistoryDigest::load(&request.api),
@@ -110,46 +113,61 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     }
 
     let freshness = freshness.with_age(services.age);
-    let overview =
-        OverviewData { services: services.value, causes, changes, datacenters, signals: &signals, freshness };
+    // Most users are not meant to read everything, so for them that is no fault.
+    let (denied, problems) = problems.into_iter().partition(|problem| problem.kind == ProblemKind::QueryDenied);
+    let federation = &signals.federation;
+    let overview = OverviewData {
+        problems,
+        denied,
+        services: services.value,
+        causes,
+        changes,
+        datacenters,
+        federation,
+        freshness,
+    };
     let is_loading = overview.datacenters.iter().any(DatacenterHealth::is_loading);
-    Ok(live(overview.render(request).await, services.age).rendered_for(freshness).polled_if(is_loading))
+    Ok(live(overview.render(request), services.age).rendered_for(freshness).polled_if(is_loading))
 }
 
 /// Everything that the page shows.
 struct OverviewData<'a> {
+    problems: Vec<Problem>,
+    /// The parts of the diagnosis that the user may not read.
+    denied: Vec<Problem>,
     services: Vec<ServiceSummary>,
     causes: Causes,
     changes: Result<HistoryDigest, ApiFailure>,
     /// All datacenters, or none if there is only one.
     datacenters: Vec<DatacenterHealth<'a>>,
-    signals: &'a ChangeSignals,
+    federation: &'a FederationState,
     freshness: DataFreshness,
 }
 
 impl OverviewData<'_> {
-    async fn render(mut self, request: &PageRequest) -> Markup {
+    fn render(mut self, request: &PageRequest) -> Markup {
         services::sort(&mut self.services, "");
         let is_listed =
             |it: &&ServiceSummary| StatusCounts::of(it).condition().is_failure() && self.causes.has_own_failure(it);
         let unhealthy: Vec<_> = self.services.iter().filter(is_listed).collect();
         let instances: usize = self.services.iter().map(ServiceSummary::instances).sum();
         let changes = self.changes.as_ref().map_or_else(unavailable, |digest| digest.render(request));
-        let title = if self.freshness.is_current() { "Problems" } else { "Last known problems" };
+        let title = if self.freshness.is_current() { "Unhealthy services and nodes" } else { "Last known failures" };
         let all_unhealthy = html! { a href={ (request.link(&["services"])) "?status=unhealthy" } { "View all" } };
 
         html! {
             div.heading {
-                (headline::render(request, &self, &unhealthy).await)
+                (headline::render(request, &self, &unhealthy))
                 p.muted {
                     a href=(request.link(&["services"])) { (counted(self.services.len(), "service", "services")) }
                     @if instances > 0 { " with " (counted(instances, "instance", "instances")) } " in " (request.api.datacenter)
                 }
             }
+            (problems::render(&self.problems))
             div.columns {
                 div {
                     @if !unhealthy.is_empty() || !self.causes.nodes.is_empty() {
-                        (panel(title, all_unhealthy, self.problems(request, &unhealthy)))
+                        (panel(title, all_unhealthy, self.failures(request, &unhealthy)))
                     }
                     @if !self.causes.planned.is_empty() { (panel("In maintenance", html! {}, self.planned(request))) }
                     @if self.services.is_empty() { (services::nothing(request, 0)) }
@@ -157,7 +175,6 @@ impl OverviewData<'_> {
                         @let details = html! { a href=(request.link(&["datacenters"])) { "Details" } };
                         (panel("Federation", details, map::render(request, &self.datacenters)))
                     }
-                    @if self.signals.federation.failure.is_none() { (datacenters::problems(&self.signals.federation)) }
                 }
                 aside { (panel("History", history::view_all(request, &[]), changes)) }
             }
@@ -165,7 +182,7 @@ impl OverviewData<'_> {
     }
 
     /// Renders the services with failing checks of their own, then the unhealthy nodes and the services they affect.
-    fn problems(&self, request: &PageRequest, unhealthy: &[&ServiceSummary]) -> Markup {
+    fn failures(&self, request: &PageRequest, unhealthy: &[&ServiceSummary]) -> Markup {
         html! {
             ul.problems {
                 @for service in unhealthy.iter().take(LISTED_MAX) { (self.unhealthy_service(request, service)) }

@@ -48,6 +48,11 @@ impl ApiSession {
         self.decide("acl", &[""], "read").await.is_ok_and(|all| all.iter().any(|decision| decision.allow))
     }
 
+    /// Returns whether the datacenter says that the user may not read a resource.
+    pub(crate) async fn is_denied_reading(&self, resource: &str, name: &str) -> bool {
+        self.decide(resource, &[name], "read").await.is_ok_and(|all| all.iter().any(|decision| !decision.allow))
+    }
+
     async fn decide(&self, resource: &str, names: &[&str], access: &str) -> Result<Vec<AccessDecision>, ApiFailure> {
         let checks =
             names.iter().map(|name| json!({"Resource": resource, "Segment": name, "Access": access})).collect();

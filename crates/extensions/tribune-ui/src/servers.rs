@@ -60,8 +60,6 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let pools = pools.map(|response| response.value).unwrap_or_default();
     let ServersBody { servers, versions } = &response.value;
     let autopilot = state.as_ref().ok().map(|it| &it.value);
-    let backup =
-        format!("tribune snapshot save {} backup.snap", shell_word(&format!("-datacenter={}", api.datacenter)));
 
     let body = html! {
         div.heading { h1 { "Servers" } p.muted { (tolerance(autopilot, servers.len())) } }
@@ -78,10 +76,30 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         }
         div.columns.even {
             div { (version_counts(versions)) (gossip_keys(&pools)) (log) }
-            div { (panel("Backup", html! {}, html! { div.padded { p { "To save the servers' entire state to a file:" } (copyable(&backup)) } })) }
+            div { (backup(&api.datacenter, autopilot)) }
         }
     };
     Ok(Content::new(Tab::Servers, "Servers", body).following("", response.age).polled())
+}
+
+/// Recommends a snapshot only if the datacenter may have no built-in CA, because a snapshot would lack that.
+fn backup(datacenter: &str, state: Option<&AutopilotState>) -> Markup {
+    let has_builtin_ca = state.map(|state| state.gossip_key.is_some());
+    let snapshot = format!("tribune snapshot save {} backup.snap", shell_word(&format!("-datacenter={datacenter}")));
+    let body = html! {
+        div.padded {
+            @if has_builtin_ca != Some(false) {
+                p { "To save the state and the CA to an encrypted file, run this on a server of " (datacenter) ":" }
+                (copyable("sudo tribune backup save"))
+            }
+            @if has_builtin_ca.is_none() { p { "Use a snapshot only if it was set up without init or join." } }
+            @if has_builtin_ca != Some(true) {
+                p { "To save the servers' entire state to a file:" }
+                (copyable(&snapshot))
+            }
+        }
+    };
+    panel("Backup", html! {}, body)
 }
 
 fn tolerance(state: Option<&AutopilotState>, servers: usize) -> String {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, ensure};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use tribune_api::diagnosis::BackupStatus;
 use tribune_net::AgentCa;
 
 use super::backup_file::BackupManifest;
@@ -21,24 +22,13 @@ pub struct BackupSource {
     pub secret: BackupSecret,
 }
 
-/// How current the backups of a server are.
-#[derive(Debug, Clone, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct BackupStatus {
-    /// When the last one was saved, if any.
-    pub saved: Option<Timestamp>,
-    /// The same, or else when the server was set up.
-    #[serde(skip)]
-    pub unsaved_since: Timestamp,
-    /// Whether the CA has been rotated since the last one.
-    #[serde(rename = "HasOldCA")]
-    pub has_old_ca: bool,
-}
-
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct LastBackup {
-    saved: Timestamp,
+    saved: Option<Timestamp>,
     ca_generation: u32,
+    /// Whether an attempt has failed since.
+    #[serde(default)]
+    has_failed: bool,
 }
 
 impl BackupSource {
@@ -61,19 +51,33 @@ impl BackupSource {
 
     /// Records that a backup has been written.
     pub fn record(&self, manifest: &BackupManifest) -> anyhow::Result<()> {
-        let last = LastBackup { saved: manifest.saved, ca_generation: manifest.ca.version.generation };
-        write_for_agent(&self.data_dir, LAST_BACKUP_FILE, &serde_json::to_vec(&last)?)
+        let ca_generation = manifest.ca.version.generation;
+        self.write_last(&LastBackup { saved: Some(manifest.saved), ca_generation, has_failed: false })
+    }
+
+    /// Records that an attempt to save a backup has failed.
+    pub fn record_failure(&self) -> anyhow::Result<()> {
+        self.write_last(&LastBackup { has_failed: true, ..self.read_last()? })
     }
 
     /// Compares the last backup with the server's present files.
     pub fn status(&self) -> anyhow::Result<BackupStatus> {
+        let LastBackup { saved, ca_generation, has_failed } = self.read_last()?;
+        let set_up = self.data_dir.join(BACKUP_SECRET_FILE).metadata()?.modified()?;
+        let unsaved_since = saved.unwrap_or(Timestamp::try_from(set_up)?);
+        let has_old_ca = saved.is_some() && ca_generation != self.read_ca()?.version.generation;
+        Ok(BackupStatus { saved, unsaved_since, has_old_ca, has_failed })
+    }
+
+    fn read_last(&self) -> anyhow::Result<LastBackup> {
         let file = self.data_dir.join(LAST_BACKUP_FILE);
         if !file.try_exists()? {
-            let set_up = self.data_dir.join(BACKUP_SECRET_FILE).metadata()?.modified()?;
-            return Ok(BackupStatus { saved: None, unsaved_since: Timestamp::try_from(set_up)?, has_old_ca: false });
+            return Ok(LastBackup::default());
         }
-        let last: LastBackup = serde_json::from_slice(&std::fs::read(file)?)?;
-        let has_old_ca = last.ca_generation != self.read_ca()?.version.generation;
-        Ok(BackupStatus { saved: Some(last.saved), unsaved_since: last.saved, has_old_ca })
+        Ok(serde_json::from_slice(&std::fs::read(file)?)?)
+    }
+
+    fn write_last(&self, last: &LastBackup) -> anyhow::Result<()> {
+        write_for_agent(&self.data_dir, LAST_BACKUP_FILE, &serde_json::to_vec(last)?)
     }
 }

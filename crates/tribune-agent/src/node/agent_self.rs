@@ -10,7 +10,7 @@ use tribune_core::Node as Record;
 use tribune_core::acl::TokenSecret;
 use tribune_core::coordinate::Coordinate;
 use tribune_gossip::{GossipMember, MemberStatus};
-use tribune_local::SyncToken;
+use tribune_local::{SyncToken, node_subject};
 use tribune_raft::ClusterView;
 
 use super::debug_config::{debug_config, first_port, go_duration};
@@ -43,6 +43,7 @@ pub(super) fn describe_agent(node: &RunningNode) -> AgentSelf {
             .iter()
             .map(|(key, value)| (key.to_string(), value.to_string()))
             .collect(),
+        backup: node.backup.lock().clone(),
     }
 }
 
@@ -87,9 +88,12 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
     }
 
     let foreign_servers = node.foreign_servers.lock().clone();
+    let mut blocked = node.parts.local_agent.denied_registrations();
+    let blocked_node = blocked.remove_entry(&node_subject(&node.record.name));
     let named = [
         ("foreign_servers", foreign_servers),
-        ("blocked_by_acls", node.parts.local_agent.denied_registrations()),
+        ("node_blocked_by_acls", blocked_node.into_iter().collect()),
+        ("blocked_by_acls", blocked),
         ("left_out", left_out_definitions(node, settings)),
         ("takeover_routes", node.parts.takeover.datacenters.as_ref().map(|it| it.routes()).unwrap_or_default()),
         ("unapplied_keys", settings.unapplied.clone()),

@@ -1,7 +1,8 @@
-//! Diagnoses the problems of a federation, so that the CLI and the web UI report the same ones.
+//! The part of the [diagnosis](crate::diagnosis) that needs a server's view of the other datacenters.
 //!
 //! A relayed or inbound-only link works, and a removal is an operator's decision, so none of them is a problem.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use tribune_core::federation::{
 use tribune_core::{DatacenterName, Timestamp};
 
 use super::remedies::FederationRemedies;
-use super::{FederationDisclosure, FederationProblem, first_certificate_end, list_distinct, printable};
+use super::{FederationDisclosure, first_certificate_end, list_distinct};
+use crate::diagnosis::{Problem, ProblemKind as Kind, ProblemSeverity};
 use crate::timestamp::format_rfc3339;
 
 /// A certificate that expires within this time is reported. Two weeks leave time to replace it after a holiday.
@@ -22,7 +24,7 @@ const OPERATOR_HINT: &str = "For details, run `tribune federation` with a token 
 
 /// Describes how the running servers of reachable datacenters disagree about the primary, and how to fix that. Returns
 /// `None` if they agree.
-pub fn primary_disagreement(status: &FederationStatus) -> Option<String> {
+pub fn primary_disagreement(status: &FederationStatus) -> Option<Problem> {
     let mut followers: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     let mut unconfigured = BTreeSet::new();
     for DatacenterStatus { entry, .. } in status.datacenters.iter().filter(|it| it.state.is_reachable()) {
@@ -37,14 +39,18 @@ pub fn primary_disagreement(status: &FederationStatus) -> Option<String> {
         return None;
     }
 
+    let subject = *followers.keys().next()?;
     let primaries = followers.into_iter().map(|(primary, names)| format!("{primary} for {}", list_distinct(names)));
     let primaries = primaries.collect::<Vec<_>>().join("; ");
+    let severity = if is_disagreement_remote(status) { ProblemSeverity::Warning } else { ProblemSeverity::Critical };
     if !unconfigured.is_empty() {
-        return Some(format!(
+        let what = format!(
             "ACLs are enabled but primary_datacenter is not set in {}, so tokens do not work across datacenters: the \
-             primary is {primaries}. Set primary_datacenter to the same name on all servers, and restart them.",
+             primary is {primaries}.",
             list_distinct(unconfigured)
-        ));
+        );
+        let next = "Set primary_datacenter to the same name on all servers, and restart them.";
+        return Some(Problem { severity, ..Problem::critical(Kind::PrimaryDisagreement, subject, &what, next) });
     }
 
     // A former primary sees its successor as the primary sees a usurper, so no command names what another site claims.
@@ -58,10 +64,11 @@ pub fn primary_disagreement(status: &FederationStatus) -> Option<String> {
         None => "Run `tribune federation primary NAME` here, only with a name that you have chosen as the primary."
             .to_owned(),
     };
-    Some(format!(
+    let what = format!(
         "Datacenters disagree about the primary: it is {primaries}. ACL changes and revocations do not pass between \
-         them. {next}"
-    ))
+         them."
+    );
+    Some(Problem { severity, ..Problem::critical(Kind::PrimaryDisagreement, subject, &what, &next) })
 }
 
 /// Returns the primaries that the running servers of a datacenter follow, or none if it is not reachable.
@@ -89,71 +96,60 @@ fn is_disagreement_remote(status: &FederationStatus) -> bool {
     primary.state != LinkState::Local || unrestricted.flat_map(named_primaries).all(|name| *name == primary.entry.name)
 }
 
-/// Returns all problems, most severe first. The list ends with one for each drained member, which is how the web UI
-/// tells planned work from failures.
+/// Returns all problems, most severe first.
 pub(super) fn find(
     status: &FederationStatus,
     now: Timestamp,
     primary: Option<&DatacenterName>,
     disclosure: FederationDisclosure,
-) -> Vec<FederationProblem> {
-    // A server that has not loaded its directory yet knows no datacenter.
-    let local = status.datacenters.iter().find(|it| it.state == LinkState::Local);
-    let remedies = local.map(|local| FederationRemedies { status, local, primary });
+) -> Vec<Problem> {
     let members = || status.datacenters.iter().filter(|it| !it.entry.is_removed);
     let others = members().filter(|it| it.state != LinkState::Local && !it.entry.is_awaited).count();
     let cut_off: Vec<_> = members().filter(|it| !it.state.is_reachable() && !it.entry.is_awaited).collect();
-    let mut problems: Vec<String> = Vec::new();
-    if let Some(remedies) = &remedies {
+    let mut problems = Vec::new();
+    // A server that has not loaded its directory yet knows no datacenter.
+    if let Some(local) = status.datacenters.iter().find(|it| it.state == LinkState::Local) {
+        let remedies = FederationRemedies { status, local, primary };
         if cut_off.len() == others && has_common_cause(&cut_off) {
-            problems.push(describe_isolation(&cut_off, &remedies.for_isolation(&cut_off), disclosure));
+            problems.extend(describe_isolation(&cut_off, &remedies.for_isolation(&cut_off), disclosure));
         } else {
             problems.extend(cut_off.iter().map(|it| describe_cut_off(it, &remedies.for_cut_off(it), disclosure)));
         }
-        problems.extend(describe_awaited(status, remedies));
+        problems.extend(describe_awaited(status, &remedies));
+        problems.extend(describe_not_added(status, &remedies, disclosure));
+        if let Some(error) = &status.join_failure {
+            let summary = "retry_join_wan has not joined any other datacenter";
+            let next = "Check its addresses, port 8302, and that both sides trust the same CA.";
+            problems.push(disclosure.explain(Kind::WanJoinFailed, local.entry.name.as_str(), summary, error, next));
+        }
     }
     let conflicts = status.conflicts.iter().filter(|it| !cut_off.iter().any(|row| is_reason_of(it, row)));
     problems.extend(conflicts.map(|conflict| describe_conflict(conflict, disclosure)));
-    problems.extend(status.join_failure.as_deref().map(|error| describe_join_failure(error, disclosure)));
-    problems.extend(remedies.and_then(|remedies| describe_not_added(status, &remedies, disclosure)));
     problems.extend(describe_dangling_groups(status, disclosure));
-
-    let plain = |text: &String| FederationProblem { text: printable(text), ..FederationProblem::default() };
-    let disagreement = primary_disagreement(status)
-        .map(|text| FederationProblem { is_warning: is_disagreement_remote(status), ..plain(&text) });
-    let caches = status.cache_problems.iter().map(|(name, problem)| FederationProblem {
-        // These last as long as their cause in another datacenter, so a rolling restart must not wait for their end.
-        is_warning: matches!(problem, CacheProblem::TooLarge | CacheProblem::ListTooLarge | CacheProblem::AclsBehind),
-        ..plain(&describe_cache(name, *problem))
-    });
-    let certificates = members().filter_map(|datacenter| {
-        let text = describe_old_certificate(datacenter, now, disclosure)?;
-        Some(FederationProblem { certificate_of: Some(datacenter.entry.name.to_string()), ..plain(&text) })
-    });
-    let drained = members().filter(|datacenter| datacenter.entry.drain.is_drained());
-    let drains = drained.map(|datacenter| describe_drain(&datacenter.entry.name));
-    problems.iter().map(plain).chain(disagreement).chain(caches).chain(certificates).chain(drains).collect()
+    problems.extend(primary_disagreement(status));
+    problems.extend(status.cache_problems.iter().map(|(name, problem)| describe_cache(name, *problem)));
+    problems.extend(members().filter_map(|datacenter| describe_old_certificate(datacenter, now, disclosure)));
+    problems.extend(members().filter(|it| it.entry.drain.is_drained()).map(|it| describe_drain(&it.entry.name)));
+    problems.sort_by_key(|problem| (Reverse(problem.severity), problem.kind));
+    problems
 }
 
 /// Describes the datacenters that are known only from a restored snapshot.
-fn describe_awaited(status: &FederationStatus, remedies: &FederationRemedies<'_>) -> Option<String> {
+fn describe_awaited(status: &FederationStatus, remedies: &FederationRemedies<'_>) -> Option<Problem> {
     let awaited = || status.datacenters.iter().filter(|it| it.entry.is_awaited).map(|it| &it.entry.name);
     // The primary brings back the others.
     let first = awaited().find(|name| Some(*name) == remedies.primary).or_else(|| awaited().next())?;
-    Some(format!(
-        "These datacenters have been unreachable since this one was rebuilt from a snapshot: {}. {}",
-        list_distinct(awaited().map(DatacenterName::as_str)),
-        remedies.for_awaited(first)
-    ))
+    let names = list_distinct(awaited().map(DatacenterName::as_str));
+    let what = format!("These datacenters have been unreachable since this one was rebuilt from a snapshot: {names}.");
+    Some(Problem::critical(Kind::DatacenterUnreachable, first.as_str(), &what, &remedies.for_awaited(first)))
 }
 
 /// A drain is an operator's decision, but one that must not be forgotten.
-fn describe_drain(name: &DatacenterName) -> FederationProblem {
-    let text = format!(
-        "Datacenter {name} is drained, so failover and _all use it only as a last resort. After the maintenance, run \
-         `tribune federation undrain {name}`."
-    );
-    FederationProblem { text, certificate_of: None, is_warning: true }
+fn describe_drain(name: &DatacenterName) -> Problem {
+    let what = format!("Datacenter {name} is drained, so failover and _all use it only as a last resort.");
+    let next = format!("After the maintenance, run `tribune federation undrain {name}`.");
+    let problem = Problem::critical(Kind::DatacenterDrained, name.as_str(), &what, &next);
+    Problem { severity: ProblemSeverity::Planned, ..problem }
 }
 
 /// Returns whether there are several datacenters, and all are unreachable or all are rejected for the same reason.
@@ -165,21 +161,17 @@ fn has_common_cause(cut_off: &[&DatacenterStatus]) -> bool {
     cut_off.iter().all(is_similar)
 }
 
-/// Describes the loss of all other datacenters. The reason is that of the one that was lost last.
-fn describe_isolation(cut_off: &[&DatacenterStatus], next: &str, disclosure: FederationDisclosure) -> String {
-    let Some(last) = cut_off.iter().max_by_key(|it| it.since) else { return String::new() };
-    let count = cut_off.len();
-    let state = &last.state;
-    let since = format_rfc3339(last.since);
-    let summary = format!("All {count} other datacenters have been {state} since {since}");
-    explain(&summary, &last.reason, next, disclosure)
+/// Describes the loss of all other datacenters. The subject and the reason are those of the one that was lost last.
+fn describe_isolation(cut_off: &[&DatacenterStatus], next: &str, disclosure: FederationDisclosure) -> Option<Problem> {
+    let DatacenterStatus { entry, state, since, reason, .. } = cut_off.iter().max_by_key(|it| it.since)?;
+    let summary = format!("All {} other datacenters have been {state} since {}", cut_off.len(), format_rfc3339(*since));
+    Some(disclosure.explain(Kind::DatacenterUnreachable, entry.name.as_str(), &summary, reason, next))
 }
 
-fn describe_cut_off(datacenter: &DatacenterStatus, next: &str, disclosure: FederationDisclosure) -> String {
-    let DatacenterStatus { entry, state, reason, .. } = datacenter;
-    let name = &entry.name;
-    let summary = format!("Datacenter {name} has been {state} since {}", format_rfc3339(datacenter.since));
-    explain(&summary, reason, next, disclosure)
+fn describe_cut_off(datacenter: &DatacenterStatus, next: &str, disclosure: FederationDisclosure) -> Problem {
+    let DatacenterStatus { entry, state, since, reason, .. } = datacenter;
+    let summary = format!("Datacenter {} has been {state} since {}", entry.name, format_rfc3339(*since));
+    disclosure.explain(Kind::DatacenterUnreachable, entry.name.as_str(), &summary, reason, next)
 }
 
 fn is_reason_of(conflict: &NameConflict, datacenter: &DatacenterStatus) -> bool {
@@ -187,97 +179,118 @@ fn is_reason_of(conflict: &NameConflict, datacenter: &DatacenterStatus) -> bool 
     datacenter.state == LinkState::Rejected && datacenter.conflict.as_ref().is_some_and(is_same)
 }
 
-fn describe_conflict(conflict: &NameConflict, disclosure: FederationDisclosure) -> String {
-    match disclosure {
-        FederationDisclosure::Full => format!("Name conflict: {conflict}."),
-        FederationDisclosure::Summary => {
-            format!("Name conflict: two datacenters are called '{}'. {OPERATOR_HINT}", conflict.datacenter)
-        }
-    }
-}
-
-fn describe_join_failure(error: &str, disclosure: FederationDisclosure) -> String {
-    let next = "Check its addresses, port 8302, and that both sides trust the same CA.";
-    explain("retry_join_wan has not joined any other datacenter", error, next, disclosure)
+fn describe_conflict(conflict: &NameConflict, disclosure: FederationDisclosure) -> Problem {
+    let name = conflict.datacenter.as_str();
+    let summary = match disclosure {
+        FederationDisclosure::Full => format!("Name conflict: {conflict}"),
+        FederationDisclosure::Summary => format!("Name conflict: two datacenters are called '{name}'"),
+    };
+    disclosure.explain(Kind::NameConflict, name, &summary, "", "See \"Name conflicts\" in the manual.")
 }
 
 fn describe_not_added(
     status: &FederationStatus,
     remedies: &FederationRemedies<'_>,
     disclosure: FederationDisclosure,
-) -> Option<String> {
+) -> Option<Problem> {
     let first = status.not_added.first()?;
     let names = list_distinct(status.not_added.iter().map(DatacenterName::as_str));
-    let next = remedies.for_not_added(first);
-    Some(explain("A secondary datacenter has not been added, so it cannot replicate tokens", &names, &next, disclosure))
+    let summary = "A secondary datacenter has not been added, so it cannot replicate tokens";
+    Some(disclosure.explain(Kind::DatacenterNotAdded, first.as_str(), summary, &names, &remedies.for_not_added(first)))
 }
 
-fn describe_dangling_groups(status: &FederationStatus, disclosure: FederationDisclosure) -> Option<String> {
+fn describe_dangling_groups(status: &FederationStatus, disclosure: FederationDisclosure) -> Option<Problem> {
     let first = status.dangling_groups.first()?;
     let names = list_distinct(status.dangling_groups.iter().map(|name| name.as_str()));
+    let summary = "A sameness group names only unknown datacenters, so it cannot fail over";
     let next = format!(
         "Add those datacenters to the federation, correct the group's members (`tribune config read \
          -kind=sameness-group -name={first}`), or run `tribune config delete -kind=sameness-group -name={first}`."
     );
-    Some(explain("A sameness group names only unknown datacenters, so it cannot fail over", &names, &next, disclosure))
+    // Unlike the names of datacenters, those of groups are not for everyone to read.
+    let subject = if disclosure == FederationDisclosure::Full { first.as_str() } else { "" };
+    Some(disclosure.explain(Kind::DanglingGroup, subject, summary, &names, &next))
 }
 
-fn describe_cache(datacenter: &DatacenterName, problem: CacheProblem) -> String {
-    match problem {
-        CacheProblem::Stalled => format!(
-            "The cached services of datacenter {datacenter} have not been updated for 30 seconds, although it is \
-             reachable. Check that it has a leader."
+fn describe_cache(datacenter: &DatacenterName, problem: CacheProblem) -> Problem {
+    let (what, next) = match problem {
+        CacheProblem::Stalled => (
+            format!(
+                "The cached services of datacenter {datacenter} have not been updated for 30 seconds, although it is \
+                 reachable."
+            ),
+            "Check that it has a leader.",
         ),
-        CacheProblem::TooLarge => format!(
-            "The services of datacenter {datacenter} do not all fit into this server's cache. During a partition, \
-             only those that were looked up most recently resolve."
+        CacheProblem::TooLarge => (
+            format!("The services of datacenter {datacenter} do not all fit into this server's cache."),
+            "During a partition, only those that were looked up most recently resolve.",
         ),
-        CacheProblem::ListTooLarge => format!(
-            "Datacenter {datacenter} has too many service names and tags to cache, so DNS and failover cannot use it. \
-             Reduce them, or read it over HTTP without `?cached`."
+        CacheProblem::ListTooLarge => (
+            format!(
+                "Datacenter {datacenter} has too many service names and tags to cache, so DNS and failover cannot use \
+                 it."
+            ),
+            "Reduce them, or read it over HTTP without `?cached`.",
         ),
-        CacheProblem::Denied => format!(
-            "Datacenter {datacenter} does not share its services with this one, so lookups get cached instances or \
-             fail. Check that the primary has added this datacenter and its relay, and that ACL replication works \
-             in both."
+        CacheProblem::Denied => (
+            format!(
+                "Datacenter {datacenter} does not share its services with this one, so lookups get cached instances or \
+                 fail."
+            ),
+            "Check that the primary has added this datacenter and its relay, and that ACL replication works in both.",
         ),
-        CacheProblem::AclsBehind => format!(
-            "Datacenter {datacenter} has ACL changes that this one lacks. They already apply to reads of its \
-             services. Check that ACL replication works here."
+        CacheProblem::AclsBehind => (
+            format!(
+                "Datacenter {datacenter} has ACL changes that this one lacks. They already apply to reads of its \
+                 services."
+            ),
+            "Check that ACL replication works here.",
         ),
-        CacheProblem::AclsUnknown => format!(
-            "Datacenter {datacenter} has ACL changes that this one lacks. This datacenter cannot tell which \
-             permissions were revoked, so most tokens cannot look up the services of {datacenter}. Restore ACL \
-             replication here."
+        CacheProblem::AclsUnknown => (
+            format!(
+                "Datacenter {datacenter} has ACL changes that this one lacks. This datacenter cannot tell which \
+                 permissions were revoked, so most tokens cannot look up the services of {datacenter}."
+            ),
+            "Restore ACL replication here.",
         ),
-        CacheProblem::Unsaved => format!(
-            "This server cannot save the cached services of datacenter {datacenter}, so a restart during a partition \
-             would lose them. Check its log and the free space in its data directory."
+        CacheProblem::Unsaved => (
+            format!(
+                "This server cannot save the cached services of datacenter {datacenter}, so a restart during a \
+                 partition would lose them."
+            ),
+            "Check its log and the free space in its data directory.",
         ),
-    }
+    };
+    // These last as long as their cause in another datacenter, so a rolling restart must not wait for their end.
+    let is_lasting = matches!(problem, CacheProblem::TooLarge | CacheProblem::ListTooLarge | CacheProblem::AclsBehind);
+    let severity = if is_lasting { ProblemSeverity::Warning } else { ProblemSeverity::Critical };
+    Problem { severity, ..Problem::critical(Kind::DatacenterCache, datacenter.as_str(), &what, next) }
 }
 
 fn describe_old_certificate(
-    datacenter: &DatacenterStatus,
+    DatacenterStatus { entry, .. }: &DatacenterStatus,
     now: Timestamp,
     disclosure: FederationDisclosure,
-) -> Option<String> {
-    let (end, server) = first_certificate_end(&datacenter.entry)?;
+) -> Option<Problem> {
+    let (end, server) = first_certificate_end(entry)?;
     if end.duration_since(now) >= CERTIFICATE_VALIDITY_MIN {
         return None;
     }
     let when = if end <= now { "has expired" } else { "expires soon" };
-    let summary = format!("A server certificate of datacenter {} {when}", datacenter.entry.name);
+    let summary = format!("A server certificate of datacenter {} {when}", entry.name);
+    let cause = format!("that of {server}, at {}", format_rfc3339(end));
     let next = "Create a new one with `tribune tls cert create -server`, replace the old one, and run `tribune reload` \
                 there.";
-    Some(explain(&summary, &format!("that of {server}, at {}", format_rfc3339(end)), next, disclosure))
+    Some(disclosure.explain(Kind::CertificateExpiring, entry.name.as_str(), &summary, &cause, next))
 }
 
-/// Builds a problem from a statement that anyone may read, its cause, and the next step.
-fn explain(summary: &str, cause: &str, next: &str, disclosure: FederationDisclosure) -> String {
-    match (disclosure, cause.trim_end_matches('.')) {
-        (FederationDisclosure::Summary, _) => format!("{summary}. {OPERATOR_HINT}"),
-        (FederationDisclosure::Full, "") => format!("{summary}. {next}"),
-        (FederationDisclosure::Full, cause) => format!("{summary}: {cause}. {next}"),
+impl FederationDisclosure {
+    /// Builds a problem from a subject and a statement that anyone may read, its cause, and the next step.
+    fn explain(self, kind: Kind, subject: &str, summary: &str, cause: &str, next: &str) -> Problem {
+        match (self, cause.trim_end_matches('.')) {
+            (Self::Summary, _) => Problem::critical(kind, subject, &format!("{summary}."), OPERATOR_HINT),
+            (Self::Full, "") => Problem::critical(kind, subject, &format!("{summary}."), next),
+            (Self::Full, cause) => Problem::critical(kind, subject, &format!("{summary}: {cause}."), next),
+        }
     }
 }

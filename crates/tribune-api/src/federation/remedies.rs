@@ -1,7 +1,6 @@
 //! Chooses what to do about a datacenter that is cut off or not added, and says where to do it.
 //!
-//! Only the primary removes and invites, it cannot be removed itself, and only an invitation makes a CA trusted. Each
-//! remedy is one sentence, because `tribune status` prints the last sentence of a problem as its next step.
+//! Only the primary removes and invites, it cannot be removed itself, and only an invitation makes a CA trusted.
 
 use tribune_core::DatacenterName;
 use tribune_core::federation::{DatacenterStatus, DatacenterTrust, FederationStatus, LinkState};

@@ -7,6 +7,7 @@ use tribune_core::federation::{CacheProblem, ClusterId, FederationChange, NameCo
 use tribune_core::{Command, Index, State};
 
 use super::*;
+use crate::diagnosis::{ProblemKind, ProblemSeverity};
 
 const DAY: u64 = 24 * 3600;
 /// 2027-01-15T08:00:00Z, in seconds.
@@ -77,7 +78,7 @@ fn describe(status: &FederationStatus, disclosure: FederationDisclosure) -> Fede
 fn check(status: &FederationStatus, expected: &[&str]) {
     let problems = describe(status, FederationDisclosure::Full).problems;
     assert_eq!(problems.len(), expected.len(), "{problems:#?}");
-    assert!(problems.iter().zip(expected).all(|(problem, part)| problem.text.contains(part)), "{problems:#?}");
+    assert!(problems.iter().zip(expected).all(|(problem, part)| problem.to_string().contains(part)), "{problems:#?}");
 }
 
 #[test]
@@ -87,7 +88,7 @@ fn a_row_has_all_fields_and_can_be_read_back() {
     edge.cache_age = Some(Duration::from_secs(2));
     let status = federation([edge]);
     let expected = json!({"Name": "edge", "State": "relayed via hub", "Since": "2027-01-15T08:00:00Z",
-        "Trust": "trusted", "Drained": false,
+        "Relay": "hub", "Trust": "trusted", "Drained": false,
         "Reason": "connection refused", "Servers": 1, "ServersAlive": 1, "RoundTrip": 0.25, "Primary": "dc1",
         "Version": "0.1.0", "CertificateExpires": "2027-01-29T08:00:00Z", "CacheAge": 2.0, "ClusterID": "id-edge"});
     assert_eq!(json!(describe(&status, FederationDisclosure::Full))["Datacenters"][1], expected);
@@ -155,7 +156,7 @@ fn a_full_cache_is_a_warning_but_a_failing_one_is_not() {
         [(CacheProblem::TooLarge, true), (CacheProblem::Stalled, false), (CacheProblem::Unsaved, false)]
     {
         status.cache_problems = vec![(name("a"), problem)];
-        assert_eq!(describe(&status, FederationDisclosure::Full).problems[0].is_warning, is_warning, "{problem:?}");
+        assert_eq!(!describe(&status, FederationDisclosure::Full).problems[0].is_critical(), is_warning, "{problem:?}");
     }
 }
 
@@ -169,7 +170,7 @@ fn certificates_are_reported_within_two_weeks_of_expiry() {
     check(&ending(NOW - 1), &["datacenter a has expired"]);
     check(&ending(u64::MAX), &[]);
     let problems = describe(&ending(NOW), FederationDisclosure::Summary).problems;
-    assert_eq!(problems[0].certificate_of.as_deref(), Some("a"));
+    assert_eq!((problems[0].kind, problems[0].subject.as_str()), (ProblemKind::CertificateExpiring, "a"));
 }
 
 #[test]
@@ -196,8 +197,11 @@ fn a_usurper_is_never_recommended_and_is_no_fault_of_a_working_secondary() {
         let datacenters = vec![datacenter("dc1", primary_state, ""), datacenter("dc2", secondary_state, ""), usurper];
         let status = FederationStatus { datacenters, ..FederationStatus::default() };
         let problem = describe(&status, FederationDisclosure::Full).problems.pop().unwrap();
-        assert!(problem.text.contains("disagree") && !problem.text.contains("primary usurper"), "{problem:?}");
-        assert_eq!(problem.is_warning, is_warning, "{problem:?}");
+        assert!(
+            problem.to_string().contains("disagree") && !problem.to_string().contains("primary usurper"),
+            "{problem:?}"
+        );
+        assert_eq!(!problem.is_critical(), is_warning, "{problem:?}");
     }
 }
 
@@ -216,19 +220,18 @@ fn a_summary_has_the_same_problems_without_addresses_ids_or_versions() {
 }
 
 #[test]
-fn a_drain_is_only_a_warning() {
+fn a_drain_is_planned() {
     let mut state = State::default();
     state.apply(Index(1), &Command::from(FederationChange::Drain { datacenter: name("dc1"), is_drained: true }));
     let mut status = federation([]);
     status.compare_with(&state, &name("dc1"), false);
     check(&status, &["tribune federation undrain dc1"]);
     let body = describe(&status, FederationDisclosure::Summary);
-    assert!(body.datacenters[0].drained && body.problems[0].is_warning);
+    assert!(body.datacenters[0].drained && body.problems[0].severity == ProblemSeverity::Planned);
 }
 
-/// The web UI shows the last problems as planned, as many as there are drained members.
 #[test]
-fn the_problems_end_with_one_for_each_drained_member() {
+fn the_problems_are_sorted_by_severity() {
     let mut state = State::default();
     state.apply(Index(1), &Command::from(FederationChange::Drain { datacenter: name("dc1"), is_drained: true }));
     let mut status = federation([]);
@@ -243,7 +246,7 @@ fn the_problems_end_with_one_for_each_drained_member() {
     });
     status.datacenters.extend([removed, faulty, datacenter("lost", LinkState::Unreachable, "")]);
     status.cache_problems.extend([(name("faulty"), CacheProblem::TooLarge)]);
-    check(&status, &["lost has been unreachable", "disagree", "do not all fit", "has expired", "undrain dc1"]);
+    check(&status, &["lost has been unreachable", "disagree", "has expired", "do not all fit", "undrain dc1"]);
 }
 
 fn awaited(text: &str) -> DatacenterStatus {

@@ -8,7 +8,7 @@ use tribune_api::error::NO_PATH_TO_DATACENTER;
 use tribune_client::federation::{self, AddDatacenterOutcomeBody, FederationBody};
 use tribune_client::{Client, Error};
 
-use super::connection::{ConnectionArguments, block_on, withheld_from};
+use super::connection::{ConnectionArguments, block_on};
 use super::output::{CommandResult, OutputFormat, align_columns, request_failed, row, succeed_with, succeed_with_json};
 use crate::columns::wrap_text;
 
@@ -109,12 +109,9 @@ pub(super) fn run(arguments: &FederationArguments) -> CommandResult {
     }
 }
 
-/// Reads the status of the federation as a datacenter sees it. Returns `None` if the server runs Consul.
-pub(super) async fn query_federation(
-    client: &Client,
-    datacenter: Option<&str>,
-) -> Result<Option<FederationBody>, Error> {
-    match client.query(&withheld_from(federation::status(), datacenter)).await {
+/// Reads the status of the federation as the agent's datacenter sees it. Returns `None` if the server runs Consul.
+pub(super) async fn query_federation(client: &Client) -> Result<Option<FederationBody>, Error> {
+    match client.query(&federation::status()).await {
         Ok(response) => Ok(Some(response.value)),
         Err(Error::Refused { status: 404, .. }) => Ok(None),
         Err(error) => Err(error),
@@ -124,8 +121,7 @@ pub(super) async fn query_federation(
 fn show(arguments: &FederationArguments) -> CommandResult {
     const FAILURE: &str = "Error reading the federation";
     let client = arguments.connection.build_client()?;
-    let body =
-        block_on(async { query_federation(&client, None).await.map_err(|error| request_failed(FAILURE, &error)) })?;
+    let body = block_on(async { query_federation(&client).await.map_err(|error| request_failed(FAILURE, &error)) })?;
     let Some(body) = body else { anyhow::bail!("{FAILURE}: {STATUS_UNSUPPORTED}") };
     if arguments.format.is_json() {
         return succeed_with_json(&body);
@@ -141,7 +137,7 @@ fn describe(body: &FederationBody, now: Timestamp) -> String {
     let mut rows = vec![row(table::HEADINGS)];
     rows.extend(body.datacenters.iter().map(|datacenter| table::cells(datacenter, now)));
     let problems =
-        body.problems.iter().map(|it| format!("\n! {}\n", wrap_text(&it.text, PROBLEM_COLUMNS).join("\n  ")));
+        body.problems.iter().map(|it| format!("\n! {}\n", wrap_text(&it.to_string(), PROBLEM_COLUMNS).join("\n  ")));
     std::iter::once(align_columns(&rows)).chain(problems).collect()
 }
 
@@ -266,7 +262,8 @@ mod tests {
 
     #[test]
     fn the_table_is_followed_by_the_problems() {
-        let body = json!({"Problems": [{"Text": "Datacenter edge is gone. Look for it."}], "Datacenters": [
+        let body = json!({"Problems": [{"Kind": "datacenter-unreachable", "Severity": "critical", "Subject": "edge",
+            "What": "Datacenter edge is gone.", "Next": "Look for it."}], "Datacenters": [
             {"Name": "hub", "State": "direct", "Since": "2027-01-15T07:00:00Z", "Servers": 3, "ServersAlive": 2,
              "RoundTrip": 0.018, "Reason": "", "Primary": "hub", "Version": "0.1.0", "ClusterID": "x",
              "CertificateExpires": "2027-06-01T00:00:00Z", "CacheAge": 1.5, "Trust": "trusted", "Drained": true},

@@ -1,14 +1,10 @@
 //! `tribune status`: a one-screen summary of cluster health, with problems and suggested fixes.
 //!
 //! ```text
-//!   cluster_status (queries the agent) ─▶ problem (diagnoses) ─▶ report (renders, 80 columns)
+//!   fetch (queries the agent) ─▶ tribune_api::diagnosis ─▶ report (renders, 80 columns)
 //! ```
 
-mod backups;
-mod cluster_status;
 mod fetch;
-mod idle_consul;
-mod problem;
 mod report;
 
 use std::io::{self, IsTerminal};
@@ -19,12 +15,11 @@ use jiff::Timestamp;
 use nix::sys::signal::Signal;
 use serde_json::json;
 use terminal_size::{Height, Width, terminal_size};
+use tribune_api::diagnosis::{ClusterStatus, Problem, diagnose};
 use tribune_client::Client;
 
-use self::cluster_status::ClusterStatus;
+use self::fetch::query_status;
 use self::report::{COLUMNS_MIN, ReportStyle};
-
-pub(super) use self::problem::{format_age, format_seconds};
 
 use super::connection::{ConnectionArguments, block_on};
 use super::debug::parse_duration;
@@ -70,7 +65,7 @@ pub(super) fn run(arguments: &StatusArguments) -> CommandResult {
     }
     let status = block_on(wait_until_healthy(&arguments.connection, datacenter, arguments.wait.unwrap_or_default()))?;
     print(describe(&status, as_json))?;
-    let is_well = problem::find(&status, Timestamp::now()).is_empty();
+    let is_well = worst_fault(&status).is_none();
     Ok(if is_well { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNHEALTHY) })
 }
 
@@ -81,33 +76,35 @@ async fn wait_until_healthy(
     wait: Duration,
 ) -> anyhow::Result<ClusterStatus> {
     let started = Instant::now();
-    let mut printed = String::new();
+    let mut printed = None;
     loop {
         // An agent that is still starting has no operator socket yet.
         let client = connection.build_client()?;
-        let result = ClusterStatus::query(&client, datacenter).await;
-        let obstacle = match &result {
-            Ok(status) => problem::find(status, Timestamp::now()).into_iter().next().map(|problem| problem.what),
-            Err(error) => Some(error.to_string()),
-        };
-        let Some(obstacle) = obstacle.filter(|_| started.elapsed() < wait) else { return result };
-
+        let result = query_status(&client, datacenter).await;
         // A growing age or a shrinking lag is the same obstacle.
-        let without_numbers = obstacle.replace(char::is_numeric, "");
-        if without_numbers != printed {
-            eprintln!("Waiting: {}", replace_controls(obstacle.lines().next().unwrap_or_default()));
-            printed = without_numbers;
+        let obstacle = match &result {
+            Ok(status) => worst_fault(status).map(|problem| ((Some(problem.kind), problem.subject), problem.what)),
+            Err(error) => Some(((None, error.to_string()), error.to_string())),
+        };
+        let Some((identity, text)) = obstacle.filter(|_| started.elapsed() < wait) else { return result };
+        if printed.as_ref() != Some(&identity) {
+            eprintln!("Waiting: {}", replace_controls(text.lines().next().unwrap_or_default()));
+            printed = Some(identity);
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
+fn worst_fault(status: &ClusterStatus) -> Option<Problem> {
+    diagnose(status, Timestamp::now()).into_iter().find(Problem::is_critical)
+}
+
 /// Formats one status sample as text or as a single line of JSON.
 fn describe(status: &ClusterStatus, as_json: bool) -> String {
     let now = Timestamp::now();
-    let problems = problem::find(status, now);
+    let problems = diagnose(status, now);
     if as_json {
-        let warnings = problem::warnings(status);
+        let (problems, warnings): (Vec<_>, Vec<_>) = problems.into_iter().partition(Problem::is_critical);
         let body =
             json!({"Healthy": problems.is_empty(), "Problems": problems, "Warnings": warnings, "Status": status});
         return format!("{body}\n");
@@ -126,7 +123,7 @@ fn report_style() -> ReportStyle {
 /// are displayed instead.
 async fn watch(client: &Client, datacenter: Option<&str>, as_json: bool) -> CommandResult {
     let mut signals = HandledSignals::listen(&[Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP])?;
-    let mut text = describe(&ClusterStatus::query(client, datacenter).await?, as_json);
+    let mut text = describe(&query_status(client, datacenter).await?, as_json);
     let mut keys = KeyPresses::open();
     let screen = (!as_json && io::stdout().is_terminal()).then(FullScreen::open);
     loop {
@@ -138,7 +135,7 @@ async fn watch(client: &Client, datacenter: Option<&str>, as_json: bool) -> Comm
         }
         let next = async {
             tokio::time::sleep(REFRESH_INTERVAL).await;
-            ClusterStatus::query(client, datacenter).await
+            query_status(client, datacenter).await
         };
         tokio::select! {
             status = next => text = status.map_or_else(|error| format!("{error:#}\n"), |status| describe(&status, as_json)),

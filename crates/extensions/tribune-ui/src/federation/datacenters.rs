@@ -13,6 +13,7 @@ use crate::components::{Condition, counted, lasting, panel};
 use crate::duration_text::{duration_text, elapsed};
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
+use crate::problems;
 
 pub(crate) async fn show(request: PageRequest) -> Response {
     let federation = FederationState::load(&request).await;
@@ -24,7 +25,10 @@ pub(crate) async fn show(request: PageRequest) -> Response {
             h1 { "Datacenters" }
             p.muted { (counted(datacenters.len(), "datacenter", "datacenters")) ", as seen from " (request.site.config.datacenter) }
         }
-        (problems(&federation))
+        @if let Some(failure) = &federation.failure {
+            p.notice { "The state of the links is unknown: " (failure.text) }
+        }
+        (problems::render(&federation.body.problems))
         (panel("Map", html! {}, map::render(&request, &datacenters)))
         section.panel {
             table.list.stacked {
@@ -38,24 +42,6 @@ pub(crate) async fn show(request: PageRequest) -> Response {
         }
     };
     request.respond(Ok(Content::new(Tab::Datacenters, "Datacenters", body).polled())).await
-}
-
-/// Renders the problems that the server has diagnosed, each with its remedy.
-pub(crate) fn problems(federation: &FederationState) -> Markup {
-    let unplanned = federation.unplanned_problems().len();
-    html! {
-        @if let Some(failure) = &federation.failure {
-            p.notice { "The state of the links is unknown: " (failure.text) }
-        }
-        @for (position, problem) in federation.body.problems.iter().enumerate() {
-            @let condition = if position < unplanned { Condition::Warning } else { Condition::Maintenance };
-            p.notice.(condition.class()) {
-                (condition.sign())
-                // Commands are quoted in backticks.
-                @for (at, part) in problem.text.split('`').enumerate() { @if at % 2 == 1 { code { (part) } } @else { (part) } }
-            }
-        }
-    }
 }
 
 /// Renders a link's state with the time for which it has lasted.

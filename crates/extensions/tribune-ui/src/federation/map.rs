@@ -8,9 +8,7 @@ use std::f64::consts::TAU;
 use maud::{Markup, html};
 use tribune_api::federation::DatacenterBody;
 
-use super::{
-    CERTIFICATE_VALIDITY_MIN, DatacenterHealth, UNKNOWN_STATE, certificate_end, is_primary, relay_of, round_trip_text,
-};
+use super::{CERTIFICATE_VALIDITY_MIN, DatacenterHealth, UNKNOWN_STATE, certificate_end, is_primary, round_trip_text};
 use crate::components::Condition;
 use crate::duration_text::{duration_text, elapsed};
 use crate::page_request::PageRequest;
@@ -39,7 +37,7 @@ pub(crate) fn render(request: &PageRequest, datacenters: &[DatacenterHealth<'_>]
         div.map.large[!is_detailed].small[links.len() <= 3] {
             svg role="group" aria-label="Map of the federation" {
                 @for (link, point) in links.iter().zip(&points).skip(1) {
-                    (edge(link, relay_of(link).map_or(CENTER, point_of), *point, is_detailed))
+                    (edge(link, link.relay.as_deref().map_or(CENTER, point_of), *point, is_detailed))
                 }
                 @for (datacenter, point) in datacenters.iter().zip(&points) { (marker(request, datacenter, *point, is_detailed)) }
             }
@@ -55,7 +53,7 @@ pub(crate) fn render(request: &PageRequest, datacenters: &[DatacenterHealth<'_>]
 fn compute_positions(links: &[&DatacenterBody]) -> Vec<MapPoint> {
     let others = 1..links.len();
     let distance = |at: usize| links[at].round_trip.map_or(f64::INFINITY, |seconds| (seconds * 1000.0).ln_1p());
-    let relay = |at: usize| others.clone().find(|other| relay_of(links[at]) == Some(&links[*other].name));
+    let relay = |at: usize| others.clone().find(|other| links[at].relay.as_ref() == Some(&links[*other].name));
 
     // Names give an order that does not change with each measurement.
     let mut order: Vec<_> = others.clone().collect();
@@ -85,7 +83,7 @@ fn percent(value: f64) -> String {
 fn edge(link: &DatacenterBody, from: MapPoint, to: MapPoint, is_labeled: bool) -> Markup {
     let class = match link.state.as_str() {
         _ if link.is_cut_off() => "cut",
-        _ if relay_of(link).is_some() => "relayed",
+        _ if link.relay.is_some() => "relayed",
         "inbound only" => "inbound",
         UNKNOWN_STATE => "unknown",
         _ => "direct",
@@ -148,7 +146,7 @@ mod tests {
     fn nearer_datacenters_are_nearer_and_a_relayed_one_is_beside_its_relay() {
         let links = [
             link("own", "local", 0.0),
-            link("a", "relayed via c", 90.0),
+            DatacenterBody { relay: Some("c".to_owned()), ..link("a", "relayed via c", 90.0) },
             link("b", "direct", 5.0),
             link("c", "direct", 80.0),
             link("d", "direct", 200.0),

@@ -7,7 +7,7 @@ use axum::response::Response;
 use maud::{Markup, html};
 
 use super::datacenters::link_state;
-use super::{DatacenterHealth, FederationState, map, relay_of, round_trip_text};
+use super::{DatacenterHealth, FederationState, map, round_trip_text};
 use crate::components::{Condition, Pages, StatusCounts, choice, counted, filter_field, grouped, panel};
 use crate::duration_text::duration_text;
 use crate::layout::{Content, Tab};
@@ -191,7 +191,7 @@ fn column_heading(request: &PageRequest, column: &MatrixColumn<'_>) -> Markup {
                 @if let Some(reason) = health.unknown_reason() { (reason) }
                 @else if link.drained { "drained" }
                 @else if link.is_local() { "local" }
-                @else if let Some(relay) = relay_of(link) { "via " (relay) }
+                @else if let Some(relay) = &link.relay { "via " (relay) }
                 @else { (round_trip_text(link)) }
             }
             @if let Some(age) = health.cache_age() { small { (duration_text(age)) " old" } }

@@ -38,7 +38,7 @@ pub(super) struct UnhealthyNode {
     pub(super) check: HealthCheck,
     /// The services with an instance that would be usable if the node were healthy. Excludes `consul`.
     pub(super) affected: BTreeSet<String>,
-    pub(super) is_server: bool,
+    is_server: bool,
 }
 
 /// A node's name, and an instance ID or an empty string.
@@ -73,8 +73,7 @@ impl Causes {
         let mut nodes =
             join_all(nodes.into_iter().take(NODES_MAX).map(|it| UnhealthyNode::load(api, it, &unusable))).await;
 
-        // A server that is down reduces the failure tolerance, planned or not.
-        nodes.retain(|node| !is_expected(&node.check) || node.is_gone() && node.is_server);
+        nodes.retain(|node| !is_expected(&node.check));
         Self { own, nodes, nodes_left_out, planned: planned.into_iter().cloned().collect(), since }
     }
 

@@ -1,15 +1,12 @@
-//! The headline of the overview: each current problem in a few words, worst first. Maintenance and drains are
-//! planned, so they are not problems.
+//! The headline of the overview: the verdict of the diagnosis and the health of the services, in a few words each
+//! and worst first. Maintenance is planned, so it is not a failure.
 
 use maud::{Markup, html};
-use tribune_api::operator::AutopilotState;
 use tribune_api::summary::ServiceSummary;
 
 use super::OverviewData;
-use super::causes::{Causes, UnhealthyNode};
-use crate::api::ApiTarget;
+use super::causes::Causes;
 use crate::components::{Condition, StatusCounts, counted, grouped};
-use crate::federation::datacenters::link_state;
 use crate::freshness::DataFreshness;
 use crate::health::HealthCheckExt;
 use crate::page_request::PageRequest;
@@ -18,15 +15,13 @@ use crate::page_request::PageRequest;
 type HeadlineProblem = (Condition, Markup);
 
 /// Renders the headline. `unhealthy` are the services that are not explained by their nodes.
-pub(super) async fn render(
-    request: &PageRequest,
-    overview: &OverviewData<'_>,
-    unhealthy: &[&ServiceSummary],
-) -> Markup {
+pub(super) fn render(request: &PageRequest, overview: &OverviewData<'_>, unhealthy: &[&ServiceSummary]) -> Markup {
     let mut problems: Vec<HeadlineProblem> = Vec::new();
     if overview.freshness.is_current() {
-        let servers = failed_servers(request, &overview.causes).await;
-        problems.extend(servers);
+        if let faults @ 1.. = overview.problems.iter().filter(|problem| problem.is_critical()).count() {
+            let faults = counted(faults, "problem", "problems");
+            problems.push((Condition::Critical, html! { (request.api.datacenter) " has " (faults) }));
+        }
         problems.extend(services_in(Condition::Critical, unhealthy));
         problems.extend(services_in(Condition::Warning, unhealthy));
         problems.extend(failed_nodes(&overview.causes));
@@ -57,13 +52,12 @@ pub(super) async fn render(
     }
 }
 
-/// Returns what qualifies the headline without being a failure: drains, and datacenters that the user may not read.
+/// Returns what qualifies the headline without being a failure: whatever the user may not read.
 fn remarks(overview: &OverviewData<'_>) -> Vec<Markup> {
     let mut remarks = Vec::new();
-    let members = overview.signals.federation.members();
-    let drained: Vec<_> = members.filter(|it| it.drained).map(|it| it.name.as_str()).collect();
-    if !drained.is_empty() {
-        remarks.push(html! { (Condition::Maintenance.sign()) (drained.join(", ")) " drained for maintenance" });
+    if !overview.denied.is_empty() {
+        let subjects: Vec<_> = overview.denied.iter().map(|problem| problem.subject.as_str()).collect();
+        remarks.push(html! { (Condition::optional_sign(None)) "No access to " (subjects.join(" or ")) });
     }
 
     let hidden = overview.datacenters.iter().filter(|it| !it.is_current() && !it.is_loading() && it.outage().is_none());
@@ -72,26 +66,6 @@ fn remarks(overview: &OverviewData<'_>) -> Vec<Markup> {
         remarks.push(html! { (Condition::optional_sign(None)) "No access to the health of " (hidden.join(", ")) });
     }
     remarks
-}
-
-fn is_failed_server(node: &UnhealthyNode) -> bool {
-    node.is_gone() && node.is_server
-}
-
-async fn failed_servers(request: &PageRequest, causes: &Causes) -> Option<HeadlineProblem> {
-    let names: Vec<_> = causes.nodes.iter().filter(|node| is_failed_server(node)).map(UnhealthyNode::node).collect();
-    let (subject, verb) = match names.len() {
-        0 => return None,
-        1 => ("Server", "is"),
-        _ => ("Servers", "are"),
-    };
-    let state: AutopilotState = request.api.get_or_default(ApiTarget::new("/v1/operator/autopilot/state")).await;
-    let (condition, rest) = match (!state.servers.is_empty()).then_some(state.failure_tolerance) {
-        None => (Condition::Critical, String::new()),
-        Some(0) => (Condition::Critical, ": the cluster cannot tolerate another failure".to_owned()),
-        Some(more) => (Condition::Warning, format!(": the cluster can tolerate {more} more")),
-    };
-    Some((condition, html! { (subject) " " (names.join(", ")) " " (verb) " down" (rest) }))
 }
 
 fn services_in(condition: Condition, services: &[&ServiceSummary]) -> Option<HeadlineProblem> {
@@ -107,7 +81,7 @@ fn services_in(condition: Condition, services: &[&ServiceSummary]) -> Option<Hea
 }
 
 fn failed_nodes(causes: &Causes) -> Option<HeadlineProblem> {
-    let nodes: Vec<_> = causes.nodes.iter().filter(|node| !is_failed_server(node)).collect();
+    let nodes = &causes.nodes;
     let worst = nodes.iter().map(|node| node.check.condition()).max()?;
     Some((
         worst,
@@ -120,20 +94,10 @@ fn failed_nodes(causes: &Causes) -> Option<HeadlineProblem> {
 }
 
 fn of_federation(request: &PageRequest, overview: &OverviewData<'_>) -> Vec<HeadlineProblem> {
-    let federation = &overview.signals.federation;
     let mut problems = Vec::new();
-    if request.api.is_remote && federation.own_freshness == DataFreshness::NoLeader {
+    if request.api.is_remote && overview.federation.own_freshness == DataFreshness::NoLeader {
         problems.push((Condition::Critical, html! { (request.site.config.datacenter) " has no leader" }));
     }
-
-    let cut_off: Vec<_> = federation.members().filter(|it| it.is_cut_off()).collect();
-    let links = match cut_off[..] {
-        [] if federation.unplanned_problems().is_empty() => None,
-        [] => Some(html! { "The federation needs attention" }),
-        [one] => Some(html! { (one.name) " " (link_state(one, request.now)) }),
-        _ => Some(html! { (cut_off.len()) " datacenters cannot be reached" }),
-    };
-    problems.extend(links.map(|label| (Condition::Warning, label)));
 
     // Services are expected to stop in a drained datacenter.
     let others = overview.datacenters.iter().filter(|it| it.link.name != request.api.datacenter && !it.link.drained);

@@ -5,6 +5,7 @@
 mod accuracy;
 mod failures;
 mod outages;
+mod problems;
 
 use std::sync::{Arc, Mutex};
 
@@ -21,9 +22,28 @@ use tribune_ui::Config;
 /// Breaks out of text, attributes, scripts and addresses where something forgets to escape it.
 const HOSTILE: &str = r#""'><script>alert(1)</script><img src=x onerror=alert(1)> javascript:alert(1)"#;
 
-/// The agent's responses by path prefix; other paths get 404. A number stands for an empty response with that status,
+/// The agent's responses by path prefix; other paths get [`NO_PROBLEMS`] or 404.
+/// A number stands for an empty response with that status,
 /// and `{"Age": SECONDS, "Body": BODY}` for a cached one.
 type StubResponses = &'static [(&'static str, fn() -> Value)];
+
+/// The facts about a datacenter in which the diagnosis finds nothing.
+const NO_PROBLEMS: StubResponses = &[
+    ("/v1/agent/self", || json!(tribune_api::agent::AgentSelf::default())),
+    ("/v1/agent/members", || json!([])),
+    ("/v1/catalog/nodes", || json!([])),
+    ("/v1/health/state/", || json!([])),
+    ("/v1/acl/replication", || json!(401)),
+    ("/v1/operator/autopilot/state", || json!({"Servers": {"1": leader()}})),
+];
+
+fn leader() -> Value {
+    json!({"Name": "s1", "NodeStatus": "alive", "Healthy": true, "Status": "leader"})
+}
+
+fn problem(kind: &str, severity: &str, what: &str, next: &str) -> Value {
+    json!({"Kind": kind, "Severity": severity, "Subject": "dc2", "What": what, "Next": next})
+}
 
 /// The requests that pages sent: method, path, token and body.
 type RequestLog = Arc<Mutex<Vec<(String, String, String, String)>>>;
@@ -48,7 +68,7 @@ impl Site {
             let method = request.method().to_string();
             let path = request.uri().to_string();
             let body = String::from_utf8(request.body().to_vec()).unwrap();
-            let found = responses.iter().find(|(begins, _)| path.starts_with(begins));
+            let found = responses.iter().chain(NO_PROBLEMS).find(|(begins, _)| path.starts_with(begins));
             notes.lock().unwrap().push((method, path, token, body));
             let response = stub_response(&found.map_or(json!(404), |(_, respond)| respond()));
             // Nothing ever happens, and the datacenter `silent` never responds.
@@ -132,9 +152,10 @@ const HOSTILE_AGENT: StubResponses = &[
     ("/v1/internal/acl/authorize", || json!([{"Allow": true}])),
     ("/v1/acl/role/", || json!({"Name": HOSTILE, "Description": HOSTILE, "NodeIdentities": [{"NodeName": HOSTILE}]})),
     ("/v1/tribune/datacenters", || {
-        json!({"Problems": [{"Text": HOSTILE}], "Datacenters": [{"Name": HOSTILE, "State": HOSTILE, "Since": HOSTILE,
+        json!({"Problems": [problem(HOSTILE, HOSTILE, HOSTILE, HOSTILE)],
+            "Datacenters": [{"Name": HOSTILE, "State": HOSTILE, "Since": HOSTILE,
             "Reason": HOSTILE, "Primary": HOSTILE, "Version": HOSTILE, "ClusterID": HOSTILE, "CacheAge": -1},
-            {"Name": "dc1", "State": format!("relayed via {HOSTILE}"), "RoundTrip": -1}]})
+            {"Name": "dc1", "State": format!("relayed via {HOSTILE}"), "Relay": HOSTILE, "RoundTrip": -1}]})
     }),
     ("/v1/tribune/nodes", || json!([{"Node": HOSTILE, "Address": HOSTILE, "Status": HOSTILE}])),
     ("/v1/tribune/history", || {
@@ -441,41 +462,6 @@ async fn unhealthy_node_is_reported_as_one_problem() {
     assert_eq!(text.matches("disk full").count(), 1, "{text}");
     assert!(text.find("503 pool exhausted").unwrap() < text.find("disk full").unwrap(), "{text}");
     assert!(text.contains("affects 2 services disk full No healthy instances of b"), "{text}");
-}
-
-#[tokio::test]
-async fn dead_server_is_reported_with_failure_tolerance() {
-    const RESPONSES: StubResponses = &[
-        ("/v1/status/leader", || json!("10.0.0.1:8300")),
-        ("/v1/tribune/services", || json!([{"Name": "consul", "Passing": 2, "Critical": 1}])),
-        ("/v1/health/state/critical", || json!([{"Node": "srv-3", "CheckID": "serfHealth", "Status": "critical"}])),
-        ("/v1/catalog/node/srv-3", || json!({"Node": {}, "Services": {"consul": {"Service": "consul"}}})),
-        ("/v1/operator/autopilot/state", || json!({"FailureTolerance": 0, "Servers": {"x": {"Name": "srv-1"}}})),
-    ];
-    let text = read_text(&Site::over(RESPONSES).get("/ui/dc1").await);
-    assert!(text.starts_with("Server srv-3 is down: the cluster cannot tolerate another failure"), "{text}");
-    assert!(!text.contains("consul is"), "{text}");
-}
-
-#[tokio::test]
-async fn unreachable_datacenter_appears_in_the_headline() {
-    const RESPONSES: StubResponses = &[
-        ("/v1/tribune/services", || json!([{"Name": "web", "Passing": 1}])),
-        ("/v1/catalog/datacenters", || json!(["dc1", "dc2"])),
-        ("/v1/status/leader", || json!("10.0.0.1:8300")),
-        ("/v1/tribune/datacenters", || {
-            json!({"Problems": [{"Text": "Check the network."}], "Datacenters": [{"Name": "dc1", "State": "local"},
-                {"Name": "dc2", "State": "unreachable", "Since": "2026-12-20T08:31:07Z", "Reason": "timed out",
-                 "Primary": "dc1", "Version": "0.1.0", "ClusterID": "x"}]})
-        }),
-    ];
-
-    let site = Site::over(RESPONSES);
-    let page = site.get("/ui/dc1").await;
-    assert!(page.text.contains("Check the network."), "{}", page.text);
-    assert!(read_text(&site.get("/ui/dc1/datacenters").await).contains("timed out"));
-    assert!(read_text(&page).starts_with("dc2 unreachable for"), "{}", page.text);
-    assert!(page.text.contains("<time datetime=\"2026-12-20T08:31:07Z\""), "{}", page.text);
 }
 
 #[tokio::test]

@@ -198,19 +198,24 @@ async fn an_unreadable_datacenter_is_neither_healthy_nor_an_outage() {
 #[tokio::test]
 async fn an_outage_elsewhere_does_not_hide_that_a_datacenter_is_unreadable() {
     const RESPONSES: StubResponses = &[
-        ("/v1/tribune/datacenters", || links("unreachable")),
+        ("/v1/tribune/datacenters", || {
+            let mut body = links("unreachable");
+            body["Problems"] =
+                json!([problem("datacenter-unreachable", "critical", "dc2 is unreachable.", "Check it.")]);
+            body
+        }),
         ("/v1/tribune/services", || json!([{"Name": "web"}])),
         LEADER,
     ];
     let text = read_text(&Site::over(RESPONSES).get("/ui/dc1").await);
-    assert!(text.contains("dc2 unreachable for") && text.contains("No access to the health of dc1"), "{text}");
+    assert!(text.contains("dc2 is unreachable.") && text.contains("No access to the health of dc1"), "{text}");
 }
 
 #[tokio::test]
 async fn a_drain_is_not_a_failure() {
     const DRAINED: StubResponses = &[
         ("/v1/tribune/datacenters", || {
-            json!({"Problems": [{"Text": "Undrain dc2.", "IsWarning": true}],
+            json!({"Problems": [problem("datacenter-drained", "planned", "dc2 is drained.", "Undrain dc2.")],
                 "Datacenters": [{"Name": "dc1", "State": "local"}, {"Name": "dc2", "State": "direct", "Drained": true}]})
         }),
         (REMOTE_COUNTS, || json!([{"Name": "web", "Critical": 1}])),
@@ -219,8 +224,8 @@ async fn a_drain_is_not_a_failure() {
     ];
     let page = Site::over(DRAINED).get("/ui/dc1").await;
     let text = read_text(&page);
-    assert!(text.starts_with("All visible services are healthy dc2 drained for maintenance 1 service"), "{text}");
-    assert!(text.contains("Undrain dc2.") && !page.text.contains("notice warn"), "{}", page.text);
+    assert!(text.starts_with("All visible services are healthy 1 service"), "{text}");
+    assert!(text.contains("Undrain dc2.") && page.text.contains("notice problem maint"), "{}", page.text);
 }
 
 /// An open page looks for an outage every few seconds, which must not cost as much as rendering it.

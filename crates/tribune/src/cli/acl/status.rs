@@ -1,12 +1,12 @@
 //! `tribune acl status`: lists the permissions that tokens lack, now or under `default_policy = "deny"`.
 
 use jiff::Timestamp;
+use tribune_api::diagnosis::format_age;
 use tribune_client::acl::{self, RefusalBody, RefusalsBody};
 
 use super::object::ANONYMOUS_ID;
 use crate::cli::connection::ConnectionArguments;
 use crate::cli::output::{CommandResult, OutputFormat};
-use crate::cli::status::format_age;
 use crate::columns::align_columns;
 
 /// Maximum number of names shown per row. The API response has all of them.

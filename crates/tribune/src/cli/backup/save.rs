@@ -42,15 +42,26 @@ pub(in crate::cli) struct BackupSaveArguments {
 }
 
 pub(super) fn run(arguments: &BackupSaveArguments) -> CommandResult {
-    let client = arguments.connection.build_client()?;
     let own: AgentSelf = arguments.connection.query(FAILURE, agent::info())?;
     let source = open_source(&own)?;
+    let result = save(arguments, &own, &source);
+    // Nobody watches a scheduled job, so the agent must be able to raise an alert.
+    if result.is_err()
+        && let Err(error) = source.record_failure()
+    {
+        eprintln!("`tribune status` will not show this failure: {error:#}");
+    }
+    result
+}
+
+fn save(arguments: &BackupSaveArguments, own: &AgentSelf, source: &BackupSource) -> CommandResult {
+    let client = arguments.connection.build_client()?;
     let archive = block_on(download_snapshot(&client, arguments.stale))?;
     let meta = tribune_snapshot::inspect_archive(archive.as_slice()).context(FAILURE)?.meta;
     let manifest = BackupManifest {
         datacenter: DatacenterName::new(own.config.datacenter.as_str())?,
         primary_datacenter: DatacenterName::new(own.config.primary_datacenter.as_str())?,
-        domain: setting(&own, "DNSDomain")?.trim_matches('.').to_owned(),
+        domain: setting(own, "DNSDomain")?.trim_matches('.').to_owned(),
         servers: meta.configuration.servers.into_iter().map(|server| server.address).collect(),
         saved: Timestamp::now(),
         // It is read last, because hosts follow a later CA but reject an earlier one.

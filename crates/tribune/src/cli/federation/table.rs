@@ -1,9 +1,8 @@
 //! The table of datacenters that `tribune federation` and `tribune status` print.
 
 use jiff::Timestamp;
+use tribune_api::diagnosis::{format_age, format_seconds};
 use tribune_client::federation::DatacenterBody;
-
-use crate::cli::status::{format_age, format_seconds};
 
 /// The column headings, most important first.
 pub(in crate::cli) const HEADINGS: [&str; 10] =

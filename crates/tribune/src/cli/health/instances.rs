@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use jiff::Timestamp;
 use serde::Serialize;
+use tribune_api::diagnosis::format_age;
 use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
 use tribune_api::summary::MAINTENANCE;
 use tribune_client::health::{self, HealthCheck, HealthEntry, ServiceSummary};
@@ -14,7 +15,6 @@ use tribune_client::{Client, catalog, history};
 use super::ServiceVerdict;
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::{OutputFormat, format_table, note_missing_results, printable};
-use crate::cli::status::format_age;
 use crate::cli::unknown;
 
 /// The statuses of an instance, in the order in which they are listed.

@@ -3,12 +3,12 @@
 use anyhow::bail;
 use jiff::Timestamp;
 use serde::Serialize;
+use tribune_api::diagnosis::format_age;
 use tribune_client::health::{self, ServiceSummary};
 
 use super::ServiceVerdict;
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::{OutputFormat, format_table, note_missing_results};
-use crate::cli::status::format_age;
 
 const HEADINGS: [&str; 7] = ["Service", "Status", "Since", "Passing", "Warning", "Critical", "Maintenance"];
 

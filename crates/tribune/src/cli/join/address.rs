@@ -1,6 +1,7 @@
 //! `tribune join ADDRESS`: joins a running agent to a gossip pool or to other datacenters, and names any missing step.
 
 use anyhow::bail;
+use tribune_api::diagnosis::ProblemKind;
 use tribune_client::{Client, Error, operator};
 
 use crate::cli::connection::{ConnectionArguments, block_on};
@@ -54,9 +55,9 @@ async fn advise_on_admission(client: &Client) -> Option<String> {
              tribune federation add NAME in {primary}."
         ));
     }
-    let federation = query_federation(client, None).await.ok()??;
-    let problem = federation.problems.iter().find(|problem| problem.text.contains("has not been added"))?;
-    Some(replace_controls(&problem.text))
+    let federation = query_federation(client).await.ok()??;
+    let problem = federation.problems.iter().find(|problem| problem.kind == ProblemKind::DatacenterNotAdded)?;
+    Some(replace_controls(&problem.to_string()))
 }
 
 /// Returns the primary datacenter, if the agent is in a secondary that has replicated nothing from it.

@@ -1,39 +1,113 @@
-//! Sends the requests of `tribune status` within a time limit, and turns their errors into text.
+//! Queries an agent for `tribune status`. Each request has a time limit, and none sends the token to another
+//! datacenter.
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
 use tokio::time::timeout;
-use tribune_client::{ApiQuery, Client, Error};
+use tribune_api::diagnosis::{AclCopy, ClusterStatus, QueryFailure, StatusQuery, StatusResponses, StatusSource};
+use tribune_client::{ApiQuery, Client, Error, agent, operator, status, takeover};
 
+use crate::cli::backup::open_source;
 use crate::cli::connection::withheld_from;
-use crate::cli::output::error_text;
+use crate::cli::output::{error_text, request_failed};
 
 /// Timeout for one request. Anything slower is effectively down for its clients.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn fetch<T: DeserializeOwned>(
+/// An agent, and the datacenter to ask it about if that is not its own.
+struct AgentSource<'a> {
+    client: &'a Client,
+    remote: Option<&'a str>,
+}
+
+/// Queries the agent about `datacenter`, or about its own. Fails only if the agent or that datacenter does not respond.
+/// Later failures are recorded in the status.
+pub(super) async fn query_status(client: &Client, datacenter: Option<&str>) -> anyhow::Result<ClusterStatus> {
+    let takeover = match fetch(client, takeover::route(), None).await {
+        // Tribune serves nothing here, for example because Consul is in charge.
+        Err(QueryFailure { status: Some(503), reason }) => anyhow::bail!("Error: {reason}."),
+        route => route.ok().filter(|route| !route.finished),
+    };
+    let mut route_only = ClusterStatus { takeover, ..ClusterStatus::default() };
+    if route_only.is_proxied() {
+        route_only.has_leader = takeover.is_some_and(|route| !route.paused)
+            && fetch(client, status::leader(), datacenter).await.is_ok_and(|address| !address.is_empty());
+        return Ok(route_only);
+    }
+
+    let mut own = match client.query(&agent::info()).await {
+        Ok(own) => own.value,
+        Err(error) => return Err(explain_failure(client, &error).await),
+    };
+    if let Some(reason) = own.stats.get("enrollment").and_then(|stats| stats.get("lost")) {
+        anyhow::bail!("Error: {reason}.");
+    }
+    // The agent's own knowledge is a few seconds old, and would miss a backup that the user has just saved.
+    own.backup = open_source(&own).and_then(|source| source.status()).ok().or(own.backup);
+
+    let remote = datacenter.filter(|name| !name.eq_ignore_ascii_case(&own.config.datacenter));
+    let leader = fetch(client, status::leader(), remote).await;
+    if let (Some(name), Err(reason)) = (remote, &leader) {
+        anyhow::bail!("Error querying datacenter {name}: {reason}\nTo see its state: tribune federation");
+    }
+    let known = StatusResponses {
+        datacenter: remote.unwrap_or(&own.config.datacenter).to_owned(),
+        node: own.config.node_name.clone(),
+        is_remote: remote.is_some(),
+        has_leader: leader.is_ok_and(|address| !address.is_empty()),
+        agent: remote.is_none().then_some(own),
+        ..StatusResponses::default()
+    };
+    let responses = Box::pin(known.collect(&AgentSource { client, remote })).await;
+    Ok(ClusterStatus { takeover: takeover.filter(|_| remote.is_none()), ..responses.into() })
+}
+
+impl StatusSource for AgentSource<'_> {
+    async fn fetch(&self, queries: &[StatusQuery]) -> Vec<Result<Box<RawValue>, QueryFailure>> {
+        join_all(queries.iter().map(|query| fetch(self.client, status::facts(*query), self.remote))).await
+    }
+
+    async fn may_read_acls(&self) -> bool {
+        with_timeout(self.client.is_allowed("acl", "", "read")).await.unwrap_or(false)
+    }
+
+    async fn pause(&self, duration: Duration) {
+        tokio::time::sleep(duration).await;
+    }
+}
+
+/// Adds the replication error to a denial: a secondary that has never replicated rejects every token.
+async fn explain_failure(client: &Client, error: &Error) -> anyhow::Error {
+    let failure = request_failed("Error querying agent", error);
+    if matches!(error, Error::Refused { status: 403, .. })
+        && let Ok(replication) = fetch(client, operator::acl_replication(), None).await
+        && let Some(AclCopy { source, error: Some(reason), .. }) = AclCopy::of(replication)
+    {
+        return anyhow::anyhow!("{failure:#}\nACL replication from {source} is failing: {reason}");
+    }
+    failure
+}
+
+async fn fetch<T: DeserializeOwned>(
     client: &Client,
     query: ApiQuery<T>,
     datacenter: Option<&str>,
-) -> Result<T, String> {
+) -> Result<T, QueryFailure> {
     let query = withheld_from(query, datacenter);
-    with_timeout(client.query(&query)).await.map(|response| response.value)
+    with_timeout(Box::pin(client.query(&query))).await.map(|response| response.value)
 }
 
-/// Limits a request to [`RESPONSE_TIMEOUT`], and converts its error to text.
-pub(super) fn with_timeout<T>(
-    request: impl Future<Output = Result<T, Error>>,
-) -> impl Future<Output = Result<T, String>> {
-    // Boxed, because eight of these futures are awaited together.
-    let request = Box::pin(request);
-    async move {
-        match timeout(RESPONSE_TIMEOUT, request).await {
-            Ok(Ok(response)) => Ok(response),
-            Ok(Err(error)) => {
-                Err(error.error_response().map_or_else(|| error_text(&error), |(_, reason)| reason.to_owned()))
-            }
-            Err(_) => Err(format!("no response within {} s", RESPONSE_TIMEOUT.as_secs())),
-        }
-    }
+/// Limits a request to [`RESPONSE_TIMEOUT`].
+async fn with_timeout<T>(request: impl Future<Output = Result<T, Error>>) -> Result<T, QueryFailure> {
+    let Ok(response) = timeout(RESPONSE_TIMEOUT, request).await else {
+        let reason = format!("no response within {} s", RESPONSE_TIMEOUT.as_secs());
+        return Err(QueryFailure { status: None, reason });
+    };
+    response.map_err(|error| match error.error_response() {
+        Some((status, reason)) => QueryFailure { status: Some(status), reason: reason.to_owned() },
+        None => QueryFailure { status: None, reason: error_text(&error) },
+    })
 }

@@ -1,14 +1,15 @@
 //! Renders the status as text for 80 or more columns. Problems are marked, and colored on a terminal.
 
+use std::collections::BTreeMap;
+
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use tribune_api::diagnosis::{
+    AclCopy, ClusterStatus, CriticalCheck, MaintenanceStatus, NacosStatus, Problem, RUN_BACKUP_JOB, ServerStatus,
+    XdsStatus, format_age,
+};
 use tribune_client::federation::DatacenterBody;
 
-use super::backups::backup_line;
-use super::cluster_status::{
-    AclCopy, ClusterStatus, CriticalCheck, MaintenanceStatus, NacosStatus, ServerStatus, XdsStatus,
-};
-use super::problem::{self, Problem, format_age};
 use crate::cli::federation::{STATUS_UNSUPPORTED, table};
 use crate::cli::host_setup::sudo_prefix;
 use crate::cli::output::replace_controls;
@@ -20,6 +21,8 @@ pub(super) const COLUMNS_MIN: usize = 80;
 const NAME_MAX: usize = 21;
 /// Maximum number of critical checks shown, and of nodes and instances in maintenance.
 const CHECKS_MAX: usize = 20;
+/// Maximum number of critical checks shown for one service, or of one node check, so that they hide no other failure.
+const SIMILAR_CHECKS_MAX: usize = 5;
 
 const RED: &str = "31";
 const YELLOW: &str = "33";
@@ -61,31 +64,27 @@ const MARK: &str = "! ";
 pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp, style: ReportStyle) -> String {
     if status.is_proxied() {
         return match problems.first() {
-            Some(Problem { what, next }) => format!("{}\n", paragraph(MARK, &format!("{what} {next}"), style)),
+            Some(problem) => format!("{}\n", paragraph(MARK, &problem.to_string(), style)),
             None => "Takeover: Consul is in charge, and this agent proxies to it.\nNext: tribune takeover check\n"
                 .to_owned(),
         };
     }
 
     let clock = now.to_zoned(TimeZone::system()).strftime("%H:%M:%S").to_string();
-    let verdict = match problems.len() {
+    let faults = problems.iter().filter(|problem| problem.is_critical()).count();
+    let verdict = match faults {
         0 => style.colored(GREEN, &format!("{}: healthy", status.datacenter)),
         1 => style.colored(RED, &format!("{}: 1 problem", status.datacenter)),
         count => style.colored(RED, &format!("{}: {count} problems", status.datacenter)),
     };
     let mut text = format!("{verdict} at {clock}, as seen from {}\n", status.node);
-    for Problem { what, next } in problems {
-        text.push_str(&format!("\n{}\n", style.colored(RED, &paragraph(MARK, what, style))));
-        if !next.is_empty() {
-            text.push_str(&format!("{}\n", paragraph("  ", next, style)));
-        }
-    }
-    for Problem { what, next } in problem::warnings(status) {
-        let warning = style.colored(YELLOW, &paragraph(MARK, &format!("Warning: {what}"), style));
-        text.push_str(&format!("\n{warning}\n{}\n", paragraph("  ", &next, style)));
+    for problem in problems {
+        let (color, label) = if problem.is_critical() { (RED, "") } else { (YELLOW, "Warning: ") };
+        let what = style.colored(color, &paragraph(MARK, &format!("{label}{}", problem.what), style));
+        text.push_str(&format!("\n{what}\n{}\n", paragraph("  ", &problem.next, style)));
     }
 
-    if status.is_remote && !problems.is_empty() {
+    if status.is_remote && faults > 0 {
         let note = format!("Run the suggested commands against an agent of {}.", status.datacenter);
         text.push_str(&format!("\n{}\n", paragraph("  ", &note, style)));
     }
@@ -116,7 +115,10 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
     }
 
     text.extend(status.acl_copy.as_ref().map(|copy| acl_copy_line(copy, now, style)));
-    text.extend(status.backup.as_ref().map(backup_line));
+    text.extend(status.backup.as_ref().map(|backup| match backup.saved {
+        Some(saved) => format!("\n  Last backup on this server: {saved:.0}\n"),
+        None => format!("\n  No backup on this server yet.\n  {RUN_BACKUP_JOB}.\n"),
+    }));
     let sudo = sudo_prefix();
     if let Some(count @ 1..) = status.enrolled_hosts {
         text.push_str(&format!("\n  Enrolled hosts: {count}. To see them: {sudo}tribune invite hosts\n"));
@@ -138,14 +140,12 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
             format!("  Nacos on port {port}: gRPC clients {connections}, ephemeral instances {ephemeral_instances}");
         text.push_str(&format!("\n{line}\n"));
     }
-    if !status.critical_checks.is_empty() {
+    let checks = select_checks(&status.critical_checks);
+    if !checks.is_empty() {
         text.push_str(&format!("\n{}\n", style.colored(BOLD, "  Critical checks")));
-        for check in status.critical_checks.iter().take(CHECKS_MAX) {
-            text.push_str(&check_lines(check, now, style));
-        }
+        text.extend(checks.iter().map(|check| check_lines(check, now, style)));
     }
-
-    if let Some(more @ 1..) = status.critical_checks.len().checked_sub(CHECKS_MAX) {
+    if let more @ 1.. = status.critical_checks.len() - checks.len() {
         text.push_str(&format!("  … and {more} more: tribune watch -type=checks -state=critical\n"));
     }
     if !status.maintenance.is_empty() {
@@ -155,6 +155,19 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
         text.push_str(&format!("  … and {more} more: tribune status -format=json\n"));
     }
     text
+}
+
+fn select_checks(all: &[CriticalCheck]) -> Vec<&CriticalCheck> {
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut selected = Vec::new();
+    for check in all {
+        let count = counts.entry(if check.service.is_empty() { &check.check_id } else { &check.service }).or_default();
+        *count += 1;
+        if *count <= SIMILAR_CHECKS_MAX && selected.len() < CHECKS_MAX {
+            selected.push(check);
+        }
+    }
+    selected
 }
 
 fn marked(is_wrong: bool, name: &str) -> String {
@@ -277,7 +290,7 @@ fn paragraph(mark: &str, text: &str, style: ReportStyle) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tribune_api::federation::FederationProblem;
+    use tribune_api::diagnosis::{FailedQuery, ProblemKind, ProblemSeverity, diagnose};
     use tribune_client::federation::DatacenterDetails;
 
     use super::*;
@@ -317,6 +330,7 @@ mod tests {
         DatacenterBody {
             name,
             state,
+            relay: None,
             trust: None,
             removed: false,
             drained: false,
@@ -335,6 +349,11 @@ mod tests {
         let service = service.into();
         let cause = output.into();
         CriticalCheck { node, check_id, name, service, since: since.map(at), output: String::new(), cause }
+    }
+
+    fn federation_problem(kind: ProblemKind, subject: &str, what: &str) -> Problem {
+        let severity = ProblemSeverity::Critical;
+        Problem { kind, severity, subject: subject.into(), what: what.into(), next: "Check the network.".into() }
     }
 
     fn healthy_status() -> ClusterStatus {
@@ -357,6 +376,7 @@ mod tests {
             federation_problems: Vec::new(),
             critical_checks: Vec::new(),
             maintenance: Vec::new(),
+            blocked_node: Default::default(),
             blocked_by_acls: Default::default(),
             unapplied_keys: Default::default(),
             left_out: Default::default(),
@@ -389,10 +409,8 @@ mod tests {
         let mut lost = datacenter("dc3", "unreachable", 0, None);
         lost.details.as_mut().unwrap().reason = "a reason that is too long for the table".into();
         datacenters.push(lost);
-        status.federation_problems.push(FederationProblem {
-            text: "Datacenter dc3 is unreachable: timed out. Check the network.".into(),
-            ..FederationProblem::default()
-        });
+        let what = "Datacenter dc3 is unreachable: timed out.";
+        status.federation_problems.push(federation_problem(ProblemKind::DatacenterUnreachable, "dc3", what));
 
         let refused =
             "Get \"http://10.0.1.3:80/health\": dial tcp 10.0.1.3:80: connection refused by \u{1b}[2Jthe host";
@@ -405,7 +423,7 @@ mod tests {
     }
 
     fn report(status: &ClusterStatus) -> String {
-        let problems = problem::find(status, at(0));
+        let problems = diagnose(status, at(0));
         text(status, &problems, at(0), ReportStyle { columns: COLUMNS_MIN, has_colors: false })
     }
 
@@ -449,7 +467,11 @@ mod tests {
 ! Datacenter dc3 is unreachable: timed out.
   Check the network.
 
-! Warning: 3 checks are critical, see below.
+! Warning: 2 checks are critical, see below.
+  Start with the most recent failure: HTTP on port 80 on
+  ip-10-0-1-3.eu-west-1.compute.internal.
+
+! Warning: Node gamma is unreachable.
   Start with gamma: its agent or the whole machine is unreachable.
 
   Servers  State   Lag  Last contact  Version  TLS until
@@ -472,6 +494,22 @@ mod tests {
         assert!(report.ends_with("start unknown\n"), "{report}");
         assert!(report.lines().all(|line| line.chars().count() <= COLUMNS_MIN), "{report}");
         assert!(!report.contains('\u{1b}'), "outputs of checks must not write on the terminal");
+    }
+
+    #[test]
+    fn terminated_hosts_do_not_hide_a_failing_application() {
+        let terminated = |number| check(&format!("host-{number}"), "Serf Health Status", "", Some(60), "");
+        let mut critical_checks: Vec<_> = (1..=21).map(terminated).collect();
+        critical_checks.push(check("db-1", "replication", "postgres", Some(900), "lag"));
+        let report = report(&ClusterStatus { critical_checks, ..healthy_status() });
+        for part in [
+            "most recent failure: replication on db-1.",
+            "21 nodes are unreachable: host-1, ",
+            "\n! postgres: replication on db-1",
+            "… and 16 more: tribune watch",
+        ] {
+            assert!(report.contains(part), "{part}\n{report}");
+        }
     }
 
     #[test]
@@ -518,17 +556,17 @@ mod tests {
 
     #[test]
     fn a_federation_warning_is_shown_but_is_not_a_problem() {
-        let warning = FederationProblem { text: "The cache is full.".into(), certificate_of: None, is_warning: true };
+        let warning = federation_problem(ProblemKind::DatacenterCache, "dc2", "The cache is full.");
+        let warning = Problem { severity: ProblemSeverity::Warning, ..warning };
         let report = report(&ClusterStatus { federation_problems: vec![warning], ..healthy_status() });
         assert!(report.starts_with("dc1: healthy") && report.contains("The cache is full."), "{report}");
     }
 
     #[test]
     fn a_local_certificate_is_reported_once() {
-        let expiry = |name: &str| FederationProblem {
-            text: format!("A server certificate of datacenter {name} expires soon. Replace it."),
-            certificate_of: Some(name.to_owned()),
-            is_warning: false,
+        let expiry = |name: &str| {
+            let what = format!("A server certificate of datacenter {name} expires soon.");
+            federation_problem(ProblemKind::CertificateExpiring, name, &what)
         };
         let mut status = ClusterStatus { federation_problems: vec![expiry("dc1"), expiry("dc2")], ..healthy_status() };
         status.servers[0].certificate_ends = Some(at(-3 * 24 * 3600));
@@ -578,8 +616,9 @@ mod tests {
 
     #[test]
     fn a_node_blocked_by_acls_is_a_problem() {
-        let blocked_by_acls = ["check c", "node alpha"].map(|it| (it.to_owned(), "ACL not found".to_owned())).into();
-        let report = report(&ClusterStatus { blocked_by_acls, ..healthy_status() });
+        let [blocked_by_acls, blocked_node] =
+            ["check c", "node alpha"].map(|it| [(it.to_owned(), "ACL not found".to_owned())].into());
+        let report = report(&ClusterStatus { blocked_by_acls, blocked_node, ..healthy_status() });
         assert!(report.starts_with("dc1: 1 problem"), "{report}");
         assert!(report.contains("! node alpha on alpha cannot be registered: ACL not found."), "{report}");
         assert!(report.contains("! Warning: check c on alpha cannot be registered"), "{report}");
@@ -613,13 +652,13 @@ mod tests {
 
     #[test]
     fn a_denied_query_suggests_another_token() {
-        let report_of = |reason: &str| {
-            let unanswered = vec![format!("the servers' health ({reason})")];
+        let report_of = |is_denied| {
+            let unanswered = vec![FailedQuery { subject: "the servers' health", reason: "any".into(), is_denied }];
             report(&ClusterStatus { unanswered, ..healthy_status() }).replace("\n  ", " ")
         };
-        let denied = report_of("Permission denied: the token is local to dc2");
+        let denied = report_of(true);
         assert!(denied.contains("Repeat this with a token") && !denied.contains("check the log"), "{denied}");
-        assert!(report_of("timed out").contains("Query another agent"));
+        assert!(report_of(false).contains("Query another agent"));
     }
 
     #[test]

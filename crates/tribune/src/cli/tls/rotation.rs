@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure};
-use tribune_client::ca::{self, CaStatusBody, OutdatedPeer};
+use tribune_client::ca::{self, CaStatusBody};
 
 use crate::cli::backup::SAVE_ADVICE;
 use crate::cli::connection::{ConnectionArguments, block_on};
-use crate::cli::output::{CommandResult, replace_controls, request_failed, succeed_with};
+use crate::cli::output::{CommandResult, request_failed, succeed_with};
 
 /// Interval between requests for the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
@@ -17,9 +17,6 @@ const RETIREMENT_WAIT: Duration = Duration::from_secs(180);
 
 /// How long the hosts and datacenters that are online may take to confirm the retirement.
 const CONFIRMATION_WAIT: Duration = Duration::from_secs(30);
-
-/// Maximum number of names in a message.
-const NAMES_MAX: usize = 5;
 
 /// Replaces the CA of a datacenter that `tribune init` or `tribune join` has set up, without interrupting requests.
 /// Hosts and datacenters that are offline get the new CA when they reconnect.
@@ -59,7 +56,7 @@ pub(in crate::cli) async fn wait_for_ca(connection: &ConnectionArguments, genera
         };
 
         let is_retired = !status.rotating && status.generation >= generation;
-        let awaited = describe_outdated(&status, |peer| peer.reachable);
+        let awaited = status.describe_outdated(|peer| peer.reachable);
         if is_retired && (awaited.is_none() || retired.get_or_insert_with(Instant::now).elapsed() > CONFIRMATION_WAIT) {
             return Ok(summary(&status));
         }
@@ -89,26 +86,9 @@ pub(in crate::cli) async fn wait_for_ca(connection: &ConnectionArguments, genera
     }
 }
 
-/// Names the selected hosts and datacenters that the current step has not reached, if there are any.
-pub(in crate::cli) fn describe_outdated(
-    status: &CaStatusBody,
-    is_selected: fn(&OutdatedPeer) -> bool,
-) -> Option<String> {
-    // Other datacenters are told only after the retirement.
-    let datacenters = status.outdated_datacenters.iter().filter(|peer| !status.rotating && is_selected(peer));
-    let hosts = status.outdated_hosts.iter().filter(|peer| is_selected(peer));
-    let mut names: Vec<_> = datacenters.map(|peer| format!("datacenter {}", peer.name)).collect();
-    names.extend(hosts.map(|peer| peer.name.clone()));
-    if names.len() > NAMES_MAX {
-        let more = names.split_off(NAMES_MAX).len();
-        names.push(format!("and {more} more"));
-    }
-    (!names.is_empty()).then(|| replace_controls(&names.join(", ")))
-}
-
 fn summary(status: &CaStatusBody) -> String {
     let mut text = format!("Rotated the CA to generation {}. The servers reject the old key.\n", status.generation);
-    if let Some(outdated) = describe_outdated(status, |_| true) {
+    if let Some(outdated) = status.describe_outdated(|_| true) {
         text.push_str(&format!(
             "These hosts or datacenters may trust the old key until they connect again: {outdated}.\n"
         ));

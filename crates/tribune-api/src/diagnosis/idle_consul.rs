@@ -1,15 +1,18 @@
 //! What the agents announce about the idle Consul during a migration.
 
 use serde::Serialize;
-use tribune_api::takeover::{CONSUL_IN_USE_TAG, HANDBACK_FAILING_TAG, LOST_WRITES_TAG, REFRESH_FAILING_TAG};
-use tribune_client::agent::MemberBody;
+
+use crate::agent::MemberBody;
+use crate::takeover::{CONSUL_IN_USE_TAG, HANDBACK_FAILING_TAG, LOST_WRITES_TAG, REFRESH_FAILING_TAG};
 
 /// The servers whose logs explain what is wrong with the idle Consul.
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct IdleConsulStatus {
-    pub(super) refresh_fails_on: Option<String>,
-    pub(super) lost_writes_found_by: Option<String>,
+pub struct IdleConsulStatus {
+    /// The server that cannot copy changes to it.
+    pub refresh_fails_on: Option<String>,
+    /// The server that has found writes in it.
+    pub lost_writes_found_by: Option<String>,
 }
 
 impl IdleConsulStatus {

@@ -1,0 +1,105 @@
+//! The problems that `tribune status` would report with the user's token. The UI has no rules of its own for them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use http::{Method, StatusCode};
+use maud::{Markup, html};
+use serde_json::value::RawValue;
+use tribune_api::diagnosis::{
+    Problem, ProblemSeverity, QueryFailure, StatusQuery, StatusResponses, StatusSource, diagnose,
+};
+
+use crate::api::{ApiFailure, ApiTarget, decode};
+use crate::components::Condition;
+use crate::federation::FederationState;
+use crate::freshness::DataFreshness;
+use crate::page_request::PageRequest;
+
+/// The time that a page waits for one request. Anything slower is reported as a problem.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Diagnoses the page's datacenter.
+pub(crate) async fn load(
+    request: &PageRequest,
+    federation: &FederationState,
+    freshness: DataFreshness,
+) -> Vec<Problem> {
+    // Only this datacenter's view of its links can explain why another does not respond.
+    if request.api.is_remote && matches!(freshness, DataFreshness::Cached | DataFreshness::NoServers) {
+        return federation.body.problems.clone();
+    }
+    let known = StatusResponses {
+        datacenter: request.api.datacenter.clone(),
+        node: request.site.config.node.clone(),
+        is_remote: request.api.is_remote,
+        has_leader: freshness.is_current(),
+        ..StatusResponses::default()
+    };
+    diagnose(&Box::pin(known.collect(request)).await.into(), request.now)
+}
+
+/// Renders each problem with its remedy.
+pub(crate) fn render(problems: &[Problem]) -> Markup {
+    html! {
+        @for problem in problems {
+            @let condition = match problem.severity {
+                ProblemSeverity::Critical => Condition::Critical,
+                ProblemSeverity::Warning => Condition::Warning,
+                ProblemSeverity::Planned => Condition::Maintenance,
+            };
+            p.notice.problem.(condition.class()) {
+                (condition.sign()) strong { (with_commands(&problem.what)) } " " (with_commands(&problem.next))
+            }
+        }
+    }
+}
+
+/// Renders text in which commands are quoted in backticks.
+fn with_commands(text: &str) -> Markup {
+    html! { @for (at, part) in text.split('`').enumerate() { @if at % 2 == 1 { code { (part) } } @else { (part) } } }
+}
+
+/// All requests go through the page's session, which keeps the token from another datacenter.
+impl StatusSource for PageRequest {
+    async fn fetch(&self, queries: &[StatusQuery]) -> Vec<Result<Box<RawValue>, QueryFailure>> {
+        let responses =
+            join_all(queries.iter().map(|query| self.api.within(RESPONSE_TIMEOUT, send(self, *query)))).await;
+        let convert =
+            |failure: ApiFailure| QueryFailure { status: Some(failure.status.as_u16()), reason: failure.text };
+        responses.into_iter().map(|response| response.map_err(convert)).collect()
+    }
+
+    async fn may_read_acls(&self) -> bool {
+        self.api.within(RESPONSE_TIMEOUT, async { Ok(self.api.may_read_acls().await) }).await.unwrap_or(false)
+    }
+
+    async fn pause(&self, duration: Duration) {
+        self.api.page_permit.pause(tokio::time::sleep(duration)).await;
+    }
+}
+
+async fn send(request: &PageRequest, query: StatusQuery) -> Result<Box<RawValue>, ApiFailure> {
+    // An open page repeats its requests, so those that are denied would fill `tribune acl status`.
+    let is_denied = match query {
+        StatusQuery::AGENT => request.api.is_denied_reading("agent", &request.site.config.node).await,
+        StatusQuery::AUTOPILOT => request.api.is_denied_reading("operator", "").await,
+        _ => false,
+    };
+    if is_denied {
+        return Err(ApiFailure::new(StatusCode::FORBIDDEN, "Permission denied"));
+    }
+
+    let mut target = ApiTarget::new(&format!("/v1/{}", query.path));
+    if query == StatusQuery::FEDERATION {
+        target = target.parameter("no-wait", "");
+    }
+    if query.is_stale {
+        target = target.parameter("stale", "");
+    }
+    if let Some(filter) = query.filter() {
+        target = target.parameter("filter", &filter);
+    }
+    Ok(decode(&request.api.call(Method::GET, target, Bytes::new()).await?)?.value)
+}

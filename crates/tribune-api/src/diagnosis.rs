@@ -1,0 +1,31 @@
+//! The one diagnosis of a datacenter, which `tribune status`, the web UI and the problems gauge all show.
+//!
+//! ```text
+//!   collect (any StatusSource) ─╮
+//!                               ├─▶ StatusResponses ─▶ ClusterStatus ─▶ diagnose ─▶ Vec<Problem>
+//!   a server's own state ───────╯
+//! ```
+//!
+//! The CLI and the UI collect the facts with their user's token, so they show nothing that the user may not read. No
+//! step needs a leader. The rules for links between datacenters are in `federation/problems.rs`, because only a server
+//! has their facts. Their results arrive here among the responses.
+
+mod cluster_status;
+mod collect;
+mod idle_consul;
+mod problem;
+mod responses;
+mod rules;
+mod wording;
+
+pub use cluster_status::{
+    AclCopy, BackupStatus, ClusterStatus, CriticalCheck, FailedQuery, MaintenanceStatus, NacosStatus, ServerStatus,
+    XdsStatus,
+};
+pub use collect::{QueryFailure, StatusQuery, StatusSource};
+pub use idle_consul::IdleConsulStatus;
+pub use problem::{Problem, ProblemKind, ProblemSeverity};
+pub use responses::StatusResponses;
+pub use rules::{DISK_HUNG_MS, RUN_BACKUP_JOB, diagnose};
+pub(crate) use wording::list_names;
+pub use wording::{format_age, format_seconds};

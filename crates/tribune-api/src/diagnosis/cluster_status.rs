@@ -1,0 +1,243 @@
+//! The facts about a datacenter at one point in time. `tribune status -format=json` prints them.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use tribune_core::takeover::ActiveRegistry;
+
+use super::{IdleConsulStatus, Problem};
+use crate::agent::ProvisionalSummary;
+use crate::ca::CaStatusBody;
+use crate::federation::DatacenterBody;
+use crate::node_lease::NodeLeaseBody;
+use crate::operator::{GossipKeyStage, VitalsBody};
+use crate::takeover::TakeoverRoute;
+
+/// The status of a datacenter, its view of the other datacenters, and its critical checks.
+#[derive(Debug, Clone, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ClusterStatus {
+    /// The datacenter that is described.
+    pub datacenter: String,
+    /// Whether that is not the agent's datacenter. What only gossip or an agent of it knows is then missing.
+    pub is_remote: bool,
+    /// The queried agent.
+    pub node: String,
+    /// Whether there is a leader.
+    pub has_leader: bool,
+    /// Number of additional voters that may fail; `None` without a leader.
+    pub failure_tolerance: Option<usize>,
+    /// The highest `bootstrap_expect` of the running servers, or zero if it is not known.
+    pub expected_servers: usize,
+    /// The servers that have not left.
+    pub servers: Vec<ServerStatus>,
+    /// The datacenters, or `None` if the server runs Consul.
+    pub datacenters: Option<Vec<DatacenterBody>>,
+    /// The problems that the server found in the federation. The JSON output has them among the other problems.
+    #[serde(skip)]
+    pub federation_problems: Vec<Problem>,
+    /// The critical checks, except those of nodes and instances in maintenance.
+    pub critical_checks: Vec<CriticalCheck>,
+    /// The nodes and instances in maintenance.
+    pub maintenance: Vec<MaintenanceStatus>,
+    /// Failed nodes that the mass-failure guard keeps in service.
+    pub kept_nodes: Vec<String>,
+    /// Live agents that announce that their check results do not reach the servers.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stalled_nodes: Vec<String>,
+    /// The nodes that fail to keep their idle Consul agent current during a migration.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failing_handbacks: Vec<String>,
+    /// Nodes that an agent has registered but that have no liveness check, so that their failure would go unnoticed.
+    pub unmonitored_nodes: Vec<String>,
+    /// The status of ACL replication from the primary datacenter, or `None` if this datacenter does not replicate.
+    pub acl_copy: Option<AclCopy>,
+    /// This agent's node, with the reason, if ACLs deny its registration.
+    #[serde(rename = "NodeBlockedByACLs")]
+    pub blocked_node: BTreeMap<String, String>,
+    /// This agent's services and checks that ACLs deny, with the reasons.
+    #[serde(rename = "BlockedByACLs")]
+    pub blocked_by_acls: BTreeMap<String, String>,
+    /// Changed keys that a reload of this agent could not apply, with the remedy.
+    pub unapplied_keys: BTreeMap<String, String>,
+    /// Invalid definitions that this agent skipped, as a map from source location to reason.
+    pub left_out: BTreeMap<String, String>,
+    /// The failed servers at whose address another datacenter responds, with that address.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub foreign_servers: BTreeMap<String, String>,
+    /// This agent's Nacos server, or `None` if it is disabled.
+    pub nacos: Option<NacosStatus>,
+    /// This agent's xDS server, or `None` if it is disabled.
+    pub xds: Option<XdsStatus>,
+    /// The leases of nodes without an agent.
+    pub leases: Vec<NodeLeaseBody>,
+    /// Number of invitations that can still be redeemed, or `None` if it is not known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub open_invitations: Option<usize>,
+    /// Number of enrolled hosts, or `None` if it is not known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub enrolled_hosts: Option<usize>,
+    /// The backups of the queried server, or `None` if it is not an enrolled server.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupStatus>,
+    /// The last rotation of the built-in CA, or `None` if there is no such CA or it is not known.
+    #[serde(rename = "CA", skip_serializing_if = "Option::is_none")]
+    pub ca: Option<CaStatusBody>,
+    /// The rotation of the gossip key, in a datacenter with the built-in CA.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub gossip_key: Option<GossipKeyStage>,
+    /// Where the agent sends requests during a migration from Consul. While that is Consul, nothing else is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub takeover: Option<TakeoverRoute>,
+    /// How each other datacenter is reached during a migration.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub takeover_routes: BTreeMap<String, String>,
+    /// What is wrong with the idle Consul during a migration.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub idle_consul: Option<IdleConsulStatus>,
+    /// Queries that failed, with the reasons.
+    pub unanswered: Vec<FailedQuery>,
+}
+
+/// A server of the datacenter.
+#[derive(Debug, Clone, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ServerStatus {
+    /// The node name.
+    pub name: String,
+    /// The IP address.
+    pub address: String,
+    /// `leader`, `voter`, `non-voter`, or empty if unknown.
+    pub role: String,
+    /// Whether gossip reports it as alive.
+    pub is_alive: bool,
+    /// Whether Autopilot considers it healthy. Without a leader, whether it is alive.
+    pub is_healthy: bool,
+    /// The time at which its health last changed.
+    pub since: Option<Timestamp>,
+    /// Number of log entries by which it trails the leader.
+    pub lag: Option<u64>,
+    /// Milliseconds since the leader last heard from it.
+    pub last_contact_ms: Option<u64>,
+    /// The step that the server must complete before it can vote again: `log` or `voters`. `None` if its Raft log is
+    /// complete.
+    pub recovery_awaits: Option<String>,
+    /// Its provisional catalog, if it has one.
+    pub provisional: Option<ProvisionalSummary>,
+    /// Whether it never votes.
+    pub is_read_replica: bool,
+    /// The state of its disk, data, clock and link to the leader.
+    pub vitals: VitalsBody,
+    /// The version that it runs.
+    pub version: String,
+    /// When its certificate expires.
+    pub certificate_ends: Option<Timestamp>,
+    /// When it replaces the CA that was imported from Consul.
+    #[serde(rename = "ImportedCAEnds", skip_serializing_if = "Option::is_none")]
+    pub imported_ca_ends: Option<Timestamp>,
+}
+
+/// The status of ACL replication from the primary datacenter.
+#[derive(Debug, Clone, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct AclCopy {
+    /// The primary datacenter.
+    pub source: String,
+    /// The time of the last successful replication, or `None` if there was none.
+    pub confirmed: Option<Timestamp>,
+    /// The reason replication is currently failing.
+    pub error: Option<String>,
+}
+
+/// The load of an agent's Nacos server.
+#[derive(Debug, Clone, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct NacosStatus {
+    /// The HTTP port.
+    pub port: u64,
+    /// Number of gRPC clients.
+    pub connections: u64,
+    /// Number of instances that its clients keep alive.
+    pub ephemeral_instances: u64,
+}
+
+/// The load of an agent's xDS server.
+#[derive(Debug, Clone, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct XdsStatus {
+    /// The port.
+    pub port: u64,
+    /// Number of open streams.
+    pub streams: u64,
+}
+
+/// A critical check.
+#[derive(Debug, Clone, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct CriticalCheck {
+    /// The node that it is on.
+    pub node: String,
+    /// Its ID.
+    #[serde(rename = "CheckID")]
+    pub check_id: String,
+    /// Its name.
+    pub name: String,
+    /// The service it belongs to, or empty.
+    pub service: String,
+    /// The time it became critical, or `None` if that was before the responding server started.
+    pub since: Option<Timestamp>,
+    /// The first line of its output.
+    pub output: String,
+    /// The cause of the failure, followed by what was probed.
+    pub cause: String,
+}
+
+/// A node or instance in maintenance.
+#[derive(Debug, Clone, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct MaintenanceStatus {
+    /// The node.
+    pub node: String,
+    /// The instance, or empty for the whole node.
+    #[serde(rename = "ServiceID")]
+    pub service_id: String,
+    /// See [`CriticalCheck::since`].
+    pub since: Option<Timestamp>,
+    /// Empty if none was given.
+    pub reason: String,
+}
+
+/// How current the backups of a server are.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct BackupStatus {
+    /// When the last one was saved, if any.
+    pub saved: Option<Timestamp>,
+    /// The same, or else when the server was set up.
+    pub unsaved_since: Timestamp,
+    /// Whether the CA has been rotated since the last one.
+    #[serde(rename = "HasOldCA")]
+    pub has_old_ca: bool,
+    /// Whether the last attempt to save one failed.
+    pub has_failed: bool,
+}
+
+/// A request for facts that failed.
+#[derive(Debug, Clone, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct FailedQuery {
+    /// What it would have read, such as "the members".
+    pub subject: &'static str,
+    /// The error message.
+    pub reason: String,
+    /// Whether the token lacks the permission.
+    pub is_denied: bool,
+}
+
+impl ClusterStatus {
+    /// Returns whether the agent passes requests to Consul, or holds them.
+    pub fn is_proxied(&self) -> bool {
+        self.takeover.is_some_and(|route| route.paused || route.registry == ActiveRegistry::Consul)
+    }
+}

@@ -1,0 +1,351 @@
+//! Combines what gossip, Autopilot, the catalog and one agent report into the facts about a datacenter.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use jiff::Timestamp;
+use tribune_core::membership::SyncLag;
+use tribune_core::state::LIVENESS_CHECK;
+
+use super::idle_consul::{IdleConsulStatus, failing_handbacks};
+use super::{
+    AclCopy, ClusterStatus, CriticalCheck, FailedQuery, MaintenanceStatus, NacosStatus, ServerStatus, XdsStatus,
+};
+use crate::GoDuration;
+use crate::agent::{AgentSelf, CERTIFICATE_END_TAG, IMPORTED_CA_END_TAG, MemberBody, RECOVERY_TAG};
+use crate::ca::CaStatusBody;
+use crate::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
+use crate::federation::FederationBody;
+use crate::health::HealthCheck;
+use crate::history::StatusSinceBody;
+use crate::node_lease::NodeLeaseBody;
+use crate::operator::{AclReplicationBody, AutopilotServer, AutopilotState};
+use crate::servers::ServerBody;
+
+/// The smallest number of servers that survives the loss of one.
+const FAULT_TOLERANT_SERVERS: usize = 3;
+
+/// The values of [`MemberBody::status`] for a member that is alive, and for one that has left.
+const MEMBER_ALIVE: u8 = 1;
+const MEMBER_LEFT: u8 = 3;
+
+/// The bodies from which a [`ClusterStatus`] is made. One that was not asked for, or that failed, is empty or `None`.
+#[derive(Debug, Default)]
+pub struct StatusResponses {
+    /// The datacenter that is described.
+    pub datacenter: String,
+    /// The queried agent.
+    pub node: String,
+    /// Whether the datacenter is not the agent's.
+    pub is_remote: bool,
+    /// Whether the datacenter has a leader.
+    pub has_leader: bool,
+    /// The queried agent's description of itself.
+    pub agent: Option<AgentSelf>,
+    /// The members of the gossip pool.
+    pub members: Vec<MemberBody>,
+    /// The leader's view of the servers.
+    pub autopilot: Option<AutopilotState>,
+    /// The servers of a remote datacenter that does not show that view.
+    pub listed_servers: Vec<ServerBody>,
+    /// The datacenters and their problems, or `None` if the server runs Consul.
+    pub federation: Option<FederationBody>,
+    /// The critical checks.
+    pub critical: Option<Vec<HealthCheck>>,
+    /// The liveness checks that the mass-failure guard keeps passing.
+    pub kept: Option<Vec<HealthCheck>>,
+    /// The times at which checks entered their status.
+    pub since: Vec<StatusSinceBody>,
+    /// The nodes of agents that have no liveness check.
+    pub unmonitored: BTreeSet<String>,
+    /// The leader's status of ACL replication.
+    pub acl_replication: Option<AclReplicationBody>,
+    /// The leases of nodes without an agent.
+    pub leases: Vec<NodeLeaseBody>,
+    /// Number of invitations that can still be redeemed.
+    pub open_invitations: Option<usize>,
+    /// Number of enrolled hosts.
+    pub enrolled_hosts: Option<usize>,
+    /// The last rotation of the built-in CA.
+    pub ca: Option<CaStatusBody>,
+    /// The queries that failed.
+    pub unanswered: Vec<FailedQuery>,
+}
+
+impl From<StatusResponses> for ClusterStatus {
+    fn from(responses: StatusResponses) -> Self {
+        let StatusResponses { mut members, autopilot, critical, kept, federation, .. } = responses;
+        if let (Some(report), Some(critical), Some(kept)) = (&autopilot, &critical, &kept) {
+            members.retain(|member| !is_forgotten(member, report, critical.iter().chain(kept)));
+        }
+        let removed = autopilot.as_ref().map(|report| removed_servers(&members, report)).unwrap_or_default();
+        members.retain(|member| !removed.contains(&member.name));
+        let mut checks = critical.unwrap_or_default();
+        checks.retain(|check| !(removed.contains(&check.node) && check.check_id == LIVENESS_CHECK));
+
+        let since = responses.since.into_iter();
+        let since = since.filter_map(|it| Some(((it.node, it.check_id), it.since?.parse().ok()?))).collect();
+        let mut statuses = server_statuses(&members, autopilot.as_ref());
+        statuses.extend(responses.listed_servers.into_iter().map(listed_server));
+        let (datacenters, federation_problems) = federation.map(|body| (body.datacenters, body.problems)).unzip();
+        Self {
+            datacenter: responses.datacenter,
+            node: responses.node,
+            is_remote: responses.is_remote,
+            has_leader: responses.has_leader,
+            failure_tolerance: autopilot.as_ref().map(|report| report.failure_tolerance),
+            gossip_key: autopilot.as_ref().and_then(|report| report.gossip_key),
+            expected_servers: expected_servers(&members),
+            servers: statuses,
+            datacenters,
+            federation_problems: federation_problems.unwrap_or_default(),
+            maintenance: maintenance(&checks, &since),
+            critical_checks: critical_checks(checks, &since),
+            kept_nodes: kept.into_iter().flatten().map(|check| check.node).collect(),
+            stalled_nodes: members.iter().filter(|member| is_stalled(member)).map(|it| it.name.clone()).collect(),
+            failing_handbacks: failing_handbacks(members.iter().filter(|member| is_alive(member))),
+            unmonitored_nodes: responses.unmonitored.into_iter().collect(),
+            acl_copy: responses.acl_replication.and_then(AclCopy::of),
+            idle_consul: IdleConsulStatus::of(servers(&members).filter(|server| is_alive(server))),
+            leases: responses.leases,
+            open_invitations: responses.open_invitations,
+            enrolled_hosts: responses.enrolled_hosts,
+            ca: responses.ca,
+            unanswered: responses.unanswered,
+            ..responses.agent.map(agent_status).unwrap_or_default()
+        }
+    }
+}
+
+impl AclCopy {
+    /// Returns `None` if the datacenter does not replicate.
+    pub fn of(response: AclReplicationBody) -> Option<Self> {
+        // The API represents "never" as the year 1.
+        let time = |text: &str| text.parse().ok().filter(|at: &Timestamp| at.as_second() > 0);
+        let confirmed = time(&response.last_success);
+        let failed = time(&response.last_error);
+        let is_failing = failed > confirmed || (confirmed.is_none() && !response.last_error_message.is_empty());
+        let error = is_failing.then_some(response.last_error_message);
+        response.enabled.then_some(Self { source: response.source_datacenter, confirmed, error })
+    }
+}
+
+/// Returns the facts that concern only the queried agent.
+fn agent_status(AgentSelf { mut stats, backup, .. }: AgentSelf) -> ClusterStatus {
+    let number = |section: &str, name: &str| {
+        stats.get(section).and_then(|entries| entries.get(name)?.parse().ok()).unwrap_or_default()
+    };
+    let nacos = NacosStatus {
+        port: number("nacos", "port"),
+        connections: number("nacos", "connections"),
+        ephemeral_instances: number("nacos", "ephemeral_instances"),
+    };
+    let xds = XdsStatus { port: number("xds", "port"), streams: number("xds", "streams") };
+    ClusterStatus {
+        backup,
+        nacos: stats.contains_key("nacos").then_some(nacos),
+        xds: stats.contains_key("xds").then_some(xds),
+        blocked_node: stats.remove("node_blocked_by_acls").unwrap_or_default(),
+        blocked_by_acls: stats.remove("blocked_by_acls").unwrap_or_default(),
+        foreign_servers: stats.remove("foreign_servers").unwrap_or_default(),
+        unapplied_keys: stats.remove("unapplied_keys").unwrap_or_default(),
+        left_out: stats.remove("left_out").unwrap_or_default(),
+        takeover_routes: stats.remove("takeover_routes").unwrap_or_default(),
+        ..ClusterStatus::default()
+    }
+}
+
+/// Returns a server as the gossip of its datacenter reports it.
+fn listed_server(server: ServerBody) -> ServerStatus {
+    ServerStatus {
+        name: server.name,
+        address: without_port(&server.address),
+        is_alive: server.alive,
+        is_healthy: server.alive,
+        version: server.version,
+        ..ServerStatus::default()
+    }
+}
+
+fn without_port(address: &str) -> String {
+    address.parse().map_or_else(|_| address.to_owned(), |address: SocketAddr| address.ip().to_string())
+}
+
+fn tag<'a>(member: &'a MemberBody, name: &str) -> Option<&'a str> {
+    member.tags.get(name).map(String::as_str)
+}
+
+fn is_alive(member: &MemberBody) -> bool {
+    member.status == MEMBER_ALIVE
+}
+
+fn is_stalled(member: &MemberBody) -> bool {
+    is_alive(member) && SyncLag::from_tags(&member.tags) == Some(SyncLag::Stalled)
+}
+
+/// Returns the servers that have not left.
+fn servers(members: &[MemberBody]) -> impl Iterator<Item = &MemberBody> {
+    members.iter().filter(|member| tag(member, "role") == Some("consul") && member.status != MEMBER_LEFT)
+}
+
+/// Servers that joined by invitation announce no number. They are not expected to shrink below a fault-tolerant one.
+fn expected_servers(members: &[MemberBody]) -> usize {
+    let alive = servers(members).filter(|server| is_alive(server));
+    let announced = alive.filter_map(|server| tag(server, "expect")?.parse().ok()).max();
+    announced.unwrap_or_else(|| servers(members).count().min(FAULT_TOLERANT_SERVERS))
+}
+
+/// Returns whether only gossip remembers a stopped server, such as one from before a restore. The catalog has a
+/// liveness check among the `failures` for one that is expected back.
+fn is_forgotten<'a>(
+    member: &MemberBody,
+    autopilot: &AutopilotState,
+    mut failures: impl Iterator<Item = &'a HealthCheck>,
+) -> bool {
+    tag(member, "role") == Some("consul")
+        && !is_alive(member)
+        && !autopilot.servers.is_empty()
+        && autopilot.servers.values().all(|server| server.name != member.name)
+        && !failures.any(|check| check.node == member.name && check.check_id == LIVENESS_CHECK)
+}
+
+/// Returns the stopped servers that Autopilot has removed from Raft, as it does after scaling down. They still count as
+/// failed while the datacenter has fewer voters than its servers expect.
+fn removed_servers(members: &[MemberBody], autopilot: &AutopilotState) -> BTreeSet<String> {
+    let expected = expected_servers(members);
+    let voters = autopilot.servers.values().filter(|it| matches!(it.status.as_str(), "leader" | "voter")).count();
+    let is_removed = |server: &&MemberBody| {
+        voters >= expected && !is_alive(server) && autopilot.servers.values().all(|it| it.name != server.name)
+    };
+    servers(members).filter(is_removed).map(|server| server.name.clone()).collect()
+}
+
+fn server_statuses(members: &[MemberBody], autopilot: Option<&AutopilotState>) -> Vec<ServerStatus> {
+    let reports = || autopilot.into_iter().flat_map(|report| report.servers.values());
+    let furthest = reports().find(|it| it.status == "leader").map(|leader| leader.last_index);
+    let of_member = |member: &MemberBody| {
+        let report = reports().find(|it| it.name == member.name);
+        let time_in = |name: &str| Timestamp::from_second(tag(member, name)?.parse().ok()?).ok();
+        let mut server = ServerStatus {
+            name: member.name.clone(),
+            address: member.addr.clone(),
+            is_alive: is_alive(member),
+            is_healthy: is_alive(member),
+            recovery_awaits: tag(member, RECOVERY_TAG).map(str::to_owned),
+            provisional: member.provisional_catalog(),
+            is_read_replica: tag(member, "read_replica").is_some(),
+            version: tag(member, "tribune").or_else(|| tag(member, "build")).unwrap_or_default().to_owned(),
+            certificate_ends: time_in(CERTIFICATE_END_TAG),
+            imported_ca_ends: time_in(IMPORTED_CA_END_TAG),
+            ..ServerStatus::default()
+        };
+        if let Some(report) = report {
+            add_report(&mut server, report, furthest);
+        }
+        server
+    };
+
+    // Autopilot is the only source for another datacenter, and for the members that this agent does not list.
+    let of_report = |report: &AutopilotServer| {
+        let mut server = ServerStatus {
+            name: report.name.clone(),
+            address: without_port(&report.address),
+            is_alive: report.node_status == "alive",
+            version: report.version.clone(),
+            ..ServerStatus::default()
+        };
+        add_report(&mut server, report, furthest);
+        server
+    };
+    let unlisted = reports().filter(|report| servers(members).all(|member| member.name != report.name));
+    servers(members).map(of_member).chain(unlisted.map(of_report)).collect()
+}
+
+/// Adds Autopilot's data about a server.
+fn add_report(server: &mut ServerStatus, report: &AutopilotServer, furthest: Option<u64>) {
+    let last_contact: Option<GoDuration> = report.last_contact.parse().ok();
+    server.role.clone_from(&report.status);
+    server.is_healthy = report.healthy && server.is_alive;
+    server.is_read_replica = report.read_replica;
+    server.vitals = report.vitals;
+    server.since = report.stable_since.parse().ok();
+    if report.status != "leader" && server.is_alive {
+        server.lag = furthest.map(|furthest| furthest.saturating_sub(report.last_index));
+        server.last_contact_ms = last_contact.and_then(|it| u64::try_from(it.0).ok()).map(|nanos| nanos / 1_000_000);
+    }
+}
+
+/// The time at which each check entered its status, by node and check ID.
+type CheckTimes = BTreeMap<(String, String), Timestamp>;
+
+fn maintenance(critical: &[HealthCheck], since: &CheckTimes) -> Vec<MaintenanceStatus> {
+    let describe = |check: &HealthCheck| MaintenanceStatus {
+        node: check.node.clone(),
+        service_id: check.service_id.clone(),
+        since: since.get(&(check.node.clone(), check.check_id.clone())).copied(),
+        reason: maintenance_reason(&check.notes).to_owned(),
+    };
+    critical.iter().filter(|check| is_maintenance_check(&check.check_id)).map(describe).collect()
+}
+
+fn critical_checks(mut checks: Vec<HealthCheck>, since: &CheckTimes) -> Vec<CriticalCheck> {
+    // Checks are expected to fail while their instance or node is in maintenance.
+    let owner = |check: &HealthCheck| (check.node.clone(), check.service_id.clone());
+    let planned: BTreeSet<_> = checks.iter().filter(|check| is_maintenance_check(&check.check_id)).map(owner).collect();
+    checks.retain(|check| !planned.contains(&owner(check)) && !planned.contains(&(check.node.clone(), String::new())));
+    let seen = |check: HealthCheck| CriticalCheck {
+        since: since.get(&(check.node.clone(), check.check_id.clone())).copied(),
+        output: check.output.lines().find(|line| !line.trim().is_empty()).unwrap_or_default().trim().to_owned(),
+        cause: FailureCause::of(&check.output).to_string(),
+        node: check.node,
+        check_id: check.check_id,
+        name: check.name,
+        service: check.service_name,
+    };
+    let mut critical: Vec<CriticalCheck> = checks.into_iter().map(seen).collect();
+    // Most recent failures first, because those are the likely reason for running the command.
+    critical.sort_by(|a, b| (b.since, &a.node, &a.name).cmp(&(a.since, &b.node, &b.name)));
+    critical
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_server_is_forgotten_only_if_raft_and_the_catalog_lack_it() {
+        let tags = [("role".to_owned(), "consul".to_owned())].into();
+        let failed = MemberBody { name: "old".into(), status: 4, tags, ..MemberBody::default() };
+        let raft_of = |name: &str| AutopilotState {
+            servers: [("id".into(), AutopilotServer { name: name.into(), ..AutopilotServer::default() })].into(),
+            ..AutopilotState::default()
+        };
+        let liveness = HealthCheck { node: "old".into(), check_id: LIVENESS_CHECK.into(), ..HealthCheck::default() };
+        assert!(is_forgotten(&failed, &raft_of("new"), std::iter::empty()));
+        assert!(!is_forgotten(&failed, &raft_of("new"), std::iter::once(&liveness)));
+        assert!(!is_forgotten(&failed, &raft_of("old"), std::iter::empty()));
+        assert!(!is_forgotten(&failed, &AutopilotState::default(), std::iter::empty()));
+    }
+
+    #[test]
+    fn maintenance_hides_only_the_failures_of_its_node_or_instance() {
+        let check = |(node, instance, id): (&str, &str, &str)| HealthCheck {
+            node: node.into(),
+            service_id: instance.into(),
+            check_id: id.into(),
+            ..HealthCheck::default()
+        };
+        let checks = [
+            ("a", "", "_node_maintenance"),
+            ("a", "web", "of-a-node-in-maintenance"),
+            ("b", "web", "_service_maintenance:web"),
+            ("b", "web", "of-an-instance-in-maintenance"),
+            ("b", "db", "of-another-instance"),
+            ("b", "", "of-the-node"),
+        ]
+        .map(check);
+        assert_eq!(maintenance(&checks, &CheckTimes::new()).len(), 2);
+        let critical = critical_checks(checks.into(), &CheckTimes::new());
+        assert_eq!(critical.iter().map(|it| &it.check_id).collect::<Vec<_>>(), ["of-another-instance", "of-the-node"]);
+    }
+}

@@ -1,0 +1,35 @@
+//! Formats the ages and lists of names in the text of a problem.
+
+use jiff::Timestamp;
+
+/// Maximum number of names in a message.
+const NAMES_MAX: usize = 5;
+
+/// Formats the time elapsed since `since` with a single unit.
+pub fn format_age(since: Timestamp, now: Timestamp) -> String {
+    format_seconds((now.as_second() - since.as_second()).max(0))
+}
+
+/// Formats a number of seconds with a single unit.
+pub fn format_seconds(seconds: i64) -> String {
+    match seconds {
+        ..60 => format!("{seconds} s"),
+        60..3600 => format!("{} min", seconds / 60),
+        3600..172_800 => format!("{} h", seconds / 3600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}
+
+/// Lists the first names, and counts the others. Replaces control characters, because names are untrusted.
+pub(crate) fn list_names(mut names: Vec<String>) -> String {
+    if names.len() > NAMES_MAX {
+        let more = names.split_off(NAMES_MAX).len();
+        names.push(format!("and {more} more"));
+    }
+    names.join(", ").replace(char::is_control, " ")
+}
+
+/// Returns " and N more" for all but the first of `count` items.
+pub(super) fn and_more(count: usize) -> String {
+    if count > 1 { format!(" and {} more", count - 1) } else { String::new() }
+}
