@@ -3,6 +3,48 @@
 #
 # consul_autopilot_failure_tolerance is NaN except on the leader, so comparing it with ">= 0" selects the leader.
 groups:
+  # These follow the diagnosis of `tribune status`. They leave out the kinds that have their own alerts below, and the
+  # failures of applications and their hosts.
+  - name: tribune-problems
+    rules:
+      - alert: TribuneProblem
+        expr: |
+          max by (dc, kind) (consul_tribune_problems{job="tribune", severity="critical",
+            kind!~"no-leader|server-failed|server-unhealthy|server-recovering|mass-failure",
+            kind!~"datacenter-unreachable|acl-replication|certificate-expiring"}) > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Datacenter {{ $labels.dc }} has a problem: {{ $labels.kind }}"
+          description: >-
+            Tribune has found a fault of its own, such as a full disk. Run `sudo tribune status` on the servers to see
+            the details and the remedy.
+
+      - alert: TribuneWarning
+        expr: |
+          max by (dc, kind) (consul_tribune_problems{job="tribune", severity="warning",
+            kind!~"checks-critical|nodes-unreachable|backup-failed|backup-outdated"}) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Datacenter {{ $labels.dc }} needs attention: {{ $labels.kind }}"
+          description: >-
+            Tribune works, but something needs attention, such as a wrong clock. Run `sudo tribune status` on the
+            servers to see the details and the remedy.
+
+      - alert: TribuneBackupFailing
+        expr: consul_tribune_problems{job="tribune", kind=~"backup-failed|backup-outdated"} > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Server {{ $labels.instance }} has no current backup: {{ $labels.kind }}"
+          description: >-
+            The server's last backup failed, is over two days old, or has a CA that was replaced. Read
+            `journalctl -u tribune-backup` there, and save a backup.
+
   - name: tribune-availability
     rules:
       - alert: TribuneAgentDown
