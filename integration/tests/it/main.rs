@@ -21,6 +21,7 @@ mod damage;
 mod dead_instances;
 mod deltas;
 mod deployment;
+mod diagnosis;
 mod disk;
 mod enrollment;
 mod entry_points;
