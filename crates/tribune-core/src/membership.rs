@@ -22,12 +22,11 @@ use crate::state::{LIVENESS_CHECK, NodeView, View};
 
 pub use host_absences::HostAbsences;
 pub(crate) use mass_failure::UNREACHABLE_PREFIX;
-pub use mass_failure::{KEPT_OUTPUT, MassFailure};
+pub use mass_failure::{KEPT_KIND, MassFailure};
 pub(crate) use ownership::is_agent_record;
 pub use ownership::{AGENT_META_KEY, VERSION_META_KEY};
 use ownership::{has_liveness_check, is_node_of_agent};
 pub use reachability::REACHABLE_PREFIX;
-use unsynced::STALLED_OUTPUT;
 pub use unsynced::{SYNC_STAGGER_PER_MEMBER, SyncLag, UnsyncedAgents};
 
 /// The human-readable name of the liveness check.
@@ -198,11 +197,10 @@ fn register_member(member: &Member, known: Option<NodeView<'_>>) -> Result<Optio
 }
 
 /// Returns whether a leader has recorded the node as alive, and neither as kept after a mass failure nor as stalled.
+/// The liveness check also passes in those two cases, but then it has a type.
 pub fn is_marked_alive(node: &NodeView<'_>) -> bool {
     let check = node.check(LIVENESS_CHECK).map(|it| &it.check.value);
-    check.is_some_and(|check| {
-        check.status == HealthStatus::Passing && ![KEPT_OUTPUT, STALLED_OUTPUT].contains(&&*check.output)
-    })
+    check.is_some_and(|check| check.status == HealthStatus::Passing && check.kind.is_empty())
 }
 
 /// Marks a node as failed. It keeps its services, which the critical check excludes from results. Nodes that are not in

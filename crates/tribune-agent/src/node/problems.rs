@@ -15,7 +15,7 @@ use tribune_api::federation::{FederationBody, FederationDisclosure};
 use tribune_api::health::HealthCheck;
 use tribune_api::node_lease::{NodeLeaseBody, NodeLeaseRequest};
 use tribune_api::operator::{AclReplicationBody, AutopilotState};
-use tribune_core::membership::{AGENT_META_KEY, KEPT_OUTPUT};
+use tribune_core::membership::{AGENT_META_KEY, KEPT_KIND};
 use tribune_core::node_lease::lease_ttl;
 use tribune_core::state::{CheckView, LIVENESS_CHECK, NodeView};
 use tribune_core::{Authority, HealthStatus};
@@ -99,7 +99,7 @@ impl RunningNode {
 
         let view = state.view(&Authority::Unrestricted);
         let critical = view.checks().filter(|it| it.check.value.status == HealthStatus::Critical);
-        let kept = view.checks().filter(|it| &*it.check.value.output == KEPT_OUTPUT);
+        let kept = view.checks().filter(|it| it.check.value.kind == KEPT_KIND);
         responses.members = self.list_members(false);
         responses.critical = Some(critical.map(describe_check).collect());
         responses.kept = Some(kept.map(describe_check).collect());

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::value::RawValue;
-use tribune_core::membership::{AGENT_META_KEY, KEPT_OUTPUT};
+use tribune_core::membership::{AGENT_META_KEY, KEPT_KIND};
 use tribune_core::state::LIVENESS_CHECK;
 
 use super::{FailedQuery, StatusResponses};
@@ -68,7 +68,7 @@ const MEMBERS: StatusQuery = StatusQuery::new("agent/members", "the members");
 const SERVERS: StatusQuery = StatusQuery::new("tribune/servers", "the servers");
 const CRITICAL: StatusQuery = StatusQuery::new("health/state/critical", "the critical checks").stale();
 const KEPT: StatusQuery =
-    StatusQuery::checks("health/state/passing", "the nodes kept after a mass failure", ("Output", KEPT_OUTPUT));
+    StatusQuery::checks("health/state/passing", "the nodes kept after a mass failure", ("Type", KEPT_KIND));
 const SINCE: StatusQuery = StatusQuery::new("tribune/since", "the times of failures");
 const ACL_REPLICATION: StatusQuery = StatusQuery::new("acl/replication", "ACL replication");
 const LEASES: StatusQuery = StatusQuery::new("tribune/leases", "the leases");

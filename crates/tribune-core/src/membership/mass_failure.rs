@@ -14,8 +14,11 @@ use crate::model::{Check, HealthStatus};
 use crate::reconcile::CHECKS_PER_COMMAND;
 use crate::state::{InstanceView, LIVENESS_CHECK, NodeView, View};
 
-/// The output of the passing liveness check of a failed node that the guard keeps.
-pub const KEPT_OUTPUT: &str = "Agent not live or unreachable, kept by the mass-failure guard";
+/// The type of the passing liveness check of a failed node that the guard keeps. It is stored, and so cannot change.
+pub const KEPT_KIND: &str = "kept";
+
+/// The output of that check.
+const KEPT_OUTPUT: &str = "Agent not live or unreachable, kept by the mass-failure guard";
 
 /// The prefix of the id of the critical check that takes one instance of a kept or stalled node out of service.
 pub(crate) const UNREACHABLE_PREFIX: &str = "tribune-unreachable:";
@@ -45,7 +48,7 @@ impl MassFailure {
             let (last, others): (Vec<_>, Vec<_>) = node.instances().partition(|it| survivors.depends_on(it));
             if !last.is_empty() {
                 member.liveness = Liveness::Unconfirmed;
-                commands.extend(mark_unreachable(node, &others, KEPT_OUTPUT, super::NOT_ALIVE_OUTPUT)?);
+                commands.extend(mark_unreachable(node, &others, KEPT_KIND, KEPT_OUTPUT, super::NOT_ALIVE_OUTPUT)?);
                 let marks = last.iter().flat_map(InstanceView::own_checks).map(|check| &check.value);
                 commands.extend(remove_marks(node, marks));
             }
@@ -82,15 +85,18 @@ fn is_mark(check: &Check) -> bool {
     check.id.as_str().starts_with(UNREACHABLE_PREFIX)
 }
 
-/// Gives a node a passing liveness check with `node_output`, and takes these instances of it out of service.
+/// Gives a node a passing liveness check of `node_kind`, and takes these instances of it out of service.
 pub(super) fn mark_unreachable(
     node: NodeView<'_>,
     instances: &[InstanceView<'_>],
+    node_kind: &str,
     node_output: &str,
     instance_output: &str,
 ) -> Result<Vec<Command>, InvalidName> {
-    let is_recorded = node.check(LIVENESS_CHECK).is_some_and(|it| *it.check.value.output == *node_output);
-    let mut checks = if is_recorded { Vec::new() } else { vec![liveness_check(HealthStatus::Passing, node_output)?] };
+    let mut checks = Vec::new();
+    if node.check(LIVENESS_CHECK).is_none_or(|it| it.check.value.kind != node_kind) {
+        checks.push(Check { kind: node_kind.into(), ..liveness_check(HealthStatus::Passing, node_output)? });
+    }
     for instance in instances.iter().filter(|instance| instance.status() != HealthStatus::Critical) {
         let id = &instance.service.value.id;
         // An instance whose id leaves no room for the prefix stays in service until the guard is released.
@@ -182,6 +188,17 @@ mod tests {
     #[test]
     fn suspected_node_does_not_count_as_survivor() {
         check(&mut datacenter(), ["b d", "b d", "c"], "db@b db@c web@a");
+    }
+
+    #[test]
+    fn a_node_that_was_kept_with_another_wording_recovers() {
+        let mut state = datacenter();
+        let all = Authority::unrestricted();
+        check(&mut state, ["b c d", "b c d", ""], "db@b db@c web@a");
+        let kept = state.view(&all).node("b").unwrap().check(LIVENESS_CHECK).unwrap().check.value.clone();
+        let checks = vec![Check { output: "the words of another version".into(), ..kept }];
+        apply(&mut state, &Registration { skip_node_update: true, checks, ..Registration::new(node("b")) }.into());
+        check(&mut state, ["", "", ""], "db@b db@c web@a web@b web@d");
     }
 
     #[test]

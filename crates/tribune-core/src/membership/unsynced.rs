@@ -16,8 +16,11 @@ use crate::command::Command;
 use crate::ids::{FoldedName, InvalidName};
 use crate::state::View;
 
-/// The output of the liveness check of a stalled agent, and of the checks that take its instances out of service.
-pub(super) const STALLED_OUTPUT: &str = "Agent alive, but unable to deliver check results to the servers";
+/// The type of the liveness check of a stalled agent. It is stored, and so cannot change.
+const STALLED_KIND: &str = "stalled";
+
+/// The output of that check, and of the checks that take the agent's instances out of service.
+const STALLED_OUTPUT: &str = "Agent alive, but unable to deliver check results to the servers";
 
 /// The time over which full syncs of all agents are spread, per member: 200 agents sync per second.
 pub const SYNC_STAGGER_PER_MEMBER: Duration = Duration::from_millis(5);
@@ -84,7 +87,7 @@ impl UnsyncedAgents {
             }
             if is_overdue && !node.checks().any(|it| is_failed_host(it.check)) {
                 let instances: Vec<_> = node.instances().collect();
-                commands.extend(mark_unreachable(node, &instances, STALLED_OUTPUT, STALLED_OUTPUT)?);
+                commands.extend(mark_unreachable(node, &instances, STALLED_KIND, STALLED_OUTPUT, STALLED_OUTPUT)?);
             }
         }
         Ok(commands)
