@@ -5,7 +5,7 @@
 //! | consensus | Raft, its log and its connections; gossip; the leader's tasks |
 //! | requests | HTTP, DNS, the local agent, session leases, and all other connections and calls from nodes |
 //!
-//! The web UI has an additional thread of its own (`node/web_ui.rs`).
+//! The web UI has an additional thread of its own (`listeners/web_ui.rs`).
 //!
 //! [`crate::Daemon::start`] runs on the first runtime and takes the second as an argument, so tests can use one for
 //! both. Futures on one runtime may await those on the other. A socket belongs to the runtime that created it.

@@ -1,4 +1,5 @@
-//! The client side of `auto_encrypt`: requests and renews the agent's RPC certificate and its HTTPS certificate.
+//! Requests and renews a client agent's RPC certificate and its HTTPS certificate, on an enrolled host or with
+//! `auto_encrypt`. A server signs its own, in `ca/builtin_ca.rs`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
