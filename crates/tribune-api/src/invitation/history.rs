@@ -2,18 +2,19 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use tribune_core::acl::Invitation;
 
 /// Says what happened to an invitation, as in `used by web-1 (client, uses: 1 of 10)`. `definition` is the change's
 /// value, in base64. Returns `None` if it is not that of an invitation.
 pub fn describe_invitation_change(definition: &str) -> Option<String> {
     let text = String::from_utf8(BASE64_STANDARD.decode(definition).ok()?).ok()?;
     let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
-    let action = match (field("revoked"), field("last used by")) {
+    let action = match (field(Invitation::REVOKED_FIELD), field(Invitation::LAST_USER_FIELD)) {
         (Some(_), _) => "revoked".to_owned(),
         (None, Some(user)) => format!("used by {user}"),
         (None, None) => "created".to_owned(),
     };
-    Some(format!("{action} ({}, uses: {})", field("role")?, field("uses")?))
+    Some(format!("{action} ({}, uses: {})", field(Invitation::ROLE_FIELD)?, field(Invitation::USES_FIELD)?))
 }
 
 #[cfg(test)]

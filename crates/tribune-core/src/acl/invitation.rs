@@ -159,6 +159,15 @@ pub enum EnrollmentRefusal {
 }
 
 impl Invitation {
+    /// The key of the role in the definition that the history stores. These keys are read back, so they cannot change.
+    pub const ROLE_FIELD: &'static str = "role";
+    /// Likewise, the key of the number of uses.
+    pub const USES_FIELD: &'static str = "uses";
+    /// Likewise, the key of the last user.
+    pub const LAST_USER_FIELD: &'static str = "last used by";
+    /// Likewise, the key that only a revoked invitation has.
+    pub const REVOKED_FIELD: &'static str = "revoked";
+
     /// Returns whether the invitation may take this name from its holder.
     pub(crate) fn may_replace(&self, node: &NodeName) -> bool {
         let pattern = FoldedName::new(&self.replaces);

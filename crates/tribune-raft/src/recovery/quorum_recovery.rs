@@ -25,6 +25,9 @@ use crate::types::{
     Entry, LogId, LogProposal, Membership, ServerNode, Snapshot, SnapshotMeta, StoredMembership, consensus_id,
 };
 
+/// Starts the line of the note that a later recovery reads. It is part of the format, unlike the other lines.
+const FORMER_CLUSTER_KEY: &str = "from_cluster=";
+
 /// The result of recovering a data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecoveryReport {
@@ -162,14 +165,14 @@ fn replay_log(snapshot: Option<Snapshot>, entries: Vec<Entry>) -> Result<(Option
 /// Returns the cluster id from before an earlier recovery.
 fn former_cluster(note: &Path) -> Option<String> {
     let text = std::fs::read_to_string(note).ok()?;
-    text.lines().find_map(|line| line.strip_prefix("from cluster: ")).map(str::to_owned)
+    text.lines().find_map(|line| line.strip_prefix(FORMER_CLUSTER_KEY)).map(str::to_owned)
 }
 
 fn write_note(path: &Path, old: &str, new: &str, servers: &[ServerInfo], last: &LogId) -> Result<(), std::io::Error> {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let mut text = format!(
         "The membership of this server's datacenter was rewritten by hand.\n\
-         at (seconds since 1970): {seconds}\nfrom cluster: {old}\nto cluster: {new}\n\
+         at (seconds since 1970): {seconds}\n{FORMER_CLUSTER_KEY}{old}\nto_cluster={new}\n\
          last entry kept: {} of term {}\nsurviving servers:\n",
         last.index,
         last.committed_leader_id().term

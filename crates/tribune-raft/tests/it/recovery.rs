@@ -101,7 +101,7 @@ async fn survivors_recover_from_quorum_loss() {
         let again = recover_membership(&directory(root.path(), number), "dc1", &id(number), &left, false).unwrap();
         assert_eq!(recovery, again);
         let note = std::fs::read_to_string(recovery.note).unwrap();
-        assert!(note.contains(&id(2)) && note.contains("from cluster"), "{note}");
+        assert!(note.contains(&id(2)) && note.contains("from_cluster="), "{note}");
     }
 
     for number in 1..=2 {

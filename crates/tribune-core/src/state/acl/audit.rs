@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 use smol_str::SmolStr;
 
 use super::AclTable;
-use crate::acl::{AclId, AclObject, Grants};
+use crate::acl::{AclId, AclObject, Grants, Invitation};
 use crate::change::{CHANGE_NAME_BYTES_MAX, ChangeAuthor};
 
 impl AclObject {
@@ -67,12 +67,12 @@ impl AclTable {
                 text.add("bind type", rule.bind_type.as_str()).add("bind name", &rule.bind_name);
             }
             AclObject::Invitation(invitation) => {
-                text.add("role", &invitation.role.to_string());
+                text.add(Invitation::ROLE_FIELD, &invitation.role.to_string());
                 text.add_duration("lifetime", Some(invitation.expires.duration_since(invitation.created)));
-                text.add("uses", &format!("{} of {}", invitation.uses, invitation.uses_max));
+                text.add(Invitation::USES_FIELD, &format!("{} of {}", invitation.uses, invitation.uses_max));
                 text.add("replaces", &invitation.replaces);
-                text.add("last used by", &invitation.last_user);
-                text.add("revoked", if invitation.is_revoked { "yes" } else { "" });
+                text.add(Invitation::LAST_USER_FIELD, &invitation.last_user);
+                text.add(Invitation::REVOKED_FIELD, if invitation.is_revoked { "yes" } else { "" });
             }
             AclObject::Admission(admission) => {
                 for certificate in &admission.authorities {
