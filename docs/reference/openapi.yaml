@@ -1360,10 +1360,11 @@ components:
 
     EnrolledHost:
       type: object
-      required: [Node, Server, Address, CreateTime, Invitation]
+      required: [Node, Server, Absent, Address, CreateTime, Invitation]
       properties:
         Node: {type: string}
         Server: {type: boolean}
+        Absent: {type: boolean, description: Whether it has left or was offline for too long. Its name is then free.}
         Address: {type: string, description: Empty if its node is not in the catalog or is hidden from the token.}
         CreateTime: {type: string, format: date-time}
         Invitation: {type: string, description: The ID of the invitation that it has used. Empty for a first server.}

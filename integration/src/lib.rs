@@ -44,7 +44,7 @@ pub use http::{Request, Response};
 pub use link::{ForwardedPort, Link, LinkCondition, LinkTraffic};
 pub use namespace::Network;
 pub use node::{NodeSettings, Ready, TestNode, merge_json};
-pub use pki::{CertificateAuthority, CertificateFiles};
+pub use pki::{CertificateAuthority, CertificateFiles, sign_for_itself};
 pub use program::{Program, end_program, request_shutdown};
 pub use raw_connection::{HttpVersion, RawConnection};
 pub use scenario::{EntryPointMatrix, Scenario};

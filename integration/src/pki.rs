@@ -138,3 +138,10 @@ fn run(program: &Program, dir: &Path, arguments: &[&str]) -> Result<()> {
     }
     Ok(())
 }
+
+/// Returns a certificate in PEM that `key` has signed for itself, with any names.
+pub fn sign_for_itself(key: &str, common_name: &str, names: &[&str]) -> Result<String> {
+    let mut params = CertificateParams::new(names.iter().map(ToString::to_string).collect::<Vec<_>>())?;
+    params.distinguished_name.push(rcgen::DnType::CommonName, common_name);
+    Ok(params.self_signed(&KeyPair::from_pem(key)?)?.pem())
+}

@@ -12,12 +12,12 @@ use tribune_net::{DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint};
 use tribune_rpc::{ForwardingConfig, Uplink, UplinkAuthorizerConfig};
 
 use crate::config::settings::Settings;
-use crate::identity::credential_client::RememberedServers;
+use crate::identity::known_servers::KnownServers;
 use crate::identity::security::NodeSecurity;
 use crate::identity::verified_servers::VerifiedServers;
 use crate::membership;
 
-use cluster_affinity::{ClusterAffinity, forget_replaced_servers};
+use cluster_affinity::ClusterAffinity;
 
 /// Creates a client agent's uplink to the servers discovered through `pool`.
 pub(crate) fn create_uplink(settings: &Settings, pool: &GossipPool, security: &NodeSecurity) -> Uplink {
@@ -26,7 +26,7 @@ pub(crate) fn create_uplink(settings: &Settings, pool: &GossipPool, security: &N
     let discovery = Arc::new(LanDiscovery {
         pool: pool.clone(),
         verified_servers: security.verified_servers.clone(),
-        remembered_servers: security.remembered_servers.clone(),
+        known_servers: security.known_servers.clone(),
         own_datacenter: own_datacenter.clone(),
         cluster_affinity: ClusterAffinity::default(),
     });
@@ -50,7 +50,7 @@ pub(crate) fn create_uplink(settings: &Settings, pool: &GossipPool, security: &N
 struct LanDiscovery {
     pool: GossipPool,
     verified_servers: Arc<VerifiedServers>,
-    remembered_servers: Arc<RememberedServers>,
+    known_servers: Arc<KnownServers>,
     own_datacenter: DatacenterName,
     cluster_affinity: ClusterAffinity,
 }
@@ -61,8 +61,11 @@ impl EndpointDiscovery for LanDiscovery {
             return Vec::new();
         }
         let mut servers = self.verified_servers.select(self.pool.members().servers());
-        if servers.iter().any(|server| server.status != MemberStatus::Alive) {
-            forget_replaced_servers(&mut servers, &self.remembered_servers.addresses());
+        // A former server still has a valid certificate, and outdated data. While no confirmed one is alive, the
+        // confirmation may be what is outdated.
+        if servers.iter().any(|server| server.status == MemberStatus::Alive && self.known_servers.has_confirmed(server))
+        {
+            servers.retain(|server| self.known_servers.has_confirmed(server));
         }
         let to_gateway = |member: &GossipMember| {
             let endpoint =

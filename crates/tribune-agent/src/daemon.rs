@@ -27,7 +27,7 @@ use tribune_api::query_parameters::is_likely_blocking;
 use tribune_dns::{DnsServer, DnsSockets, DnsSources, LiveDnsConfig};
 use tribune_gossip::GossipTasks;
 use tribune_http::UserEvents as _;
-use tribune_net::{Acceptor, ConnectionLimiter, Listener};
+use tribune_net::{Acceptor, ConnectionLimiter, HostKey, Listener};
 use tribune_rpc_server::RpcService;
 
 use crate::acl::agent_tokens::AgentTokenStore;
@@ -117,8 +117,9 @@ impl Daemon {
             let is_unenrolled = settings.invitation.is_some() && settings.tls.files.is_none();
             anyhow::ensure!(!is_unenrolled, "an invitation needs a data_dir, and cannot be used with -dev");
             let (data_dir, node_id) = open_data_dir(&settings)?;
-            let tokens = Arc::new(AgentTokenStore::with_settings(&settings)?);
             let security = NodeSecurity::load(&settings)?;
+            let host_token = security.host_key.as_ref().map(HostKey::token);
+            let tokens = Arc::new(AgentTokenStore::with_settings(&settings, host_token)?);
             if let Err(error) = Box::pin(security.catch_up_with_ca(&settings)).await {
                 warn!(why = format!("{error:#}"), "failed to update the roots of the datacenter's CA");
             }
@@ -283,11 +284,7 @@ impl Daemon {
         if let Some(nacos) = &self.node.parts.nacos {
             nacos.hand_over().await;
         }
-        // A signal also precedes a reboot, after which the host still needs its token.
-        if self.node.leave_requested.is_cancelled() {
-            let released = self.node.host_name().release_own_name(&self.node.parts.authorities).await;
-            *self.node.release_failure.lock() = released.err();
-        }
+        self.node.host_name().release_own_name(&self.node.parts.authorities).await;
         let lan = &self.node.parts.lan_pool;
         match &self.node.parts.role {
             RunningRole::Server(server, federation) => {

@@ -4,6 +4,7 @@
 //! `tribune`, and nothing else is written.
 
 mod consul;
+pub(crate) mod host_file;
 pub(crate) mod owned_files;
 
 use std::cmp::Ordering;
@@ -39,6 +40,8 @@ macro_rules! data_entries {
 data_entries! {
     /// A server's copy of the built-in CA or of the `auto_encrypt` CA, with its key.
     pub(crate) CA_FILE = "auto-encrypt-ca.json";
+    /// The key of an enrolled host, and what it has enrolled as.
+    pub(crate) HOST_KEY_FILE = "host-key.json";
     /// The secret that encrypts a server's backups.
     pub(crate) BACKUP_SECRET_FILE = "backup.secret";
     /// Describes a server's last backup.
@@ -61,10 +64,10 @@ data_entries! {
     pub(crate) CA_HISTORY_FILE = "ca-history.json";
     /// The roots of that history which are still trusted, for HTTPS clients.
     pub ROTATED_ROOTS_FILE = "ca.pem";
-    /// The RPC addresses of the servers, as one of them last reported.
+    /// The IDs and RPC addresses of the servers, as the leader last reported.
     pub(crate) SERVERS_FILE = "server-addresses.json";
-    /// The DNS names in a client host's invitation, if there were any.
-    pub(crate) SERVER_NAMES_FILE = "server-names.json";
+    /// The address that an enrolled host last advertised, and its interface.
+    pub(crate) KEPT_ADDRESS_FILE = "advertised-address.json";
     /// What `tribune init` or `tribune join -wan` has left for the server to do.
     pub(crate) SETUP_FILE = "setup.json";
     /// The operator socket of an agent that does not use the package's directories.

@@ -3,9 +3,11 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use anyhow::{anyhow, ensure};
+use anyhow::{anyhow, bail, ensure};
+use futures::future::join_all;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
+use tribune_auto_join::JoinSource;
 use tribune_core::{contains_invitation, fill_empty_host};
 
 /// Timeout for resolving one name.
@@ -59,6 +61,33 @@ pub(crate) async fn resolve_host(text: &str, default_port: u16) -> anyhow::Resul
     }
 }
 
+/// Resolves an entry of the configuration, which may also be a join string that calls a provider or runs a program.
+pub(crate) async fn resolve_configured(entry: &str, default_port: u16) -> anyhow::Result<Vec<SocketAddr>> {
+    let Some(source) = JoinSource::parse(entry).map_err(|reason| anyhow!(reason))? else {
+        return resolve_address(entry, default_port).await;
+    };
+    let names = source.discover().await.map_err(|reason| {
+        metrics::counter!("tribune.join.discovery_failures").increment(1);
+        anyhow!(reason)
+    })?;
+    let lookups = join_all(names.iter().map(|name| resolve_address(name, default_port))).await;
+    let (found, failed): (Vec<_>, Vec<_>) = lookups.into_iter().partition(Result::is_ok);
+    match failed.into_iter().next() {
+        Some(failure) if found.is_empty() => failure,
+        _ => Ok(found.into_iter().flatten().flatten().collect()),
+    }
+}
+
+/// Resolves a join address. As in Consul, it may be preceded by a node name and a slash.
+pub(crate) async fn resolve_address(name: &str, default_port: u16) -> anyhow::Result<Vec<SocketAddr>> {
+    let name = name.trim();
+    if name.contains('=') {
+        // The string is not shown, because it may contain secrets.
+        bail!("provider= and exec= are allowed only in the configuration; use host:port or a DNS name");
+    }
+    resolve_host(name.split_once('/').map_or(name, |(_, address)| address), default_port).await
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -67,5 +96,30 @@ mod tests {
     async fn an_invitation_is_not_resolved() {
         let error = resolve_host(&format!("tribune-invite-{}:8301", "a".repeat(200)), 0).await.unwrap_err();
         assert!(error.to_string().starts_with("an invitation is not an address"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn addresses_are_read_with_and_without_a_port() {
+        for (text, expected) in [
+            ("127.0.0.1", "127.0.0.1:8301"),
+            ("127.0.0.1:9", "127.0.0.1:9"),
+            ("::1", "[::1]:8301"),
+            ("[::1]", "[::1]:8301"),
+            ("[::1]:9", "[::1]:9"),
+            (":9", "127.0.0.1:9"),
+            ("[::ffff:10.0.0.1]:9", "10.0.0.1:9"),
+            ("server1/10.0.0.1:9", "10.0.0.1:9"),
+            ("server1/[::1]", "[::1]:8301"),
+            ("[fe80::1%lo]:9", "[fe80::1%1]:9"),
+            ("fe80::1%1", "[fe80::1%1]:8301"),
+        ] {
+            assert_eq!(resolve_address(text, 8301).await.unwrap(), [expected.parse().unwrap()], "{text}");
+        }
+        assert!(!resolve_address("localhost:7", 8301).await.unwrap().is_empty());
+
+        let error = resolve_address("localhost:x", 8301).await.unwrap_err().to_string();
+        assert!(error.contains("\"x\" is not a port"), "{error}");
+        let error = resolve_address("provider=aws secret_access_key=a", 8301).await.unwrap_err().to_string();
+        assert!(error.contains("only in the configuration") && !error.contains("secret"), "{error}");
     }
 }

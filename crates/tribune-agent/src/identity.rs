@@ -7,7 +7,7 @@
 //! |---|---|---|---|---|
 //! | `Plaintext` | no `ca_file` | none | none | by `tribune keyring` |
 //! | `EnrolledServer` | `init`, `join` | built in | signed by itself | after each expulsion |
-//! | `EnrolledClient` | `join` | built in | issued for its host's token | after each expulsion |
+//! | `EnrolledClient` | `join` | built in | issued for its host's key | after each expulsion |
 //! | `External` | `ca_file` | the operator's | the operator's, or issued by `auto_encrypt` | by `tribune keyring` |
 //!
 //! Only an enrolled datacenter has the built-in CA, which can be rotated and is part of its backups. What `init`,
@@ -18,6 +18,7 @@ pub(crate) mod certificates;
 pub(crate) mod credential_client;
 pub(crate) mod gossip_keys;
 pub(crate) mod hosts;
+pub(crate) mod known_servers;
 pub(crate) mod security;
 pub(crate) mod server_proof;
 pub(crate) mod verified_servers;

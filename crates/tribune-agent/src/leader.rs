@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use tribune_core::config_entry::ConfigEntry;
-use tribune_core::membership::{Member, SyncLag, UnknownNodes, UnsyncedAgents, reconcile_members};
+use tribune_core::membership::{Member, SyncLag, UnknownNodes, UnsyncedAgents, add_missing_hosts, reconcile_members};
 use tribune_core::{Authority, Command, CommandOutcome, FoldedName, Index, Node, State, Topic};
 use tribune_gossip::{GossipMember, GossipPool};
 use tribune_net::NodeClient;
@@ -167,7 +167,7 @@ impl LeaderLoop {
         let mut changes = self.pool.changes();
         let mut quorum = GossipQuorum::default();
         let mut restored_nodes = RestoredNodes::new(self.restored_node_timeout);
-        let mut restriction = MemberRestriction::new();
+        let mut restriction = MemberRestriction::new(self.autopilot.requires_enrollment);
         let mut unsynced = UnsyncedAgents::default();
         let elected = Instant::now();
         loop {
@@ -182,6 +182,9 @@ impl LeaderLoop {
             let state = self.replica.state();
             let now = tribune_clock::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
             restored_nodes.add_awaited(&mut members, state.view(&self.authority), now);
+            if unknown_nodes == UnknownNodes::Remove {
+                add_missing_hosts(&mut members, state.view(&self.authority));
+            }
             if self.has_access_control {
                 let servers: Vec<_> = self.replica.cluster().servers.iter().map(|it| it.server.clone()).collect();
                 restriction.apply(&mut members, &servers, unknown_nodes, state.view(&self.authority));

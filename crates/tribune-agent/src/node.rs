@@ -10,6 +10,7 @@ mod events;
 mod foreign_servers;
 mod host_info;
 mod identity_tasks;
+mod kept_address;
 mod local_agent;
 mod login;
 mod metrics_port;
@@ -60,7 +61,7 @@ use crate::acl::token_authority::TokenAuthorities;
 use crate::config::ConfigSources;
 use crate::config::settings::{AgentTokenPurpose, Settings};
 use crate::federation::Federation;
-use crate::gossip::retry_join;
+use crate::host_port::resolve_address;
 use crate::identity::security::NodeSecurity;
 use crate::leader::record_replication_gauges;
 use crate::listeners::http_backend::{Backend, ConsulForwarding};
@@ -72,6 +73,7 @@ use crate::membership::{self, AdvertisedAddresses};
 use crate::watch::ConfiguredWatches;
 use crate::{telemetry, version};
 
+pub(crate) use kept_address::follow_address;
 pub(crate) use metrics_port::serve_metrics;
 pub(crate) use nacos::NacosFrontend;
 pub(crate) use role::RunningRole;
@@ -135,8 +137,6 @@ pub(crate) struct RunningNode {
     pub(crate) stop_metrics_streams: CancellationToken,
     /// Set once this node has stopped and saved its data. The error is why it did not leave the datacenter first.
     pub(crate) has_left: watch::Sender<Option<Result<(), String>>>,
-    /// Why this host has kept its name although it has left.
-    pub(crate) release_failure: Mutex<Option<String>>,
     /// The failed servers at whose address another datacenter responds: their IP addresses by name.
     foreign_servers: Mutex<BTreeMap<String, String>>,
     /// The backups of an enrolled server, as of a few seconds ago.
@@ -164,7 +164,6 @@ impl RunningNode {
             leave_requested: CancellationToken::new(),
             stop_metrics_streams: CancellationToken::new(),
             has_left: watch::Sender::new(None),
-            release_failure: Mutex::default(),
             foreign_servers: Mutex::default(),
             backup: Mutex::default(),
             received_events: ReceivedEvents::default(),
@@ -448,7 +447,7 @@ impl AgentOperations for RunningNode {
     fn join_pool<'a>(&'a self, address: &'a str, wan: bool) -> BoxFuture<'a, Result<(), OperationError>> {
         Box::pin(async move {
             let federation = wan.then(|| self.require_federation()).transpose()?;
-            let addresses = retry_join::resolve_address(address, self.gossip_port(wan)).await.map_err(host_error)?;
+            let addresses = resolve_address(address, self.gossip_port(wan)).await.map_err(host_error)?;
             let failures = match federation {
                 Some(federation) => {
                     let join = async |address: SocketAddr| {
@@ -456,7 +455,7 @@ impl AgentOperations for RunningNode {
                     };
                     join_all(addresses.iter().copied().map(join)).await.into_iter().flatten().collect()
                 }
-                None => self.parts.lan_pool.join(&addresses).await.failures,
+                None => self.join_lan(&addresses).await,
             };
             if failures.len() < addresses.len() {
                 return Ok(());
@@ -476,7 +475,7 @@ impl AgentOperations for RunningNode {
             self.leave_requested.cancel();
             // The caller may power off the host as soon as it gets a response, so wait for shutdown, which is bounded.
             match left.wait_for(Option::is_some).await.as_deref() {
-                Ok(Some(Ok(()))) => self.release_failure.lock().clone().map_or(Ok(()), |why| Err(host_error(why))),
+                Ok(Some(Ok(()))) => Ok(()),
                 Ok(Some(Err(reason))) => {
                     Err(host_error(format!("the agent stopped before it left the datacenter: {reason}")))
                 }
@@ -497,21 +496,20 @@ impl AgentOperations for RunningNode {
                 // This node is alive, and live members are never forced out.
                 return Ok(());
             }
-            let is_down = self
-                .parts
-                .lan_pool
-                .members()
-                .get(node)
-                .is_some_and(|member| matches!(member.status, MemberStatus::Failed | MemberStatus::Left));
-            let forced = match wan {
+            let status = self.parts.lan_pool.members().get(node).map(|member| member.status);
+            let mut forced = match wan {
                 true => self.require_federation()?.force_leave(node, prune),
                 false => self.parts.lan_pool.force_leave(node, prune).await,
             };
-            if is_down
+            // Gossip may never have heard of an enrolled host, as after a restore. Only a server can tell that it exists.
+            let state = self.require_server().ok().map(|server| server.replica.state());
+            let is_unlisted = status.is_none() && state.is_some_and(|state| state.acl().host_named(node).is_some());
+            if (is_unlisted || matches!(status, Some(MemberStatus::Failed | MemberStatus::Left)))
                 && !wan
                 && let Ok(name) = NodeName::new(node)
             {
                 self.host_name().release_name(&name, caller).await.map_err(host_error)?;
+                forced |= is_unlisted;
             }
             match forced {
                 true => Ok(()),

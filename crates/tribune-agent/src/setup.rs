@@ -4,7 +4,7 @@
 //!   invitation ─▶ fetch the CA, compare its hash ─▶ send the secret ─▶ write files ─▶ agent starts ─▶ certificate
 //! ```
 //!
-//! No key leaves a host, and no certificate is stored. A client agent gets its certificate with `auto_encrypt`, and a
+//! The host's key never leaves it, and no certificate is stored. A client agent gets its certificate with that key, and a
 //! server signs its own. What only a running server can write to the log waits for it in the setup file.
 
 mod host;

@@ -1,4 +1,5 @@
-//! The clock of this process. Only a [`ClockRound`](crate::ClockRound) sets it.
+//! The clock of this process. A [`ClockRound`](crate::ClockRound) sets the agreed time. Without one, it is the system
+//! clock, unless a server has shown that to be wrong.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,10 +15,15 @@ const AGREEMENT_WAIT_MAX: Duration = Duration::from_secs(3);
 /// A smaller correction of the time wakes no timer.
 const JUMP_MIN: Duration = Duration::from_secs(1);
 
+/// A system clock that is this close to the time of the servers is used as it is.
+const SKEW_TOLERATED: Duration = Duration::from_secs(60);
+
 /// The instant to which all clocks are converted, so that readings from different moments can be compared.
 static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// The agreed time at [`ORIGIN`], or zero if there is none.
 static AGREED_AT_ORIGIN: AtomicU64 = AtomicU64::new(0);
+/// Likewise, the time that [`follow_servers`] was given.
+static FOLLOWED_AT_ORIGIN: AtomicU64 = AtomicU64::new(0);
 static IS_SERVER: AtomicBool = AtomicBool::new(false);
 static AGREEMENT_REACHED: Notify = Notify::const_new();
 static JUMPED_AHEAD: Notify = Notify::const_new();
@@ -35,9 +41,9 @@ pub fn require_agreement() {
 /// Returns the time for a decision to accept, date or delete a token or an invitation.
 pub fn agreed_time() -> Result<Timestamp, NoAgreedTime> {
     if !IS_SERVER.load(Ordering::Relaxed) {
-        return Ok(SystemTime::now().into());
+        return Ok(now().into());
     }
-    running_time().ok_or(NoAgreedTime)
+    running_time(&AGREED_AT_ORIGIN).ok_or(NoAgreedTime)
 }
 
 /// Like [`agreed_time`], but gives a server that has just started three seconds to reach another one.
@@ -49,10 +55,18 @@ pub async fn wait_for_agreed_time() -> Result<Timestamp, NoAgreedTime> {
     agreed_time()
 }
 
-/// Returns the agreed time, or the system clock while there is none. This is for timers, and for TLS, which servers
-/// need in order to agree.
+/// Takes the agreed time that a verified server has just reported, if the system clock is far from it. On a server this
+/// only makes TLS work, and does not count as an agreement.
+pub fn follow_servers(time: Timestamp) {
+    let skew = Duration::from_millis(time.0.abs_diff(Timestamp::from(SystemTime::now()).0));
+    let at_origin = if skew > SKEW_TOLERATED { time.0.saturating_sub(since_origin().as_millis() as u64) } else { 0 };
+    FOLLOWED_AT_ORIGIN.store(at_origin, Ordering::SeqCst);
+}
+
+/// Returns the agreed time, or the best guess while there is none. This is for timers, and for TLS, which servers need
+/// in order to agree.
 pub fn now() -> SystemTime {
-    match running_time() {
+    match running_time(&AGREED_AT_ORIGIN).or_else(|| running_time(&FOLLOWED_AT_ORIGIN)) {
         Some(time) => UNIX_EPOCH + Duration::from_millis(time.0),
         None => SystemTime::now(),
     }
@@ -69,7 +83,7 @@ pub fn own_reading() -> Option<ClockReading> {
     if !IS_SERVER.load(Ordering::Relaxed) {
         return None;
     }
-    Some(ClockReading { system: SystemTime::now().into(), agreed: running_time() })
+    Some(ClockReading { system: SystemTime::now().into(), agreed: running_time(&AGREED_AT_ORIGIN) })
 }
 
 pub(crate) fn since_origin() -> Duration {
@@ -87,8 +101,8 @@ pub(crate) fn set_agreed_at_origin(time: Option<Timestamp>) {
     }
 }
 
-fn running_time() -> Option<Timestamp> {
-    match AGREED_AT_ORIGIN.load(Ordering::SeqCst) {
+fn running_time(at_origin: &AtomicU64) -> Option<Timestamp> {
+    match at_origin.load(Ordering::SeqCst) {
         0 => None,
         at_origin => Some(Timestamp(at_origin).saturating_add(since_origin())),
     }

@@ -36,9 +36,9 @@ pub(crate) use delegation::{CatalogRules, DelegatedToken, DelegationBasis};
 pub use grants::{
     Grants, NodeIdentity, PolicyTemplate, ServiceIdentity, TemplatedPolicy, is_identity_name, is_node_identity_name,
 };
-pub use host::{EnrolledHost, FormerHost, HostChange, HostEnd};
+pub use host::{EnrolledHost, FormerHost, HostChange, HostCredential, HostEnd, HostPublicKey};
 pub(crate) use host_operator::HostOperator;
-pub use host_operator::{OPERATOR_SECRET_PREFIX, agent_operator_rules};
+pub use host_operator::agent_operator_rules;
 pub(crate) use invitation::INVITATION_RETENTION;
 pub use invitation::{
     AUTHORITIES_MAX, Applicant, DatacenterApplicant, Enrollment, EnrollmentRefusal, HostApplicant, INVITATIONS_MAX,

@@ -20,7 +20,7 @@ use crate::model::{Check, HealthStatus, Node, ServiceInstance, SmallMap};
 use crate::reconcile::SERVER_INSTANCE;
 use crate::state::{LIVENESS_CHECK, NodeView, View};
 
-pub use host_absences::HostAbsences;
+pub use host_absences::{HostAbsences, add_missing_hosts};
 pub(crate) use mass_failure::UNREACHABLE_PREFIX;
 pub use mass_failure::{KEPT_KIND, MassFailure};
 pub(crate) use ownership::is_agent_record;

@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
+use tribune_core::acl::HostPublicKey;
 
 use crate::call::{IoStream, TwoWayTransport, run_reverse_connection};
 use crate::client_stream::ClientStream;
@@ -272,6 +273,7 @@ struct ConnectionServer {
 struct ConnectedClient {
     address: IpAddr,
     identity: Option<PeerIdentity>,
+    host_key: Option<HostPublicKey>,
     /// Set if the client uses plaintext on a TLS listener.
     clear_text: Option<ClearText>,
     /// Signals that the certificates used for this connection have been replaced.
@@ -281,7 +283,7 @@ struct ConnectedClient {
 
 impl ConnectedClient {
     fn unknown(address: IpAddr, clear_text: Option<ClearText>) -> Self {
-        Self { address, identity: None, clear_text, certificate_changes: None, credential: None }
+        Self { address, identity: None, host_key: None, clear_text, certificate_changes: None, credential: None }
     }
 
     /// Resolves when the connection must be reestablished, because certificates were replaced or the peer's expires
@@ -383,6 +385,7 @@ impl ConnectionServer {
         let caller = ConnectedClient {
             address: client,
             identity: secured.identity,
+            host_key: secured.host_key,
             clear_text: None,
             certificate_changes: Some(secured.certificate_changes),
             credential: secured.credential.clone(),
@@ -469,8 +472,14 @@ impl ConnectionServer {
         handler: SharedHandler,
         mut permit: ConnectionPermit,
     ) {
-        let ConnectedClient { address: client, identity, clear_text, certificate_changes: changes, credential } =
-            caller;
+        let ConnectedClient {
+            address: client,
+            identity,
+            host_key,
+            clear_text,
+            certificate_changes: changes,
+            credential,
+        } = caller;
         if !self.identify(&mut permit, client, identity.as_ref()) {
             return;
         }
@@ -483,6 +492,7 @@ impl ConnectionServer {
             handler,
             client: ClientAddress(client),
             identity,
+            host_key,
             clear_text,
             activity: Arc::clone(activity),
             memory: Arc::clone(&permit.memory),

@@ -18,6 +18,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, V
 use hyper::body::{Body, Incoming};
 use tower::Service;
 use tracing::{Span, debug, debug_span};
+use tribune_core::acl::HostPublicKey;
 use tribune_trace::{RequestId, in_request};
 
 use crate::client_connection::ClientConnection;
@@ -114,6 +115,7 @@ pub(crate) struct ConnectionService {
     pub(crate) handler: SharedHandler,
     pub(crate) client: ClientAddress,
     pub(crate) identity: Option<PeerIdentity>,
+    pub(crate) host_key: Option<HostPublicKey>,
     pub(crate) clear_text: Option<ClearText>,
     pub(crate) activity: Arc<ConnectionActivity>,
     pub(crate) memory: Arc<MemoryShare>,
@@ -155,6 +157,9 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
         }
         if let Some(identity) = &self.identity {
             request.extensions_mut().insert(identity.clone());
+        }
+        if let Some(key) = &self.host_key {
+            request.extensions_mut().insert(key.clone());
         }
 
         if let Some(clear_text) = self.clear_text {

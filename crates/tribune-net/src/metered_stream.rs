@@ -252,6 +252,7 @@ mod tests {
             handler: SharedHandler::new(tower::service_fn(respond)),
             client: ClientAddress([127, 0, 0, 1].into()),
             identity: None,
+            host_key: None,
             clear_text: None,
             activity: ConnectionActivity::new(),
             memory: MemoryShare::new(100 * SLOT_BYTES).part(0),

@@ -8,6 +8,7 @@ pub(crate) mod datacenter_rules;
 pub(crate) mod error;
 pub(crate) mod federation_trust;
 pub(crate) mod handshake;
+pub(crate) mod host_key;
 pub(crate) mod host_records;
 pub(crate) mod identity;
 pub(crate) mod issued_certificate;

@@ -272,6 +272,7 @@ impl RpcService {
                 | NodeCall::Identity
                 | NodeCall::Keyring
                 | NodeCall::GossipKeys
+                | NodeCall::Retire
                 | NodeCall::Takeover
                 | NodeCall::TakeoverCommand
                 | NodeCall::Link

@@ -4,6 +4,7 @@
 
 mod datacenters;
 mod endpoint;
+mod host_keys;
 mod hosts;
 mod interceptor;
 mod interruptions;

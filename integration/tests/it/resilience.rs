@@ -1,6 +1,7 @@
 //! Slow or full disks, slow links and restarts, with real processes. `.ci/suite resilience` runs these tests.
 
-mod backups;
+mod addresses;
+pub(crate) mod backups;
 mod exhaustion;
 mod hostile_datacenter;
 mod irregular_servers;

@@ -30,6 +30,7 @@ mod renewal;
 mod resets;
 mod responses;
 mod restarts;
+mod returns;
 pub(crate) mod server_names;
 mod site_copy;
 mod site_tokens;

@@ -74,7 +74,7 @@ impl AgentApi {
         if text.len() > TOKEN_BYTES_MAX || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(tribune_core::AuthorizeError::UnknownToken.into());
         }
-        Ok(Some(TokenSecret::new(text)))
+        Ok(Some(TokenSecret::from_client(text)))
     }
 
     pub(crate) async fn authorize(&self, token: Option<&TokenSecret>) -> Result<Authority, Error> {

@@ -28,6 +28,8 @@ pub(crate) struct AgentTokenStore {
     /// File that persists tokens set through the API. `None` if persistence is disabled.
     file: Option<PathBuf>,
     changed: watch::Sender<()>,
+    /// The token that an enrolled host derives from its key.
+    host: Option<TokenSecret>,
 }
 
 struct TokenSources {
@@ -84,15 +86,19 @@ impl AgentTokenStore {
             sources: Mutex::new(sources),
             file,
             changed: watch::Sender::new(()),
+            host: None,
         })
     }
 
-    /// Opens the store according to the node's settings.
-    pub(crate) fn with_settings(settings: &Settings) -> anyhow::Result<Self> {
+    /// Opens the store according to the node's settings. The token of its `host` is used like that of a login.
+    pub(crate) fn with_settings(settings: &Settings, host: Option<TokenSecret>) -> anyhow::Result<Self> {
         let data_dir = settings.data_dir.as_deref().filter(|_| settings.acl.persists_tokens);
         let mut store = Self::open(settings.acl.tokens.clone(), data_dir)?;
         store.sources.get_mut().logs_in = settings.acl.login.is_some();
-        Ok(store)
+        if let Some(secret) = &host {
+            store.set_login_token(secret.clone());
+        }
+        Ok(Self { host, ..store })
     }
 
     /// Returns whether the token for DNS and xDS is still to come from the first login. A lookup without it would
@@ -115,7 +121,7 @@ impl AgentTokenStore {
 
     /// Returns the secret of this host's operator. Servers accept it only if the host is enrolled.
     pub(crate) fn operator_secret(&self) -> Option<TokenSecret> {
-        self.load().get(AgentTokenPurpose::Agent).map(TokenSecret::to_operator)
+        self.host.as_ref().or(self.load().get(AgentTokenPurpose::Agent)).map(TokenSecret::to_operator)
     }
 
     /// Returns a receiver that is notified whenever a token changes.

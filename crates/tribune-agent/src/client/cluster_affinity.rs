@@ -6,7 +6,6 @@
 //! after `operator raft recover`. An enrolled host also follows a cluster that was restored from a backup.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,8 +13,6 @@ use arc_swap::ArcSwapOption;
 use tokio::time::Instant;
 use tracing::warn;
 use tribune_gossip::{CLUSTER_TAG, GossipMember, MemberStatus};
-
-use crate::membership::rpc_address;
 
 /// How long after the first server is seen the choice may still switch to a larger cluster. Servers are discovered one
 /// at a time, and the first may belong to the wrong cluster.
@@ -69,17 +66,6 @@ impl ClusterAffinity {
         }
         servers.retain(|server| !chosen.foreign_servers.contains(&server.name));
         servers
-    }
-}
-
-/// Removes the failed servers if all those in Raft are alive, so that they cannot tie a host to a lost cluster.
-/// `in_raft` comes from a server that has the datacenter's CA and knows the host's token, and is otherwise empty.
-pub(crate) fn forget_replaced_servers(servers: &mut Vec<GossipMember>, in_raft: &[SocketAddr]) {
-    let is_alive = |server: &GossipMember| server.status == MemberStatus::Alive;
-    let is_served =
-        |address: &SocketAddr| servers.iter().any(|server| is_alive(server) && rpc_address(server) == Some(*address));
-    if !in_raft.is_empty() && in_raft.iter().all(is_served) {
-        servers.retain(is_alive);
     }
 }
 
@@ -168,19 +154,6 @@ mod tests {
     fn selected(affinity: &ClusterAffinity, servers: &str, now: Instant) -> String {
         let servers = members(servers);
         affinity.own_servers(servers.iter().collect(), now).iter().map(|server| server.name.as_str()).collect()
-    }
-
-    #[test]
-    fn failed_servers_are_forgotten_only_if_all_raft_servers_are_alive() {
-        for (ports, remaining) in [(vec![], 2), (vec![1], 2), (vec![1, 2], 2), (vec![2], 1)] {
-            let mut servers = members("a! lost, b restored");
-            for (server, port) in servers.iter_mut().zip(["1", "2"]) {
-                server.tags = BTreeMap::from([("port".to_owned(), port.to_owned())]).into();
-            }
-            let in_raft: Vec<_> = ports.iter().map(|port: &u16| SocketAddr::from(([10, 0, 0, 1], *port))).collect();
-            forget_replaced_servers(&mut servers, &in_raft);
-            assert_eq!(servers.len(), remaining, "{ports:?}");
-        }
     }
 
     /// Presents each server list to an agent in turn, and checks which servers it uses immediately and a minute later.

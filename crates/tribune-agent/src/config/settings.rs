@@ -10,6 +10,7 @@ mod cluster;
 mod config_entries;
 mod definitions;
 mod dns;
+mod enrolled_host;
 mod federation;
 mod http;
 mod identity;
@@ -50,6 +51,7 @@ use crate::telemetry::TelemetrySettings;
 use crate::watch::WatchDefinition;
 
 pub use acl::{AclSettings, KubernetesAclSettings, LoginSettings};
+pub(crate) use address::KeptAddress;
 pub use cluster::{BootstrapMode, ClusterSettings, JoinSettings, NodeRole};
 pub use definitions::read_services;
 pub use federation::WanSettings;
@@ -168,6 +170,7 @@ impl Settings {
         let mut settings = Self::resolve(&mut config);
         settings.tls.certificate_problem = own_certificate::check_own_certificate(&mut config, &settings);
         invitation::check_invitation(&mut config, &settings);
+        enrolled_host::check_enrolled_host(&mut config, &settings);
         Ok((settings, config.finish()?))
     }
 
@@ -177,6 +180,11 @@ impl Settings {
         let mut config = sources.read();
         let settings = Self::resolve(&mut config);
         Ok((settings, config.check_keys()?))
+    }
+
+    /// Returns whether this is the cluster's domain, ignoring case and a trailing dot.
+    pub(crate) fn has_domain(&self, domain: &str) -> bool {
+        self.dns.zone.domain.to_string().trim_matches('.').eq_ignore_ascii_case(domain.trim_matches('.'))
     }
 
     /// Describes this agent as the origin of the requests that it receives.

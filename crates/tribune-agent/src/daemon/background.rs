@@ -12,7 +12,7 @@ use crate::client::lookup_reports::report_lookups;
 use crate::federation::{Federation, WanJoiner};
 use crate::gossip::coordinate_updater::CoordinateUpdater;
 use crate::gossip::retry_join::PoolJoiner;
-use crate::node::{RunningNode, RunningRole};
+use crate::node::{RunningNode, RunningRole, follow_address};
 use crate::task_set::may_complete;
 use crate::telemetry::{self, MetricsSender};
 
@@ -51,12 +51,15 @@ impl Daemon {
             });
         }
         self.spawn("the keyring task", async |node| may_complete(node.maintain_keyring()).await);
+        if node.parts.security.trust.is_enrolled() {
+            let node = node.clone();
+            self.join_tasks.spawn(async move { Err(Box::pin(node.host_name().keep_name(&node.parts.lan_pool)).await) });
+        }
 
         let enrollment = async move {
             let renewing = OptionFuture::from(node.parts.security.builtin_ca.as_ref().map(|builtin| builtin.run()));
             let certifying = join(renewing, join(Box::pin(node.follow_ca()), Box::pin(node.watch_failed_servers())));
-            let name = node.host_name();
-            Box::pin(join(certifying, join(node.complete_setup(), name.keep_name(&node.leave_requested)))).await;
+            Box::pin(join(certifying, node.complete_setup())).await;
         };
         self.tasks.spawn_until(&self.stop_leading, "the enrollment task", may_complete(enrollment));
     }
@@ -81,8 +84,10 @@ impl Daemon {
         }
     }
 
-    /// Starts joining the configured addresses.
+    /// Starts joining the configured addresses, and following this host's own.
     fn join_pools(&mut self) {
+        let settings = self.node.settings.load_full();
+        self.join_tasks.spawn(async move { follow_address(&settings).await });
         let cluster = &self.node.settings.load().cluster;
         let pool = self.node.parts.lan_pool.clone();
         let joining = cluster.lan.clone();

@@ -18,7 +18,7 @@ use tribune_raft::Replica;
 
 use super::Federation;
 use crate::config::settings::JoinSettings;
-use crate::gossip::retry_join::resolve_configured;
+use crate::host_port::resolve_configured;
 
 /// Initial backoff after an attempt.
 const PAUSE_MIN: Duration = Duration::from_secs(1);

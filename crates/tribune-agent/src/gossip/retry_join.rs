@@ -5,17 +5,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use tribune_auto_join::JoinSource;
 use tribune_core::Backoff;
 use tribune_gossip::{GossipPool, MemberStatus};
 
 use crate::config::settings::JoinSettings;
-use crate::host_port::resolve_host;
+use crate::host_port::resolve_configured;
 
 /// Initial backoff after a failed join. Doubles up to the configured interval.
 const FIRST_RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -144,62 +142,5 @@ impl PoolJoiner {
             info!(pool = "LAN", count = outcome.joined, "Join completed");
         }
         outcome.joined > 0 || (outcome.own > 0 && outcome.failures.is_empty())
-    }
-}
-
-/// Resolves an entry of the configuration, which may also be a join string that calls a provider or runs a program.
-pub(crate) async fn resolve_configured(entry: &str, default_port: u16) -> anyhow::Result<Vec<SocketAddr>> {
-    let Some(source) = JoinSource::parse(entry).map_err(|reason| anyhow!(reason))? else {
-        return resolve_address(entry, default_port).await;
-    };
-    let names = source.discover().await.map_err(|reason| {
-        metrics::counter!("tribune.join.discovery_failures").increment(1);
-        anyhow!(reason)
-    })?;
-    let lookups = join_all(names.iter().map(|name| resolve_address(name, default_port))).await;
-    let (found, failed): (Vec<_>, Vec<_>) = lookups.into_iter().partition(Result::is_ok);
-    match failed.into_iter().next() {
-        Some(failure) if found.is_empty() => failure,
-        _ => Ok(found.into_iter().flatten().flatten().collect()),
-    }
-}
-
-/// Resolves a join address. As in Consul, it may be preceded by a node name and a slash.
-pub(crate) async fn resolve_address(name: &str, default_port: u16) -> anyhow::Result<Vec<SocketAddr>> {
-    let name = name.trim();
-    if name.contains('=') {
-        // The string is not shown, because it may contain secrets.
-        bail!("provider= and exec= are allowed only in the configuration; use host:port or a DNS name");
-    }
-    resolve_host(name.split_once('/').map_or(name, |(_, address)| address), default_port).await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn addresses_are_read_with_and_without_a_port() {
-        for (text, expected) in [
-            ("127.0.0.1", "127.0.0.1:8301"),
-            ("127.0.0.1:9", "127.0.0.1:9"),
-            ("::1", "[::1]:8301"),
-            ("[::1]", "[::1]:8301"),
-            ("[::1]:9", "[::1]:9"),
-            (":9", "127.0.0.1:9"),
-            ("[::ffff:10.0.0.1]:9", "10.0.0.1:9"),
-            ("server1/10.0.0.1:9", "10.0.0.1:9"),
-            ("server1/[::1]", "[::1]:8301"),
-            ("[fe80::1%lo]:9", "[fe80::1%1]:9"),
-            ("fe80::1%1", "[fe80::1%1]:8301"),
-        ] {
-            assert_eq!(resolve_address(text, 8301).await.unwrap(), [expected.parse().unwrap()], "{text}");
-        }
-        assert!(!resolve_address("localhost:7", 8301).await.unwrap().is_empty());
-
-        let error = resolve_address("localhost:x", 8301).await.unwrap_err().to_string();
-        assert!(error.contains("\"x\" is not a port"), "{error}");
-        let error = resolve_address("provider=aws secret_access_key=a", 8301).await.unwrap_err().to_string();
-        assert!(error.contains("only in the configuration") && !error.contains("secret"), "{error}");
     }
 }

@@ -1,47 +1,37 @@
-//! The calls with which an agent obtains its credentials. They verify the server, and present a token instead of a
-//! certificate.
+//! The calls with which an agent obtains its credentials. They verify the server, and need no certificate.
 //!
-//! An enrolled host remembers the addresses that its servers have reported, so it needs no gossip to find them, and
-//! members that pose as servers cannot delay it. If they all fail, a client host resolves the names in its invitation.
+//! With the built-in CA, the host presents its key. Otherwise it presents its agent's token.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
-use arc_swap::ArcSwap;
+use anyhow::Context as _;
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use futures::{StreamExt as _, TryFutureExt as _};
 use http::{HeaderValue, Request, StatusCode};
 use rand::seq::SliceRandom as _;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
-use tracing::{debug, warn};
 use tribune_api::headers::TOKEN;
 use tribune_core::acl::TokenSecret;
 use tribune_core::{CallError, DatacenterName};
-use tribune_fs::PRIVATE_MODE;
 use tribune_gossip::{GossipPool, MemberStatus};
-use tribune_net::{NodeClient, NodeEndpoint, NodeTransport as _, RESPONSE_BYTES_MAX, collect_body};
+use tribune_net::{HostKey, NodeClient, NodeEndpoint, NodeTransport as _, RESPONSE_BYTES_MAX, collect_body};
 use tribune_rpc::NodeCall;
 
-use crate::data_dir::{SERVER_NAMES_FILE, SERVERS_FILE, write_atomically};
-use crate::host_port::resolve_host;
+use super::known_servers::KnownServers;
 use crate::membership;
 
-/// The code with which a server refuses a token that is not that of a host. No other refusal of a call has it.
+/// The code with which a server refuses a key that is not that of a host. No other refusal of a call has it.
 pub(crate) const NOT_ENROLLED_STATUS: StatusCode = StatusCode::GONE;
 
 /// What operators are told about that refusal.
-pub(crate) const NOT_ENROLLED: &str = "this host is no longer enrolled: it was expelled or replaced, has left, or was \
-                                       absent for too long. Stop its agent, and run `tribune join` with a new \
-                                       invitation. If none of that applies, check acl.tokens.agent";
+pub(crate) const NOT_ENROLLED: &str = "this host is no longer enrolled, so it serves nobody: it was expelled or \
+                                       replaced, or its datacenter was rebuilt without it. Run `tribune reset -force`, \
+                                       and then `tribune join` with a new invitation";
 
 /// Timeout for a request to one server.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,65 +42,23 @@ const HEDGE_DELAY: Duration = Duration::from_millis(300);
 /// Maximum number of addresses that one call takes from gossip, where any member can claim to be a server.
 const GOSSIPED_MAX: usize = 64;
 
-/// Maximum number of addresses that one call takes from a DNS name.
-const RESOLVED_MAX: usize = 16;
-
-/// The RPC addresses of the Raft servers, as one of them last reported. Empty unless they have the built-in CA.
-pub(crate) struct RememberedServers {
-    addresses: ArcSwap<Vec<SocketAddr>>,
-    /// The contents of [`SERVER_NAMES_FILE`].
-    names: Vec<String>,
-    /// Locked while it is written.
-    file: tokio::sync::Mutex<Option<PathBuf>>,
-}
-
-/// Calls the servers of this datacenter with a token.
+/// Calls the servers of this datacenter without a certificate.
 #[derive(Clone)]
 pub(crate) struct CredentialClient {
-    pub(crate) remembered: Arc<RememberedServers>,
-    /// Whether the last verdict of a server on the agent's token was [`NOT_ENROLLED_STATUS`].
+    pub(crate) known: Arc<KnownServers>,
+    /// `None` without the built-in CA.
+    pub(crate) host_key: Option<HostKey>,
+    /// Whether the last verdict of a server on that key was [`NOT_ENROLLED_STATUS`].
     pub(crate) has_lost_name: watch::Sender<bool>,
-    /// Where `retry_join` suggests that servers are, for a host that has lost its data directory.
-    pub(crate) configured: Vec<SocketAddr>,
     pub(crate) datacenter: DatacenterName,
     pub(crate) pool: GossipPool,
     pub(crate) client: NodeClient,
 }
 
-impl RememberedServers {
-    /// Reads the file. If it is missing or damaged, the next response of a server replaces it.
-    pub(crate) fn load(data_dir: Option<&Path>) -> Self {
-        let file = data_dir.map(|dir| dir.join(SERVERS_FILE));
-        let content = file.as_ref().and_then(|file| std::fs::read(file).ok()).unwrap_or_default();
-        let addresses: Vec<SocketAddr> = serde_json::from_slice(&content).unwrap_or_default();
-        let names = data_dir.map(read_server_names).unwrap_or_default();
-        Self { addresses: ArcSwap::from_pointee(addresses), names, file: tokio::sync::Mutex::new(file) }
-    }
-
-    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
-        self.addresses.load().to_vec()
-    }
-
-    /// Stores the addresses that a verified server has reported, unless there are none.
-    pub(crate) async fn replace(&self, addresses: Vec<SocketAddr>) {
-        let locked_file = self.file.lock().await;
-        if addresses.is_empty() || addresses == self.addresses() {
-            return;
-        }
-        let content = serde_json::to_vec(&addresses).unwrap_or_default();
-        self.addresses.store(Arc::new(addresses));
-
-        let Some(file) = locked_file.clone() else { return };
-        if let Ok(Err(error)) = spawn_blocking(move || write_atomically(&file, content, PRIVATE_MODE)).await {
-            warn!(%error, "failed to save the addresses of the servers");
-        }
-    }
-}
-
 impl CredentialClient {
-    /// Returns the addresses at which a client agent looks for a server, the most trustworthy first.
+    /// Returns the addresses at which an agent looks for a server, the most trustworthy first.
     pub(crate) fn candidates(&self) -> Vec<SocketAddr> {
-        let mut candidates = self.remembered.addresses();
+        let mut candidates = self.known.addresses();
         candidates.shuffle(&mut rand::rng());
 
         let mut gossiped = self.gossiped_servers();
@@ -118,11 +66,11 @@ impl CredentialClient {
             gossiped.shuffle(&mut rand::rng());
             gossiped.truncate(GOSSIPED_MAX);
         }
-        if gossiped.is_empty() && candidates.is_empty() {
-            return self.configured.clone();
+        for address in gossiped.into_iter().chain(self.known.guesses()) {
+            if !candidates.contains(&address) {
+                candidates.push(address);
+            }
         }
-        gossiped.retain(|address| !candidates.contains(address));
-        candidates.extend(gossiped);
         candidates
     }
 
@@ -144,26 +92,25 @@ impl CredentialClient {
         let request = request_with_token(call, secret, body)?;
 
         // A client for this call only, so that no connection without a certificate stays open.
-        let client = &self.client.clone().without_certificate();
-        let is_refused = AtomicBool::new(false);
-        let send = |address: SocketAddr| {
-            let to = NodeEndpoint { address, datacenter: self.datacenter.clone() };
-            call_as_host(client, to, request.clone()).inspect_err(|error| {
-                is_refused.fetch_or(error.is_denied(), Ordering::Relaxed);
-            })
+        let client = &match &self.host_key {
+            // The response has the time of the servers, so this call must work with any clock.
+            Some(key) => self.client.clone().with_host_key(key).ignoring_clock(),
+            None => self.client.clone().without_certificate(),
         };
-        // Any HTTP client can cause a check of its access, and must not be able to cause lookups.
-        let names: &[String] = if call == NodeCall::AgentAccess { &[] } else { &self.remembered.names };
-        let response = first_success_or_by_name(servers, names, send).await;
-        let is_verdict = response.is_ok() || is_refused.load(Ordering::Relaxed);
+        let send = |address| {
+            call_as_host(client, NodeEndpoint { address, datacenter: self.datacenter.clone() }, request.clone())
+        };
+        let response = first_success(servers, send).await;
+        let is_verdict = response.as_ref().err().is_none_or(CallError::is_denied);
         if is_verdict && matches!(call, NodeCall::Certificate | NodeCall::GossipKeys) {
             self.has_lost_name.send_replace(response.is_err());
         }
-        rmp_serde::from_slice(&response?).context("failed to decode the response of a server")
+        let response = response.context("request to a server failed")?;
+        rmp_serde::from_slice(&response).context("failed to decode the response of a server")
     }
 }
 
-/// Builds a call that presents a token instead of a certificate.
+/// Builds a call that needs no certificate.
 pub(crate) fn request_with_token(
     call: NodeCall,
     secret: &TokenSecret,
@@ -193,50 +140,11 @@ fn decode_response(status: StatusCode, body: Bytes) -> Result<Bytes, CallError> 
     }
 }
 
-fn read_server_names(data_dir: &Path) -> Vec<String> {
-    let file = data_dir.join(SERVER_NAMES_FILE);
-    match std::fs::read(&file).and_then(|content| Ok(serde_json::from_slice::<Vec<String>>(&content)?)) {
-        Ok(names) => names,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
-        Err(error) => {
-            warn!(%error, file = %file.display(), "failed to read the server names; join again to restore them");
-            Vec::new()
-        }
-    }
-}
-
-/// Calls `known`, and if that fails, the other addresses to which `names` resolve now.
-async fn first_success_or_by_name<F>(
-    known: Vec<SocketAddr>,
-    names: &[String],
-    send: impl Fn(SocketAddr) -> F,
-) -> anyhow::Result<Bytes>
-where
-    F: Future<Output = Result<Bytes, CallError>>,
-{
-    let mut failure = match first_success(known.clone(), &send).await {
-        Ok(response) => return Ok(response),
-        Err(failure) => failure,
-    };
-
-    let mut resolved = Vec::new();
-    let lookups = join_all(names.iter().map(|name| resolve_host(name, 0))).await;
-    for lookup in lookups {
-        match lookup {
-            Ok(addresses) => resolved.extend(addresses.into_iter().take(RESOLVED_MAX)),
-            Err(error) => failure = anyhow!("{failure:#}; {error}"),
-        }
-    }
-    resolved.retain(|address| !known.contains(address));
-    if resolved.is_empty() {
-        return Err(failure);
-    }
-    debug!(?resolved, "calling the servers by name because their known addresses have failed");
-    first_success(resolved, &send).await.map_err(|error| anyhow!("{failure:#}; by name: {error:#}"))
-}
-
 /// Sends hedged requests: after each failure or [`HEDGE_DELAY`], the number of calls in flight doubles.
-async fn first_success<F>(servers: Vec<SocketAddr>, send: impl Fn(SocketAddr) -> F) -> anyhow::Result<Bytes>
+pub(crate) async fn first_success<F>(
+    servers: Vec<SocketAddr>,
+    send: impl Fn(SocketAddr) -> F,
+) -> Result<Bytes, CallError>
 where
     F: Future<Output = Result<Bytes, CallError>>,
 {
@@ -249,16 +157,17 @@ where
         }
         match timeout(HEDGE_DELAY, calls.next()).await {
             Ok(Some(Ok(response))) => return Ok(response),
-            // The refusal of a real server explains more than the silence of another address.
-            Ok(Some(Err(error))) if !matches!(failure, Some(CallError::Refused(_) | CallError::Denied(_))) => {
+            // A verdict explains more than a refusal, and that more than the silence of another address.
+            Ok(Some(Err(error)))
+                if error.is_denied() || !matches!(failure, Some(CallError::Refused(_) | CallError::Denied(_))) =>
+            {
                 failure = Some(error)
             }
             Ok(Some(Err(_))) | Err(_) => {}
             Ok(None) => break,
         }
     }
-    let failure = failure.context("no server is known: retry_join must name one")?;
-    Err(anyhow!(failure).context("request to a server failed"))
+    Err(failure.unwrap_or_else(|| CallError::NotSent("no server is known: retry_join must name one".to_owned())))
 }
 
 #[cfg(test)]
@@ -285,21 +194,6 @@ mod tests {
             Ok(Bytes::new())
         };
         timeout(7 * HEDGE_DELAY, first_success(addresses(64), send)).await.unwrap().unwrap();
-    }
-
-    #[tokio::test]
-    async fn names_are_used_only_after_the_known_addresses_have_failed() {
-        let send = |address: SocketAddr| async move {
-            match address.port() {
-                1 => Err(CallError::NotSent("no route".to_owned())),
-                port => Ok(Bytes::from(port.to_string())),
-            }
-        };
-        let names = ["localhost:invalid".to_owned(), "localhost:9".to_owned()];
-        assert_eq!(first_success_or_by_name(addresses(2), &names, send).await.unwrap(), "2");
-        assert_eq!(first_success_or_by_name(addresses(1), &names, send).await.unwrap(), "9");
-        let error = first_success_or_by_name(addresses(1), &names[..1], send).await.unwrap_err().to_string();
-        assert!(error.contains("no route") && error.contains("does not resolve"), "{error}");
     }
 
     #[tokio::test]

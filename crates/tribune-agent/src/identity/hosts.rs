@@ -11,3 +11,4 @@ pub(crate) mod port_check;
 pub(crate) mod reaping;
 pub(crate) mod redemption;
 pub(crate) mod replicated_hosts;
+pub(crate) mod retirement;

@@ -13,7 +13,7 @@ use tribune_core::acl::DefaultPolicy;
 use tribune_gossip::GossipPool;
 use tribune_local::{ProbeCertificate, ProbeCredentials, TrustedAuthorities};
 use tribune_net::{
-    Acceptor, CaHistory, ClientAuth, DatacenterRules, HostRole, NodeClient, NodeClientConfig, PeerRefusals,
+    Acceptor, CaHistory, ClientAuth, DatacenterRules, HostKey, HostRole, NodeClient, NodeClientConfig, PeerRefusals,
     TlsCredentials, TlsError, TlsFiles,
 };
 
@@ -21,10 +21,14 @@ use super::ca::builtin_ca::BuiltinCa;
 use super::ca::root_survey::{RootSurvey, uncertified_client};
 use super::ca::trusted_roots::TrustedRoots;
 use super::certificates::renewal::CertificateRenewal;
-use super::credential_client::{CredentialClient, RememberedServers};
+use super::credential_client::CredentialClient;
+use super::known_servers::KnownServers;
 use super::verified_servers::VerifiedServers;
 use crate::acl::agent_tokens::AgentTokenStore;
+use crate::config::reset_advice::reset_command_of;
 use crate::config::settings::{self, NodeTrust, Settings};
+use crate::data_dir::host_file::HostKeyFile;
+use crate::data_dir::{HOST_KEY_FILE, RejectedDataDir};
 use crate::membership::{self, CERTIFICATE_END_TAG};
 
 /// How long silent servers may delay the start of an enrolled host.
@@ -52,7 +56,9 @@ pub(crate) struct NodeSecurity {
     pub(crate) refusals: PeerRefusals,
     /// The servers whose certificate this node has verified, if it is a client agent.
     pub(crate) verified_servers: Arc<VerifiedServers>,
-    pub(crate) remembered_servers: Arc<RememberedServers>,
+    pub(crate) known_servers: Arc<KnownServers>,
+    /// The key of a host that `init` or `join` has set up.
+    pub(crate) host_key: Option<HostKey>,
     /// See [`CredentialClient::has_lost_name`].
     pub(crate) has_lost_name: watch::Sender<bool>,
     /// The trusted CAs and the client certificate for health checks.
@@ -88,7 +94,8 @@ impl NodeSecurity {
             refusals: PeerRefusals::default(),
             verified_servers: Arc::new(VerifiedServers::new(settings.data_dir.as_deref())),
             has_lost_name: watch::Sender::new(false),
-            remembered_servers: Arc::new(RememberedServers::load(settings.data_dir.as_deref())),
+            known_servers: Arc::new(KnownServers::load(settings)),
+            host_key: load_host_key(settings)?,
             probe_credentials: ProbeCredentials::default(),
             node_name: settings.identity.name.to_string(),
             rpc,
@@ -98,7 +105,7 @@ impl NodeSecurity {
     }
 
     /// Stops trusting the roots that were retired while this node was stopped. It must precede all listeners and all
-    /// calls with a token, which would accept a departed server until then.
+    /// other calls, which would accept a departed server until then.
     pub(crate) async fn catch_up_with_ca(&self, settings: &Settings) -> anyhow::Result<()> {
         let Some(survey) = self.root_survey(settings) else { return Ok(()) };
         let histories = survey.collect(STARTUP_SURVEY_WAIT).await;
@@ -118,7 +125,7 @@ impl NodeSecurity {
             tls: self.rpc.clone()?,
             source_address: self.lan_source,
             datacenter: settings.datacenter.clone(),
-            remembered: self.remembered_servers.clone(),
+            known: self.known_servers.clone(),
         })
     }
 
@@ -186,18 +193,12 @@ impl NodeSecurity {
         })
     }
 
-    /// Returns the client for the calls in which this agent presents its token instead of a certificate.
+    /// Returns the client for the calls that this agent makes without a certificate.
     pub(crate) fn credential_client(&self, settings: &Settings, pool: &GossipPool) -> CredentialClient {
-        let mut configured = Vec::new();
-        // These addresses are guesses, so a token goes there only if the server must prove its role first.
-        if settings.acl.enabled && !self.trust.is_tls_optional() {
-            let joined = settings.cluster.lan.retry_join.iter().filter_map(|entry| entry.parse::<SocketAddr>().ok());
-            configured.extend(joined.map(|gossip| SocketAddr::new(gossip.ip(), settings.network.rpc.port())));
-        }
         CredentialClient {
-            remembered: self.remembered_servers.clone(),
+            known: self.known_servers.clone(),
+            host_key: self.host_key.clone().filter(|_| self.trust.is_enrolled()),
             has_lost_name: self.has_lost_name.clone(),
-            configured,
             datacenter: settings.datacenter.clone(),
             pool: pool.clone(),
             client: self.lan_client(),
@@ -360,6 +361,23 @@ impl NodeSecurity {
         let expires_at = self.certificate_expiry()?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
         Some((CERTIFICATE_END_TAG.to_owned(), expires_at.as_secs().to_string()))
     }
+}
+
+/// Reads the host's key, without which it cannot be part of a datacenter with the built-in CA.
+fn load_host_key(settings: &Settings) -> Result<Option<HostKey>, RejectedDataDir> {
+    let Some(data_dir) = &settings.data_dir else { return Ok(None) };
+    let problem = match HostKeyFile::read(data_dir) {
+        Ok(None) if settings.tls.trust.is_enrolled() => format!("{HOST_KEY_FILE} is missing"),
+        Ok(host) => return Ok(host.map(|host| host.key)),
+        Err(error) => format!("{error:#}"),
+    };
+    Err(RejectedDataDir(format!(
+        "data_dir {}: {problem}, so this host cannot prove who it is. Run `{} -force`, and then `tribune join` with an \
+         invitation that has -replace={}",
+        data_dir.display(),
+        reset_command_of(settings),
+        settings.identity.name
+    )))
 }
 
 fn specific_address(ip: IpAddr) -> Option<IpAddr> {

@@ -20,14 +20,16 @@ const RAFT_ADDRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Restricts the members of one leader's rounds.
 pub(super) struct MemberRestriction {
+    /// Whether all hosts are enrolled. Each then creates its own node, so gossip alone creates none.
+    requires_enrollment: bool,
     warnings: LogThrottle<Instant>,
     /// Since when each member that claims to be a server has contradicted the catalog.
     unverified_servers: BTreeMap<FoldedName, Instant>,
 }
 
 impl MemberRestriction {
-    pub(super) fn new() -> Self {
-        Self { warnings: LogThrottle::per_minute(1), unverified_servers: BTreeMap::new() }
+    pub(super) fn new(requires_enrollment: bool) -> Self {
+        Self { requires_enrollment, warnings: LogThrottle::per_minute(1), unverified_servers: BTreeMap::new() }
     }
 
     /// Restricts all members except servers that Raft has at the same address. Those have responded there with a server
@@ -43,6 +45,10 @@ impl MemberRestriction {
         let before = std::mem::take(&mut self.unverified_servers);
         let mut count = 0;
         for member in members.iter_mut().filter(|member| !servers.iter().any(|server| is_server(member, server))) {
+            if self.requires_enrollment && view.node(member.node.name.as_str()).is_none() {
+                member.liveness = Liveness::Unconfirmed;
+                continue;
+            }
             let address = member.node.address.clone();
             let is_alive = member.liveness == Liveness::Alive;
             let claims_server = member.server.is_some();

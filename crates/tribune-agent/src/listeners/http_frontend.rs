@@ -36,7 +36,7 @@ use tribune_api::query_parameters::routed_path;
 use tribune_api::request_token::{find_token, token_or_anonymous};
 use tribune_api::routes::ServedBy;
 use tribune_api::{ApiRoute, QueryParameters, headers};
-use tribune_core::acl::{OPERATOR_SECRET_PREFIX, TokenSecret};
+use tribune_core::acl::TokenSecret;
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{Authorizer, contains_invitation};
 use tribune_http::{BehindResponse, CrossSiteGuard, LeaderlessResponse, move_token_to_header, restore_in_redirect};
@@ -60,7 +60,7 @@ const ACCESS_RESTRICTED: &str = "Access is restricted";
 const NOT_FOR_NODES: &str = "agent endpoints are not served to other nodes: use the agent's HTTP port";
 const UI_DISABLED: &str = "The web UI is disabled on this agent. To enable it, add `ui_config { enabled = true }` to its configuration and \
      restart it.\n";
-const ONLY_FOR_OPERATOR: &str = "Permission denied: this token is accepted only on the operator socket";
+const ONLY_FOR_HOST: &str = "Permission denied: the token of a host works only for its own agent and operator socket";
 const AGENT_STARTING: &str = "the agent is starting; try again";
 
 /// Rules for rejecting requests.
@@ -395,10 +395,10 @@ impl HttpFrontend {
 
     /// The end of the pipeline, for API requests of clients and nodes alike.
     async fn send_within_limits(&self, active: &ActiveBackend, request: &mut Request) -> Response {
-        // A node forwards the requests of its own operator.
-        if !matches!(self.listener, ListenerKind::OperatorSocket | ListenerKind::Nodes) && claims_operator(request) {
-            debug!("rejecting the request because it has an operator's token, but is not from the operator socket");
-            return refusal_response(StatusCode::FORBIDDEN, ONLY_FOR_OPERATOR.into());
+        // A node forwards its own requests and those of its operator. The RPC port has checked that they are its own.
+        if !matches!(self.listener, ListenerKind::OperatorSocket | ListenerKind::Nodes) && claims_host(request) {
+            debug!("rejecting the request because it has a host's token, but is not from the operator socket");
+            return refusal_response(StatusCode::FORBIDDEN, ONLY_FOR_HOST.into());
         }
 
         // 8. Choose the destination, on which the limits depend.
@@ -481,9 +481,8 @@ fn has_invitation_in_head(request: &Request) -> bool {
         || request.headers().values().any(contains_invitation)
 }
 
-fn claims_operator(request: &Request) -> bool {
-    find_token(&QueryParameters::default(), request.headers())
-        .is_some_and(|token| token.starts_with(OPERATOR_SECRET_PREFIX))
+fn claims_host(request: &Request) -> bool {
+    find_token(&QueryParameters::default(), request.headers()).is_some_and(TokenSecret::has_host_form)
 }
 
 /// Turns a handler's markers into the headers that make the calling node try another server.

@@ -71,9 +71,9 @@ impl AgentAuthorizer {
     }
 
     fn authorize_operator(&self, secret: &TokenSecret) -> Option<Authority> {
-        let host_secret = secret.operated_host()?;
+        secret.operated_host()?;
         self.datacenter.default_policy()?;
-        let is_own = self.tokens.load().get(AgentTokenPurpose::Agent)?.is_same(&host_secret);
+        let is_own = self.tokens.operator_secret()?.is_same(secret);
         is_own.then(|| bearer_of(secret, Arc::clone(&self.operator)))
     }
 

@@ -124,7 +124,7 @@ impl RunningNode {
         let error = loop {
             let authorities = tls.authority_certificates();
             let claims = ApplicantClaims::Datacenter { name: name.clone(), is_restricted: *is_restricted, authorities };
-            match redeem(code, claims, Duration::ZERO).await {
+            match redeem(code, claims, None, Duration::ZERO).await {
                 Ok(redemption) => {
                     let primary = Some(InvitingPrimary::new(code, redemption.authorities));
                     let setup = PendingSetup { first_tokens: None, primary };
@@ -201,8 +201,12 @@ impl RunningNode {
         let token = management_token(ids, &format!("Management token of {}", settings.datacenter), now);
         let management = AclToken { secret: StoredSecret::Hashed(tokens.management), is_local, ..token };
         let node = settings.identity.name.clone();
-        let host =
-            HostChange::AddFirstServer { node, datacenter: settings.datacenter.clone(), token: tokens.node, now };
+        let host = HostChange::AddFirstServer {
+            node,
+            datacenter: settings.datacenter.clone(),
+            credential: tokens.host.clone(),
+            now,
+        };
 
         propose(replica, AclChange::Host(host)).await?;
         match is_local {

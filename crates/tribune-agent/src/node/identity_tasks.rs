@@ -1,5 +1,7 @@
 //! Hands the parts of a running node to the tasks and operations that maintain its identity.
 
+use std::net::SocketAddr;
+
 use futures::future::OptionFuture;
 use parking_lot::Mutex;
 use tribune_api::ca::CaStatusBody;
@@ -7,6 +9,7 @@ use tribune_core::LogThrottle;
 use tribune_http::OperationError;
 
 use super::{RunningNode, RunningRole};
+use crate::config::settings::Settings;
 use crate::federation::Federation;
 use crate::identity::ca::rotation::{CaRotation, is_held_by_expelled};
 use crate::identity::certificates::issuer::CertificateIssuer;
@@ -40,15 +43,35 @@ impl RunningNode {
 
     /// Follows the leader's keyring, and rotates it as the leader. Returns only if that does not apply to this node.
     pub(crate) async fn maintain_keyring(&self) {
-        let settings = self.settings.load_full();
-        let rotation = self.require_server().ok().and_then(|server| server.key_rotation.as_deref());
-        if !self.parts.lan_pool.is_encrypted() || !settings.tls.trust.is_enrolled() {
-            return;
+        if let Some(sync) = self.keyring_sync(&self.settings.load_full()) {
+            sync.run().await;
         }
-        let client = self.parts.security.credential_client(&settings, &self.parts.lan_pool);
-        KeyringSync { client, tokens: &self.parts.tokens, rotation, leave_requested: &self.leave_requested }
-            .run()
-            .await;
+    }
+
+    /// Joins members of this datacenter, and returns the failures. An enrolled host may first need their gossip key.
+    pub(super) async fn join_lan(&self, addresses: &[SocketAddr]) -> Vec<(SocketAddr, String)> {
+        let failures = self.parts.lan_pool.join(addresses).await.failures;
+        let settings = self.settings.load_full();
+        let Some(sync) = self.keyring_sync(&settings).filter(|_| failures.len() == addresses.len()) else {
+            return failures;
+        };
+        sync.client.known.guess(addresses);
+        match Box::pin(sync.fetch_keyring()).await {
+            Ok(()) => self.parts.lan_pool.join(addresses).await.failures,
+            Err(error) => {
+                let explain = |(address, reason)| (address, format!("{reason}; failed to fetch the keys: {error:#}"));
+                failures.into_iter().map(explain).collect()
+            }
+        }
+    }
+
+    fn keyring_sync<'a>(&'a self, settings: &'a Settings) -> Option<KeyringSync<'a>> {
+        if !self.parts.lan_pool.is_encrypted() || !settings.tls.trust.is_enrolled() {
+            return None;
+        }
+        let rotation = self.require_server().ok().and_then(|server| server.key_rotation.as_deref());
+        let client = self.parts.security.credential_client(settings, &self.parts.lan_pool);
+        Some(KeyringSync { client, settings, rotation, leave_requested: &self.leave_requested })
     }
 
     /// Follows the rotations of the CA. Never returns.
@@ -94,6 +117,6 @@ impl RunningNode {
     fn ca_rotation(&self) -> Option<CaRotation<'_>> {
         let security = &self.parts.security;
         let server = &self.require_server().ok()?.local;
-        Some(CaRotation { server, builtin: security.builtin_ca.as_ref()?, security, tokens: &self.parts.tokens })
+        Some(CaRotation { server, builtin: security.builtin_ca.as_ref()?, security })
     }
 }

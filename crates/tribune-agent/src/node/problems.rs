@@ -13,6 +13,7 @@ use tokio::time::{sleep, timeout};
 use tribune_api::diagnosis::{DISK_HUNG_MS, ProblemKind, ProblemSeverity, StatusResponses, diagnose};
 use tribune_api::federation::{FederationBody, FederationDisclosure};
 use tribune_api::health::HealthCheck;
+use tribune_api::invitation::{EnrolledHostBody, InvitationBody};
 use tribune_api::node_lease::{NodeLeaseBody, NodeLeaseRequest};
 use tribune_api::operator::{AclReplicationBody, AutopilotState};
 use tribune_core::membership::{AGENT_META_KEY, KEPT_KIND};
@@ -109,6 +110,9 @@ impl RunningNode {
         responses.autopilot = Some(AutopilotState { gossip_key, ..AutopilotState::new(&report, &state) });
         responses.acl_replication = self.acl_replication().map(AclReplicationBody::from);
         responses.ca = self.ca_status();
+        responses.hosts =
+            Some(state.acl().hosts().map(|host| EnrolledHostBody::new(host, state.acl(), view)).collect());
+        responses.invitations = Some(state.acl().invitations().map(|it| InvitationBody::new(it, now)).collect());
         responses.unmonitored = view.nodes().filter(is_unmonitored).map(|node| node.name().to_string()).collect();
         if view.nodes().any(|node| lease_ttl(node).is_some()) {
             responses.leases = list_leases(replica).await.unwrap_or_default();

@@ -10,7 +10,7 @@ use tracing::{debug, warn};
 use tribune_core::Backoff;
 
 use super::RunningNode;
-use crate::gossip::retry_join;
+use crate::host_port::resolve_address;
 
 const DNS_PORT: u16 = 53;
 
@@ -30,7 +30,7 @@ impl RunningNode {
                 }
                 self.parts.dns_config.replace(dns);
             };
-            let resolve = |name: String| async move { retry_join::resolve_address(&name, DNS_PORT).await };
+            let resolve = |name: String| async move { resolve_address(&name, DNS_PORT).await };
             tokio::select! {
                 biased;
                 () = self.dns_changed.notified() => {}

@@ -18,8 +18,10 @@ use http::{HeaderName, Method, StatusCode, Version};
 use metrics::Counter;
 use tower::Service;
 use tracing::debug;
-use tribune_api::OriginAgent;
+use tribune_api::request_token::find_token;
+use tribune_api::{OriginAgent, QueryParameters};
 use tribune_core::NodeName;
+use tribune_core::acl::TokenSecret;
 use tribune_core::check::PROBE_HEADER;
 use tribune_http::is_addressed_by_ip;
 use tribune_nacos::{ForwardOutcome, ForwardedChange, NacosServer};
@@ -35,7 +37,7 @@ use crate::config::settings::NodeTrust;
 use crate::identity::ca::rotation::respond_with_ca;
 use crate::identity::certificates::issuer::CertificateIssuer;
 use crate::identity::hosts::enrollment_service::{EnrollmentPort, EnrollmentService};
-use crate::identity::hosts::replicated_hosts::enrolled_name;
+use crate::identity::hosts::replicated_hosts::{enrolled_name, owns_token};
 use crate::listeners::http_frontend::HttpFrontend;
 use crate::listeners::request_drain::RequestDrain;
 use crate::rpc_message::{RpcRefusal, encode_message, read_body, read_message};
@@ -129,6 +131,26 @@ impl RpcServer {
         Ok(Some(name))
     }
 
+    /// Rejects the token of a host, or of its operator, unless the connection has that host's certificate. Servers see
+    /// these tokens, so they must be worthless to one that is expelled later.
+    fn refuse_foreign_host_token(&self, caller: NodeCaller, request: &Request) -> Result<(), RpcRefusal> {
+        if caller == NodeCaller::Server || !self.trust.has_ca_key() {
+            return Ok(());
+        }
+        let host = request.extensions().get::<PeerIdentity>().and_then(PeerIdentity::client_host);
+        let query = QueryParameters::parse(request.uri().query().unwrap_or_default()).unwrap_or_default();
+        // Some handlers read only the headers, so a parameter must not hide one.
+        for query in [&query, &QueryParameters::default()] {
+            let Some(token) = find_token(query, request.headers()) else { continue };
+            let is_own = || host.is_some_and(|host| owns_token(&self.agent.replica, host, &TokenSecret::new(token)));
+            if TokenSecret::has_host_form(token) && !is_own() {
+                debug!(?host, "refusing a request because it has the token of another host");
+                return Err((StatusCode::FORBIDDEN, "Permission denied: this is the token of another host".to_owned()));
+            }
+        }
+        Ok(())
+    }
+
     /// Rejects requests that cannot come from a node of this datacenter. Health checks, whose targets are user-defined,
     /// identify themselves with a header. Browsers send `Origin`, and without TLS a page could use DNS rebinding,
     /// whereas nodes connect by IP address. Nodes call the API only over HTTP/2.
@@ -162,7 +184,6 @@ impl RpcServer {
 
     /// Serves a call that its caller may make.
     async fn serve_call(&self, call: NodeCall, request: Request) -> Result<Response, RpcRefusal> {
-        self.enrolled_sender(&request)?;
         let reply = match call {
             NodeCall::Identity => encode_message(&self.agent.local.own_info.id),
             NodeCall::BootstrapVote => {
@@ -179,6 +200,7 @@ impl RpcServer {
                 Box::pin(self.enroll(call, request)).await
             }
             NodeCall::Keyring | NodeCall::GossipKeys => Box::pin(self.serve_keys(call, request)).await,
+            NodeCall::Retire => Box::pin(self.agent.local.retire_caller(request)).await,
             NodeCall::Takeover | NodeCall::TakeoverCommand => Box::pin(self.handle_takeover(call, request)).await,
             NodeCall::Prefetch | NodeCall::SliceCopy => {
                 let body = read_body(request, call.spec().request_bytes_max).await?;
@@ -262,7 +284,8 @@ impl RpcServer {
             let Some(rotation) = &self.agent.key_rotation else {
                 return Err((StatusCode::FORBIDDEN, "this call needs auto_encrypt.builtin_ca and encrypt".to_owned()));
             };
-            return rotation.respond(&*self.agent.authorizer, request).await;
+            let is_from_server = self.identify_caller(&request)? == NodeCaller::Server;
+            return rotation.respond(request, is_from_server).await;
         }
         let sealed = read_body(request, NodeCall::Keyring.spec().request_bytes_max).await?;
         self.agent.local.pool.handle_sealed_keyring_request(&sealed).map_err(|reason| (StatusCode::FORBIDDEN, reason))
@@ -277,7 +300,10 @@ impl RpcServer {
 /// The request is passed by reference, because each future that owned it would reserve space for it twice.
 async fn handle_request(server: &Arc<RpcServer>, request: &mut Request) -> Result<Response, RpcRefusal> {
     server.refuse_outsiders(request)?;
-    let target = admit(server.identify_caller(request)?, request.method(), request.uri().path())?;
+    let caller = server.identify_caller(request)?;
+    let target = admit(caller, request.method(), request.uri().path())?;
+    server.enrolled_sender(request)?;
+    server.refuse_foreign_host_token(caller, request)?;
     // Consensus calls stay on this runtime, because they must be served even under heavy load.
     let call = match target {
         RpcTarget::Raft(method) => {
@@ -357,7 +383,7 @@ mod tests {
     fn each_caller_is_admitted_only_to_its_own_calls() {
         let uncertified = "/rpc/certificate /rpc/https-certificate /rpc/agent-access /rpc/authorities /rpc/enroll \
                            /rpc/check-ports /rpc/ca-history /rpc/ca-key \
-                           /rpc/gossip-keys";
+                           /rpc/gossip-keys /rpc/retire";
         let agent = "/rpc/identity /rpc/keyring /rpc/takeover /rpc/takeover-command /rpc/lookup \
                      /rpc/instance-copies /rpc/clients /rpc/propose /rpc/provisional /rpc/authorize /rpc/ping \
                      /rpc/slice /v1/kv/a";

@@ -10,21 +10,21 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use tribune_api::invitation::InvitationCode;
 use tribune_core::DatacenterName;
-use tribune_core::acl::{InvitedRole, SecretHash, TokenSecret};
-use tribune_net::{TlsCredentials, authorities_hash};
+use tribune_core::acl::{EnrollmentRefusal, InvitedRole, SecretHash};
+use tribune_net::{HostKey, TlsCredentials, authorities_hash};
 
 use super::host_address::{address_toward, require_own_address, with_address};
 use super::host_config::HostConfig;
 use super::host_files::{
-    CA_CERTIFICATE_FILE, FileOwner, HostContent, HostFiles, HostSecrets, MANAGEMENT_TOKEN_FILE, new_host_secret,
-    new_secret,
+    CA_CERTIFICATE_FILE, FileOwner, HostContent, HostFiles, HostSecrets, MANAGEMENT_TOKEN_FILE, new_secret,
 };
 use super::setup_file::{FirstTokens, InvitingPrimary, PendingSetup};
 use crate::backup::backup_secret::BackupSecret;
 use crate::config::reset_advice::reset_command;
-use crate::config::settings::{AgentTokenPurpose, Settings};
+use crate::config::settings::{AgentTokenPurpose, KeptAddress, Settings};
 use crate::config::{ConfigSource, ConfigSources};
-use crate::data_dir::{CA_FILE, ENROLLED_CONFIG_FILE, RAFT_DIR, check_free_for};
+use crate::data_dir::host_file::HostKeyFile;
+use crate::data_dir::{CA_FILE, ENROLLED_CONFIG_FILE, HOST_KEY_FILE, RAFT_DIR, SECRETS_FILE, check_free_for};
 use crate::host_port::named_addresses;
 use crate::identity::ca::trusted_roots::read_history;
 use crate::identity::hosts::enrollment_messages::{ApplicantClaims, check_node_labels};
@@ -83,7 +83,7 @@ impl HostSetup {
         if is_set_up(&current) {
             let is_same = current.cluster.is_server()
                 && [&current.datacenter, &current.primary_datacenter] == [datacenter; 2]
-                && has_domain(&current, domain);
+                && current.has_domain(domain);
             ensure!(is_same, self.already_set_up(&current));
             return self.unchanged(current);
         }
@@ -108,7 +108,7 @@ impl HostSetup {
             (InvitedRole::Datacenter { name, is_restricted }, false) => {
                 return self.join_as_datacenter(code, name, *is_restricted).await;
             }
-            (_, false) if generated.is_empty() => return self.join_as_host(code, None).await,
+            (_, false) if generated.is_empty() => return self.join_as_host(code).await,
             (_, false) => {}
             (role, true) => {
                 ensure!(*role == InvitedRole::Client && !current.cluster.is_server(), self.already_set_up(&current));
@@ -121,8 +121,7 @@ impl HostSetup {
                 );
             }
         }
-        let previous_token = current.acl.tokens.get(AgentTokenPurpose::Agent).cloned();
-        self.continuing(&current, &generated).join_as_host(code, previous_token).await
+        self.continuing(&current, &generated).join_as_host(code).await
     }
 
     /// Returns this setup with the values of an earlier one, where it has none itself.
@@ -190,18 +189,14 @@ impl HostSetup {
         Ok(differing.map(|address| address.to_string()))
     }
 
-    async fn join_as_host(
-        &self,
-        code: &InvitationCode,
-        previous_token: Option<TokenSecret>,
-    ) -> anyhow::Result<HostOutcome> {
+    async fn join_as_host(&self, code: &InvitationCode) -> anyhow::Result<HostOutcome> {
         let is_server = code.role == InvitedRole::Server;
         let config = self.new_config(&code.datacenter, &code.datacenter, &code.domain, is_server);
         let advertise = self.choose_address(code).await?;
         let plan = self.plan(HostConfig { invitation: Some(code.id.clone()), advertise, ..config })?;
         let node = plan.settings.identity.name.clone();
         let claims = |secrets: &HostSecrets| {
-            Ok(ApplicantClaims::Host { node, is_server, token: secrets.token.clone(), previous_token })
+            Ok(ApplicantClaims::Host { node: node.clone(), is_server, token: secrets.key.token(), is_returning: false })
         };
         let (secrets, redemption) = self.redeem_with_secrets(code, &plan.settings, claims).await?;
 
@@ -209,23 +204,28 @@ impl HostSetup {
         let grant = grant.context("the server's response is incomplete; run the same version on all hosts")?;
         let config = HostConfig {
             primary_datacenter: grant.primary_datacenter,
-            // Only servers with the built-in CA report their RPC addresses.
-            has_builtin_ca: !grant.rpc_addresses.is_empty(),
+            // Only servers with the built-in CA confirm each other.
+            has_builtin_ca: !grant.confirmed.is_empty(),
             servers: grant.servers,
             server_names: named_addresses(&code.addresses),
             gossip_key: grant.gossip_key,
-            token: secrets.token,
             ..plan.config
         };
+        // The data directory keeps a detected address instead, so that it can follow its interface.
+        let is_kept = config.has_builtin_ca && KeptAddress::of(plan.settings.network.advertise).is_some();
+        let config =
+            HostConfig { advertise: if is_kept { self.advertise.clone() } else { config.advertise }, ..config };
         let authorities = redemption.authorities;
         let setup = PendingSetup::default();
         plan.files.install(&HostContent {
+            host: key_file(&plan.settings, secrets.key),
+            address: plan.settings.network.advertise,
             config,
             authorities,
             ca: grant.ca,
             backup_secret: grant.backup_secret,
             restored_state: None,
-            rpc_addresses: grant.rpc_addresses,
+            servers: grant.confirmed,
             management_token: None,
             setup,
         })?;
@@ -259,7 +259,7 @@ impl HostSetup {
         is_restricted: bool,
     ) -> anyhow::Result<HostOutcome> {
         let is_invited = current.cluster.is_server() && current.datacenter == *name;
-        ensure!(is_invited && has_domain(&current, &code.domain), self.already_set_up(&current));
+        ensure!(is_invited && current.has_domain(&code.domain), self.already_set_up(&current));
         let reset = reset_command(&self.config_dir, None);
         ensure!(
             current.acl.enabled && (current.primary_datacenter != *name || self.follows_other_primary),
@@ -273,8 +273,9 @@ impl HostSetup {
         let files = self.files(&current)?;
         let pending = PendingSetup::read(&files.data_dir)?;
         let authorities = read_authorities(&current)?;
-        let claims =
-            |_: &HostSecrets| Ok(ApplicantClaims::Datacenter { name: name.clone(), is_restricted, authorities });
+        let claims = |_: &HostSecrets| {
+            Ok(ApplicantClaims::Datacenter { name: name.clone(), is_restricted, authorities: authorities.clone() })
+        };
         let (_, redemption) = self.redeem_with_secrets(code, &current, claims).await?;
         let primary = Some(InvitingPrimary::new(code, redemption.authorities));
         files.write_setup(&PendingSetup { primary, ..pending })?;
@@ -287,14 +288,28 @@ impl HostSetup {
         &self,
         code: &InvitationCode,
         settings: &Settings,
-        claims: impl FnOnce(&HostSecrets) -> anyhow::Result<ApplicantClaims>,
+        claims: impl Fn(&HostSecrets) -> anyhow::Result<ApplicantClaims>,
     ) -> anyhow::Result<(HostSecrets, Redemption)> {
         // A site needs no open port, because its link can carry requests in both directions.
         let is_site = matches!(code.role, InvitedRole::Datacenter { .. });
         let ports = if self.verifies && !is_site { PortCheck::bind(settings).await? } else { None };
         let checks = JoinChecks { compares_clocks: self.verifies, ports: ports.as_ref() };
-        let stored = self.files(settings)?.store_secrets(settings)?;
-        match Box::pin(check_and_redeem(code, claims(&stored.secrets)?, self.patience, checks)).await {
+        let files = self.files(settings)?;
+        let mut stored = files.store_secrets(settings)?;
+        let mut has_new_key = false;
+        let outcome = loop {
+            let key = (!is_site).then_some(&stored.secrets.key);
+            match Box::pin(check_and_redeem(code, claims(&stored.secrets)?, key, self.patience, checks)).await {
+                // The invitation admits the machine again, but not whoever has a copy of its old key.
+                Err(RedemptionError::Refused(EnrollmentRefusal::KeyRevoked)) if !has_new_key => {
+                    stored.secrets.key = HostKey::generate()?;
+                    files.write_data(SECRETS_FILE, &serde_json::to_vec(&stored.secrets)?)?;
+                    has_new_key = true;
+                }
+                outcome => break outcome,
+            }
+        };
+        match outcome {
             Ok(redemption) => Ok((stored.secrets, redemption)),
             Err(error @ RedemptionError::Unreachable { may_have_arrived: true, .. }) => Err(error.into()),
             Err(error) => {
@@ -331,7 +346,6 @@ impl HostSetup {
             servers: Vec::new(),
             server_names: Vec::new(),
             gossip_key: tribune_gossip::generate_key(),
-            token: new_host_secret(),
         }
     }
 
@@ -371,7 +385,7 @@ impl HostSetup {
         );
         check_free_for(&files.data_dir, &config.datacenter, &reset)?;
         check_node_labels(&settings.identity.name)?;
-        // The token is for this name, even if the host is renamed.
+        // The key is for this name, even if the host is renamed.
         config.node = Some(settings.identity.name.to_string());
         Ok(HostPlan { config, settings: Box::new(settings), files })
     }
@@ -398,11 +412,12 @@ impl HostPlan {
         primary: Option<InvitingPrimary>,
     ) -> anyhow::Result<HostOutcome> {
         let management = new_secret();
-        let first_tokens =
-            FirstTokens { management: SecretHash::of(&management), node: SecretHash::of(&self.config.token) };
+        let first_tokens = FirstTokens { management: SecretHash::of(&management), host: secrets.key.credential() };
         self.files.install(&HostContent {
+            host: key_file(&self.settings, secrets.key),
+            address: self.settings.network.advertise,
             config: self.config,
-            rpc_addresses: Vec::new(),
+            servers: Vec::new(),
             authorities: vec![secrets.ca.certificate_der()?],
             ca: Some(secrets.ca),
             backup_secret: Some(BackupSecret::generate()),
@@ -414,10 +429,18 @@ impl HostPlan {
     }
 }
 
-/// Returns whether a host already has a CA. A server that has lost its data directory has none.
+fn key_file(settings: &Settings, key: HostKey) -> HostKeyFile {
+    let domain = settings.dns.zone.domain.to_string().trim_matches('.').to_owned();
+    HostKeyFile { key, node: settings.identity.name.clone(), domain }
+}
+
+/// Returns whether a host already has a CA, and the keys that go with it. One that has lost its data directory has not.
 fn is_set_up(settings: &Settings) -> bool {
-    let has_ca_key = settings.data_dir.as_ref().is_some_and(|dir| dir.join(CA_FILE).try_exists().unwrap_or(true));
-    settings.tls.files.is_some() && (!settings.tls.trust.has_ca_key() || has_ca_key)
+    let has = |name| settings.data_dir.as_ref().is_some_and(|dir| dir.join(name).try_exists().unwrap_or(true));
+    let trust = settings.tls.trust;
+    settings.tls.files.is_some()
+        && (!trust.has_ca_key() || has(CA_FILE))
+        && (!trust.is_enrolled() || has(HOST_KEY_FILE))
 }
 
 /// Returns a key that the enrollment depends on and that another source overrides.
@@ -426,20 +449,16 @@ fn overridden_key(config: &HostConfig, settings: &Settings) -> Option<&'static s
     let gossip_key = settings.cluster.gossip_key.as_ref().map(|keyring| keyring.primary());
     let keys = [
         ("datacenter", settings.datacenter == config.datacenter),
-        ("domain", has_domain(settings, &config.domain)),
+        ("domain", settings.has_domain(&config.domain)),
         ("server", settings.cluster.is_server() == config.is_server),
         ("node_name", config.node.as_ref().is_none_or(|node| node == settings.identity.name.as_str())),
         ("ca_file", ca_file == Some(&config.ca_file)),
         ("encrypt", gossip_key == Some(&config.gossip_key)),
         ("acl.enabled", settings.acl.enabled),
-        ("acl.tokens.agent", settings.acl.tokens.get(AgentTokenPurpose::Agent) == Some(&config.token)),
+        ("acl.tokens.agent", settings.acl.tokens.get(AgentTokenPurpose::Agent).is_none()),
         ("acl.tokens.initial_management", settings.acl.initial_management.is_none()),
     ];
     keys.into_iter().find(|(_, is_kept)| !is_kept).map(|(key, _)| key)
-}
-
-fn has_domain(settings: &Settings, domain: &str) -> bool {
-    settings.dns.zone.domain.to_string().trim_matches('.').eq_ignore_ascii_case(domain.trim_matches('.'))
 }
 
 /// Returns whether an invitation names the CA of this host, in its current or an earlier generation.

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use tribune_core::DatacenterName;
-use tribune_core::acl::{AclId, TokenSecret};
+use tribune_core::acl::AclId;
 
 use crate::data_dir::OPERATOR_SOCKET_FILE;
 use crate::host_port::split_host_port;
@@ -64,7 +64,6 @@ pub(super) struct HostConfig {
     /// The DNS names in a host's invitation, each as `host:port` of the RPC port.
     pub(super) server_names: Vec<String>,
     pub(super) gossip_key: String,
-    pub(super) token: TokenSecret,
 }
 
 impl HostConfig {
@@ -112,7 +111,6 @@ impl HostConfig {
     fn security_keys(&self) -> String {
         let gossip_key = &self.gossip_key;
         let ca_file = self.ca_file.to_string_lossy();
-        let token = self.token.expose_secret();
         // Other agents on this machine must not take the socket that commands use by default.
         let is_packaged = PACKAGE_CONFIG_DIRS.iter().any(|dir| self.ca_file.parent() == Some(Path::new(dir)));
         let socket = if is_packaged { DEFAULT_OPERATOR_SOCKET } else { OPERATOR_SOCKET_FILE };
@@ -144,15 +142,10 @@ operator_socket {{
   path = {socket:?}
 }}
 
+# The agent needs no token here: the key in its data directory lets it write its node, and read the catalog for DNS.
 acl {{
   enabled        = true
   default_policy = "deny"
-
-  # This token may write this host's node, and read the catalog for DNS.
-  tokens {{
-    agent = {token:?}
-    dns   = {token:?}
-  }}
 }}
 "#
         )
@@ -182,7 +175,6 @@ mod tests {
             servers: Vec::new(),
             server_names: Vec::new(),
             gossip_key: tribune_gossip::generate_key(),
-            token: TokenSecret::for_host([7; 16]),
         };
         let files = vec![ConfigSource::Fragment(config.to_hcl())];
         let sources = ConfigSources { files, text_only: true, ..ConfigSources::default() };

@@ -3,7 +3,7 @@
 
 use std::fs::{self, Permissions};
 use std::io;
-use std::net::SocketAddr;
+use std::net::IpAddr;
 use std::os::unix::fs::{PermissionsExt as _, lchown};
 use std::path::{Path, PathBuf};
 
@@ -11,19 +11,21 @@ use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 use tribune_core::acl::TokenSecret;
 use tribune_fs::PRIVATE_MODE;
-use tribune_net::{AgentCa, authorities_to_pem};
+use tribune_net::{AgentCa, HostKey, authorities_to_pem};
 
 use super::host_config::HostConfig;
 use super::setup_file::PendingSetup;
 use crate::backup::backup_secret::BackupSecret;
-use crate::config::settings::Settings;
+use crate::config::settings::{KeptAddress, Settings};
+use crate::data_dir::host_file::HostKeyFile;
 use crate::data_dir::owned_files::{failed, remove_if_present, write_prepared};
 use crate::data_dir::{
-    BACKUP_SECRET_FILE, CA_FILE, CA_HISTORY_FILE, ENROLLED_CONFIG_FILE, GOSSIP_DIR, LAST_BACKUP_FILE,
-    RESTORED_STATE_FILE, ROTATED_ROOTS_FILE, SECRETS_FILE, SERVER_NAMES_FILE, SERVERS_FILE, SETUP_FILE,
+    BACKUP_SECRET_FILE, CA_FILE, CA_HISTORY_FILE, ENROLLED_CONFIG_FILE, GOSSIP_DIR, HOST_KEY_FILE, KEPT_ADDRESS_FILE,
+    LAST_BACKUP_FILE, RESTORED_STATE_FILE, ROTATED_ROOTS_FILE, SECRETS_FILE, SERVERS_FILE, SETUP_FILE,
     create_directory,
 };
 use crate::identity::ca::builtin_ca::configured_names;
+use crate::identity::known_servers::ConfirmedServer;
 
 /// The file with the management token, next to the configuration of a datacenter's first server.
 pub const MANAGEMENT_TOKEN_FILE: &str = "management.token";
@@ -31,7 +33,7 @@ pub const MANAGEMENT_TOKEN_FILE: &str = "management.token";
 /// The file with the certificate of the datacenter's CA, next to the configuration.
 pub const CA_CERTIFICATE_FILE: &str = "ca.pem";
 
-/// The configuration has the gossip key and a token, and is read by the agent's group.
+/// The configuration has the gossip key, and is read by the agent's group.
 const CONFIG_MODE: u32 = 0o640;
 const CONFIG_DIR_MODE: u32 = 0o750;
 const PUBLIC_MODE: u32 = 0o644;
@@ -48,7 +50,7 @@ pub struct FileOwner {
 /// The secrets that a host generates. A repeated request has the same, so the servers recognize it.
 #[derive(Serialize, Deserialize)]
 pub(super) struct HostSecrets {
-    pub(super) token: TokenSecret,
+    pub(super) key: HostKey,
     /// Used only if the host becomes the first server of a datacenter.
     pub(super) ca: AgentCa,
 }
@@ -56,11 +58,14 @@ pub(super) struct HostSecrets {
 /// Everything that [`HostFiles::install`] writes.
 pub(super) struct HostContent {
     pub(super) config: HostConfig,
+    pub(super) host: HostKeyFile,
+    /// The address that the host advertises.
+    pub(super) address: IpAddr,
     pub(super) authorities: Vec<Vec<u8>>,
     pub(super) ca: Option<AgentCa>,
     pub(super) backup_secret: Option<BackupSecret>,
     pub(super) restored_state: Option<Vec<u8>>,
-    pub(super) rpc_addresses: Vec<SocketAddr>,
+    pub(super) servers: Vec<ConfirmedServer>,
     pub(super) management_token: Option<TokenSecret>,
     pub(super) setup: PendingSetup,
 }
@@ -81,13 +86,13 @@ impl HostSecrets {
     pub(super) fn generate(settings: &Settings) -> anyhow::Result<Self> {
         let domain = settings.dns.zone.domain.to_string();
         let ca = AgentCa::generate_builtin(uuid::Uuid::new_v4().to_string(), &domain, &configured_names(settings))?;
-        Ok(Self { token: new_host_secret(), ca })
+        Ok(Self { key: HostKey::generate()?, ca })
     }
 }
 
 impl HostFiles {
-    /// Returns the secrets of an interrupted attempt, or stores new ones. Also proves that both directories are
-    /// writable, before an invitation is used.
+    /// Returns the secrets of an interrupted attempt, or stores new ones. A host that has a key keeps it, because that
+    /// proves its name. Also proves that both directories are writable, before an invitation is used.
     pub(super) fn store_secrets(&self, settings: &Settings) -> anyhow::Result<StoredSecrets> {
         let file = self.data_dir.join(SECRETS_FILE);
         let paths = [&file, &self.config_dir, &self.data_dir];
@@ -102,7 +107,13 @@ impl HostFiles {
             Ok(bytes) => {
                 serde_json::from_slice(&bytes).with_context(|| format!("{} is damaged; remove it", file.display()))?
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => HostSecrets::generate(settings)?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let generated = HostSecrets::generate(settings)?;
+                let current = HostKeyFile::read(&self.data_dir).ok().flatten();
+                // Under another name it is another host, such as a clone of a virtual machine.
+                let current = current.filter(|host| host.node == settings.identity.name);
+                HostSecrets { key: current.map_or(generated.key, |host| host.key), ca: generated.ca }
+            }
             Err(error) => return Err(failed(&file, error)),
         };
         self.write_data(SECRETS_FILE, &serde_json::to_vec(&secrets)?)?;
@@ -138,12 +149,11 @@ impl HostFiles {
             Some(ca) => self.write_data(CA_FILE, &serde_json::to_vec(ca)?)?,
             None => remove_if_present(&self.data_dir.join(CA_FILE))?,
         }
-        self.write_data(SERVERS_FILE, &serde_json::to_vec(&content.rpc_addresses)?)?;
-        // A name may still lead to a departed server, which must not get the token of another server.
-        if content.config.is_server || content.config.server_names.is_empty() {
-            remove_if_present(&self.data_dir.join(SERVER_NAMES_FILE))?;
-        } else {
-            self.write_data(SERVER_NAMES_FILE, &serde_json::to_vec(&content.config.server_names)?)?;
+        self.write_data(HOST_KEY_FILE, &serde_json::to_vec(&content.host)?)?;
+        self.write_data(SERVERS_FILE, &serde_json::to_vec(&content.servers)?)?;
+        match KeptAddress::of(content.address).filter(|_| content.config.has_builtin_ca) {
+            Some(kept) => self.write_data(KEPT_ADDRESS_FILE, &serde_json::to_vec(&kept)?)?,
+            None => remove_if_present(&self.data_dir.join(KEPT_ADDRESS_FILE))?,
         }
         self.write_setup(&content.setup)?;
         if let Some(token) = &content.management_token {
@@ -214,10 +224,6 @@ impl StoredSecrets {
             let _ = if path.is_dir() { fs::remove_dir(path) } else { fs::remove_file(path) };
         }
     }
-}
-
-pub(super) fn new_host_secret() -> TokenSecret {
-    TokenSecret::for_host(uuid::Uuid::new_v4().into_bytes())
 }
 
 pub(super) fn new_secret() -> TokenSecret {

@@ -16,6 +16,7 @@ use crate::data_dir::{
     DATA_ENTRIES, DEPARTED_FILE, ENROLLED_CONFIG_FILE, ENROLLMENT_DIR, MARKER_FILE, NODE_ID_FILE, RAFT_DIR,
     SECRETS_FILE, lock_if_used,
 };
+use crate::identity::hosts::retirement::retire_own_host;
 
 const CONFIG_ENTRIES: &[&str] = &[MANAGEMENT_TOKEN_FILE, CA_CERTIFICATE_FILE, ENROLLED_CONFIG_FILE];
 
@@ -65,6 +66,11 @@ impl InstalledHost {
     /// Returns whether a datacenter may depend on this host: it has a Raft log, and has not left that to other servers.
     pub fn may_be_needed(&self) -> bool {
         !self.data_dir.join(DEPARTED_FILE).exists() && !tribune_raft::is_directory_unused(&self.data_dir.join(RAFT_DIR))
+    }
+
+    /// Asks the servers to end this host's enrollment, which frees its name. Its agent must have stopped.
+    pub async fn retire(&self) -> anyhow::Result<()> {
+        Box::pin(retire_own_host(&self.settings)).await
     }
 
     /// Removes the files, and returns those that remain in the data directory.

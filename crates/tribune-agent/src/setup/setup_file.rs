@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 use tribune_api::invitation::InvitationCode;
 use tribune_core::DatacenterName;
-use tribune_core::acl::SecretHash;
+use tribune_core::acl::{HostCredential, SecretHash};
 use tribune_fs::PRIVATE_MODE;
 
 use crate::data_dir::{SETUP_FILE, write_atomically};
@@ -22,11 +22,11 @@ pub(crate) struct PendingSetup {
     pub(crate) primary: Option<InvitingPrimary>,
 }
 
-/// The hashes of the first tokens of a datacenter.
+/// What the servers store about the management token of a new datacenter, and about its first server.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct FirstTokens {
     pub(crate) management: SecretHash,
-    pub(crate) node: SecretHash,
+    pub(crate) host: HostCredential,
 }
 
 /// The datacenter that has invited this one.

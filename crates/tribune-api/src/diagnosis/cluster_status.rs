@@ -10,6 +10,7 @@ use super::{IdleConsulStatus, Problem};
 use crate::agent::ProvisionalSummary;
 use crate::ca::CaStatusBody;
 use crate::federation::DatacenterBody;
+use crate::invitation::InvitationBody;
 use crate::node_lease::NodeLeaseBody;
 use crate::operator::{GossipKeyStage, VitalsBody};
 use crate::takeover::TakeoverRoute;
@@ -75,7 +76,16 @@ pub struct ClusterStatus {
     /// Number of invitations that can still be redeemed, or `None` if it is not known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub open_invitations: Option<usize>,
-    /// Number of enrolled hosts, or `None` if it is not known.
+    /// Those invitations. `tribune invite list` prints them.
+    #[serde(skip)]
+    pub invitations: Vec<InvitationBody>,
+    /// The enrolled hosts that have not left, and of which gossip knows nothing.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub missing_hosts: Vec<String>,
+    /// The live members that are not enrolled, although all hosts must be.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unenrolled_members: Vec<String>,
+    /// Number of enrolled hosts that are not absent, or `None` if it is not known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub enrolled_hosts: Option<usize>,
     /// The backups of the queried server, or `None` if it is not an enrolled server.

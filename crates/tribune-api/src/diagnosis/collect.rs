@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 use tribune_core::membership::{AGENT_META_KEY, KEPT_KIND};
 use tribune_core::state::LIVENESS_CHECK;
@@ -11,7 +11,6 @@ use tribune_core::state::LIVENESS_CHECK;
 use super::{FailedQuery, StatusResponses};
 use crate::catalog::NodeBody;
 use crate::health::HealthCheck;
-use crate::invitation::InvitationBody;
 use crate::operator::AutopilotState;
 use crate::servers::ServersBody;
 
@@ -126,9 +125,8 @@ impl StatusResponses {
         }
         self.since = fetched.optional(SINCE).unwrap_or_default();
         self.leases = fetched.optional(LEASES).unwrap_or_default();
-        let invitations: Option<Vec<InvitationBody>> = fetched.optional(INVITATIONS);
-        self.open_invitations = invitations.map(|all| all.iter().filter(|invitation| invitation.is_open()).count());
-        self.enrolled_hosts = fetched.optional(HOSTS).map(|hosts: Vec<IgnoredAny>| hosts.len());
+        self.invitations = fetched.optional(INVITATIONS);
+        self.hosts = fetched.optional(HOSTS);
         self.ca = fetched.optional(CA);
 
         if self.is_remote && fetched.has_status(StatusQuery::AUTOPILOT, 403) {

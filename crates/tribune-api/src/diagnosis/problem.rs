@@ -62,6 +62,12 @@ pub enum ProblemKind {
     ServerUnhealthy,
     /// The datacenter has fewer servers than expected.
     ServersMissing,
+    /// Enrolled hosts have not reached the servers, as after a restore at a new address.
+    HostsMissing,
+    /// Members have the gossip key, but are not enrolled.
+    HostsNotEnrolled,
+    /// The invitation of a group of hosts is nearly used up, or about to expire.
+    InvitationEnding,
     /// Agents cannot deliver their check results.
     AgentsStalled,
     /// Gossip would not notice the failure of some agents.

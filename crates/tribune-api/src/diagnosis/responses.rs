@@ -18,6 +18,7 @@ use crate::failure_cause::{FailureCause, is_maintenance_check, maintenance_reaso
 use crate::federation::FederationBody;
 use crate::health::HealthCheck;
 use crate::history::StatusSinceBody;
+use crate::invitation::{EnrolledHostBody, InvitationBody};
 use crate::node_lease::NodeLeaseBody;
 use crate::operator::{AclReplicationBody, AutopilotServer, AutopilotState};
 use crate::servers::ServerBody;
@@ -62,10 +63,10 @@ pub struct StatusResponses {
     pub acl_replication: Option<AclReplicationBody>,
     /// The leases of nodes without an agent.
     pub leases: Vec<NodeLeaseBody>,
-    /// Number of invitations that can still be redeemed.
-    pub open_invitations: Option<usize>,
-    /// Number of enrolled hosts.
-    pub enrolled_hosts: Option<usize>,
+    /// The invitations.
+    pub invitations: Option<Vec<InvitationBody>>,
+    /// The enrolled hosts.
+    pub hosts: Option<Vec<EnrolledHostBody>>,
     /// The last rotation of the built-in CA.
     pub ca: Option<CaStatusBody>,
     /// The queries that failed.
@@ -75,6 +76,14 @@ pub struct StatusResponses {
 impl From<StatusResponses> for ClusterStatus {
     fn from(responses: StatusResponses) -> Self {
         let StatusResponses { mut members, autopilot, critical, kept, federation, .. } = responses;
+        let hosts = responses.hosts.as_deref();
+        let missing_hosts = missing_hosts(hosts.unwrap_or_default(), &members);
+        // Without the built-in CA, only some hosts are enrolled.
+        let unenrolled = hosts.filter(|_| responses.ca.is_some()).map(|hosts| unenrolled_members(hosts, &members));
+        let unenrolled_members = unenrolled.unwrap_or_default();
+        members.retain(|member| !unenrolled_members.contains(&member.name));
+        let open_invitations =
+            responses.invitations.map(|all| all.into_iter().filter(InvitationBody::is_open).collect());
         if let (Some(report), Some(critical), Some(kept)) = (&autopilot, &critical, &kept) {
             members.retain(|member| !is_forgotten(member, report, critical.iter().chain(kept)));
         }
@@ -108,8 +117,11 @@ impl From<StatusResponses> for ClusterStatus {
             acl_copy: responses.acl_replication.and_then(AclCopy::of),
             idle_consul: IdleConsulStatus::of(servers(&members).filter(|server| is_alive(server))),
             leases: responses.leases,
-            open_invitations: responses.open_invitations,
-            enrolled_hosts: responses.enrolled_hosts,
+            open_invitations: open_invitations.as_ref().map(Vec::len),
+            invitations: open_invitations.unwrap_or_default(),
+            enrolled_hosts: hosts.map(|hosts| hosts.iter().filter(|host| !host.absent).count()),
+            missing_hosts,
+            unenrolled_members,
             ca: responses.ca,
             unanswered: responses.unanswered,
             ..responses.agent.map(agent_status).unwrap_or_default()
@@ -181,6 +193,20 @@ fn is_alive(member: &MemberBody) -> bool {
 
 fn is_stalled(member: &MemberBody) -> bool {
     is_alive(member) && SyncLag::from_tags(&member.tags) == Some(SyncLag::Stalled)
+}
+
+/// Returns the hosts that should be members, and that gossip does not list in any state.
+fn missing_hosts(hosts: &[EnrolledHostBody], members: &[MemberBody]) -> Vec<String> {
+    let listed: BTreeSet<String> = members.iter().map(|member| member.name.to_lowercase()).collect();
+    let missing = hosts.iter().filter(|host| !host.absent && !listed.contains(&host.node.to_lowercase()));
+    missing.map(|host| host.node.clone()).collect()
+}
+
+/// Returns the live members that are not enrolled.
+fn unenrolled_members(hosts: &[EnrolledHostBody], members: &[MemberBody]) -> Vec<String> {
+    let enrolled: BTreeSet<String> = hosts.iter().map(|host| host.node.to_lowercase()).collect();
+    let others = members.iter().filter(|member| is_alive(member) && !enrolled.contains(&member.name.to_lowercase()));
+    others.map(|member| member.name.clone()).collect()
 }
 
 /// Returns the servers that have not left.

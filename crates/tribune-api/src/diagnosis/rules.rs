@@ -1,5 +1,7 @@
 //! The rules that turn the facts about a datacenter into problems, each with its remedy.
 
+mod enrollment;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -55,6 +57,10 @@ pub fn diagnose(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
         diagnosis.check_certificate(server);
     }
     diagnosis.check_members();
+    diagnosis.check_hosts();
+    for invitation in &status.invitations {
+        diagnosis.check_invitation(invitation);
+    }
     diagnosis.check_federation();
     diagnosis.check_idle_consul();
     diagnosis.check_keys();

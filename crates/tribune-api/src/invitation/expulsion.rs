@@ -14,6 +14,8 @@ pub struct EnrolledHostBody {
     pub node: String,
     /// Whether it is a server.
     pub server: bool,
+    /// Whether it has left or was given up for lost. Its name is free, and it returns with its key unless that is taken.
+    pub absent: bool,
     /// The address of its node. Empty if that is not in the catalog, or is hidden from the caller.
     pub address: String,
     /// The time of its enrollment, in RFC 3339 format.
@@ -30,6 +32,7 @@ impl EnrolledHostBody {
         Self {
             node: host.node.to_string(),
             server: host.is_server,
+            absent: view.state().is_host_absent(host),
             address: node.map(|node| node.node().value.address.to_string()).unwrap_or_default(),
             create_time: token.map(|token| format_rfc3339(token.created)).unwrap_or_default(),
             invitation: host.invitation.as_ref().map(ToString::to_string).unwrap_or_default(),

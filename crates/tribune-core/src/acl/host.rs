@@ -19,12 +19,27 @@ pub struct EnrolledHost {
     pub id: AclId,
     /// The name that it owns.
     pub node: NodeName,
+    /// The key that proves it.
+    pub key: HostPublicKey,
     /// Whether it has enrolled as a server.
     pub is_server: bool,
     /// The invitation that it has used. `None` for the first server of a datacenter.
     pub invitation: Option<AclId>,
-    /// Whether this server gives up its name as soon as it is out of the Raft configuration.
-    pub is_leaving: bool,
+    /// The index at which it left or was given up for lost. Once its node is gone too, another host may take its name.
+    pub absent_since: Option<Index>,
+}
+
+/// The public key of a host, as a DER `SubjectPublicKeyInfo`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct HostPublicKey(pub Vec<u8>);
+
+/// What the servers learn about a host's key. Neither part lets them act as the host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostCredential {
+    /// The public key.
+    pub key: HostPublicKey,
+    /// The hash of the token that the host derives from its private key.
+    pub token: SecretHash,
 }
 
 /// The tombstone of the last host that has lost a name.
@@ -41,8 +56,8 @@ pub struct FormerHost {
 /// The reason a host has lost its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HostEnd {
-    /// It has left or was reaped, and may return with its invitation.
-    Departed,
+    /// It was reset, or too many hosts were absent. An invitation can enroll its key again.
+    Retired,
     /// Another host has replaced it, or an operator has deleted its token.
     Revoked,
     /// An operator has expelled it.
@@ -58,8 +73,8 @@ pub enum HostChange {
         node: NodeName,
         /// Its datacenter.
         datacenter: DatacenterName,
-        /// The hash of its token's secret.
-        token: SecretHash,
+        /// Its key and token.
+        credential: HostCredential,
         /// The creation time of the token.
         now: Timestamp,
     },
@@ -67,21 +82,23 @@ pub enum HostChange {
     Expel {
         /// The name.
         node: NodeName,
-        /// Whether the host's invitation keeps its remaining uses.
+        /// Whether the host's invitation keeps its remaining uses, and for a server, whether all others do.
         keeps_invitation: bool,
     },
-    /// Frees a name at the request of its holder or an operator. A server is only marked as leaving, because it needs
-    /// its identity to leave the Raft configuration.
+    /// Marks a host as absent, at its own request or an operator's. Its node goes when it has left gossip.
     Leave(NodeName),
-    /// Frees the names of hosts that the leader has found to be gone.
+    /// Marks the hosts that the leader has missed for too long as absent, and removes their nodes.
     Reap(Vec<AclId>),
+    /// Ends the enrollment of a host that is about to erase its key.
+    Retire(AclId),
 }
 
 impl EnrolledHost {
-    /// Derives the ID of an enrollment. The index makes it new even if a host reuses its secret.
-    pub(crate) fn new_id(token: SecretHash, index: Index) -> AclId {
-        let digest = Sha256::new().chain_update(token.as_bytes()).chain_update(index.0.to_be_bytes()).finalize();
-        AclId::from_bytes(std::array::from_fn(|at| digest[at]))
+    /// Creates the record of a server that has used no invitation. The index makes its ID new even for a known key.
+    pub(crate) fn new_server(node: &NodeName, key: &HostPublicKey, index: Index) -> Self {
+        let digest = Sha256::new().chain_update(&key.0).chain_update(index.0.to_be_bytes()).finalize();
+        let id = AclId::from_bytes(std::array::from_fn(|at| digest[at]));
+        Self { id, node: node.clone(), key: key.clone(), is_server: true, invitation: None, absent_since: None }
     }
 
     /// Returns the host's token, which lets it write its own node and answer DNS queries.

@@ -1,8 +1,10 @@
 //! The operator of an enrolled host: whoever can open the operator socket of its agent.
 //!
 //! Its token is derived from the host's record and never stored, so it cannot be lost, changed or restored apart from
-//! the host. Its secret is the host's, with a prefix. A server gains nothing by that, because its own secret already
-//! obtains the key of the CA.
+//! the host. Its secret is the host's, with a prefix.
+//!
+//! Neither secret is a bearer credential. No client may present one, and with the built-in CA a server accepts it only
+//! over a connection with that host's certificate, which takes the host's key.
 
 use std::ops::Range;
 
@@ -18,7 +20,7 @@ use crate::model::Versioned;
 use crate::time::Timestamp;
 
 /// What precedes the secret of a host in that of its operator.
-pub const OPERATOR_SECRET_PREFIX: &str = "tribune-operator:";
+const OPERATOR_SECRET_PREFIX: &str = "tribune-operator:";
 
 /// The third and fourth group of a host's secret. It is a UUID of version 8, so no random UUID looks like it.
 const HOST_SECRET_MARK: &str = "8057-8057";
@@ -70,18 +72,26 @@ impl HostOperator {
 }
 
 impl TokenSecret {
-    /// Returns the secret of a host, given the bytes of a random UUID. It keeps 96 random bits.
+    /// Returns the secret of a host, given bytes that are derived from its key. It keeps 96 of their bits.
     pub fn for_host(random: [u8; 16]) -> Self {
         let mut text = AclId::from_bytes(random).as_str().to_owned();
         text.replace_range(HOST_SECRET_MARK_RANGE, HOST_SECRET_MARK);
         Self::new(text)
     }
 
-    /// Returns whether this has the form of the secret of a host or its operator. Even a server that does not know the
-    /// host yet must keep those within the datacenter.
-    pub fn is_of_host(&self) -> bool {
-        let text = self.expose_secret();
+    /// Returns the secret that a client has presented, or one that no token has if it is that of a host.
+    pub fn from_client(text: &str) -> Self {
+        Self::new(if Self::has_host_form(text) { OPERATOR_SECRET_PREFIX } else { text })
+    }
+
+    /// Returns whether a text has the form of the secret of a host or its operator.
+    pub fn has_host_form(text: &str) -> bool {
         text.starts_with(OPERATOR_SECRET_PREFIX) || text.get(HOST_SECRET_MARK_RANGE) == Some(HOST_SECRET_MARK)
+    }
+
+    /// Returns whether this has such a form. It then counts as local even on a server that does not know the host yet.
+    pub fn is_of_host(&self) -> bool {
+        Self::has_host_form(self.expose_secret())
     }
 
     /// Returns the secret of the operator of the host that has this secret.

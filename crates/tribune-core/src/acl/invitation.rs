@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use super::host::HostCredential;
 use super::object::AclId;
 use super::stored_secret::SecretHash;
 use crate::ids::{DatacenterName, FoldedName, NodeName};
@@ -106,10 +107,10 @@ pub struct HostApplicant {
     pub node: NodeName,
     /// Whether it wants to be a server.
     pub is_server: bool,
-    /// The hash of the secret that it has generated for its token.
-    pub token: SecretHash,
-    /// The hash of the token of an earlier enrollment, which proves that the name is its own.
-    pub previous_token: Option<SecretHash>,
+    /// The key that it has proven to hold, and its token.
+    pub credential: HostCredential,
+    /// Whether this is a running client agent that has lost its record, and presents its configured invitation again.
+    pub is_returning: bool,
 }
 
 /// A datacenter that presents an invitation.
@@ -145,6 +146,9 @@ pub enum EnrollmentRefusal {
     /// See [`InvitationStatus::Used`].
     #[error("the invitation has been used: create a new one with `tribune invite`")]
     Used,
+    /// The applicant's key is that of a host that was locked out.
+    #[error("this host was expelled or replaced")]
+    KeyRevoked,
     /// Another node or datacenter has the name.
     #[error("the name {name} is in use {holder}")]
     NameInUse {
@@ -188,14 +192,6 @@ impl Invitation {
         } else {
             InvitationStatus::Open
         }
-    }
-}
-
-impl HostApplicant {
-    /// Returns whether this is a client agent that asks to go on with the token that it has, as one with a configured
-    /// invitation does at each start.
-    pub(crate) fn is_returning(&self) -> bool {
-        !self.is_server && self.previous_token == Some(self.token)
     }
 }
 
@@ -252,6 +248,7 @@ impl EnrollmentRefusal {
             Self::Revoked => "revoked",
             Self::Expired => "expired",
             Self::Used => "used",
+            Self::KeyRevoked => "key_revoked",
             Self::NameInUse { .. } => "name_in_use",
             Self::Invalid(_) => "invalid",
         }

@@ -1,12 +1,15 @@
-//! Decides which enrolled hosts the leader reaps.
+//! What the leader makes of an enrolled host that gossip does not list as alive: its node fails, and is removed only when
+//! the host has left or is reaped.
 //!
 //! Anyone with the gossip key can have the node of a stopped host removed, so that alone frees no name. The leader
 //! must have seen the host absent for the whole timeout. It measures that on its monotonic clock, and its successor
 //! starts over, so no wrong date can shorten it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::ownership::has_liveness_check;
+use super::{Liveness, Member};
 use crate::acl::{AclId, EnrolledHost};
 use crate::ids::FoldedName;
 use crate::model::HealthStatus;
@@ -31,12 +34,12 @@ impl HostAbsences {
         let before = std::mem::take(&mut self.since);
         let mut due = Vec::new();
         for host in view.state().acl().hosts().filter(|host| !raft_servers.contains(&host.node.folded())) {
-            if !is_absent(host, view) {
+            if view.state().is_host_absent(host) || !is_missing(host, view) {
                 continue;
             }
             let since = before.get(&host.id).copied().unwrap_or(now);
             self.since.insert(host.id.clone(), since);
-            if host.is_leaving || now.saturating_sub(since) >= self.timeout {
+            if now.saturating_sub(since) >= self.timeout {
                 due.push(host.id.clone());
             }
         }
@@ -44,8 +47,21 @@ impl HostAbsences {
     }
 }
 
-fn is_absent(host: &EnrolledHost, view: View<'_>) -> bool {
+/// Adds the hosts that gossip has forgotten as failed, unless they have left. Their nodes would otherwise be removed, and
+/// nothing would show that they are missing. `members` must be complete.
+pub fn add_missing_hosts(members: &mut Vec<Member>, view: View<'_>) {
+    let listed: BTreeSet<FoldedName> = members.iter().map(|member| member.node.name.folded()).collect();
+    for host in view.state().acl().hosts() {
+        if host.absent_since.is_none()
+            && !listed.contains(&host.node.folded())
+            && let Some(node) = view.node(host.node.as_str()).filter(has_liveness_check)
+        {
+            members.push(Member { node: node.node().value.clone(), liveness: Liveness::Failed, server: None });
+        }
+    }
+}
+
+fn is_missing(host: &EnrolledHost, view: View<'_>) -> bool {
     let Some(node) = view.node(host.node.as_str()) else { return true };
-    host.is_leaving
-        || node.check(LIVENESS_CHECK).is_some_and(|liveness| liveness.check.value.status == HealthStatus::Critical)
+    node.check(LIVENESS_CHECK).is_none_or(|liveness| liveness.check.value.status == HealthStatus::Critical)
 }

@@ -128,11 +128,14 @@ impl<'a> StateChange<'a> {
         }
 
         self.move_node_id(&node, &key);
-        let old = self.state.nodes.get(&key);
-        if old.is_some_and(|old| old.node.value == node) {
+        if self.state.nodes.get(&key).is_some_and(|old| old.node.value == node) {
             return;
         }
 
+        if crate::membership::is_agent_record(&node) {
+            self.mark_present(&node.name);
+        }
+        let old = self.state.nodes.get(&key);
         self.state.addresses.replace_node(old.map(|old| &**old), &node);
         self.state.journal.record_node(self.state.index, old.map(|old| &**old), &node.name);
         self.recorder.record_node(&node, if old.is_some() { RecordChange::Changed } else { RecordChange::Added });

@@ -41,7 +41,7 @@ impl State {
         self.departed_nodes
             .iter()
             .filter(|(name, departed)| departed.id.eq_ignore_ascii_case(id) && !self.nodes.contains_key(*name))
-            .find_map(|(name, _)| self.acl.host_named(name.as_str()))
+            .find_map(|(name, _)| self.acl.host_named(name.as_str()).filter(|host| host.absent_since.is_none()))
             .map(|host| &host.node)
     }
 }

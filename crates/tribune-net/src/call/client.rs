@@ -116,8 +116,15 @@ impl NodeClient {
     /// Creates a TLS client. With `verify_server_name`, the peer's certificate must contain `server.<dc>.<domain>` for
     /// the endpoint's datacenter. Otherwise any certificate from a trusted CA is accepted.
     pub fn tls(credentials: TlsCredentials, verify_server_name: bool) -> Self {
-        let tls =
-            NodeTls { credentials, verify_server_name, is_unverified: false, is_anonymous: false, is_optional: false };
+        let tls = NodeTls {
+            credentials,
+            verify_server_name,
+            is_unverified: false,
+            is_anonymous: false,
+            host_key: None,
+            ignores_clock: false,
+            is_optional: false,
+        };
         Self::with_tls(Some(tls))
     }
 
@@ -145,6 +152,23 @@ impl NodeClient {
     pub fn without_certificate(self) -> Self {
         let mut connector = self.0.connector.clone();
         connector.tls = connector.tls.map(|tls| NodeTls { is_anonymous: true, ..tls });
+        Self::new(connector, self.0.runtime.clone())
+    }
+
+    /// Returns a client with a new pool that presents a host's key instead of a certificate.
+    #[must_use]
+    pub fn with_host_key(self, key: &crate::HostKey) -> Self {
+        let mut connector = self.0.connector.clone();
+        connector.tls = connector.tls.map(|tls| NodeTls { is_anonymous: true, host_key: Some(key.clone()), ..tls });
+        Self::new(connector, self.0.runtime.clone())
+    }
+
+    /// Returns a client with a new pool that accepts a server's certificate whatever this node's clock shows. That is
+    /// safe only with the built-in CA, where whoever has a server's key can also sign it a new certificate.
+    #[must_use]
+    pub fn ignoring_clock(self) -> Self {
+        let mut connector = self.0.connector.clone();
+        connector.tls = connector.tls.map(|tls| NodeTls { ignores_clock: true, ..tls });
         Self::new(connector, self.0.runtime.clone())
     }
 

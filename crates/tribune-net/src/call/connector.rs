@@ -44,6 +44,10 @@ pub(crate) struct NodeTls {
     pub(crate) is_unverified: bool,
     /// Whether to omit the client certificate.
     pub(crate) is_anonymous: bool,
+    /// What is presented in place of that certificate.
+    pub(crate) host_key: Option<crate::HostKey>,
+    /// Whether the peer's certificate is accepted whatever this node's clock shows.
+    pub(crate) ignores_clock: bool,
     /// Whether to fall back to plaintext for nodes without TLS.
     pub(crate) is_optional: bool,
 }

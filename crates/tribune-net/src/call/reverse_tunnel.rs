@@ -168,6 +168,7 @@ impl ReverseTunnel {
             handler: SharedHandler::new(service).intercepting(SUCCESSOR_PATH, move || outdated.cancel()),
             client: ClientAddress(self.address),
             identity: self.identity.clone(),
+            host_key: None,
             clear_text: None,
             activity: Arc::clone(&permit.activity),
             memory: Arc::clone(&permit.memory),

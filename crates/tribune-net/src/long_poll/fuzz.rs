@@ -42,6 +42,7 @@ async fn exchange(sent: &[u8], is_long_poll: LongPollPredicate) -> String {
         handler: SharedHandler::new(tower::service_fn(echo)),
         client: ClientAddress([127, 0, 0, 1].into()),
         identity: None,
+        host_key: None,
         clear_text: None,
         activity: ConnectionActivity::new(),
         memory: MemoryShare::new(1 << 20),

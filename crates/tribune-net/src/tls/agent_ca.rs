@@ -30,9 +30,9 @@ const CA_DAYS: u32 = 3650;
 /// The CA is replaced before it expires, so that none of its certificates outlives it.
 const CA_REMAINDER_MIN: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// How far certificates are backdated. They are used at once, so a peer whose clock is further behind
-/// would reject connections after every renewal.
-const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);
+/// How far certificates are backdated. They are used at once, so a peer whose clock is further behind would reject
+/// connections after every renewal. A start date protects nothing, but browsers refuse a validity of several years.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The CA of a datacenter, with its private key.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 use tokio_util::either::Either;
-use tribune_core::acl::AclId;
+use tribune_core::acl::{AclId, HostPublicKey};
 use tribune_core::{CallError, DatacenterName};
 
 use crate::call::{ConnectError, IoStream, NodeTls};
@@ -22,6 +22,7 @@ use crate::listener::AcceptedStream;
 use crate::refusal;
 use crate::tls;
 use crate::tls::certificates::{CertificateMaterial, TlsCredentials, TlsError};
+use crate::tls::host_key::presented_host_key;
 use crate::tls::host_records::HostRecords;
 use crate::tls::identity::{self, PeerIdentity, PeerRole};
 use crate::tls::peer_credential::{HandshakeStart, PeerCredential};
@@ -57,6 +58,8 @@ pub(crate) struct SecuredConnection {
     /// Boxed because it is large and would inflate every future that passes it on.
     pub(crate) stream: Box<server::TlsStream<AcceptedStream>>,
     pub(crate) identity: Option<PeerIdentity>,
+    /// The key that the peer has proven to hold, if it presented that instead of a certificate.
+    pub(crate) host_key: Option<HostPublicKey>,
     pub(crate) is_reverse: bool,
     /// Signals that the certificates used for this connection have been replaced.
     pub(crate) certificate_changes: watch::Receiver<u64>,
@@ -140,11 +143,14 @@ impl AcceptorTls {
         };
 
         let (_, session) = stream.get_ref();
-        let identity = session.peer_certificates().and_then(|it| self.client_auth.verified_identity(it, &self.tls));
+        let host_key = session.peer_certificates().and_then(|chain| presented_host_key(chain.first()?));
+        // No CA has signed the certificate around a host's key.
+        let verified_chain = session.peer_certificates().filter(|_| host_key.is_none());
+        let identity = verified_chain.and_then(|it| self.client_auth.verified_identity(it, &self.tls));
         let is_reverse = session.alpn_protocol() == Some(ALPN_REVERSE);
         // An optional certificate that gives no identity grants nothing, and may not even be valid.
         let is_relied_on = identity.is_some() || self.client_auth != ClientAuth::Optional;
-        let mut credential = match session.peer_certificates() {
+        let mut credential = match verified_chain {
             Some(chain) if is_relied_on => Some(start.finish(chain, Some(self.client_auth.clone()))),
             _ => None,
         };
@@ -159,6 +165,7 @@ impl AcceptorTls {
         Ok(SecuredConnection {
             stream: Box::new(stream),
             identity,
+            host_key,
             is_reverse,
             certificate_changes: changes,
             credential: credential.map(Arc::new),
@@ -289,7 +296,7 @@ pub(crate) async fn connect_tls<S: IoStream>(
         return Err(CallError::Refused(reason.to_owned()).into());
     }
     let credential = match session.peer_certificates() {
-        Some(chain) if !node_tls.is_unverified => Some(Arc::new(start.finish(chain, None))),
+        Some(chain) if !node_tls.is_unverified && !node_tls.ignores_clock => Some(Arc::new(start.finish(chain, None))),
         _ => None,
     };
     Ok((stream, DialedPeer { identity, credential }))
@@ -309,8 +316,11 @@ fn client_config(node_tls: &NodeTls, expected: Option<DatacenterName>, alpn: &[u
         return Err(CallError::NotSent(reason.to_owned()));
     }
 
+    let own = own.or_else(|| node_tls.host_key.as_ref().map(|key| Arc::clone(&key.certificate)));
+
     let mut judge = CertificateVerifier::new(expected, tls, material);
     judge.accepts_any_server = node_tls.is_unverified;
+    judge.ignores_clock = node_tls.ignores_clock;
     let builder = ClientConfig::builder_with_details(Arc::clone(tls.provider()), Arc::new(AgreedTimeProvider))
         .with_protocol_versions(tls.min_version().rustls_versions())
         .map_err(|error| CallError::Refused(error.to_string()))?

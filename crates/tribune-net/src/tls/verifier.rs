@@ -17,6 +17,7 @@ use tribune_core::DatacenterName;
 use tribune_trust_store::{CertificateUse, is_trusted_authority};
 
 use crate::tls::certificates::{CertificateMaterial, TlsCredentials};
+use crate::tls::host_key::presented_host_key;
 use crate::tls::host_records::HostRecords;
 use crate::tls::identity::{self, PeerIdentity, PeerRole};
 use crate::tls::issued_certificate;
@@ -103,6 +104,8 @@ pub(crate) struct CertificateVerifier<W> {
     ca_subjects: Vec<DistinguishedName>,
     /// Whether any server certificate is accepted. See [`NodeClient::unverified`](crate::NodeClient::unverified).
     pub(crate) accepts_any_server: bool,
+    /// See [`NodeClient::ignoring_clock`](crate::NodeClient::ignoring_clock).
+    pub(crate) ignores_clock: bool,
     /// Set if the certificates of client hosts end with their records.
     pub(crate) hosts: Option<Arc<dyn HostRecords>>,
 }
@@ -110,7 +113,15 @@ pub(crate) struct CertificateVerifier<W> {
 impl<W> CertificateVerifier<W> {
     pub(crate) fn new(wanted: W, tls: &TlsCredentials, material: Arc<CertificateMaterial>) -> Self {
         let hints = material.roots(tribune_clock::now()).subjects();
-        Self { policy: wanted, material, tls: tls.clone(), ca_subjects: hints, accepts_any_server: false, hosts: None }
+        Self {
+            policy: wanted,
+            material,
+            tls: tls.clone(),
+            ca_subjects: hints,
+            accepts_any_server: false,
+            ignores_clock: false,
+            hosts: None,
+        }
     }
 
     /// Returns the CAs that may have issued a certificate, which depends on the datacenters that it names.
@@ -186,6 +197,7 @@ impl ServerCertVerifier for CertificateVerifier<Option<DatacenterName>> {
         if self.accepts_any_server {
             return Ok(ServerCertVerified::assertion());
         }
+        let now = if self.ignores_clock { last_valid_time(end_entity).unwrap_or(now) } else { now };
         self.verify_server_chain(end_entity, intermediates, now)?;
         if let Some(datacenter) = &self.policy {
             let is_it = |claim: &PeerIdentity| {
@@ -248,6 +260,10 @@ impl ClientCertVerifier for CertificateVerifier<ClientAuth> {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
+        // It counts as no certificate, so only the port of a server's own agents accepts it, if that needs none.
+        if self.hosts.is_some() && !self.client_auth_mandatory() && presented_host_key(end_entity).is_some() {
+            return Ok(ClientCertVerified::assertion());
+        }
         if let Err(error) = self.verify_client_chain(end_entity, intermediates, now) {
             // If certificates are optional, tolerate an invalid one, such as a client agent's expired one. Servers need
             // a valid one.
@@ -332,6 +348,12 @@ impl CertificateVerifier<ClientAuth> {
             && issued_certificate::is_issued_by(end_entity, server, own, self.tls.domain(), now)
             && self.verify_server_chain(server, behind, now).is_ok()
     }
+}
+
+fn last_valid_time(certificate: &[u8]) -> Option<UnixTime> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    let seconds = u64::try_from(parsed.validity().not_after.timestamp()).ok()?;
+    Some(UnixTime::since_unix_epoch(Duration::from_secs(seconds)))
 }
 
 fn system_time(now: UnixTime) -> SystemTime {

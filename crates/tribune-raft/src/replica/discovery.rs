@@ -58,7 +58,8 @@ impl DiscoveryCatalog {
 impl Catalog for DiscoveryCatalog {
     fn cached(&self, _: &Topic, authority: &Authority) -> Option<Arc<State>> {
         is_known(authority).ok()?;
-        self.0.0.gate.discovery.initialized().then(|| self.state()).filter(|state| !state.takeover().is_idle)
+        let is_open = self.0.0.gate.discovery.initialized() && !self.0.is_dismissed();
+        is_open.then(|| self.state()).filter(|state| !state.takeover().is_idle)
     }
 
     fn is_current(&self, topic: &Topic, authority: &Authority) -> bool {

@@ -9,7 +9,7 @@
 //! commit index. They may have been acknowledged, so discovery cannot go without them. They may also be discarded, so
 //! they never enter the log's state.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ const LEADER_WAIT: Duration = Duration::from_secs(2);
 /// Time for agents to learn of a new provisional catalog and to send it what the log lacks.
 const AGENT_SYNC_TIME: Duration = Duration::from_secs(3);
 
-/// Which stale reads a server serves. No part closes again.
+/// Which stale reads a server serves. Only a dismissal closes a part again.
 #[derive(Debug, Default)]
 pub(super) struct StartupGate {
     /// Opens for stale reads of the log's state, which operators need to recover a datacenter.
@@ -42,9 +42,21 @@ pub(super) struct StartupGate {
     pub(super) discovery: SetOnce<()>,
     /// Set once the provisional catalog has the unconfirmed entries.
     seeded: SetOnce<()>,
+    is_dismissed: AtomicBool,
 }
 
 impl Replica {
+    /// Records whether the datacenter has said that this server is no longer one of its own.
+    pub fn set_dismissed(&self, is_dismissed: bool) {
+        self.0.gate.is_dismissed.store(is_dismissed, Ordering::Relaxed);
+    }
+
+    /// Returns whether this server was dismissed and has no leader. Its state will then never catch up, so it serves no
+    /// stale reads.
+    pub fn is_dismissed(&self) -> bool {
+        self.0.gate.is_dismissed.load(Ordering::Relaxed) && !self.leader_status().known_leader
+    }
+
     /// Records that this server has every write that was acknowledged before it started.
     pub(super) fn mark_caught_up(&self) {
         if !self.0.gate.discovery.initialized() {
@@ -58,6 +70,9 @@ impl Replica {
 
     /// Waits for a part of the gate to open, as long as any read waits for a leader.
     pub(super) async fn pass_gate(&self, gate: &SetOnce<()>) -> Result<(), Error> {
+        if self.is_dismissed() {
+            return Err(Error::Stopped("this server is no longer enrolled; run `tribune status` on it".to_owned()));
+        }
         if gate.initialized() {
             return Ok(());
         }

@@ -121,8 +121,10 @@ node_calls! {
     HttpsCertificate: "/rpc/https-certificate", NODES_AND_UNCERTIFIED, Read, 32 * KIB;
     /// Checks whether a token has `agent:write` on a node, so that an agent without a certificate can be given one.
     AgentAccess: "/rpc/agent-access", NODES_AND_UNCERTIFIED, Read, KIB;
-    /// Returns the leader's gossip keys to the holder of an enrolled host's token.
+    /// Returns the leader's gossip keys and the list of servers, for the key of an enrolled host.
     GossipKeys: "/rpc/gossip-keys", NODES_AND_UNCERTIFIED, Read, KIB;
+    /// Ends the enrollment of the host whose key is presented. Repeating it changes nothing.
+    Retire: "/rpc/retire", NODES_AND_UNCERTIFIED, Read, KIB;
 
     /// Returns the datacenter's CA certificates and time. The WAN port serves it too, to callers without a certificate.
     Authorities: "/rpc/authorities", NODES_AND_UNCERTIFIED, Read, KIB;
@@ -132,7 +134,7 @@ node_calls! {
     Enroll: "/rpc/enroll", NODES_AND_UNCERTIFIED, Read, 32 * KIB;
     /// Returns the roots of the built-in CA, and how far its rotations have come.
     CaHistory: "/rpc/ca-history", NODES_AND_UNCERTIFIED, Read, KIB;
-    /// Returns the built-in CA with its key, for the token of an enrolled server.
+    /// Returns the built-in CA with its key, for the key of an enrolled server.
     CaKey: "/rpc/ca-key", NODES_AND_UNCERTIFIED, Read, KIB;
     /// Requests a server's vote to bootstrap the datacenter.
     BootstrapVote: "/rpc/bootstrap-vote", SERVERS, Write, MIB;

@@ -364,8 +364,15 @@ fn an_export_can_omit_the_marker() {
 fn an_export_reports_invitations_and_hashed_tokens() {
     let secret = SecretHash::of(&TokenSecret::new("s3cret"));
     let node = tribune_core::NodeName::new("web-1").unwrap();
-    let host =
-        EnrolledHost { id: AclId::from_bytes([9; 16]), node, is_server: false, invitation: None, is_leaving: false };
+    let key = tribune_core::acl::HostPublicKey(vec![1]);
+    let host = EnrolledHost {
+        id: AclId::from_bytes([9; 16]),
+        node,
+        key,
+        is_server: false,
+        invitation: None,
+        absent_since: None,
+    };
     let token = host.token(&DatacenterName::new("dc1").unwrap(), secret, Timestamp(0));
     let invitation = Invitation {
         id: AclId::from_bytes([1; 16]),

@@ -32,6 +32,9 @@ use notify::notify_systemd;
 /// Timeout for a graceful shutdown without a leave, after which the process exits anyway. Kubernetes allows 30 s.
 const STOP_WAIT: Duration = Duration::from_secs(28);
 
+/// Interval between checks while this host waits for DHCP or a VPN.
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
 /// Open file limit that a busy server needs: one file per watcher or client connection.
 const OPEN_FILES_TARGET: u64 = 65_536;
 
@@ -84,7 +87,15 @@ struct PreparedAgent {
 /// Reads the configuration, starts logging and writes the PID file.
 fn prepare(sources: &ConfigSources) -> anyhow::Result<PreparedAgent> {
     // Configuration errors use Consul's format.
-    let (settings, warnings) = Settings::read(sources).map_err(|refused| anyhow!("==> {refused}"))?;
+    let read = || Settings::read(sources).map_err(|refused| anyhow!("==> {refused}"));
+    let (mut settings, mut warnings) = read()?;
+    if let Some(awaited) = &settings.network.awaited_address {
+        println!("==> Waiting for {awaited}. To use another one, set advertise_addr.");
+    }
+    while settings.network.awaited_address.is_some() {
+        std::thread::sleep(ADDRESS_POLL_INTERVAL);
+        (settings, warnings) = read()?;
+    }
     // The log and the PID file may be inside the data directory.
     if let Some(data_dir) = &settings.data_dir {
         check_format(data_dir).map_err(|rejected| anyhow!("==> {rejected}"))?;

@@ -17,7 +17,8 @@ pub(super) struct ExpelArguments {
     /// Name of the host.
     #[arg(value_name = "NODE")]
     node: String,
-    /// Does not revoke the invitation that the host has used. Whoever has a copy of it can then enroll again.
+    /// Does not revoke the invitation that the host has used, or for a server, all open ones. Whoever has a copy can
+    /// then enroll again.
     #[arg(long)]
     keep_invitation: bool,
     #[command(flatten)]
@@ -38,6 +39,9 @@ pub(super) fn run(arguments: &ExpelArguments) -> CommandResult {
         }
         key_rotation::follow_key_rotation(&client).await?;
         if expulsion.server {
+            if !arguments.keep_invitation {
+                print("All invitations from before the expulsion are revoked, because a server can know them.\n")?;
+            }
             print(wait_for_ca(&arguments.connection, 1).await?)?;
             print(
                 "A server has all data of its datacenter. If the expelled server was compromised, replace all ACL \

@@ -158,9 +158,10 @@ fn next_steps(created: &InvitationBody) -> String {
 fn format_hosts(hosts: &[EnrolledHostBody]) -> String {
     let rows = hosts.iter().map(|host| {
         let role = if host.server { "server" } else { "client" };
-        row([host.node.as_str(), role, &host.address, &host.create_time, &host.invitation])
+        let status = if host.absent { "absent" } else { "present" };
+        row([host.node.as_str(), role, status, &host.address, &host.create_time, &host.invitation])
     });
-    format_table(&["Node", "Role", "Address", "Enrolled", "Invitation"], rows)
+    format_table(&["Node", "Role", "Status", "Address", "Enrolled", "Invitation"], rows)
 }
 
 fn format_invitations(invitations: &[InvitationBody]) -> String {

@@ -28,5 +28,7 @@ async fn signing_key_advice(client: &Client) -> Option<String> {
     }
     client.query(&ca::status()).await.ok()?;
     let node = replace_controls(&own.node_name);
-    Some(format!("This server keeps the key of the CA. To replace that, run on another host: tribune expel {node}\n"))
+    Some(format!(
+        "This server keeps its keys, and returns when it is started. To retire it, run `tribune reset` on it.\nTo lock it out, run on another host: tribune expel {node}\n"
+    ))
 }

@@ -8,7 +8,7 @@ use tribune_agent::setup::{CONFIG_DIR, InstalledHost};
 use tribune_client::{agent, operator};
 
 use super::backup::schedule::switch_timer;
-use super::connection::ConnectionArguments;
+use super::connection::{ConnectionArguments, block_on};
 use super::host_setup::{HostArguments, systemctl};
 use super::output::{CommandResult, print, succeed_with};
 
@@ -18,8 +18,8 @@ const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Undoes init or join on this host, so that it can be set up again.
 ///
-/// Leaves the datacenter, stops the packaged service, and removes the agent's data and the generated configuration.
-/// Your own files and backups stay. Refuses if the datacenter could lose its quorum or its only copy of the data.
+/// Leaves the datacenter, stops the packaged service, ends the host's enrollment, and removes its key, the agent's data
+/// and the generated configuration. Your own files and backups stay. Refuses if the datacenter could lose its quorum or its only copy of the data.
 #[derive(Debug, clap::Args)]
 pub(super) struct ResetArguments {
     /// Directory with the configuration [default: /etc/tribune.d].
@@ -68,7 +68,9 @@ pub(super) fn run(arguments: &ResetArguments) -> CommandResult {
         host.data_dir.display()
     );
 
-    let has_left = host.is_running() && leave(arguments, &host)?;
+    if host.is_running() {
+        leave(arguments, &host)?;
+    }
     ensure!(
         arguments.force || !host.may_be_needed(),
         "this server is stopped, and its datacenter may need its vote or its data, so nothing was removed. Start it \
@@ -85,22 +87,25 @@ pub(super) fn run(arguments: &ResetArguments) -> CommandResult {
         std::thread::sleep(EXIT_POLL_INTERVAL);
     }
 
+    // Without the key, nobody could end the enrollment in this host's name anymore.
+    let is_enrolled = host.settings.tls.files.is_some() && !host.is_configured_by_hand;
+    let retired = if is_enrolled && !host.is_running() { block_on(host.retire()) } else { Ok(()) };
     for kept in host.erase(arguments.force)? {
         print(format!("Kept {}\n", kept.display()))?;
     }
-    if !has_left && host.settings.tls.files.is_some() && !host.is_configured_by_hand {
+    if let Err(error) = retired {
         let node = &host.settings.identity.name;
         let role = if host.settings.cluster.is_server() { "server" } else { "client" };
         print(format!(
-            "The name {node} may still be taken. To join under it again, create the invitation on a server with:\n    \
-             sudo tribune invite -{role} -replace={node}\n"
+            "No server has ended this host's enrollment ({error:#}).\nThe name {node} may still be taken. To join under \
+             it again, create the invitation on a server with:\n    sudo tribune invite -{role} -replace={node}\n"
         ))?;
     }
     succeed_with("This host was reset, and is ready for `tribune join` or `tribune init`.\n")
 }
 
-/// Returns whether the running agent has left. Fails if the reset must not go on.
-fn leave(arguments: &ResetArguments, host: &InstalledHost) -> anyhow::Result<bool> {
+/// Makes the running agent leave. Fails if the reset must not go on.
+fn leave(arguments: &ResetArguments, host: &InstalledHost) -> anyhow::Result<()> {
     let connection = arguments.connection.with_operator_socket(host.settings.operator_socket_path());
     let datacenter = &host.settings.datacenter;
     let forced = arguments.forced_command();
@@ -128,7 +133,7 @@ fn leave(arguments: &ResetArguments, host: &InstalledHost) -> anyhow::Result<boo
              servers and run this again. If it has removed this server, or is gone: {forced}"
         ),
     }
-    Ok(outcome.is_ok())
+    Ok(())
 }
 
 /// Returns whether this server's own Raft configuration has another voter. It needs no leader.

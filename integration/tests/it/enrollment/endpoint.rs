@@ -10,7 +10,7 @@ use crate::wan_acceptance::step::{step, wait};
 /// The calls of `join`, on both ports.
 const ENROLLMENT_CALLS: [NodeCall; 2] = [NodeCall::Authorities, NodeCall::Enroll];
 /// The calls of `auto_encrypt` and the port check, which need a secret instead of a certificate.
-const CERTIFICATE_CALLS: [NodeCall; 7] = [
+const CERTIFICATE_CALLS: [NodeCall; 8] = [
     NodeCall::CheckPorts,
     NodeCall::CaHistory,
     NodeCall::CaKey,
@@ -18,6 +18,7 @@ const CERTIFICATE_CALLS: [NodeCall; 7] = [
     NodeCall::HttpsCertificate,
     NodeCall::AgentAccess,
     NodeCall::GossipKeys,
+    NodeCall::Retire,
 ];
 /// Paths besides those of the calls.
 const OTHER_PATHS: [&str; 6] =

@@ -13,7 +13,8 @@ use tribune_integration::{Request, SetOnDrop, eventually};
 
 use crate::LIMIT;
 use crate::enrollment::machine::{
-    AGENT_FILE, CA_FILE, CA_KEY_FILE, MANAGEMENT_FILE, Machine, PENDING_FILE, has_text, secret_of, succeeded, tribune,
+    AGENT_FILE, CA_FILE, CA_KEY_FILE, HOST_KEY_FILE, MANAGEMENT_FILE, Machine, PENDING_FILE, has_text, secret_of,
+    succeeded, tribune,
 };
 use crate::enrollment::tls_client::TlsClient;
 use crate::wan_acceptance::agent::contains;
@@ -63,6 +64,7 @@ fn invited_hosts_form_a_secure_datacenter_that_survives_its_first_server() {
 
     for machine in [&first, &second, &third, &client] {
         assert_eq!(mode(machine, AGENT_FILE), 0o640);
+        assert_eq!(mode(machine, HOST_KEY_FILE), 0o600);
         assert_eq!(machine.read(CA_FILE), first.read(CA_FILE));
         assert!(!machine.path(PENDING_FILE).exists(), "{}", machine.name);
         step("the default policy is deny", || machine.agent().fails("PUT", "/v1/kv/a", 403, "Permission denied"));
@@ -98,21 +100,25 @@ fn invited_hosts_form_a_secure_datacenter_that_survives_its_first_server() {
 fn an_enrolled_client_host_can_write_only_its_own_node() {
     let server = Machine::new("server-1").initialized();
     let client = Machine::new("client-1").joined(&server.invite("-client"));
-    let holder = client.with_token(&client.node_token());
     step("write a key", || server.operator().ok("PUT", "/v1/kv/private", &json!(1)));
+    let connection = TlsClient::new(&server, Some(&server.certificate_for(&client)));
+    let status = |method: &str, target: &str, body: &str| {
+        let target = format!("/v1/{target}?token={}", client.node_token());
+        connection.send(server.rpc(), method, &target, body.as_bytes()).unwrap()
+    };
 
     let node = |name: &str| json!({"Node": name, "Address": client.address});
-    step("it writes its node", || holder.ok("PUT", "/v1/catalog/register", &node("client-1")));
+    assert_eq!(status("PUT", "catalog/register", &node("client-1").to_string()), Some(200));
     let mut instance = node("client-1");
     instance["SkipNodeUpdate"] = json!(true);
     instance["Service"] = json!({"Service": "web"});
     for body in [node("server-1"), node("other"), instance] {
-        assert_eq!(holder.send("PUT", "/v1/catalog/register", &body).unwrap().status, 403, "{body}");
+        assert_eq!(status("PUT", "catalog/register", &body.to_string()), Some(403), "{body}");
     }
     for target in ["kv/private", "snapshot", "acl/tokens", "operator/keyring", "tribune/invitations"] {
-        step("other reads are denied", || holder.fails("GET", &format!("/v1/{target}"), 403, ""));
+        assert_eq!(status("GET", target, ""), Some(403), "{target}");
     }
-    step("it cannot invite", || holder.fails("POST", "/v1/tribune/invitations", 403, ""));
+    assert_eq!(status("POST", "tribune/invitations", ""), Some(403));
     assert!(server.stores(&server.signing_key_line()));
     assert!(!client.stores(&server.signing_key_line()));
 }
@@ -189,7 +195,7 @@ fn join_reads_an_invitation_from_stdin_or_the_environment() {
     let other = Machine::new("other");
     step("join", || succeeded(other.host_command("join").env(INVITATION_VARIABLE, &invitation).output()?));
     for machine in [&piped, &other] {
-        step("its token works", || server.with_token(&machine.node_token()).get("/v1/acl/token/self"));
+        assert!(server.host_id(&machine.name).unwrap().is_some());
     }
 }
 
@@ -212,7 +218,7 @@ fn a_server_without_its_data_directory_joins_again_but_starts_no_datacenter() {
 
     // Without flags, it keeps its name, address and data directory.
     let mut join = tribune(&format!("join -config-dir={}", lost.path("config").display()));
-    let joined = join.env("TRIBUNE_INVITATION", first.invite("-server")).output().unwrap();
+    let joined = join.env("TRIBUNE_INVITATION", first.invite("-server -replace=server-2")).output().unwrap();
     assert!(joined.stdout.starts_with(b"server-2 is set up to join"), "{joined:?}");
     assert!(lost.read(AGENT_FILE).contains(&lost.address.to_string()) && lost.path(CA_KEY_FILE).exists());
 }

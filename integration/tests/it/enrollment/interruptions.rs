@@ -8,7 +8,7 @@ use tribune_integration::free_port;
 use tribune_net::ca::CertificateHolder;
 
 use crate::enrollment::interceptor::{Interceptor, Upstream};
-use crate::enrollment::machine::{AGENT_FILE, CA_FILE, Machine, PENDING_FILE, secret_of};
+use crate::enrollment::machine::{AGENT_FILE, CA_FILE, Machine, PENDING_FILE, altered, secret_of};
 use crate::enrollment::tls_client::{TlsClient, sign};
 use crate::wan_acceptance::step::{step, wait};
 
@@ -30,12 +30,13 @@ impl InterruptedJoin {
         let invitation = server.invite(&format!("{role} -address={proxy}"));
         let identity = sign(&server.signing_key(), CertificateHolder::Server, &["dc1"]);
         let address = if flags == "-wan" { server.wan() } else { server.rpc() };
-        let upstream = Upstream { client: TlsClient::new(server, None), address, cut_after: None };
+        let host = Machine::new(name);
+        let key = (flags != "-wan").then(|| host.prepare_key());
+        let upstream = Upstream { client: TlsClient::new(server, key.as_ref()), address, cut_after: None };
         let cutting = Upstream { cut_after: Some(secret_of(&invitation)), ..upstream.clone() };
 
         // The check of the ports has the secret too, and would be cut instead.
         let flags = format!("{flags} -no-verify");
-        let host = Machine::new(name);
         std::thread::scope(|scope| {
             let interceptor = Interceptor::start(proxy, &identity, cutting);
             let join = scope.spawn(|| host.fails_to_join(&flags, &invitation, "no server of the invitation responded"));
@@ -65,7 +66,9 @@ fn an_interrupted_join_is_repeated_without_a_second_use() {
     let roles = [("client-1", "-client", ""), ("dc2-1", "-datacenter=dc2", "-wan"), ("server-2", "-server", "")];
     for (name, role, flags) in roles {
         let mut join = InterruptedJoin::new(&server, name, role, flags);
-        step("another host cannot take its place", || Machine::new(name).is_refused(flags, &join.invitation, USED));
+        let port = if flags == "-wan" { server.wan() } else { server.rpc() };
+        let direct = altered(&join.invitation, |code| code.addresses = vec![port.to_string()]);
+        step("another host cannot take its place", || Machine::new(name).is_refused(flags, &direct, USED));
         step("repeat it after the lost response", || join.host.join(flags, &join.invitation));
         for missing in [&[AGENT_FILE, CA_FILE][..], &[AGENT_FILE], &[]] {
             join.unwrite(missing);
@@ -92,11 +95,10 @@ fn an_expelled_host_cannot_return_by_repeating_its_join() {
     let server = Machine::new("server-1").initialized();
     let join = InterruptedJoin::new(&server, "client-1", "-client", "");
     step("finish the join", || join.host.join("", &join.invitation));
-    let holder = server.with_token(&join.host.node_token());
-    step("its token works", || holder.get("/v1/acl/token/self"));
+    assert!(server.host_id("client-1").unwrap().is_some());
 
     step("expel it", || server.run("expel client-1"));
     join.unwrite(&[AGENT_FILE, CA_FILE]);
     step("the same request is refused", || join.host.fails_to_join("", &join.invitation, USED));
-    step("its token stays deleted", || holder.fails("GET", "/v1/acl/token/self", 403, "ACL not found"));
+    assert_eq!(server.host_id("client-1").unwrap(), None);
 }

@@ -7,14 +7,16 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use regex::Regex;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tribune_api::invitation::InvitationCode;
+use tribune_core::DatacenterName;
+use tribune_core::acl::AclId;
 use tribune_integration::{
-    Host, Ports, Program, end_program, free_port, long_election_timeout, merge_json, request_shutdown,
+    Host, Ports, Program, end_program, free_port, long_election_timeout, merge_json, request_shutdown, sign_for_itself,
 };
-use tribune_net::ca::CertificateAndKey;
+use tribune_net::HostKey;
+use tribune_net::ca::{CertificateAndKey, CertificateHolder, CertificateRequest, issue_certificate};
 
 use crate::wan_acceptance::agent::{Agent, contains};
 use crate::wan_acceptance::step::{step, wait};
@@ -27,6 +29,10 @@ pub(crate) const CA_FILE: &str = "config/ca.pem";
 pub(crate) const MANAGEMENT_FILE: &str = "config/management.token";
 /// A server's copy of the CA, with its key.
 pub(crate) const CA_KEY_FILE: &str = "data/auto-encrypt-ca.json";
+/// The host's own key.
+pub(crate) const HOST_KEY_FILE: &str = "data/host-key.json";
+/// The common name of the certificate in which a host presents that key.
+pub(crate) const HOST_KEY_NAME: &str = "Tribune host key";
 /// The operator socket.
 pub(crate) const SOCKET_FILE: &str = "data/operator.sock";
 /// The secrets of a join whose outcome is unknown.
@@ -40,6 +46,8 @@ pub(crate) const OVERRIDES_FILE: &str = "config/50-test.json";
 pub(crate) struct Machine {
     pub(crate) name: String,
     pub(crate) address: Ipv4Addr,
+    /// The command that enters its network namespace, if it has one.
+    wrapper: Vec<String>,
     ports: Ports,
     https_port: u16,
     overrides: Value,
@@ -62,7 +70,16 @@ impl Machine {
             "ports": ports.configuration(true), "retry_interval": "1s", "retry_interval_wan": "1s",
         });
         overrides["ports"]["https"] = json!(https_port);
-        let machine = Self { name: name.to_owned(), address, ports, https_port, overrides, dir, process: None };
+        let machine = Self {
+            name: name.to_owned(),
+            address,
+            wrapper: Vec::new(),
+            ports,
+            https_port,
+            overrides,
+            dir,
+            process: None,
+        };
         machine.configured(&long_election_timeout())
     }
 
@@ -71,6 +88,31 @@ impl Machine {
         let machine = Self::new(name);
         let configuration = json!({"node_name": name, "data_dir": machine.path("data")});
         machine.configured(&configuration)
+    }
+
+    /// Returns a host in a network namespace, which has the default ports and detects its address.
+    pub(crate) fn on_host(name: &str, host: &Host) -> Self {
+        let mut machine = Self::new(name);
+        machine.address = host.address;
+        machine.wrapper.clone_from(&host.wrapper);
+        machine.ports = Ports::choose(host).unwrap();
+        machine.overrides = json!({"client_addr": "0.0.0.0", "retry_interval": "1s"});
+        machine.configured(&long_election_timeout())
+    }
+
+    /// Gives this host the same ports as another.
+    pub(crate) fn with_ports_of(mut self, other: &Self) -> Self {
+        self.ports = other.ports;
+        self.https_port = other.https_port;
+        self.configured(&json!({"ports": other.overrides["ports"]}))
+    }
+
+    /// Gives this host another address.
+    pub(crate) fn at_address(mut self, address: Ipv4Addr) -> Self {
+        self.address = address;
+        self.configured(&json!({
+            "bind_addr": address, "advertise_addr": address, "client_addr": address, "addresses": {"https": address},
+        }))
     }
 
     /// Merges `changes` into the test's configuration file.
@@ -109,7 +151,8 @@ impl Machine {
         let mut command = self.resolving_command(arguments);
         command.arg(format!("-config-dir={}", self.path("config").display()));
         command.arg(format!("-data-dir={}", self.path("data").display()));
-        command.args([format!("-node={}", self.name), format!("-advertise={}", self.address)]).arg("-no-start");
+        command.arg(format!("-node={}", self.name)).arg("-no-start");
+        command.args(self.wrapper.is_empty().then(|| format!("-advertise={}", self.address)));
         command
     }
 
@@ -256,8 +299,41 @@ impl Machine {
 
     /// Returns the secret of the agent's own token.
     pub(crate) fn node_token(&self) -> String {
-        let assignment = Regex::new(r#"\bagent\s*=\s*"([^"]+)""#).unwrap();
-        assignment.captures(&self.read(AGENT_FILE)).unwrap()[1].to_owned()
+        HostKey::try_from(self.host_identity().key).unwrap().token().expose_secret().to_owned()
+    }
+
+    /// Gives a host the key that its join will use, and returns that as it will be presented. A proxy that ends TLS must
+    /// present it in the host's place.
+    pub(crate) fn prepare_key(&self) -> CertificateAndKey {
+        fs::create_dir_all(self.path("data")).unwrap();
+        let stored = json!({"key": HostKey::generate().unwrap(), "node": self.name, "domain": "consul"});
+        fs::write(self.path(HOST_KEY_FILE), stored.to_string()).unwrap();
+        self.host_identity()
+    }
+
+    /// Returns the host's key, as it presents that to a server.
+    pub(crate) fn host_identity(&self) -> CertificateAndKey {
+        let stored: Value = serde_json::from_str(&self.read(HOST_KEY_FILE)).unwrap();
+        let key = stored["key"].as_str().unwrap().to_owned();
+        CertificateAndKey { certificate: sign_for_itself(&key, HOST_KEY_NAME, &[]).unwrap(), key }
+    }
+
+    /// Returns the accessor ID of the token of the host with this name, if this server has its record.
+    pub(crate) fn host_id(&self, name: &str) -> Result<Option<String>> {
+        let tokens = self.operator().get("/v1/acl/tokens")?.json()?;
+        let is_of_host = |token: &&Value| {
+            token["Description"].as_str().and_then(|text| text.split(',').next()) == Some(&format!("Agent of {name}"))
+        };
+        let token = tokens.as_array().into_iter().flatten().find(is_of_host);
+        Ok(token.and_then(|token| token["AccessorID"].as_str()).map(str::to_owned))
+    }
+
+    /// Returns a certificate like the one that this server issues to a client host.
+    pub(crate) fn certificate_for(&self, host: &Self) -> CertificateAndKey {
+        let datacenter = DatacenterName::new("dc1").unwrap();
+        let mut request = CertificateRequest::new(CertificateHolder::Client, datacenter, "consul");
+        request.host = Some(AclId::new(&self.host_id(&host.name).unwrap().unwrap()).unwrap());
+        issue_certificate(&self.signing_key(), &request).unwrap()
     }
 
     /// Returns the datacenter's CA, as a thief of this server's disk has it.
@@ -302,13 +378,22 @@ impl Machine {
         self.socket(self.ports.server)
     }
 
+    pub(crate) fn gossip(&self) -> SocketAddr {
+        self.socket(self.ports.serf_lan)
+    }
+
     pub(crate) fn wan(&self) -> SocketAddr {
         self.socket(self.ports.serf_wan)
     }
 
-    /// Returns a command that resolves names with [`HOSTS_FILE`], if there is one.
+    /// Returns a command that runs in this host's namespace, or resolves names with [`HOSTS_FILE`] if there is one.
     fn resolving_command(&self, arguments: &str) -> Command {
         let plain = tribune(arguments);
+        if let Some((program, prefix)) = self.wrapper.split_first() {
+            let mut command = Command::new(program);
+            command.args(prefix).arg(plain.get_program()).args(plain.get_args()).stdin(Stdio::null());
+            return command;
+        }
         if !self.path(HOSTS_FILE).exists() {
             return plain;
         }

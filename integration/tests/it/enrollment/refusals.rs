@@ -117,7 +117,7 @@ fn an_invitation_cannot_take_the_name_of_a_live_node_a_server_or_an_external_nod
     }
     step("the role decides, not the health", || Machine::new("server-1").is_refused("", &invitation, "by a server"));
     assert_eq!(tokens(&server), before);
-    step("the owner keeps its token", || server.with_token(&client.node_token()).get("/v1/acl/token/self"));
+    client.wait_for_dns();
     step("no use is counted", || server.lists(&invitation, "open", 2));
 }
 
@@ -152,7 +152,8 @@ fn the_secret_of_an_invitation_is_sent_only_to_a_server_of_its_ca() {
     step("the invitation is unused", || server.lists(&invitation, "open", 0));
 
     let genuine = sign(&server.signing_key(), CertificateHolder::Server, &["dc1"]);
-    let interceptor = Interceptor::start(proxy, &genuine, upstream);
+    let client = TlsClient::new(&server, Some(&host.prepare_key()));
+    let interceptor = Interceptor::start(proxy, &genuine, Upstream { client, ..upstream });
     step("a server of the CA", || host.join("", &invitation));
     assert!(has_text(&interceptor.traffic().received, &secret), "the search would not have found the secret");
 }

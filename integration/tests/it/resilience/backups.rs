@@ -109,12 +109,12 @@ fn backup_secret(server: &Machine) -> String {
     step("print the secret", || succeeded(tribune(&arguments).output()?))
 }
 
-fn save(server: &Machine) {
+pub(crate) fn save(server: &Machine) {
     step("save a backup", || server.run(&format!("backup save {}", server.path("backup").display())));
     fs::write(server.path("secret"), backup_secret(server)).unwrap();
 }
 
-fn restore(host: &Machine, saved: &Machine, flags: &str) -> Result<String> {
+pub(crate) fn restore(host: &Machine, saved: &Machine, flags: &str) -> Result<String> {
     let mut command = host.host_command(&format!("init {flags}"));
     command.arg(format!("-restore={}", saved.path("backup").display()));
     command.arg(format!("-secret-file={}", saved.path("secret").display()));

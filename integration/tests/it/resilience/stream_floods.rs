@@ -9,14 +9,12 @@ use tokio::net::TcpStream;
 use tokio::runtime::Builder;
 use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
-use tribune_core::DatacenterName;
-use tribune_core::acl::AclId;
-use tribune_net::ca::{CertificateHolder, CertificateRequest, issue_certificate};
+use tribune_net::ca::CertificateHolder;
 
 use crate::enrollment::machine::Machine;
 use crate::enrollment::tls_client::{TlsClient, sign, wan_accepts};
 use crate::wan_acceptance::agent::contains;
-use crate::wan_acceptance::step::{LIMIT, step, wait};
+use crate::wan_acceptance::step::{LIMIT, wait};
 
 /// The client preface, and a SETTINGS frame that sets the window of every stream to zero.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x06\x04\x00\x00\x00\x00\x00\x00\x04\x00\x00\x00\x00";
@@ -104,10 +102,7 @@ fn a_flood_without_a_certificate_holds_little_memory_and_few_connections() {
 fn a_flood_from_a_client_host_stays_within_its_budget() {
     let server = Machine::new("server-1").initialized();
     let host = Machine::new("db1").joined(&server.invite("-client"));
-    let token = step("read its token", || server.with_token(&host.node_token()).get("/v1/acl/token/self")?.json());
-    let mut request = CertificateRequest::new(CertificateHolder::Client, DatacenterName::new("dc1").unwrap(), "consul");
-    request.host = Some(AclId::new(token["AccessorID"].as_str().unwrap()).unwrap());
-    let identity = issue_certificate(&server.signing_key(), &request).unwrap();
+    let identity = server.certificate_for(&host);
     check_flood(&server, &TlsClient::new(&server, Some(&identity)), server.rpc(), 16, BUDGETED_MIB_MAX);
 }
 

@@ -41,7 +41,8 @@ fn an_agent_with_a_wrong_clock_loses_its_instances() {
     let mut client = client_with_instance("client", &server, &backend);
     wait("the instance is in DNS", || serves(&server, 1));
 
-    clock.shift(-2 * 3600).unwrap();
+    // An agent tolerates a clock that is up to a month behind.
+    clock.shift(-400 * 24 * 3600).unwrap();
     client.stop();
     client.start_with_environment(&clock.environment());
     backend.kill();

@@ -10,7 +10,7 @@ use tribune_integration::SetOnDrop;
 use tribune_net::ca::CertificateHolder::Server;
 use tribune_rpc::NodeCall;
 
-use crate::enrollment::machine::{Machine, has_text};
+use crate::enrollment::machine::{HOST_KEY_FILE, Machine, has_text};
 use crate::enrollment::tls_client::{TlsClient, rpc_accepts, sign, wan_accepts};
 use crate::wan_acceptance::agent::contains;
 use crate::wan_acceptance::renewal::{Load, repeat, resolve, watch, write_and_read};
@@ -63,17 +63,15 @@ fn rotations_and_expulsions_under_load_fail_no_request_of_another_host() {
     }
     step("dc2 rejects its key too", || wan_accepts(&remote, &of_expelled, false));
 
-    let tokens = [
-        (third.node_token(), 403),
-        (client.node_token(), 403),
-        (first.management_token(), 403),
-        (second.node_token(), 200),
-    ];
-    for (token, expected) in tokens {
-        // A MessagePack string with the length of a UUID.
-        let body = [[0xd9_u8, 36].as_slice(), token.as_bytes()].concat();
-        let status = TlsClient::new(&first, None).send(first.rpc(), "POST", NodeCall::CaKey.path(), &body).unwrap();
-        assert_eq!(status, Some(expected), "only a current server gets the key");
+    // The expelled server's disk has its own key, and it has seen the tokens of the others.
+    let seen = format!("{}?token={}", NodeCall::CaKey.path(), second.node_token());
+    let key = NodeCall::CaKey.path().to_owned();
+    for (host, target, expected) in
+        [(&third, &key, 410), (&third, &seen, 403), (&client, &key, 403), (&second, &key, 200)]
+    {
+        let status =
+            TlsClient::new(&first, Some(&host.host_identity())).send(first.rpc(), "POST", target, &[]).unwrap();
+        assert_eq!(status, Some(expected), "only a current server gets the key, not {}", host.name);
     }
 }
 
@@ -173,9 +171,10 @@ fn a_server_that_has_left_is_not_added_again_under_another_name() {
     fs::remove_dir_all(departed.path("data/raft")).unwrap();
     let mut renamed = departed.configured(&json!({"node_name": "renamed"}));
     fs::remove_file(renamed.path("data/node-id")).unwrap();
+    fs::write(renamed.path(HOST_KEY_FILE), renamed.read(HOST_KEY_FILE).replace("dc1-2", "renamed")).unwrap();
     renamed.start();
     wait("it gossips", || contains(&first.run("members")?, &["renamed"]));
-    wait("it learns why", || contains(&renamed.read("log"), &["the servers refuse this agent"]));
+    wait("status names it", || contains(&first.operator().try_run("status")?.1, &["not enrolled", "renamed"]));
 
     let _later = Machine::new("dc1-3").joined(&first.invite("-server"));
     wait("a later server is added", || contains(&first.run("operator raft list-peers")?, &["dc1-3"]));
@@ -183,7 +182,7 @@ fn a_server_that_has_left_is_not_added_again_under_another_name() {
     assert!(!peers.contains("renamed"), "{peers}");
 }
 
-fn three_servers() -> [Machine; 3] {
+pub(super) fn three_servers() -> [Machine; 3] {
     let first = Machine::new("dc1-1").initialized();
     let invitation = first.invite("-server -uses=2");
     let [second, third] = ["dc1-2", "dc1-3"].map(|name| Machine::new(name).joined(&invitation));

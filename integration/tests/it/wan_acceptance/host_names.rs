@@ -1,6 +1,6 @@
-//! An enrolled host owns its name until it is replaced or expelled, leaves or is reaped.
+//! An enrolled host owns its name until it is replaced, expelled, reset or absent.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use serde_json::json;
 
 use crate::enrollment::machine::Machine;
@@ -17,21 +17,20 @@ fn a_stopped_host_keeps_its_name_and_its_replacement_gets_no_instances() {
     wait("it has failed", || contains(&server.run("members")?, &["failed"]));
 
     step("the token of a server cannot be deleted", || {
-        let response = server.with_token(&server.node_token()).get("/v1/acl/token/self")?;
-        let token: serde_json::Value = serde_json::from_str(&response.text())?;
-        let target = format!("/v1/acl/token/{}", token["AccessorID"].as_str().unwrap_or_default());
+        let target = format!("/v1/acl/token/{}", server.host_id("server-1")?.unwrap_or_default());
         server.operator().fails("DELETE", &target, 400, "tribune expel server-1")
     });
 
+    let first_id = step("read the ID of its record", || server.host_id("db1"));
     let other = Machine::new("db1");
     step("its name stays taken", || other.is_refused("", &invitation, "-replace=db1"));
     let mut other = other.joined(&server.invite("-client -replace=db*"));
     step("the new node is empty", || server.operator().finds("/v1/health/service/db", &[]));
-    step("the old token is deleted", || has_no_token(&server, &owner));
+    assert_ne!(server.host_id("db1").unwrap(), first_id);
 
     wait("the new host is alive", || contains(&server.operator().get("/v1/health/node/db1")?.text(), &["passing"]));
     other.kill();
-    wait("force-leave frees the name", || server.run("force-leave db1").and_then(|_| has_no_token(&server, &other)));
+    wait("force-leave frees the name", || server.run("force-leave db1").and_then(|_| is_absent(&server, "db1")));
     step("any invitation can take it", || Machine::new("db1").join("", &invitation));
 }
 
@@ -46,7 +45,8 @@ fn an_expelled_host_leaves_dns_and_no_restore_brings_it_back() {
     let is_gone = || {
         server.agent().denies_name("db.service")?;
         server.agent().denies_name("db1.node")?;
-        has_no_token(&server, &host)
+        ensure!(server.host_id("db1")?.is_none(), "it still has a token");
+        Ok(())
     };
 
     step("it is listed", || contains(&server.run("invite hosts")?, &["db1", &host.address.to_string()]));
@@ -62,7 +62,7 @@ fn an_expelled_host_leaves_dns_and_no_restore_brings_it_back() {
 
 #[test]
 #[ignore = "slow; run .ci/suite federation"]
-fn an_agent_with_an_invitation_returns_after_it_has_left() {
+fn an_agent_returns_after_it_has_left_without_using_its_invitation() {
     let server = Machine::new("server-1").initialized();
     let invitation = server.invite("-client -uses=9");
     let mut host = Machine::unattended("web1").configured(&json!({"invitation": invitation}));
@@ -70,33 +70,33 @@ fn an_agent_with_an_invitation_returns_after_it_has_left() {
     host.wait_for_dns();
 
     step("leave", || host.with_token(&server.management_token()).run("leave"));
-    let tokens = step("list the tokens", || server.run("acl token list"));
-    assert!(!tokens.contains("web1"), "{tokens}");
+    wait("it is absent", || is_absent(&server, "web1"));
     host.kill();
     host.start();
     host.wait_for_dns();
-    step("it has enrolled again", || server.lists(&invitation, "open", 2));
+    step("it has not enrolled again", || server.lists(&invitation, "open", 1));
 }
 
 #[test]
 #[ignore = "slow; run .ci/suite federation"]
-fn an_absent_host_is_reaped_with_its_token() {
+fn a_host_that_never_starts_loses_its_name() {
     let server = Machine::new("server-1").configured(&json!({"reconnect_timeout": "2s"})).initialized();
     let invitation = server.invite("-client -uses=2");
     let absent = Machine::new("web1");
     step("join without starting", || absent.join("", &invitation));
-    wait("its token is deleted", || has_no_token(&server, &absent));
+    wait("it is absent", || is_absent(&server, "web1"));
     step("its name is free", || Machine::new("web1").join("", &invitation));
 }
 
 #[test]
 #[ignore = "slow; run .ci/suite federation"]
-fn a_leave_without_a_leader_reports_that_the_name_is_still_taken() {
+fn a_leave_needs_no_leader() {
     let mut server = Machine::new("server-1").initialized();
     let host = start_database(&server, &server.invite("-client"));
     let operator = host.with_token(&server.management_token());
     server.kill();
-    step("leave", || operator.fails("PUT", "/v1/agent/leave", 500, "its name may still be reserved"));
+    step("leave", || operator.run("leave"));
+    step("the log has the consequence", || contains(&host.read("log"), &["may still be reserved"]));
 }
 
 /// Starts the host `db1` with an instance of `db`.
@@ -108,6 +108,6 @@ fn start_database(server: &Machine, invitation: &str) -> Machine {
     host
 }
 
-fn has_no_token(server: &Machine, host: &Machine) -> Result<()> {
-    server.with_token(&host.node_token()).fails("GET", "/v1/acl/token/self", 403, "ACL not found")
+fn is_absent(server: &Machine, name: &str) -> Result<()> {
+    contains(&server.run("invite hosts")?, &[&format!("{name} client absent")])
 }

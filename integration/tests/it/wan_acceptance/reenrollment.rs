@@ -33,7 +33,7 @@ fn a_lost_primary_is_restored_under_a_new_ca_and_invites_its_hosts_and_sites_aga
     client.kill();
     let invitation = new.invite("-client");
     step("a host does not change its CA unasked", || client.is_refused("", &invitation, "-force"));
-    step("its token proves that the name is its own", || client.join("-force", &invitation));
+    step("its key proves that the name is its own", || client.join("-force", &invitation));
     client.start();
     wait("it writes to the new server", || client.with_token(&token).ok("PUT", "/v1/kv/new", &json!(1)).map(drop));
     client.wait_for_dns();

@@ -8,10 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use tribune_core::DatacenterName;
-use tribune_core::acl::AclId;
 use tribune_integration::{SetOnDrop, eventually};
-use tribune_net::ca::{CertificateHolder, CertificateRequest, issue_certificate};
 
 use crate::enrollment::machine::Machine;
 use crate::enrollment::tls_client::TlsClient;
@@ -96,8 +93,7 @@ fn an_expelled_host_loses_its_token_and_its_connections_at_once() {
     wait("it reaches the servers", || reaches_servers(&expelled));
 
     step("expel it", || dc1.run("expel expelled"));
-    let holder = dc1.with_token(&expelled.node_token());
-    step("its token is gone", || holder.fails("GET", "/v1/acl/token/self", 403, "ACL not found"));
+    assert_eq!(dc1.host_id("expelled").unwrap(), None);
     wait("it is disconnected", || expelled.agent().fails("GET", "/v1/status/peers", 500, ""));
     wait("the other host is not", || reaches_servers(&other));
 
@@ -112,10 +108,7 @@ fn an_expelled_host_loses_its_token_and_its_connections_at_once() {
 fn the_audit_trail_names_an_enrolled_host_by_its_certificate() {
     let dc1 = Machine::new("dc1-1").initialized();
     let host = Machine::new("db1").joined(&dc1.invite("-client"));
-    let token = step("read its token", || dc1.with_token(&host.node_token()).get("/v1/acl/token/self")?.json());
-    let mut request = CertificateRequest::new(CertificateHolder::Client, DatacenterName::new("dc1").unwrap(), "consul");
-    request.host = Some(AclId::new(token["AccessorID"].as_str().unwrap()).unwrap());
-    let client = TlsClient::new(&dc1, Some(&issue_certificate(&dc1.signing_key(), &request).unwrap()));
+    let client = TlsClient::new(&dc1, Some(&dc1.certificate_for(&host)));
 
     // Unlike an agent, this client withholds its name.
     let target = format!("/v1/kv/a?token={}", dc1.management_token());

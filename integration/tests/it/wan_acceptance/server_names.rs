@@ -3,7 +3,6 @@
 use std::fs;
 
 use anyhow::ensure;
-use serde_json::json;
 use tribune_integration::Host;
 
 use crate::enrollment::machine::{HOSTS_FILE, Machine};
@@ -20,11 +19,7 @@ pub(crate) fn point_name_at(server: &Machine, resolvers: [&Machine; 2]) {
 /// Kills a host's agent, and gives the host another address.
 pub(crate) fn renumbered(mut machine: Machine) -> Machine {
     machine.kill();
-    let address = Host::loopback().address;
-    machine.address = address;
-    machine.configured(&json!({
-        "bind_addr": address, "advertise_addr": address, "client_addr": address, "addresses": {"https": address},
-    }))
+    machine.at_address(Host::loopback().address)
 }
 
 #[test]

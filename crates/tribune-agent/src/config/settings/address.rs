@@ -7,6 +7,7 @@
 mod functions;
 mod host;
 mod interface_address;
+mod kept_address;
 mod rendering;
 mod selection;
 mod special_networks;
@@ -25,6 +26,7 @@ use special_networks::is_within;
 use crate::config::Config;
 
 pub(super) use host::HostAddresses;
+pub(crate) use kept_address::KeptAddress;
 
 use rendering::expand_templates;
 
@@ -111,11 +113,7 @@ pub(super) fn reachable_address(host: &HostAddresses, is_ipv6: bool) -> Result<I
         return Ok(if is_ipv6 { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() });
     }
 
-    let is_fit = |address: &&InterfaceAddress| match address.ip() {
-        IpAddr::V4(ip) => !is_ipv6 && is_within(PRIVATE_NETWORKS, &IpNet::from(IpAddr::V4(ip))),
-        IpAddr::V6(ip) => is_ipv6 && !ip.is_unicast_link_local(),
-    };
-    let candidates: Vec<_> = outside.iter().filter(is_fit).collect();
+    let candidates: Vec<_> = outside.iter().filter(|address| is_fit(address, is_ipv6)).collect();
     let kind = if is_ipv6 { "IPv6" } else { "private IPv4" };
     let is_default = |address: &InterfaceAddress| host.default_interface.as_ref() == Some(&address.interface);
     let is_bridge = |name: &str| CONTAINER_BRIDGES.iter().any(|prefix| name.starts_with(prefix));
@@ -136,6 +134,18 @@ pub(super) fn reachable_address(host: &HostAddresses, is_ipv6: bool) -> Result<I
             "Multiple {kind} addresses found. Please configure one with 'bind' and/or 'advertise'. They are {}",
             join_addresses(&several.iter().map(|address| address.ip()).collect::<Vec<_>>())
         )),
+    }
+}
+
+/// Returns whether the host has an address of the kind that [`reachable_address`] prefers.
+pub(super) fn has_fit_address(host: &HostAddresses, is_ipv6: bool) -> bool {
+    host.addresses.iter().any(|it| it.is_up() && !it.ip().is_loopback() && is_fit(it, is_ipv6))
+}
+
+fn is_fit(address: &InterfaceAddress, is_ipv6: bool) -> bool {
+    match address.ip() {
+        IpAddr::V4(ip) => !is_ipv6 && is_within(PRIVATE_NETWORKS, &IpNet::from(IpAddr::V4(ip))),
+        IpAddr::V6(ip) => is_ipv6 && !ip.is_unicast_link_local(),
     }
 }
 

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use tribune_gossip::AllowedNetworks;
 use tribune_nacos::GRPC_PORT_OFFSET;
 
-use super::address::{self, HostAddresses};
+use super::address::{self, HostAddresses, KeptAddress};
 use super::operator_socket::{OperatorSocketSettings, resolve_operator_socket};
 use super::unix_sockets::{self, UnixSocketSettings};
 use crate::config::{Config, ConfiguredPort, TextMap};
@@ -31,6 +31,10 @@ pub struct NetworkSettings {
     pub wan_networks: AllowedNetworks,
     /// Address advertised to other nodes.
     pub advertise: IpAddr,
+    /// Whether no key sets that address, so that it follows its interface.
+    pub is_advertise_detected: bool,
+    /// What the agent must wait for before it starts, if this host lacks its address. `advertise` means nothing then.
+    pub awaited_address: Option<String>,
     /// Address advertised to other datacenters.
     pub advertise_wan: IpAddr,
     /// The hostname whose address replaces `advertise_wan` once it resolves.
@@ -73,7 +77,9 @@ pub struct NetworkSettings {
 }
 
 pub(super) fn resolve_network(config: &mut Config, is_server: bool) -> NetworkSettings {
-    NetworkResolver { host: HostAddresses::read(), config }.resolve(is_server)
+    let data_dir = config.peek::<String>("data_dir").filter(|_| !config.is_dev).map(PathBuf::from);
+    let kept = crate::data_dir::locate(data_dir, None).0.as_deref().and_then(KeptAddress::read);
+    NetworkResolver { host: HostAddresses::read(), kept, is_detected: false, awaited: None, config }.resolve(is_server)
 }
 
 /// Reads a list of networks in CIDR notation, or of single addresses.
@@ -132,6 +138,9 @@ fn split_port(text: &str) -> Option<(&str, &str)> {
 struct NetworkResolver<'a> {
     config: &'a mut Config,
     host: HostAddresses,
+    kept: Option<KeptAddress>,
+    is_detected: bool,
+    awaited: Option<String>,
 }
 
 impl NetworkResolver<'_> {
@@ -139,7 +148,9 @@ impl NetworkResolver<'_> {
         let any = IpAddr::V4(if self.config.is_dev { Ipv4Addr::LOCALHOST } else { Ipv4Addr::UNSPECIFIED });
         let description = "bind address for traffic between nodes; defaults to all addresses";
         let bind = self.address("bind_addr", description);
-        if bind.is_none() && self.config.is_written("bind_addr") {
+        // A template matches nothing until its interface has an address.
+        let is_early = self.kept.as_ref().is_some_and(|kept| kept.find_in(&self.host).is_none());
+        if bind.is_none() && self.config.is_written("bind_addr") && !is_early {
             let reason = "cannot be empty: set an address of this host, or omit the key to listen on all addresses";
             self.config.refuse("bind_addr", reason);
         }
@@ -187,6 +198,8 @@ impl NetworkResolver<'_> {
             lan_networks: self.allowed_networks("serf_lan_allowed_cidrs"),
             wan_networks: self.allowed_networks("serf_wan_allowed_cidrs"),
             advertise,
+            is_advertise_detected: self.is_detected,
+            awaited_address: self.awaited.take(),
             advertise_wan,
             advertise_wan_host: configured_wan.hostname,
             advertise_wan_port: configured_wan.port,
@@ -268,9 +281,23 @@ impl NetworkResolver<'_> {
         Some(address)
     }
 
+    /// Returns the address to advertise when no key sets one.
     fn reachable_address(&mut self, is_ipv6: bool) -> IpAddr {
+        self.is_detected = true;
+        if let Some(kept) = &self.kept {
+            return kept.find_in(&self.host).unwrap_or_else(|| {
+                self.awaited = Some(format!("an address on {}, which had {}", kept.interface, kept.address));
+                LOOPBACK
+            });
+        }
         address::reachable_address(&self.host, is_ipv6).unwrap_or_else(|reason| {
-            self.config.refuse("advertise_addr", &format!("is not set, and {reason}"));
+            // Nobody is there to restart an agent that enrolls at its first boot.
+            let is_unattended = ["invitation", "invitation_file"].iter().any(|key| self.config.is_written(key));
+            if is_unattended && !address::has_fit_address(&self.host, is_ipv6) {
+                self.awaited = Some("a private address".to_owned());
+            } else {
+                self.config.refuse("advertise_addr", &format!("is not set, and {reason}"));
+            }
             LOOPBACK
         })
     }

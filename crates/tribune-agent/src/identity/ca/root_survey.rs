@@ -15,14 +15,14 @@ use tribune_net::{CaHistory, NodeClient, NodeClientConfig, NodeEndpoint, TlsCred
 use tribune_rpc::NodeCall;
 
 use crate::identity::certificates::calls::CaReport;
-use crate::identity::credential_client::RememberedServers;
+use crate::identity::known_servers::KnownServers;
 
 /// Collects the histories among which [`CaHistory::prevailing`] decides.
 pub(crate) struct RootSurvey {
     pub(crate) tls: TlsCredentials,
     pub(crate) source_address: Option<IpAddr>,
     pub(crate) datacenter: DatacenterName,
-    pub(crate) remembered: Arc<RememberedServers>,
+    pub(crate) known: Arc<KnownServers>,
 }
 
 impl RootSurvey {
@@ -30,7 +30,7 @@ impl RootSurvey {
     pub(crate) async fn collect(&self, wait: Duration) -> Vec<CaHistory> {
         let deadline = Instant::now() + wait;
         let mut calls = FuturesUnordered::new();
-        for address in self.remembered.addresses() {
+        for address in self.known.addresses() {
             calls.push(Box::pin(self.proven_history(address, deadline)));
         }
 

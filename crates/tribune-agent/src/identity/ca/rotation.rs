@@ -6,8 +6,8 @@
 //!
 //! The state of a rotation is the CA file of each server, and every server copies the latest one. So a new leader
 //! resumes it, a server that was offline catches up in the same way, and neither the log nor a restore is involved.
-//! The calls use no client certificate: that of a server which was offline is no longer accepted, and a server that has
-//! left can forge one until the old root is retired.
+//! A server fetches the CA with its own key, not with a certificate: that of a server which was offline is no longer
+//! accepted, and a server that was expelled can forge one until the old root is retired.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,6 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 use tribune_api::ca::OutdatedPeer;
-use tribune_core::acl::{AclId, TokenSecret};
 use tribune_core::{Backoff, Index, State};
 use tribune_gossip::MemberStatus;
 use tribune_net::{AgentCa, CaHistory, CaVersion, KeyHolders, NodeEndpoint, TlsCredentials};
@@ -29,14 +28,13 @@ use tribune_rpc::NodeCall;
 
 use super::builtin_ca::BuiltinCa;
 use super::trusted_roots::announced_version;
-use crate::acl::agent_tokens::AgentTokenStore;
-use crate::config::settings::AgentTokenPurpose;
 use crate::identity::certificates::calls::CaReport;
-use crate::identity::hosts::host_caller::{raft_addresses, require_host};
+use crate::identity::hosts::host_caller::{confirm_host, find_host, presented_key};
+use crate::identity::known_servers::ConfirmedServer;
 use crate::identity::security::NodeSecurity;
 use crate::local_server::LocalServer;
 use crate::membership;
-use crate::rpc_message::{RpcRefusal, encode_message, read_message};
+use crate::rpc_message::{RpcRefusal, encode_message};
 
 /// Interval between checks for whether anything has to be done. They cause no traffic.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -68,7 +66,6 @@ pub(crate) struct CaRotation<'a> {
     pub(crate) server: &'a LocalServer,
     pub(crate) builtin: &'a Arc<BuiltinCa>,
     pub(crate) security: &'a NodeSecurity,
-    pub(crate) tokens: &'a AgentTokenStore,
 }
 
 /// The response of another server.
@@ -117,12 +114,12 @@ impl CaRotation<'_> {
         Ok(())
     }
 
-    /// Returns the enrolled hosts that have not announced `version`.
+    /// Returns the enrolled hosts that have not announced `version`, except the absent ones.
     pub(crate) fn outdated_hosts(&self, version: CaVersion) -> Vec<OutdatedPeer> {
         let state = self.server.replica.state();
         let members = self.server.pool.members();
         let mut outdated = Vec::new();
-        for host in state.acl().hosts() {
+        for host in state.acl().hosts().filter(|host| !state.is_host_absent(host)) {
             let member = members.get(host.node.as_str());
             if member.map(announced_version).unwrap_or_default() < version {
                 let reachable = member.is_some_and(|member| member.status == MemberStatus::Alive);
@@ -143,7 +140,7 @@ impl CaRotation<'_> {
             roots.announce(&self.server.pool, &mut announced).await;
             if self.server.replica.cluster().is_leader {
                 // The other nodes learn from the leader whom to ask for the roots after a restart.
-                self.security.remembered_servers.replace(raft_addresses(&self.server.replica)).await;
+                self.security.known_servers.confirm(ConfirmedServer::all_of(&self.server.replica)).await;
             }
             // The others may reject this server because its root has been retired.
             let is_cut_off = !self.server.replica.leader_status().known_leader;
@@ -249,12 +246,12 @@ impl CaRotation<'_> {
             return Ok(());
         };
 
-        // The token goes only to a server that proves that it has the new key.
+        // The server must prove that it has the new key.
         let root = std::slice::from_ref(&source.report.history.root);
         let client = self.security.client_trusting(TlsCredentials::trusting(root, self.builtin.domain())?);
-        let token = self.tokens.load().for_use(AgentTokenPurpose::Agent);
+        let client = client.with_host_key(self.security.host_key.as_ref().context("this server has no key")?);
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
-        let response = Box::pin(client.call(&source.endpoint, NodeCall::CaKey.path(), &token, deadline)).await;
+        let response = Box::pin(client.call(&source.endpoint, NodeCall::CaKey.path(), &(), deadline)).await;
         let ca: AgentCa = response.with_context(|| source.endpoint.to_string())?;
         self.store(ca).await.map(drop)
     }
@@ -318,24 +315,16 @@ pub(crate) async fn respond_with_ca(
         return encode_message(&CaReport { history, configured_names: builtin.configured_names.clone() });
     }
 
-    let token: TokenSecret = read_message(call, request).await?;
-    let state = replica.stale_state().unwrap_or_else(|| replica.state());
-    let mut server = enrolled_server(&state, &token);
-    // This state may lack an expulsion. The servers that the key was made for need no quorum, which may depend on them.
-    if server.as_ref().is_some_and(|id| !ca.holders.servers.contains(id)) {
-        let confirmed = replica.confirmed_state().await;
-        let confirmed = confirmed.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
-        server = enrolled_server(&confirmed, &token);
+    let key = presented_key(&request)?;
+    let mut host = find_host(replica, &key).await?;
+    // This server may not know of an expulsion. Those that the key was made for need no quorum, which may depend on them.
+    if host.is_server && !ca.holders.servers.contains(&host.id) {
+        host = confirm_host(replica, &key).await?;
     }
-    let Some(host) = server else {
-        debug!("refusing the signing key because the token is not that of an enrolled server");
-        let text = "acl.tokens.agent is not the token of an enrolled server: join with a new invitation for a server";
-        return Err((StatusCode::FORBIDDEN, text.to_owned()));
-    };
-    debug!(%host, generation = ca.version.generation, "sending the signing key to an enrolled server");
+    if !host.is_server {
+        debug!(host = %host.node, "refusing the signing key because the host has not enrolled as a server");
+        return Err((StatusCode::FORBIDDEN, "this host is not a server: join with an invitation for one".to_owned()));
+    }
+    debug!(host = %host.node, generation = ca.version.generation, "sending the signing key to an enrolled server");
     encode_message(&ca)
-}
-
-fn enrolled_server(state: &State, secret: &TokenSecret) -> Option<AclId> {
-    require_host(state, secret).ok().filter(|host| host.is_server).map(|host| host.id.clone())
 }

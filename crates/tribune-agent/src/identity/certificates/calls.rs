@@ -1,8 +1,7 @@
 //! The messages of the `auto_encrypt` calls from client agents to servers.
 
-use std::net::SocketAddr;
-
 use serde::{Deserialize, Serialize};
+use tribune_core::Timestamp;
 use tribune_net::CaHistory;
 
 /// The body of each of these calls.
@@ -19,8 +18,8 @@ pub(crate) struct CertificateCall {
 pub(crate) struct NodeCertificateResponse {
     /// The certificate that a client agent presents to servers, followed by its chain, in DER.
     pub(crate) chain: Vec<Vec<u8>>,
-    /// With the built-in CA, the RPC addresses of the Raft servers.
-    pub(crate) servers: Vec<SocketAddr>,
+    /// With the built-in CA, the agreed time, if the server has one.
+    pub(crate) time: Option<Timestamp>,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -1,6 +1,6 @@
 //! The server's side of `auto_encrypt`: authorizes requests for certificates and issues them.
 //!
-//! With the built-in CA, a request needs the token of the enrolled host that it names. Otherwise it needs a gossip key,
+//! With the built-in CA, a request needs the key of the enrolled host that it names. Otherwise it needs a gossip key,
 //! and with ACLs a token that has `node:write` on that node. A certificate that the agent already has is not
 //! considered, so renewal has the same requirements. In a live migration, the registry in charge judges the token.
 
@@ -12,7 +12,9 @@ use http::StatusCode;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::warn;
-use tribune_core::acl::{Access, AclId, Resource, TokenSecret};
+use tribune_api::QueryParameters;
+use tribune_api::request_token::token_or_anonymous;
+use tribune_core::acl::{Access, AclId, HostPublicKey, Resource, TokenSecret};
 use tribune_core::takeover::{ActiveRegistry, TRIBUNE_IS_IDLE};
 use tribune_core::{AuthorizeError, Authorizer, LogThrottle};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
@@ -26,8 +28,8 @@ use super::calls::{CertificateCall, HttpsCertificateRequest, HttpsCertificateRes
 use crate::config::settings::{CERTIFICATE_NAMES_MAX, CERTIFICATE_TTL, Settings};
 use crate::identity::ca::agent_ca_store::AgentCaStore;
 use crate::identity::ca::builtin_ca::BuiltinCa;
-use crate::identity::credential_client::{NOT_ENROLLED, NOT_ENROLLED_STATUS};
-use crate::identity::hosts::host_caller::{presented_token, raft_addresses, require_host};
+use crate::identity::credential_client::NOT_ENROLLED_STATUS;
+use crate::identity::hosts::host_caller::{find_host, presented_key};
 use crate::membership;
 use crate::rpc_message::{RpcRefusal, encode_message, read_message};
 
@@ -61,13 +63,15 @@ struct IssuerRequest {
 impl CertificateIssuer {
     /// Responds to one of the calls that need no certificate.
     pub(crate) async fn respond(&self, call: NodeCall, request: Request) -> Result<Vec<u8>, RpcRefusal> {
+        let key = presented_key(&request);
         let request = self.read_request(call, request).await?;
-        let is_permitted = self.is_permitted(call, &request).await?;
         if call == NodeCall::AgentAccess {
-            return encode_message(&is_permitted);
+            return encode_message(&self.is_permitted(call, &request).await?);
         }
-        let host = self.identify_host(&request)?;
-        if !is_permitted {
+        let mut host = None;
+        if self.builtin_ca.is_some() {
+            host = Some(self.identify_host(&key?, &request).await?);
+        } else if !self.is_permitted(call, &request).await? {
             let advice = format!("set acl.tokens.agent to a token with node:write on {:?}", request.node);
             return Err(self.deny(request.source, forbidden(format!("Permission denied: {advice}"))));
         }
@@ -83,7 +87,7 @@ impl CertificateIssuer {
 
     /// Reads a request and checks the gossip key, if that is required.
     async fn read_request(&self, call: NodeCall, request: Request) -> Result<IssuerRequest, RpcRefusal> {
-        let secret = presented_token(&request);
+        let secret = token_or_anonymous(&QueryParameters::default(), request.headers());
         let source = request.extensions().get::<ClientAddress>().map(|client| client.0);
         let CertificateCall { node, body, proof } = read_message(call, request).await?;
         let knows_hosts = self.builtin_ca.is_some();
@@ -112,9 +116,6 @@ impl CertificateIssuer {
         let source = request.source;
         match self.authorizer.authorize(&request.secret).await {
             Ok(authority) => Ok(authority.allows(resource, &request.node, Access::Write)),
-            Err(error @ AuthorizeError::UnknownToken) if self.builtin_ca.is_some() => {
-                Err(self.deny(source, (NOT_ENROLLED_STATUS, format!("{error}: {NOT_ENROLLED}"))))
-            }
             Err(error @ AuthorizeError::UnknownToken) => {
                 Err(self.deny(source, forbidden(format!("{error}: set acl.tokens.agent to a token that exists"))))
             }
@@ -122,18 +123,17 @@ impl CertificateIssuer {
         }
     }
 
-    /// With the built-in CA, returns the ID of the host that makes the request, and denies any other caller.
-    fn identify_host(&self, request: &IssuerRequest) -> Result<Option<AclId>, RpcRefusal> {
-        if self.builtin_ca.is_none() {
-            return Ok(None);
-        }
-        let state = self.replica.state();
-        let host = require_host(&state, &request.secret).map_err(|refusal| self.deny(request.source, refusal))?;
+    /// Returns the ID of the host that makes the request, and denies any other caller.
+    async fn identify_host(&self, key: &HostPublicKey, request: &IssuerRequest) -> Result<AclId, RpcRefusal> {
+        let host = match find_host(&self.replica, key).await {
+            Err(refusal) if refusal.0 == NOT_ENROLLED_STATUS => return Err(self.deny(request.source, refusal)),
+            found => found?,
+        };
         if !host.node.as_str().eq_ignore_ascii_case(&request.node) {
             let reason = format!("Permission denied: this host is enrolled as {}; set node_name to that", host.node);
             return Err(self.deny(request.source, forbidden(reason)));
         }
-        Ok(Some(host.id.clone()))
+        Ok(host.id)
     }
 
     fn deny(&self, source: Option<IpAddr>, refusal: RpcRefusal) -> RpcRefusal {
@@ -154,14 +154,14 @@ impl CertificateIssuer {
         let datacenter = &self.settings.datacenter;
         let Some(builtin) = &self.builtin_ca else {
             let chain = self.credentials.issue_certificate(datacenter, public_key)?;
-            return Ok(NodeCertificateResponse { chain, servers: Vec::new() });
+            return Ok(NodeCertificateResponse { chain, time: None });
         };
         let mut request =
             CertificateRequest::new(CertificateHolder::Client, datacenter.clone(), self.credentials.domain());
         request.host = host;
         let ca = builtin.current();
         let chain = ca.chain_of(ca.issue_for_node(public_key, &request, builtin.ttl)?);
-        Ok(NodeCertificateResponse { chain, servers: raft_addresses(&self.replica) })
+        Ok(NodeCertificateResponse { chain, time: tribune_clock::agreed_time().ok() })
     }
 
     fn issue_for_https(&self, request: IssuerRequest) -> Result<HttpsCertificateResponse, RpcRefusal> {

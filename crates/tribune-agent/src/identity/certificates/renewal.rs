@@ -104,8 +104,8 @@ impl CertificateRenewal {
         loop {
             self.retry_until_issued("HTTPS", || self.renew_https(https)).await;
 
-            let schedule = RenewalSchedule::new(https.expiry(), SystemTime::now());
-            while !schedule.is_due(SystemTime::now()) {
+            let schedule = RenewalSchedule::new(https.expiry(), tribune_clock::now());
+            while !schedule.is_due(tribune_clock::now()) {
                 sleep(DUE_CHECK_INTERVAL).await;
                 if self.roots.is_outdated(https) && schedule.since.elapsed() >= RENEWAL_DELAY_MIN {
                     break;
@@ -189,9 +189,11 @@ impl CertificateRenewal {
 
     async fn renew(&self) -> anyhow::Result<()> {
         let key = AgentKey::generate()?;
-        let NodeCertificateResponse { chain, servers } =
+        let NodeCertificateResponse { chain, time } =
             self.request(NodeCall::Certificate, &self.agent_token(), &key.public_key()).await?;
-        self.client.remembered.replace(servers).await;
+        if let Some(time) = time {
+            tribune_clock::follow_servers(time);
+        }
         Ok(self.credentials.install_certificate(&key, chain)?)
     }
 
@@ -211,7 +213,11 @@ impl CertificateRenewal {
         Ok(https.install_certificate(&key, chain)?)
     }
 
+    /// Returns the token for a request. With the built-in CA, the host's key takes its place.
     fn agent_token(&self) -> TokenSecret {
+        if self.trust.is_enrolled() {
+            return TokenSecret::ANONYMOUS;
+        }
         self.tokens.load().for_use(AgentTokenPurpose::Agent)
     }
 
@@ -230,11 +236,11 @@ impl CertificateRenewal {
     /// Waits until half of the certificate's lifetime has passed, all servers reject it, or the server certificate that
     /// issued it has been replaced. The last precedes the removal of an old CA, so that no request fails afterward.
     async fn wait_until_due(&self, renewal_delay: Duration) {
-        let schedule = RenewalSchedule::new(self.credentials.expiry(), SystemTime::now());
+        let schedule = RenewalSchedule::new(self.credentials.expiry(), tribune_clock::now());
         let issuer_end = self.credentials.issuer_expiry().and_then(|end| end.duration_since(UNIX_EPOCH).ok());
         let issuer_end = issuer_end.map(|end| end.as_secs().to_string());
         let mut replaced_due = None;
-        while !schedule.is_due(SystemTime::now()) {
+        while !schedule.is_due(tribune_clock::now()) {
             if replaced_due.is_none() && issuer_end.as_ref().is_some_and(|end| self.is_issuer_replaced(end)) {
                 replaced_due = Some(Instant::now() + self.random_delay());
             }

@@ -1,5 +1,5 @@
 //! The gossip keys of a datacenter with the built-in CA. The leader's keyring is the source of truth: enrolled hosts
-//! copy it with their token, and the leader replaces it after each expulsion.
+//! copy it with their own key, and the leader replaces it after each expulsion.
 //!
 //! ```text
 //!   Current ─ expulsion ─▶ Installing ─▶ Activating ─▶ Retiring ─▶ Current
@@ -26,8 +26,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 use tribune_api::operator::GossipKeyStage;
-use tribune_core::acl::TokenSecret;
-use tribune_core::{AuthorizeError, Authorizer, CallError, NodeName};
+use tribune_core::acl::{HostPublicKey, TokenSecret};
+use tribune_core::{CallError, NodeName, Timestamp};
 use tribune_fs::PRIVATE_MODE;
 use tribune_gossip::{KeyError, Keyring, MemberStatus, generate_key};
 use tribune_rpc::NodeCall;
@@ -35,7 +35,8 @@ use tribune_rpc::NodeCall;
 use crate::config::settings::Settings;
 use crate::data_dir::{GOSSIP_DIR, write_atomically};
 use crate::identity::credential_client::{NOT_ENROLLED_STATUS, call_as_host, request_with_token};
-use crate::identity::hosts::host_caller::{gossip_addresses, presented_token, raft_addresses, require_host};
+use crate::identity::hosts::host_caller::{confirm_host, find_host, gossip_addresses, presented_key};
+use crate::identity::known_servers::ConfirmedServer;
 use crate::local_server::LocalServer;
 use crate::rpc_message::{RpcRefusal, encode_message, read_message};
 
@@ -59,8 +60,8 @@ const OLD_KEYS_MAX: usize = 15;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct GossipKeysRequest {
-    /// Whether a follower has passed it on, which happens at most once.
-    pub(crate) is_forwarded: bool,
+    /// The key of the host for which a follower asks the leader. A request is passed on at most once.
+    pub(crate) forwarded_for: Option<HostPublicKey>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -69,8 +70,10 @@ pub(crate) struct GossipKeysResponse {
     pub(crate) keys: Vec<String>,
     /// The index of the last expulsion for which a rotation has finished.
     pub(crate) rotated_after: u64,
-    pub(crate) rpc_addresses: Vec<SocketAddr>,
+    pub(crate) servers: Vec<ConfirmedServer>,
     pub(crate) gossip_addresses: Vec<SocketAddr>,
+    /// The agreed time, if the leader has one.
+    pub(crate) time: Option<Timestamp>,
 }
 
 /// Rotates the gossip key while this server leads.
@@ -212,41 +215,39 @@ impl GossipKeyRotation {
     }
 
     /// Responds to [`NodeCall::GossipKeys`]. The response must be sent over TLS.
-    pub(crate) async fn respond(&self, authorizer: &dyn Authorizer, request: Request) -> Result<Vec<u8>, RpcRefusal> {
-        let secret = presented_token(&request);
-        let GossipKeysRequest { is_forwarded } = read_message(NodeCall::GossipKeys, request).await?;
-        // Catches up with the leader if the token is too new for this server.
-        match authorizer.authorize(&secret).await {
-            Ok(_) | Err(AuthorizeError::UnknownToken) => {}
-            Err(error) => return Err(unavailable(error)),
-        }
-        require_host(&self.server.replica.state(), &secret)?;
+    pub(crate) async fn respond(&self, request: Request, is_from_server: bool) -> Result<Vec<u8>, RpcRefusal> {
+        let presented = presented_key(&request);
+        let GossipKeysRequest { forwarded_for } = read_message(NodeCall::GossipKeys, request).await?;
+        let forwarded_for = forwarded_for.filter(|_| is_from_server);
+        let is_forwarded = forwarded_for.is_some();
+        let key = forwarded_for.map_or(presented, Ok)?;
+        find_host(&self.server.replica, &key).await?;
 
         let term = self.leading_term();
         if term.is_none() && !is_forwarded {
-            return self.fetch_keys_from_leader(&secret).await;
+            return self.fetch_keys_from_leader(key).await;
         }
 
         // The keys are read first, so a host that is still enrolled afterward gets none from after its expulsion.
         let rotated_after = self.rotated_after.load(Ordering::Acquire);
         let keyring = self.server.pool.keyring().ok_or_else(|| unavailable("gossip is not encrypted"))?;
-        let state = self.server.replica.confirmed_state().await.map_err(unavailable)?;
-        require_host(&state, &secret)?;
+        confirm_host(&self.server.replica, &key).await?;
         if term.is_none() || term != self.leading_term() {
             return Err(unavailable("the leader has changed, or was expelled"));
         }
         encode_message(&GossipKeysResponse {
             keys: keyring.keys().map(str::to_owned).collect(),
             rotated_after,
-            rpc_addresses: raft_addresses(&self.server.replica),
+            servers: ConfirmedServer::all_of(&self.server.replica),
+            time: tribune_clock::agreed_time().ok(),
             gossip_addresses: gossip_addresses(&self.server.replica, &self.server.pool),
         })
     }
 
-    async fn fetch_keys_from_leader(&self, secret: &TokenSecret) -> Result<Vec<u8>, RpcRefusal> {
+    async fn fetch_keys_from_leader(&self, key: HostPublicKey) -> Result<Vec<u8>, RpcRefusal> {
         let leader = self.server.replica.cluster().leader.ok_or_else(|| unavailable("No cluster leader"))?;
-        let body = encode_message(&GossipKeysRequest { is_forwarded: true })?;
-        let request = request_with_token(NodeCall::GossipKeys, secret, body).map_err(unavailable)?;
+        let body = encode_message(&GossipKeysRequest { forwarded_for: Some(key) })?;
+        let request = request_with_token(NodeCall::GossipKeys, &TokenSecret::ANONYMOUS, body).map_err(unavailable)?;
         match call_as_host(&self.server.rpc_client, self.server.current_endpoint(&leader), request).await {
             Ok(response) => Ok(response.to_vec()),
             // The leader knows of an expulsion before this server does.

@@ -1,22 +1,25 @@
-//! Keeps the keyring of an enrolled host equal to the leader's (see `rotation.rs`).
+//! Keeps the keyring of an enrolled host equal to the leader's (see `rotation.rs`). The same call tells the host who its
+//! servers are, and whether it is still enrolled.
 //!
-//! The host fetches it at startup, when the leader announces a change, and when gossip suggests that it has missed one.
+//! The host makes it at startup, when the leader announces a change, and when gossip suggests that it has missed one.
 //! While nothing changes, it makes no calls.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use futures::future::OptionFuture;
-use tokio::time::{sleep, timeout};
+use futures::future::{OptionFuture, join_all};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 use tribune_core::Backoff;
-use tribune_gossip::Keyring;
+use tribune_core::acl::TokenSecret;
+use tribune_gossip::{Keyring, MemberStatus};
 use tribune_rpc::NodeCall;
 
 use super::rotation::{GossipKeyRotation, GossipKeysRequest, GossipKeysResponse};
-use crate::acl::agent_tokens::AgentTokenStore;
-use crate::config::settings::AgentTokenPurpose;
+use crate::config::settings::Settings;
+use crate::host_port::resolve_configured;
 use crate::identity::credential_client::CredentialClient;
 
 /// Minimum time between two fetches, because any member can send an announcement.
@@ -25,7 +28,7 @@ const FETCH_PAUSE_MIN: Duration = Duration::from_millis(250);
 /// Limit of the backoff between fetches that change nothing, such as those that a host with an old key causes.
 const FETCH_PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// Interval between comparisons of the remembered servers with those in gossip.
+/// Interval between comparisons of the confirmed servers with those in gossip.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long a join may delay the next fetch. It continues in the background.
@@ -34,7 +37,7 @@ const JOIN_WAIT: Duration = Duration::from_millis(500);
 /// One host's copy of the leader's keyring.
 pub(crate) struct KeyringSync<'a> {
     pub(crate) client: CredentialClient,
-    pub(crate) tokens: &'a AgentTokenStore,
+    pub(crate) settings: &'a Settings,
     /// `None` on a client host.
     pub(crate) rotation: Option<&'a GossipKeyRotation>,
     pub(crate) leave_requested: &'a CancellationToken,
@@ -52,13 +55,20 @@ impl KeyringSync<'_> {
         let pool = &self.client.pool;
         let mut backoff = Backoff::new(FETCH_PAUSE_MIN, FETCH_PAUSE_MAX);
         let mut failures = 0_u32;
+        let mut searched: Option<Instant> = None;
         loop {
             let before = pool.keyring();
+            let live_servers = self.live_servers();
             match Box::pin(self.fetch_keyring()).await {
                 Ok(()) => failures = 0,
                 Err(error) => {
                     failures = failures.saturating_add(1);
                     report_failure(&error, failures);
+                    // An entry may call a cloud provider, which must not happen more often than for gossip.
+                    if searched.is_none_or(|at| at.elapsed() >= self.settings.cluster.lan.retry_interval) {
+                        self.search_servers().await;
+                        searched = Some(Instant::now());
+                    }
                 }
             }
             if pool.keyring() != before {
@@ -71,7 +81,7 @@ impl KeyringSync<'_> {
             let due = async {
                 sleep(pause).await;
                 if is_settled {
-                    self.wait_for_stale_keyring().await;
+                    self.wait_for_stale_keyring(live_servers).await;
                 }
             };
             tokio::select! {
@@ -81,25 +91,56 @@ impl KeyringSync<'_> {
         }
     }
 
-    /// Waits for a sign that the keys or the remembered servers are out of date.
-    async fn wait_for_stale_keyring(&self) {
+    /// Adds the addresses to which `retry_join` leads now. The servers may have moved.
+    async fn search_servers(&self) {
+        let entries = &self.settings.cluster.lan.retry_join;
+        let lookups = entries.iter().map(|entry| resolve_configured(entry, self.settings.network.lan.port()));
+        // The task that joins gossip reports the entries that do not resolve.
+        let found: Vec<SocketAddr> = join_all(lookups).await.into_iter().flatten().flatten().collect();
+        debug!(?found, "searching for the servers because none of the known ones has responded");
+        self.client.known.guess(&found);
+    }
+
+    /// Returns the IDs of the live members that claim to be servers, and whether the leader has confirmed each.
+    fn live_servers(&self) -> BTreeSet<(String, bool)> {
+        let members = self.client.pool.members();
+        let alive = members.servers().iter().filter(|server| server.status == MemberStatus::Alive);
+        alive.map(|server| (server.id.clone(), self.client.known.has_confirmed(server))).collect()
+    }
+
+    /// Waits for a sign that the keys or the confirmed servers are out of date. `before` is from before the last fetch.
+    async fn wait_for_stale_keyring(&self, mut before: BTreeSet<(String, bool)>) {
         while timeout(CHECK_INTERVAL, self.client.pool.keyring_mismatched()).await.is_err() {
-            let remembered = self.client.remembered.addresses();
-            let gossiped = self.client.gossiped_servers();
-            let has_new_server = gossiped.iter().any(|server| !remembered.contains(server));
-            if gossiped.is_empty() || has_new_server || self.rotation.is_some_and(GossipKeyRotation::is_due) {
+            let live = self.live_servers();
+            // A server that returns may have been replaced meanwhile, or have another address.
+            let is_in_doubt =
+                |(id, is_confirmed): &(String, bool)| !is_confirmed || !before.iter().any(|(earlier, _)| earlier == id);
+            let has_moved = self.client.gossiped_servers().iter().any(|it| !self.client.known.addresses().contains(it));
+            let is_cut_off = |it: &GossipKeyRotation| it.is_due() || !it.server.replica.leader_status().known_leader;
+            if live.is_empty() || live.iter().any(is_in_doubt) || has_moved || self.rotation.is_some_and(is_cut_off) {
                 return;
             }
+            before = live;
         }
     }
 
-    async fn fetch_keyring(&self) -> anyhow::Result<()> {
+    /// Fetches the keys and the servers, and joins those unless gossip already has one of them.
+    pub(crate) async fn fetch_keyring(&self) -> anyhow::Result<()> {
         let pool = &self.client.pool;
         let guard = pool.lock_keyring().await;
-        let (Some(servers), Some(previous)) = (self.keyring_sources(), pool.keyring()) else { return Ok(()) };
-        let token = self.tokens.load().for_use(AgentTokenPurpose::Agent);
-        let body = rmp_serde::to_vec_named(&GossipKeysRequest { is_forwarded: false })?;
-        let response: GossipKeysResponse = self.client.call(servers, NodeCall::GossipKeys, &token, body).await?;
+        let (Some(servers), Some(previous)) = (self.keyring_sources(), pool.keyring()) else {
+            // An earlier refusal, such as by the lost servers of a rebuilt datacenter, must not outlast this term.
+            self.client.has_lost_name.send_replace(false);
+            self.pass_on_verdict();
+            return Ok(());
+        };
+        let body = rmp_serde::to_vec_named(&GossipKeysRequest { forwarded_for: None })?;
+        let response = self.client.call(servers, NodeCall::GossipKeys, &TokenSecret::ANONYMOUS, body).await;
+        self.pass_on_verdict();
+        let response: GossipKeysResponse = response?;
+        if let Some(time) = response.time {
+            tribune_clock::follow_servers(time);
+        }
 
         let keyring = Keyring::from_keys(response.keys.iter().map(String::as_str))?;
         let was_cut_off = !previous.contains(keyring.primary()) || !keyring.contains(previous.primary());
@@ -107,8 +148,9 @@ impl KeyringSync<'_> {
         if is_saved && let Some(rotation) = self.rotation {
             rotation.record_rotation(response.rotated_after).await;
         }
-        let sees_server = self.client.gossiped_servers().iter().any(|server| response.rpc_addresses.contains(server));
-        self.client.remembered.replace(response.rpc_addresses).await;
+        self.client.known.confirm(response.servers).await;
+        let own_id = self.rotation.map(|rotation| &rotation.server.own_info.id);
+        let sees_server = self.live_servers().iter().any(|(id, is_confirmed)| *is_confirmed && Some(id) != own_id);
         if (was_cut_off || !sees_server) && !self.leave_requested.is_cancelled() {
             debug!(was_cut_off, "joining the servers because their gossip key or their addresses have changed");
             let _elapsed = timeout(JOIN_WAIT, pool.join(&response.gossip_addresses)).await;
@@ -116,19 +158,26 @@ impl KeyringSync<'_> {
         Ok(())
     }
 
+    /// Keeps a server that is no longer enrolled from serving its outdated state.
+    fn pass_on_verdict(&self) {
+        if let Some(rotation) = self.rotation {
+            rotation.server.replica.set_dismissed(*self.client.has_lost_name.borrow());
+        }
+    }
+
     /// Returns the servers to call, or `None` if this node is the leader.
     fn keyring_sources(&self) -> Option<Vec<SocketAddr>> {
         let Some(rotation) = self.rotation else { return Some(self.client.candidates()) };
         let cluster = rotation.server.replica.cluster();
-        if cluster.is_leader {
+        if cluster.is_leader && rotation.server.replica.leader_status().known_leader {
             return None;
         }
-
-        // A server's token goes to no address from gossip, where a departed server could ask for it.
         let in_raft = cluster.leader.iter().chain(cluster.servers.iter().map(|member| &member.server));
-        let mut addresses: Vec<SocketAddr> = in_raft.map(|info| info.address).collect();
-        if addresses.is_empty() {
-            addresses = self.client.remembered.addresses();
+        let mut addresses = Vec::new();
+        for address in in_raft.map(|info| info.address).chain(self.client.candidates()) {
+            if address != rotation.server.own_info.address && !addresses.contains(&address) {
+                addresses.push(address);
+            }
         }
         Some(addresses)
     }

@@ -15,8 +15,8 @@ use tribune_core::acl::InvitedRole;
 /// A server's clock votes on the agreed time, and two that differ by more cannot agree after a restart.
 const SERVER_SKEW_MAX: Duration = Duration::from_secs(30);
 
-/// Certificates are valid from an hour before they are issued. The rest is a margin for drift.
-const BACKDATED_SKEW_MAX: Duration = Duration::from_secs(50 * 60);
+/// Any other clock that is off by this much has not been set, and the operator is there to correct it.
+const SKEW_MAX: Duration = Duration::from_secs(50 * 60);
 
 /// A client host issues no certificate, so it may be ahead by less than a certificate has left when it is renewed.
 const CLIENT_LEAD_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -46,7 +46,7 @@ impl ClockComparison {
         let limit = match role {
             InvitedRole::Server => SERVER_SKEW_MAX,
             InvitedRole::Client if self.own > self.datacenter.now => CLIENT_LEAD_MAX,
-            InvitedRole::Client | InvitedRole::Datacenter { .. } => BACKDATED_SKEW_MAX,
+            InvitedRole::Client | InvitedRole::Datacenter { .. } => SKEW_MAX,
         };
         self.skew() <= limit
     }

@@ -8,6 +8,7 @@ use tribune_core::{DatacenterName, NodeName};
 use tribune_net::AgentCa;
 
 use crate::backup::backup_secret::BackupSecret;
+use crate::identity::known_servers::ConfirmedServer;
 
 use super::clock_check::DatacenterTime;
 use super::port_check::{ApplicantPorts, PortReport};
@@ -41,12 +42,13 @@ pub(crate) struct EnrollmentRequest {
 /// What an applicant says about itself.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum ApplicantClaims {
-    /// The secrets are sent instead of their hashes, which the holder of a snapshot knows.
+    /// The host's key is that of the connection.
     Host {
         node: NodeName,
         is_server: bool,
         token: TokenSecret,
-        previous_token: Option<TokenSecret>,
+        /// See [`HostApplicant::is_returning`](tribune_core::acl::HostApplicant::is_returning).
+        is_returning: bool,
     },
     Datacenter {
         name: DatacenterName,
@@ -62,8 +64,8 @@ pub(crate) struct HostGrant {
     pub(crate) gossip_key: String,
     /// The gossip addresses of the servers.
     pub(crate) servers: Vec<SocketAddr>,
-    /// With the built-in CA, their RPC addresses.
-    pub(crate) rpc_addresses: Vec<SocketAddr>,
+    /// With the built-in CA, the same servers as Raft lists them.
+    pub(crate) confirmed: Vec<ConfirmedServer>,
     /// The CA with its key, only for a server.
     pub(crate) ca: Option<AgentCa>,
     /// Likewise.

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tracing::{debug, info, warn};
 use tribune_core::acl::{
     AUTHORITIES_MAX, AclChange, AclRefusal, Applicant, DatacenterApplicant, Enrollment, EnrollmentRefusal,
-    HostApplicant, InvitedRole, SecretHash,
+    HostApplicant, HostCredential, HostPublicKey, InvitedRole, SecretHash,
 };
 use tribune_core::{Authority, ChangeAuthor, Command, CommandOutcome, CommandRefusal, DatacenterName, LogThrottle};
 use tribune_federation::Links;
@@ -31,11 +31,12 @@ use super::enrollment_messages::{
     ApplicantClaims, EnrollmentRequest, EnrollmentResponse, HostGrant, OfferedAuthorities, PortCheckRequest,
     PortCheckResponse, check_node_labels,
 };
-use super::host_caller::{gossip_addresses, raft_addresses};
+use super::host_caller::gossip_addresses;
 use super::port_check::{PortReport, ServerPorts};
 use crate::backup::BackupSecret;
 use crate::config::settings::Settings;
 use crate::identity::ca::builtin_ca::BuiltinCa;
+use crate::identity::known_servers::ConfirmedServer;
 use crate::membership;
 use crate::rpc_message::{RpcRefusal, encode_message, read_message};
 
@@ -108,16 +109,17 @@ impl EnrollmentService {
         }
 
         let source = request.extensions().get::<ClientAddress>().map(|client| client.0);
+        let key = request.extensions().get::<HostPublicKey>().cloned();
         if call == NodeCall::CheckPorts {
             let request: PortCheckRequest = read_message(call, request).await?;
-            let response = Box::pin(self.check_ports(request)).await;
+            let response = Box::pin(self.check_ports(request, key)).await;
             if let Ok(Err(refusal)) = &response {
                 self.report_refusal(refusal, source);
             }
             return encode_message(&response);
         }
         let request: EnrollmentRequest = read_message(call, request).await?;
-        let response = self.enroll(request, port, source).await;
+        let response = self.enroll(request, key, port, source).await;
         if let Ok(Err(refusal)) = &response {
             self.report_refusal(refusal, source);
         }
@@ -132,9 +134,9 @@ impl EnrollmentService {
         }
     }
 
-    async fn check_ports(&self, request: PortCheckRequest) -> PortCheckResponse {
+    async fn check_ports(&self, request: PortCheckRequest, key: Option<HostPublicKey>) -> PortCheckResponse {
         tribune_clock::agreed_time().map_err(|error| error.to_string())?;
-        if let Err(refusal) = self.check(request.enrollment, EnrollmentPort::Rpc) {
+        if let Err(refusal) = self.check(request.enrollment, key, EnrollmentPort::Rpc) {
             return Ok(Err(refusal));
         }
         // The wait is limited by the lifetime of a connection without a certificate.
@@ -162,12 +164,13 @@ impl EnrollmentService {
     async fn enroll(
         &self,
         request: EnrollmentRequest,
+        key: Option<HostPublicKey>,
         port: EnrollmentPort,
         source: Option<IpAddr>,
     ) -> EnrollmentResponse {
         // The applicant retries, so a caller without a credential is not held here.
         tribune_clock::agreed_time().map_err(|error| error.to_string())?;
-        let enrollment = match self.check(request, port) {
+        let enrollment = match self.check(request, key, port) {
             Ok(enrollment) => enrollment,
             Err(refusal) => return Ok(Err(refusal)),
         };
@@ -198,8 +201,13 @@ impl EnrollmentService {
     }
 
     /// Returns the enrollment to propose, unless this server can already tell that it fails.
-    fn check(&self, request: EnrollmentRequest, port: EnrollmentPort) -> Result<Enrollment, EnrollmentRefusal> {
-        let mut enrollment = to_enrollment(request, &self.settings.datacenter)?;
+    fn check(
+        &self,
+        request: EnrollmentRequest,
+        key: Option<HostPublicKey>,
+        port: EnrollmentPort,
+    ) -> Result<Enrollment, EnrollmentRefusal> {
+        let mut enrollment = to_enrollment(request, key, &self.settings.datacenter)?;
         match (&enrollment.applicant, port) {
             (Applicant::Host(_), EnrollmentPort::Rpc) | (Applicant::Datacenter(_), EnrollmentPort::Wan) => {}
             _ => return Err(EnrollmentRefusal::Altered),
@@ -228,7 +236,7 @@ impl EnrollmentService {
             InvitedRole::Client => None,
         };
         let primary_datacenter = self.primary_datacenter();
-        let rpc_addresses = if self.builtin_ca.is_some() { raft_addresses(&self.replica) } else { Vec::new() };
+        let confirmed = if self.builtin_ca.is_some() { ConfirmedServer::all_of(&self.replica) } else { Vec::new() };
         // It is read each time, because `tribune backup secret` replaces it while the server runs.
         let data_dir = self.settings.data_dir.as_deref().filter(|_| ca.is_some());
         let backup_secret = data_dir.and_then(|dir| BackupSecret::read(dir).ok());
@@ -236,7 +244,7 @@ impl EnrollmentService {
             primary_datacenter,
             gossip_key: self.lan_pool.primary_key()?,
             servers: gossip_addresses(&self.replica, &self.lan_pool),
-            rpc_addresses,
+            confirmed,
             ca,
             backup_secret,
         })
@@ -258,8 +266,12 @@ impl EnrollmentService {
     }
 }
 
-/// Validates a request and hashes its secrets.
-fn to_enrollment(request: EnrollmentRequest, own: &DatacenterName) -> Result<Enrollment, EnrollmentRefusal> {
+/// Validates a request and hashes its secrets. `key` is the one that its connection has presented.
+fn to_enrollment(
+    request: EnrollmentRequest,
+    key: Option<HostPublicKey>,
+    own: &DatacenterName,
+) -> Result<Enrollment, EnrollmentRefusal> {
     let invalid = |reason: &str| Err(EnrollmentRefusal::Invalid(reason.to_owned()));
     let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if let ApplicantClaims::Host { node, .. } = &request.applicant {
@@ -269,13 +281,14 @@ fn to_enrollment(request: EnrollmentRequest, own: &DatacenterName) -> Result<Enr
         ApplicantClaims::Host { node, .. } if !node.as_str().chars().all(is_plain) => {
             return invalid("a node name may contain only letters, digits, '-', '_' and '.': set -node");
         }
-        ApplicantClaims::Host { token, .. } if !token.is_uuid() => return invalid("the host's token is not a UUID"),
-        ApplicantClaims::Host { node, is_server, token, previous_token } => Applicant::Host(HostApplicant {
-            node,
-            is_server,
-            token: SecretHash::of(&token),
-            previous_token: previous_token.as_ref().map(SecretHash::of),
-        }),
+        ApplicantClaims::Host { token, .. } if !token.is_uuid() || !token.is_of_host() => {
+            return invalid("the token is not one that a host derives from its key");
+        }
+        ApplicantClaims::Host { node, is_server, token, is_returning } => {
+            let Some(key) = key else { return invalid("a host must present its key") };
+            let credential = HostCredential { key, token: SecretHash::of(&token) };
+            Applicant::Host(HostApplicant { node, is_server, credential, is_returning })
+        }
         ApplicantClaims::Datacenter { authorities, .. } if !are_within_limits(&authorities) => {
             return invalid(&format!("a datacenter needs a ca_file with one to {AUTHORITIES_MAX} CAs"));
         }
@@ -308,12 +321,16 @@ mod tests {
     #[test]
     fn a_node_name_with_an_empty_label_is_refused() {
         for (name, is_valid) in [("n22", true), ("n22.lan", true), ("n22.", false), (".n22", false), ("a..b", false)] {
-            let secret = TokenSecret::new("6d4a2f3c-0b1e-4c5d-8f7a-9e0b1c2d3e4f");
+            let secret = TokenSecret::for_host([7; 16]);
             let node = NodeName::new(name).unwrap();
             let applicant =
-                ApplicantClaims::Host { node, is_server: false, token: secret.clone(), previous_token: None };
+                ApplicantClaims::Host { node, is_server: false, token: secret.clone(), is_returning: false };
             let request = EnrollmentRequest { invitation: AclId::from_bytes([1; 16]), secret, applicant };
-            assert_eq!(to_enrollment(request, &DatacenterName::new("dc1").unwrap()).is_ok(), is_valid, "{name}");
+            assert_eq!(
+                to_enrollment(request, Some(HostPublicKey(vec![1])), &DatacenterName::new("dc1").unwrap()).is_ok(),
+                is_valid,
+                "{name}"
+            );
         }
     }
 }

@@ -1,11 +1,11 @@
-//! Identifies an enrolled host by the token that its call presents, and tells it where to call next.
+//! Identifies an enrolled host by the key that its connection has presented, and tells it where to call next.
 
 use std::net::SocketAddr;
 
 use axum::extract::Request;
-use tribune_api::headers::TOKEN;
+use http::StatusCode;
 use tribune_core::State;
-use tribune_core::acl::{EnrolledHost, TokenSecret};
+use tribune_core::acl::{EnrolledHost, HostPublicKey};
 use tribune_gossip::GossipPool;
 use tribune_raft::Replica;
 
@@ -13,26 +13,31 @@ use crate::identity::credential_client::{NOT_ENROLLED, NOT_ENROLLED_STATUS};
 use crate::membership;
 use crate::rpc_message::RpcRefusal;
 
-/// Returns the token of a call, or else the anonymous one.
-pub(crate) fn presented_token(request: &Request) -> TokenSecret {
-    match request.headers().get(TOKEN).filter(|secret| !secret.is_empty()) {
-        Some(secret) => TokenSecret::new(String::from_utf8_lossy(secret.as_bytes()).into_owned()),
-        None => TokenSecret::ANONYMOUS,
+/// Returns the key that the caller has proven to hold. No token stands in for it, whatever its permissions.
+pub(crate) fn presented_key(request: &Request) -> Result<HostPublicKey, RpcRefusal> {
+    let refusal =
+        || (StatusCode::FORBIDDEN, "Permission denied: this call needs the key of an enrolled host".to_owned());
+    request.extensions().get().cloned().ok_or_else(refusal)
+}
+
+/// Returns the host with this key. It needs no leader if this server has the record. A host is refused only on a
+/// state that a quorum has confirmed, because this server may lag.
+pub(crate) async fn find_host(replica: &Replica, key: &HostPublicKey) -> Result<EnrolledHost, RpcRefusal> {
+    match replica.state().acl().host_with_key(key) {
+        Some(host) if !replica.is_dismissed() => Ok(host.clone()),
+        _ => confirm_host(replica, key).await,
     }
 }
 
-/// Returns the host that enrolled with this token. No other token stands in for it, whatever its permissions.
-pub(crate) fn require_host<'a>(state: &'a State, secret: &TokenSecret) -> Result<&'a EnrolledHost, RpcRefusal> {
-    let host = state.acl().token_by_secret(secret).and_then(|token| state.acl().host(&token.accessor));
+/// Like [`find_host`], but knows of every expulsion that was acknowledged before the call.
+pub(crate) async fn confirm_host(replica: &Replica, key: &HostPublicKey) -> Result<EnrolledHost, RpcRefusal> {
+    let confirmed = Box::pin(replica.confirmed_state()).await;
+    let state: &State = &*confirmed.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
+    let host = state.acl().host_with_key(key).cloned();
     host.ok_or_else(|| (NOT_ENROLLED_STATUS, format!("Permission denied: {NOT_ENROLLED}")))
 }
 
-/// Returns the RPC addresses that a host should remember: those in Raft, because any member can claim to be a server.
-pub(crate) fn raft_addresses(replica: &Replica) -> Vec<SocketAddr> {
-    replica.cluster().servers.iter().map(|member| member.server.address).collect()
-}
-
-/// Returns the gossip addresses of the same servers.
+/// Returns the gossip addresses of the servers in Raft.
 pub(crate) fn gossip_addresses(replica: &Replica, pool: &GossipPool) -> Vec<SocketAddr> {
     let cluster = replica.cluster();
     let members = pool.members();

@@ -1,27 +1,29 @@
-//! An agent's part in the ownership of names: giving one up, and taking its own back with a configured invitation.
+//! An agent's part in the ownership of names: freeing one, and enrolling again with a configured invitation.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, warn};
-use tribune_core::acl::{EnrollmentRefusal, InvitedRole};
+use tribune_core::acl::InvitedRole;
 use tribune_core::{AgentCommand, Authority, Backoff, CallError, Catalog, NodeName};
+use tribune_gossip::GossipPool;
 use tribune_net::authorities_hash;
 use tribune_raft::Replica;
 
 use super::enrollment_messages::ApplicantClaims;
 use super::redemption::{RedemptionError, redeem};
 use crate::acl::token_authority::TokenAuthorities;
-use crate::config::reset_advice::reset_command_of;
 use crate::config::settings::{AgentTokenPurpose, Settings};
 use crate::identity::credential_client::NOT_ENROLLED;
 use crate::identity::security::NodeSecurity;
 
 /// How long a leave waits for the servers to free a name. It must also work without a leader.
 pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Interval between checks of whether the servers have refused this host.
+const VERDICT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The delays before an invitation is presented again to servers that did not respond.
 const RETURN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
@@ -36,21 +38,18 @@ pub(crate) struct HostName<'a> {
 }
 
 impl HostName<'_> {
-    /// Gives up this host's name and token, if it is enrolled. The error is for the operator.
-    pub(crate) async fn release_own_name(&self, authorities: &TokenAuthorities) -> Result<(), String> {
+    /// Tells the servers that this host is absent on purpose, if it is enrolled. It keeps its key, and may return.
+    pub(crate) async fn release_own_name(&self, authorities: &TokenAuthorities) {
         let node = &self.settings.load().identity.name.clone();
-        if !self.may_be_enrolled(node) || self.has_lost_name() {
-            return Ok(());
+        if self.security.host_key.is_none() || self.has_lost_name() {
+            return;
         }
         let release = async {
             let authority = authorities.of(AgentTokenPurpose::Agent).await;
-            match self.propose_leave(node, &authority.map_err(|error| CallError::NotSent(error.to_string()))?).await {
-                // The agent's token is not that of a host, so it holds no name.
-                Err(CallError::Denied(_)) => Ok(()),
-                outcome => outcome,
-            }
+            self.propose_leave(node, &authority.map_err(|error| CallError::NotSent(error.to_string()))?).await
         };
-        self.await_release(node, Box::pin(release)).await
+        // The failure has been logged, and a leave must work without a leader.
+        let _outcome = self.await_release(node, Box::pin(release)).await;
     }
 
     /// Frees the name of a host that `caller` has forced to leave, if it is enrolled.
@@ -63,68 +62,61 @@ impl HostName<'_> {
 
     /// Returns whether the servers have told this agent that it is no longer enrolled.
     pub(crate) fn has_lost_name(&self) -> bool {
-        // A server that has a leader still takes part, and one that leads never asks for a new verdict.
-        let takes_part = self.replica.is_some_and(|replica| replica.leader_status().known_leader);
-        !takes_part && *self.security.has_lost_name.borrow()
+        self.replica.map_or(*self.security.has_lost_name.borrow(), Replica::is_dismissed)
     }
 
-    /// Reclaims a client agent's name at startup and after each loss, such as by a long partition.
-    pub(crate) async fn keep_name(&self, leave_requested: &CancellationToken) {
-        let mut verdicts = self.security.has_lost_name.subscribe();
-        self.reclaim_name().await;
-        // A refusal until now may have preceded the new enrollment. One that still holds is repeated.
-        verdicts.mark_unchanged();
-        let mut was_lost = false;
-        while verdicts.changed().await.is_ok() && !leave_requested.is_cancelled() {
-            let is_lost = self.has_lost_name();
-            if is_lost && !was_lost {
-                error!(why = NOT_ENROLLED, "the servers refuse this agent");
-                self.reclaim_name().await;
+    /// Reports the loss of the enrollment, and leaves gossip, where this agent would keep the name from its successor.
+    /// Returns why the agent must restart if the host is enrolled again after that.
+    pub(crate) async fn keep_name(&self, pool: &GossipPool) -> String {
+        loop {
+            sleep(VERDICT_INTERVAL).await;
+            if !self.has_lost_name() {
+                continue;
             }
-            was_lost = is_lost;
+            error!(why = NOT_ENROLLED, "the servers refuse this agent");
+            self.reclaim_name().await;
+            // A new enrollment takes one more call to show.
+            let mut verdicts = self.security.has_lost_name.subscribe();
+            if verdicts.changed().await.is_ok() && *verdicts.borrow() {
+                break;
+            }
         }
+        pool.leave().await;
+        while self.has_lost_name() {
+            sleep(VERDICT_INTERVAL).await;
+        }
+        "this host is enrolled again; the next start rejoins gossip".to_owned()
     }
 
-    /// Presents the configured invitation with this client agent's current token. If the host has left or was reaped,
-    /// that makes the token valid again. Otherwise it changes nothing, so the agent does not wait for it.
+    /// Presents the configured invitation with this client agent's key, for a host that the servers have forgotten.
     async fn reclaim_name(&self) {
         let settings = self.settings.load_full();
         let Some(code) = &settings.invitation else { return };
-        let Some(token) = settings.acl.tokens.get(AgentTokenPurpose::Agent) else { return };
-        if code.role != InvitedRole::Client || !settings.tls.trust.awaits_certificate() {
+        let Some(key) = &self.security.host_key else { return };
+        if code.role != InvitedRole::Client || self.replica.is_some() {
             return;
         }
 
         let mut backoff = RETURN_BACKOFF;
         let mut code = code.clone();
         loop {
-            // The invitation may name a retired root, and whoever has its key must not receive the token.
+            // The invitation may name a retired root, and whoever has its key must not receive its secret.
             if let Some(root) = self.security.roots.history().and_then(|history| history.trusted_roots().pop()) {
                 code.ca_hash = authorities_hash(&[root]);
             }
             let claims = ApplicantClaims::Host {
                 node: settings.identity.name.clone(),
                 is_server: false,
-                token: token.clone(),
-                previous_token: Some(token.clone()),
+                token: key.token(),
+                is_returning: true,
             };
-            let Err(failure) = Box::pin(redeem(&code, claims, Duration::ZERO)).await else { return };
+            let Err(failure) = Box::pin(redeem(&code, claims, Some(key), Duration::ZERO)).await else { return };
             match failure {
                 RedemptionError::Unreachable { .. } | RedemptionError::CheckFailed(_) => {
                     debug!(%failure, "cannot check this host's enrollment yet")
                 }
-                // These say nothing about the host, which may well be enrolled.
-                RedemptionError::Foreign { .. }
-                | RedemptionError::Refused(EnrollmentRefusal::Unknown(_) | EnrollmentRefusal::Expired) => {
-                    debug!(%failure, "the configured invitation is obsolete");
-                    return;
-                }
-                RedemptionError::Refused(refusal) => {
-                    let reset = reset_command_of(&settings);
-                    error!(
-                        why = %refusal,
-                        "this host is no longer enrolled; run `{reset}` and configure a new invitation"
-                    );
+                RedemptionError::Foreign { .. } | RedemptionError::Refused(_) => {
+                    error!(why = %failure, "the configured invitation cannot enroll this host again");
                     return;
                 }
             }
@@ -132,12 +124,11 @@ impl HostName<'_> {
         }
     }
 
-    /// Only servers have the records, so a client agent goes by the settings that an enrollment writes.
+    /// Only servers have the records, so a client agent goes by whether it is enrolled itself.
     fn may_be_enrolled(&self, node: &NodeName) -> bool {
-        let settings = self.settings.load();
         match self.replica {
             Some(replica) => replica.state().acl().host_named(node.as_str()).is_some(),
-            None => settings.acl.enabled && settings.tls.trust.awaits_certificate(),
+            None => self.security.host_key.is_some(),
         }
     }
 
@@ -157,15 +148,9 @@ impl HostName<'_> {
             debug!(%node, "released the name of a host");
             return Ok(());
         };
-        warn!(%node, %error, "the node name of a host that has left may still be reserved; `tribune expel` frees it");
-
-        // Without the built-in CA, a client agent cannot tell whether any host is enrolled.
-        if self.replica.is_none() && !self.security.trust.is_enrolled() {
-            return Ok(());
-        }
+        warn!(%node, %error, "the node name of a host that has left may still be reserved");
         Err(format!(
-            "{node} has left, but its name may still be reserved and its token valid ({error}). Once there is a \
-             leader, run `tribune expel -keep-invitation {node}`"
+            "{node} has left, but its name may still be reserved ({error}). Repeat this once there is a leader"
         ))
     }
 }

@@ -1,4 +1,4 @@
-//! Frees the names of the enrolled hosts that are gone. [`HostAbsences`] decides which those are.
+//! Marks the enrolled hosts that are gone as absent, which frees their names. [`HostAbsences`] decides which those are.
 
 use std::time::Duration;
 
@@ -26,14 +26,12 @@ pub(crate) async fn reap_hosts(replica: &Replica, term: u64, timeout: Duration) 
         let state = replica.state();
         let mut due = absences.observe(state.view(&Authority::Unrestricted), &servers, started.elapsed());
         due.truncate(REAPED_HOSTS_MAX);
-        // No event signals that a server is out of the Raft configuration.
-        let awaits_server = state.acl().hosts().any(|host| host.is_leaving);
         let seen = state.index();
         drop(state);
 
         if !due.is_empty() {
             propose_reaping(replica, term, due).await;
-        } else if !awaits_server {
+        } else {
             replica.changed(&Topic::Acl, seen, Instant::now() + ROUND_INTERVAL.min(timeout)).await;
         }
     }
@@ -45,7 +43,7 @@ async fn propose_reaping(replica: &Replica, term: u64, hosts: Vec<AclId>) {
     match replica.propose_as_leader(term, &Authority::Unrestricted, HostChange::Reap(hosts).into()).await {
         Ok(_) => {
             metrics::counter!("tribune.enrollment.reaped").increment(nodes.len() as u64);
-            info!(?nodes, "deleted the tokens of hosts that are gone, and freed their names");
+            info!(?nodes, "removed the nodes of hosts that are gone, and freed their names");
         }
         Err(error) => warn!(%error, "failed to free the names of hosts that are gone"),
     }

@@ -9,7 +9,7 @@ use tribune_api::invitation::InvitationCode;
 use tribune_api::timestamp::format_rfc3339;
 use tribune_core::acl::{EnrollmentRefusal, InvitedRole};
 use tribune_core::{Backoff, CallError, DatacenterName, Timestamp};
-use tribune_net::{NodeClient, NodeEndpoint, TlsCredentials, authorities_hash};
+use tribune_net::{HostKey, NodeClient, NodeEndpoint, TlsCredentials, authorities_hash};
 use tribune_rpc::NodeCall;
 
 use super::clock_check::ClockComparison;
@@ -82,30 +82,33 @@ pub(crate) struct JoinChecks<'a> {
 struct Redeemer<'a> {
     code: &'a InvitationCode,
     request: EnrollmentRequest,
+    key: Option<&'a HostKey>,
     checks: JoinChecks<'a>,
     /// From the last server that has offered the invitation's CA.
     clocks: Option<ClockComparison>,
     may_have_arrived: bool,
 }
 
-/// Redeems an invitation, and tries for `patience` while no server responds.
+/// Redeems an invitation, and tries for `patience` while no server responds. A host presents its `key`.
 pub(crate) async fn redeem(
     code: &InvitationCode,
     applicant: ApplicantClaims,
+    key: Option<&HostKey>,
     patience: Duration,
 ) -> Result<Redemption, RedemptionError> {
-    Box::pin(check_and_redeem(code, applicant, patience, JoinChecks::default())).await
+    Box::pin(check_and_redeem(code, applicant, key, patience, JoinChecks::default())).await
 }
 
 /// Like [`redeem`], but leaves the invitation unused if a check fails.
 pub(crate) async fn check_and_redeem(
     code: &InvitationCode,
     applicant: ApplicantClaims,
+    key: Option<&HostKey>,
     patience: Duration,
     checks: JoinChecks<'_>,
 ) -> Result<Redemption, RedemptionError> {
     let request = EnrollmentRequest { invitation: code.id.clone(), secret: code.secret.clone(), applicant };
-    let mut redeemer = Redeemer { code, request, checks, clocks: None, may_have_arrived: false };
+    let mut redeemer = Redeemer { code, request, key, checks, clocks: None, may_have_arrived: false };
     let started = Instant::now();
     let mut backoff = BACKOFF;
     loop {
@@ -170,7 +173,10 @@ impl Redeemer<'_> {
     async fn try_server(&mut self, address: SocketAddr) -> Result<Redemption, RedemptionError> {
         let to = NodeEndpoint { address, datacenter: self.code.datacenter.clone() };
         let authorities = Box::pin(self.find_authorities(&to)).await?;
-        let client = self.client(&authorities)?;
+        let mut client = self.client(&authorities)?;
+        if let Some(key) = self.key {
+            client = client.with_host_key(key);
+        }
         if let Some(check) = self.checks.ports {
             tokio::select! {
                 checked = Box::pin(self.check_ports(check, &client, &to)) => checked?,

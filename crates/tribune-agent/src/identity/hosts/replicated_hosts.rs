@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tracing::debug;
-use tribune_core::acl::AclId;
+use tribune_core::acl::{AclId, TokenSecret};
 use tribune_core::{NodeName, State, Topic};
 use tribune_net::HostRecords;
 use tribune_raft::Replica;
@@ -108,4 +108,12 @@ pub(crate) fn enrolled_name(replica: &Replica, host: &AclId) -> Option<NodeName>
     let name_in = |state: &State| state.acl().host(host).map(|record| record.node.clone());
     // A server that has restarted without a leader serves discovery from the unconfirmed end of its log.
     name_in(&replica.state()).or_else(|| name_in(&replica.discovery().state()))
+}
+
+/// Returns whether a secret is that of a host's token, or of its operator.
+pub(crate) fn owns_token(replica: &Replica, host: &AclId, secret: &TokenSecret) -> bool {
+    let operated = secret.operated_host();
+    let secret = operated.as_ref().unwrap_or(secret);
+    let owns_in = |state: &State| state.acl().token(host).is_some_and(|token| token.secret.matches(secret));
+    owns_in(&replica.state()) || owns_in(&replica.discovery().state())
 }

@@ -4,10 +4,10 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
-use tribune_core::acl::SecretHash;
 use tribune_core::state::{DatacenterRebuild, SnapshotRecord};
+use tribune_net::HostKey;
 
-use super::{HostOutcome, HostSetup, is_set_up};
+use super::{HostOutcome, HostSetup, is_set_up, key_file};
 use crate::backup::backup_file::BackupManifest;
 use crate::backup::backup_secret::BackupSecret;
 use crate::backup::restored_state::encode_state;
@@ -63,10 +63,11 @@ impl HostSetup {
             require_lost_servers(manifest)?;
         }
 
+        let key = HostKey::generate()?;
         let rebuild = DatacenterRebuild {
             datacenter: manifest.datacenter.clone(),
             node: plan.settings.identity.name.clone(),
-            token: SecretHash::of(&plan.config.token),
+            credential: key.credential(),
             now: tribune_clock::now().into(),
             is_rehearsal: mode == RebuildMode::Rehearsal,
         };
@@ -80,12 +81,14 @@ impl HostSetup {
         }
 
         plan.files.install(&HostContent {
+            host: key_file(&plan.settings, key),
+            address: plan.settings.network.advertise,
             config: plan.config,
             authorities: ca.history()?.trusted_roots(),
             ca: Some(ca),
             backup_secret: Some(secret),
             restored_state: Some(encode_state(&state)?),
-            rpc_addresses: Vec::new(),
+            servers: Vec::new(),
             management_token: None,
             setup: PendingSetup::default(),
         })?;

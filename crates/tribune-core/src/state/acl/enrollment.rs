@@ -11,11 +11,11 @@ use smol_str::SmolStr;
 use super::AclTable;
 use crate::acl::{
     AclId, AclKey, AclObject, AclRefusal, Applicant, DatacenterAdmission, DatacenterApplicant, EnrolledHost,
-    Enrollment, EnrollmentRefusal, HostApplicant, HostEnd, INVITATION_RETENTION, INVITATIONS_MAX, Invitation,
-    InvitationStatus, InvitedRole, SecretHash,
+    Enrollment, EnrollmentRefusal, HostApplicant, HostCredential, INVITATION_RETENTION, INVITATIONS_MAX, Invitation,
+    InvitationStatus, InvitedRole,
 };
 use crate::federation::FederationChange;
-use crate::ids::{DatacenterName, FoldedName, Index, NodeName};
+use crate::ids::{DatacenterName, FoldedName, Index};
 use crate::reconcile::SERVER_INSTANCE;
 use crate::state::catalog::{LIVENESS_CHECK, StateChange};
 use crate::state::{FederationTable, State};
@@ -73,10 +73,11 @@ impl State {
             return Err(EnrollmentRefusal::Altered);
         }
 
-        // An enrolled client agent no longer depends on its invitation.
+        // A client agent that has its record back no longer depends on its invitation.
         if let Applicant::Host(host) = &enrollment.applicant
-            && host.is_returning()
-            && self.holds_its_name(host)
+            && host.is_returning
+            && !host.is_server
+            && self.holder_of_own_name(host).is_some()
         {
             return Ok(false);
         }
@@ -96,13 +97,13 @@ impl State {
         Ok(true)
     }
 
-    /// Returns whether this very invitation has enrolled the applicant. A token from another one must not count: a
+    /// Returns whether this very invitation has enrolled the applicant. A key from another one must not count: a
     /// client could then get the CA's key with a server's used invitation.
     fn is_enrolled(&self, invitation: &Invitation, enrollment: &Enrollment) -> bool {
         match &enrollment.applicant {
-            Applicant::Host(host) => self
-                .holder_with(&host.node, host.token)
-                .is_some_and(|holder| holder.invitation.as_ref() == Some(&invitation.id)),
+            Applicant::Host(host) => {
+                self.holder_of_own_name(host).is_some_and(|holder| holder.invitation.as_ref() == Some(&invitation.id))
+            }
             Applicant::Datacenter(site) => invitation.uses > 0 && self.has_authorities_of(site),
         }
     }
@@ -111,26 +112,24 @@ impl State {
         self.acl.admission(&site.name).is_some_and(|admission| admission.authorities == site.authorities)
     }
 
-    /// Returns the holder of a name, if its token has this secret.
-    fn holder_with(&self, node: &NodeName, token: SecretHash) -> Option<&EnrolledHost> {
-        self.acl.host_named(node.as_str()).filter(|holder| self.acl.secrets.get(&token) == Some(&holder.id))
-    }
-
-    /// Returns whether the applicant has proven that it already holds the name.
-    fn holds_its_name(&self, host: &HostApplicant) -> bool {
-        host.previous_token.into_iter().chain([host.token]).any(|token| self.holder_with(&host.node, token).is_some())
+    /// Returns the applicant's record, if its key already holds the name.
+    fn holder_of_own_name(&self, host: &HostApplicant) -> Option<&EnrolledHost> {
+        self.acl.host_named(host.node.as_str()).filter(|holder| holder.key == host.credential.key)
     }
 
     fn check_host(&self, host: &HostApplicant, invitation: &Invitation) -> Result<(), EnrollmentRefusal> {
-        if self.acl.secrets.contains_key(&host.token) && self.holder_with(&host.node, host.token).is_none() {
-            return Err(EnrollmentRefusal::Invalid("another token has the host's secret".to_owned()));
+        let HostCredential { key, token } = &host.credential;
+        let own = self.holder_of_own_name(host).map(|holder| &holder.id);
+        let mut holders = self.acl.host_with_key(key).map(|it| &it.id).into_iter().chain(self.acl.secrets.get(token));
+        if holders.any(|holder| Some(holder) != own) {
+            return Err(EnrollmentRefusal::Invalid("another host has the same key or token".to_owned()));
         }
-        let name = host.node.as_str();
-        if host.is_returning() && self.acl.former_host(name).is_some_and(|former| former.end != HostEnd::Departed) {
-            return Err(EnrollmentRefusal::Invalid("this host was expelled or replaced".to_owned()));
+        if self.acl.is_key_revoked(key) {
+            return Err(EnrollmentRefusal::KeyRevoked);
         }
 
-        let enrolled = self.acl.host_named(name);
+        let name = host.node.as_str();
+        let enrolled = self.acl.host_named(name).filter(|holder| !self.is_host_absent(holder));
         let node = self.nodes.get(&host.node.folded());
         let is_server = match enrolled {
             Some(enrolled) => enrolled.is_server,
@@ -140,13 +139,13 @@ impl State {
             && node.is_some_and(|node| !node.own_checks.contains_key(&FoldedName::new(LIVENESS_CHECK)));
         let is_free = enrolled.is_none() && node.is_none();
         // Otherwise two hosts would take the name from each other at every start.
-        let may_replace = invitation.may_replace(&host.node) && !host.is_returning();
+        let may_replace = invitation.may_replace(&host.node) && !host.is_returning;
 
         let holder = if is_server && !host.is_server {
             "by a server".to_owned()
         } else if is_external {
             "by an external node".to_owned()
-        } else if is_free || may_replace || self.holds_its_name(host) {
+        } else if is_free || may_replace || own.is_some() {
             return Ok(());
         } else {
             format!("by another host. To take its place, use `tribune invite -{} -replace={name}`", invitation.role)
@@ -194,17 +193,16 @@ impl StateChange<'_> {
     }
 
     fn enroll_host(&mut self, applicant: &HostApplicant, enrollment: &Enrollment) {
-        if !self.state.holds_its_name(applicant) {
+        let HostCredential { key, token } = &applicant.credential;
+        if self.state.holder_of_own_name(applicant).is_none() {
             self.vacate_name(&applicant.node.folded());
         }
         let host = EnrolledHost {
-            id: EnrolledHost::new_id(applicant.token, self.index),
-            node: applicant.node.clone(),
             is_server: applicant.is_server,
             invitation: Some(enrollment.invitation.clone()),
-            is_leaving: false,
+            ..EnrolledHost::new_server(&applicant.node, key, self.index)
         };
-        self.add_host(host.token(&enrollment.datacenter, applicant.token, enrollment.now), host);
+        self.add_host(host.token(&enrollment.datacenter, *token, enrollment.now), host);
     }
 
     fn enroll_datacenter(&mut self, site: &DatacenterApplicant, enrollment: &Enrollment) {

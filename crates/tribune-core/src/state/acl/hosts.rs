@@ -1,10 +1,14 @@
-//! The table of enrolled hosts, which says who owns a node name. Liveness plays no part in it.
+//! The table of enrolled hosts, which says which key owns a node name. Gossip alone changes nothing in it.
 //!
 //! ```text
-//!   free ── enroll ─▶ held: record, token, node ── expel, leave, reap, replace ─▶ free, with a tombstone
+//!                            ── leave, reap ─▶
+//!   free ── enroll ─▶ present                   absent: no node, and any invitation can take the name
+//!                        │   ◀─ it registers ──    │
+//!                        ╰── reset, expel, replace ┴─▶ free, with a tombstone
 //! ```
 //!
-//! The tombstone keeps gossip and restores from bringing the host back, and lets an operator expel it afterward.
+//! An absent host keeps its record and its token, so it returns without an operator. The tombstone keeps gossip and
+//! restores from bringing a host back, and lets an operator expel it afterward.
 
 use std::sync::Arc;
 
@@ -12,7 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use super::AclTable;
 use crate::acl::{
-    AclId, AclKey, AclObject, AclToken, EnrolledHost, FormerHost, HostChange, HostEnd, HostOperator, Invitation,
+    AclId, AclKey, AclObject, AclToken, EnrolledHost, FormerHost, HostChange, HostEnd, HostOperator, HostPublicKey,
+    Invitation,
 };
 use crate::command::{DeregistrationTarget, Registration};
 use crate::ids::{FoldedName, Index, NodeName};
@@ -21,14 +26,19 @@ use crate::state::change_recorder::ChangeRecorder;
 use crate::state::tables::PersistentMap;
 use crate::state::{State, Topic};
 
-/// Maximum number of tombstones, which take about 2 MB. The oldest is evicted first, and those of expelled hosts last.
+/// Maximum number of tombstones, which take about 3 MB. The oldest is evicted first, and those of expelled hosts last.
 pub(super) const FORMER_HOSTS_MAX: usize = 8192;
+
+/// Maximum number of absent hosts, so that autoscaling does not pile them up. All hosts of the largest datacenter can be
+/// absent at once.
+pub(super) const ABSENT_HOSTS_MAX: usize = 8192;
 
 /// The hosts of a datacenter.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(in crate::state) struct HostTable {
     by_id: PersistentMap<AclId, EnrolledHost>,
     by_name: PersistentMap<FoldedName, AclId>,
+    by_key: PersistentMap<HostPublicKey, AclId>,
     /// The operator of each host, by its own accessor ID.
     pub(super) operators: PersistentMap<AclId, Arc<HostOperator>>,
     former: PersistentMap<FoldedName, FormerHost>,
@@ -66,12 +76,22 @@ impl AclTable {
         self.host(self.hosts.by_name.get(&FoldedName::new(name))?)
     }
 
+    /// Returns the host that has this key.
+    pub fn host_with_key(&self, key: &HostPublicKey) -> Option<&EnrolledHost> {
+        self.host(self.hosts.by_key.get(key)?)
+    }
+
+    /// Returns whether this is the key of a host that was expelled or replaced. It scans the tombstones.
+    pub(super) fn is_key_revoked(&self, key: &HostPublicKey) -> bool {
+        self.hosts.former.values().any(|former| former.end != HostEnd::Retired && former.host.key == *key)
+    }
+
     /// Returns whether this is the accessor ID of a host's operator, whose token can be neither changed nor deleted.
     pub fn is_host_operator(&self, accessor: &AclId) -> bool {
         self.hosts.operators.contains_key(accessor)
     }
 
-    /// Returns all enrolled hosts, ordered by ID.
+    /// Returns all enrolled hosts, including the absent ones, ordered by ID.
     pub fn hosts(&self) -> impl Iterator<Item = &EnrolledHost> {
         self.hosts.by_id.values()
     }
@@ -122,6 +142,7 @@ impl HostTable {
     fn insert(&mut self, host: EnrolledHost) {
         self.operators.insert(HostOperator::accessor_of(&host.id), Arc::new(HostOperator::of(&host)));
         self.by_name.insert(host.node.folded(), host.id.clone());
+        self.by_key.insert(host.key.clone(), host.id.clone());
         self.by_id.insert(host.id.clone(), host);
     }
 
@@ -129,6 +150,7 @@ impl HostTable {
         let host = self.by_id.remove(id)?;
         self.operators.remove(&HostOperator::accessor_of(id));
         self.by_name.remove(&host.node.folded());
+        self.by_key.remove(&host.key);
         Some(host)
     }
 
@@ -146,6 +168,11 @@ impl HostTable {
 }
 
 impl State {
+    /// Returns whether a host has left or was given up for lost, and has no node. Its name is then free.
+    pub fn is_host_absent(&self, host: &EnrolledHost) -> bool {
+        host.absent_since.is_some() && !self.nodes.contains_key(&host.node.folded())
+    }
+
     /// Returns whether this is the leader's registration of a gossip member that would create the node of a former
     /// host. That host may still gossip, whereas a new holder of the name creates its node with its token.
     pub(in crate::state) fn revives_former_host(&self, registration: &Registration) -> bool {
@@ -162,11 +189,13 @@ impl State {
         let archived = std::mem::replace(&mut self.acl.hosts, running.hosts.clone());
         let mut stale_nodes = Vec::new();
         for host in archived.by_id.values().filter(|host| running.host(&host.id).is_none()) {
-            let has_ended = running.hosts.marks.has_evicted || running.last_host_named(host.node.as_str()).is_some();
+            let has_ended = running.hosts.marks.has_evicted
+                || running.last_host_named(host.node.as_str()).is_some()
+                || running.host_with_key(&host.key).is_some();
             if has_ended {
                 stale_nodes.push(host.node.folded());
             }
-            // With its token, a lost server could fetch the signing key of the rebuilt datacenter.
+            // With its key, a lost server could fetch the signing key of the rebuilt datacenter.
             if has_ended || host.is_server {
                 self.acl.remove_object(&AclKey::Token(host.id.clone()));
             } else {
@@ -203,22 +232,28 @@ impl State {
 impl StateChange<'_> {
     pub(super) fn change_hosts(&mut self, change: &HostChange) {
         match change {
-            HostChange::AddFirstServer { node, datacenter, token, now } => {
+            HostChange::AddFirstServer { node, datacenter, credential, now } => {
                 if self.state.acl.last_host_named(node.as_str()).is_some() {
                     return;
                 }
-                let id = EnrolledHost::new_id(*token, self.index);
-                let host =
-                    EnrolledHost { id, node: node.clone(), is_server: true, invitation: None, is_leaving: false };
-                self.add_host(host.token(datacenter, *token, *now), host);
+                let host = EnrolledHost::new_server(node, &credential.key, self.index);
+                self.add_host(host.token(datacenter, credential.token, *now), host);
             }
             HostChange::Expel { node, keeps_invitation } => self.expel_host(node, *keeps_invitation),
-            HostChange::Leave(node) => self.let_host_leave(node),
+            HostChange::Leave(node) => {
+                let Some(id) = self.state.acl.hosts.by_name.get(&node.folded()).cloned() else { return };
+                self.mark_absent(&id);
+                self.limit_absent_hosts();
+            }
             HostChange::Reap(ids) => {
                 for id in ids {
-                    self.end_host(id, HostEnd::Departed);
+                    let Some(name) = self.state.acl.host(id).map(|host| host.node.folded()) else { continue };
+                    self.mark_absent(id);
+                    self.clear_node(&name);
                 }
+                self.limit_absent_hosts();
             }
+            HostChange::Retire(id) => self.end_host(id, HostEnd::Retired),
         }
     }
 
@@ -268,24 +303,48 @@ impl StateChange<'_> {
         if former.is_some_and(|former| former.host.id == host.id && former.end == HostEnd::Expelled) {
             return;
         }
+        if host.is_server && !keeps_invitation {
+            // A server can create invitations, and sees the secret of each one that is presented to it.
+            let open = self.state.acl.invitations().filter(|it| it.uses < it.uses_max && !it.is_revoked);
+            for invitation in open.cloned().collect::<Vec<_>>() {
+                self.put_acl_object(&AclObject::Invitation(Invitation { is_revoked: true, ..invitation }));
+            }
+        }
         self.end_host(&host.id, HostEnd::Expelled);
         let hosts = &mut self.state.acl.hosts;
         hosts.marks.last_expulsion = self.index;
         if host.is_server {
             hosts.marks.last_server_expulsion = self.index;
         }
-        // A host that had left already has a tombstone with another reason.
+        // A host that was reset already has a tombstone with another reason.
         hosts.insert_former(FormerHost { host, end: HostEnd::Expelled, ended: self.index });
         self.touched.insert(Topic::Acl);
     }
 
-    fn let_host_leave(&mut self, node: &NodeName) {
-        let Some(host) = self.state.acl.host_named(node.as_str()).cloned() else { return };
-        if !host.is_server {
-            self.end_host(&host.id, HostEnd::Departed);
-        } else if !host.is_leaving {
-            self.state.acl.hosts.insert(EnrolledHost { is_leaving: true, ..host });
+    fn mark_absent(&mut self, id: &AclId) {
+        if let Some(host) = self.state.acl.host(id).filter(|host| host.absent_since.is_none()).cloned() {
+            self.state.acl.hosts.insert(EnrolledHost { absent_since: Some(self.index), ..host });
             self.touched.insert(Topic::Acl);
+        }
+    }
+
+    /// Notes that the agent with this name has registered its node.
+    pub(in crate::state) fn mark_present(&mut self, name: &NodeName) {
+        let absent = self.state.acl.host_named(name.as_str()).filter(|host| host.absent_since.is_some());
+        if let Some(host) = absent.cloned() {
+            self.state.acl.hosts.insert(EnrolledHost { absent_since: None, ..host });
+            self.touched.insert(Topic::Acl);
+        }
+    }
+
+    /// Retires the hosts that have been absent the longest, if there are too many.
+    fn limit_absent_hosts(&mut self) {
+        let absent = self.state.acl.hosts().filter(|host| self.state.is_host_absent(host));
+        let mut absent: Vec<_> = absent.map(|host| (host.absent_since, host.id.clone())).collect();
+        absent.sort();
+        absent.truncate(absent.len().saturating_sub(ABSENT_HOSTS_MAX));
+        for (_, id) in absent {
+            self.end_host(&id, HostEnd::Retired);
         }
     }
 }

@@ -3,7 +3,7 @@
 //! A restore lets the running datacenter decide about hosts and other datacenters. Here there is none, so the backup
 //! takes its place, except for the lost servers and for invitations, which may have been used or revoked since.
 
-use crate::acl::{AclKey, EnrolledHost, HostEnd, SecretHash};
+use crate::acl::{AclKey, EnrolledHost, HostCredential, HostEnd};
 use crate::ids::{DatacenterName, Index, NodeName};
 use crate::state::catalog::StateChange;
 use crate::state::change_recorder::ChangeRecorder;
@@ -17,8 +17,8 @@ pub struct DatacenterRebuild {
     pub datacenter: DatacenterName,
     /// The node name of the server.
     pub node: NodeName,
-    /// The hash of its token's secret.
-    pub token: SecretHash,
+    /// Its key and token.
+    pub credential: HostCredential,
     /// The current time.
     pub now: Timestamp,
     /// Whether to omit the addresses of other datacenters.
@@ -48,7 +48,7 @@ impl DatacenterRebuild {
         // Clients hold indexes from after the backup.
         let at = Index(saved.0.saturating_add(Index::RESTORE_MARGIN));
         let mut state = State::from_records(records.into_iter().map(|record| record.rebased_to(at)))?;
-        if state.acl.host_named(self.node.as_str()).is_some_and(|host| !host.is_server) {
+        if state.acl.host_named(self.node.as_str()).is_some_and(|host| !host.is_server && !state.is_host_absent(host)) {
             return Err(RebuildError::NameInUse(self.node.clone()));
         }
         self.replace_servers(&mut state, at);
@@ -72,10 +72,9 @@ impl DatacenterRebuild {
             change.end_host(id, HostEnd::Revoked);
         }
 
-        let id = EnrolledHost::new_id(self.token, at);
-        let host = EnrolledHost { id, node: self.node.clone(), is_server: true, invitation: None, is_leaving: false };
+        let host = EnrolledHost::new_server(&self.node, &self.credential.key, at);
         change.vacate_name(&self.node.folded());
-        change.add_host(host.token(&self.datacenter, self.token, self.now), host);
+        change.add_host(host.token(&self.datacenter, self.credential.token, self.now), host);
         change.finish();
     }
 }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use tribune_api::diagnosis::{
-    AclCopy, ClusterStatus, CriticalCheck, MaintenanceStatus, NacosStatus, Problem, RUN_BACKUP_JOB, ServerStatus,
-    XdsStatus, format_age,
+    AclCopy, ClusterStatus, CriticalCheck, MaintenanceStatus, NacosStatus, Problem, ProblemKind, RUN_BACKUP_JOB,
+    ServerStatus, XdsStatus, format_age,
 };
 use tribune_client::federation::DatacenterBody;
 
@@ -72,7 +72,10 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
 
     let clock = now.to_zoned(TimeZone::system()).strftime("%H:%M:%S").to_string();
     let faults = problems.iter().filter(|problem| problem.is_critical()).count();
+    let has_unreachable = problems.iter().any(|problem| problem.kind == ProblemKind::NodesUnreachable);
     let verdict = match faults {
+        // The registry works, but not for the applications on those nodes.
+        0 if has_unreachable => style.colored(YELLOW, &format!("{}: nodes are unreachable", status.datacenter)),
         0 => style.colored(GREEN, &format!("{}: healthy", status.datacenter)),
         1 => style.colored(RED, &format!("{}: 1 problem", status.datacenter)),
         count => style.colored(RED, &format!("{}: {count} problems", status.datacenter)),
@@ -385,6 +388,9 @@ mod tests {
             xds: None,
             leases: Vec::new(),
             open_invitations: None,
+            invitations: Vec::new(),
+            missing_hosts: Vec::new(),
+            unenrolled_members: Vec::new(),
             ca: None,
             gossip_key: None,
             takeover: None,

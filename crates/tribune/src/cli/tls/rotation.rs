@@ -93,6 +93,9 @@ fn summary(status: &CaStatusBody) -> String {
             "These hosts or datacenters may trust the old key until they connect again: {outdated}.\n"
         ));
     }
+    text.push_str(
+        "Every enrolled server can fetch the new key. If the disk of one has leaked, run: tribune expel NAME\n",
+    );
     text.push_str("HTTPS clients trust the old key until you give them ca.pem from the data directory of any agent.\n");
     text.push_str(&format!("Earlier backups have the old key.\n{SAVE_ADVICE}\n"));
     text

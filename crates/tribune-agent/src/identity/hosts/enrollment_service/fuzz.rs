@@ -14,9 +14,10 @@ fn fuzz_enrollment_request() {
     let own = DatacenterName::new("dc1").unwrap();
     let name = DatacenterName::new("dc2").unwrap();
     let node = NodeName::new("web1").unwrap();
-    let token = TokenSecret::new("6d4a2f3c-0b1e-4c5d-8f7a-9e0b1c2d3e4f");
+    let token = TokenSecret::for_host([7; 16]);
+    let key = || Some(HostPublicKey(vec![1]));
     let applicants = [
-        ApplicantClaims::Host { node, is_server: false, token: token.clone(), previous_token: Some(token) },
+        ApplicantClaims::Host { node, is_server: false, token, is_returning: true },
         ApplicantClaims::Datacenter { name, is_restricted: true, authorities: vec![vec![1; 64]] },
     ];
 
@@ -26,7 +27,7 @@ fn fuzz_enrollment_request() {
         let invitation = AclId::from_bytes([number; 16]);
         let seed = encode_message(&EnrollmentRequest { invitation, secret: TokenSecret::new(SECRET), applicant });
         let seed = seed.unwrap();
-        let enrollment = to_enrollment(rmp_serde::from_slice(&seed).unwrap(), &own).unwrap();
+        let enrollment = to_enrollment(rmp_serde::from_slice(&seed).unwrap(), key(), &own).unwrap();
         let change = AclChange::Put { object: AclObject::Invitation(invitation_for(&enrollment)), is_new: true };
         state.apply(Index(number.into()), &Command::Acl(Box::new(change)));
         seeds.push(seed);
@@ -35,7 +36,7 @@ fn fuzz_enrollment_request() {
     fuzz_target!(seeds, "Host Datacenter is_server dc1 anonymous", |bytes| {
         let Ok(request) = rmp_serde::from_slice::<EnrollmentRequest>(bytes) else { return false };
         let has_secret = request.secret.expose_secret() == SECRET;
-        let Ok(enrollment) = to_enrollment(request, &own) else { return true };
+        let Ok(enrollment) = to_enrollment(request, key(), &own) else { return true };
         let role = enrollment.applicant.role();
         let invited = state.acl().invitation(&enrollment.invitation).map(|it| it.role.clone());
 

@@ -3,9 +3,12 @@
 mod names;
 
 use super::*;
-use crate::acl::{Access, AccessLevel, AclChange, AclPolicy, DefaultPolicy, Resource, Rule, TokenSecret};
+use crate::acl::{
+    Access, AccessLevel, AclChange, AclPolicy, DefaultPolicy, HostPublicKey, Resource, Rule, SecretHash, TokenSecret,
+};
 use crate::command::{Command, CommandOutcome, CommandRefusal, Registration};
 use crate::federation::{DatacenterTrust, Restrictions};
+use crate::ids::NodeName;
 use crate::model::Node;
 use crate::state::{AccessScope, RestoreMark};
 
@@ -88,7 +91,12 @@ fn enrollment(invitation: u16, applicant: Applicant) -> Enrollment {
 
 fn applicant(node: &str, token: &str) -> HostApplicant {
     let node = NodeName::new(node).unwrap();
-    HostApplicant { node, is_server: false, token: hash(token), previous_token: None }
+    HostApplicant { node, is_server: false, credential: credential(token), is_returning: false }
+}
+
+/// Returns the credential of a host whose key and token are both named by `secret`.
+fn credential(secret: &str) -> HostCredential {
+    HostCredential { key: HostPublicKey(secret.into()), token: hash(secret) }
 }
 
 fn host(invitation: u16, applicant: HostApplicant) -> Enrollment {
@@ -151,14 +159,16 @@ fn a_name_passes_only_to_its_holder() {
 
     inviter.enroll(&host(1, applicant("web1", "one")));
     assert_eq!(inviter.enroll(&host(1, applicant("WEB1", "two"))), "name_in_use");
-    assert_eq!(inviter.enroll(&host(1, applicant("web2", "one"))), "invalid");
+    // A server has seen the token, which proves nothing without the key.
+    let credential = HostCredential { token: hash("one"), ..credential("two") };
+    assert_eq!(inviter.enroll(&host(1, HostApplicant { credential, ..applicant("web1", "two") })), "invalid");
 
     let much_later = Enrollment { now: Timestamp(EXPIRES.0 - 1), ..host(1, applicant("web1", "two")) };
     assert_eq!(inviter.enroll(&much_later), "name_in_use");
-    let with_proof = |secret| host(1, HostApplicant { previous_token: Some(hash(secret)), ..applicant("web1", "two") });
-    assert_eq!(inviter.enroll(&with_proof("guess")), "name_in_use");
-    assert_eq!(inviter.enroll(&with_proof("one")), "applied");
-    assert_eq!(["one", "two"].map(|secret| inviter.has_token(secret)), [false, true]);
+    inviter.invite(2, InvitedRole::Client, 9);
+    assert_eq!(inviter.enroll(&host(2, applicant("web1", "one"))), "applied");
+    assert_eq!(inviter.enroll(&host(2, applicant("clone", "one"))), "invalid");
+    assert!(inviter.has_token("one"));
     assert_eq!(inviter.0.acl.hosts().count(), 1);
 }
 

@@ -3,8 +3,8 @@
 use super::*;
 use crate::acl::HostChange;
 use crate::authority::Authority;
-use crate::membership::{HostAbsences, Liveness, Member, UnknownNodes, reconcile_members};
-use crate::state::acl::hosts::FORMER_HOSTS_MAX;
+use crate::membership::{HostAbsences, Liveness, Member, UnknownNodes, add_missing_hosts, reconcile_members};
+use crate::state::acl::hosts::{ABSENT_HOSTS_MAX, FORMER_HOSTS_MAX};
 use crate::state::{DatacenterRebuild, RebuildError};
 use crate::{InstanceId, ServiceInstance, ServiceName};
 
@@ -85,9 +85,9 @@ fn neither_gossip_nor_a_restore_undoes_the_end_of_a_host() {
     assert_eq!(saved.traces(), [true; 3]);
     let replacement = AclChange::Enroll(Box::new(host(2, applicant("db1", "new"))));
     let deletion = AclChange::Remove(vec![AclKey::Token(saved.id_of("db1"))]);
-    let reaping = AclChange::Host(HostChange::Reap(vec![saved.id_of("db1")]));
-    let changes = [replacement, deletion, reaping].map(|change| Command::Acl(Box::new(change)));
-    for end in changes.into_iter().chain([expel(false), leave("db1")]) {
+    let retirement = AclChange::Host(HostChange::Retire(saved.id_of("db1")));
+    let changes = [replacement, deletion, retirement].map(|change| Command::Acl(Box::new(change)));
+    for end in changes.into_iter().chain([expel(false)]) {
         let mut running = saved.clone();
         running.apply(end.clone());
         assert_eq!(running.traces(), [false; 3], "{end:?}");
@@ -126,12 +126,32 @@ fn a_host_that_has_left_is_expelled_once_with_its_invitation() {
 }
 
 #[test]
-fn an_agent_returns_only_to_a_free_name_that_it_has_left() {
+fn an_absent_host_returns_with_its_key_unless_its_name_was_taken() {
+    let present = Inviter::with_db1();
+    for absence in [leave("db1"), HostChange::Reap(vec![present.id_of("db1")]).into()] {
+        let mut inviter = present.clone();
+        inviter.apply(absence);
+        inviter.gossip(Liveness::Left);
+        assert_eq!(inviter.traces(), [true, false, false]);
+
+        let mut taken = inviter.clone();
+        assert_eq!(taken.enroll(&host(1, applicant("db1", "new"))), "applied");
+        assert!(!taken.has_token("db"));
+        assert_eq!(taken.enroll(&host(2, applicant("other", "db"))), "key_revoked");
+
+        let meta = [(crate::membership::AGENT_META_KEY.into(), "".into())].into_iter().collect();
+        inviter.apply(Registration::new(Node { meta, ..db1() }).into());
+        assert_eq!(inviter.0.acl.host_named("db1"), present.0.acl.host_named("db1"));
+    }
+}
+
+#[test]
+fn a_forgotten_agent_enrolls_again_only_under_a_free_name() {
     let mut inviter = Inviter::with_db1();
-    let returning = host(2, HostApplicant { previous_token: Some(hash("db")), ..applicant("db1", "db") });
+    let returning = host(2, HostApplicant { is_returning: true, ..applicant("db1", "db") });
     let first_id = inviter.id_of("db1");
     assert_eq!(inviter.enroll(&returning), "unchanged");
-    inviter.apply(leave("db1"));
+    inviter.apply(HostChange::Retire(first_id.clone()).into());
 
     let mut taken = inviter.clone();
     taken.enroll(&host(1, applicant("db1", "new")));
@@ -140,7 +160,52 @@ fn an_agent_returns_only_to_a_free_name_that_it_has_left() {
     assert_eq!(inviter.enroll(&returning), "applied");
     assert_ne!(inviter.id_of("db1"), first_id);
     inviter.apply(expel(true));
-    assert_eq!(inviter.enroll(&returning), "invalid");
+    assert_eq!(inviter.enroll(&returning), "key_revoked");
+}
+
+#[test]
+fn only_the_host_that_was_absent_longest_is_forgotten() {
+    let mut inviter = Inviter::with_db1();
+    let template = inviter.0.acl.host_named("db1").unwrap().clone();
+    inviter.apply(HostChange::Reap(vec![template.id.clone()]).into());
+    let absent_since = Some(Index(inviter.0.index().0 + 1));
+    for number in 1..ABSENT_HOSTS_MAX {
+        let name = format!("web{number}");
+        let key = credential(&name).key;
+        let node = NodeName::new(name.as_str()).unwrap();
+        let host = EnrolledHost { id: id(number as u16), node, key, absent_since, ..template.clone() };
+        inviter.0.acl.hosts.insert_record(crate::state::HostTableRecord::Enrolled(host));
+    }
+    inviter.enroll(&host(1, applicant("last", "last")));
+    assert!(inviter.has_token("db"));
+    inviter.apply(leave("last"));
+    assert_eq!(["db", "last"].map(|secret| inviter.has_token(secret)), [false, true]);
+    assert_eq!(inviter.0.acl.hosts().count(), ABSENT_HOSTS_MAX);
+}
+
+#[test]
+fn a_host_that_gossip_has_forgotten_fails_and_keeps_its_node_until_it_has_left() {
+    let mut inviter = Inviter::with_db1();
+    for expected in [[true; 3], [true, false, false]] {
+        let state = inviter.0.clone();
+        let mut members = Vec::new();
+        add_missing_hosts(&mut members, state.view(&Authority::Unrestricted));
+        assert!(members.iter().all(|member| member.liveness == Liveness::Failed));
+        for command in reconcile_members(&members, UnknownNodes::Remove, state.view(&Authority::Unrestricted)).unwrap()
+        {
+            inviter.apply(command);
+        }
+        assert_eq!(inviter.traces(), expected);
+        inviter.apply(leave("db1"));
+    }
+}
+
+#[test]
+fn expelling_a_server_revokes_every_open_invitation() {
+    let mut inviter = Inviter::with_db1();
+    inviter.enroll(&server("server2"));
+    inviter.apply(HostChange::Expel { node: NodeName::new("server2").unwrap(), keeps_invitation: false }.into());
+    assert_eq!(inviter.enroll(&host(1, applicant("web1", "one"))), "revoked");
 }
 
 #[test]
@@ -176,7 +241,7 @@ fn a_rebuilt_datacenter_takes_the_clients_and_expulsions_of_an_archive_but_no_se
 fn a_restore_revives_no_host_whose_tombstone_was_evicted() {
     let saved = Inviter::with_db1();
     let mut running = saved.clone();
-    running.apply(leave("db1"));
+    running.apply(HostChange::Retire(saved.id_of("db1")).into());
     let mut former = running.0.acl.former_host("db1").unwrap().clone();
     for number in 0..FORMER_HOSTS_MAX {
         former.host.node = NodeName::new(format!("web{number}").as_str()).unwrap();
@@ -205,11 +270,10 @@ fn a_host_is_reaped_only_after_an_unbroken_absence() {
 }
 
 #[test]
-fn a_leaving_server_keeps_its_identity_until_it_is_out_of_raft() {
+fn a_server_is_not_reaped_until_it_is_out_of_raft() {
     let mut inviter = Inviter::with_db1();
     inviter.enroll(&server("server2"));
-    inviter.apply(leave("server2"));
-    let mut absences = HostAbsences::new(Duration::MAX);
+    let mut absences = HostAbsences::new(Duration::ZERO);
     let everything = Authority::unrestricted();
     let view = inviter.0.view(&everything);
     assert!(absences.observe(view, &[FoldedName::new("server2")], Duration::ZERO).is_empty());
@@ -225,8 +289,13 @@ fn rebuild_keeps_client_hosts_and_expulsions_but_no_server_or_invitation() {
     saved.change(AclChange::Host(HostChange::Expel { node: NodeName::new("s3").unwrap(), keeps_invitation: true }));
     let rebuild_on = |name: &str| {
         let node = NodeName::new(name).unwrap();
-        let rebuild =
-            DatacenterRebuild { datacenter: dc("dc1"), node, token: hash("new"), now: EXPIRES, is_rehearsal: false };
+        let rebuild = DatacenterRebuild {
+            datacenter: dc("dc1"),
+            node,
+            credential: credential("new"),
+            now: EXPIRES,
+            is_rehearsal: false,
+        };
         rebuild.build_state(saved.0.records().collect())
     };
     assert!(matches!(rebuild_on("DB1"), Err(RebuildError::NameInUse(_))));

@@ -1,0 +1,119 @@
+//! Where a host looks for its servers when it needs a certificate or the gossip keys.
+//!
+//! The list has the servers in Raft, as the leader last confirmed them, and then guesses from `retry_join` and
+//! `tribune join`. It needs no gossip, whose key the host may lack. Any address is safe to call: the certificate proves a
+//! server, however it was found, and the host's key cannot be stolen by one.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+use tracing::warn;
+use tribune_fs::PRIVATE_MODE;
+use tribune_gossip::GossipMember;
+use tribune_raft::Replica;
+
+use crate::config::settings::Settings;
+use crate::data_dir::{SERVERS_FILE, write_atomically};
+
+/// Maximum number of guessed addresses. The oldest is forgotten first.
+const GUESSES_MAX: usize = 32;
+
+/// A server in the Raft configuration.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ConfirmedServer {
+    /// Its node ID.
+    pub(crate) id: String,
+    /// Its RPC address.
+    pub(crate) address: SocketAddr,
+}
+
+/// The servers that this host knows of.
+pub(crate) struct KnownServers {
+    /// Empty unless they have the built-in CA.
+    confirmed: ArcSwap<Vec<ConfirmedServer>>,
+    /// RPC addresses, the latest first.
+    guesses: Mutex<Vec<SocketAddr>>,
+    /// What this host's own configuration adds to its gossip port to get the RPC port.
+    port_offset: u16,
+    /// Locked while it is written.
+    file: tokio::sync::Mutex<Option<PathBuf>>,
+}
+
+impl ConfirmedServer {
+    /// Lists the servers in a replica's configuration. Gossip is no source, because any member can claim to be a server.
+    pub(crate) fn all_of(replica: &Replica) -> Vec<Self> {
+        let servers = replica.cluster().servers;
+        servers.into_iter().map(|member| Self { id: member.server.id, address: member.server.address }).collect()
+    }
+}
+
+impl KnownServers {
+    /// Reads the file. If it is missing or damaged, the leader's next response replaces it.
+    pub(crate) fn load(settings: &Settings) -> Self {
+        let file = settings.data_dir.as_ref().map(|dir| dir.join(SERVERS_FILE));
+        let content = file.as_ref().and_then(|file| std::fs::read(file).ok()).unwrap_or_default();
+        let known = Self {
+            confirmed: ArcSwap::from_pointee(serde_json::from_slice(&content).unwrap_or_default()),
+            guesses: Mutex::default(),
+            port_offset: settings.network.rpc.port().wrapping_sub(settings.network.lan.port()),
+            file: tokio::sync::Mutex::new(file),
+        };
+        // Without the built-in CA these calls have a token, so a guessed server must prove its role first.
+        if settings.acl.enabled && !settings.tls.trust.is_tls_optional() {
+            let joined = settings.cluster.lan.retry_join.iter().filter_map(|entry| entry.parse().ok());
+            known.guess(&joined.collect::<Vec<_>>());
+        }
+        known
+    }
+
+    /// Returns the addresses of the confirmed servers.
+    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
+        self.confirmed.load().iter().map(|server| server.address).collect()
+    }
+
+    /// Returns whether the leader has confirmed this member as a server, at whatever address.
+    pub(crate) fn has_confirmed(&self, member: &GossipMember) -> bool {
+        self.confirmed.load().iter().any(|server| server.id == member.id)
+    }
+
+    /// Returns the guessed addresses.
+    pub(crate) fn guesses(&self) -> Vec<SocketAddr> {
+        self.guesses.lock().clone()
+    }
+
+    /// Adds the RPC addresses that a server with one of these gossip addresses is likely to have: its ports are laid out
+    /// like this host's, or it has the port of an earlier server.
+    pub(crate) fn guess(&self, gossip_addresses: &[SocketAddr]) {
+        let earlier = self.addresses();
+        let mut guesses = self.guesses.lock();
+        for gossip in gossip_addresses {
+            let likely = gossip.port().wrapping_add(self.port_offset);
+            for port in earlier.iter().map(SocketAddr::port).chain([likely]) {
+                let address = SocketAddr::new(gossip.ip(), port);
+                guesses.retain(|other| *other != address);
+                guesses.insert(0, address);
+                guesses.truncate(GUESSES_MAX);
+            }
+        }
+    }
+
+    /// Stores the servers that the leader has reported, unless there are none.
+    pub(crate) async fn confirm(&self, servers: Vec<ConfirmedServer>) {
+        let locked_file = self.file.lock().await;
+        if servers.is_empty() || servers == **self.confirmed.load() {
+            return;
+        }
+        let content = serde_json::to_vec(&servers).unwrap_or_default();
+        self.confirmed.store(Arc::new(servers));
+
+        let Some(file) = locked_file.clone() else { return };
+        if let Ok(Err(error)) = spawn_blocking(move || write_atomically(&file, content, PRIVATE_MODE)).await {
+            warn!(%error, "failed to save the addresses of the servers");
+        }
+    }
+}
