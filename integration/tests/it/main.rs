@@ -33,6 +33,7 @@ mod flood;
 mod formats;
 mod guides;
 mod hashicorp;
+mod healing;
 mod history;
 mod leases;
 mod metrics;

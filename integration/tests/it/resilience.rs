@@ -3,6 +3,7 @@
 mod addresses;
 pub(crate) mod backups;
 mod exhaustion;
+mod healing;
 mod hostile_datacenter;
 mod irregular_servers;
 mod replaced_state;

@@ -1,0 +1,36 @@
+//! Healing as a property. A seed chooses a story of what happens to a fleet that was set up by invitation, and the test
+//! requires two things:
+//!
+//! 1. Once the faults end, DNS and HTTP on every host that should be a member equal the truth, without any command on
+//!    that host.
+//! 2. While an answer stays wrong, or a member is missing, `status` on a server does not say healthy.
+//!
+//! A failure prints the seed and the story so far. The seed fixes the story but not the timing of the processes. To play
+//! it again: `TRIBUNE_TEST_SEED=N TRIBUNE_TEST_SEEDS=1 .ci/suite resilience new_stories`.
+
+mod events;
+mod fleet;
+
+use rand::SeedableRng as _;
+use rand::rngs::StdRng;
+
+use fleet::Fleet;
+
+#[test]
+#[ignore = "slow; run .ci/run"]
+fn a_fleet_heals_after_a_short_story() {
+    play(GATE_SEED, 4);
+}
+
+/// Chosen because its story has a wrong clock, a long absence, an expulsion and a restore at a new address.
+const GATE_SEED: u64 = 7;
+
+/// Plays the story of a seed with this many events.
+pub(crate) fn play(seed: u64, length: usize) {
+    let mut random = StdRng::seed_from_u64(seed);
+    let mut fleet = Fleet::start(seed);
+    for _ in 0..length {
+        events::play_one(&mut fleet, &mut random);
+    }
+    fleet.end_faults();
+}

@@ -1,0 +1,187 @@
+//! What can happen to a fleet. A fault of a client host may last through later events. The servers get their quorum back
+//! first, because no design survives the loss of that.
+
+use std::fs;
+
+use anyhow::ensure;
+use rand::RngExt as _;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+use tribune_integration::ShiftedClock;
+
+use super::fleet::{Fleet, FleetHost, HOSTS_PER_ROLE};
+use crate::enrollment::machine::{MANAGEMENT_FILE, succeeded, tribune};
+use crate::wan_acceptance::server_names::renumbered;
+use crate::wan_acceptance::step::{step, wait};
+
+const HOUR: i64 = 3600;
+/// A wrong time zone, an empty battery, and a date after the end of every certificate.
+const CLOCK_ERRORS: [i64; 3] = [-2 * HOUR, -400 * 24 * HOUR, 10 * 24 * HOUR];
+
+/// Each changes the fleet, at the host with the given number.
+const EVENTS: [fn(&mut Fleet, usize, &mut StdRng); 12] = [
+    switch_client_off,
+    keep_client_off_for_days,
+    lose_power,
+    change_address,
+    set_clock_wrong,
+    leave_and_return,
+    reset_and_join,
+    expel_and_reuse_name,
+    take_name_of_absent_host,
+    replace_server,
+    rotate_ca,
+    restore,
+];
+
+/// Plays one event, and sometimes watches its consequences before the next one strikes.
+pub(super) fn play_one(fleet: &mut Fleet, random: &mut StdRng) {
+    let event = EVENTS.choose(random).unwrap();
+    event(fleet, random.random_range(..HOSTS_PER_ROLE), random);
+    fleet.wait_for_servers();
+    if random.random() {
+        fleet.watch_briefly();
+    }
+}
+
+fn switch_client_off(fleet: &mut Fleet, number: usize, _: &mut StdRng) {
+    fleet.tell(format!("client-{number} is switched off"));
+    fleet.clients[number].power_off();
+}
+
+fn keep_client_off_for_days(fleet: &mut Fleet, number: usize, _: &mut StdRng) {
+    fleet.tell(format!("client-{number} is off for days"));
+    fleet.clients[number].power_off();
+    // A leader that has never seen the host in gossip first waits a minute for it.
+    let limit = 2 * crate::wan_acceptance::step::LIMIT;
+    let name = format!("client-{number}");
+    tribune_integration::eventually("it is absent", limit, || Ok(fleet.is_absent(&name).unwrap_or(false))).unwrap();
+}
+
+fn lose_power(fleet: &mut Fleet, _: usize, _: &mut StdRng) {
+    fleet.tell("the power fails".to_owned());
+    let mut hosts: Vec<_> = fleet.clients.iter_mut().chain(&mut fleet.servers).filter(|it| it.is_running).collect();
+    hosts.iter_mut().for_each(|host| host.power_off());
+    hosts.iter_mut().for_each(|host| host.power_on());
+}
+
+fn change_address(fleet: &mut Fleet, number: usize, random: &mut StdRng) {
+    let hosts = if random.random() { &mut fleet.servers } else { &mut fleet.clients };
+    let FleetHost { machine, clock, .. } = hosts.remove(number);
+    hosts.insert(number, FleetHost { machine: renumbered(machine), is_running: false, clock });
+    hosts[number].power_on();
+    let name = hosts[number].machine.name.clone();
+    fleet.tell(format!("{name} boots with another address"));
+    fleet.publish_servers();
+}
+
+fn set_clock_wrong(fleet: &mut Fleet, number: usize, random: &mut StdRng) {
+    let seconds = *CLOCK_ERRORS.choose(random).unwrap();
+    // A majority of the servers' clocks must be right.
+    let is_server = random.random::<bool>() && fleet.servers.iter().all(|server| server.clock.is_none());
+    let host = if is_server { &mut fleet.servers[number] } else { &mut fleet.clients[number] };
+    let clock = step("build a clock", ShiftedClock::create);
+    clock.shift(seconds).unwrap();
+    host.power_off();
+    host.clock = Some(clock);
+    host.power_on();
+    let name = host.machine.name.clone();
+    fleet.tell(format!("{name} boots with its clock {} hours off", seconds / HOUR));
+}
+
+fn leave_and_return(fleet: &mut Fleet, number: usize, random: &mut StdRng) {
+    let is_server = random.random();
+    fleet.tell(format!("{}-{number} leaves and is started again", if is_server { "server" } else { "client" }));
+    let host = if is_server { &mut fleet.servers[number] } else { &mut fleet.clients[number] };
+    host.power_on();
+    wait("leave", || host.machine.run_as_root("leave").map(drop));
+    wait("it exits", || host.machine.exit_code().map(drop));
+    host.power_off();
+    host.power_on();
+}
+
+fn reset_and_join(fleet: &mut Fleet, number: usize, _: &mut StdRng) {
+    fleet.tell(format!("client-{number} is reset, and a new host takes its name"));
+    let host = &mut fleet.clients[number];
+    host.power_on();
+    host.machine.wait_for_dns();
+    let arguments = format!("reset -config-dir={}", host.machine.path("config").display());
+    step("reset", || {
+        let output = succeeded(tribune(&arguments).output()?)?;
+        ensure!(!output.contains("may still be taken"), "{output}");
+        Ok(())
+    });
+    fleet.clients[number] = fleet.new_client(&format!("client-{number}"), "");
+}
+
+fn expel_and_reuse_name(fleet: &mut Fleet, number: usize, _: &mut StdRng) {
+    fleet.tell(format!("client-{number} is expelled but keeps running, and a new host takes its name"));
+    step("expel", || fleet.operator().run(&format!("expel client-{number}")));
+    cast_out_client(fleet, number);
+}
+
+fn take_name_of_absent_host(fleet: &mut Fleet, number: usize, random: &mut StdRng) {
+    keep_client_off_for_days(fleet, number, random);
+    fleet.tell("a new host takes its name, and then it boots".to_owned());
+    cast_out_client(fleet, number);
+}
+
+fn cast_out_client(fleet: &mut Fleet, number: usize) {
+    let successor = fleet.new_client(&format!("client-{number}"), "");
+    let mut outcast = std::mem::replace(&mut fleet.clients[number], successor);
+    outcast.clock = None;
+    outcast.power_on();
+    fleet.outcasts.push(outcast.machine);
+}
+
+fn replace_server(fleet: &mut Fleet, number: usize, _: &mut StdRng) {
+    // The first server takes the operator's commands.
+    let number = number.max(1);
+    fleet.tell(format!("server-{number} fails, is replaced, and then boots"));
+    fleet.servers[number].power_off();
+    let successor = fleet.join(&format!("server-{number}"), &format!("-server -replace=server-{number}"));
+    let mut outcast = std::mem::replace(&mut fleet.servers[number], FleetHost::running(successor));
+    fleet.publish_servers();
+    fleet.wait_for_servers();
+    outcast.clock = None;
+    outcast.power_on();
+    fleet.outcasts.push(outcast.machine);
+}
+
+fn rotate_ca(fleet: &mut Fleet, _: usize, _: &mut StdRng) {
+    fleet.tell("the CA is rotated".to_owned());
+    step("rotate", || fleet.operator().run("tls ca rotate"));
+}
+
+fn restore(fleet: &mut Fleet, _: usize, random: &mut StdRng) {
+    let keeps_address: bool = random.random();
+    fleet.tell(format!(
+        "all servers are lost, and restored at {} address",
+        if keeps_address { "an old" } else { "a new" }
+    ));
+    let saved = &fleet.servers[0].machine;
+    let backup = fleet.shared.path().join("backup");
+    let secret = fleet.shared.path().join("secret");
+    wait("save a backup", || saved.run(&format!("backup save {}", backup.display())).map(drop));
+    let arguments = format!("backup secret -data-dir={}", saved.path("data").display());
+    fs::write(&secret, step("print the secret", || succeeded(tribune(&arguments).output()?))).unwrap();
+    let token = saved.management_token();
+
+    let mut machine = fleet.new_machine("server-0");
+    if keeps_address {
+        machine = machine.at_address(saved.address);
+    }
+    fleet.servers.clear();
+    let arguments = format!("init -restore={} -secret-file={}", backup.display(), secret.display());
+    step("restore", || succeeded(machine.host_command(&arguments).output()?));
+    fs::write(machine.path(MANAGEMENT_FILE), token).unwrap();
+    machine.start();
+    fleet.servers.push(FleetHost::running(machine));
+    // Until `retry_join` leads to the new server, the hosts are missing, and `status` must say so.
+    if !keeps_address && random.random() {
+        fleet.wait_for_servers();
+        let report = step("status", || fleet.operator().try_run("status")).1;
+        assert!(!report.starts_with("dc1: healthy"), "{report}");
+    }
+    fleet.add_servers();
+}

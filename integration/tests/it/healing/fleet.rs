@@ -1,0 +1,251 @@
+//! The hosts of one story, the truth about them, and the comparison of their answers with it.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tribune_integration::{ShiftedClock, eventually};
+
+use crate::enrollment::machine::{MANAGEMENT_FILE, Machine};
+use crate::wan_acceptance::agent::{Agent, node_addresses};
+use crate::wan_acceptance::step::{LIMIT, step, wait};
+
+/// The number of servers, and of client hosts. A DNS answer has room for that many addresses.
+pub(super) const HOSTS_PER_ROLE: usize = 3;
+
+/// How long an answer may be wrong while `status` says healthy. Gossip needs a part of that to detect a failure.
+const UNNOTICED_MAX: Duration = Duration::from_secs(30);
+
+const SERVICE_RULES: &str = r#"service "web" { policy = "write" } node_prefix "" { policy = "read" }"#;
+
+/// A host that should be a member whenever it runs.
+pub(super) struct FleetHost {
+    pub(super) machine: Machine,
+    pub(super) is_running: bool,
+    /// `None` if its clock is right.
+    pub(super) clock: Option<ShiftedClock>,
+}
+
+/// A datacenter in which each client host runs an instance of `web`.
+pub(super) struct Fleet {
+    pub(super) servers: Vec<FleetHost>,
+    pub(super) clients: Vec<FleetHost>,
+    /// Running hosts that were expelled or replaced. They must not affect any answer.
+    pub(super) outcasts: Vec<Machine>,
+    /// Has the file that `retry_join` reads, which stands for a DNS name or a cloud provider, and the backups.
+    pub(super) shared: TempDir,
+    /// Never started. All hosts have its ports, as in a real fleet.
+    template: Machine,
+    management_token: String,
+    service_token: String,
+    story: Vec<String>,
+}
+
+impl FleetHost {
+    pub(super) fn running(machine: Machine) -> Self {
+        Self { machine, is_running: true, clock: None }
+    }
+
+    pub(super) fn power_off(&mut self) {
+        self.machine.kill();
+        self.is_running = false;
+    }
+
+    pub(super) fn power_on(&mut self) {
+        if !self.is_running {
+            let environment = self.clock.as_ref().map(ShiftedClock::environment);
+            self.machine.start_with_environment(environment.as_ref().map_or(&[], |variables| variables));
+            self.is_running = true;
+        }
+    }
+}
+
+impl Fleet {
+    pub(super) fn start(seed: u64) -> Self {
+        let mut fleet = Self {
+            servers: Vec::new(),
+            clients: Vec::new(),
+            outcasts: Vec::new(),
+            shared: TempDir::with_prefix("tribune-healing-").unwrap(),
+            template: Machine::new("template"),
+            management_token: String::new(),
+            service_token: String::new(),
+            story: vec![format!("seed {seed}")],
+        };
+        fleet.publish_servers();
+        let first = fleet.new_machine("server-0").initialized();
+        fleet.management_token = first.management_token();
+        fleet.service_token = step("create a token", || first.operator().create_token("web", SERVICE_RULES)).secret;
+        fleet.servers.push(FleetHost::running(first));
+        fleet.add_servers();
+        for number in 0..HOSTS_PER_ROLE {
+            let client = fleet.new_client(&format!("client-{number}"), "");
+            fleet.clients.push(client);
+        }
+        wait("the new fleet is right", || fleet.check_answers());
+        fleet
+    }
+
+    pub(super) fn tell(&mut self, event: String) {
+        self.story.push(event);
+    }
+
+    /// Returns a machine on which days pass in seconds.
+    pub(super) fn new_machine(&self, name: &str) -> Machine {
+        let list = format!("exec=cat {}", self.shared.path().join("servers").display());
+        let changes = json!({"retry_join": [list], "reconnect_timeout": "12s", "restored_node_timeout": "12s"});
+        Machine::new(name).with_ports_of(&self.template).configured(&changes)
+    }
+
+    /// Joins a new client host and registers its instance.
+    pub(super) fn new_client(&self, name: &str, flags: &str) -> FleetHost {
+        let machine = self.join(name, &format!("-client{flags}"));
+        let application = machine.with_token(&self.service_token);
+        let service = json!({"Name": "web", "Port": 80});
+        wait("register", || application.ok("PUT", "/v1/agent/service/register", &service).map(drop));
+        FleetHost::running(machine)
+    }
+
+    /// Joins a new host with an invitation that has these flags.
+    pub(super) fn join(&self, name: &str, flags: &str) -> Machine {
+        let mut machine = self.new_machine(name);
+        wait("join", || {
+            let output = self.operator().run(&format!("invite {flags}"))?;
+            machine.join("", output.split(' ').next().unwrap_or_default()).map(drop)
+        });
+        fs::write(machine.path(MANAGEMENT_FILE), &self.management_token).unwrap();
+        machine.start();
+        machine
+    }
+
+    /// Joins servers until there are enough.
+    pub(super) fn add_servers(&mut self) {
+        for number in self.servers.len()..HOSTS_PER_ROLE {
+            let machine = self.join(&format!("server-{number}"), "-server");
+            self.servers.push(FleetHost::running(machine));
+        }
+        self.publish_servers();
+        self.wait_for_servers();
+    }
+
+    /// Points `retry_join` at the current servers.
+    pub(super) fn publish_servers(&self) {
+        let addresses: Vec<String> = self.servers.iter().map(|server| server.machine.address.to_string()).collect();
+        fs::write(self.shared.path().join("servers"), addresses.join("\n")).unwrap();
+    }
+
+    /// Returns a client with the management token, at the first server.
+    pub(super) fn operator(&self) -> Agent {
+        self.servers[0].machine.with_token(&self.management_token)
+    }
+
+    /// Waits until exactly the current servers vote and are healthy, as an operator does before touching one.
+    pub(super) fn wait_for_servers(&self) {
+        let mut expected: Vec<String> = self.servers.iter().map(|server| server.machine.rpc().to_string()).collect();
+        expected.sort();
+        wait("all servers vote", || {
+            let report = self.operator().get("/v1/operator/autopilot/health")?.json()?;
+            let servers = report["Servers"].as_array().context("no servers")?;
+            let mut found: Vec<&str> = servers.iter().filter_map(|server| server["Address"].as_str()).collect();
+            found.sort_unstable();
+            let all_vote = servers.iter().all(|server| server["Voter"] == true && server["Healthy"] == true);
+            ensure!(found == expected && all_vote, "{report}");
+            self.servers.iter().try_for_each(|server| server.machine.operator().get("/v1/kv/ready").map(drop))
+        });
+    }
+
+    /// Returns whether the servers list a host as absent, which they then no longer expect.
+    pub(super) fn is_absent(&self, name: &str) -> Result<bool> {
+        let hosts = self.operator().get("/v1/tribune/hosts")?.json()?;
+        Ok(hosts.as_array().into_iter().flatten().any(|host| host["Node"] == name && host["Absent"] == true))
+    }
+
+    /// Starts every host that is off, and requires the truth on all of them.
+    pub(super) fn end_faults(&mut self) {
+        self.tell("the faults end".to_owned());
+        self.clients.iter_mut().for_each(FleetHost::power_on);
+        step("the fleet heals", || self.watch(2 * LIMIT));
+        self.wait_for_servers();
+        wait("status says healthy", || {
+            let report = self.operator().run("status")?;
+            ensure!(report.starts_with("dc1: healthy"), "{report}");
+            Ok(())
+        });
+        for outcast in &self.outcasts {
+            let response = step("ask an outcast", || outcast.operator().send("GET", "/v1/kv/ready", &Value::Null));
+            assert_ne!(response.status, 200, "{} is served although it is no longer enrolled", outcast.name);
+        }
+    }
+
+    /// Waits a while for the answers to be right. Whether or not they are by then, `status` must have been honest.
+    pub(super) fn watch_briefly(&self) {
+        let _outcome = self.watch(UNNOTICED_MAX + Duration::from_secs(5));
+    }
+
+    /// Waits until the answers are right, and panics if `status` hides for too long that they are not.
+    fn watch(&self, limit: Duration) -> Result<()> {
+        let mut noticed = Instant::now();
+        let mut last_error = String::new();
+        let outcome = eventually("all answers are right", limit, || {
+            let answers = self.check_answers();
+            // The list comes second, because a host is not reported anymore once it is absent.
+            let report = self.operator().try_run("status")?.1;
+            let is_missing =
+                |host: &&FleetHost| !host.is_running && self.is_absent(&host.machine.name).is_ok_and(|is| !is);
+            let missing = self.clients.iter().find(is_missing);
+            last_error = match (answers, missing) {
+                (Err(error), _) => format!("{error:#}"),
+                (Ok(()), Some(host)) if report.starts_with("dc1: healthy") => format!("{} is off", host.machine.name),
+                (Ok(()), _) => return Ok(true),
+            };
+            if !report.starts_with("dc1: healthy") {
+                noticed = Instant::now();
+            }
+            assert!(noticed.elapsed() < UNNOTICED_MAX, "status hides that {last_error}: {report}");
+            std::thread::sleep(Duration::from_millis(500));
+            Ok(false)
+        });
+        outcome.context(last_error)
+    }
+
+    /// Compares DNS and HTTP on every running host with the truth.
+    fn check_answers(&self) -> Result<()> {
+        let running = self.clients.iter().filter(|client| client.is_running);
+        let mut instances: Vec<String> = running.map(|client| client.machine.address.to_string()).collect();
+        instances.sort();
+
+        let members: Vec<&FleetHost> =
+            self.servers.iter().chain(&self.clients).filter(|host| host.is_running).collect();
+        let mut nodes: Vec<String> = members.iter().map(|host| host.machine.name.clone()).collect();
+        nodes.sort();
+        for FleetHost { machine, .. } in members {
+            let found = machine.agent().addresses("web.service")?;
+            ensure!(found == instances, "DNS on {} has {found:?} instead of {instances:?}", machine.name);
+            machine.agent().resolves(&format!("{}.node", machine.name), &[&machine.address.to_string()])?;
+
+            let application = machine.with_token(&self.service_token);
+            let mut found = node_addresses(&application.get("/v1/health/service/web?passing")?)?;
+            found.sort();
+            ensure!(found == instances, "HTTP on {} has {found:?} instead of {instances:?}", machine.name);
+
+            let checks = application.get("/v1/health/state/passing")?.json()?;
+            let alive = checks.as_array().into_iter().flatten().filter(|check| check["CheckID"] == "serfHealth");
+            let found: Vec<&str> = alive.filter_map(|check| check["Node"].as_str()).collect();
+            ensure!(found == nodes, "{} lists {found:?} as alive instead of {nodes:?}", machine.name);
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Fleet {
+    fn drop(&mut self) {
+        // The logs of the hosts come first, so that the story is what a reader sees last.
+        self.servers.clear();
+        self.clients.clear();
+        self.outcasts.clear();
+        let outcome = if std::thread::panicking() { "FAILED" } else { "passed" };
+        eprintln!("{outcome}: {}", self.story.join("; "));
+    }
+}

@@ -1,0 +1,30 @@
+//! Plays the stories of new seeds. `healing.rs` in the parent directory has the rules.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
+
+use crate::healing::play;
+
+/// The number of events in a story.
+const LENGTH: usize = 4;
+/// The number of stories that play at once. They mostly wait.
+const PLAYERS: u64 = 4;
+
+#[test]
+#[ignore = "slow; run .ci/suite resilience"]
+fn a_fleet_heals_after_new_stories() {
+    let number_in = |variable: &str| std::env::var(variable).ok().map(|text| text.parse::<u64>().unwrap());
+    let first = number_in("TRIBUNE_TEST_SEED").unwrap_or_else(|| rand::random::<u32>().into());
+    let end = first + number_in("TRIBUNE_TEST_SEEDS").unwrap_or(2 * PLAYERS);
+    let next = AtomicU64::new(first);
+
+    let play_remaining = || {
+        let seeds = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed)).take_while(|seed| *seed < end);
+        seeds.filter(|seed| std::panic::catch_unwind(|| play(*seed, LENGTH)).is_err()).collect::<Vec<u64>>()
+    };
+    let failed: Vec<u64> = thread::scope(|scope| {
+        let players: Vec<_> = (0..PLAYERS).map(|_| scope.spawn(play_remaining)).collect();
+        players.into_iter().flat_map(|player| player.join().unwrap()).collect()
+    });
+    assert!(failed.is_empty(), "the stories of these seeds have failed: {failed:?}");
+}
