@@ -8,6 +8,7 @@ mod host_absences;
 mod mass_failure;
 mod ownership;
 pub(crate) mod reachability;
+mod unknown_health;
 mod unsynced;
 
 use std::cell::LazyCell;
@@ -21,13 +22,13 @@ use crate::reconcile::SERVER_INSTANCE;
 use crate::state::{LIVENESS_CHECK, NodeView, View};
 
 pub use host_absences::{HostAbsences, add_missing_hosts};
-pub(crate) use mass_failure::UNREACHABLE_PREFIX;
 pub use mass_failure::{KEPT_KIND, MassFailure};
 pub(crate) use ownership::is_agent_record;
 pub use ownership::{AGENT_META_KEY, VERSION_META_KEY};
 use ownership::{has_liveness_check, is_node_of_agent};
 pub use reachability::REACHABLE_PREFIX;
-pub use unsynced::{SYNC_STAGGER_PER_MEMBER, SyncLag, UnsyncedAgents};
+pub(crate) use unknown_health::UNREACHABLE_PREFIX;
+pub use unsynced::{SyncLag, UnsyncedAgents};
 
 /// The human-readable name of the liveness check.
 pub const LIVENESS_NAME: &str = "Serf Health Status";
@@ -111,7 +112,7 @@ pub fn reconcile_members(
                 commands.extend(release_name(member, known, members, unknown_nodes)?);
                 // The leader adds checks only to nodes that are not simply alive.
                 if let Some(known) = known.filter(|known| !is_marked_alive(known)) {
-                    commands.extend(mass_failure::remove_marks(known, known.checks().map(|it| &it.check.value)));
+                    commands.extend(unknown_health::remove_marks(known, known.checks().map(|it| &it.check.value)));
                 }
                 commands.extend(register_member(member, known)?);
             }

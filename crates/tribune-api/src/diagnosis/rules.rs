@@ -289,7 +289,7 @@ impl Diagnosis<'_> {
         if let Some((first, nodes)) = first_and_more(&status.stalled_nodes) {
             let what = format!(
                 "The agent of {nodes} cannot deliver check results to the servers. Its instances are removed from DNS \
-                 because their health is unknown, unless most agents have this problem."
+                 because their health is unknown, except for services that have no other."
             );
             let next =
                 format!("On {first}, check the clock, the agent's log, and the connection to the servers' RPC port.");

@@ -1,27 +1,23 @@
 //! The catalog changes made by the mass-failure guard. The leader decides when the guard applies.
 //!
-//! When most members seem to fail at once, the fault may be in the network or at the leader. A failed node is then kept
-//! alive in the catalog if it runs a service that has no healthy instance elsewhere. Each of its other instances is
-//! taken out of service by its own critical check, because the liveness check would affect all of them.
+//! When most members seem to fail at once, the fault may be in the network or at the leader, so their health is unknown
+//! (see `unknown_health.rs`). A failed node that has none of the last instances of a service is marked as failed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::ownership::has_liveness_check;
-use super::{Liveness, Member, liveness_check};
-use crate::command::{Command, Deregistration, DeregistrationTarget, Registration};
-use crate::ids::{CheckId, FoldedName, InvalidName};
-use crate::model::{Check, HealthStatus};
-use crate::reconcile::CHECKS_PER_COMMAND;
-use crate::state::{InstanceView, LIVENESS_CHECK, NodeView, View};
+use super::reachability::node_of;
+use super::unknown_health::{UNREACHABLE_PREFIX, UnknownHealth};
+use super::{Liveness, Member};
+use crate::command::Command;
+use crate::ids::{FoldedName, InvalidName};
+use crate::state::View;
 
 /// The type of the passing liveness check of a failed node that the guard keeps. It is stored, and so cannot change.
 pub const KEPT_KIND: &str = "kept";
 
 /// The output of that check.
 const KEPT_OUTPUT: &str = "Agent not live or unreachable, kept by the mass-failure guard";
-
-/// The prefix of the id of the critical check that takes one instance of a kept or stalled node out of service.
-pub(crate) const UNREACHABLE_PREFIX: &str = "tribune-unreachable:";
 
 /// The members that are part of a mass failure, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -36,93 +32,31 @@ impl MassFailure {
     /// Marks the failed members that the guard keeps as [`Liveness::Unconfirmed`], and returns the commands that record
     /// this in the catalog.
     pub fn keep_last_instances(&self, members: &mut [Member], view: View<'_>) -> Result<Vec<Command>, InvalidName> {
-        let unavailable = members.iter().filter(|member| member.liveness != Liveness::Alive);
-        let unavailable =
-            unavailable.map(|member| member.node.name.folded()).chain(self.suspected.iter().cloned()).collect();
-        let mut survivors = SurvivingServices { view, unavailable, known: BTreeMap::new() };
+        let mut hosts = self.suspected.clone();
+        hosts.extend(members.iter().filter(|it| it.liveness != Liveness::Alive).map(|it| it.node.name.folded()));
+        let mut unknown = UnknownHealth::new(view, &hosts, UNREACHABLE_PREFIX);
+
         let mut commands = Vec::new();
         for member in members.iter_mut().filter(|member| member.liveness == Liveness::Failed) {
-            let node = view.node(member.node.name.as_str()).filter(|node| node.node().value.id == member.node.id);
-            let node = node.filter(has_liveness_check);
-            let Some(node) = node.filter(|node| self.failed.contains(&node.name().folded())) else { continue };
-            let (last, others): (Vec<_>, Vec<_>) = node.instances().partition(|it| survivors.depends_on(it));
-            if !last.is_empty() {
+            if let Some(node) = node_of(member, view).filter(has_liveness_check)
+                && self.failed.contains(&node.name().folded())
+                && node.instances().any(|instance| unknown.is_last(&instance))
+            {
                 member.liveness = Liveness::Unconfirmed;
-                commands.extend(mark_unreachable(node, &others, KEPT_KIND, KEPT_OUTPUT, super::NOT_ALIVE_OUTPUT)?);
-                let marks = last.iter().flat_map(InstanceView::own_checks).map(|check| &check.value);
-                commands.extend(remove_marks(node, marks));
+                commands.extend(unknown.mark_node(node, KEPT_KIND, KEPT_OUTPUT)?);
             }
         }
         Ok(commands)
     }
 }
 
-/// The services that have a healthy instance on a node that is not failing.
-struct SurvivingServices<'a> {
-    view: View<'a>,
-    unavailable: BTreeSet<FoldedName>,
-    known: BTreeMap<FoldedName, bool>,
-}
-
-impl SurvivingServices<'_> {
-    /// Whether an instance on a failed node was healthy and its service has no surviving instance.
-    fn depends_on(&mut self, instance: &InstanceView<'_>) -> bool {
-        let name = instance.service.value.name.folded();
-        let survives =
-            |it: InstanceView<'_>| !self.unavailable.contains(&it.node.value.name.folded()) && is_healthy(&it);
-        is_healthy(instance)
-            && !*self.known.entry(name).or_insert_with_key(|name| self.view.instances(name.as_str()).any(survives))
-    }
-}
-
-/// Whether an instance is healthy, disregarding the checks of the guard.
-fn is_healthy(instance: &InstanceView<'_>) -> bool {
-    let mut checks = instance.checks().map(|check| &check.check.value);
-    checks.all(|check| check.status != HealthStatus::Critical || is_mark(check))
-}
-
-fn is_mark(check: &Check) -> bool {
-    check.id.as_str().starts_with(UNREACHABLE_PREFIX)
-}
-
-/// Gives a node a passing liveness check of `node_kind`, and takes these instances of it out of service.
-pub(super) fn mark_unreachable(
-    node: NodeView<'_>,
-    instances: &[InstanceView<'_>],
-    node_kind: &str,
-    node_output: &str,
-    instance_output: &str,
-) -> Result<Vec<Command>, InvalidName> {
-    let mut checks = Vec::new();
-    if node.check(LIVENESS_CHECK).is_none_or(|it| it.check.value.kind != node_kind) {
-        checks.push(Check { kind: node_kind.into(), ..liveness_check(HealthStatus::Passing, node_output)? });
-    }
-    for instance in instances.iter().filter(|instance| instance.status() != HealthStatus::Critical) {
-        let id = &instance.service.value.id;
-        // An instance whose id leaves no room for the prefix stays in service until the guard is released.
-        let Ok(check_id) = CheckId::new(format!("{UNREACHABLE_PREFIX}{id}")) else { continue };
-        let check = Check::new(check_id, "Node Unreachable", HealthStatus::Critical);
-        checks.push(Check { service_id: Some(id.clone()), output: instance_output.into(), ..check });
-    }
-
-    let register = |checks: &[Check]| {
-        let registration = Registration::new(node.node().value.clone());
-        Command::from(Registration { skip_node_update: true, checks: checks.to_vec(), ..registration })
-    };
-    Ok(checks.chunks(CHECKS_PER_COMMAND).map(register).collect())
-}
-
-/// Removes those of a node's checks that the guard added.
-pub(super) fn remove_marks<'a>(node: NodeView<'_>, checks: impl Iterator<Item = &'a Check>) -> Vec<Command> {
-    let targets = checks.filter(|check| is_mark(check)).map(|check| DeregistrationTarget::Check(check.id.clone()));
-    targets.map(|target| Command::Deregister(Deregistration { node: node.name().clone(), target })).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::membership::{UnknownNodes, reconcile_members};
-    use crate::{Authority, Index, InstanceId, Node, NodeName, ServiceInstance, ServiceName, State};
+    use crate::state::LIVENESS_CHECK;
+    use crate::{Authority, Check, HealthStatus, Registration};
+    use crate::{Index, InstanceId, Node, NodeName, ServiceInstance, ServiceName, State};
 
     /// Nodes with their services.
     const NODES: [(&str, &[&str]); 4] = [("a", &["web"]), ("b", &["web", "db"]), ("c", &["db"]), ("d", &["web"])];

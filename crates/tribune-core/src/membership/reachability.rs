@@ -1,15 +1,15 @@
 //! The changes that a server's own gossip makes to its provisional catalog.
 //!
-//! A server without a leader cannot tell whether others have failed or it is isolated. It therefore takes an instance
-//! on an unreachable host out of service only if the service has a passing instance on a reachable one.
+//! A server without a leader cannot tell whether others have failed or it is isolated. The health of the hosts that
+//! it does not reach is therefore unknown (see `unknown_health.rs`).
 
 use std::collections::BTreeSet;
 
-use super::mass_failure::{UNREACHABLE_PREFIX, remove_marks};
 use super::ownership::has_liveness_check;
+use super::unknown_health::{UNREACHABLE_PREFIX, UnknownHealth, new_mark, remove_marks};
 use super::{ALIVE_OUTPUT, Liveness, Member, NOT_ALIVE_OUTPUT, is_marked_alive, is_same_node, liveness_check};
 use crate::command::{Command, Deregistration, DeregistrationTarget, Registration};
-use crate::ids::{CheckId, FoldedName};
+use crate::ids::FoldedName;
 use crate::model::{Check, HealthStatus, Node, Versioned};
 use crate::state::{InstanceView, LIVENESS_CHECK, NodeView, View};
 
@@ -17,12 +17,13 @@ use crate::state::{InstanceView, LIVENESS_CHECK, NodeView, View};
 /// instance's ID follows.
 pub const REACHABLE_PREFIX: &str = "tribune-reachable:";
 
-/// Returns the nodes whose member has failed or left.
+/// Returns the nodes of agents that are not live members. After a restart, gossip does not list those that stayed off.
 pub(crate) fn unreachable_hosts(members: &[Member], view: View<'_>) -> BTreeSet<FoldedName> {
     let is_gone = |member: &&Member| matches!(member.liveness, Liveness::Failed | Liveness::Left);
     let (gone, alive): (Vec<_>, Vec<_>) = members.iter().partition(is_gone);
-    let mut hosts: BTreeSet<_> = gone.iter().filter_map(|it| node_of(it, view)).map(|it| it.name().folded()).collect();
-    // A host that lost its disk returns under its name with a new ID.
+    let agents = gone.iter().filter_map(|it| node_of(it, view)).chain(view.nodes().filter(has_liveness_check));
+    let mut hosts: BTreeSet<_> = agents.map(|node| node.name().folded()).collect();
+    // By name, because a host that lost its disk returns with a new ID.
     for member in alive {
         hosts.remove(&member.node.name.folded());
     }
@@ -45,12 +46,12 @@ pub(crate) fn revive_hosts(members: &[Member], view: View<'_>) -> Vec<Command> {
 /// Returns the commands that add and remove the reachability checks of a service's instances.
 pub(crate) fn mark_instances(service: &FoldedName, unreachable: &BTreeSet<FoldedName>, view: View<'_>) -> Vec<Command> {
     let is_unreachable = |it: &InstanceView<'_>| unreachable.contains(&it.node.value.name.folded());
-    let has_alternative = view.instances(service.as_str()).any(|it| !is_unreachable(&it) && is_passing(&it));
+    let has_alternative = UnknownHealth::new(view, unreachable, REACHABLE_PREFIX).has_alternative(service.clone());
     let update = |instance: InstanceView<'_>| {
         let node = &instance.node.value;
         let should_mark = has_alternative && is_unreachable(&instance) && !instance.node_checks().any(is_failed_host);
         match (instance.own_checks().find(|check| is_mark(&check.value)), should_mark) {
-            (None, true) => Some(put_check(node, new_mark(&instance)?)),
+            (None, true) => Some(put_check(node, new_mark(&instance, REACHABLE_PREFIX, NOT_ALIVE_OUTPUT)?)),
             (Some(mark), false) => {
                 let target = DeregistrationTarget::Check(mark.value.id.clone());
                 Some(Command::Deregister(Deregistration { node: node.name.clone(), target }))
@@ -86,18 +87,6 @@ pub(crate) fn is_failed_host(check: &Versioned<Check>) -> bool {
 /// Returns whether this is a reachability check.
 pub(crate) fn is_mark(check: &Check) -> bool {
     check.id.as_str().starts_with(REACHABLE_PREFIX)
-}
-
-fn is_passing(instance: &InstanceView<'_>) -> bool {
-    instance.checks().map(|it| &it.check.value).all(|check| check.status == HealthStatus::Passing || is_mark(check))
-}
-
-/// An instance whose ID leaves no room for the prefix gets no check and stays in service.
-fn new_mark(instance: &InstanceView<'_>) -> Option<Check> {
-    let id = &instance.service.value.id;
-    let check_id = CheckId::new(format!("{REACHABLE_PREFIX}{id}")).ok()?;
-    let check = Check::new(check_id, "Host Reachable", HealthStatus::Critical);
-    Some(Check { service_id: Some(id.clone()), output: NOT_ALIVE_OUTPUT.into(), ..check })
 }
 
 fn put_check(node: &Node, check: Check) -> Command {

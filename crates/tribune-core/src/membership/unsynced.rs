@@ -1,16 +1,14 @@
 //! The catalog changes for agents that gossip, but whose check results do not reach the catalog.
 //!
-//! Such an agent is alive, so its liveness check keeps passing: a critical one would also end its sessions and free its
-//! name. Each instance is taken out of service by a check of its own, as on a node that the mass-failure guard keeps.
-//!
-//! The manual calls such an agent *stalled*. A fault of the servers or of most agents takes nothing out of service.
+//! The manual calls such an agent *stalled*. The health of its instances is unknown (see `unknown_health.rs`), so a
+//! fault that all agents share takes nothing out of service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::mass_failure::mark_unreachable;
 use super::ownership::has_liveness_check;
 use super::reachability::{is_failed_host, node_of};
+use super::unknown_health::{UNREACHABLE_PREFIX, UnknownHealth};
 use super::{Liveness, Member, is_marked_alive};
 use crate::command::Command;
 use crate::ids::{FoldedName, InvalidName};
@@ -22,11 +20,7 @@ const STALLED_KIND: &str = "stalled";
 /// The output of that check, and of the checks that take the agent's instances out of service.
 const STALLED_OUTPUT: &str = "Agent alive, but unable to deliver check results to the servers";
 
-/// The time over which full syncs of all agents are spread, per member: 200 agents sync per second.
-pub const SYNC_STAGGER_PER_MEMBER: Duration = Duration::from_millis(5);
-
-/// How long a leader watches a stall before it acts, in addition to the stagger. In that time the agent retries, and
-/// the others find out whether they are stalled too.
+/// How long a leader watches a stall before it acts. The agent retries several times meanwhile.
 const STALL_GRACE: Duration = Duration::from_secs(20);
 
 /// What an agent announces while the catalog may have outdated results of its checks.
@@ -73,7 +67,19 @@ impl UnsyncedAgents {
         view: View<'_>,
         now: Duration,
     ) -> Result<Vec<Command>, InvalidName> {
-        let overdue = self.overdue(members, lags, now);
+        let before = std::mem::take(&mut self.stalled_since);
+        let mut hosts = BTreeSet::new();
+        for member in members.iter() {
+            let name = member.node.name.folded();
+            if member.liveness != Liveness::Alive {
+                hosts.insert(name);
+            } else if lags.get(&name) == Some(&SyncLag::Stalled) {
+                self.stalled_since.insert(name.clone(), before.get(&name).copied().unwrap_or(now));
+                hosts.insert(name);
+            }
+        }
+
+        let mut unknown = UnknownHealth::new(view, &hosts, UNREACHABLE_PREFIX);
         let mut commands = Vec::new();
         for member in members.iter_mut().filter(|member| member.liveness == Liveness::Alive) {
             let name = member.node.name.folded();
@@ -81,45 +87,15 @@ impl UnsyncedAgents {
                 continue;
             }
             let Some(node) = node_of(member, view).filter(has_liveness_check) else { continue };
-            let is_overdue = overdue.contains(&name);
+            let is_overdue = self.stalled_since.get(&name).is_some_and(|since| now >= *since + STALL_GRACE);
             if is_overdue || !is_marked_alive(&node) {
                 member.liveness = Liveness::Unconfirmed;
             }
             if is_overdue && !node.checks().any(|it| is_failed_host(it.check)) {
-                let instances: Vec<_> = node.instances().collect();
-                commands.extend(mark_unreachable(node, &instances, STALLED_KIND, STALLED_OUTPUT, STALLED_OUTPUT)?);
+                commands.extend(unknown.mark_node(node, STALLED_KIND, STALLED_OUTPUT)?);
             }
         }
         Ok(commands)
-    }
-
-    /// Updates the timers, and returns the members that have been stalled for the whole grace period.
-    fn overdue(
-        &mut self,
-        members: &[Member],
-        lags: &BTreeMap<FoldedName, SyncLag>,
-        now: Duration,
-    ) -> BTreeSet<FoldedName> {
-        let before = std::mem::take(&mut self.stalled_since);
-        let mut clients = 0;
-        for member in members.iter().filter(|member| member.liveness == Liveness::Alive) {
-            clients += usize::from(member.server.is_none());
-            let name = member.node.name.folded();
-            if lags.get(&name) == Some(&SyncLag::Stalled) {
-                let since = before.get(&name).copied().unwrap_or(now);
-                self.stalled_since.insert(name, since);
-            }
-        }
-
-        // A fault that most agents share says nothing about their instances. When it ends, the timers start over.
-        if self.stalled_since.len() > (clients / 2).max(1) {
-            self.stalled_since.clear();
-        }
-
-        // An agent may have to finish one staggered wait before it starts the next.
-        let grace = STALL_GRACE + SYNC_STAGGER_PER_MEMBER * u32::try_from(2 * members.len()).unwrap_or(u32::MAX);
-        let overdue = self.stalled_since.iter().filter(|(_, since)| now.saturating_sub(**since) >= grace);
-        overdue.map(|(name, _)| name.clone()).collect()
     }
 }
 
@@ -198,7 +174,12 @@ mod tests {
     }
 
     #[test]
-    fn stall_of_most_agents_takes_nothing_out_of_service() {
-        check(&[(0, "s..", "abc"), (15, "ss.", "abc"), (900, "ss.", "abc"), (901, "s..", "abc"), (922, "s..", "bc")]);
+    fn stall_of_all_agents_takes_nothing_out_of_service() {
+        check(&[(0, "s..", "abc"), (15, "sss", "abc"), (900, "sss", "abc"), (901, "ss.", "c"), (902, "...", "abc")]);
+    }
+
+    #[test]
+    fn stalled_instances_return_when_they_become_the_last() {
+        check(&[(0, "ss.", "abc"), (21, "ss.", "c"), (22, "sss", "abc"), (23, "ss.", "c"), (24, "ssf", "ab")]);
     }
 }

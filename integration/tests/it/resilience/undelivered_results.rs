@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use tribune_integration::{Backend, ShiftedClock};
+use tribune_integration::Backend;
 
 use crate::enrollment::machine::{Machine, succeeded};
 use crate::wan_acceptance::step::{hold, step, wait};
@@ -34,47 +34,25 @@ fn a_dead_instance_stays_out_when_its_agent_returns() {
 
 #[test]
 #[ignore = "slow; run .ci/suite resilience"]
-fn an_agent_with_a_wrong_clock_loses_its_instances() {
-    let clock = step("build the clock", ShiftedClock::create);
-    let mut backend = Backend::start("web", Ipv4Addr::LOCALHOST).unwrap();
-    let server = Machine::new("server").initialized();
-    let mut client = client_with_instance("client", &server, &backend);
-    wait("the instance is in DNS", || serves(&server, 1));
-
-    // An agent tolerates a clock that is up to a month behind.
-    clock.shift(-400 * 24 * 3600).unwrap();
-    client.stop();
-    client.start_with_environment(&clock.environment());
-    backend.kill();
-    wait("the instance leaves DNS", || serves(&server, 0));
-    wait("status names the agent", || server.operator().reports(&["The agent of client cannot deliver"]));
-
-    backend.revive().unwrap();
-    clock.shift(0).unwrap();
-    wait("the instance returns", || serves(&server, 1));
-}
-
-#[test]
-#[ignore = "slow; run .ci/suite resilience"]
-fn a_blocked_port_takes_instances_out_unless_it_affects_most_agents() {
+fn the_last_instances_of_a_service_stay_while_their_agent_is_stalled() {
     let mut failing = Backend::start("web", Ipv4Addr::LOCALHOST).unwrap();
     let healthy = Backend::start("web", Ipv4Addr::LOCALHOST).unwrap();
     let server = Machine::new("server").initialized();
-    let _busy = client_with_instance("busy", &server, &failing);
-    let mut idle = client_with_instance("idle", &server, &healthy);
+    let client = client_with_instance("client", &server, &failing);
+    let database = json!({"Name": "db"});
+    client.with_token(&server.management_token()).ok("PUT", "/v1/agent/service/register", &database).unwrap();
+    register_instance(&server, &server, &healthy);
     wait("both instances are in DNS", || serves(&server, 2));
 
     let blocked = BlockedPort::new(server.rpc());
     failing.kill();
-    wait("status names an agent", || server.operator().reports(&["cannot deliver"]));
-    hold("both instances stay", 30, || serves(&server, 2));
-    wait("status names both agents", || server.operator().reports(&["busy and 1 more"]));
+    wait("the instance that has an alternative leaves DNS", || serves(&server, 1));
+    hold("the last instance stays", 3, || server.agent().resolves("db.service", &[&client.address.to_string()]));
+    step("status names the agent", || server.operator().reports(&["The agent of client cannot deliver"]));
 
-    idle.kill();
-    wait("the only stalled agent loses its instance too", || serves(&server, 0));
     failing.revive().unwrap();
     drop(blocked);
-    wait("its instance returns", || serves(&server, 1));
+    wait("the instance returns", || serves(&server, 2));
 }
 
 #[test]
@@ -120,11 +98,15 @@ impl Drop for BlockedPort {
 
 fn client_with_instance(name: &str, server: &Machine, backend: &Backend) -> Machine {
     let client = Machine::new(name).joined(&server.invite("-client"));
+    register_instance(&client, server, backend);
+    client
+}
+
+fn register_instance(host: &Machine, server: &Machine, backend: &Backend) {
     let check =
         json!({"HTTP": format!("http://{}/", backend.address()), "Interval": "10s", "FailuresBeforeCritical": 3});
-    let agent = client.with_token(&server.management_token());
+    let agent = host.with_token(&server.management_token());
     step("register", || agent.ok("PUT", "/v1/agent/service/register", &json!({"Name": "web", "Check": check})));
-    client
 }
 
 fn serves(server: &Machine, count: usize) -> Result<()> {
