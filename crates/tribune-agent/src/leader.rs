@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use tribune_core::config_entry::ConfigEntry;
-use tribune_core::membership::{Member, SyncLag, UnknownNodes, UnsyncedAgents, add_missing_hosts, reconcile_members};
+use tribune_core::membership::{Member, SyncLag, UnknownNodes, UnsyncedAgents, fail_missing_nodes, reconcile_members};
 use tribune_core::{Authority, Command, CommandOutcome, FoldedName, Index, Node, State, Topic};
 use tribune_gossip::{GossipMember, GossipPool};
 use tribune_net::NodeClient;
@@ -182,8 +182,10 @@ impl LeaderLoop {
             let state = self.replica.state();
             let now = tribune_clock::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
             restored_nodes.add_awaited(&mut members, state.view(&self.authority), now);
-            if unknown_nodes == UnknownNodes::Remove {
-                add_missing_hosts(&mut members, state.view(&self.authority));
+            let is_rejoining = quorum.awaits_rejoins(Instant::now());
+            // During a mass failure, the members that this server has never seen may be part of it.
+            if quorum.has_majority() && !is_rejoining && guard == GuardState::Off {
+                fail_missing_nodes(&mut members, unknown_nodes, state.view(&self.authority));
             }
             if self.has_access_control {
                 let servers: Vec<_> = self.replica.cluster().servers.iter().map(|it| it.server.clone()).collect();
@@ -205,11 +207,7 @@ impl LeaderLoop {
             sleep(ROUND_PAUSE).await;
 
             // The guard, the grace periods of agents and the first seconds of a quorum end on a timer, without an event.
-            if guard != GuardState::Off
-                || !lags.is_empty()
-                || (unknown_nodes == UnknownNodes::Keep && quorum.has_majority())
-                || restriction.awaits_raft_address()
-            {
+            if guard != GuardState::Off || !lags.is_empty() || is_rejoining || restriction.awaits_raft_address() {
                 continue;
             }
 

@@ -6,6 +6,7 @@
 
 mod host_absences;
 mod mass_failure;
+mod missing_nodes;
 mod ownership;
 pub(crate) mod reachability;
 mod unknown_health;
@@ -21,8 +22,9 @@ use crate::model::{Check, HealthStatus, Node, ServiceInstance, SmallMap};
 use crate::reconcile::SERVER_INSTANCE;
 use crate::state::{LIVENESS_CHECK, NodeView, View};
 
-pub use host_absences::{HostAbsences, add_missing_hosts};
+pub use host_absences::HostAbsences;
 pub use mass_failure::{KEPT_KIND, MassFailure};
+pub use missing_nodes::fail_missing_nodes;
 pub(crate) use ownership::is_agent_record;
 pub use ownership::{AGENT_META_KEY, VERSION_META_KEY};
 use ownership::{has_liveness_check, is_node_of_agent};

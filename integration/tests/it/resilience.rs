@@ -6,6 +6,7 @@ mod exhaustion;
 mod healing;
 mod hostile_datacenter;
 mod irregular_servers;
+mod missing_hosts;
 mod replaced_state;
 mod request_memory;
 mod restarts;

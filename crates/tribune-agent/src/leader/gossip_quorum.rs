@@ -16,6 +16,9 @@ const QUORUM_TIME_MIN: Duration = Duration::from_secs(60);
 /// just started and is still joining.
 const REPLACEMENT_TIME_MIN: Duration = Duration::from_secs(5);
 
+/// How long running agents need to rejoin after all servers have restarted. They try about every ten seconds.
+const REJOIN_TIME: Duration = Duration::from_secs(15);
+
 /// One leader's observations of the voters during its term.
 #[derive(Debug, Default)]
 pub(super) struct GossipQuorum {
@@ -44,6 +47,11 @@ impl GossipQuorum {
             Some(since) if now.duration_since(since) >= REPLACEMENT_TIME_MIN => UnknownNodes::FailReplaced,
             _ => UnknownNodes::Keep,
         }
+    }
+
+    /// Returns whether the quorum is so recent that a running agent may not be a member yet.
+    pub(super) fn awaits_rejoins(&self, now: Instant) -> bool {
+        self.majority_since.is_some_and(|since| now.duration_since(since) < REJOIN_TIME)
     }
 
     /// Returns whether a quorum of the voters was alive at the last evaluation.

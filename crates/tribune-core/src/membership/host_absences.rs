@@ -1,15 +1,12 @@
-//! What the leader makes of an enrolled host that gossip does not list as alive: its node fails, and is removed only when
-//! the host has left or is reaped.
+//! Decides when an enrolled host has been absent for so long that its node is removed and its name is free.
 //!
 //! Anyone with the gossip key can have the node of a stopped host removed, so that alone frees no name. The leader
 //! must have seen the host absent for the whole timeout. It measures that on its monotonic clock, and its successor
 //! starts over, so no wrong date can shorten it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::ownership::has_liveness_check;
-use super::{Liveness, Member};
 use crate::acl::{AclId, EnrolledHost};
 use crate::ids::FoldedName;
 use crate::model::HealthStatus;
@@ -44,20 +41,6 @@ impl HostAbsences {
             }
         }
         due
-    }
-}
-
-/// Adds the hosts that gossip has forgotten as failed, unless they have left. Their nodes would otherwise be removed, and
-/// nothing would show that they are missing. `members` must be complete.
-pub fn add_missing_hosts(members: &mut Vec<Member>, view: View<'_>) {
-    let listed: BTreeSet<FoldedName> = members.iter().map(|member| member.node.name.folded()).collect();
-    for host in view.state().acl().hosts() {
-        if host.absent_since.is_none()
-            && !listed.contains(&host.node.folded())
-            && let Some(node) = view.node(host.node.as_str()).filter(has_liveness_check)
-        {
-            members.push(Member { node: node.node().value.clone(), liveness: Liveness::Failed, server: None });
-        }
     }
 }
 

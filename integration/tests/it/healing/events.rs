@@ -52,7 +52,7 @@ fn switch_client_off(fleet: &mut Fleet, number: usize, _: &mut StdRng) {
 fn keep_client_off_for_days(fleet: &mut Fleet, number: usize, _: &mut StdRng) {
     fleet.tell(format!("client-{number} is off for days"));
     fleet.clients[number].power_off();
-    // A leader that has never seen the host in gossip first waits a minute for it.
+    // If most hosts are off, a leader that has never seen this one in gossip first waits a minute for it.
     let limit = 2 * crate::wan_acceptance::step::LIMIT;
     let name = format!("client-{number}");
     tribune_integration::eventually("it is absent", limit, || Ok(fleet.is_absent(&name).unwrap_or(false))).unwrap();

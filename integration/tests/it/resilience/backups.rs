@@ -96,7 +96,7 @@ fn hosts_and_sites_find_a_restored_server_by_its_name_alone() {
     wait("also to dc2", || application.ok("PUT", "/v1/kv/after?dc=dc2", &json!(1)).map(drop));
 }
 
-fn destroy(server: &mut Machine) {
+pub(super) fn destroy(server: &mut Machine) {
     server.kill();
     fs::remove_dir_all(server.path("data")).unwrap();
     for file in [AGENT_FILE, CA_FILE] {

@@ -64,6 +64,13 @@ fn service(name: &str) -> Topic {
 }
 
 #[test]
+fn a_host_that_gossip_does_not_list_is_unreachable() {
+    let mut catalog = ProvisionalCatalog::new(&datacenter(), ID);
+    catalog.observe_members(&members("")[..1]);
+    assert_eq!(passing(&catalog), "db@b db@c web@a");
+}
+
+#[test]
 fn only_changes_use_provisional_indexes() {
     let log = datacenter();
     let mut catalog = ProvisionalCatalog::new(&log, ID);

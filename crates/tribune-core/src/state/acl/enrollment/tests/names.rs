@@ -3,7 +3,7 @@
 use super::*;
 use crate::acl::HostChange;
 use crate::authority::Authority;
-use crate::membership::{HostAbsences, Liveness, Member, UnknownNodes, add_missing_hosts, reconcile_members};
+use crate::membership::{HostAbsences, Liveness, Member, UnknownNodes, fail_missing_nodes, reconcile_members};
 use crate::state::acl::hosts::{ABSENT_HOSTS_MAX, FORMER_HOSTS_MAX};
 use crate::state::{DatacenterRebuild, RebuildError};
 use crate::{InstanceId, ServiceInstance, ServiceName};
@@ -189,7 +189,7 @@ fn a_host_that_gossip_has_forgotten_fails_and_keeps_its_node_until_it_has_left()
     for expected in [[true; 3], [true, false, false]] {
         let state = inviter.0.clone();
         let mut members = Vec::new();
-        add_missing_hosts(&mut members, state.view(&Authority::Unrestricted));
+        fail_missing_nodes(&mut members, UnknownNodes::Remove, state.view(&Authority::Unrestricted));
         assert!(members.iter().all(|member| member.liveness == Liveness::Failed));
         for command in reconcile_members(&members, UnknownNodes::Remove, state.view(&Authority::Unrestricted)).unwrap()
         {
