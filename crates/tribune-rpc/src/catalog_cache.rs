@@ -39,7 +39,8 @@ const RESUME_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Limits of the catalog cache.
 #[derive(Debug, Clone)]
 pub struct CatalogCacheConfig {
-    /// Maximum age of a slice served while the remote side is unreachable (default 10 minutes).
+    /// Maximum age of a slice served while the remote side is unreachable, unless
+    /// [`CatalogCache::set_max_stale`] allows more (default 10 minutes).
     pub stale_max: Duration,
     /// Time after which an unused slice is evicted (default 10 minutes).
     pub idle_max: Duration,

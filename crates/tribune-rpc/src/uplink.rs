@@ -35,6 +35,10 @@ use crate::uplink::token_aware_transport::TokenAwareTransport;
 /// Time that an uncached DNS query waits for paused servers: just under the five-second timeout of resolvers.
 const SLICE_FETCH_TIMEOUT: Duration = Duration::from_millis(4500);
 
+/// How long cached discovery is served while no server responds, unless a setting or the request has a limit. It leaves
+/// the time to restore the servers from a backup.
+const OUTAGE_MAX: Duration = Duration::from_secs(24 * 3600);
+
 /// A client agent's access to its servers. Clones are cheap and share state.
 #[derive(Clone)]
 pub struct Uplink {
@@ -89,9 +93,13 @@ impl Uplink {
         authorizer: Option<Arc<UplinkAuthorizer>>,
         config: ForwardingConfig,
     ) -> Self {
-        let config = ForwardingConfig { caches_catalog_responses: true, ..config };
+        let config = ForwardingConfig { caches_catalog_responses: true, stale_max: OUTAGE_MAX, ..config };
         let fetcher = Arc::new(ResponseFetcher::new(transport.clone(), config));
-        let catalog_config = CatalogCacheConfig { fetch_timeout: SLICE_FETCH_TIMEOUT, ..CatalogCacheConfig::default() };
+        let catalog_config = CatalogCacheConfig {
+            fetch_timeout: SLICE_FETCH_TIMEOUT,
+            stale_max: OUTAGE_MAX,
+            ..CatalogCacheConfig::default()
+        };
         let catalogs = CatalogCache::new(transport, catalog_config);
         Self { node, transport: servers, fetcher, catalogs, authorizer, tally: Arc::default() }
     }

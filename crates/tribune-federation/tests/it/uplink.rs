@@ -68,6 +68,22 @@ async fn the_last_response_is_served_only_within_max_stale() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_caches_outlast_a_restore_of_the_servers() {
+    let (world, store, uplink) = world();
+    store.register("web", "n1");
+    let status = async |uri| read(uplink.handle(get(uri)).await).await.0;
+    let topic = Topic::Service(FoldedName::new("web"));
+    let has_records = async || uplink.catalog().read(&topic, ReadConsistency::Stale, &Authority::anonymous()).await;
+    assert_eq!(status("/v1/catalog/nodes").await, 200);
+    has_records().await.unwrap();
+
+    world.link("dc1", Link::Cut);
+    tokio::time::sleep(Duration::from_secs(3600)).await;
+    assert_eq!(status("/v1/catalog/nodes").await, 200);
+    has_records().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn proposal_is_sent_once_and_reports_outcome() {
     let (world, store, uplink) = world();
     let command = registration("web", "n1");

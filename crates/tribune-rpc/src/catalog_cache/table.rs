@@ -30,6 +30,8 @@ pub(super) struct SliceTable {
     bytes: usize,
     /// The staleness that the readers accept.
     max_stale: Duration,
+    /// The age up to which an entry is served without confirmation.
+    served_max: Duration,
 }
 
 #[derive(Debug)]
@@ -76,11 +78,13 @@ impl SliceTableEntry {
 
 impl SliceTable {
     pub(super) fn new(config: CatalogCacheConfig) -> Self {
-        Self { config, entries: HashMap::new(), bytes: 0, max_stale: Duration::MAX }
+        Self { served_max: config.stale_max, config, entries: HashMap::new(), bytes: 0, max_stale: Duration::MAX }
     }
 
     pub(super) fn set_max_stale(&mut self, max_stale: Option<Duration>) {
         self.max_stale = max_stale.unwrap_or(Duration::MAX).max(MAX_STALE_MIN);
+        // The readers apply a lower limit themselves.
+        self.served_max = max_stale.unwrap_or_default().max(self.config.stale_max);
     }
 
     /// Returns how long a refresh may block. Only its response tells that the server has lost its leader.
@@ -174,7 +178,11 @@ impl SliceTable {
     pub(super) fn next_refresh(&mut self, key: &SliceKey, now: Instant) -> NextRefresh {
         let Some(entry) = self.entries.get_mut(key) else { return NextRefresh::Stop };
         let idle = now.saturating_duration_since(entry.last_use);
-        if idle >= self.config.idle_max {
+        // During an outage, an entry that is dropped cannot be fetched again.
+        let is_irreplaceable = entry.failure.is_some()
+            && !entry.is_paused
+            && now.saturating_duration_since(entry.confirmed_at) < self.served_max;
+        if idle >= self.config.idle_max && !is_irreplaceable {
             self.remove(key);
             return NextRefresh::Stop;
         }
@@ -199,7 +207,7 @@ impl SliceTable {
         let is_unconfirmed = entry.is_unconfirmed(now);
         let mut records = entry.content.records();
         // A result without parts has no age, so it would be taken for a current denial.
-        if is_unconfirmed && (age >= self.config.stale_max || records.parts.is_empty()) {
+        if is_unconfirmed && (age >= self.served_max || records.parts.is_empty()) {
             return Err(SliceMiss::Unconfirmed(age));
         }
         for part in &mut records.parts {
@@ -286,6 +294,22 @@ mod tests {
 
         table.update(&key, empty_slice(&key.datacenter), now);
         assert_eq!(table.peek(&key, now).unwrap().parts[0].age, None);
+    }
+
+    #[tokio::test]
+    async fn a_lost_entry_is_served_for_as_long_as_its_readers_accept_even_if_it_is_idle() {
+        let hour = Duration::from_secs(3600);
+        let mut table = SliceTable::new(CatalogCacheConfig::default());
+        table.set_max_stale(Some(48 * hour));
+        let key = SliceKey::of_topic(&DatacenterName::new("dc1").unwrap(), &Topic::Nodes, &Authority::Anonymous);
+        let mut start = Instant::now();
+        insert(&mut table, key.clone(), &mut start);
+        table.mark_lost(&key, &CallError::NotSent("no servers".to_owned()));
+
+        assert!(matches!(table.next_refresh(&key, start + 47 * hour), NextRefresh::Fetch(_)));
+        assert!(table.peek(&key, start + 47 * hour).is_ok());
+        assert!(table.peek(&key, start + 48 * hour).is_err());
+        assert!(matches!(table.next_refresh(&key, start + 49 * hour), NextRefresh::Stop));
     }
 
     #[tokio::test]

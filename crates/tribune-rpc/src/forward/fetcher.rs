@@ -446,7 +446,10 @@ impl ResponseFetcher {
             stale_limits = cache_control(&forwarded.headers)?;
         } else if let Ok(Some(max_stale)) = query.parse_max_stale() {
             // A server enforces this limit, so the response that stands in for a server must respect it too.
-            stale_limits.stale_if_error = Some(max_stale.min(self.config.stale_max));
+            stale_limits.stale_if_error = Some(max_stale);
+        } else {
+            let configured = forwarded.entry_settings().discovery_max_stale;
+            stale_limits.stale_if_error = configured.filter(|limit| *limit > self.config.stale_max);
         }
         let mode = if accepts_cached && version.is_some() && !is_delegated {
             FetchMode::Cached(stale_limits)
