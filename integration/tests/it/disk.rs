@@ -45,6 +45,33 @@ fn full_leader_disk_is_reported_and_cluster_stays_available() {
     assert_available_with_one_full_disk(|cluster| cluster.wait_leader().unwrap());
 }
 
+#[test]
+#[ignore = "needs root; run .ci/run"]
+fn discovery_follows_failures_while_all_disks_are_full() {
+    let disks: Vec<_> = (0..3).map(|_| SmallDisk::mount().unwrap()).collect();
+    let data_dirs = disks.iter().map(SmallDisk::data_dir).collect();
+    let cluster = TestCluster::start_with(ClusterSettings { clients: 1, data_dirs, ..Default::default() }).unwrap();
+    let client = cluster.node(cluster.clients().start);
+    let service = json!({"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}});
+    client.put("/v1/agent/service/register", &service).unwrap();
+    let wait_for_instances = |query: &str, expected: usize| {
+        for number in cluster.servers().chain(cluster.clients()) {
+            let target = format!("/v1/health/service/web?passing{query}");
+            let is_right = || Ok(cluster.node(number).json(&target)?.as_array().map(Vec::len) == Some(expected));
+            eventually("the passing instances are right", LIMIT, is_right).unwrap();
+        }
+    };
+    wait_for_instances("&stale", 1);
+
+    disks.iter().try_for_each(SmallDisk::fill).unwrap();
+    eventually("writes fail", LIMIT, || Ok(cluster.node(0).put("/v1/kv/probe", &json!(1)).is_err())).unwrap();
+    client.put("/v1/agent/check/fail/service:web", &json!({})).unwrap();
+    wait_for_instances("&stale", 0);
+
+    disks.iter().try_for_each(SmallDisk::clear).unwrap();
+    wait_for_instances("&consistent", 0);
+}
+
 fn assert_available_with_one_full_disk(choose: impl FnOnce(&TestCluster) -> usize) {
     let disks: Vec<_> = (0..3).map(|_| SmallDisk::mount().unwrap()).collect();
     let data_dirs = disks.iter().map(SmallDisk::data_dir).collect();

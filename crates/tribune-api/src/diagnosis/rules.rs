@@ -251,7 +251,7 @@ impl Diagnosis<'_> {
             count => format!("It has unreplicated changes to the services or checks of {count} nodes."),
         };
         let what = format!(
-            "Server {} lost contact with the leader, and has answered DNS and stale reads from a temporary, \
+            "Server {} has no leader that accepts writes, and has answered DNS and stale reads from a temporary, \
              provisional catalog for {}. {changes}",
             server.name,
             format_age(catalog.since, self.now)

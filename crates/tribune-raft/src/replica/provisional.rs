@@ -7,6 +7,8 @@
 //!    ╰────────────────── the log's index is shifted ◀────────╯
 //! ```
 //!
+//! A leader whose disk is full counts as none, because its log takes no changes either.
+//!
 //! A server that has just started also gets one if another server's has changes that the log lacks. Otherwise it would
 //! deny them between the election and the agents' next sync.
 //!
@@ -185,14 +187,28 @@ impl Replica {
         let mut leaderless = Duration::ZERO;
         while self.provisional_state().is_none() {
             sleep(CHECK_INTERVAL).await;
+            let is_full = self.leader_status().known_leader && self.is_leader_full().await;
             let status = self.leader_status();
-            leaderless = match status.known_leader {
+            leaderless = match status.known_leader && !is_full {
                 true => status.staleness().min(self.0.config.contact_timeout()),
                 false => leaderless + CHECK_INTERVAL,
             };
             if leaderless >= timeout && self.may_have_provisional() {
                 return;
             }
+        }
+    }
+
+    /// Returns whether the leader rejects writes for lack of space. It hands over to any server that has some, so only a
+    /// server without needs to ask.
+    async fn is_leader_full(&self) -> bool {
+        if self.check_disk_space().is_ok() {
+            return false;
+        }
+        match self.cluster().leader {
+            Some(leader) if leader.id == self.0.config.server.id => true,
+            Some(leader) => self.fetch_vitals(&leader).await.is_some_and(|vitals| vitals.is_disk_full),
+            None => false,
         }
     }
 
@@ -212,7 +228,7 @@ impl Replica {
         self.0.provisional.publish(meta, catalog);
         self.0.watches.notify_all();
         warn!(
-            "provisional catalog started: this server has no leader, so it answers DNS and stale reads from a \
+            "provisional catalog started: this server has no leader that accepts writes, so it answers DNS and stale reads from a \
              temporary copy of the catalog that agents keep up to date"
         );
         true
@@ -261,7 +277,8 @@ impl Replica {
         loop {
             sleep(CHECK_INTERVAL).await;
             // The read makes sure that the leader has a quorum and that this server has its state.
-            if !self.leader_status().known_leader || self.read(ReadConsistency::Default).await.is_err() {
+            let has_leader = self.leader_status().known_leader && self.read(ReadConsistency::Default).await.is_ok();
+            if !has_leader || self.is_leader_full().await {
                 leader_since = None;
                 continue;
             }
