@@ -306,6 +306,7 @@ async fn load_mirror(
         authorizer: server.authorizer.clone(),
         replicate_from: settings.federation.replicate_from.clone(),
         replicates_trusted: settings.federation.replicates_trusted,
+        caches_only_used: settings.federation.caches_only_used,
         max_stale: settings.federation.max_stale,
         store: dir.map(|dir| Arc::new(CacheFiles { dir, bytes_max }) as Arc<dyn MirrorStore>),
         ..defaults

@@ -70,6 +70,8 @@ pub struct MirrorConfig {
     pub replicate_from: Vec<DatacenterName>,
     /// Whether all trusted datacenters are, too.
     pub replicates_trusted: bool,
+    /// Whether a read of any other datacenter caches only its subject. By default it caches the whole datacenter.
+    pub caches_only_used: bool,
     /// Maximum age of data that cannot be confirmed (default 24 hours). With zero, only current data is served.
     pub max_stale: Duration,
     /// Memory limit in bytes (default 256 MiB).
@@ -123,6 +125,7 @@ impl MirrorConfig {
             authorizer: Arc::new(NoAccessControl),
             replicate_from: Vec::new(),
             replicates_trusted: false,
+            caches_only_used: false,
             max_stale: Duration::from_secs(24 * 3600),
             bytes_max: 256 << 20,
             store: None,
@@ -130,7 +133,11 @@ impl MirrorConfig {
     }
 
     fn limits(&self) -> MirrorLimits {
-        MirrorLimits { max_stale: self.max_stale, list_bytes_max: self.bytes_max / LIST_SHARE_DIVISOR }
+        MirrorLimits {
+            max_stale: self.max_stale,
+            list_bytes_max: self.bytes_max / LIST_SHARE_DIVISOR,
+            caches_only_used: self.caches_only_used,
+        }
     }
 
     fn retention(&self) -> Duration {

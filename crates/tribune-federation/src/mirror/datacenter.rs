@@ -91,6 +91,7 @@ pub(super) struct DatacenterMirror {
 pub(super) struct MirrorLimits {
     pub(super) max_stale: Duration,
     pub(super) list_bytes_max: usize,
+    pub(super) caches_only_used: bool,
 }
 
 /// What the last call says about the feed.

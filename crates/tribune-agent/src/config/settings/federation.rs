@@ -26,6 +26,8 @@ pub struct WanSettings {
     pub replicate_from: Vec<DatacenterName>,
     /// Whether those include all trusted datacenters.
     pub replicates_trusted: bool,
+    /// Whether the other datacenters are cached service by service, because the operator has left them out.
+    pub caches_only_used: bool,
     /// Maximum age of cached services. Zero disables the cache.
     pub max_stale: Duration,
     /// Whether `primary_datacenter` is set.
@@ -61,7 +63,8 @@ pub(super) fn resolve_federation(config: &mut Config, own: &DatacenterName, is_s
         }
     }
     let has_configured_primary = config.peek::<String>("primary_datacenter").is_some();
-    WanSettings { via, replicate_from, replicates_trusted, max_stale, has_configured_primary }
+    let caches_only_used = !is_default && !replicates_trusted;
+    WanSettings { via, replicate_from, replicates_trusted, caches_only_used, max_stale, has_configured_primary }
 }
 
 /// Ignores the local datacenter, so that all datacenters can share one file.

@@ -160,8 +160,7 @@ impl DatacenterMirror {
             return;
         }
 
-        // One read makes the whole datacenter worth having during a partition.
-        self.follow_whole(now);
+        self.note_interest(now);
         self.note_use(topic, purpose, now);
         // After a bulk change, the slices that have readers must not queue behind those that have none.
         if self.copy.slice(topic).is_some_and(|slice| slice.outdated_at.is_some()) {
@@ -185,7 +184,7 @@ impl DatacenterMirror {
     }
 
     pub(super) fn note_sibling_use(&mut self, topic: &Topic, now: Instant) {
-        self.follow_whole(now);
+        self.note_interest(now);
         if self.copy.slice(topic).is_some_and(|slice| slice.is_followed)
             && let Some(usage) = self.copy.usage_mut(topic)
         {
@@ -195,6 +194,14 @@ impl DatacenterMirror {
         } else if *topic != Topic::Nodes {
             // A reminder names the nodes. It must not fetch them again if they were evicted.
             self.request(topic, now);
+        }
+    }
+
+    /// One read makes the whole datacenter worth having during a partition, unless its traffic costs too much.
+    fn note_interest(&mut self, now: Instant) {
+        self.demand.last_use = now;
+        if !self.limits.caches_only_used {
+            self.follow_whole(now);
         }
     }
 

@@ -76,7 +76,7 @@ impl DatacenterMirror {
         now: Instant,
     ) -> Self {
         let MirrorTimes { confirmed_at, last_use } = times;
-        let demand = ReaderDemand::restored(is_followed_whole, last_use, now);
+        let demand = ReaderDemand::restored(is_followed_whole && !limits.caches_only_used, last_use, now);
         let saved = SaveProgress { activity: Some(confirmed_at.max(last_use)), ..SaveProgress::default() };
         Self { copy, confirmed_at, demand, saved, ..Self::new(limits, 0, now) }
     }

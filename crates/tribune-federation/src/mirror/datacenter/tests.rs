@@ -8,7 +8,8 @@ use crate::feed::FeedCursor;
 use crate::mirror::catalog_copy::{CopyHeader, ListedService};
 
 const SECOND: Duration = Duration::from_secs(1);
-const LIMITS: MirrorLimits = MirrorLimits { max_stale: Duration::from_secs(3600), list_bytes_max: 1000 };
+const LIMITS: MirrorLimits =
+    MirrorLimits { max_stale: Duration::from_secs(3600), list_bytes_max: 1000, caches_only_used: false };
 const STATES: [&str; 6] = ["Starting", "Live", "Unconfirmed", "Failing", "Denied", "Oversized"];
 
 fn service(name: &str) -> Topic {
@@ -95,6 +96,22 @@ fn store_partial_page(mirror: &mut DatacenterMirror, bytes: usize, sent: Instant
 fn copy_between(from: &DatacenterMirror, to: &mut DatacenterMirror, now: Instant) {
     if let Some(offer) = to.held_copy(now).and_then(|held| from.offer_copy(&held, now)) {
         to.handle(MirrorEvent::SiblingResponded(Box::new(offer), now), now);
+    }
+}
+
+#[test]
+fn a_read_fetches_other_services_unless_only_used_ones_are_cached() {
+    let now = Instant::now();
+    for caches_only_used in [false, true] {
+        let mut mirror = DatacenterMirror::new(MirrorLimits { caches_only_used, ..LIMITS }, 0, now);
+        let mut list = changes(1, &["db", "web"], now);
+        list.pages.clear();
+        call(&mut mirror, FeedCallOutcome::Changes(list), now);
+        mirror.handle(tick(false), now);
+        mirror.handle(MirrorEvent::Read(&service("web"), MirrorReadPurpose::Lookup), now);
+        mirror.handle(MirrorEvent::UsedBySibling(&Topic::Nodes), now);
+        assert_eq!(mirror.due(), [&service("web")]);
+        assert_eq!(mirror.unread().any(|topic| *topic == service("db")), !caches_only_used);
     }
 }
 
