@@ -61,6 +61,7 @@ impl EndpointDiscovery for LanDiscovery {
             return Vec::new();
         }
         let mut servers = self.verified_servers.select(self.pool.members().servers());
+        servers.retain(|server| !self.known_servers.was_left_out(server));
         // A former server still has a valid certificate, and outdated data. While no confirmed one is alive, the
         // confirmation may be what is outdated.
         if servers.iter().any(|server| server.status == MemberStatus::Alive && self.known_servers.has_confirmed(server))

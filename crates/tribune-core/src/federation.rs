@@ -38,14 +38,44 @@ pub const ALL_DATACENTERS: &str = "_all";
 
 /// Identifies the cluster that owns a datacenter name. It starts as the ID of the Raft cluster, and is preserved by
 /// snapshots and by quorum recovery.
+///
+/// Lost servers may return with the same ID, so a datacenter that was rebuilt or recovered appends a number to it, as in
+/// `ID.7`. Of the clusters with one ID, only that with the highest number counts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub SmolStr);
 
 impl ClusterId {
+    /// Returns the ID without the number of its rebuild.
+    pub fn base(&self) -> &str {
+        self.0.split_once('.').map_or(&self.0, |(base, _)| base)
+    }
+
+    /// Returns the number of the rebuild, which is zero for the original cluster.
+    pub fn rebuild(&self) -> u64 {
+        self.0.split_once('.').and_then(|(_, number)| number.parse().ok()).unwrap_or(0)
+    }
+
+    /// Returns the ID with the number of another rebuild.
+    #[must_use]
+    pub fn with_rebuild(&self, number: u64) -> Self {
+        Self(if number == 0 { self.base().into() } else { format!("{}.{number}", self.base()).into() })
+    }
+
+    /// Returns whether this cluster is a later rebuild of `other`.
+    pub fn supersedes(&self, other: &Self) -> bool {
+        self.base() == other.base() && self.rebuild() > other.rebuild()
+    }
+
     /// Returns the origin of the ACLs that this cluster creates. It includes a random number, because a cluster that
     /// is rebuilt with the same node IDs has the same cluster ID, but not the same ACLs.
     pub fn acl_origin(&self, random: u32) -> Self {
         Self(format!("{}/{random:08x}", self.0).into())
+    }
+
+    /// Returns whether this cluster takes the requests that are meant for `wanted`. A sender that reaches it only through
+    /// a relay does not learn of a rebuild.
+    pub fn stands_for(&self, wanted: &Self) -> bool {
+        self == wanted || self.supersedes(wanted)
     }
 
     /// Returns whether an ACL origin was created by this cluster.

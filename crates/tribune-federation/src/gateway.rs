@@ -28,7 +28,7 @@ use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_api::routes::WanExposure;
 use tribune_core::acl::{Access, Resource};
 use tribune_core::fair_share::ShareHolder;
-use tribune_core::federation::DatacenterTrust;
+use tribune_core::federation::{ClusterId, DatacenterTrust};
 use tribune_core::{Authority, AuthorizeError, DatacenterName, Topic};
 use tribune_net::{ClientAddress, PeerIdentity, PeerRole, mark_leaderless};
 use tribune_rpc::calls::{CallRequest, decode_message, leaderless_error};
@@ -64,7 +64,7 @@ pub struct Gateway {
 /// The internal headers of a request, which are stripped when it is collected.
 struct PeerClaims {
     via: Vec<String>,
-    to_cluster: Option<String>,
+    to_cluster: Option<ClusterId>,
     is_marked_restricted: bool,
 }
 
@@ -416,13 +416,13 @@ impl Gateway {
         let route = self.forwarder.topology().route(datacenter)?;
         if let Some(wanted) = &claims.to_cluster {
             if let Some(known) = &route.cluster
-                && known.0 != *wanted
+                && !known.stands_for(wanted)
             {
                 debug!(dc = %datacenter, "refusing to relay because the caller means another cluster of that name");
                 return Err(ForwardError::Unreachable);
             }
             // Internal headers were stripped on arrival, and the destination checks this one too.
-            if let Ok(wanted) = HeaderValue::from_str(wanted) {
+            if let Ok(wanted) = HeaderValue::from_str(&wanted.0) {
                 forwarded.headers.insert(TO_CLUSTER_HEADER, wanted);
             }
         }
@@ -489,7 +489,7 @@ impl PeerClaims {
     fn read(headers: &HeaderMap) -> Self {
         Self {
             via: request::read_via(headers),
-            to_cluster: header_text(headers, &TO_CLUSTER_HEADER).map(str::to_owned),
+            to_cluster: header_text(headers, &TO_CLUSTER_HEADER).map(|id| ClusterId(id.into())),
             is_marked_restricted: headers.contains_key(RESTRICTED_HEADER),
         }
     }

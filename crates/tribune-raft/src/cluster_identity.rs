@@ -9,6 +9,7 @@
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::sync::SetOnce;
+use tribune_core::federation::ClusterId;
 
 use crate::config::Config;
 use crate::data_directory::RaftDataDirectory;
@@ -149,9 +150,11 @@ pub(crate) fn cluster_id(datacenter: &str, servers: &[String]) -> String {
 }
 
 /// Returns the new id of a cluster whose membership was manually reset to these servers. It differs from the old id, so
-/// that excluded servers can no longer participate.
+/// that excluded servers can no longer participate. It counts the recoveries, so that others can tell which is the latest.
 pub(crate) fn recovered_cluster_id(cluster: &str, servers: &[String]) -> String {
-    cluster_id(&format!("recovered from {cluster}"), servers)
+    let recoveries = ClusterId(cluster.into()).rebuild().saturating_add(1);
+    let derived = ClusterId(cluster_id(&format!("recovered from {cluster}"), servers).into());
+    derived.with_rebuild(recoveries).to_string()
 }
 
 #[cfg(test)]

@@ -13,8 +13,10 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 use tracing::warn;
+use tribune_core::Timestamp;
+use tribune_core::federation::ClusterId;
 use tribune_fs::PRIVATE_MODE;
-use tribune_gossip::GossipMember;
+use tribune_gossip::{CLUSTER_TAG, GossipMember};
 use tribune_raft::Replica;
 
 use crate::config::settings::Settings;
@@ -30,6 +32,12 @@ pub(crate) struct ConfirmedServer {
     pub(crate) id: String,
     /// Its RPC address.
     pub(crate) address: SocketAddr,
+    /// The [rebuild](tribune_core::State::rebuild_number) of the datacenter that it belongs to.
+    #[serde(default)]
+    pub(crate) rebuild: u64,
+    /// The number of quorum recoveries in the ID of its Raft cluster.
+    #[serde(default)]
+    pub(crate) recoveries: u64,
 }
 
 /// The servers that this host knows of.
@@ -47,8 +55,12 @@ pub(crate) struct KnownServers {
 impl ConfirmedServer {
     /// Lists the servers in a replica's configuration. Gossip is no source, because any member can claim to be a server.
     pub(crate) fn all_of(replica: &Replica) -> Vec<Self> {
-        let servers = replica.cluster().servers;
-        servers.into_iter().map(|member| Self { id: member.server.id, address: member.server.address }).collect()
+        let log = ClusterId(replica.cluster_id().unwrap_or_default().into());
+        let rebuild = replica.state().rebuild_number(&log);
+        let servers = replica.cluster().servers.into_iter().map(|member| member.server);
+        servers
+            .map(|server| Self { id: server.id, address: server.address, rebuild, recoveries: log.rebuild() })
+            .collect()
     }
 }
 
@@ -76,9 +88,27 @@ impl KnownServers {
         self.confirmed.load().iter().map(|server| server.address).collect()
     }
 
-    /// Returns whether the leader has confirmed this member as a server, at whatever address.
+    /// Returns whether the leader has confirmed this member as a server, at whatever address, since its last quorum
+    /// recovery.
     pub(crate) fn has_confirmed(&self, member: &GossipMember) -> bool {
-        self.confirmed.load().iter().any(|server| server.id == member.id)
+        self.confirmed
+            .load()
+            .iter()
+            .any(|server| server.id == member.id && recoveries_of(member) <= Some(server.recoveries))
+    }
+
+    /// Returns whether these servers, whose time is `now`, were lost before the confirmed ones were rebuilt.
+    pub(crate) fn are_abandoned(&self, servers: &[ConfirmedServer], now: Option<Timestamp>) -> bool {
+        let Some(known) = self.confirmed.load().first().map(|server| server.rebuild) else { return false };
+        // The number is a time, and a wrong clock at one restore must not make a host refuse the next.
+        let is_plausible = now.is_none_or(|now| known <= now.duration_since(Timestamp(0)).as_secs());
+        is_plausible && servers.iter().any(|server| server.rebuild < known)
+    }
+
+    /// Returns whether a member was left out of a quorum recovery. Unlike a restore, that keeps the gossip key.
+    pub(crate) fn was_left_out(&self, member: &GossipMember) -> bool {
+        let confirmed = self.confirmed.load().first().map_or(0, |server| server.recoveries);
+        confirmed > 0 && recoveries_of(member).is_some_and(|recoveries| recoveries < confirmed)
     }
 
     /// Returns the guessed addresses.
@@ -116,4 +146,9 @@ impl KnownServers {
             warn!(%error, "failed to save the addresses of the servers");
         }
     }
+}
+
+/// Returns the number of quorum recoveries that a member announces, or `None` if it has no cluster yet.
+fn recoveries_of(member: &GossipMember) -> Option<u64> {
+    member.tags.get(CLUSTER_TAG).map(|id| ClusterId(id.into()).rebuild())
 }

@@ -56,7 +56,8 @@ impl RunningNode {
             return failures;
         };
         sync.client.known.guess(addresses);
-        match Box::pin(sync.fetch_keyring()).await {
+        // The servers that this host knows may be lost ones that have returned, and would respond too.
+        match Box::pin(sync.fetch_keyring(sync.client.known.guesses())).await {
             Ok(()) => self.parts.lan_pool.join(addresses).await.failures,
             Err(error) => {
                 let explain = |(address, reason)| (address, format!("{reason}; failed to fetch the keys: {error:#}"));

@@ -1,7 +1,7 @@
 //! The directory entry of one datacenter name, and the rules for merging two versions of it.
 //!
 //! The epoch orders decisions about the name: removal, admission, and a takeover by another cluster. Within an epoch,
-//! the first cluster keeps the name. Each server has a version of its own, so servers can join, move and leave
+//! the first cluster keeps the name, until it is [rebuilt](ClusterId). Each server has a version of its own, so servers can join, move and leave
 //! concurrently. Epochs count within a [`DecisionTerm`].
 
 use std::cmp::Ordering;
@@ -174,10 +174,13 @@ impl DatacenterEntry {
 
     fn may_be_same_cluster(&self, other: &Self) -> bool {
         // Hearsay cannot contradict a better source.
-        self.cluster.is_none()
-            || other.cluster.is_none()
-            || self.cluster == other.cluster
-            || self.is_hearsay != other.is_hearsay
+        let owners = self.cluster.as_ref().zip(other.cluster.as_ref());
+        owners.is_none_or(|(own, other)| own.base() == other.base()) || self.is_hearsay != other.is_hearsay
+    }
+
+    /// Returns whether the owner is a later rebuild of the owner in `other`.
+    fn supersedes(&self, other: &Self) -> bool {
+        self.cluster.as_ref().zip(other.cluster.as_ref()).is_some_and(|(own, other)| own.supersedes(other))
     }
 
     /// Merges another version of the entry. In a conflict, this version's cluster keeps the name.
@@ -209,7 +212,9 @@ impl DatacenterEntry {
     pub fn follow(&mut self, decided: &Self, primary_log: &ClusterId) {
         let Some(term) = self.term.following(primary_log, &decided.term) else { return };
         // A primary that has not met the owner, for example since it was rebuilt, does not claim that there is none.
-        let knows_owner = decided.is_member() && !decided.is_hearsay;
+        // Nor does one that has yet to hear of a rebuild decide against it.
+        let is_outdated = !self.is_hearsay && self.supersedes(decided) && decided.epoch <= self.epoch;
+        let knows_owner = decided.is_member() && !decided.is_hearsay && !is_outdated;
         if knows_owner || decided.epoch > 0 {
             let described = if knows_owner { decided.clone() } else { self.clone() };
             let Self { epoch, is_removed, open_until, .. } = *decided;
@@ -251,7 +256,8 @@ impl DatacenterEntry {
         }
         // A second cluster must not avoid the conflict by marking its own entry.
         let claimed = &Self { is_hearsay: false, ..claimed.clone() };
-        if let Some(owner) = self.cluster.as_ref().filter(|_| !self.may_be_same_cluster(claimed)) {
+        let is_abandoned = !self.is_hearsay && self.supersedes(claimed);
+        if let Some(owner) = self.cluster.as_ref().filter(|_| is_abandoned || !self.may_be_same_cluster(claimed)) {
             if self.is_member() && self.open_until.is_none_or(|until| now > until) {
                 return Err(ClaimRejection::OwnedBy(owner.clone()));
             }
@@ -318,6 +324,13 @@ impl DatacenterEntry {
         }
         self.is_awaited &= !other.is_member();
         self.drain = self.drain.max(other.drain);
+        if self.supersedes(other) {
+            return;
+        }
+        if other.supersedes(self) {
+            self.cluster = None;
+            self.servers.clear();
+        }
         self.cluster = self.cluster.take().or_else(|| other.cluster.clone());
         for (name, server) in &other.servers {
             if self.servers.get(name).is_none_or(|known| server > known) {
@@ -387,6 +400,21 @@ mod tests {
         assert_eq!(known.claim(&alive("b"), NOW), Ok(()));
         assert!(known.claim(&alive("a"), NOW).is_err(), "an admission is used once");
         assert_eq!(merged(&alive("a"), &known), DatacenterEntry { epoch: (1 << 32) + 1, ..alive("b") });
+    }
+
+    #[test]
+    fn only_the_latest_rebuild_of_a_cluster_keeps_the_name() {
+        let mut known = alive("a");
+        assert_eq!(known.claim(&alive("a.7"), NOW), Ok(()));
+        assert_eq!(known, alive("a.7"));
+        for other in ["a", "a.6", "b.8"] {
+            assert_eq!(known.claim(&alive(other), NOW), Err(ClaimRejection::OwnedBy(ClusterId("a.7".into()))));
+            assert_eq!(merged(&known, &alive(other)), known);
+        }
+        assert_eq!(merged(&alive("a"), &known), known);
+
+        known.follow(&alive("a"), &ClusterId("primary".into()));
+        assert_eq!(known.cluster, alive("a.7").cluster, "the primary may not have heard of the rebuild yet");
     }
 
     #[test]

@@ -155,6 +155,15 @@ impl fmt::Display for NameConflict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let list = |addresses: &[SocketAddr]| addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         let Self { datacenter, owner, claimant, .. } = self;
+        if owner.supersedes(claimant) {
+            return write!(
+                f,
+                "datacenter '{datacenter}' was rebuilt ({}), and its former servers ({}) are running again; they are \
+                 rejected, so run `tribune reset -force` on each of them",
+                list(&self.owner_addresses),
+                list(&self.claimant_addresses),
+            );
+        }
         write!(
             f,
             "two datacenters are called '{datacenter}': cluster {owner} ({}) owns the name, and cluster {claimant} \

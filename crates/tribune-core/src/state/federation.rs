@@ -183,6 +183,20 @@ impl State {
         &self.federation
     }
 
+    /// Returns a number that is higher after each restore or quorum recovery of this datacenter, whose Raft cluster is
+    /// `log`. A restore contributes its time, because it cannot know of other restores from the same backup.
+    pub fn rebuild_number(&self, log: &ClusterId) -> u64 {
+        self.restored().seconds.saturating_add(log.rebuild())
+    }
+
+    /// Returns the ID that the datacenter `own` presents to others. `log` is its Raft cluster, once it has one.
+    pub fn presented_identity(&self, own: &DatacenterName, log: Option<ClusterId>) -> Option<ClusterId> {
+        match (self.federation.identity(own), log) {
+            (Some(recorded), Some(log)) if *recorded != log => Some(recorded.with_rebuild(self.rebuild_number(&log))),
+            (recorded, log) => recorded.cloned().or(log),
+        }
+    }
+
     /// Returns the version of the ACLs in this state, which must be that of the primary.
     pub fn acl_version_as_primary(&self, own: &DatacenterName) -> AclVersion {
         let generation = self.federation.promotion().map_or(0, |promotion| promotion.generation);

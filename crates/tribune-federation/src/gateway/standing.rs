@@ -109,7 +109,7 @@ impl Gateway {
 
     fn require_own_cluster(&self, from: &DatacenterName, claims: &PeerClaims) -> Result<(), ForwardError> {
         if let Some(to) = &claims.to_cluster
-            && self.forwarder.topology().identity().is_none_or(|own| own.0 != *to)
+            && self.forwarder.topology().identity().is_none_or(|own| !own.stands_for(to))
         {
             debug!(%from, "refusing a request that is meant for another cluster with the name of this datacenter");
             return Err(self.not_federated(from));

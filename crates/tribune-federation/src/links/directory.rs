@@ -286,8 +286,11 @@ impl DatacenterDirectory {
         let is_open = |conflict: &&NameConflict| {
             let entry = self.get(&conflict.datacenter);
             let owner = entry.and_then(|entry| entry.cluster.as_ref());
-            let is_restored =
-                entry.is_some_and(|it| it.is_known_as(&conflict.owner) && it.is_known_as(&conflict.claimant));
+            let is_restored = entry.is_some_and(|entry| match conflict.owner.supersedes(&conflict.claimant) {
+                // The servers of one cluster apply a restore one after another, and present two IDs meanwhile.
+                true => conflict.claimant_addresses.iter().all(|address| entry.addresses().contains(address)),
+                false => entry.is_known_as(&conflict.owner) && entry.is_known_as(&conflict.claimant),
+            });
             !is_restored && (owner == Some(&conflict.owner) || Some(&conflict.claimant) == self.identity())
         };
         let recent = self.conflicts.values().filter(|(_, seen)| now - *seen < CONFLICT_TIME);

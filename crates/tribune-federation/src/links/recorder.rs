@@ -71,7 +71,7 @@ impl Links {
     /// Returns `false` if the datacenter has no identity yet.
     fn load(&self, state: &State) -> bool {
         let recorded = state.federation();
-        let identity = recorded.identity(&self.0.config.datacenter).cloned().or_else(|| self.0.log.cluster_id());
+        let identity = state.presented_identity(&self.0.config.datacenter, self.0.log.cluster_id());
         let Some(identity) = identity else { return false };
         let index = Some(state.index_of(&Topic::Federation));
         self.update(|table| {

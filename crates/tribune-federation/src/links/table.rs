@@ -346,7 +346,10 @@ impl LinkTable {
     /// Returns the round-trip time through a neighbor that has a link to `name`. It is infinite until it is measured.
     fn through(&self, name: &DatacenterName, neighbor: &DatacenterLink) -> Option<Duration> {
         let report = neighbor.reports.get(name).filter(|_| neighbor.endpoint().is_some())?;
-        let is_same_cluster = report.cluster == self.directory.get(name)?.cluster;
+        let is_same_cluster = match (&report.cluster, &self.directory.get(name)?.cluster) {
+            (Some(reported), Some(known)) => reported.stands_for(known),
+            (reported, known) => reported == known,
+        };
         let legs = neighbor.distance.stable.zip(report.round_trip);
         is_same_cluster.then(|| legs.map_or(Duration::MAX, |(first, second)| first.saturating_add(second)))
     }

@@ -117,6 +117,19 @@ async fn link_call_is_open_to_any_server() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_relay_delivers_a_request_only_to_the_latest_rebuild_that_it_knows() {
+    for (known_to_relay, is_delivered) in [(0, true), (7, false)] {
+        let world = World::default();
+        ["dc1", "dc2", "dc3"].into_iter().for_each(|name| put_server(&world, name));
+        let relayed = WanRoute { is_direct: false, relays: vec![dc("dc2")], ..direct_route("dc3") };
+        world.topology("dc1").set_route("dc3", relayed);
+        let cluster = Some(cluster_of("dc3").with_rebuild(known_to_relay));
+        world.topology("dc2").set_route("dc3", WanRoute { cluster, ..direct_route("dc3") });
+        assert_eq!(fetch(&world.forwarder("dc1"), "dc3", "/v1/kv/a").await.0 == 200, is_delivered);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn cluster_id_mismatch_is_rejected_in_both_directions() {
     for (viewer, twin, is_relayed) in [("dc1", "dc3", false), ("dc3", "dc1", false), ("dc1", "dc3", true)] {
         let world = World::default();

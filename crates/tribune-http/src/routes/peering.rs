@@ -117,7 +117,7 @@ impl PeerObservation {
     async fn take(read: &DatacenterRead, status: &DatacenterStatus, caller: &Authority) -> Self {
         let mut peer = Self {
             name: status.entry.name.clone(),
-            cluster: status.entry.cluster.as_ref().map(ToString::to_string),
+            cluster: status.entry.cluster.as_ref().map(|cluster| cluster.base().to_owned()),
             is_reachable: status.state.is_reachable(),
             is_restricted: status.trust == DatacenterTrust::Restricted,
             services: Vec::new(),

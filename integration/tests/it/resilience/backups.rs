@@ -6,8 +6,9 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 
 use crate::enrollment::machine::{AGENT_FILE, CA_FILE, Machine, succeeded, tribune};
+use crate::wan_acceptance::agent::contains;
 use crate::wan_acceptance::server_names::{NAME, point_name_at, renumbered};
-use crate::wan_acceptance::step::{step, wait};
+use crate::wan_acceptance::step::{hold, step, wait};
 
 #[test]
 #[ignore = "slow; run .ci/suite resilience"]
@@ -94,6 +95,93 @@ fn hosts_and_sites_find_a_restored_server_by_its_name_alone() {
     point_name_at(&server, [&client, &site]);
     wait("the client writes", || application.ok("PUT", "/v1/kv/after", &json!(1)).map(drop));
     wait("also to dc2", || application.ok("PUT", "/v1/kv/after?dc=dc2", &json!(1)).map(drop));
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite resilience"]
+fn hosts_and_sites_use_only_the_rebuild_when_a_lost_server_returns() {
+    let mut lost = Machine::new("dc1-1").initialized();
+    let client = Machine::new("dc1-client").joined(&lost.invite("-client"));
+    let mut late = Machine::new("dc1-late").joined(&lost.invite("-client"));
+    let dc2 = Machine::new("dc2-1").federated(&lost.invite("-datacenter=dc2"));
+    let token = lost.management_token();
+    let writers = [(client.with_token(&token), "/v1/kv/local"), (dc2.with_token(&token), "/v1/kv/remote?dc=dc1")];
+    let write = || writers.iter().try_for_each(|(agent, target)| agent.ok("PUT", target, &json!(1)).map(drop));
+    wait("both write", write);
+    save(&lost);
+    lost.kill();
+    late.kill();
+
+    let mut rebuilt = Machine::new("dc1-2").with_ports_of(&lost);
+    step("restore", || restore(&rebuilt, &lost, ""));
+    rebuilt.start();
+    wait("point the client at it", || client.run_as_root(&format!("join {}", rebuilt.gossip())).map(drop));
+    wait("both write to the rebuild", write);
+
+    lost.start();
+    let address = lost.wan().to_string();
+    wait("the other site names the server", || dc2.with_token(&token).reports(&["was rebuilt", &address]));
+    late.start();
+    late.wait_for_dns();
+    wait("status names a host that has gone back", || {
+        contains(&rebuilt.with_token(&token).try_run("status")?.1, &["dc1-late"])
+    });
+    wait("its remedy works", || late.run_as_root(&format!("join {}", rebuilt.gossip())).map(drop));
+    wait("it uses the rebuild", || late.agent().resolves("dc1-2.node", &[&rebuilt.address.to_string()]));
+    // Without a working alternative, the lost server is most tempting.
+    rebuilt.kill();
+    hold("no write is acknowledged", 25, || {
+        for (agent, target) in &writers {
+            ensure!(agent.ok("PUT", target, &json!(2)).is_err(), "{target} was written");
+        }
+        Ok(())
+    });
+    rebuilt.start();
+    wait("both write to the rebuild again", write);
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite resilience"]
+fn a_relayed_site_follows_a_quorum_recovery_and_a_host_does_not_go_back() {
+    let mut primary = Machine::new("dc1-1").initialized();
+    let token = primary.management_token();
+    let invite = |name: &str| primary.invite(&format!("-datacenter={name}"));
+    let _relay = Machine::new("dc2-1").federated(&invite("dc2"));
+    let spoke = json!({"federation": {"via": ["dc1", "dc2"]}});
+    let mut survivor = Machine::new("dc3-1").configured(&spoke).federated(&invite("dc3"));
+    let observer = Machine::new("dc4-1").federated(&invite("dc4"));
+    let join = |name: &str, role: &str| {
+        let mut invitation = String::new();
+        wait("invite", || survivor.with_token(&token).run(&format!("invite {role}")).map(|text| invitation = text));
+        Machine::new(name).joined(invitation.split(' ').next().unwrap())
+    };
+    let mut lost = ["dc3-2", "dc3-3"].map(|name| join(name, "-server"));
+    let mut client = join("dc3-client", "-client");
+    let remote_write = || observer.with_token(&token).ok("PUT", "/v1/kv/remote?dc=dc3", &json!(1)).map(drop);
+    wait("all servers vote", || {
+        let peers = survivor.with_token(&token).run("operator raft list-peers")?;
+        ensure!(peers.matches("true").count() == 3, "{peers}");
+        remote_write()
+    });
+
+    for server in lost.iter_mut().chain([&mut primary, &mut survivor]) {
+        server.kill();
+    }
+    let own = format!("{}={}", survivor.read("data/node-id").trim(), survivor.rpc());
+    let recover = format!("operator raft recover -data-dir={} -server={own}", survivor.path("data").display());
+    step("recover", || succeeded(tribune(&recover).output()?));
+    survivor.start();
+    wait("the relayed site writes without the primary", remote_write);
+    wait("the host has followed", || contains(&client.read("data/server-addresses.json"), &[r#""recoveries":1"#]));
+
+    survivor.kill();
+    client.kill();
+    lost.iter_mut().chain([&mut client]).for_each(Machine::start);
+    wait("the lost servers have a leader", || lost[0].with_token(&token).get("/v1/kv/ready").map(drop));
+    hold("the host does not use them", 10, || {
+        ensure!(client.with_token(&token).ok("PUT", "/v1/kv/local", &json!(1)).is_err(), "a write was acknowledged");
+        Ok(())
+    });
 }
 
 pub(super) fn destroy(server: &mut Machine) {

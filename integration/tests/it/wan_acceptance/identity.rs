@@ -63,7 +63,7 @@ fn another_cluster_gets_a_name_only_by_admission_or_from_its_snapshot() {
     hold("its empty catalog is never served", 3, || hub.fails("GET", WEB, 500, ""));
     step("restore the snapshot", || restore(&owner, "/v1/snapshot", snapshot));
     wait("it is accepted without an admission", || hub.finds(WEB, &["10.1.0.1"]).and_then(|_| owner.reaches("hub")));
-    step("it has its old identity", || owner.shows("twin", "ClusterID", &owner_id));
+    assert!(own_id(&owner).starts_with(&format!("{owner_id}.")), "it is a rebuild of its old identity");
 
     step("rebuild it again", || lab.dc_mut(1).rebuild());
     let rebuilt_id = own_id(&owner);

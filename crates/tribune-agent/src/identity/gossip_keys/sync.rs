@@ -2,12 +2,13 @@
 //! servers are, and whether it is still enrolled.
 //!
 //! The host makes it at startup, when the leader announces a change, and when gossip suggests that it has missed one.
-//! While nothing changes, it makes no calls.
+//! While it is enrolled and gossip agrees with the last response, it makes no calls.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use anyhow::ensure;
 use futures::future::{OptionFuture, join_all};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -59,7 +60,7 @@ impl KeyringSync<'_> {
         loop {
             let before = pool.keyring();
             let live_servers = self.live_servers();
-            match Box::pin(self.fetch_keyring()).await {
+            match Box::pin(self.fetch_keyring(Vec::new())).await {
                 Ok(()) => failures = 0,
                 Err(error) => {
                     failures = failures.saturating_add(1);
@@ -124,8 +125,9 @@ impl KeyringSync<'_> {
         }
     }
 
-    /// Fetches the keys and the servers, and joins those unless gossip already has one of them.
-    pub(crate) async fn fetch_keyring(&self) -> anyhow::Result<()> {
+    /// Fetches the keys and the servers, and joins those unless gossip already has one of them. The `preferred` addresses
+    /// are called first.
+    pub(crate) async fn fetch_keyring(&self, preferred: Vec<SocketAddr>) -> anyhow::Result<()> {
         let pool = &self.client.pool;
         let guard = pool.lock_keyring().await;
         let (Some(servers), Some(previous)) = (self.keyring_sources(), pool.keyring()) else {
@@ -135,9 +137,16 @@ impl KeyringSync<'_> {
             return Ok(());
         };
         let body = rmp_serde::to_vec_named(&GossipKeysRequest { forwarded_for: None })?;
-        let response = self.client.call(servers, NodeCall::GossipKeys, &TokenSecret::ANONYMOUS, body).await;
+        let response =
+            self.client.call([preferred, servers].concat(), NodeCall::GossipKeys, &TokenSecret::ANONYMOUS, body).await;
         self.pass_on_verdict();
         let response: GossipKeysResponse = response?;
+        ensure!(
+            !self.client.known.are_abandoned(&response.servers, response.time),
+            "only servers from before the datacenter was rebuilt respond, at {:?}; start the new ones, or see \"Going back to \
+             the lost servers\" in the manual",
+            response.gossip_addresses
+        );
         if let Some(time) = response.time {
             tribune_clock::follow_servers(time);
         }
