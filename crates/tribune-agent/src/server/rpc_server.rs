@@ -34,7 +34,7 @@ use tribune_takeover::{TakeoverCoordinator, TakeoverRequest};
 use super::ServerAgent;
 use super::bootstrap::BootstrapVoteRequest;
 use crate::config::settings::NodeTrust;
-use crate::identity::ca::rotation::respond_with_ca;
+use crate::identity::ca::rotation::{is_held_by_expelled, respond_with_ca};
 use crate::identity::certificates::issuer::CertificateIssuer;
 use crate::identity::hosts::enrollment_service::{EnrollmentPort, EnrollmentService};
 use crate::identity::hosts::replicated_hosts::{enrolled_name, owns_token};
@@ -285,7 +285,13 @@ impl RpcServer {
                 return Err((StatusCode::FORBIDDEN, "this call needs auto_encrypt.builtin_ca and encrypt".to_owned()));
             };
             let is_from_server = self.identify_caller(&request)? == NodeCaller::Server;
-            return rotation.respond(request, is_from_server).await;
+            // An expelled server can forge a server's certificate until the old root is retired, and would then get the
+            // new key in the name of any host. Hosts ask the leader themselves meanwhile.
+            let may_be_forged = self.enrollment.builtin_ca.as_ref().is_some_and(|builtin| {
+                let ca = builtin.current();
+                ca.version.is_rotating() || is_held_by_expelled(&ca, &self.agent.replica.state())
+            });
+            return rotation.respond(request, is_from_server && !may_be_forged).await;
         }
         let sealed = read_body(request, NodeCall::Keyring.spec().request_bytes_max).await?;
         self.agent.local.pool.handle_sealed_keyring_request(&sealed).map_err(|reason| (StatusCode::FORBIDDEN, reason))

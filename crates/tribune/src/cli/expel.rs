@@ -45,7 +45,7 @@ pub(super) fn run(arguments: &ExpelArguments) -> CommandResult {
             print(wait_for_ca(&arguments.connection, 1).await?)?;
             print(
                 "A server has all data of its datacenter. If the expelled server was compromised, replace all ACL \
-                 tokens too.\n",
+                 tokens too, and then expel any host that they have invited, and run `sudo tribune tls ca rotate`.\n",
             )?;
             print(
                 "The expelled server also knows the backup secret, so it could read the new CA key from any backup \

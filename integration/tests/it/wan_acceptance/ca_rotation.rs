@@ -7,6 +7,7 @@ use std::thread;
 use anyhow::{Result, ensure};
 use serde_json::json;
 use tribune_integration::SetOnDrop;
+use tribune_net::HostKey;
 use tribune_net::ca::CertificateHolder::Server;
 use tribune_rpc::NodeCall;
 
@@ -180,6 +181,28 @@ fn a_server_that_has_left_is_not_added_again_under_another_name() {
     wait("a later server is added", || contains(&first.run("operator raft list-peers")?, &["dc1-3"]));
     let peers = first.run("operator raft list-peers").unwrap();
     assert!(!peers.contains("renamed"), "{peers}");
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite federation"]
+fn an_expelled_server_gets_no_gossip_key_in_the_name_of_another_host() {
+    let [leader, _follower, mut stolen] = three_servers();
+    let forged = sign(&stolen.signing_key(), Server, &["dc1"]);
+    let victim = HostKey::try_from(leader.host_identity().key).unwrap().credential().key;
+    let body = rmp_serde::to_vec_named(&json!({"forwarded_for": victim})).unwrap();
+    let fetch =
+        || TlsClient::new(&leader, Some(&forged)).send(leader.rpc(), "POST", NodeCall::GossipKeys.path(), &body);
+    assert_eq!(fetch().unwrap(), Some(200));
+
+    stolen.kill();
+    thread::scope(|scope| {
+        scope.spawn(|| step("expel", || leader.run("expel dc1-3")));
+        wait("it is expelled", || {
+            ensure!(leader.host_id("dc1-3")?.is_none(), "it still has its record");
+            Ok(())
+        });
+        assert_ne!(fetch().ok().flatten(), Some(200));
+    });
 }
 
 pub(super) fn three_servers() -> [Machine; 3] {
