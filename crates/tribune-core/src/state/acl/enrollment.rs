@@ -131,8 +131,9 @@ impl State {
         let name = host.node.as_str();
         let enrolled = self.acl.host_named(name).filter(|holder| !self.is_host_absent(holder));
         let node = self.nodes.get(&host.node.folded());
-        let is_server = match enrolled {
-            Some(enrolled) => enrolled.is_server,
+        // An absent server still has the CA key, and `expel` finds it only by its name.
+        let is_server = match self.acl.host_named(name) {
+            Some(holder) => holder.is_server,
             None => node.is_some_and(|node| node.instances.contains_key(&FoldedName::new(SERVER_INSTANCE))),
         };
         let is_external = enrolled.is_none()

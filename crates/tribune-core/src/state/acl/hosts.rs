@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!                            ── leave, reap ─▶
-//!   free ── enroll ─▶ present                   absent: no node, and any invitation can take the name
+//!   free ── enroll ─▶ present                   absent: no node, and a new host can take the name
 //!                        │   ◀─ it registers ──    │
 //!                        ╰── reset, expel, replace ┴─▶ free, with a tombstone
 //! ```

@@ -106,7 +106,9 @@ fn a_client_invitation_replaces_only_matching_client_hosts() {
     inviter.enroll(&host(1, applicant("web1", "web")));
     inviter.enroll(&server("db-server"));
     inviter.apply(Registration::new(Node::new(NodeName::new("db-external").unwrap(), "10.0.0.9")).into());
-    for name in ["web1", "db-server", "db-external"] {
+    inviter.enroll(&server("absent-server"));
+    inviter.apply(leave("absent-server"));
+    for name in ["web1", "db-server", "db-external", "absent-server"] {
         assert_eq!(inviter.enroll(&host(2, applicant(name, "new"))), "name_in_use", "{name}");
     }
 }
