@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use tower::ServiceExt;
 use tribune_api::{OriginAgent, WriterAddress};
 use tribune_core::Authorizer;
+use tribune_core::acl::TokenSecret;
 use tribune_core::federation::DatacenterTrust;
 use tribune_federation::{Gateway, WanRoute};
 use tribune_net::{ClientAddress, PeerIdentity, PeerRole, RemoteBody};
@@ -94,6 +95,26 @@ async fn a_datacenter_cannot_write_in_the_name_of_another() {
         let origin = OriginAgent::from_header(body.as_bytes()).expect(&body);
         assert_eq!(origin.datacenter, dc("dc1"));
         assert_eq!(origin.writer, Some(WriterAddress::Reported { peer: Some(peer), client }));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_token_of_a_host_does_not_pass_the_gateway() {
+    let world = World::default();
+    world.put_echo("dc1", "a", Duration::ZERO);
+    let rpc = RpcService::new(Arc::new(tribune_core::NoAccessControl), dc("dc2"), Arc::new(FakeStore::default()), None);
+    let echo_token = |request: Request<Body>| async move { request.headers()["x-consul-token"].as_bytes().to_vec() };
+    let gateway =
+        Gateway::new(dc("dc2"), Router::new().fallback(echo_token), rpc, world.forwarder("dc2")).into_router();
+
+    let host = TokenSecret::for_host([7; 16]);
+    for (secret, passes) in [(host.to_operator(), false), (host, false), (TokenSecret::new("application"), true)] {
+        let request = Request::get("/v1/kv/a")
+            .header("x-tribune-via", "dc1")
+            .header("x-consul-token", secret.expose_secret())
+            .extension(PeerIdentity { role: PeerRole::Server, datacenter: dc("dc1"), host: None, expires: UNIX_EPOCH });
+        let (_, _, body) = read(gateway.clone().oneshot(request.body(Body::empty()).unwrap()).await.unwrap()).await;
+        assert_eq!(body == secret.expose_secret(), passes, "{body}");
     }
 }
 
