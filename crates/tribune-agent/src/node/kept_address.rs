@@ -29,7 +29,7 @@ pub(crate) async fn follow_address(settings: &Settings) -> Result<(), String> {
     loop {
         sleep(CHECK_INTERVAL).await;
         if let Some(current) = kept.current().filter(|current| *current != kept.address) {
-            let KeptAddress { interface, address } = kept;
+            let KeptAddress { interface, address, .. } = kept;
             return Err(format!("{interface} has changed from {address} to {current}; the next start advertises that"));
         }
     }

@@ -98,7 +98,8 @@ pub(super) fn run(arguments: &ResetArguments) -> CommandResult {
         let role = if host.settings.cluster.is_server() { "server" } else { "client" };
         print(format!(
             "No server has ended this host's enrollment ({error:#}).\nThe name {node} may still be taken. To join under \
-             it again, create the invitation on a server with:\n    sudo tribune invite -{role} -replace={node}\n"
+             it again, create the invitation on a server with:\n    sudo tribune invite -{role} -replace={node}\n\
+             If a copy of this host's disk may exist, lock its key out with:\n    sudo tribune expel {node}\n"
         ))?;
     }
     succeed_with("This host was reset, and is ready for `tribune join` or `tribune init`.\n")

@@ -26,7 +26,7 @@ pub(crate) async fn retire_own_host(settings: &Settings) -> anyhow::Result<()> {
     let host = HostKeyFile::read(data_dir)?.context("this host has no key")?;
     let tls = TlsCredentials::load(settings.tls.files.as_ref().context("this host has no ca_file")?, &host.domain)?;
     TrustedRoots::load(Some(data_dir), vec![tls.clone()])?;
-    let client = &uncertified_client(tls, None).with_host_key(&host.key);
+    let client = &uncertified_client(tls, None).with_host_key(&host.key).ignoring_clock();
 
     let known = KnownServers::load(settings);
     let request = request_with_token(NodeCall::Retire, &TokenSecret::ANONYMOUS, Vec::new())?;

@@ -6,6 +6,7 @@
 use std::net::IpAddr;
 use std::path::Path;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::host::HostAddresses;
@@ -19,13 +20,19 @@ pub(crate) struct KeptAddress {
     pub(crate) interface: String,
     /// The address.
     pub(crate) address: IpAddr,
+    /// Whether the address was alone in its network, as on some clouds. Elsewhere, such an address is a floating one.
+    is_alone: bool,
 }
 
 impl KeptAddress {
     /// Returns `None` for a loopback address, or one that no interface has.
     pub(crate) fn of(address: IpAddr) -> Option<Self> {
         let holder = HostAddresses::read().addresses.into_iter().find(|own| own.ip() == address)?;
-        (!address.is_loopback()).then_some(Self { interface: holder.interface, address })
+        (!address.is_loopback()).then_some(Self {
+            is_alone: is_alone(holder.network),
+            interface: holder.interface,
+            address,
+        })
     }
 
     /// Reads the file. If it is missing or damaged, the next start replaces it.
@@ -47,12 +54,16 @@ impl KeptAddress {
             }
             // An interface has a link-local address while it waits for DHCP.
             let is_alike = own.ip().is_ipv6() == self.address.is_ipv6() && !is_link_local(own.ip());
-            if own.interface == self.interface && is_alike {
+            if own.interface == self.interface && is_alike && (self.is_alone || !is_alone(own.network)) {
                 replacement = replacement.or(Some(own.ip()));
             }
         }
         replacement
     }
+}
+
+fn is_alone(network: IpNet) -> bool {
+    network.prefix_len() == network.max_prefix_len()
 }
 
 #[cfg(test)]
@@ -64,9 +75,10 @@ mod tests {
 
     #[test]
     fn a_host_follows_only_its_own_interface() {
-        let kept = KeptAddress { interface: "eth0".to_owned(), address: [10, 0, 0, 5].into() };
+        let kept = KeptAddress { interface: "eth0".to_owned(), address: [10, 0, 0, 5].into(), is_alone: false };
         for (interfaces, expected) in [
             ("docker0=172.17.0.1/16 eth0=10.0.0.99/24 eth0=10.0.0.5/24", Some("10.0.0.5")),
+            ("eth0=10.0.0.200/32", None),
             ("ens5=10.0.0.5/24", Some("10.0.0.5")),
             ("tailscale0=100.64.0.1/32 eth0=fd00::1/64 eth0=10.0.0.6/24", Some("10.0.0.6")),
             ("lo=127.0.0.1/8 docker0=172.17.0.1/16 eth0=169.254.1.1/16", None),
