@@ -28,13 +28,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use tokio::time::{Instant, sleep};
+use futures::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use tribune_core::config_entry::ConfigEntry;
 use tribune_core::membership::{Member, SyncLag, UnknownNodes, UnsyncedAgents, fail_missing_nodes, reconcile_members};
 use tribune_core::{Authority, Command, CommandOutcome, FoldedName, Index, Node, State, Topic};
-use tribune_gossip::{GossipMember, GossipPool};
+use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_net::NodeClient;
 use tribune_raft::{RaftRole, Replica};
 
@@ -66,6 +67,9 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Minimum time between rounds. A busy node can change 1,000 times per second, and each round compares all nodes.
 const ROUND_PAUSE: Duration = Duration::from_secs(1);
+
+/// Maximum number of agents that one round asks to register their node.
+const SYNC_REQUESTS_MAX: usize = 32;
 
 /// The leader's periodic reconciliation.
 pub(crate) struct LeaderLoop {
@@ -202,9 +206,11 @@ impl LeaderLoop {
             self.propose_commands(term, self.apply_guard(&guard, &mut members, &state)).await;
 
             let seen = self.reconcile_once(term, &members, unknown_nodes, &state).await;
+            let unregistered = unregistered_hosts(&gossiped, &state);
             // Do not hold on to an old state while idle.
             drop(state);
-            sleep(ROUND_PAUSE).await;
+            let requests = unregistered.iter().map(|member| self.pool.request_catalog_sync(member));
+            let ((), _unanswered) = tokio::join!(sleep(ROUND_PAUSE), timeout(ROUND_PAUSE, join_all(requests)));
 
             // The guard, the grace periods of agents and the first seconds of a quorum end on a timer, without an event.
             if guard != GuardState::Off || !lags.is_empty() || is_rejoining || restriction.awaits_raft_address() {
@@ -285,6 +291,15 @@ impl LeaderLoop {
         }
         futures::future::select_all(waits).await;
     }
+}
+
+/// Returns the live, enrolled members that have no node, as after a host was given up during a long suspend. Only their
+/// agents can create one, and would not notice the need before their next periodic sync.
+fn unregistered_hosts<'a>(members: &'a [GossipMember], state: &State) -> Vec<&'a GossipMember> {
+    let view = state.view(&Authority::Unrestricted);
+    let alive = members.iter().filter(|member| member.status == MemberStatus::Alive);
+    let unregistered = alive.filter(|it| view.node(&it.name).is_none() && state.acl().host_named(&it.name).is_some());
+    unregistered.take(SYNC_REQUESTS_MAX).collect()
 }
 
 fn sync_lags(members: &[GossipMember]) -> BTreeMap<FoldedName, SyncLag> {

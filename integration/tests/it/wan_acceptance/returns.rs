@@ -1,10 +1,11 @@
 //! An enrolled host comes back by itself, and only `reset` or `expel` keeps it out. `healing.rs` combines these cases.
 
 use std::fs;
+use std::time::Duration;
 
 use anyhow::ensure;
 use serde_json::json;
-use tribune_integration::ShiftedClock;
+use tribune_integration::{ShiftedClock, eventually};
 
 use crate::enrollment::machine::{MANAGEMENT_FILE, Machine, succeeded, tribune};
 use crate::resilience::backups::{restore, save};
@@ -36,6 +37,21 @@ fn a_host_returns_after_a_long_absence_unless_its_name_was_taken() {
     step("both are present", || {
         contains(&server.run("invite hosts")?, &["web1 client present", "web2 client present"])
     });
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite federation"]
+fn a_running_host_whose_node_is_removed_registers_it_again() {
+    let server = Machine::new("server-1").initialized();
+    let client = Machine::new("web1").joined(&server.invite("-client"));
+    let address = client.address.to_string();
+    // Each round would otherwise wait a minute for the periodic sync.
+    let deadline = Duration::from_secs(30);
+    for _ in 0..3 {
+        let has_node = || Ok(server.agent().resolves("web1.node", &[&address]).is_ok());
+        eventually("the node exists", deadline, has_node).unwrap();
+        step("remove it", || server.operator().ok("PUT", "/v1/catalog/deregister", &json!({"Node": "web1"})));
+    }
 }
 
 #[test]
