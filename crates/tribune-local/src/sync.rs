@@ -110,6 +110,7 @@ impl AgentState {
             }
 
             let node = self.node.load_full();
+            let may_lack_node = !self.sync_progress.lock().has_synced;
             let mut failed = None;
             let reader = &self.authorizer.reader();
             let missing = self.missing_node_checks(&unsynced.keys, reader).await;
@@ -144,6 +145,10 @@ impl AgentState {
                             self.update_registry(|registry, _| registry.forget_departed(&keys));
                             self.denied.note(&command, Some(&error));
                             report_denial(&command, &error);
+                            // A service's token cannot create the node, which the first full sync may just be doing.
+                            if may_lack_node {
+                                self.schedule_sync_retry();
+                            }
                         }
                         // Its keys stay unsynced. The other commands may still succeed.
                         Err(error) => failed = Some(error),

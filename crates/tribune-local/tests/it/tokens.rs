@@ -82,6 +82,31 @@ async fn each_registration_is_written_with_its_token() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_service_that_is_denied_before_its_node_exists_is_sent_again() {
+    let catalog = Datacenter::new();
+    catalog.is_holding.send_replace(true);
+    catalog.denied.lock().unwrap().insert("a");
+    let definitions = FileDefinitions::default();
+    let started = LocalAgent::start_with_authorizer(memory(), catalog.clone(), Arc::new(Tokens), || 1, definitions);
+    let (agent, running) = started.await.unwrap();
+
+    // The first full sync is writing the node by then, and has not seen the service.
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    let release = async {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        catalog.is_holding.send_replace(false);
+    };
+    let application = bearer(&agent, "a");
+    tokio::join!(application.register_service(service("web"), vec![], false), release).0.unwrap();
+    assert!(!catalog.has_service("web"));
+
+    catalog.denied.lock().unwrap().clear();
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert!(catalog.has_service("web"));
+    running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_check_that_recovers_during_the_write_of_its_service_is_written_last() {
     let catalog = Datacenter::new();
     let (agent, running) = start(memory(), &catalog).await;
