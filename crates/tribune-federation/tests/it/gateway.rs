@@ -138,7 +138,7 @@ async fn link_call_is_open_to_any_server() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_relay_delivers_a_request_only_to_the_latest_rebuild_that_it_knows() {
+async fn a_relay_delivers_no_request_to_a_superseded_cluster() {
     for (known_to_relay, is_delivered) in [(0, true), (7, false)] {
         let world = World::default();
         ["dc1", "dc2", "dc3"].into_iter().for_each(|name| put_server(&world, name));
