@@ -31,6 +31,9 @@ pub(crate) async fn reap_hosts(replica: &Replica, term: u64, timeout: Duration) 
 
         if !due.is_empty() {
             propose_reaping(replica, term, due).await;
+            // This ends their timers. A host that is just returning has its node again by the next round, but no passing
+            // liveness check yet, and would be reaped over and over.
+            absences.observe(replica.state().view(&Authority::Unrestricted), &servers, started.elapsed());
         } else {
             replica.changed(&Topic::Acl, seen, Instant::now() + ROUND_INTERVAL.min(timeout)).await;
         }
