@@ -277,7 +277,8 @@ async fn server_outage_returns_cached_result_or_times_out() {
     let started = Instant::now();
     assert!(is_unsure(lookup_query(&slices, "other").await));
     assert!(started.elapsed() <= Duration::from_secs(3));
-    tokio::time::sleep(Duration::from_secs(24 * 3600)).await;
+    // A sleep would run every retry of that day.
+    tokio::time::advance(Duration::from_secs(24 * 3600)).await;
     assert!(is_unsure(lookup_query(&slices, "q").await));
 }
 
