@@ -1,8 +1,8 @@
 //! The directory entry of one datacenter name, and the rules for merging two versions of it.
 //!
 //! The epoch orders decisions about the name: removal, admission, and a takeover by another cluster. Within an epoch,
-//! the first cluster keeps the name, until it is [rebuilt](ClusterId). Each server has a version of its own, so servers can join, move and leave
-//! concurrently. Epochs count within a [`DecisionTerm`].
+//! the first cluster keeps the name, until it is [rebuilt](ClusterId). Each server has a version of its own, so
+//! servers can join, move and leave concurrently. Epochs count within a [`DecisionTerm`].
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
