@@ -6,6 +6,7 @@
 
 use std::future::Future;
 use std::io;
+use std::panic::Location;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -53,26 +54,29 @@ const ENTRIES_BYTES_MAX: usize = 2 << 20;
 /// for a snapshot in Consul.
 const BYTES_PER_SECOND_MIN: f64 = (25 << 10) as f64;
 
-/// At most one message per server is logged in this interval.
+/// Each message is logged at most once per server in this interval.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Maximum number of servers logged about per interval. Exceeds the size of any cluster.
-const REPORTED_SERVERS_MAX: usize = 64;
+/// Maximum number of messages per interval, which is enough for all servers of any cluster.
+const REPORTS_MAX: usize = 64;
 
 /// Extra time for installing a snapshot after its last chunk, while the server responds to heartbeats.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The call site of a message, and the ID of the server that it is about.
+type ReportSubject = (&'static Location<'static>, String);
 
 /// Sends this server's calls to other servers. Clones are cheap.
 #[derive(Debug, Clone)]
 pub(crate) struct RaftClient {
     transport: Arc<dyn RaftTransport>,
     identity: Arc<ClusterIdentity>,
-    log_throttle: Arc<Mutex<LogThrottle<Instant, String>>>,
+    log_throttle: Arc<Mutex<LogThrottle<Instant, ReportSubject>>>,
 }
 
 impl RaftClient {
     pub(crate) fn new(config: &Config, identity: Arc<ClusterIdentity>) -> Self {
-        let log_throttle = LogThrottle::new(REPORT_INTERVAL, 1, REPORTED_SERVERS_MAX);
+        let log_throttle = LogThrottle::new(REPORT_INTERVAL, 1, REPORTS_MAX);
         Self { transport: config.transport.clone(), identity, log_throttle: Arc::new(Mutex::new(log_throttle)) }
     }
 
@@ -129,9 +133,10 @@ impl RaftClient {
         CallError::Refused(reason)
     }
 
-    /// Logs a message about a server unless another one was logged recently.
+    /// Logs a message about a server unless the same call site has logged one about it recently.
+    #[track_caller]
     pub(crate) fn report_throttled(&self, id: &str, log: impl FnOnce()) {
-        let admitted = self.log_throttle.lock().admit(id.to_owned(), Instant::now());
+        let admitted = self.log_throttle.lock().admit((Location::caller(), id.to_owned()), Instant::now());
         if admitted.is_some() {
             log();
         }

@@ -387,6 +387,17 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_throttled_message_suppresses_only_its_own_repetitions() {
+        let replica = start_on(open_log(&TestFile::default(), &TestFile::default())).await;
+        let mut logged = Vec::new();
+        for _ in 0..2 {
+            replica.0.client.report_throttled("server", || logged.push("rejected a vote"));
+            replica.0.client.report_throttled("server", || logged.push("the disk is full"));
+        }
+        assert_eq!(logged, ["rejected a vote", "the disk is full"]);
+    }
+
+    #[tokio::test]
     async fn shutdown_does_not_wait_for_a_state_hash() {
         let replica = start_on(open_log(&TestFile::default(), &TestFile::default())).await;
         // The periodic comparison of hashes would block on the stall too.
