@@ -905,6 +905,32 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
 
+  /v1/tribune/backup-secret:
+    get:
+      tags: [ACL]
+      operationId: readBackupSecret
+      summary: Read the secret for backups
+      description: Requires `acl:write`. Not available to other datacenters.
+      responses:
+        "200":
+          description: The secret, or `null` while the servers use the one that they were set up with.
+          content: {application/json: {schema: {type: string, nullable: true}}}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+    put:
+      tags: [ACL]
+      operationId: replaceBackupSecret
+      summary: Replace the secret for backups on all servers
+      description: Requires `acl:write`. Not available to other datacenters.
+      requestBody:
+        required: true
+        content: {text/plain: {schema: {type: string, description: 32 random bytes in Base64.}}}
+      responses:
+        "200": {description: The secret was replaced.}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
   /v1/tribune/ca/rotate:
     post:
       tags: [ACL]

@@ -7,5 +7,5 @@ mod backup_source;
 pub(crate) mod restored_state;
 
 pub use backup_file::{BACKUP_BYTES_MAX, BackupManifest, DatacenterBackup};
-pub use backup_secret::BackupSecret;
+pub use backup_secret::{BackupSecret, generate_backup_secret, read_backup_secret};
 pub use backup_source::BackupSource;

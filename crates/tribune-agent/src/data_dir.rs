@@ -71,7 +71,7 @@ data_entries! {
     /// What `tribune init` or `tribune join -wan` has left for the server to do.
     pub(crate) SETUP_FILE = "setup.json";
     /// The operator socket of an agent that does not use the package's directories.
-    pub(crate) OPERATOR_SOCKET_FILE = "operator.sock";
+    pub OPERATOR_SOCKET_FILE = "operator.sock";
     /// The route that the agent last followed in a migration from Consul.
     pub(crate) TAKEOVER_FILE = "takeover.json";
     /// The node's UUID.

@@ -35,6 +35,7 @@ pub mod hcl;
 
 pub mod acl;
 pub mod agent;
+pub mod backup_secret;
 pub mod ca;
 pub mod catalog;
 pub mod clients;

@@ -43,7 +43,7 @@ mod client;
 
 mod watch;
 
-mod snapshot;
+pub mod snapshot;
 
 pub mod acl;
 pub mod agent;

@@ -1,10 +1,12 @@
-//! Snapshots of a datacenter's state: `/v1/snapshot`.
+//! Snapshots of a datacenter's state, and the secret of its backups: `/v1/snapshot` and `/v1/tribune/backup-secret`.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::Stream;
+pub use tribune_api::backup_secret::BackupSecret;
 
+use crate::api_query::ApiQuery;
 use crate::client::Client;
 use crate::error::Error;
 use crate::request::ApiRequest;
@@ -12,7 +14,18 @@ use crate::request::ApiRequest;
 /// Time added to the request timeout for a restore.
 const RESTORE_EXTRA_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// Reads the secret for backups, which is `None` unless it has been replaced. Cannot be watched.
+pub fn backup_secret() -> ApiQuery<Option<BackupSecret>> {
+    ApiQuery::new(ApiRequest::get(&["tribune", "backup-secret"]))
+}
+
 impl Client {
+    /// Replaces the secret with which all servers of the agent's datacenter encrypt their backups.
+    pub async fn set_backup_secret(&self, secret: &BackupSecret) -> Result<(), Error> {
+        self.send_change(&ApiRequest::put(&["tribune", "backup-secret"]).with_body(secret.expose_secret().to_owned()))
+            .await
+    }
+
     /// Streams a snapshot archive. With `stale`, any server may serve it, even one without a leader.
     pub async fn save_snapshot(
         &self,

@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use crate::acl::{AclChange, AclRefusal};
+use crate::acl::{AclChange, AclRefusal, TokenSecret};
 use crate::autopilot;
 use crate::config_entry::{ConfigChange, ConfigRefusal};
 use crate::coordinate::NodeCoordinate;
@@ -71,6 +71,8 @@ pub enum Command {
     ShiftIndex(Index),
     /// Replaces the state of a migration from Consul. Does nothing unless it is the direct successor of the current one.
     SetTakeover(TakeoverState),
+    /// Replaces the secret with which all servers encrypt their backups.
+    SetBackupSecret(TokenSecret),
 }
 
 impl Command {

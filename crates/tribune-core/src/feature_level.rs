@@ -103,6 +103,7 @@ impl Command {
             | Self::Config(_)
             | Self::ShiftIndex(_)
             | Self::SetTakeover(_)
+            | Self::SetBackupSecret(_)
             | Self::Acl(_)
             | Self::SetDatacenterLink { .. } => FeatureLevel::FIRST,
             Self::RaiseFeatureLevel(level) => *level,

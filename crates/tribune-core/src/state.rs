@@ -39,6 +39,7 @@ mod view;
 
 use std::sync::Arc;
 
+use crate::acl::TokenSecret;
 use crate::authority::Authority;
 use crate::change::Change;
 use crate::command::{Command, CommandOutcome};
@@ -99,6 +100,7 @@ pub struct State {
     federation: FederationTable,
     config: config_entries::ConfigTable,
     takeover: TakeoverState,
+    backup_secret: Option<TokenSecret>,
     /// Set in the state of a [`ProvisionalCatalog`], which is never stored or replicated, and in its slices.
     provisional: Option<ProvisionalOrigin>,
 }
@@ -160,6 +162,7 @@ impl State {
             Command::RaiseFeatureLevel(level) => return self.raise_feature_level(*level),
             Command::ShiftIndex(target) => return self.shift_index(*target),
             Command::SetTakeover(next) => return self.set_takeover(*next),
+            Command::SetBackupSecret(secret) => return self.set_backup_secret(secret),
             Command::SetDatacenterLink { datacenter, is_cut } => return self.set_datacenter_link(datacenter, *is_cut),
         };
 
@@ -194,6 +197,17 @@ impl State {
     /// Returns the state of the migration from Consul.
     pub fn takeover(&self) -> TakeoverState {
         self.takeover
+    }
+
+    /// Nothing waits for the secret, so no topic is touched.
+    fn set_backup_secret(&mut self, secret: &TokenSecret) -> CommandEffect {
+        self.backup_secret = Some(secret.clone());
+        CommandEffect { outcome: CommandOutcome::Applied, touched: Vec::new(), changes: Vec::new() }
+    }
+
+    /// Returns the secret for backups, if an operator has replaced the one that the servers were set up with.
+    pub fn backup_secret(&self) -> Option<&TokenSecret> {
+        self.backup_secret.as_ref()
     }
 
     /// Records a link change. It appears only in the history, so no topic is touched.

@@ -127,6 +127,7 @@ fn record_kind(record: &SnapshotRecord) -> &'static str {
         SnapshotRecord::AclSecretsHashed(_) => "AclSecretsHashed",
         SnapshotRecord::Host(_) => "Host",
         SnapshotRecord::CutLink(_) => "CutLink",
+        SnapshotRecord::BackupSecret(_) => "BackupSecret",
         SnapshotRecord::Takeover(_) => "Takeover",
         SnapshotRecord::Identity(_)
         | SnapshotRecord::Datacenter(_)

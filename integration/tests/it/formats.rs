@@ -166,6 +166,7 @@ fn record(release: &Path) -> Result<()> {
     enroll_and_expel(&server, "expelled-in-log")?;
     Machine::new("enrolled").join("", &server.invite("-client"))?;
     contents::write(&agent, "log")?;
+    succeeded(tribune(&format!("backup secret -new -data-dir={}", server.path("data").display())).output()?)?;
 
     fs::create_dir_all(release)?;
     let read = |target: &&'static str| Ok((*target, agent.get(target)?.json()?));

@@ -125,7 +125,7 @@ mod tests {
             ca: AgentCa::generate(uuid::Uuid::new_v4().to_string()).unwrap(),
         };
         let backup = DatacenterBackup { manifest, archive: b"PRIVATE\nstate".to_vec() };
-        let secret = BackupSecret::generate();
+        let secret = super::super::generate_backup_secret();
         let bytes = backup.encrypt(&secret).unwrap();
         assert!(!String::from_utf8_lossy(&bytes).contains("PRIVATE"));
         assert_ne!(bytes, backup.encrypt(&secret).unwrap());
@@ -137,7 +137,7 @@ mod tests {
         let failure = |bytes: &[u8], secret: &BackupSecret| {
             DatacenterBackup::decrypt(bytes.to_vec(), secret).map(drop).unwrap_err().to_string()
         };
-        assert!(failure(&bytes, &BackupSecret::generate()).contains("the secret is wrong"));
+        assert!(failure(&bytes, &super::super::generate_backup_secret()).contains("the secret is wrong"));
         for position in 0..bytes.len() - 4 {
             assert!(failure(&bytes[..position], &secret).contains("damaged"), "{position}");
             let mut changed = bytes.clone();

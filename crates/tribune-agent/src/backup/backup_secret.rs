@@ -1,59 +1,36 @@
-//! The secret that encrypts the backups of a datacenter. Its first server generates it, and others receive it when they
-//! join. It is never in the log, so a snapshot does not reveal it.
+//! A server's copy of the backup secret. The first server generates it, and others receive it when they join.
+//!
+//! Once an operator has replaced the secret, the one in the replicated state counts, so that no two servers differ. The
+//! file then has the one that this server last used, for the day on which no agent runs.
 
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
-use serde::{Deserialize, Serialize};
+pub use tribune_api::backup_secret::BackupSecret;
 use tribune_core::acl::TokenSecret;
 
 use crate::data_dir::owned_files::write_for_agent;
 use crate::data_dir::{BACKUP_SECRET_FILE, CA_FILE};
 
-/// The length of 32 bytes in Base64.
-const SECRET_CHARACTERS: usize = 44;
-
-/// 256 random bits in Base64. A passphrase is not accepted, because the thief of a backup could guess it offline.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct BackupSecret(TokenSecret);
-
-impl BackupSecret {
-    /// Generates a secret.
-    pub fn generate() -> Self {
-        Self(TokenSecret::new(tribune_gossip::generate_key()))
-    }
-
-    /// Parses a secret, ignoring the whitespace around it.
-    pub fn parse(text: &str) -> anyhow::Result<Self> {
-        let text = text.trim();
-        ensure!(
-            text.len() == SECRET_CHARACTERS && text.ends_with('='),
-            "this is not a backup secret: expected the {SECRET_CHARACTERS} characters from `tribune backup secret`"
-        );
-        Ok(Self(TokenSecret::new(text.to_owned())))
-    }
-
-    /// Reads the secret of a server.
-    pub fn read(data_dir: &Path) -> anyhow::Result<Self> {
-        require_server(data_dir)?;
-        let file = data_dir.join(BACKUP_SECRET_FILE);
-        let read = || Self::parse(&std::fs::read_to_string(&file)?);
-        read().with_context(|| format!("cannot read {} (`tribune backup secret -new` replaces it)", file.display()))
-    }
-
-    /// Replaces the secret of a server.
-    pub fn write(&self, data_dir: &Path) -> anyhow::Result<()> {
-        require_server(data_dir)?;
-        write_for_agent(data_dir, BACKUP_SECRET_FILE, self.expose_secret().as_bytes())
-    }
-
-    /// Returns the secret as text.
-    pub fn expose_secret(&self) -> &str {
-        self.0.expose_secret()
-    }
+/// Generates a secret.
+pub fn generate_backup_secret() -> BackupSecret {
+    BackupSecret(TokenSecret::new(tribune_gossip::generate_key()))
 }
 
-fn require_server(data_dir: &Path) -> anyhow::Result<()> {
+/// Reads a server's copy.
+pub fn read_backup_secret(data_dir: &Path) -> anyhow::Result<BackupSecret> {
+    require_server(data_dir)?;
+    let file = data_dir.join(BACKUP_SECRET_FILE);
+    let read = || anyhow::Ok(BackupSecret::parse(&std::fs::read_to_string(&file)?)?);
+    read().with_context(|| format!("cannot read {} (`tribune backup secret -new` replaces it)", file.display()))
+}
+
+/// Replaces a server's copy.
+pub(super) fn write_backup_secret(data_dir: &Path, secret: &BackupSecret) -> anyhow::Result<()> {
+    write_for_agent(data_dir, BACKUP_SECRET_FILE, secret.expose_secret().as_bytes())
+}
+
+pub(super) fn require_server(data_dir: &Path) -> anyhow::Result<()> {
     let dir = data_dir.display();
     let has_ca = data_dir.join(CA_FILE).try_exists().with_context(|| format!("cannot read {dir}; use sudo"))?;
     ensure!(

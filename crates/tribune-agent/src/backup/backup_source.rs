@@ -10,7 +10,7 @@ use tribune_api::diagnosis::BackupStatus;
 use tribune_net::AgentCa;
 
 use super::backup_file::BackupManifest;
-use super::backup_secret::BackupSecret;
+use super::backup_secret::{BackupSecret, read_backup_secret, require_server, write_backup_secret};
 use crate::data_dir::owned_files::write_for_agent;
 use crate::data_dir::{BACKUP_SECRET_FILE, LAST_BACKUP_FILE, NODE_ID_FILE, read_ca_file};
 
@@ -18,8 +18,6 @@ use crate::data_dir::{BACKUP_SECRET_FILE, LAST_BACKUP_FILE, NODE_ID_FILE, read_c
 #[derive(Debug)]
 pub struct BackupSource {
     data_dir: PathBuf,
-    /// The secret of its backups.
-    pub secret: BackupSecret,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -34,14 +32,24 @@ struct LastBackup {
 impl BackupSource {
     /// Opens the data directory of the server with this node ID. Fails if that server is on another host.
     pub fn open(data_dir: &Path, node_id: &str) -> anyhow::Result<Self> {
-        let secret = BackupSecret::read(data_dir)?;
+        require_server(data_dir)?;
         let stored_id = std::fs::read_to_string(data_dir.join(NODE_ID_FILE))?;
         ensure!(
             stored_id.trim() == node_id,
             "the agent is on another host; a backup includes the CA key from the server's disk, so run this on the \
              server, without -http-addr or CONSUL_HTTP_ADDR"
         );
-        Ok(Self { data_dir: data_dir.to_owned(), secret })
+        Ok(Self { data_dir: data_dir.to_owned() })
+    }
+
+    /// Returns the datacenter's secret, given the one in the replicated state, and keeps this server's copy current.
+    pub fn settle_secret(&self, replicated: Option<BackupSecret>) -> anyhow::Result<BackupSecret> {
+        let stored = read_backup_secret(&self.data_dir);
+        let Some(secret) = replicated else { return stored };
+        if stored.ok().as_ref() != Some(&secret) {
+            write_backup_secret(&self.data_dir, &secret)?;
+        }
+        Ok(secret)
     }
 
     /// Reads the current CA.

@@ -19,7 +19,7 @@ use super::host_files::{
     CA_CERTIFICATE_FILE, FileOwner, HostContent, HostFiles, HostSecrets, MANAGEMENT_TOKEN_FILE, new_secret,
 };
 use super::setup_file::{FirstTokens, InvitingPrimary, PendingSetup};
-use crate::backup::backup_secret::BackupSecret;
+use crate::backup::backup_secret::generate_backup_secret;
 use crate::config::reset_advice::reset_command;
 use crate::config::settings::{AgentTokenPurpose, KeptAddress, Settings};
 use crate::config::{ConfigSource, ConfigSources};
@@ -420,7 +420,7 @@ impl HostPlan {
             servers: Vec::new(),
             authorities: vec![secrets.ca.certificate_der()?],
             ca: Some(secrets.ca),
-            backup_secret: Some(BackupSecret::generate()),
+            backup_secret: Some(generate_backup_secret()),
             restored_state: None,
             management_token: Some(management),
             setup: PendingSetup { first_tokens: Some(first_tokens), primary },

@@ -244,6 +244,7 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/tribune/hosts/{*node}"                 CACHED  [ACL_WRITE];
     "/v1/tribune/invitations"                   SERVER  [ACL_WRITE, GET => ACL_READ] reuse: Never;
     "/v1/tribune/invitations/{*id}"             SERVER  [ACL_WRITE] reuse: Never;
+    "/v1/tribune/backup-secret"                 SERVER  [ACL_WRITE] reuse: Never, wan: Closed;
     "/v1/tribune/ca"                            SERVER  [ACL_READ] reuse: Never;
     "/v1/tribune/ca/rotate"                     CACHED  [ACL_WRITE];
     "/v1/tribune/acl/datacenters"               CACHED  [ACL_READ];

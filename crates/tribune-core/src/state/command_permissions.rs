@@ -42,6 +42,7 @@ impl Command {
             | Self::Config(_)
             | Self::ShiftIndex(_)
             | Self::SetTakeover(_)
+            | Self::SetBackupSecret(_)
             | Self::Acl(_) => false,
         }
     }
@@ -81,7 +82,7 @@ impl State {
             | Command::ShiftIndex(_)
             | Command::Config(_) => checker.write(Resource::Operator, ""),
             Command::Acl(change) => checker.change_acl(change),
-            Command::SetTakeover(_) => checker.write(Resource::Acl, ""),
+            Command::SetTakeover(_) | Command::SetBackupSecret(_) => checker.write(Resource::Acl, ""),
         }
     }
 

@@ -13,7 +13,7 @@ use super::kv::KvTable;
 use super::session::SessionTable;
 use super::tables::{InstanceRow, NodeRow, ServiceRow};
 use super::topic::Topic;
-use crate::acl::{AclJournalEntry, AclObject};
+use crate::acl::{AclJournalEntry, AclObject, TokenSecret};
 use crate::autopilot;
 use crate::config_entry::ConfigEntry;
 use crate::coordinate::NodeCoordinate;
@@ -110,6 +110,8 @@ pub enum SnapshotRecord {
     Host(Box<HostTableRecord>),
     /// The DNS names in this datacenter's invitation.
     Inviter(Box<InviterNames>),
+    /// The secret for backups. Only the servers' own snapshots have it.
+    BackupSecret(TokenSecret),
 }
 
 /// The record of a restore, which lets clients and agents of the restored datacenter resynchronize.
@@ -167,6 +169,7 @@ impl SnapshotRecord {
             | Self::Restored(_)
             | Self::CutLink(_)
             | Self::Takeover(_)
+            | Self::BackupSecret(_)
             | Self::Identity(_)
             | Self::Datacenter(_)
             | Self::Promotion(_)
@@ -204,6 +207,7 @@ impl State {
         self.feature_level = self.feature_level.max(old.feature_level);
         self.restored = mark;
         self.cut_links = old.cut_links.clone();
+        self.backup_secret.clone_from(&old.backup_secret);
         if old.takeover.version > 0 {
             self.takeover = old.takeover;
         }
@@ -248,6 +252,7 @@ impl State {
             .chain(level)
             .chain(restored)
             .chain((self.takeover.version > 0).then_some(SnapshotRecord::Takeover(self.takeover)))
+            .chain(self.backup_secret.clone().map(SnapshotRecord::BackupSecret))
             .chain(nodes)
             .chain(self.settings_records())
             .chain(
@@ -392,6 +397,7 @@ impl State {
                 SnapshotRecord::FeatureLevel(level) => state.feature_level = level,
                 SnapshotRecord::Restored(mark) => state.restored = mark,
                 SnapshotRecord::Takeover(takeover) => state.takeover = takeover,
+                SnapshotRecord::BackupSecret(secret) => state.backup_secret = Some(secret),
                 SnapshotRecord::Node(node) => {
                     state.insert_node(current.replace(NodeRow::new(*node)));
                 }

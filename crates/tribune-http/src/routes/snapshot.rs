@@ -39,11 +39,7 @@ async fn save_snapshot(read: DatacenterRead) -> Result<Response, Error> {
         }
         ReadConsistency::Default | ReadConsistency::Consistent => replica.admin().save_state().await?,
     };
-    if !read.context.may_see_shared_secrets() && !is_open_to_local_tokens(&saved.state) {
-        let text =
-            "Permission denied: a snapshot contains the secrets of global tokens, so a local token is not sufficient";
-        return Err(ApiError::new(403, text).into());
-    }
+    require_snapshot_access(&read.context, &saved.state)?;
 
     let since = tribune_clock::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let millis = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
@@ -56,11 +52,25 @@ async fn save_snapshot(read: DatacenterRead) -> Result<Response, Error> {
     let meta = ArchiveMeta { datacenter, ..ArchiveMeta::new(saved.term, saved.index.0, millis, servers.collect()) };
     let state = saved.state;
     let index = saved.index;
-    let write = move || tribune_snapshot::write_archive(meta, since.as_secs(), state.records()).map(Bytes::from);
+    let write = move || {
+        // An archive is not encrypted, and must not open the backups that may be stored next to it.
+        let records = state.records().filter(|record| !matches!(record, SnapshotRecord::BackupSecret(_)));
+        tribune_snapshot::write_archive(meta, since.as_secs(), records).map(Bytes::from)
+    };
     let archive = read.options.client.with_pool(&read.dc.archive_pool).run_in_pool(write).await??;
     let mut response = ([(CONTENT_TYPE, ARCHIVE)], archive).into_response();
     read.dc.insert_read_headers(response.headers_mut(), index, &read.options);
     Ok(response)
+}
+
+/// Refuses a local token if the state has the secrets of global ones.
+pub(super) fn require_snapshot_access(context: &Authorized<ServerContext>, state: &State) -> Result<(), ApiError> {
+    if context.may_see_shared_secrets() || is_open_to_local_tokens(state) {
+        return Ok(());
+    }
+    let text =
+        "Permission denied: a snapshot contains the secrets of global tokens, so a local token is not sufficient";
+    Err(ApiError::new(403, text))
 }
 
 /// An invited datacenter must be able to back itself up without a global token, as long as it has only their hashes.

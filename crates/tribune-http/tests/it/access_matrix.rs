@@ -237,6 +237,8 @@ const ACCESS: &[Row] = &[
     ("DELETE /v1/tribune/hosts/n9", "", "acl: w", Refused),
     ("GET /v1/tribune/ca", "", "acl: r", Refused),
     ("POST /v1/tribune/ca/rotate", "", "acl: w", Refused),
+    ("GET /v1/tribune/backup-secret", "", "acl: w", Refused),
+    ("PUT /v1/tribune/backup-secret", "no secret", "acl: w", Refused),
     ("GET /v1/tribune/invitations", "", "acl: r", Refused),
     ("POST /v1/tribune/invitations", r#"{"Role":"client"}"#, "acl: w", Refused),
     ("DELETE /v1/tribune/invitations/99999999-0000-4000-8000-000000000000", "", "acl: w", Refused),

@@ -56,6 +56,7 @@ impl WriteMetrics {
             Command::SetAutopilot { .. }
             | Command::PutCoordinates(_)
             | Command::RaiseFeatureLevel(_)
+            | Command::SetBackupSecret(_)
             | Command::SetDatacenterLink { .. }
             | Command::Federation(_)
             | Command::ShiftIndex(_)

@@ -10,9 +10,13 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use tribune_agent::backup::{BackupSecret, DatacenterBackup};
+use tribune_agent::backup::{BackupSecret, BackupSource, DatacenterBackup, generate_backup_secret, read_backup_secret};
+use tribune_agent::data_dir::OPERATOR_SOCKET_FILE;
+use tribune_client::agent::{self, AgentSelf};
+use tribune_client::snapshot;
 use tribune_core::State;
 
+use super::connection::ConnectionArguments;
 use super::host_setup::DATA_DIR;
 use super::output::{CommandResult, succeed_with};
 
@@ -30,22 +34,40 @@ const SECRET_FILE_BYTES_MAX: u64 = 1024;
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum BackupCommand {
     Save(Box<save::BackupSaveArguments>),
-    Secret(BackupSecretArguments),
+    Secret(Box<BackupSecretArguments>),
     Verify(BackupVerifyArguments),
 }
 
-/// Prints the secret that encrypts this server's backups. Store it apart from them, because a restore needs both.
+/// Prints the secret that encrypts this datacenter's backups. Store it apart from them, because a restore needs both.
 #[derive(Debug, clap::Args)]
 pub(super) struct BackupSecretArguments {
-    /// Replaces the secret on this server with a new one. Earlier backups still need the old one.
+    /// Replaces the secret on all servers with a new one. Earlier backups still need the old one.
     #[arg(long)]
     new: bool,
-    /// Replaces the secret on this server with the one in this file; - for standard input.
+    /// Replaces the secret on all servers with the one in this file; - for standard input.
     #[arg(long, value_name = "FILE", conflicts_with = "new")]
     set_file: Option<PathBuf>,
     /// Directory with the server's state.
     #[arg(long, value_name = "DIRECTORY", default_value = DATA_DIR)]
     data_dir: PathBuf,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+impl BackupSecretArguments {
+    /// Returns the datacenter's secret, after setting it to `replacement` if that is given.
+    fn ask_server(&self, replacement: Option<&BackupSecret>) -> anyhow::Result<BackupSecret> {
+        const FAILURE: &str = "Error asking the agent for the backup secret";
+        let socket = self.data_dir.join(OPERATOR_SOCKET_FILE);
+        let connection = self.connection.with_operator_socket(socket.exists().then_some(socket));
+        let own: AgentSelf = connection.query(FAILURE, agent::info())?;
+        let source = BackupSource::open(&self.data_dir, &own.config.node_id)?;
+        if let Some(secret) = replacement {
+            connection
+                .send("Error replacing the backup secret", async |client| client.set_backup_secret(secret).await)?;
+        }
+        source.settle_secret(connection.query(FAILURE, snapshot::backup_secret())?)
+    }
 }
 
 /// Checks that a backup is intact and that a secret opens it, and describes it. Needs no agent.
@@ -69,22 +91,31 @@ pub(super) fn run(command: &BackupCommand) -> CommandResult {
 
 fn show_secret(arguments: &BackupSecretArguments) -> CommandResult {
     if let Some(file) = &arguments.set_file {
-        read_secret(file)?.write(&arguments.data_dir)?;
-        return succeed_with("Replaced this server's backup secret. Earlier backups still need the old one.\n");
+        arguments.ask_server(Some(&read_secret(file)?))?;
+        return succeed_with("Replaced the backup secret on all servers. Earlier backups still need the old one.\n");
     }
+    let replacement = arguments.new.then(generate_backup_secret);
+    let secret = match arguments.ask_server(replacement.as_ref()) {
+        Ok(secret) => secret,
+        Err(error) if arguments.new => {
+            return Err(error.context("the secret may not have been replaced; repeat this command"));
+        }
+        Err(error) => {
+            let stored = read_backup_secret(&arguments.data_dir)?;
+            eprintln!("{error:#}\nThis is the secret that this server last used. It may have been replaced since.");
+            stored
+        }
+    };
     if arguments.new {
-        BackupSecret::generate().write(&arguments.data_dir)?;
-        eprintln!(
-            "Store the new secret, and pipe it to `sudo tribune backup secret -set-file=-` on each other server."
-        );
+        eprintln!("All servers now use this secret. Store it, and keep the old one for the earlier backups.");
     }
-    succeed_with(format!("{}\n", BackupSecret::read(&arguments.data_dir)?.expose_secret()))
+    succeed_with(format!("{}\n", secret.expose_secret()))
 }
 
 fn verify(arguments: &BackupVerifyArguments) -> CommandResult {
     let secret = match &arguments.secret_file {
         Some(file) => read_secret(file)?,
-        None => BackupSecret::read(Path::new(DATA_DIR)).context("pass the secret with -secret-file")?,
+        None => read_backup_secret(Path::new(DATA_DIR)).context("pass the secret with -secret-file")?,
     };
     let DatacenterBackup { manifest, archive } = DatacenterBackup::read(&arguments.file, &secret)?;
     let state = State::from_records(tribune_snapshot::read_archive(archive.as_slice())?.records)?;
@@ -106,7 +137,7 @@ fn read_secret(file: &Path) -> anyhow::Result<BackupSecret> {
             if file == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(file)?) };
         let mut bytes = Vec::new();
         input.take(SECRET_FILE_BYTES_MAX).read_to_end(&mut bytes)?;
-        BackupSecret::parse(&String::from_utf8_lossy(&bytes))
+        anyhow::Ok(BackupSecret::parse(&String::from_utf8_lossy(&bytes))?)
     };
     // The name is not repeated, because it may be the secret itself.
     read().context("cannot use the file with the secret")

@@ -33,7 +33,7 @@ use super::enrollment_messages::{
 };
 use super::host_caller::gossip_addresses;
 use super::port_check::{PortReport, ServerPorts};
-use crate::backup::BackupSecret;
+use crate::backup::{BackupSecret, read_backup_secret};
 use crate::config::settings::Settings;
 use crate::identity::ca::builtin_ca::BuiltinCa;
 use crate::identity::known_servers::ConfirmedServer;
@@ -237,9 +237,9 @@ impl EnrollmentService {
         };
         let primary_datacenter = self.primary_datacenter();
         let confirmed = if self.builtin_ca.is_some() { ConfirmedServer::all_of(&self.replica) } else { Vec::new() };
-        // It is read each time, because `tribune backup secret` replaces it while the server runs.
         let data_dir = self.settings.data_dir.as_deref().filter(|_| ca.is_some());
-        let backup_secret = data_dir.and_then(|dir| BackupSecret::read(dir).ok());
+        let replaced = self.replica.state().backup_secret().cloned().map(BackupSecret);
+        let backup_secret = data_dir.and_then(|dir| replaced.or_else(|| read_backup_secret(dir).ok()));
         Some(HostGrant {
             primary_datacenter,
             gossip_key: self.lan_pool.primary_key()?,

@@ -9,7 +9,7 @@ use tribune_net::HostKey;
 
 use super::{HostOutcome, HostSetup, is_set_up, key_file};
 use crate::backup::backup_file::BackupManifest;
-use crate::backup::backup_secret::BackupSecret;
+use crate::backup::backup_secret::{BackupSecret, generate_backup_secret};
 use crate::backup::restored_state::encode_state;
 use crate::data_dir::ENROLLED_CONFIG_FILE;
 use crate::identity::hosts::port_check::own_addresses;
@@ -74,7 +74,7 @@ impl HostSetup {
         let state = rebuild.build_state(records)?;
         let mut ca = manifest.ca.clone();
         if rebuild.is_rehearsal {
-            secret = BackupSecret::generate();
+            secret = generate_backup_secret();
             ca = HostSecrets::generate(&plan.settings)?.ca;
             // No expelled server has this key, so it needs no rotation.
             ca.holders.last_expulsion = state.acl().last_server_expulsion();

@@ -11,8 +11,8 @@ use jiff::Timestamp;
 use serde_json::Value;
 use tribune_agent::backup::{BACKUP_BYTES_MAX, BackupManifest, BackupSource, DatacenterBackup};
 use tribune_agent::data_dir::create_directory;
-use tribune_client::Client;
 use tribune_client::agent::{self, AgentSelf};
+use tribune_client::{Client, snapshot};
 use tribune_core::DatacenterName;
 use tribune_fs::{PRIVATE_MODE, PendingFile};
 
@@ -58,6 +58,8 @@ fn save(arguments: &BackupSaveArguments, own: &AgentSelf, source: &BackupSource)
     let client = arguments.connection.build_client()?;
     let archive = block_on(download_snapshot(&client, arguments.stale))?;
     let meta = tribune_snapshot::inspect_archive(archive.as_slice()).context(FAILURE)?.meta;
+    let query = if arguments.stale { snapshot::backup_secret().stale() } else { snapshot::backup_secret() };
+    let secret = source.settle_secret(arguments.connection.query(FAILURE, query)?)?;
     let manifest = BackupManifest {
         datacenter: DatacenterName::new(own.config.datacenter.as_str())?,
         primary_datacenter: DatacenterName::new(own.config.primary_datacenter.as_str())?,
@@ -77,7 +79,7 @@ fn save(arguments: &BackupSaveArguments, own: &AgentSelf, source: &BackupSource)
         create_directory(dir)?;
     }
     let destination = describe_destination(&file);
-    write_backup(&file, &backup.encrypt(&source.secret)?).with_context(|| format!("cannot write to {destination}"))?;
+    write_backup(&file, &backup.encrypt(&secret)?).with_context(|| format!("cannot write to {destination}"))?;
     eprintln!("Saved a backup of {} at index {} to {destination}", manifest.datacenter, meta.index);
 
     if let Some(keep) = arguments.keep {
