@@ -47,7 +47,7 @@ pub use middleware::metrics::ForwardedRequestMetrics;
 pub use middleware::peer_naming::PeerNaming;
 pub use middleware::request_token::{move_token_to_header, restore_in_redirect};
 pub use read::blocking::{BehindResponse, DatacenterApiConfig};
-pub use read::stale_copy::UnansweredStaleRead;
+pub use read::remote_copy::UnansweredStaleRead;
 pub use routes::agent::AgentApiConfig;
 pub use routes::ca_roots::AGENT_CA_PENDING;
 pub use routes::event::{ReceivedEvents, UserEvents};
@@ -99,6 +99,7 @@ pub fn datacenter_router(
         .merge(summary::routes())
         .merge(clients::routes())
         .merge(routes::servers::routes())
+        .merge(routes::backup_secret::routes())
         .merge(routes::maintenance::routes())
         .merge(routes::node_lease::routes())
         .merge(session::routes())

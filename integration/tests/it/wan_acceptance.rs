@@ -32,7 +32,7 @@ mod responses;
 mod restarts;
 mod returns;
 pub(crate) mod server_names;
-mod site_copy;
+pub(crate) mod site_copy;
 mod site_tokens;
 mod stale_clients;
 pub(crate) mod step;

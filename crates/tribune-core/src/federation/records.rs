@@ -120,6 +120,10 @@ pub struct CopyPosition {
     pub index: Index,
     /// The source raises that index to the last change of a global token's rights, which is at most this.
     pub rights_index_max: Index,
+    /// Whether the source has changes to the caller's rights that this datacenter lacks.
+    pub has_revised_rights: bool,
+    /// Whether the caller sees no such service.
+    pub is_empty: bool,
     /// The time since the source last confirmed the data, however short.
     pub age: Duration,
     /// Whether the copy has no such service.
@@ -173,6 +177,13 @@ pub enum SearchScope {
     Group(FoldedName),
     /// All datacenters.
     All,
+}
+
+impl CopyPosition {
+    /// Returns the position of a `?cached` read, which has an age only if it could not be confirmed.
+    pub fn of_cached(index: Index, age: Option<Duration>) -> Self {
+        Self { index, age: age.unwrap_or_default(), ..Self::default() }
+    }
 }
 
 impl FederatedRecords {

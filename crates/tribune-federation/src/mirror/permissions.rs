@@ -13,6 +13,19 @@ use super::CatalogMirror;
 use super::datacenter::{DatacenterMirror, LocalAclTerms, MirrorEvent};
 use super::failure::MirrorReadError;
 
+/// A caller's permissions for one copy.
+pub(super) struct CopyReader {
+    pub(super) authority: Authority,
+    /// Whether they include changes that only the source has.
+    pub(super) is_revised: bool,
+}
+
+impl CopyReader {
+    fn unrevised(authority: Authority) -> Self {
+        Self { authority, is_revised: false }
+    }
+}
+
 impl CatalogMirror {
     /// Returns the ACLs that this server enforces, or `None` while it has no state to tell.
     pub(super) fn local_acls(&self) -> Option<LocalAclTerms> {
@@ -38,17 +51,17 @@ impl CatalogMirror {
     }
 
     /// Returns the caller's permissions for a copy. Until there is one, assumes the local default policy.
-    pub(super) fn authority_in(
+    pub(super) fn reader_of(
         &self,
         datacenter: &DatacenterName,
         mirror: &DatacenterMirror,
         topic: &Topic,
         caller: &Authority,
-    ) -> Result<Authority, MirrorReadError> {
+    ) -> Result<CopyReader, MirrorReadError> {
         let authorizer = &self.0.config.authorizer;
         let header = mirror.copy().header();
         let default = header.map_or_else(|| authorizer.default_policy(), |header| header.default_policy);
-        let Some(default) = default else { return Ok(Authority::Anonymous) };
+        let Some(default) = default else { return Ok(CopyReader::unrevised(Authority::Anonymous)) };
         let state = self.local_state().ok_or_else(|| MirrorReadError::Token(leaderless_error()))?;
         let scope = AccessScope { datacenter: datacenter.clone(), default };
         let has_same_origin = header.is_none_or(|header| header.acl_origin.as_ref() == state.federation().acl_origin());
@@ -56,11 +69,15 @@ impl CatalogMirror {
         if let Some(TokenSource::Delegated(rules)) = caller.source()
             && let Some(authority) = rules.authority_in(&scope)
         {
-            let Some(primary) = self.0.forwarder.topology().acl_primary() else { return Ok(authority) };
+            let Some(primary) = self.0.forwarder.topology().acl_primary() else {
+                return Ok(CopyReader::unrevised(authority));
+            };
             let stamp = state.acl_stamp(&self.0.config.datacenter, &primary);
             return match state.acl().revise(rules, &scope, None, &stamp, lag.map(Arc::as_ref)) {
-                AclLagEffect::Unaffected => Ok(authority),
-                AclLagEffect::Changed(revised) => Ok(Authority::Token(revised)),
+                AclLagEffect::Unaffected => Ok(CopyReader::unrevised(authority)),
+                AclLagEffect::Changed(revised) => {
+                    Ok(CopyReader { authority: Authority::Token(revised), is_revised: true })
+                }
                 // A lag leaves out new tokens, so one that is missing here may still be valid.
                 AclLagEffect::Revoked | AclLagEffect::Unknown => Err(MirrorReadError::UnknownLag),
             };
@@ -76,12 +93,16 @@ impl CatalogMirror {
             Err(_) => Timestamp::from(tribune_clock::now()),
         };
         let mut authority = authorizer.resolve_remote(&state, secret, &scope, now).ok_or_else(unknown_token)?;
+        let mut is_revised = false;
         if let Some(lag) = lag
             && let Authority::Token(token) = &authority
         {
             match lag.effect_on(token, &state, now) {
                 AclLagEffect::Unaffected => {}
-                AclLagEffect::Changed(changed) => authority = Authority::Token(changed),
+                AclLagEffect::Changed(changed) => {
+                    authority = Authority::Token(changed);
+                    is_revised = true;
+                }
                 AclLagEffect::Revoked => return Err(unknown_token()),
                 AclLagEffect::Unknown => return Err(MirrorReadError::UnknownLag),
             }
@@ -95,7 +116,7 @@ impl CatalogMirror {
         if (mirror.is_denied() || !has_same_origin) && hides_everything(&authority, topic) {
             return Err(MirrorReadError::Denied);
         }
-        Ok(authority)
+        Ok(CopyReader { authority, is_revised })
     }
 }
 

@@ -21,7 +21,7 @@ use super::CatalogMirror;
 use super::catalog_copy::CatalogCopy;
 use super::datacenter::{CopyAge, DatacenterMirror, MirrorEvent, MirrorLookup, MirrorReadMode};
 use super::failure::MirrorReadError;
-use super::permissions::require_read;
+use super::permissions::{CopyReader, require_read};
 use super::slice::cached_topic;
 use crate::feed::FeedCursor;
 
@@ -45,7 +45,7 @@ struct MirrorQuery<'a> {
 }
 
 /// Takes what a reader needs from a copy. It runs under the lock, so its result matches the permissions and the age.
-type CopySelector<'a, T> = &'a (dyn Fn(&CatalogCopy, &Authority, CopyAge) -> Result<T, MirrorReadError> + Sync);
+type CopySelector<'a, T> = &'a (dyn Fn(&CatalogCopy, &CopyReader, CopyAge) -> Result<T, MirrorReadError> + Sync);
 
 /// What a read returns if it does not wait any longer.
 struct MirrorAttempt<T> {
@@ -73,7 +73,7 @@ impl CatalogMirror {
         caller: &Authority,
     ) -> Option<Result<FoundRecords, CallError>> {
         let query = MirrorQuery { datacenter, topic, caller, mode: MirrorReadMode::Cached };
-        let attempt = self.attempt(query, &|copy, authority, age| select_records(query, copy, authority, age));
+        let attempt = self.attempt(query, &|copy, reader, age| select_records(query, copy, reader, age));
         if attempt.improves_until.is_some() {
             return None;
         }
@@ -88,7 +88,7 @@ impl CatalogMirror {
         caller: &Authority,
     ) -> Result<FoundRecords, CallError> {
         let query = MirrorQuery { datacenter, topic, caller, mode: MirrorReadMode::Cached };
-        let found = self.wait_for(query, &|copy, authority, age| select_records(query, copy, authority, age)).await?;
+        let found = self.wait_for(query, &|copy, reader, age| select_records(query, copy, reader, age)).await?;
         log_hidden(&found, topic);
         Ok(found)
     }
@@ -102,13 +102,14 @@ impl CatalogMirror {
     ) -> Result<StaleCopyRead<FoundRecords>, CallError> {
         let topic = &Topic::Service(service.clone());
         let query = MirrorQuery { datacenter, topic, caller, mode: MirrorReadMode::Stale };
-        let select = |copy: &CatalogCopy, authority: &Authority, age: CopyAge| {
-            let value = select_records(query, copy, authority, age)?;
-            let mut position = position_of(copy, visible_index(copy, service, &value), age);
-            position.is_absent = copy.index_of(topic).is_none() && require_read(authority, topic).is_ok();
+        let select = |copy: &CatalogCopy, reader: &CopyReader, age: CopyAge| {
+            let value = select_records(query, copy, reader, age)?;
+            let mut position = position_of(copy, reader, visible_index(copy, service, &value), age);
+            position.is_absent = copy.index_of(topic).is_none() && require_read(&reader.authority, topic).is_ok();
+            position.is_empty = value.state.view(&reader.authority).service(service.as_str()).is_none();
             // The position of a hidden service must not show that it is changing.
             if let Some(awaited) = awaited_index(copy, topic)
-                && value.state.view(authority).service(service.as_str()).is_some()
+                && !position.is_empty
             {
                 keep_below(&mut position, awaited);
             }
@@ -127,13 +128,13 @@ impl CatalogMirror {
     ) -> Result<StaleCopyRead<FoundRecords>, CallError> {
         let topic = &Topic::Nodes;
         let query = MirrorQuery { datacenter, topic, caller, mode: MirrorReadMode::Stale };
-        let select = |copy: &CatalogCopy, authority: &Authority, age: CopyAge| {
+        let select = |copy: &CatalogCopy, reader: &CopyReader, age: CopyAge| {
             // A restricted datacenter has only some nodes, and none are fetched for a caller that may not read any.
             if copy.cursor().is_some_and(FeedCursor::is_restricted) || copy.content(topic).is_none() {
                 return Err(MirrorReadError::LeftToSource);
             }
-            let value = select_records(query, copy, authority, age)?;
-            let mut position = position_of(copy, value.state.index_of(topic), age);
+            let value = select_records(query, copy, reader, age)?;
+            let mut position = position_of(copy, reader, value.state.index_of(topic), age);
             if let Some(awaited) = awaited_index(copy, topic) {
                 keep_below(&mut position, awaited);
             }
@@ -210,8 +211,8 @@ impl CatalogMirror {
         }
 
         // Nothing is fetched or kept for a caller that may not read it, and its wait reveals nothing about the name.
-        let authority = self.authority_in(datacenter, &followed.mirror, query.topic, query.caller);
-        let topic = match authority.as_ref().map(|authority| require_read(authority, query.topic)) {
+        let reader = self.reader_of(datacenter, &followed.mirror, query.topic, query.caller);
+        let topic = match reader.as_ref().map(|reader| require_read(&reader.authority, query.topic)) {
             Ok(Ok(())) => cached_topic(query.topic),
             Ok(Err(denied)) => {
                 debug!(%datacenter, reason = %denied, "ACLs hide the mirror's records from the caller");
@@ -233,7 +234,7 @@ impl CatalogMirror {
             MirrorLookup::Failed(error) => return Some(MirrorAttempt::failed(error)),
         };
         let replicated_by = mirror.lag_since() + REPLICATION_WAIT;
-        let selected = authority.and_then(|authority| select(mirror.copy(), &authority, age));
+        let selected = reader.and_then(|reader| select(mirror.copy(), &reader, age));
         Some(match selected {
             Err(error @ MirrorReadError::MissingInstances) => {
                 self.drive(datacenter, followed, MirrorEvent::Needed, now);
@@ -289,7 +290,7 @@ impl CatalogMirror {
 fn select_records(
     MirrorQuery { datacenter, topic, .. }: MirrorQuery<'_>,
     copy: &CatalogCopy,
-    authority: &Authority,
+    CopyReader { authority, .. }: &CopyReader,
     age: CopyAge,
 ) -> Result<FoundRecords, MirrorReadError> {
     let (state, version) = if matches!(topic, Topic::Service(_)) && require_read(authority, topic).is_err() {
@@ -326,9 +327,15 @@ fn visible_index(copy: &CatalogCopy, service: &FoldedName, found: &FoundRecords)
     }
 }
 
-fn position_of(copy: &CatalogCopy, index: Index, age: CopyAge) -> CopyPosition {
+fn position_of(copy: &CatalogCopy, reader: &CopyReader, index: Index, age: CopyAge) -> CopyPosition {
     let rights_index_max = copy.header().map_or(Index(0), |header| header.acl_index);
-    CopyPosition { index, rights_index_max, age: age.elapsed, is_absent: false }
+    CopyPosition {
+        index,
+        rights_index_max,
+        has_revised_rights: reader.is_revised,
+        age: age.elapsed,
+        ..CopyPosition::default()
+    }
 }
 
 /// Returns the index of a change that the list has announced, and that the slice of `topic` still lacks.

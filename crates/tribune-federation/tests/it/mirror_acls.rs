@@ -254,3 +254,23 @@ async fn the_rights_index_stays_below_instances_that_have_not_arrived() {
     assert!(before.index.max(before.rights_index_max) < after.index, "{before:?}, then {after:?}");
     assert_eq!(after.rights_index_max, site.primary.newest().index_of(&Topic::GlobalAcl));
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_the_token_that_the_source_has_changed_counts_as_revised() {
+    let site = SecondarySite::start().await;
+    let policy = AclPolicy {
+        id: id(1),
+        name: "policy-1".into(),
+        description: String::new(),
+        text: String::new(),
+        rules: [Rule::prefix(Resource::Service, "w", AccessLevel::Read)].into(),
+        datacenters: Vec::new(),
+    };
+    change(&site.primary, vec![AclObject::Policy(policy)], Vec::new());
+    sleep(SETTLE).await;
+    for (secret, is_revised) in [("kept", true), ("revoked", false)] {
+        let caller = Authority::Bearer(TokenSecret::new(secret));
+        let list = site.running.mirror.list_stale_services(&dc("dc2"), &caller).await.unwrap();
+        assert_eq!(list.position.has_revised_rights, is_revised, "{secret}");
+    }
+}

@@ -1,30 +1,17 @@
-//! Blocking queries that involve other datacenters. A read of one cached datacenter uses that datacenter's index if ACLs
-//! are disabled. Other reads use a [content index](crate::read::content_index).
+//! Blocking queries that combine several datacenters. They use a [content index](crate::read::content_index).
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-use axum::response::Response;
-use tokio::time::{Instant, timeout_at};
-use tribune_api::ApiError;
-use tribune_api::error::REMOTE_DC_UNREACHABLE;
-use tribune_core::federation::{RemoteCatalogs, RemoteWatch};
+use tokio::time::Instant;
+use tribune_core::federation::RemoteWatch;
 use tribune_core::{Authority, FoundRecords, Index, State, WatchedTopics, reauthorize_after};
 
 use crate::error::Error;
-use crate::read::blocking::WaitingQuery;
 use crate::read::content_index::{describes_content, next_content_index};
 use crate::read::datacenter_read::DatacenterRead;
-use crate::read::federated::FederatedResponse;
 use crate::read::parsed_read::ParsedRead;
-use crate::read::response_cache::{RenderedJson, ResponseCacheEntry};
-
-/// Maximum wait of a client whose index is ahead of the cache. The cache lags by a second at most, so after this time
-/// the index must be from before the datacenter was rebuilt, and the client needs the current data.
-pub(super) const CACHE_CATCH_UP_MAX: Duration = Duration::from_secs(5);
-
-/// Interval at which a query checks stale data that will exceed its `Cache-Control` during its wait.
-const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+use crate::read::response_cache::ResponseCacheEntry;
 
 /// The result of evaluating a read that combines several datacenters.
 pub(crate) struct FederatedEvaluation<T> {
@@ -42,40 +29,6 @@ pub(crate) struct LocalDependency {
     /// The authority that the data was read with. A prepared query may have its own token.
     authority: Authority,
     index: Index,
-}
-
-/// A blocking query that waits for the cached data of one other datacenter.
-struct RemoteCacheWait {
-    /// The client's index.
-    known: Index,
-    /// The body and the signal that the client has, once the cache has been at its index.
-    seen: Option<(Arc<RenderedJson>, u64)>,
-    started: Instant,
-    wait: Duration,
-    _counted: WaitingQuery,
-}
-
-impl RemoteCacheWait {
-    fn new(read: &ParsedRead) -> Self {
-        let wait = read.dc.jitter.add_to(read.options.wait);
-        Self { known: read.options.index, seen: None, started: Instant::now(), wait, _counted: read.dc.count_waiting() }
-    }
-
-    /// Returns the end of the wait while the cache is at `index`.
-    fn deadline(&self, index: Index) -> Instant {
-        self.started + if index < self.known { self.wait.min(CACHE_CATCH_UP_MAX) } else { self.wait }
-    }
-
-    /// Returns whether the response at `index` is new to the client. The index may advance without changing it.
-    fn is_new(&mut self, response: &FederatedResponse, index: Index) -> bool {
-        let json = &response.shared.rendered.json;
-        if self.seen.is_none() && index == self.known {
-            self.seen = Some((Arc::clone(json), response.signal));
-        }
-        self.seen
-            .as_ref()
-            .map_or(index > self.known, |(seen, signal)| *signal != response.signal || !seen.same_as(json))
-    }
 }
 
 impl LocalDependency {
@@ -166,71 +119,8 @@ where
     }
 }
 
-/// Responds to a read of one other datacenter. `evaluate` renders the cached data for a caller, and returns it with its
-/// index there. The local state is not read, so this needs no leader.
-pub(crate) async fn respond_from_remote_cache<F>(
-    read: &ParsedRead,
-    remote: &dyn RemoteCatalogs,
-    mut watch: RemoteWatch,
-    evaluate: impl Fn(Authority) -> F,
-) -> Result<Response, Error>
-where
-    F: Future<Output = Result<(FederatedResponse, Index), Error>>,
-{
-    let known = read.options.index;
-    let mut caller = read.options.authority.clone();
-    let mut waiting = None;
-    let mut _kept;
-    loop {
-        let generation = remote.generation();
-        let (federated, index) = evaluate(caller.clone()).await?;
-        if read.have_rights_changed(&caller).await? {
-            caller = read.dc.authorizer.renew(&caller).await?;
-            continue;
-        }
-        if federated.age.is_some_and(|age| !read.accepts_stale(age)) {
-            return Err(ApiError::server_error(REMOTE_DC_UNREACHABLE).into());
-        }
-
-        let index = cached_index(read, &federated, index);
-        let age = federated.age.unwrap_or_default();
-        if waiting.is_none() && index > known {
-            return Ok(federated.into_copy_response(read, index, age).await);
-        }
-
-        let wait = waiting.get_or_insert_with(|| RemoteCacheWait::new(read));
-        let mut until = wait.deadline(index);
-        if wait.is_new(&federated, index) || Instant::now() >= until {
-            return Ok(federated.into_copy_response(read, index, age).await);
-        }
-        if federated.age.is_some_and(|age| !read.accepts_stale(age + wait.wait)) {
-            until = until.min(Instant::now() + EXPIRY_CHECK_INTERVAL);
-        }
-        _kept = federated.shared.source.keep_for(&read.options.client)?;
-        drop(federated);
-        watch.caller = caller.clone();
-        let change = timeout_at(until, remote.wait_for_change(&watch, generation));
-        caller = Box::pin(reauthorize_after(&*read.dc.authorizer, &caller, change)).await?.1;
-    }
-}
-
-/// Returns the index of a response whose data has the index `at_source` in its datacenter.
-fn cached_index(read: &ParsedRead, federated: &FederatedResponse, at_source: Index) -> Index {
-    if read.dc.authorizer.default_policy().is_none() {
-        // Never 0, which clients interpret as a non-blocking query.
-        return at_source.clamp(Index(1), Index::MAX);
-    }
-    // A change of permissions changes the response, but not the index at the source.
-    let known = read.options.index;
-    let hash = federated.content_hash();
-    match describes_content(known, hash) {
-        true => known,
-        false => issue_content_index(read, &federated.shared.entry, hash),
-    }
-}
-
 /// Returns the index for content that is new to the client.
-fn issue_content_index(read: &ParsedRead, entry: &ResponseCacheEntry, hash: u64) -> Index {
+pub(super) fn issue_content_index(read: &ParsedRead, entry: &ResponseCacheEntry, hash: u64) -> Index {
     let now = read.dc.index_clock.tick_at(SystemTime::now());
     next_content_index(read.options.index, entry.content_index.advance(now, hash), hash)
 }

@@ -14,7 +14,7 @@ use tribune_core::federation::{CopyPosition, FederatedRecords, RemoteCatalogs, S
 use tribune_core::filter::Filterable;
 use tribune_core::lookup::{LookupPlan, LookupScope};
 use tribune_core::state::InstanceView;
-use tribune_core::{Authority, DatacenterName, FoldedName, FoundRecords, HealthStatus, Index, State, Topic};
+use tribune_core::{Authority, DatacenterName, FoldedName, FoundRecords, HealthStatus, State, Topic};
 
 use crate::error::Error;
 use crate::read::cacheable_query::{CacheableQuery, WakeCondition};
@@ -22,11 +22,11 @@ use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::{
     AddressPolicy, FederatedResponse, FederatedScope, remote_read_error, unknown_group_error,
 };
-use crate::read::federated_wait::{FederatedEvaluation, LocalDependency, respond_from_remote_cache, wait_for_content};
+use crate::read::federated_wait::{FederatedEvaluation, LocalDependency, wait_for_content};
 use crate::read::parsed_read::ParsedRead;
 use crate::read::plan::MirrorListing;
+use crate::read::remote_copy::respond_from_copy;
 use crate::read::selection::{CompiledFilter, ListSelection};
-use crate::read::stale_copy::respond_from_stale_copy;
 
 /// Makes `?dc=_all` list drained and unreachable datacenters even if others have healthy instances.
 const FALLBACKS: &str = "fallbacks";
@@ -86,52 +86,37 @@ impl MirrorListing for InstanceListing {
         Box::pin(async move {
             let remote = read.remote_instances().ok_or_else(|| ApiError::server_error(NO_PATH_TO_DATACENTER))?;
             let watch = read.remote_watch(datacenter, Topic::Service(self.service.clone()));
-            if !read.wants_cached {
-                let evaluate = |caller| self.read_stale(read, &*remote, datacenter, caller);
-                return respond_from_stale_copy(read, &*remote, watch, evaluate).await;
-            }
-            let evaluate = |caller| self.read_cached(read, &*remote, datacenter, caller);
-            respond_from_remote_cache(read, &*remote, watch, evaluate).await
+            let evaluate = |caller| self.read_copy(read, &*remote, datacenter, caller);
+            respond_from_copy(read, &*remote, watch, evaluate).await
         })
     }
 }
 
 impl InstanceListing {
-    async fn read_stale(
+    async fn read_copy(
         self: &Arc<Self>,
         read: &ParsedRead,
         remote: &dyn RemoteCatalogs,
         datacenter: &DatacenterName,
         caller: Authority,
     ) -> Result<Option<(FederatedResponse, CopyPosition)>, Error> {
-        let Ok(found) = remote.read_stale_service(datacenter, &self.service, &caller).await else { return Ok(None) };
-        let response = self.render_copy(read, found.value, found.position.index).await?;
-        Ok(Some((response, found.position)))
-    }
+        let (found, position) = if read.wants_cached {
+            let found = remote.read_service(datacenter, &self.service, &caller).await.map_err(remote_read_error)?;
+            let position = CopyPosition::of_cached(found.state.index_of(self.query.topics.subject()), found.age);
+            (found, position)
+        } else {
+            let Ok(found) = remote.read_stale_service(datacenter, &self.service, &caller).await else {
+                return Ok(None);
+            };
+            (found.value, found.position)
+        };
 
-    async fn read_cached(
-        self: &Arc<Self>,
-        read: &ParsedRead,
-        remote: &dyn RemoteCatalogs,
-        datacenter: &DatacenterName,
-        caller: Authority,
-    ) -> Result<(FederatedResponse, Index), Error> {
-        let found = remote.read_service(datacenter, &self.service, &caller).await.map_err(remote_read_error)?;
-        let index = found.state.index_of(self.query.topics.subject());
-        Ok((self.render_copy(read, found, index).await?, index))
-    }
-
-    async fn render_copy(
-        self: &Arc<Self>,
-        read: &ParsedRead,
-        found: FoundRecords,
-        index: Index,
-    ) -> Result<FederatedResponse, Error> {
         // The index of an absent service rises when tombstones are dropped, and a hidden one must look absent.
         let is_visible = found.state.view(&found.authority).service(self.service.as_str()).is_some();
-        let signal = if is_visible && self.query.wakes_on == WakeCondition::SubjectChange { index.0 } else { 0 };
+        let signal =
+            if is_visible && self.query.wakes_on == WakeCondition::SubjectChange { position.index.0 } else { 0 };
         let response = self.render_records(read, FederatedRecords::of(found)).await?;
-        Ok(FederatedResponse { signal, ..response })
+        Ok(Some((FederatedResponse { signal, ..response }, position)))
     }
 
     /// Responds for a sameness group, or else for all datacenters.

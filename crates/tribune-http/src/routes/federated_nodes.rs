@@ -16,8 +16,8 @@ use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::{AddressPolicy, FederatedResponse, FederatedScope};
 use crate::read::parsed_read::ParsedRead;
 use crate::read::plan::MirrorListing;
+use crate::read::remote_copy::respond_from_copy;
 use crate::read::selection::ListSelection;
-use crate::read::stale_copy::respond_from_stale_copy;
 
 /// A request for the nodes of another datacenter.
 struct NodeListing {
@@ -50,7 +50,7 @@ impl MirrorListing for NodeListing {
             let remote = read.require_remote_catalogs()?;
             let watch = read.remote_watch(datacenter, Topic::Nodes);
             let evaluate = |caller| read_stale(read, &self, &*remote, datacenter, caller);
-            respond_from_stale_copy(read, &*remote, watch, evaluate).await
+            respond_from_copy(read, &*remote, watch, evaluate).await
         })
     }
 }

@@ -8,17 +8,17 @@ use axum::response::Response;
 use futures::future::{BoxFuture, join_all};
 use tribune_api::{ApiError, Layout, json};
 use tribune_core::federation::{CopyPosition, RemoteCatalogs, RemoteServiceList, RemoteWatch};
-use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, Index, State, Topic};
+use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, State, Topic};
 
 use crate::error::Error;
 use crate::limits::RENDERED_INLINE_BYTES_MAX;
 use crate::read::cacheable_query::{CacheableQuery, is_large};
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::{FederatedResponse, FederatedScope, remote_read_error, stable_hash};
-use crate::read::federated_wait::{FederatedEvaluation, LocalDependency, respond_from_remote_cache, wait_for_content};
+use crate::read::federated_wait::{FederatedEvaluation, LocalDependency, wait_for_content};
 use crate::read::parsed_read::ParsedRead;
 use crate::read::plan::MirrorListing;
-use crate::read::stale_copy::respond_from_stale_copy;
+use crate::read::remote_copy::respond_from_copy;
 
 /// A request for the names and tags of services.
 struct ServiceListing {
@@ -62,41 +62,30 @@ impl MirrorListing for ServiceListing {
         Box::pin(async move {
             let remote = read.require_remote_catalogs()?;
             let watch = read.remote_watch(datacenter, Topic::Services);
-            if !read.wants_cached {
-                let evaluate = |caller| read_stale(read, &self, &*remote, datacenter, caller);
-                return respond_from_stale_copy(read, &*remote, watch, evaluate).await;
-            }
-            let evaluate = |caller| read_cached(read, &self, &*remote, datacenter, caller);
-            respond_from_remote_cache(read, &*remote, watch, evaluate).await
+            let evaluate = |caller| read_copy(read, &self, &*remote, datacenter, caller);
+            respond_from_copy(read, &*remote, watch, evaluate).await
         })
     }
 }
 
-async fn read_cached(
-    read: &ParsedRead,
-    listing: &ServiceListing,
-    remote: &dyn RemoteCatalogs,
-    datacenter: &DatacenterName,
-    caller: Authority,
-) -> Result<(FederatedResponse, Index), Error> {
-    let list = remote.list_services(datacenter, &caller).await.map_err(remote_read_error)?;
-    let index = list.index;
-    let mut lists = ServiceLists::default();
-    lists.add(datacenter, Ok(list));
-    Ok((lists.into_rendered(read, listing, caller).await?, index))
-}
-
-async fn read_stale(
+async fn read_copy(
     read: &ParsedRead,
     listing: &ServiceListing,
     remote: &dyn RemoteCatalogs,
     datacenter: &DatacenterName,
     caller: Authority,
 ) -> Result<Option<(FederatedResponse, CopyPosition)>, Error> {
-    let Ok(list) = remote.list_stale_services(datacenter, &caller).await else { return Ok(None) };
+    let (list, position) = if read.wants_cached {
+        let list = remote.list_services(datacenter, &caller).await.map_err(remote_read_error)?;
+        let position = CopyPosition::of_cached(list.index, list.age);
+        (list, position)
+    } else {
+        let Ok(list) = remote.list_stale_services(datacenter, &caller).await else { return Ok(None) };
+        (list.value, list.position)
+    };
     let mut lists = ServiceLists::default();
-    lists.add(datacenter, Ok(list.value));
-    Ok(Some((lists.into_rendered(read, listing, caller).await?, list.position)))
+    lists.add(datacenter, Ok(list));
+    Ok(Some((lists.into_rendered(read, listing, caller).await?, position)))
 }
 
 async fn read_all(

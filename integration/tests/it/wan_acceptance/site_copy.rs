@@ -58,6 +58,39 @@ fn a_server_that_loses_its_disk_during_a_partition_serves_the_copy() {
 
 #[test]
 #[ignore = "slow; run .ci/suite federation"]
+fn a_policy_that_only_the_source_has_raises_the_index() {
+    let lab = Lab::invite([single("dc1"), single("dc2"), single("dc3")]);
+    let [dc1, dc2, dc3] = lab.operators();
+    widen_policy_between_requests("web", [&dc1, &dc2, &dc3], || lab.cut(0, 1));
+}
+
+/// Lets a token read `service` of dc3 while `cut` keeps dc2 from the primary, and checks a watcher's index in dc2.
+pub(crate) fn widen_policy_between_requests<T>(service: &str, sites: [&Agent; 3], cut: impl FnOnce() -> Result<T>) {
+    const LIST: &str = "/v1/catalog/services?dc=dc3&stale";
+    let [dc1, dc2, dc3] = sites;
+    let narrow = r#"node_prefix "" { policy = "read" } service "consul" { policy = "read" }"#;
+    let token = step("create a token", || dc1.create_token(service, narrow));
+    let watcher = dc2.using(&token);
+    step("register", || dc3.register(service, "10.3.0.9"));
+    wait("the copy has the service", || contains(&dc2.get(LIST)?.text(), &[service]));
+    wait("both sites have the token", || dc2.accepts(&token).and_then(|()| dc3.accepts(&token)));
+    let before = step("read the list", || watcher.get(LIST));
+
+    let _cut = step("cut dc2 from the primary", cut);
+    step("widen the policy", || {
+        let mut policy = dc1.get(&format!("/v1/acl/policy/name/{service}"))?.json()?;
+        policy["Rules"] = json!(format!(r#"{narrow} service "{service}" {{ policy = "read" }}"#));
+        dc1.ok("PUT", &format!("/v1/acl/policy/{}", policy["ID"].as_str().context("no ID")?), &policy)
+    });
+    wait("the list changes", || contains(&watcher.get(LIST)?.text(), &[service]));
+    let known = step("read the index", || index_of(&before));
+    let after = step("repeat the query", || watcher.get(&format!("{LIST}&index={known}&wait=2s")));
+    let index = step("read the index", || index_of(&after));
+    assert!(known < index && index < 1 << 31, "{known} for {}, then {index} for {}", before.text(), after.text());
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite federation"]
 fn stale_reads_report_the_age_of_the_copy_and_keep_their_index() {
     const BOTH: &[&str] = &["10.1.0.1", "10.1.0.2"];
     let lab = start_with_copy(with_client("dc2"));

@@ -14,6 +14,7 @@ use crate::mirror::CatalogMirror;
 use crate::mirror::catalog_copy::CatalogCopy;
 use crate::mirror::datacenter::{CopyAge, MirrorReadMode};
 use crate::mirror::failure::MirrorReadError;
+use crate::mirror::permissions::CopyReader;
 
 /// The records of the listed services, for a caller that sees the instances on only some nodes.
 struct ListedSlices {
@@ -31,13 +32,14 @@ impl CatalogMirror {
         caller: &Authority,
         mode: MirrorReadMode,
     ) -> Result<StaleCopyRead<RemoteServiceList>, CallError> {
-        let select = |copy: &CatalogCopy, authority: &Authority, age: CopyAge| {
+        let select = |copy: &CatalogCopy, reader: &CopyReader, age: CopyAge| {
+            let authority = &reader.authority;
             let mut list = select_list(copy, authority, age, |service| service.tags.clone());
             let slices = match may_read_every_node(authority) {
                 true => None,
                 false => Some(ListedSlices::select(copy, &list, authority, age)?),
             };
-            let mut position = position_of(copy, list.index, age);
+            let mut position = position_of(copy, reader, list.index, age);
             if slices.as_ref().is_some_and(|slices| slices.is_behind) {
                 keep_below(&mut position, list.index);
                 list.index = position.index;
@@ -61,7 +63,8 @@ impl CatalogMirror {
         datacenter: &DatacenterName,
         caller: &Authority,
     ) -> Result<RemoteServiceList<OutlineCounts>, CallError> {
-        let select = |copy: &CatalogCopy, authority: &Authority, age: CopyAge| {
+        let select = |copy: &CatalogCopy, reader: &CopyReader, age: CopyAge| {
+            let authority = &reader.authority;
             if may_read_every_node(authority) {
                 return Ok::<_, MirrorReadError>(select_list(copy, authority, age, |service| service.counts));
             }
