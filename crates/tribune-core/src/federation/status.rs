@@ -132,6 +132,13 @@ pub struct NameConflict {
     pub claimant_addresses: Vec<SocketAddr>,
 }
 
+impl NameConflict {
+    /// Returns whether the rejected servers belong to an earlier rebuild of `datacenter`.
+    pub fn is_about_former_servers_of(&self, datacenter: &DatacenterName) -> bool {
+        self.datacenter == *datacenter && self.owner.supersedes(&self.claimant)
+    }
+}
+
 impl LinkState {
     /// Returns whether requests can be sent to the datacenter.
     pub fn is_reachable(&self) -> bool {
@@ -159,7 +166,8 @@ impl fmt::Display for NameConflict {
             return write!(
                 f,
                 "datacenter '{datacenter}' was rebuilt ({}), and its former servers ({}) are running again; they are \
-                 rejected, so run `tribune reset -force` on each of them",
+                 rejected, so stop them and, unless you need their data, which may be newer, run `tribune reset \
+                 -force` on each",
                 list(&self.owner_addresses),
                 list(&self.claimant_addresses),
             );

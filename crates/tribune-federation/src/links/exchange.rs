@@ -20,7 +20,7 @@ use crate::topology::{FeedHeartbeat, WanTopology};
 /// Maximum number of servers that a rejected datacenter contacts in addition to the join address.
 const ANNOUNCED_SERVERS_MAX: usize = 8;
 /// Maximum length of a peer's error message, in bytes.
-const REASON_BYTES_MAX: usize = 1024;
+pub(super) const REASON_BYTES_MAX: usize = 1024;
 /// Maximum size of the response of a peer that is not trusted, in bytes. A probe reads one from each server that the
 /// peer lists.
 const UNTRUSTED_BYTES_MAX: usize = 4 << 20;

@@ -58,6 +58,9 @@ pub(super) struct LinkUpdate {
     /// All restrictions, if any has changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) restrictions: Option<Restrictions>,
+    /// Servers from before the caller's last rebuild that the responder rejects. The caller cannot see them itself.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) former_servers: Option<NameConflict>,
     /// Accompanies the entries and restrictions of a responder that regards itself as the primary.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) primary: Option<PrimaryLineage>,

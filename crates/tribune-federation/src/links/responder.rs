@@ -65,7 +65,7 @@ impl Links {
         let update = {
             let table = self.0.table.read();
             let cursor = Some(LinkCursor(process, table.directory.sequence));
-            let mut changes = table.update_after(known, from, request.digest.as_ref());
+            let mut changes = table.update_after(known, from, request.digest.as_ref(), Instant::now());
             let has_decisions = !changes.entries.is_empty() || changes.restrictions.is_some();
             if has_decisions && table.is_primary() {
                 changes.primary = log.map(|log| PrimaryLineage { log, acl_origin: table.acl_origin.clone() });

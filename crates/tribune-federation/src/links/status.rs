@@ -39,9 +39,12 @@ impl Links {
         let own = table.directory.own_entry();
         let others = table.directory.entries_after(0).filter(|entry| entry.name != table.directory.own);
         let entries = own.into_iter().chain(others.filter(|entry| entry.exists() || entry.is_removed));
+        let mut conflicts = table.directory.conflicts(Instant::now());
+        let mut working = table.links.values().filter(|link| link.endpoint().is_some());
+        conflicts.extend(working.find_map(|link| link.former_servers.clone()));
         FederationStatus {
             datacenters: entries.filter_map(|it| table.entry(&it.name)).map(|it| self.status_of(&table, &it)).collect(),
-            conflicts: table.directory.conflicts(Instant::now()),
+            conflicts,
             ..FederationStatus::default()
         }
     }

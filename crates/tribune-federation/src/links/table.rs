@@ -27,6 +27,7 @@ use super::WanAddressFilter;
 use super::digest::DirectoryDigest;
 use super::directory::DatacenterDirectory;
 use super::distance::LinkDistance;
+use super::exchange::REASON_BYTES_MAX;
 use super::message::{LinkCursor, LinkReport, LinkUpdate};
 use super::withdrawal::is_marked_withdrawn;
 use crate::topology::{FeedHeartbeat, WanRoute};
@@ -70,6 +71,8 @@ pub(super) struct DatacenterLink {
     reports: BTreeMap<DatacenterName, LinkReport>,
     /// The datacenters to which the peer has reported a link, working or not.
     reported_names: BTreeSet<DatacenterName>,
+    /// The former servers of this datacenter that the peer rejects, if it is trusted.
+    pub(super) former_servers: Option<NameConflict>,
     /// The position in the peer's changes.
     pub(super) cursor: Option<LinkCursor>,
     /// When the peer last called.
@@ -124,6 +127,7 @@ impl DatacenterLink {
             live_servers: Vec::new(),
             reports: BTreeMap::new(),
             reported_names: BTreeSet::new(),
+            former_servers: None,
             cursor: None,
             called_at: None,
             needs_tunnel: None,
@@ -305,6 +309,12 @@ impl LinkTable {
         }
 
         link.cursor = update.cursor;
+        let is_believed = |conflict: &&NameConflict| {
+            link.trust == DatacenterTrust::Trusted
+                && conflict.is_about_former_servers_of(&self.directory.own)
+                && conflict.to_string().len() <= REASON_BYTES_MAX
+        };
+        link.former_servers = update.former_servers.as_ref().filter(is_believed).cloned();
         if let Some(own) = update.claim_of(&from.datacenter) {
             let live = own.servers.iter().filter(|(_, server)| server.status == WanServerStatus::Alive);
             link.live_servers = live.map(|(name, _)| name.clone()).collect();
@@ -428,6 +438,7 @@ impl LinkTable {
         sequence: u64,
         caller: &DatacenterName,
         digest: Option<&DirectoryDigest>,
+        now: Instant,
     ) -> LinkUpdate {
         let report = |(name, link): (&DatacenterName, &DatacenterLink)| {
             let cluster = self.directory.get(name).and_then(|entry| entry.cluster.clone());
@@ -438,6 +449,7 @@ impl LinkTable {
             reports: self.links.iter().filter(|(_, link)| link.reported > sequence).map(report).collect(),
             needs_tunnel: self.links.get(caller).filter(|it| it.reported > sequence).and_then(|it| it.needs_tunnel),
             restrictions: (self.restrictions_changed > sequence).then(|| self.restrictions.clone()),
+            former_servers: self.directory.conflicts(now).into_iter().find(|it| it.is_about_former_servers_of(caller)),
             ..LinkUpdate::default()
         }
     }

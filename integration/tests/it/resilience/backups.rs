@@ -42,6 +42,51 @@ fn hosts_and_sites_return_to_a_restored_primary_and_secondary() {
 
 #[test]
 #[ignore = "slow; run .ci/suite resilience"]
+fn a_new_secret_applies_to_every_server_and_is_in_no_snapshot() {
+    let mut first = Machine::new("first").initialized();
+    let token = first.management_token();
+    let [mut second, mut absent] = ["second", "absent"].map(|name| Machine::new(name).joined(&first.invite("-server")));
+    wait("all servers vote", || first.has_voters(3));
+    let old_snapshot = first.path("old.snap");
+    step("save a snapshot", || first.run(&format!("snapshot save {}", old_snapshot.display())));
+    let old = backup_secret(&first);
+    absent.kill();
+
+    let replace = |server: &Machine| {
+        let output = tribune(&format!("backup secret -new -data-dir={}", server.path("data").display())).output()?;
+        ensure!(output.status.success(), "{output:?}");
+        Ok(fs::write(first.path("secret"), output.stdout)?)
+    };
+    wait("replace the secret", || replace(&second));
+    let new = first.read("secret").trim().to_owned();
+    assert_ne!(new, old);
+    absent.start();
+    let verify = |server: &Machine| {
+        let backup = server.path("backup");
+        wait("save a backup", || server.with_token(&token).run(&format!("backup save {}", backup.display())).map(drop));
+        let arguments = format!("backup verify -secret-file={} {}", first.path("secret").display(), backup.display());
+        step("the new secret opens it", || succeeded(tribune(&arguments).output()?));
+    };
+    [&first, &second, &absent].into_iter().for_each(verify);
+
+    let inspected = step("inspect a snapshot", || {
+        first.run(&format!("snapshot save {}", first.path("new.snap").display()))?;
+        first.run(&format!("snapshot inspect {}", first.path("new.snap").display()))
+    });
+    assert!(!inspected.contains("BackupSecret"), "{inspected}");
+    step("restore the old snapshot", || first.run(&format!("snapshot restore {}", old_snapshot.display())));
+    verify(&second);
+
+    // Without a quorum nothing is replaced, and a stopped server still has the secret of its backups.
+    second.kill();
+    absent.kill();
+    assert!(replace(&first).is_err());
+    first.kill();
+    assert_eq!(backup_secret(&absent), new);
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite resilience"]
 fn a_refused_restore_changes_nothing_and_a_rehearsal_has_another_ca() {
     let server = Machine::new("old").initialized();
     let mut new = Machine::new("new");
@@ -121,6 +166,7 @@ fn hosts_and_sites_use_only_the_rebuild_when_a_lost_server_returns() {
     lost.start();
     let address = lost.wan().to_string();
     wait("the other site names the server", || dc2.with_token(&token).reports(&["was rebuilt", &address]));
+    wait("so does the rebuilt one", || rebuilt.with_token(&token).reports(&["was rebuilt", &address]));
     late.start();
     late.wait_for_dns();
     wait("status names a host that has gone back", || {
@@ -138,6 +184,18 @@ fn hosts_and_sites_use_only_the_rebuild_when_a_lost_server_returns() {
     });
     rebuilt.start();
     wait("both write to the rebuild again", write);
+
+    // "Going back to the lost servers" in the manual.
+    rebuilt.kill();
+    step("write newer data", || lost.operator().ok("PUT", "/v1/kv/newer", &json!(1)));
+    save(&lost);
+    lost.kill();
+    let mut final_server = Machine::new("dc1-3").with_ports_of(&lost).at_address(lost.address);
+    step("restore", || restore(&final_server, &lost, ""));
+    final_server.start();
+    wait("point the client at it", || client.run_as_root(&format!("join {}", final_server.gossip())).map(drop));
+    wait("both write", write);
+    step("the newer data is there", || dc2.with_token(&token).get("/v1/kv/newer?dc=dc1"));
 }
 
 #[test]
@@ -194,7 +252,9 @@ pub(super) fn destroy(server: &mut Machine) {
 
 fn backup_secret(server: &Machine) -> String {
     let arguments = format!("backup secret -data-dir={}", server.path("data").display());
-    step("print the secret", || succeeded(tribune(&arguments).output()?))
+    let output = tribune(&arguments).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
 pub(crate) fn save(server: &Machine) {
