@@ -207,6 +207,16 @@ impl Federation {
         (0..self.clusters.len()).filter(|other| *other != number).try_for_each(|other| self.cut(number, other))
     }
 
+    /// Silences all connections between one server and the other datacenters.
+    pub fn isolate_server(&self, number: usize, server: usize) -> Result<()> {
+        let address = self.server_addresses(number)[server];
+        for other in (0..self.clusters.len()).filter(|other| *other != number) {
+            self.links[other].iter().try_for_each(|link| link.silence(&[address]))?;
+            self.links[number][server].silence(&self.server_addresses(other))?;
+        }
+        Ok(())
+    }
+
     /// Removes all cuts and opens every link.
     pub fn heal(&self) -> Result<()> {
         self.links.iter().flatten().try_for_each(Link::heal)

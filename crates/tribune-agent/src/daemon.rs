@@ -45,7 +45,7 @@ use crate::listeners::sockets::{BoundSockets, bind_all};
 use crate::listeners::unix_socket::UnixSocketFile;
 use crate::logging::LogHandle;
 use crate::node::{NacosFrontend, RunningNode, RunningParts, RunningRole, TakeoverParts, serve_metrics, serve_xds};
-use crate::server::UncertifiedServices;
+use crate::server::RpcPortServices;
 use crate::start_context::StartContext;
 use crate::task_set::TaskSet;
 use crate::watch::ConfiguredWatches;
@@ -416,7 +416,7 @@ impl Daemon {
             .with_resolver(self.node.server_resolver())
             .with_client_observer(server.client_observer());
         if let Some(federation) = &federation {
-            federation.spawn_tasks(server.replica.clone(), &mut self.tasks, &self.stop_leading);
+            federation.spawn_tasks(server.local.clone(), &mut self.tasks, &self.stop_leading);
             if rpc_service.has_access_control() {
                 let replica = server.replica.clone();
                 let tokens = self.node.parts.tokens.clone();
@@ -452,8 +452,11 @@ impl Daemon {
         };
         let enrollment = Arc::new(self.node.enrollment_service(&server));
         if let Some(listener) = rpc {
-            let services =
-                UncertifiedServices { issuer: self.node.certificate_issuer(), enrollment: enrollment.clone() };
+            let services = RpcPortServices {
+                issuer: self.node.certificate_issuer(),
+                enrollment: enrollment.clone(),
+                proxy: federation.as_ref().map(|federation| federation.proxy_policy(security)),
+            };
             server.serve_rpc(listener, security, context.clone(), services, &mut self.tasks, stop.clone())?;
         }
         if let (Some(listener), Some(federation)) = (wan, federation) {

@@ -7,6 +7,7 @@ mod cache_files;
 pub(crate) mod description;
 mod joiner;
 mod members;
+mod proxying;
 mod replica_log;
 mod reverse_tunnels;
 mod wan_service;
@@ -32,7 +33,9 @@ use tribune_federation::{
     WanAddressFilter, WanTopology as _,
 };
 use tribune_gossip::{AllowedNetworks, GossipPool};
-use tribune_net::{Acceptor, CallerPolicy, ClientAuth, ConnectionLimiter, NodeClient, TlsCredentials, TwoWayTransport};
+use tribune_net::{
+    Acceptor, CallerPolicy, ClientAuth, ConnectionLimiter, NodeClient, SiblingProxies, TlsCredentials, TwoWayTransport,
+};
 use tribune_raft::Replica;
 use tribune_rpc::ForwardingConfig;
 use tribune_takeover::{ConsulAclReader, ConsulDatacenters, LinkReadiness, WanGate};
@@ -45,12 +48,14 @@ use crate::leader::{
 };
 use crate::listeners::connection_limits::{WAN_SIXTEENTHS, share_open_files};
 use crate::listeners::listener_context::NodeListenerContext;
+use crate::local_server::LocalServer;
 use crate::server::ServerAgent;
 use crate::start_context::StartContext;
 use crate::task_set::TaskSet;
 
 use cache_files::CacheFiles;
 use description::ServerDescriber;
+use proxying::sibling_proxies;
 use replica_log::ReplicaFederationLog;
 use reverse_tunnels::ReverseTunnels;
 
@@ -83,6 +88,7 @@ pub(crate) struct Federation {
     /// Also uses the reverse tunnels that servers of other datacenters opened.
     transport: TwoWayTransport,
     client: NodeClient,
+    proxies: Arc<SiblingProxies>,
     tls: TlsCredentials,
 }
 
@@ -99,7 +105,8 @@ impl Federation {
         let replica = &server.replica;
         let own = settings.datacenter.clone();
         let catalog: Arc<dyn Catalog> = Arc::new(replica.clone());
-        let client = security.wan_client(tls.clone(), true);
+        let proxies = Arc::new(sibling_proxies(server));
+        let client = security.wan_client(tls.clone(), true).with_proxies(proxies.clone());
         let unverified = security.wan_client(tls.clone(), false);
         let transport = TwoWayTransport::new(client.clone());
         let gate = WanGate::new(own.clone(), replica.clone(), settings.takeover.agent.is_some());
@@ -144,12 +151,13 @@ impl Federation {
             confirmed_roots: Arc::default(),
             transport,
             client,
+            proxies,
             tls,
         })
     }
 
     /// Starts the links, the cache and the tasks that follow them, until `stop`.
-    pub(crate) fn spawn_tasks(&self, replica: Replica, tasks: &mut TaskSet, stop: &CancellationToken) {
+    pub(crate) fn spawn_tasks(&self, server: LocalServer, tasks: &mut TaskSet, stop: &CancellationToken) {
         let links = self.links.clone();
         let describer = self.describer.clone();
         let federation = self.clone();
@@ -157,11 +165,12 @@ impl Federation {
         tasks.spawn(async move {
             let linking = async {
                 tokio::join!(
-                    federation.follow_authorities(&replica),
+                    federation.follow_authorities(&server.replica),
+                    federation.announce_blocked_datacenter(&server),
                     links.run(),
                     describer.run(),
                     describer.follow_hostname(),
-                    watch_datacenter_links(&replica, &links)
+                    watch_datacenter_links(&server.replica, &links)
                 )
             };
             stopped.run_until_cancelled(linking).await;

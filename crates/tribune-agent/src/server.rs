@@ -21,7 +21,7 @@ use tribune_core::{Authorizer, NoAccessControl};
 use tribune_federation::SiblingServers;
 use tribune_gossip::{CLUSTER_TAG, GossipPool, MemberStatus};
 use tribune_http::ServiceClients;
-use tribune_net::{Acceptor, CallerPolicy, ConnectionLimiter, DiscoveredEndpoint};
+use tribune_net::{Acceptor, CallerPolicy, ConnectionLimiter, DiscoveredEndpoint, ProxyPolicy};
 use tribune_raft::{ClusterAdminError, LogRecoveryStage, Replica, ReplicaStorage, ServerInfo};
 use tribune_rpc_server::ServiceClientObserver;
 
@@ -64,10 +64,12 @@ const QUORUM_CONTACT_WAIT: Duration = Duration::from_secs(1);
 /// Delay between removal attempts.
 const LEAVE_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// The services for nodes that have no certificate yet.
-pub(crate) struct UncertifiedServices {
+/// The services of the RPC port that the rest of the node provides.
+pub(crate) struct RpcPortServices {
     pub(crate) issuer: Option<CertificateIssuer>,
     pub(crate) enrollment: Arc<EnrollmentService>,
+    /// `None` if this server cannot federate.
+    pub(crate) proxy: Option<ProxyPolicy>,
 }
 
 /// The parts that only a server runs.
@@ -205,7 +207,7 @@ impl ServerAgent {
         listener: TcpListener,
         security: &NodeSecurity,
         context: NodeListenerContext<'_>,
-        services: UncertifiedServices,
+        services: RpcPortServices,
         tasks: &mut TaskSet,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
@@ -222,6 +224,7 @@ impl ServerAgent {
             Acceptor::new(listener, limits).with_limiter(&limiter).with_counter(metrics::counter!("rpc.accept_conn"));
         let acceptor = security.rpc_acceptor(acceptor.with_request_runtime(self.request_runtime.clone()))?;
         let acceptor = acceptor.with_host_records(Arc::new(ReplicatedHosts::new(self.replica.clone())));
+        let acceptor = acceptor.with_proxy(services.proxy);
         let service = RpcServer {
             drain: frontend.drain.clone(),
             api: frontend.for_nodes(),

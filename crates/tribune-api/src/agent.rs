@@ -19,6 +19,9 @@ pub const RECOVERY_TAG: &str = "raft_recovery";
 /// The value of [`RECOVERY_TAG`] while the server waits for a leader to send the log.
 pub const AWAITS_LOG: &str = "log";
 
+/// The tag of a server that connects to another datacenter only through its siblings. The value is the first of those.
+pub const WAN_BLOCKED_TAG: &str = "wan_blocked";
+
 /// The tag with the expiry of a member's certificate, in seconds since the Unix epoch.
 pub const CERTIFICATE_END_TAG: &str = "tls_ends";
 

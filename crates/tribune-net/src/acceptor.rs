@@ -1,6 +1,7 @@
 //! Serves the connections of a listener: TLS handshakes, per-connection limits, and graceful shutdown.
 
 mod accept_loop;
+mod tunnels;
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -18,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use tribune_core::acl::HostPublicKey;
 
-use crate::call::{IoStream, TwoWayTransport, run_reverse_connection};
+use crate::call::{IoStream, ProxyPolicy, TwoWayTransport};
 use crate::client_stream::ClientStream;
 use crate::connection_activity::ConnectionActivity;
 use crate::connection_end::ConnectionEnd;
@@ -35,7 +36,7 @@ use crate::request_id_header::RequestIdPolicy;
 use crate::runtime_handoff::{serve_on, take_consensus_prefix};
 use crate::stranger::{StrangerLimiter, TokenCheck};
 use crate::tls::certificates::{TlsCredentials, TlsError};
-use crate::tls::handshake::{self, AcceptorTls, HandshakeError};
+use crate::tls::handshake::{self, ALPN_PROXY, ALPN_REVERSE, AcceptorTls, HandshakeError};
 use crate::tls::host_records::HostRecords;
 use crate::tls::identity::PeerIdentity;
 use crate::tls::peer_credential::PeerCredential;
@@ -56,6 +57,7 @@ pub struct Acceptor {
     tls: Option<AcceptorTls>,
     is_tls_optional: bool,
     reverse_transport: Option<TwoWayTransport>,
+    proxy: Option<ProxyPolicy>,
     accepted: Counter,
     is_long_poll: LongPollPredicate,
     stream_handler: Option<StreamHandler>,
@@ -77,6 +79,7 @@ impl Acceptor {
             tls: None,
             is_tls_optional: false,
             reverse_transport: None,
+            proxy: None,
             accepted: Counter::noop(),
             is_long_poll: |_| false,
             stream_handler: None,
@@ -161,6 +164,12 @@ impl Acceptor {
         Self { reverse_transport: Some(transport), ..self }
     }
 
+    /// Also acts as a proxy for other servers, if there is a policy. That requires TLS.
+    #[must_use]
+    pub fn with_proxy(self, proxy: Option<ProxyPolicy>) -> Self {
+        Self { proxy, ..self }
+    }
+
     /// Runs TCP connections and their handshakes on `runtime`, except those of
     /// [`NodeClient::for_consensus`](crate::NodeClient::for_consensus).
     #[must_use]
@@ -205,7 +214,10 @@ impl Acceptor {
 
     async fn accept_until(mut self, handler: SharedHandler, mut stop: BoxFuture<'_, ()>) {
         if let (Some(tls), Some(_)) = (&mut self.tls, &self.reverse_transport) {
-            tls.accept_reverse();
+            tls.offer(ALPN_REVERSE);
+        }
+        if let (Some(tls), Some(_)) = (&mut self.tls, &self.proxy) {
+            tls.offer(ALPN_PROXY);
         }
         let (stopping, stopped) = watch::channel(false);
         let server = Arc::new(ConnectionServer {
@@ -215,6 +227,7 @@ impl Acceptor {
             tls: self.tls.map(Arc::new),
             is_tls_optional: self.is_tls_optional,
             reverse_transport: self.reverse_transport,
+            proxy: self.proxy,
             stream_handler: self.stream_handler,
             request_runtime: self.request_runtime,
             request_ids: self.request_ids,
@@ -260,6 +273,7 @@ struct ConnectionServer {
     /// Whether plaintext clients are also served.
     is_tls_optional: bool,
     reverse_transport: Option<TwoWayTransport>,
+    proxy: Option<ProxyPolicy>,
     stream_handler: Option<StreamHandler>,
     request_runtime: Option<Handle>,
     request_ids: RequestIdPolicy,
@@ -398,47 +412,14 @@ impl ConnectionServer {
                 () = over => {}
             };
         }
-        let serving: BoxFuture<'_, ()> = if secured.is_reverse {
-            Box::pin(self.serve_reverse(*secured.stream, caller, permit))
-        } else {
-            Box::pin(Arc::clone(&self).serve_requests(secured.stream, caller, handler, permit))
+        let serving: BoxFuture<'_, ()> = match secured.stream.get_ref().1.alpn_protocol() {
+            Some(ALPN_REVERSE) => Box::pin(self.serve_reverse(*secured.stream, caller, permit)),
+            Some(ALPN_PROXY) => Box::pin(self.serve_proxy(*secured.stream, caller, permit)),
+            _ => Box::pin(Arc::clone(&self).serve_requests(secured.stream, caller, handler, permit)),
         };
         match &secured.credential {
             Some(credential) => credential.run_until_ended(serving).await,
             None => serving.await,
-        }
-    }
-
-    /// Runs a reverse tunnel, on which requests flow to the side that opened it.
-    async fn serve_reverse(
-        &self,
-        stream: TlsStream<AcceptedStream>,
-        caller: ConnectedClient,
-        mut permit: ConnectionPermit,
-    ) {
-        let ConnectedClient { address: client, identity, credential, .. } = caller;
-        let (Some(identity), Some(credential), Some(transport)) = (identity, credential, &self.reverse_transport)
-        else {
-            return self.handshake_log.log_refusal(client, "the reverse tunnel's certificate does not identify a node");
-        };
-        if !self.identify(&mut permit, client, Some(&identity)) {
-            return;
-        }
-        // Mark the connection as active, although the peer sends no requests on it.
-        let _in_use = permit.activity.start_request();
-        let mut stopped = self.stopped.clone();
-        let enough = async move {
-            let _is_stopped = stopped.wait_for(|stopped| *stopped).await.is_ok();
-        };
-        let ping_interval = self.limits.keep_alive_interval;
-        let tunnel = run_reverse_connection(stream, identity, &credential, client, transport, ping_interval, enough);
-        let ended = tokio::select! {
-            ended = Box::pin(tunnel) => ended,
-            // An evicted tunnel no longer counts, so it must not wait for a response that its peer withholds.
-            () = permit.activity.wait_for_close() => return ConnectionEnd::Evicted.log(client),
-        };
-        if let Err(error) = ended {
-            debug!(%client, %error, "reverse tunnel failed");
         }
     }
 

@@ -7,7 +7,7 @@
 //!  one node               NodeTransport ─── TwoWayTransport: through a reverse tunnel, or directly
 //!                            │
 //!                         NodeClient ─── ConnectionPool: HTTP/2 for concurrent requests, and HTTP/1.1 for
-//!                                        sequential requests
+//!                                        sequential requests. SiblingProxies: through another server, if blocked
 //! ```
 //!
 //! reqwest is not used, because it has no reverse tunnels, which a datacenter that can only dial out needs.
@@ -25,6 +25,7 @@ mod http2_client;
 mod http_connection;
 
 mod connector;
+mod sibling_proxy;
 
 mod connection_pool;
 
@@ -54,6 +55,7 @@ pub use response_markers::{
 };
 pub use reverse_tunnel::ReverseTunnel;
 pub(crate) use reverse_tunnel::run_reverse_connection;
+pub use sibling_proxy::{ProxyPolicy, SiblingProxies};
 pub use silence::{WAN_SILENCE_MAX, wait_for_silence};
 pub(crate) use timeout_grace::grace_after;
 pub use transport::{NodeTransport, RESPONSE_BYTES_MAX, TwoWayTransport};

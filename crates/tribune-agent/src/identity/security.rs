@@ -67,7 +67,7 @@ pub(crate) struct NodeSecurity {
     node_name: String,
     /// Source addresses for outgoing calls, if the node binds to a specific address.
     lan_source: Option<IpAddr>,
-    wan_source: Option<IpAddr>,
+    pub(crate) wan_source: Option<IpAddr>,
 }
 
 impl NodeSecurity {

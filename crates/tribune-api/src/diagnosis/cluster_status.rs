@@ -133,6 +133,9 @@ pub struct ServerStatus {
     /// The step that the server must complete before it can vote again: `log` or `voters`. `None` if its Raft log is
     /// complete.
     pub recovery_awaits: Option<String>,
+    /// A datacenter that it reaches only through the other servers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub blocked_from: Option<String>,
     /// Its provisional catalog, if it has one.
     pub provisional: Option<ProvisionalSummary>,
     /// Whether it never votes.

@@ -80,6 +80,8 @@ pub enum ProblemKind {
     ClockSkew,
     /// Other datacenters are unreachable, or rejected.
     DatacenterUnreachable,
+    /// A server reaches another datacenter only through the other servers.
+    WanBlocked,
     /// Two datacenters have the same name.
     NameConflict,
     /// `retry_join_wan` has joined no datacenter.

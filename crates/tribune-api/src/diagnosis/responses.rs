@@ -12,7 +12,7 @@ use super::{
     AclCopy, ClusterStatus, CriticalCheck, FailedQuery, MaintenanceStatus, NacosStatus, ServerStatus, XdsStatus,
 };
 use crate::GoDuration;
-use crate::agent::{AgentSelf, CERTIFICATE_END_TAG, IMPORTED_CA_END_TAG, MemberBody, RECOVERY_TAG};
+use crate::agent::{AgentSelf, CERTIFICATE_END_TAG, IMPORTED_CA_END_TAG, MemberBody, RECOVERY_TAG, WAN_BLOCKED_TAG};
 use crate::ca::CaStatusBody;
 use crate::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
 use crate::federation::FederationBody;
@@ -258,6 +258,7 @@ fn server_statuses(members: &[MemberBody], autopilot: Option<&AutopilotState>) -
             is_alive: is_alive(member),
             is_healthy: is_alive(member),
             recovery_awaits: tag(member, RECOVERY_TAG).map(str::to_owned),
+            blocked_from: tag(member, WAN_BLOCKED_TAG).filter(|_| is_alive(member)).map(str::to_owned),
             provisional: member.provisional_catalog(),
             is_read_replica: tag(member, "read_replica").is_some(),
             version: tag(member, "tribune").or_else(|| tag(member, "build")).unwrap_or_default().to_owned(),

@@ -1,6 +1,7 @@
 //! The rules that turn the facts about a datacenter into problems, each with its remedy.
 
 mod enrollment;
+mod federation;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,6 +56,7 @@ pub fn diagnose(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
         diagnosis.check_vitals(server);
         diagnosis.check_provisional_catalog(server);
         diagnosis.check_certificate(server);
+        diagnosis.check_wan_access(server);
     }
     diagnosis.check_members();
     diagnosis.check_hosts();
@@ -256,9 +258,15 @@ impl Diagnosis<'_> {
             server.name,
             format_age(catalog.since, self.now)
         );
-        let next = "Agents keep that catalog up to date. Start any stopped servers, and check the network between \
-                    them. The server returns to the replicated catalog within 15 s after it has a leader again.";
-        self.fault(Kind::ProvisionalCatalog, &server.name, &what, next);
+        let remedy = match server.vitals.disk_full {
+            true => "Free space on the servers' disks.",
+            false => "Start any stopped servers, and check the network between them.",
+        };
+        let next = format!(
+            "Agents keep that catalog up to date. {remedy} The server returns to the replicated catalog within 15 s \
+             after writes work again."
+        );
+        self.fault(Kind::ProvisionalCatalog, &server.name, &what, &next);
     }
 
     fn check_certificate(&mut self, server: &ServerStatus) {
@@ -300,34 +308,6 @@ impl Diagnosis<'_> {
             let next = "Run tribune members on the leader. If the node is missing there, look for gossip errors in the \
                         logs of both hosts. If the host no longer exists, deregister the node.";
             self.fault(Kind::AgentsUnmonitored, first, &what, next);
-        }
-    }
-
-    fn check_federation(&mut self) {
-        let status = self.status;
-        // The federation also reports this datacenter's first expiry, but in less detail.
-        let has_old_certificate = self.problems.iter().any(|problem| problem.kind == Kind::CertificateExpiring);
-        let is_own_expiry = |it: &Problem| it.kind == Kind::CertificateExpiring && it.subject == status.datacenter;
-        let reported = status.federation_problems.iter().filter(|it| !(has_old_certificate && is_own_expiry(it)));
-        self.problems.extend(reported.cloned());
-
-        let Some(copy) = &status.acl_copy else { return };
-        let source = &copy.source;
-        if let Some(reason) = &copy.error {
-            let what = format!("ACL replication from {source} is failing: {reason}.");
-            let next = format!(
-                "Tokens deleted in {source} since the last successful replication still work here. If {source} is \
-                 running, run tribune status there too."
-            );
-            self.fault(Kind::AclReplication, source, &what, &next);
-        } else if copy.confirmed.is_none() {
-            let what = format!("The leader has not replicated ACLs from {source} yet, so new tokens are rejected.");
-            self.fault(
-                Kind::AclReplication,
-                source,
-                &what,
-                "If this persists, check the link with tribune federation.",
-            );
         }
     }
 

@@ -23,6 +23,7 @@ use super::read_clock::ReadClock;
 use super::remote_body::RemoteBody;
 use super::repeatable_wait::RepeatableWait;
 use super::reverse_tunnel::ReverseTunnel;
+use super::sibling_proxy::SiblingProxies;
 use super::transport::{NodeTransport, post_request, read_response};
 use crate::limits::{DATACENTER_TCP_KEEPALIVE, TCP_KEEPALIVE};
 use crate::peer_refusals::PeerRefusals;
@@ -143,6 +144,7 @@ impl NodeClient {
             config: NodeClientConfig::default(),
             refusals: PeerRefusals::default(),
             is_consensus: false,
+            proxies: None,
         };
         Self::new(connector, None)
     }
@@ -185,6 +187,16 @@ impl NodeClient {
     #[must_use]
     pub fn with_refusals(self, refusals: PeerRefusals) -> Self {
         Self::new(NodeConnector { refusals, ..self.0.connector.clone() }, self.0.runtime.clone())
+    }
+
+    /// Returns a client with a new pool that connects through `proxies` where it cannot do so directly.
+    #[must_use]
+    pub fn with_proxies(self, proxies: Arc<SiblingProxies>) -> Self {
+        Self::new(NodeConnector { proxies: Some(proxies), ..self.0.connector.clone() }, self.0.runtime.clone())
+    }
+
+    pub(super) fn connector(&self) -> &NodeConnector {
+        &self.0.connector
     }
 
     /// Returns a client with a new pool and this configuration.

@@ -163,10 +163,19 @@ async fn run_connection(
             connector.refusals.note(to.address, Ok(()));
             pooled.mark_connected(connection);
             let running = driver.run(connector.config.idle_timeout, pooled.wait_until_closed(), || pooled.close());
+            let leave_proxy = async {
+                if let (Some(proxies), Some(_)) = (&connector.proxies, &peer.proxy_permit) {
+                    Box::pin(proxies.wait_for_direct_route(&connector, &to)).await;
+                    // Its requests complete, and the next one connects directly.
+                    pooled.close();
+                }
+                std::future::pending().await
+            };
             match &peer.credential {
                 Some(credential) => tokio::select! {
                     () = running => {}
                     () = follow_credential(&pooled, credential) => {}
+                    () = leave_proxy => {}
                 },
                 None => running.await,
             }

@@ -1,5 +1,6 @@
 //! Opens connections to other nodes: TCP, optional TLS, then HTTP.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use http::uri::{Authority, Scheme};
@@ -12,11 +13,12 @@ use super::connect_error::ConnectError;
 use super::discovery::NodeEndpoint;
 use super::http_connection::{self, ConnectionDriver, HttpConnection, KeepAlive, RequestOrigin};
 use super::read_clock::{ClockedStream, ReadClock};
+use super::sibling_proxy::SiblingProxies;
 use crate::peer_refusals::PeerRefusals;
 use crate::runtime_handoff::CONSENSUS_PREFIX;
 use crate::socket;
 use crate::tls::certificates::{CertificateMaterial, TlsCredentials};
-use crate::tls::handshake::{self, ALPN_H2, ALPN_HTTP1, ALPN_REVERSE, DialedPeer};
+use crate::tls::handshake::{self, ALPN_H2, ALPN_HTTP1, ALPN_PROXY, ALPN_REVERSE, DialedPeer};
 use crate::tls::identity::{self, PeerRole};
 
 /// Maximum time that sent data may remain unacknowledged before the connection is considered dead.
@@ -32,6 +34,8 @@ pub(crate) struct NodeConnector {
     pub(crate) refusals: PeerRefusals,
     /// Whether connections start with [`CONSENSUS_PREFIX`].
     pub(crate) is_consensus: bool,
+    /// The fallback for HTTP/2 connections that cannot be opened directly.
+    pub(crate) proxies: Option<Arc<SiblingProxies>>,
 }
 
 /// TLS settings for connections to other nodes.
@@ -64,7 +68,7 @@ pub(crate) trait IoStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> IoStream for T {}
 
-type OpenedStream = (Box<dyn IoStream>, DialedPeer, RequestOrigin);
+pub(super) type OpenedStream = (Box<dyn IoStream>, DialedPeer, RequestOrigin);
 
 impl NodeConnector {
     /// Returns the current certificates for new connections.
@@ -95,7 +99,11 @@ impl NodeConnector {
                 Ok((connection, driver, peer))
             }
             HttpVersion::Http2 => {
-                let (stream, peer, origin) = self.open_stream(to, ALPN_H2, clock).await?;
+                let ((stream, mut peer, origin), permit) = match &self.proxies {
+                    Some(proxies) => Box::pin(proxies.open_stream(self, to, clock)).await?,
+                    None => (self.open_stream(to, ALPN_H2, clock).await?, None),
+                };
+                peer.proxy_permit = permit;
                 let (connection, mut driver, protocol) =
                     http_connection::open_http2(stream, origin, self.keep_alive()).await?;
                 driver.wait_for_preface(protocol).await?;
@@ -112,7 +120,7 @@ impl NodeConnector {
         clock: &ReadClock,
     ) -> Result<OpenedStream, ConnectError> {
         let Some(tls) = &self.tls else { return self.open_plain(to, alpn, clock).await };
-        match self.open_tls(tls, to, alpn, clock).await {
+        match self.secure(tls, self.open_tcp(to, clock).await?, to, alpn).await {
             Err(ConnectError::WithoutTls) if tls.is_optional => self.open_plain(to, alpn, clock).await,
             opened => opened,
         }
@@ -124,8 +132,8 @@ impl NodeConnector {
         alpn: &[u8],
         clock: &ReadClock,
     ) -> Result<OpenedStream, ConnectError> {
-        if alpn == ALPN_REVERSE {
-            let reason = "a reverse tunnel needs TLS: set cert_file, key_file and ca_file";
+        if alpn == ALPN_REVERSE || alpn == ALPN_PROXY {
+            let reason = "a tunnel needs TLS: set cert_file, key_file and ca_file";
             return Err(CallError::Refused(reason.to_owned()).into());
         }
         let authority = request_authority(&to.address.to_string(), to);
@@ -133,14 +141,14 @@ impl NodeConnector {
         Ok((stream, DialedPeer::default(), RequestOrigin { scheme: Scheme::HTTP, authority }))
     }
 
-    async fn open_tls(
+    /// Performs the TLS handshake on a stream to `to`.
+    pub(super) async fn secure(
         &self,
         tls: &NodeTls,
+        stream: impl IoStream + 'static,
         to: &NodeEndpoint,
         alpn: &[u8],
-        clock: &ReadClock,
     ) -> Result<OpenedStream, ConnectError> {
-        let stream = self.open_tcp(to, clock).await?;
         let name = identity::certificate_name(PeerRole::Server, &to.datacenter, tls.credentials.domain());
         let expected = tls.verify_server_name.then(|| to.datacenter.clone());
         let origin = RequestOrigin { scheme: Scheme::HTTPS, authority: request_authority(&name, to) };
@@ -150,13 +158,19 @@ impl NodeConnector {
 
     async fn open_tcp(&self, to: &NodeEndpoint, clock: &ReadClock) -> Result<ClockedStream<TcpStream>, CallError> {
         let unreachable = |error: std::io::Error| CallError::NotSent(error.to_string());
-        let mut stream = socket::connect(to.address, self.config.source_address).await.map_err(unreachable)?;
-        socket::tune(&stream, self.config.tcp_keep_alive, UNACKNOWLEDGED_MAX).map_err(unreachable)?;
+        let mut stream = open_socket(to.address, &self.config).await.map_err(unreachable)?;
         if self.is_consensus {
             stream.write_u8(CONSENSUS_PREFIX).await.map_err(unreachable)?;
         }
         Ok(clock.track(stream))
     }
+}
+
+/// Opens a TCP connection with the source address and the socket options of a client.
+pub(super) async fn open_socket(to: SocketAddr, config: &NodeClientConfig) -> std::io::Result<TcpStream> {
+    let stream = socket::connect(to, config.source_address).await?;
+    socket::tune(&stream, config.tcp_keep_alive, UNACKNOWLEDGED_MAX)?;
+    Ok(stream)
 }
 
 /// Returns the request authority: `name`, or the address if the datacenter's name is not a valid host name.

@@ -10,7 +10,7 @@ use rustls::client::Resumption;
 use rustls::server::NoServerSessionStorage;
 use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::{DnsName, ServerName};
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 use tokio_util::either::Either;
@@ -37,6 +37,8 @@ pub(crate) const ALPN_H2: &[u8] = b"h2";
 pub(crate) const ALPN_HTTP1: &[u8] = b"http/1.1";
 /// A reverse tunnel: the side that accepted the connection sends the requests.
 pub(crate) const ALPN_REVERSE: &[u8] = b"tribune-reverse";
+/// A connection that the accepting server passes on to a server of another datacenter.
+pub(crate) const ALPN_PROXY: &[u8] = b"tribune-proxy";
 
 /// The first byte of every TLS connection.
 const HANDSHAKE_RECORD: u8 = 22;
@@ -45,7 +47,6 @@ const HANDSHAKE_RECORD: u8 = 22;
 pub(crate) struct AcceptorTls {
     tls: TlsCredentials,
     client_auth: ClientAuth,
-    accepts_reverse: bool,
     hosts: Option<Arc<dyn HostRecords>>,
     /// The supported ALPN protocols.
     protocols: Vec<&'static [u8]>,
@@ -60,7 +61,6 @@ pub(crate) struct SecuredConnection {
     pub(crate) identity: Option<PeerIdentity>,
     /// The key that the peer has proven to hold, if it presented that instead of a certificate.
     pub(crate) host_key: Option<HostPublicKey>,
-    pub(crate) is_reverse: bool,
     /// Signals that the certificates used for this connection have been replaced.
     pub(crate) certificate_changes: watch::Receiver<u64>,
     /// The certificate with which the connection ends.
@@ -73,6 +73,8 @@ pub(crate) struct DialedPeer {
     pub(crate) identity: Option<PeerIdentity>,
     /// The certificate with which the connection ends, if it was verified.
     pub(crate) credential: Option<Arc<PeerCredential>>,
+    /// Set if the connection passes through another server.
+    pub(crate) proxy_permit: Option<OwnedSemaphorePermit>,
 }
 
 /// An error in the TLS handshake.
@@ -95,7 +97,6 @@ impl AcceptorTls {
         let acceptor_tls = Self {
             tls,
             client_auth: auth,
-            accepts_reverse: false,
             hosts: None,
             protocols: ALPN_HTTP.to_vec(),
             cached_config: Mutex::new(None),
@@ -108,8 +109,9 @@ impl AcceptorTls {
         Ok(acceptor_tls)
     }
 
-    pub(crate) fn accept_reverse(&mut self) {
-        self.accepts_reverse = true;
+    /// Offers this ALPN protocol besides HTTP.
+    pub(crate) fn offer(&mut self, protocol: &'static [u8]) {
+        self.protocols.push(protocol);
         *self.cached_config.get_mut() = None;
     }
 
@@ -147,7 +149,6 @@ impl AcceptorTls {
         // No CA has signed the certificate around a host's key.
         let verified_chain = session.peer_certificates().filter(|_| host_key.is_none());
         let identity = verified_chain.and_then(|it| self.client_auth.verified_identity(it, &self.tls));
-        let is_reverse = session.alpn_protocol() == Some(ALPN_REVERSE);
         // An optional certificate that gives no identity grants nothing, and may not even be valid.
         let is_relied_on = identity.is_some() || self.client_auth != ClientAuth::Optional;
         let mut credential = match verified_chain {
@@ -166,7 +167,6 @@ impl AcceptorTls {
             stream: Box::new(stream),
             identity,
             host_key,
-            is_reverse,
             certificate_changes: changes,
             credential: credential.map(Arc::new),
         })
@@ -220,9 +220,6 @@ impl AcceptorTls {
 
         let mut config = builder.with_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(own)));
         config.alpn_protocols = self.protocols.iter().map(|it| it.to_vec()).collect();
-        if self.accepts_reverse {
-            config.alpn_protocols.push(ALPN_REVERSE.to_vec());
-        }
 
         // Disable resumption, which would admit a client whose certificate has since expired.
         config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -299,7 +296,7 @@ pub(crate) async fn connect_tls<S: IoStream>(
         Some(chain) if !node_tls.is_unverified && !node_tls.ignores_clock => Some(Arc::new(start.finish(chain, None))),
         _ => None,
     };
-    Ok((stream, DialedPeer { identity, credential }))
+    Ok((stream, DialedPeer { identity, credential, proxy_permit: None }))
 }
 
 fn client_config(node_tls: &NodeTls, expected: Option<DatacenterName>, alpn: &[u8]) -> Result<ClientConfig, CallError> {

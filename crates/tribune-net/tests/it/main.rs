@@ -21,5 +21,6 @@ mod reload;
 mod resource_exhaustion;
 mod reverse;
 mod runtime_handoff;
+mod sibling_proxy;
 mod slow_link;
 mod wan_balancer;

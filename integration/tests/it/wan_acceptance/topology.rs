@@ -1,12 +1,12 @@
 //! Hubs with spokes that do not reach each other, and edges that can only dial out.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use tribune_integration::Member;
+use tribune_integration::{Federation, FederationSettings, Member, eventually};
 
-use crate::wan_acceptance::agent::Agent;
+use crate::wan_acceptance::agent::{Agent, UNREACHABLE, contains, has_header};
 use crate::wan_acceptance::lab::{Lab, defaults, single};
 use crate::wan_acceptance::step::{hold, report_measurement, step, timing, wait};
 
@@ -88,4 +88,96 @@ fn relays_and_reverse_tunnels_need_no_configuration() {
     }
     step("a write arrives there", || b.ok("PUT", "/v1/kv/from-b?dc=a", &json!(1)).and_then(|_| a.get("/v1/kv/from-b")));
     wait("all members are alive", || all_are_alive(&agents, 3));
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite federation"]
+fn a_server_without_wan_access_fails_no_request_and_status_names_it() {
+    let lab = Lab::invite([single("dc1"), Member::new("dc2", 3, 1)]);
+    let [primary] = lab.operators();
+    let token = lab.management_token(0);
+    let agents: Vec<Agent> = lab.agents(1).iter().map(|agent| agent.with_secret(&token)).collect();
+    // The leader also replicates the ACLs.
+    let leader = step("find the leader", || lab.dc(1).wait_leader());
+    step("block it", || lab.isolate_server(1, leader));
+    let problem = format!("Server {} cannot connect to dc1", lab.dc(1).name(leader));
+    for agent in &agents {
+        wait("status names the server", || contains(&agent.try_run("status")?.1, &[&problem]));
+    }
+
+    step("register", || primary.register("web", "10.1.0.1"));
+    let new = step("create a token", || primary.create_token("new", r#"node_prefix "" { policy = "read" }"#));
+    for agent in &agents {
+        wait("the change arrives", || {
+            agent.accepts(&new).and_then(|()| agent.resolves("web.service.dc1", &["10.1.0.1"]))
+        });
+    }
+    hold("no request fails", 8, || {
+        for agent in &agents {
+            agent.finds("/v1/health/service/web?dc=dc1", &["10.1.0.1"])?;
+            agent.ok("PUT", "/v1/kv/key?dc=dc1", &json!(1))?;
+            has_header(&agent.finds("/v1/health/service/web?dc=_all", &["10.1.0.1"])?, UNREACHABLE, None)?;
+        }
+        Ok(())
+    });
+
+    step("open the firewall", || lab.heal());
+    wait("the server connects directly again", || {
+        step("still no request fails", || agents[leader].ok("PUT", "/v1/kv/key?dc=dc1", &json!(2)));
+        let report = agents[0].run("status")?;
+        ensure!(!report.contains(&problem), "{report}");
+        Ok(())
+    });
+}
+
+/// Measures the figures in `docs/operations/federation-members.md`. `TRIBUNE_TEST_SITES` is the number of datacenters,
+/// and `TRIBUNE_TEST_MESH` turns the hubs off.
+#[test]
+#[ignore = "slow; run .ci/suite federation"]
+fn the_cost_of_sites_around_two_hubs_is_measured() {
+    let count = std::env::var("TRIBUNE_TEST_SITES").map_or(5, |text| text.parse().unwrap());
+    let hubs = if std::env::var_os("TRIBUNE_TEST_MESH").is_some() { vec![] } else { vec!["site-0", "site-1"] };
+    let spoke = json!({"federation": {"via": hubs}});
+    let site = |number: usize| match number {
+        0 | 1 => single(&format!("site-{number}")),
+        _ => single(&format!("site-{number}")).configured(&spoke),
+    };
+    let settings = FederationSettings::linked((0..count).map(site).collect());
+    let mut federation = step("invite the datacenters", || Federation::invite(&settings));
+    let token = step("read the token", || federation.dc(0).management_token());
+    let agents: Vec<Agent> = federation.dcs().iter().map(|dc| Agent::new(dc, 0).with_secret(&token)).collect();
+    let last = count - 1;
+    let all_reach_the_last = || {
+        let reaches = || Ok(agents.iter().all(|agent| agent.reaches(&format!("site-{last}")).is_ok()));
+        eventually("all datacenters reach the last", Duration::from_secs(300), reaches).unwrap();
+    };
+    all_reach_the_last();
+
+    let traffic = |federation: &Federation| -> u64 {
+        (0..count).map(|number| federation.traffic(number)).map(|links| links.to_target + links.from_target).sum()
+    };
+    let idle = |seconds| hold("the links are idle", seconds, || Ok(()));
+    let seconds = if count > 5 { 60 } else { 5 };
+    idle(seconds / 2);
+    let start = traffic(&federation);
+    idle(seconds);
+    let after_idling = traffic(&federation);
+    let per_minute = (after_idling - start) * 60 / seconds;
+    report_measurement("idle bytes per minute and datacenter", per_minute / count as u64, "none");
+    for (role, number) in [("hub", 0), ("spoke", last)] {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", federation.dc(number).node(0).pid())).unwrap();
+        let memory = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap().trim();
+        report_measurement(&format!("anonymous memory of a {role}"), memory, "none");
+    }
+
+    let restarted = Instant::now();
+    step("restart a datacenter", || federation.dc_mut(last).kill(0));
+    step("start it", || federation.dc_mut(last).node_mut(0).relaunch());
+    wait("it is back", || agents[2].reaches(&format!("site-{last}")));
+    timing("return of a restarted datacenter", restarted.elapsed(), "none");
+    idle(seconds / 4);
+    let background = per_minute * restarted.elapsed().as_secs() / 60;
+    let cost = (traffic(&federation) - after_idling).saturating_sub(background);
+    report_measurement("bytes for one restart, in all", cost, "none");
+    all_reach_the_last();
 }

@@ -308,6 +308,7 @@ mod tests {
         let day = 24 * 3600;
         ServerStatus {
             recovery_awaits: None,
+            blocked_from: None,
             provisional: None,
             is_read_replica: false,
             vitals: Default::default(),
