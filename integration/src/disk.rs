@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
@@ -23,7 +23,16 @@ pub struct SmallDisk {
 impl SmallDisk {
     /// Mounts a disk, which requires root.
     pub fn mount() -> Result<Self> {
-        let disk = Self { dir: TempDir::with_prefix("tribune-disk-")? };
+        Self::mount_on(TempDir::with_prefix("tribune-disk-")?)
+    }
+
+    /// Mounts a disk as a new subdirectory of `parent`.
+    pub fn mount_in(parent: &Path, name: &str) -> Result<Self> {
+        Self::mount_on(tempfile::Builder::new().prefix(name).rand_bytes(0).tempdir_in(parent)?)
+    }
+
+    fn mount_on(dir: TempDir) -> Result<Self> {
+        let disk = Self { dir };
         disk.run("mount", &["-t", "tmpfs", "-o", SIZE, "tmpfs"])
             .context("failed to mount a small disk: run as root")?;
         Ok(disk)

@@ -12,6 +12,7 @@ mod cluster;
 mod disk;
 mod dns;
 mod federation;
+mod firewall;
 mod host;
 mod http;
 pub mod linear;
@@ -39,6 +40,7 @@ pub use cluster::{ClusterSettings, NodeLocation, TestCluster, long_election_time
 pub use disk::SmallDisk;
 pub use dns::DnsProbe;
 pub use federation::{Federation, FederationSettings, Member};
+pub use firewall::BlockedPort;
 pub use host::{Host, Ports, free_port};
 pub use http::{Request, Response};
 pub use link::{ForwardedPort, Link, LinkCondition, LinkTraffic};

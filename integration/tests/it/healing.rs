@@ -10,25 +10,28 @@
 
 mod events;
 mod fleet;
+mod outages;
+mod sites;
 
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
 use fleet::Fleet;
+pub(crate) use fleet::FleetShape;
 
 #[test]
 #[ignore = "slow; run .ci/run"]
 fn a_fleet_heals_after_a_short_story() {
-    play(GATE_SEED, 4);
+    play(GATE_SEED, 4, FleetShape::OneSite);
 }
 
 /// Chosen because its story has a wrong clock, a long absence, an expulsion and a restore at a new address.
 const GATE_SEED: u64 = 7;
 
 /// Plays the story of a seed with this many events.
-pub(crate) fn play(seed: u64, length: usize) {
+pub(crate) fn play(seed: u64, length: usize, shape: FleetShape) {
     let mut random = StdRng::seed_from_u64(seed);
-    let mut fleet = Fleet::start(seed);
+    let mut fleet = Fleet::start(seed, shape);
     for _ in 0..length {
         events::play_one(&mut fleet, &mut random);
     }

@@ -13,7 +13,8 @@ use tribune_api::invitation::InvitationCode;
 use tribune_core::DatacenterName;
 use tribune_core::acl::AclId;
 use tribune_integration::{
-    Host, Ports, Program, end_program, free_port, long_election_timeout, merge_json, request_shutdown, sign_for_itself,
+    Host, Ports, Program, SmallDisk, end_program, free_port, long_election_timeout, merge_json, request_shutdown,
+    sign_for_itself,
 };
 use tribune_net::HostKey;
 use tribune_net::ca::{CertificateAndKey, CertificateHolder, CertificateRequest, issue_certificate};
@@ -51,6 +52,8 @@ pub(crate) struct Machine {
     ports: Ports,
     https_port: u16,
     overrides: Value,
+    /// The disk of its data directory, if it has one of its own. It is unmounted before `dir` is removed.
+    pub(crate) disk: Option<SmallDisk>,
     dir: TempDir,
     process: Option<Child>,
 }
@@ -77,6 +80,7 @@ impl Machine {
             ports,
             https_port,
             overrides,
+            disk: None,
             dir,
             process: None,
         };
@@ -105,6 +109,14 @@ impl Machine {
         self.ports = other.ports;
         self.https_port = other.https_port;
         self.configured(&json!({"ports": other.overrides["ports"]}))
+    }
+
+    /// Puts the data directory on a disk that a test can fill, which needs root.
+    pub(crate) fn with_small_disk(mut self) -> Self {
+        let disk = step("mount a disk", || SmallDisk::mount_in(self.dir.path(), "data"));
+        step("enlarge it", || disk.enlarge());
+        self.disk = Some(disk);
+        self
     }
 
     /// Gives this host another address.

@@ -9,7 +9,8 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use tribune_integration::ShiftedClock;
 
-use super::fleet::{Fleet, FleetHost, HOSTS_PER_ROLE};
+use super::fleet::{Fleet, FleetHost, FleetShape, HOSTS_PER_ROLE};
+use super::outages::OUTAGES;
 use crate::enrollment::machine::{MANAGEMENT_FILE, succeeded, tribune};
 use crate::wan_acceptance::server_names::renumbered;
 use crate::wan_acceptance::step::{step, wait};
@@ -18,8 +19,10 @@ const HOUR: i64 = 3600;
 /// A wrong time zone, an empty battery, and a date after the end of every certificate.
 const CLOCK_ERRORS: [i64; 3] = [-2 * HOUR, -400 * 24 * HOUR, 10 * 24 * HOUR];
 
-/// Each changes the fleet, at the host with the given number.
-const EVENTS: [fn(&mut Fleet, usize, &mut StdRng); 12] = [
+/// Changes the fleet, at the host with the given number.
+pub(super) type FleetEvent = fn(&mut Fleet, usize, &mut StdRng);
+
+const EVENTS: [FleetEvent; 12] = [
     switch_client_off,
     keep_client_off_for_days,
     lose_power,
@@ -36,7 +39,8 @@ const EVENTS: [fn(&mut Fleet, usize, &mut StdRng); 12] = [
 
 /// Plays one event, and sometimes watches its consequences before the next one strikes.
 pub(super) fn play_one(fleet: &mut Fleet, random: &mut StdRng) {
-    let event = EVENTS.choose(random).unwrap();
+    let is_outage = fleet.shape == FleetShape::ThreeSites && random.random();
+    let event = if is_outage { OUTAGES.choose(random) } else { EVENTS.choose(random) }.unwrap();
     event(fleet, random.random_range(..HOSTS_PER_ROLE), random);
     fleet.wait_for_servers();
     if random.random() {
@@ -58,7 +62,7 @@ fn keep_client_off_for_days(fleet: &mut Fleet, number: usize, _: &mut StdRng) {
     tribune_integration::eventually("it is absent", limit, || Ok(fleet.is_absent(&name).unwrap_or(false))).unwrap();
 }
 
-fn lose_power(fleet: &mut Fleet, _: usize, _: &mut StdRng) {
+pub(super) fn lose_power(fleet: &mut Fleet, _: usize, _: &mut StdRng) {
     fleet.tell("the power fails".to_owned());
     let mut hosts: Vec<_> = fleet.clients.iter_mut().chain(&mut fleet.servers).filter(|it| it.is_running).collect();
     hosts.iter_mut().for_each(|host| host.power_off());
@@ -154,7 +158,12 @@ fn rotate_ca(fleet: &mut Fleet, _: usize, _: &mut StdRng) {
 }
 
 fn restore(fleet: &mut Fleet, _: usize, random: &mut StdRng) {
-    let keeps_address: bool = random.random();
+    let keeps_address = random.random();
+    rebuild(fleet, keeps_address, random);
+}
+
+/// Replaces all servers with new ones that are restored from a backup. Returns the lost ones, which are off.
+pub(super) fn rebuild(fleet: &mut Fleet, keeps_address: bool, random: &mut StdRng) -> Vec<FleetHost> {
     fleet.tell(format!(
         "all servers are lost, and restored at {} address",
         if keeps_address { "an old" } else { "a new" }
@@ -171,7 +180,8 @@ fn restore(fleet: &mut Fleet, _: usize, random: &mut StdRng) {
     if keeps_address {
         machine = machine.at_address(saved.address);
     }
-    fleet.servers.clear();
+    let mut lost = std::mem::take(&mut fleet.servers);
+    lost.iter_mut().for_each(FleetHost::power_off);
     let arguments = format!("init -restore={} -secret-file={}", backup.display(), secret.display());
     step("restore", || succeeded(machine.host_command(&arguments).output()?));
     fs::write(machine.path(MANAGEMENT_FILE), token).unwrap();
@@ -180,8 +190,8 @@ fn restore(fleet: &mut Fleet, _: usize, random: &mut StdRng) {
     // Until `retry_join` leads to the new server, the hosts are missing, and `status` must say so.
     if !keeps_address && random.random() {
         fleet.wait_for_servers();
-        let report = step("status", || fleet.operator().try_run("status")).1;
-        assert!(!report.starts_with("dc1: healthy"), "{report}");
+        assert!(fleet.says_healthy().is_err());
     }
     fleet.add_servers();
+    lost
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tribune_integration::{ShiftedClock, eventually};
+use tribune_integration::{BlockedPort, ShiftedClock, eventually};
 
 use crate::enrollment::machine::{MANAGEMENT_FILE, Machine};
 use crate::wan_acceptance::agent::{Agent, node_addresses};
@@ -19,6 +19,14 @@ pub(super) const HOSTS_PER_ROLE: usize = 3;
 const UNNOTICED_MAX: Duration = Duration::from_secs(30);
 
 const SERVICE_RULES: &str = r#"service "web" { policy = "write" } node_prefix "" { policy = "read" }"#;
+
+/// The datacenters of a story.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FleetShape {
+    OneSite,
+    /// The fleet is the primary of two more, and also suffers outages that need root.
+    ThreeSites,
+}
 
 /// A host that should be a member whenever it runs.
 pub(super) struct FleetHost {
@@ -34,13 +42,20 @@ pub(super) struct Fleet {
     pub(super) clients: Vec<FleetHost>,
     /// Running hosts that were expelled or replaced. They must not affect any answer.
     pub(super) outcasts: Vec<Machine>,
+    /// Servers from before a restore that are running again. They must not affect any answer either.
+    pub(super) abandoned: Vec<FleetHost>,
+    pub(super) shape: FleetShape,
+    /// The only server of each other datacenter.
+    pub(super) sites: Vec<Machine>,
+    /// The rules that keep one server from the WAN.
+    pub(super) firewall: Vec<BlockedPort>,
     /// Has the file that `retry_join` reads, which stands for a DNS name or a cloud provider, and the backups.
     pub(super) shared: TempDir,
     /// Never started. All hosts have its ports, as in a real fleet.
-    template: Machine,
-    management_token: String,
+    pub(super) template: Machine,
+    pub(super) management_token: String,
     service_token: String,
-    story: Vec<String>,
+    pub(super) story: Vec<String>,
 }
 
 impl FleetHost {
@@ -63,11 +78,15 @@ impl FleetHost {
 }
 
 impl Fleet {
-    pub(super) fn start(seed: u64) -> Self {
+    pub(super) fn start(seed: u64, shape: FleetShape) -> Self {
         let mut fleet = Self {
             servers: Vec::new(),
             clients: Vec::new(),
             outcasts: Vec::new(),
+            abandoned: Vec::new(),
+            shape,
+            sites: Vec::new(),
+            firewall: Vec::new(),
             shared: TempDir::with_prefix("tribune-healing-").unwrap(),
             template: Machine::new("template"),
             management_token: String::new(),
@@ -84,6 +103,9 @@ impl Fleet {
             let client = fleet.new_client(&format!("client-{number}"), "");
             fleet.clients.push(client);
         }
+        if shape == FleetShape::ThreeSites {
+            fleet.add_sites();
+        }
         wait("the new fleet is right", || fleet.check_answers());
         fleet
     }
@@ -96,7 +118,9 @@ impl Fleet {
     pub(super) fn new_machine(&self, name: &str) -> Machine {
         let list = format!("exec=cat {}", self.shared.path().join("servers").display());
         let changes = json!({"retry_join": [list], "reconnect_timeout": "12s", "restored_node_timeout": "12s"});
-        Machine::new(name).with_ports_of(&self.template).configured(&changes)
+        let machine = Machine::new(name).with_ports_of(&self.template).configured(&changes);
+        let may_fill_disk = self.shape == FleetShape::ThreeSites && name.starts_with("server");
+        if may_fill_disk { machine.with_small_disk() } else { machine }
     }
 
     /// Joins a new client host and registers its instance.
@@ -165,18 +189,30 @@ impl Fleet {
     /// Starts every host that is off, and requires the truth on all of them.
     pub(super) fn end_faults(&mut self) {
         self.tell("the faults end".to_owned());
-        self.clients.iter_mut().for_each(FleetHost::power_on);
-        step("the fleet heals", || self.watch(2 * LIMIT));
+        self.firewall.clear();
+        self.settle();
         self.wait_for_servers();
-        wait("status says healthy", || {
-            let report = self.operator().run("status")?;
-            ensure!(report.starts_with("dc1: healthy"), "{report}");
-            Ok(())
-        });
+        wait("status says healthy", || self.says_healthy().map(drop));
         for outcast in &self.outcasts {
             let response = step("ask an outcast", || outcast.operator().send("GET", "/v1/kv/ready", &Value::Null));
             assert_ne!(response.status, 200, "{} is served although it is no longer enrolled", outcast.name);
         }
+    }
+
+    /// Starts every client host, and waits until all answers are right.
+    pub(super) fn settle(&mut self) {
+        self.clients.iter_mut().for_each(FleetHost::power_on);
+        step("the fleet heals", || self.watch(2 * LIMIT));
+    }
+
+    /// Returns the report of `status`, unless it has a fault. The return of lost servers excuses no wrong answer.
+    pub(super) fn says_healthy(&self) -> Result<String> {
+        let report = self.operator().try_run("status -format=json")?.1;
+        let status: Value = serde_json::from_str(&report)?;
+        let is_excluded = |problem: &Value| problem["Kind"] == "name-conflict" && !self.abandoned.is_empty();
+        let problems = status["Problems"].as_array().context("no list of problems")?;
+        ensure!(problems.iter().all(is_excluded), "{problems:?}");
+        Ok(report)
     }
 
     /// Waits a while for the answers to be right. Whether or not they are by then, `status` must have been honest.
@@ -191,19 +227,19 @@ impl Fleet {
         let outcome = eventually("all answers are right", limit, || {
             let answers = self.check_answers();
             // The list comes second, because a host is not reported anymore once it is absent.
-            let report = self.operator().try_run("status")?.1;
+            let report = self.says_healthy();
             let is_missing =
                 |host: &&FleetHost| !host.is_running && self.is_absent(&host.machine.name).is_ok_and(|is| !is);
             let missing = self.clients.iter().find(is_missing);
             last_error = match (answers, missing) {
                 (Err(error), _) => format!("{error:#}"),
-                (Ok(()), Some(host)) if report.starts_with("dc1: healthy") => format!("{} is off", host.machine.name),
+                (Ok(()), Some(host)) if report.is_ok() => format!("{} is off", host.machine.name),
                 (Ok(()), _) => return Ok(true),
             };
-            if !report.starts_with("dc1: healthy") {
+            if report.is_err() {
                 noticed = Instant::now();
             }
-            assert!(noticed.elapsed() < UNNOTICED_MAX, "status hides that {last_error}: {report}");
+            assert!(noticed.elapsed() < UNNOTICED_MAX, "status hides that {last_error}: {report:?}");
             std::thread::sleep(Duration::from_millis(500));
             Ok(false)
         });
@@ -211,7 +247,7 @@ impl Fleet {
     }
 
     /// Compares DNS and HTTP on every running host with the truth.
-    fn check_answers(&self) -> Result<()> {
+    pub(super) fn check_answers(&self) -> Result<()> {
         let running = self.clients.iter().filter(|client| client.is_running);
         let mut instances: Vec<String> = running.map(|client| client.machine.address.to_string()).collect();
         instances.sort();
@@ -234,8 +270,9 @@ impl Fleet {
             let alive = checks.as_array().into_iter().flatten().filter(|check| check["CheckID"] == "serfHealth");
             let found: Vec<&str> = alive.filter_map(|check| check["Node"].as_str()).collect();
             ensure!(found == nodes, "{} lists {found:?} as alive instead of {nodes:?}", machine.name);
+            self.check_view_of_sites(machine)?;
         }
-        Ok(())
+        self.check_view_from_sites(&instances)
     }
 }
 
@@ -245,6 +282,8 @@ impl Drop for Fleet {
         self.servers.clear();
         self.clients.clear();
         self.outcasts.clear();
+        self.abandoned.clear();
+        self.sites.clear();
         let outcome = if std::thread::panicking() { "FAILED" } else { "passed" };
         eprintln!("{outcome}: {}", self.story.join("; "));
     }

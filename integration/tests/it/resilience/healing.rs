@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
-use crate::healing::play;
+use crate::healing::{FleetShape, play};
 
 /// The number of events in a story.
 const LENGTH: usize = 4;
@@ -11,7 +11,7 @@ const LENGTH: usize = 4;
 const PLAYERS: u64 = 4;
 
 #[test]
-#[ignore = "slow; run .ci/suite resilience"]
+#[ignore = "needs root; run .ci/suite resilience"]
 fn a_fleet_heals_after_new_stories() {
     let number_in = |variable: &str| std::env::var(variable).ok().map(|text| text.parse::<u64>().unwrap());
     let first = number_in("TRIBUNE_TEST_SEED").unwrap_or_else(|| rand::random::<u32>().into());
@@ -20,7 +20,9 @@ fn a_fleet_heals_after_new_stories() {
 
     let play_remaining = || {
         let seeds = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed)).take_while(|seed| *seed < end);
-        seeds.filter(|seed| std::panic::catch_unwind(|| play(*seed, LENGTH)).is_err()).collect::<Vec<u64>>()
+        seeds
+            .filter(|seed| std::panic::catch_unwind(|| play(*seed, LENGTH, FleetShape::ThreeSites)).is_err())
+            .collect::<Vec<u64>>()
     };
     let failed: Vec<u64> = thread::scope(|scope| {
         let players: Vec<_> = (0..PLAYERS).map(|_| scope.spawn(play_remaining)).collect();

@@ -1,13 +1,12 @@
 //! An instance is served only on check results that its agent has obtained and can deliver.
 
-use std::net::{Ipv4Addr, SocketAddr};
-use std::process::Command;
+use std::net::Ipv4Addr;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use tribune_integration::Backend;
+use tribune_integration::{Backend, BlockedPort};
 
-use crate::enrollment::machine::{Machine, succeeded};
+use crate::enrollment::machine::Machine;
 use crate::wan_acceptance::step::{hold, step, wait};
 
 #[test]
@@ -44,7 +43,7 @@ fn the_last_instances_of_a_service_stay_while_their_agent_is_stalled() {
     register_instance(&server, &server, &healthy);
     wait("both instances are in DNS", || serves(&server, 2));
 
-    let blocked = BlockedPort::new(server.rpc());
+    let blocked = step("block the port", || BlockedPort::new(&[], &[server.rpc()]));
     failing.kill();
     wait("the instance that has an alternative leaves DNS", || serves(&server, 1));
     hold("the last instance stays", 3, || server.agent().resolves("db.service", &[&client.address.to_string()]));
@@ -69,31 +68,6 @@ fn an_instance_never_enters_the_catalog_before_a_failing_check() {
     let disk = entries[0]["Checks"].as_array().into_iter().flatten().find(|check| check["CheckID"] == "disk");
     let created = entries[0]["Service"]["CreateIndex"].as_u64();
     assert!(disk.is_some_and(|disk| disk["CreateIndex"].as_u64() < created), "{entries}");
-}
-
-/// A firewall rule that drops all packets to one port of a loopback address while it exists.
-struct BlockedPort {
-    table: String,
-}
-
-impl BlockedPort {
-    fn new(target: SocketAddr) -> Self {
-        let table = format!("table ip tribune_test_{}", target.port());
-        // The port expires from the set, so that a test that is killed leaves nothing blocked.
-        let set = format!("type inet_service; flags timeout; elements = {{ {} timeout 10m }}", target.port());
-        let rule = format!("ip daddr {} tcp dport @ports drop", target.ip());
-        let chain = format!("type filter hook input priority 0; {rule}");
-        let script = format!("{table} {{ set ports {{ {set}; }}; chain input {{ {chain}; }}; }}");
-        step("block the port", || succeeded(Command::new("nft").arg(script).output()?));
-        Self { table }
-    }
-}
-
-impl Drop for BlockedPort {
-    fn drop(&mut self) {
-        // A panic here would hide that of a failed test.
-        let _ = Command::new("nft").arg(format!("delete {}", self.table)).status();
-    }
 }
 
 fn client_with_instance(name: &str, server: &Machine, backend: &Backend) -> Machine {

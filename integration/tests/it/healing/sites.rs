@@ -1,0 +1,64 @@
+//! The other datacenters of a fleet, each with one instance of `api`, and the truth about the reads between them.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+
+use super::fleet::Fleet;
+use crate::enrollment::machine::Machine;
+use crate::wan_acceptance::agent::{UNREACHABLE, contains, has_header, node_addresses};
+use crate::wan_acceptance::step::step;
+
+/// The name of each, and the address of its instance.
+const SITES: [(&str, &str); 2] = [("dc2", "10.2.0.1"), ("dc3", "10.3.0.1")];
+
+impl Fleet {
+    /// Invites the other datacenters. The last follows only the services that it uses.
+    pub(super) fn add_sites(&mut self) {
+        for ((name, address), followed) in SITES.into_iter().zip([vec!["*"], Vec::new()]) {
+            let machine = Machine::new(name).with_ports_of(&self.template);
+            let machine = machine.configured(&json!({"federation": {"replicate_from": followed}}));
+            let machine = machine.federated(&self.servers[0].machine.invite(&format!("-datacenter={name}")));
+            step("register", || machine.operator().register("api", address));
+            self.sites.push(machine);
+        }
+    }
+
+    /// Checks what a host of the fleet finds in the other datacenters.
+    pub(super) fn check_view_of_sites(&self, host: &Machine) -> Result<()> {
+        if self.sites.is_empty() {
+            return Ok(());
+        }
+        let agent = host.with_token(&self.management_token);
+        for (name, address) in SITES {
+            agent.resolves(&format!("api.service.{name}"), &[address])?;
+            agent.finds(&format!("/v1/health/service/api?dc={name}"), &[address])?;
+        }
+        let everywhere = agent.get("/v1/health/service/api?dc=_all")?;
+        contains(&everywhere.text(), &SITES.map(|(_, address)| address))?;
+        has_header(&everywhere, UNREACHABLE, None)
+    }
+
+    /// Checks what the other datacenters find in the fleet. Panics if one of their writes is acknowledged and lost.
+    pub(super) fn check_view_from_sites(&self, instances: &[String]) -> Result<()> {
+        static WRITES: AtomicU64 = AtomicU64::new(0);
+        for site in &self.sites {
+            let agent = site.with_token(&self.management_token);
+            let number = WRITES.fetch_add(1, Ordering::Relaxed);
+            agent.ok("PUT", "/v1/kv/remote?dc=dc1", &json!(number))?;
+            let stored = self.operator().send("GET", "/v1/kv/remote?raw&consistent", &json!(null))?;
+            let is_lost = stored.status == 404 || (stored.status == 200 && stored.text() != number.to_string());
+            assert!(!is_lost, "a write from {} has gone to abandoned servers", site.name);
+
+            let found = agent.addresses("web.service.dc1")?;
+            ensure!(found == instances, "DNS in {} has {found:?} instead of {instances:?}", site.name);
+            for mode in ["", "&stale"] {
+                let mut found = node_addresses(&agent.get(&format!("/v1/health/service/web?dc=dc1&passing{mode}"))?)?;
+                found.sort();
+                ensure!(found == instances, "HTTP{mode} in {} has {found:?} instead of {instances:?}", site.name);
+            }
+        }
+        Ok(())
+    }
+}
