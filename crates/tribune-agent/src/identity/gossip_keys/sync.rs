@@ -49,7 +49,23 @@ impl KeyringSync<'_> {
     pub(crate) async fn run(&self) {
         self.client.pool.manage_keyring();
         let rotating = OptionFuture::from(self.rotation.map(GossipKeyRotation::run));
-        tokio::join!(rotating, self.follow_keyring());
+        tokio::join!(rotating, self.follow_keyring(), Box::pin(self.look_for_rebuild()));
+    }
+
+    /// Asks the servers that only `retry_join` names. The datacenter may have been rebuilt there while this host was off,
+    /// and its lost servers may be running again, so a response from the known ones proves nothing.
+    async fn look_for_rebuild(&self) {
+        let known = self.client.known.addresses();
+        if known.is_empty() {
+            return;
+        }
+        self.search_servers().await;
+        let mut unknown = self.client.known.guesses();
+        unknown.retain(|guess| known.iter().all(|address| address.ip() != guess.ip()));
+        if !unknown.is_empty() {
+            let result = self.fetch_keyring(unknown).await;
+            debug!(?result, "asked the addresses in retry_join that are not those of known servers");
+        }
     }
 
     async fn follow_keyring(&self) {
@@ -98,7 +114,7 @@ impl KeyringSync<'_> {
         let lookups = entries.iter().map(|entry| resolve_configured(entry, self.settings.network.lan.port()));
         // The task that joins gossip reports the entries that do not resolve.
         let found: Vec<SocketAddr> = join_all(lookups).await.into_iter().flatten().flatten().collect();
-        debug!(?found, "searching for the servers because none of the known ones has responded");
+        debug!(?found, "searching for the servers at the addresses in retry_join");
         self.client.known.guess(&found);
     }
 
