@@ -22,6 +22,9 @@ pub const AWAITS_LOG: &str = "log";
 /// The tag of a server that connects to another datacenter only through its siblings. The value is the first of those.
 pub const WAN_BLOCKED_TAG: &str = "wan_blocked";
 
+/// The tag of a server that has a provisional catalog and a full disk.
+pub const DISK_FULL_TAG: &str = "disk_full";
+
 /// The tag with the expiry of a member's certificate, in seconds since the Unix epoch.
 pub const CERTIFICATE_END_TAG: &str = "tls_ends";
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use tribune_api::agent::DISK_FULL_TAG;
 use tribune_core::membership::{Liveness, Member, SyncLag, is_marked_alive};
 use tribune_core::state::{ProvisionalStatus, View};
 use tribune_core::{Authority, SyncTarget};
@@ -126,6 +127,7 @@ pub(super) fn record_gauges(status: Option<ProvisionalStatus>) {
 async fn announce_status(server: &ServerAgent) {
     let mut announced = None;
     let mut announced_at = Instant::now();
+    let mut was_full = false;
     let id_of = |status: Option<ProvisionalStatus>| status.map(|it| it.id);
     loop {
         let status = server.replica.provisional_status();
@@ -135,6 +137,12 @@ async fn announce_status(server: &ServerAgent) {
             record_gauges(status);
             announced = status;
             announced_at = Instant::now();
+        }
+        // A leader that cannot commit collects no reports, so `tribune status` would not learn the cause.
+        let is_full = status.is_some() && server.replica.is_disk_full();
+        if is_full != was_full {
+            server.local.announce_tag(DISK_FULL_TAG, is_full.then(|| "1".to_owned())).await;
+            was_full = is_full;
         }
         sleep(CHECK_INTERVAL).await;
     }

@@ -12,7 +12,9 @@ use super::{
     AclCopy, ClusterStatus, CriticalCheck, FailedQuery, MaintenanceStatus, NacosStatus, ServerStatus, XdsStatus,
 };
 use crate::GoDuration;
-use crate::agent::{AgentSelf, CERTIFICATE_END_TAG, IMPORTED_CA_END_TAG, MemberBody, RECOVERY_TAG, WAN_BLOCKED_TAG};
+use crate::agent::{
+    AgentSelf, CERTIFICATE_END_TAG, DISK_FULL_TAG, IMPORTED_CA_END_TAG, MemberBody, RECOVERY_TAG, WAN_BLOCKED_TAG,
+};
 use crate::ca::CaStatusBody;
 use crate::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
 use crate::federation::FederationBody;
@@ -269,6 +271,7 @@ fn server_statuses(members: &[MemberBody], autopilot: Option<&AutopilotState>) -
         if let Some(report) = report {
             add_report(&mut server, report, furthest);
         }
+        server.vitals.disk_full |= tag(member, DISK_FULL_TAG).is_some();
         server
     };
 

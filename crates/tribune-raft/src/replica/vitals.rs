@@ -72,11 +72,16 @@ async fn next_round(inner: &Weak<ReplicaInner>) -> Option<Replica> {
 }
 
 impl Replica {
+    /// Returns whether this server's disk has no room for clients' writes.
+    pub fn is_disk_full(&self) -> bool {
+        self.check_disk_space().is_err()
+    }
+
     /// Returns what this server knows about its own disk and clock.
     pub(super) fn own_vitals(&self) -> ServerVitals {
         let fsync = self.0.vitals.fsync.lock().minimum();
         let clock = tribune_clock::own_reading();
-        ServerVitals { fsync, clock, is_disk_full: self.check_disk_space().is_err(), ..ServerVitals::default() }
+        ServerVitals { fsync, clock, is_disk_full: self.is_disk_full(), ..ServerVitals::default() }
     }
 
     /// Returns what the leader knows about a server.

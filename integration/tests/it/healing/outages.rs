@@ -39,10 +39,10 @@ fn block_rpc_of_all_clients(fleet: &mut Fleet, _: usize, _: &mut StdRng) {
     let targets: Vec<SocketAddr> = fleet.servers.iter().map(|server| server.machine.rpc()).collect();
     let _blocked = step("block the port", || BlockedPort::new(&addresses(&fleet.clients), &targets));
     // An agent stalls only with a change to deliver.
+    let check = json!({"Name": format!("check-{}", fleet.story.len()), "TTL": "1h", "Status": "passing"});
     for client in &fleet.clients {
         let agent = client.machine.with_token(&fleet.management_token);
-        let _unconfirmed =
-            agent.send("PUT", "/v1/agent/check/register", &json!({"Name": "disk", "TTL": "1h", "Status": "passing"}));
+        let _unconfirmed = agent.send("PUT", "/v1/agent/check/register", &check);
     }
     wait("status names the agents", || {
         step("the last instances stay", || serve_instances(&fleet.servers, &fleet.clients));
