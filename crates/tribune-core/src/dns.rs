@@ -18,6 +18,7 @@ mod record;
 mod remote_draft;
 mod selection;
 mod subject;
+mod weights;
 mod zone;
 
 use std::net::IpAddr;
@@ -222,7 +223,13 @@ fn resolve_at_depth(
 
     let unknown = || lookup.not_found(DraftDependencies::Topics(Vec::new()));
     let Some(target) = parse_subject(&labels, question.record_type) else {
-        return DnsResolution::Answer(unknown());
+        // `search consul` makes every short name look like a datacenter, and musl stops at a name that exists.
+        let Some(datacenter) = zone.possible_datacenter(&question.name) else {
+            return DnsResolution::Answer(unknown());
+        };
+        let subject = DnsSubject::Service { name: SERVER_SERVICE.into(), tag: None, connect: false, port: None };
+        let unknown = lookup.negative_answer(ResponseCode::NxDomain, DraftDependencies::Everything);
+        return DnsResolution::AskRemote { target: RemoteDnsTarget::Datacenter { datacenter, subject }, unknown };
     };
 
     let subject = target.subject;

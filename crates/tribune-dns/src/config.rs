@@ -11,6 +11,7 @@ use tribune_core::Authority;
 use tribune_core::dns::{DnsClientLimits, Zone};
 
 use crate::query::transport_of;
+use crate::rate_limit::LimitedDnsClient;
 
 /// Settings of the DNS server.
 #[derive(Debug, Clone)]
@@ -34,9 +35,11 @@ pub struct Config {
     pub recursor_strategy: RecursorStrategy,
     /// The timeout per recursor (`recursor_timeout`; default 2 s).
     pub recursor_timeout: Duration,
-    /// The networks allowed to use recursion. Other clients get REFUSED, so that the server cannot be abused as an open
-    /// resolver. Default: loopback, private and link-local networks.
-    pub recursion_allowed: Vec<IpNet>,
+    /// The networks in which the operator prevents spoofing and controls all hosts (`trusted_networks`; default
+    /// [`private_networks`]). Only their clients get recursion, datagrams of any size, and answers at any rate.
+    pub trusted_networks: Vec<IpNet>,
+    /// Where the server notes a client that the rate limit affects.
+    pub limited_client: Arc<LimitedDnsClient>,
     /// The per-network response limit for UDP, where source addresses can be spoofed.
     pub rate_limit: DnsRateLimit,
     /// Whether answers about other datacenters give addresses tagged `wan` (`translate_wan_addrs`; default no).
@@ -74,15 +77,11 @@ pub struct DnsRateLimit {
     pub ipv4_prefix: u8,
     /// Prefix length for grouping IPv6 clients (default 56).
     pub ipv6_prefix: u8,
-    /// Networks exempt from the limit. Default: loopback, private and link-local networks, where the operator can
-    /// prevent spoofing and a single resolver may serve thousands of clients. They also get datagrams of any size
-    /// that they offer.
-    pub exempt: Vec<IpNet>,
 }
 
 impl Default for DnsRateLimit {
     fn default() -> Self {
-        Self { answers_per_second: 200, slip: 2, ipv4_prefix: 24, ipv6_prefix: 56, exempt: private_networks() }
+        Self { answers_per_second: 200, slip: 2, ipv4_prefix: 24, ipv6_prefix: 56 }
     }
 }
 
@@ -99,7 +98,8 @@ impl Config {
             recursors: Vec::new(),
             recursor_strategy: RecursorStrategy::default(),
             recursor_timeout: Duration::from_secs(2),
-            recursion_allowed: private_networks(),
+            trusted_networks: private_networks(),
+            limited_client: Arc::default(),
             rate_limit: DnsRateLimit::default(),
             translate_wan_addrs: false,
             max_stale: None,
@@ -117,24 +117,24 @@ impl Config {
         DnsClientLimits {
             transport: transport_of(request),
             offered_bytes: request.max_payload(),
-            is_trusted: any_contains(&self.rate_limit.exempt, request.src().ip()),
+            is_trusted: self.trusts(request.src().ip()),
         }
     }
 
     /// Returns whether recursion is available to `client`.
     pub(crate) fn allows_recursion_for(&self, client: IpAddr) -> bool {
-        !self.recursors.is_empty() && any_contains(&self.recursion_allowed, client)
+        !self.recursors.is_empty() && self.trusts(client)
+    }
+
+    /// Returns whether a client is in a trusted network. IPv4-mapped IPv6 addresses count as IPv4.
+    pub(crate) fn trusts(&self, client: IpAddr) -> bool {
+        let client = client.to_canonical();
+        self.trusted_networks.iter().any(|network| network.contains(&client))
     }
 }
 
-/// Returns whether any of `networks` contains `address`. IPv4-mapped IPv6 addresses count as IPv4.
-pub(crate) fn any_contains(networks: &[IpNet], address: IpAddr) -> bool {
-    let address = address.to_canonical();
-    networks.iter().any(|network| network.contains(&address))
-}
-
 /// Loopback, private (RFC 1918, RFC 4193), shared (RFC 6598, common for pods and VPNs) and link-local networks.
-fn private_networks() -> Vec<IpNet> {
+pub fn private_networks() -> Vec<IpNet> {
     let v4 = |a, b, length| IpNet::new_assert(IpAddr::from([a, b, 0, 0]), length);
     let v6 = |first: u16, last: u16, length| IpNet::new_assert(IpAddr::from([first, 0, 0, 0, 0, 0, 0, last]), length);
     vec![
@@ -258,7 +258,8 @@ mod tests {
 
     #[test]
     fn private_networks_exclude_public_addresses() {
-        let inside = private_networks();
+        let zone = Zone::new(DomainName::parse("consul.").unwrap(), DatacenterName::new("dc1").unwrap());
+        let config = Config::new(zone, Authority::anonymous());
         for (address, expected) in [
             ("127.0.0.1", true),
             ("10.255.0.1", true),
@@ -271,7 +272,7 @@ mod tests {
             ("fd00::1", true),
             ("2001:db8::1", false),
         ] {
-            assert_eq!(any_contains(&inside, address.parse().unwrap()), expected, "{address}");
+            assert_eq!(config.trusts(address.parse().unwrap()), expected, "{address}");
         }
     }
 }

@@ -105,13 +105,14 @@ impl DnsHandler {
 
     fn limit_rate(&self, context: &DnsContext, client: IpAddr, protocol: Protocol) -> RateVerdict {
         // The limit prevents amplification attacks, which need a source address that can be spoofed.
-        if protocol != Protocol::Udp {
+        if protocol != Protocol::Udp || context.config.trusts(client) {
             return RateVerdict::Send;
         }
         let verdict = self.resolver.rate_limiter.count_answer(&context.config.rate_limit, client, context.now);
         if verdict != RateVerdict::Send {
             debug!(%client, ?verdict, "client exceeds the DNS response rate limit");
             metrics::counter!("dns.rate_limited").increment(1);
+            context.config.limited_client.note(client);
         }
         verdict
     }

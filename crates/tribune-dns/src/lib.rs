@@ -51,7 +51,8 @@ mod https;
 
 mod server;
 
-pub use config::{Config, DnsRateLimit, LiveDnsConfig, RecursorStrategy};
+pub use config::{Config, DnsRateLimit, LiveDnsConfig, RecursorStrategy, private_networks};
+pub use rate_limit::LimitedDnsClient;
 pub use server::DnsServer;
 pub use sockets::DnsSockets;
 pub use source::{DnsSources, NoOtherDatacenters, ServiceQueryObserver};

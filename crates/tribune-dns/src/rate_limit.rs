@@ -3,14 +3,39 @@
 use std::hash::BuildHasher;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use foldhash::fast::RandomState;
+use parking_lot::Mutex;
+use tracing::warn;
 
-use crate::config::{DnsRateLimit, any_contains};
+use crate::config::DnsRateLimit;
 
 /// Number of counters. Hash collisions can only make the limit stricter; at this size, a spoofed flood affects one
 /// unrelated network in 65,536.
 const COUNTERS: usize = 1 << 16;
+
+/// Time for which a limited client is reported, and the interval between warnings.
+const REPORT_TIME: Duration = Duration::from_secs(300);
+
+/// The first client that the rate limit has affected in the last minutes.
+#[derive(Debug, Default)]
+pub struct LimitedDnsClient(Mutex<Option<(IpAddr, Instant)>>);
+
+impl LimitedDnsClient {
+    /// Returns its address, if there is one.
+    pub fn address(&self) -> Option<IpAddr> {
+        self.0.lock().filter(|(_, since)| since.elapsed() < REPORT_TIME).map(|(address, _)| address)
+    }
+
+    pub(crate) fn note(&self, client: IpAddr) {
+        if self.address().is_none() {
+            let client = client.to_canonical();
+            *self.0.lock() = Some((client, Instant::now()));
+            warn!(%client, "dropping DNS answers over the rate limit; add the client to dns_config.trusted_networks if it is yours");
+        }
+    }
+}
 
 /// The rate limiter's decision for a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,7 +64,7 @@ impl Default for ResponseRateLimiter {
 impl ResponseRateLimiter {
     /// Counts one answer to `client` in second `now`.
     pub(crate) fn count_answer(&self, limit: &DnsRateLimit, client: IpAddr, now: u32) -> RateVerdict {
-        if limit.answers_per_second == 0 || any_contains(&limit.exempt, client) {
+        if limit.answers_per_second == 0 {
             return RateVerdict::Send;
         }
         let network = network_bits(limit, client.to_canonical());
@@ -85,13 +110,5 @@ mod tests {
         use RateVerdict::{Drop, Send, Slip};
         assert_eq!(verdicts, [Send, Send, Drop, Slip, Drop, Slip]);
         assert_eq!(judged(&limiter, "8.8.8.1", 8), Send);
-    }
-
-    #[test]
-    fn private_networks_are_exempt() {
-        let limiter = ResponseRateLimiter::default();
-        for client in ["127.0.0.1", "10.1.1.1", "::1", "::ffff:10.0.0.1"] {
-            assert!((0..10).all(|_| judged(&limiter, client, 7) == RateVerdict::Send));
-        }
     }
 }

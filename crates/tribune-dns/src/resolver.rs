@@ -501,7 +501,7 @@ enum DeferredOutcome {
 impl DeferredLookup {
     /// Resolves only the names that the client receives, so that one query does not fan out into hundreds.
     fn resolve_names(mut draft: AnswerDraft, kind: RecordType, zone: &Zone, recurses: bool) -> Self {
-        draft.choose_set(rand::random_range(0..usize::MAX));
+        draft.choose_set(rand::random());
         let mut names = resolvable_names(&draft, zone, recurses);
         names.truncate(RESOLVED_NAMES_MAX);
         Self::ResolveNames { draft, names, kind }
@@ -522,7 +522,7 @@ impl DeferredLookup {
                 draft
             }
             Self::ResolveNames { .. } => AnswerDraft::unreachable(),
-            Self::AskRemote(lookup) => match lookup.drained_answer() {
+            Self::AskRemote(lookup) => match lookup.last_resort(zone) {
                 // No time is left to resolve the names in it.
                 Some(draft) => {
                     Self::resolve_names(draft, lookup.question.record_type, zone, false).fallback_answer(zone)

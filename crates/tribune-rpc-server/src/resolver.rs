@@ -165,7 +165,28 @@ impl ServerResolver {
                 "resolved a lookup that can span datacenters"
             );
         }
-        complete(lookup, plan, records)
+        self.complete(lookup, plan, records)
+    }
+
+    /// Turns the records that a plan has found into the result of its lookup.
+    fn complete(
+        &self,
+        lookup: &Lookup,
+        plan: &LookupPlan,
+        mut records: FederatedRecords,
+    ) -> Result<FederatedRecords, CallError> {
+        if lookup.with_fallbacks {
+            return Ok(records);
+        }
+        // A resolver's search list asks for names that are not ours, and gives up unless they are denied.
+        if records.parts.is_empty() && plan.is_unused_name(self.remote()) {
+            debug!(service = plan.service.as_str(), "no datacenter had the service when it was last seen");
+            records.parts.push(plan.local.clone());
+        }
+        match lookup.subject {
+            LookupSubject::Query(..) => plan.to_query_result(records),
+            _ => Ok(records),
+        }
     }
 
     /// Resolves a lookup in the other datacenter that it names. Only an unknown datacenter is a rejection.
@@ -229,7 +250,7 @@ impl Resolver for ServerResolver {
         let state = self.newest_state(caller).ok()?;
         let plan = self.plan(lookup, state, caller).ok()?;
         let records = plan.peek(self.remote(), &|found| plan.matches(found))?;
-        complete(lookup, &plan, records).ok()
+        self.complete(lookup, &plan, records).ok()
     }
 
     fn resolve<'a>(
@@ -249,13 +270,5 @@ impl Resolver for ServerResolver {
     fn watch(&self, lookup: Lookup, token: TokenSecret) -> LookupUpdates {
         let watch = LookupWatch { resolver: self.clone(), lookup, token, known: None };
         futures::stream::unfold(watch, |mut watch| async move { Some((watch.next_update().await, watch)) }).boxed()
-    }
-}
-
-/// Turns the records that a plan has found into the result of its lookup.
-fn complete(lookup: &Lookup, plan: &LookupPlan, records: FederatedRecords) -> Result<FederatedRecords, CallError> {
-    match lookup.subject {
-        LookupSubject::Query(..) if !lookup.with_fallbacks => plan.to_query_result(records),
-        _ => Ok(records),
     }
 }

@@ -81,6 +81,9 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
         )]);
     }
 
+    let limited = settings.dns.limited_client.address();
+    stats.extend(limited.map(|client| named_section("dns", [("limited_client", client.to_string())])));
+
     let refusals = node.parts.security.refusals.current();
     if !refusals.is_empty() {
         let reasons = refusals.into_iter().map(|(address, reason)| (address.to_string(), reason)).collect();

@@ -283,7 +283,7 @@ fn dns_fields(settings: &Settings) -> DebugFields {
         ("DNSRecursorTimeout", json!(go_duration(dns.recursor_timeout))),
         ("DNSRecursors", json!(dns.recursors)),
         ("DNSSOA", json!({"Expire": soa.expire, "Minttl": soa.min_ttl, "Refresh": soa.refresh, "Retry": soa.retry})),
-        ("DNSUDPAnswerLimit", json!(zone.udp_answer_limit)),
+        ("DNSUDPAnswerLimit", json!(zone.udp_answer_limit.unwrap_or(if zone.enable_truncate { 0 } else { 3 }))),
     ]
 }
 

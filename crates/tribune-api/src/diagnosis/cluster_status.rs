@@ -64,6 +64,9 @@ pub struct ClusterStatus {
     pub unapplied_keys: BTreeMap<String, String>,
     /// Invalid definitions that this agent skipped, as a map from source location to reason.
     pub left_out: BTreeMap<String, String>,
+    /// A client whose DNS answers the agent has recently dropped.
+    #[serde(rename = "LimitedDNSClient", skip_serializing_if = "Option::is_none")]
+    pub limited_dns_client: Option<String>,
     /// The failed servers at whose address another datacenter responds, with that address.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub foreign_servers: BTreeMap<String, String>,

@@ -163,6 +163,7 @@ fn agent_status(AgentSelf { mut stats, backup, .. }: AgentSelf) -> ClusterStatus
         blocked_by_acls: stats.remove("blocked_by_acls").unwrap_or_default(),
         foreign_servers: stats.remove("foreign_servers").unwrap_or_default(),
         unapplied_keys: stats.remove("unapplied_keys").unwrap_or_default(),
+        limited_dns_client: stats.get_mut("dns").and_then(|section| section.remove("limited_client")),
         left_out: stats.remove("left_out").unwrap_or_default(),
         takeover_routes: stats.remove("takeover_routes").unwrap_or_default(),
         ..ClusterStatus::default()

@@ -407,6 +407,16 @@ impl Diagnosis<'_> {
             self.warn(Kind::RegistrationBlocked, node, &what, next);
         }
 
+        if let Some(client) = &status.limited_dns_client {
+            let what =
+                format!("{node} has dropped DNS answers to {client}, which is over the rate limit for strangers.");
+            let next = format!(
+                "If that is your resolver, set dns_config.trusted_networks = [\"private\", \"{client}\"] on {node}, and \
+                 run tribune reload there. Otherwise close the DNS port to it."
+            );
+            self.warn(Kind::DnsClientLimited, node, &what, &next);
+        }
+
         let remedies: BTreeSet<&String> = status.unapplied_keys.values().collect();
         for remedy in remedies {
             let affected = status.unapplied_keys.iter().filter(|(_, other)| *other == remedy);

@@ -6,7 +6,9 @@ use smol_str::SmolStr;
 use super::domain_name::DomainName;
 use super::extended_error::ExtendedDnsError;
 use super::record::{DnsRecord, RecordData, RecordType, ResponseCode};
+use super::weights::choose_by_weight;
 use crate::ids::{DatacenterName, FoldedName, InstanceId, NodeName};
+use crate::split_mix::SplitMix64;
 use crate::state::{State, Topic};
 
 /// Maximum number of a host name's records copied into one answer.
@@ -74,6 +76,8 @@ pub struct RecordBundle {
     /// A host name that still needs resolving: through recursors if it is outside the zone, otherwise against another
     /// state.
     pub external_name: Option<DomainName>,
+    /// Its chance to come first in a shuffled set, relative to the others. That of an alias applies to its whole set.
+    pub weight: u16,
 }
 
 /// The section that the records of a set belong to.
@@ -142,7 +146,7 @@ impl DraftDependencies {
 impl RecordBundle {
     /// A record without additional ones.
     pub fn from_record(answer: DnsRecord) -> Self {
-        Self { answer, additional: Vec::new(), external_name: None }
+        Self { answer, additional: Vec::new(), external_name: None, weight: 1 }
     }
 }
 
@@ -175,9 +179,9 @@ impl AnswerDraft {
 
     /// Keeps only the set selected by the random number `random`, to avoid querying recursors for sets that the client
     /// does not get.
-    pub fn choose_set(&mut self, random: usize) {
-        if !self.sets.is_empty() {
-            let chosen = random % self.sets.len();
+    pub fn choose_set(&mut self, random: u64) {
+        let weights = self.sets.iter().map(|set| set.first().map_or(0, |bundle| bundle.weight));
+        if let Some(chosen) = choose_by_weight(weights, &mut SplitMix64(random)) {
             self.sets.swap(0, chosen);
             self.sets.truncate(1);
         }

@@ -13,8 +13,8 @@ const PLAIN_UDP_BYTES: u16 = 512;
 const TCP_BYTES_MAX: u16 = 65_535 - 12;
 /// The size of a compressed A record. It bounds the number of records that are worth considering for a message.
 const RECORD_BYTES_MIN: usize = 16;
-/// Maximum number of records of a set over UDP without EDNS, regardless of `udp_answer_limit`.
-const PLAIN_UDP_ANSWERS_MAX: usize = 8;
+/// Consul's number of records over UDP without EDNS. It is the default only while the TC bit is off, as in Consul.
+const SAMPLE_RECORDS: usize = 3;
 
 /// The properties of a client that limit the size of its answer.
 #[derive(Debug, Clone, Copy)]
@@ -52,9 +52,10 @@ impl DnsClientLimits {
 
     /// Returns the maximum number of records of a set, not counting aliases.
     pub(super) fn records_max(self, zone: &Zone) -> usize {
-        match self.is_plain_udp() {
-            true => zone.udp_answer_limit.min(PLAIN_UDP_ANSWERS_MAX),
-            false => usize::from(self.message_bytes_max()) / RECORD_BYTES_MIN,
+        let configured = zone.udp_answer_limit.or((!zone.enable_truncate).then_some(SAMPLE_RECORDS));
+        match configured {
+            Some(limit) if self.is_plain_udp() => limit,
+            _ => usize::from(self.message_bytes_max()) / RECORD_BYTES_MIN,
         }
     }
 

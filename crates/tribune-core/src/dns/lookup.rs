@@ -3,7 +3,7 @@
 mod address;
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use smol_str::SmolStr;
@@ -114,7 +114,7 @@ impl<'a> DnsLookup<'a> {
         self.negative_answer(ResponseCode::NoError, depends)
     }
 
-    fn negative_answer(self, code: ResponseCode, depends: DraftDependencies) -> AnswerDraft {
+    pub(super) fn negative_answer(self, code: ResponseCode, depends: DraftDependencies) -> AnswerDraft {
         let authority = vec![self.zone.soa_record(self.domain)];
         AnswerDraft { authority, ..AnswerDraft::empty(code, depends) }
     }
@@ -226,17 +226,27 @@ impl<'a> DnsLookup<'a> {
 
     /// Address records of the requested type, each once. Aliases only when no instance has an address.
     fn answer_addresses(self, instances: &[InstanceView<'a>], ttl: u32, mut depends: DraftDependencies) -> AnswerDraft {
-        let mut units = Vec::new();
-        let mut aliases = Vec::new();
+        let mut units: Vec<RecordBundle> = Vec::new();
+        let mut aliases = BTreeMap::new();
         let mut unusable = Vec::new();
         let mut would_hide_addresses = false;
-        let mut seen = BTreeSet::new();
+        let mut positions = BTreeMap::new();
         for instance in instances {
+            // Instances can share an address. Their sum would make the default weights unequal, so the highest counts.
+            let weight = instance_weight(instance);
             match self.instance_address(instance) {
-                Some(RegisteredAddress::Ip(ip)) if self.wants_family(ip) && seen.insert(ip) => {
-                    units.push(RecordBundle::from_record(address_record(RecordOwner::Question, ttl, ip)));
+                Some(RegisteredAddress::Ip(ip)) if self.wants_family(ip) => {
+                    let position = *positions.entry(ip).or_insert(units.len());
+                    if position == units.len() {
+                        let record = address_record(RecordOwner::Question, ttl, ip);
+                        units.push(RecordBundle { weight, ..RecordBundle::from_record(record) });
+                    }
+                    units[position].weight = weight.max(units[position].weight);
                 }
-                Some(RegisteredAddress::Host(host)) => aliases.push(host),
+                Some(RegisteredAddress::Host(host)) => {
+                    let highest = aliases.entry(host).or_insert(weight);
+                    *highest = weight.max(*highest);
+                }
                 Some(RegisteredAddress::Ip(_)) => would_hide_addresses = true,
                 Some(RegisteredAddress::Invalid(text)) => unusable.push(self.unusable_instance(instance, Some(text))),
                 None => {}
@@ -253,11 +263,10 @@ impl<'a> DnsLookup<'a> {
         if would_hide_addresses && self.question.record_type != RecordType::A {
             aliases.clear();
         }
-        aliases.sort();
-        aliases.dedup();
         let mut sets = Vec::new();
-        for host in aliases {
-            let (set, more) = self.alias_set(host, ttl);
+        for (host, weight) in aliases {
+            let (mut set, more) = self.alias_set(host, ttl);
+            set[0].weight = weight;
             depends = depends.merge(more);
             sets.push(set);
         }
@@ -293,9 +302,15 @@ impl<'a> DnsLookup<'a> {
             depends = depends.merge(target.depends);
             target.records.extend(self.additional_txt_records(node, ttl));
             let port = named.unwrap_or_else(|| self.service_address_for_client(service).1);
-            let data = RecordData::Srv { priority: 1, weight: srv_weight(instance), port, target: target.name };
+            let data = RecordData::Srv { priority: 1, weight: instance_weight(instance), port, target: target.name };
             let answer = DnsRecord { owner: RecordOwner::Question, ttl, data };
-            units.push(RecordBundle { answer, additional: target.records, external_name: target.external_name });
+            // The client applies the weight in the record, so the order must not apply it too.
+            units.push(RecordBundle {
+                answer,
+                additional: target.records,
+                external_name: target.external_name,
+                weight: 1,
+            });
         }
         AnswerDraft { unusable, ..AnswerDraft::shuffled(units, depends) }
     }
@@ -403,7 +418,7 @@ impl<'a> DnsLookup<'a> {
     fn alias_set(self, host: DomainName, ttl: u32) -> (Vec<RecordBundle>, DraftDependencies) {
         let (records, external_name, depends) = self.resolve_alias(&host, ttl);
         let answer = DnsRecord { owner: RecordOwner::Question, ttl, data: RecordData::Cname(host) };
-        let mut set = vec![RecordBundle { answer, additional: Vec::new(), external_name }];
+        let mut set = vec![RecordBundle { external_name, ..RecordBundle::from_record(answer) }];
         set.extend(records.into_iter().map(RecordBundle::from_record));
         (set, depends)
     }
@@ -471,7 +486,7 @@ impl<'a> DnsLookup<'a> {
             let Some(name) = self.node_name(node).map(|name| name.to_lowercase()) else { continue };
             let extras = vec![address_record(RecordOwner::Name(name.clone()), ttl, ip)];
             let answer = DnsRecord { owner: RecordOwner::Name(self.domain.clone()), ttl, data: RecordData::Ns(name) };
-            units.push(RecordBundle { answer, additional: extras, external_name: None });
+            units.push(RecordBundle { additional: extras, ..RecordBundle::from_record(answer) });
         }
         AnswerDraft { records_max: NAME_SERVERS_MAX, ..AnswerDraft::shuffled(units, depends) }
     }
@@ -506,7 +521,7 @@ fn has_tag_below(instance: &InstanceView<'_>, folded: &str) -> bool {
     dotted.any(|tag| tag.to_lowercase().strip_suffix(folded).is_some_and(|start| start.ends_with('.')))
 }
 
-fn srv_weight(instance: &InstanceView<'_>) -> u16 {
+fn instance_weight(instance: &InstanceView<'_>) -> u16 {
     let weights = instance.service.value.weights;
     match instance.status() {
         HealthStatus::Passing => weights.passing,

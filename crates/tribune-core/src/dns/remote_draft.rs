@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use super::answer_draft::{AnswerDraft, DraftDependencies};
 use super::extended_error::ExtendedDnsError;
 use super::record::{RecordData, RecordType, ResponseCode};
-use super::subject::parse_subject;
+use super::subject::{LocatedSubject, parse_subject};
 use super::zone::Zone;
 use super::{DnsQuestion, draft_from_slice};
 use crate::catalog::FoundRecords;
@@ -30,7 +30,12 @@ pub fn draft_from_records(
     client: IpAddr,
 ) -> Option<AnswerDraft> {
     let (domain, labels) = zone.split_name(&question.name)?;
-    let location = parse_subject(&labels, question.record_type)?.location;
+    let Some(LocatedSubject { location, .. }) = parse_subject(&labels, question.record_type) else {
+        // The name is that of a datacenter, which the lookup has shown to exist.
+        return AnswerDraft::for_parent_name(question, zone);
+    };
+    // A search list can produce a name without a location. A part then shows that the name was unused when last seen.
+    let is_foreign = location == LookupScope::Default && !records.parts.is_empty();
     let draft_part = |part: &FoundRecords| {
         let query = part.query.as_deref();
         let view = part.state.view(&part.authority);
@@ -69,8 +74,9 @@ pub fn draft_from_records(
         }
     }
 
-    // Resolvers cache a negative answer whatever its extended error, so only current data may give one.
-    if draft.code == ResponseCode::NxDomain && (!records.unreachable.is_empty() || records.age().is_some()) {
+    // Resolvers cache a negative answer whatever its extended error, so a name of ours gets one only from current data.
+    let is_current = records.unreachable.is_empty() && records.age().is_none();
+    if draft.code == ResponseCode::NxDomain && !is_current && !is_foreign {
         return Some(AnswerDraft::unreachable());
     }
     if !records.unreachable.is_empty() {
@@ -81,6 +87,16 @@ pub fn draft_from_records(
         draft.mark(ExtendedDnsError::StaleAnswer);
     }
     Some(AnswerDraft { dependencies: DraftDependencies::Everything, unusable, ..draft })
+}
+
+impl AnswerDraft {
+    /// Returns the answer without records for a name that can only have names below it, or `None` for any other name.
+    pub fn for_parent_name(question: &DnsQuestion, zone: &Zone) -> Option<Self> {
+        let (domain, labels) = zone.split_name(&question.name)?;
+        let draft = Self::empty(ResponseCode::NoError, DraftDependencies::Everything);
+        let draft = Self { authority: vec![zone.soa_record(domain)], is_empty_non_terminal: true, ..draft };
+        parse_subject(&labels, question.record_type).is_none().then_some(draft)
+    }
 }
 
 /// Combines the drafts of several datacenters, each paired with whether it is the local one. Their records keep this

@@ -12,6 +12,7 @@ use std::ops::Range;
 use super::answer_draft::{AnswerDraft, MessageSection, RecordBundle};
 use super::client_limits::{DnsClientLimits, DnsTransport};
 use super::record::{DnsRecord, RecordData, RecordOwner, RecordType};
+use super::weights::{choose_by_weight, random_rank};
 use super::zone::Zone;
 use crate::split_mix::SplitMix64;
 
@@ -32,6 +33,8 @@ pub struct AnswerLayout {
     bundled: Vec<BundledRecord>,
     record_count: usize,
     shuffled: bool,
+    /// Whether the bundles differ in weight. Otherwise a cheaper shuffle suffices.
+    is_weighted: bool,
     group_ends: Vec<usize>,
     set_section: MessageSection,
     records_max: usize,
@@ -60,6 +63,7 @@ pub struct SelectedRecords {
 struct BundleLayout {
     answer: usize,
     is_alias: bool,
+    weight: u16,
     /// A range of [`AnswerLayout::bundled`].
     additional: Range<usize>,
 }
@@ -92,6 +96,7 @@ impl AnswerLayout {
             bundled: table.bundled,
             record_count: table.records.len(),
             shuffled: draft.shuffled,
+            is_weighted: draft.sets.iter().any(|set| set.windows(2).any(|pair| pair[0].weight != pair[1].weight)),
             group_ends: draft.group_ends.clone(),
             set_section: draft.set_section,
             records_max: draft.records_max,
@@ -118,7 +123,10 @@ impl AnswerLayout {
         let set: &[BundleLayout] = match self.sets.as_slice() {
             [] => &[],
             [only] => only,
-            several => &several[random.next_below(several.len())],
+            several => {
+                let weights = several.iter().map(|set| set.first().map_or(0, |bundle| bundle.weight));
+                &several[choose_by_weight(weights, &mut random).unwrap_or_default()]
+            }
         };
         let aliases = set.iter().take_while(|bundle| bundle.is_alias).count();
         let available = set.len().min(self.records_max.saturating_add(aliases));
@@ -131,7 +139,7 @@ impl AnswerLayout {
         let useful_min = allowed.min(if allowed > aliases { aliases + 1 } else { 1 });
         loop {
             let mut selected = self.list_records(&chosen, available - chosen.len());
-            selected.is_measured_uncompressed = client.is_plain_udp() && allowed < available;
+            selected.is_measured_uncompressed = client.is_plain_udp() && gets_samples && selected.dropped > 0;
             selected.is_truncated = selected.dropped > 0 && signals_truncation;
             let fitting = count_fitting(&selected);
 
@@ -166,9 +174,14 @@ impl AnswerLayout {
         let mut end = 0;
         for at in 0..count {
             while end <= at {
-                end = group_ends.next().unwrap_or(set.len()).min(set.len());
+                end = group_ends.next().unwrap_or(set.len()).clamp(at, set.len());
+                if self.is_weighted {
+                    order[at..end].sort_by_cached_key(|bundle| random_rank(bundle.weight, random));
+                }
             }
-            order.swap(at, at + random.next_below(end - at));
+            if !self.is_weighted {
+                order.swap(at, at + random.next_below(end - at));
+            }
         }
         order.truncate(count);
         order
@@ -239,7 +252,7 @@ impl<'d> DnsRecordTable<'d> {
         }
 
         let is_alias = bundle.answer.data.record_type() == RecordType::CNAME;
-        BundleLayout { answer, is_alias, additional: start..self.bundled.len() }
+        BundleLayout { answer, is_alias, weight: bundle.weight, additional: start..self.bundled.len() }
     }
 }
 

@@ -126,6 +126,11 @@ pub(super) fn is_keyword(label: &str) -> bool {
     parse_keyword(label, &[]).is_some()
 }
 
+/// Returns whether a lowercase label can end a name without being a datacenter.
+pub(super) fn is_reserved(label: &str) -> bool {
+    is_keyword(label) || label.starts_with('_') || ["dc", "peer", "sg", "ap", "ns", "port"].contains(&label)
+}
+
 /// Returns whether a label is the `<port>` of `<name>.service.<port>.port`, where it may be spelled like a keyword.
 fn is_port_name(labels: &[&str], at: usize) -> bool {
     let is = |at: usize, word| labels.get(at).is_some_and(|label| label.eq_ignore_ascii_case(word));

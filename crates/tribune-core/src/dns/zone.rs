@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::domain_name::DomainName;
 use super::record::{DnsRecord, RecordData, RecordOwner, SoaData};
-use super::subject::is_non_terminal;
+use super::subject::{is_non_terminal, is_reserved};
 use crate::ids::{DatacenterName, FoldedName};
 
 /// The zone and its answer settings. TTLs are in seconds.
@@ -28,8 +28,9 @@ pub struct Zone {
     pub soa: SoaTimes,
     /// Whether the TC bit is set when records were left out (`enable_truncate`; default no, as in Consul).
     pub enable_truncate: bool,
-    /// Maximum number of answers over UDP without EDNS (`udp_answer_limit`; default 3, capped at 8).
-    pub udp_answer_limit: usize,
+    /// Maximum number of answers over UDP without EDNS (`udp_answer_limit`; default 3, or with `enable_truncate` as many
+    /// as fit).
+    pub udp_answer_limit: Option<usize>,
     /// Maximum number of address records in any response (`a_record_limit`; default 0: no limit).
     pub a_record_limit: usize,
     /// Whether node metadata is sent in the additional section (`enable_additional_node_meta_txt`; default yes).
@@ -107,7 +108,7 @@ impl Zone {
             service_ttl: ServiceTtls::default(),
             soa: SoaTimes::default(),
             enable_truncate: false,
-            udp_answer_limit: 3,
+            udp_answer_limit: None,
             a_record_limit: 0,
             additional_node_meta_txt: true,
             prefers_wan: false,
@@ -131,6 +132,17 @@ impl Zone {
         let mut domains = std::iter::once(&self.domain).chain(&self.alt_domain);
         domains.any(|domain| domain.labels_within(name).is_some())
             || self.split_name(name).is_some_and(|(_, labels)| is_non_terminal(&labels))
+    }
+
+    /// Returns the other datacenter that a name such as `dc2.consul` stands for, unless it has names below it anyway.
+    pub(super) fn possible_datacenter(&self, name: &DomainName) -> Option<DatacenterName> {
+        let (_, labels) = self.split_name(name)?;
+        let [label] = labels.as_slice() else { return None };
+        let label = str::from_utf8(label).ok()?.to_ascii_lowercase();
+        let is_above_domain = self.alt_domain.iter().chain([&self.domain]).any(|it| it.labels_within(name).is_some());
+        DatacenterName::new(label)
+            .ok()
+            .filter(|it| *it != self.datacenter && !is_above_domain && !is_reserved(it.as_str()))
     }
 
     /// The start of authority of `domain`.

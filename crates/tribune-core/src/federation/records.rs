@@ -60,6 +60,10 @@ pub trait RemoteCatalogs: Send + Sync + 'static {
         caller: &'a Authority,
     ) -> BoxFuture<'a, Result<RemoteServiceList<OutlineCounts>, CallError>>;
 
+    /// Returns whether the last known list of a datacenter's services, however old, has no trace of one that the caller
+    /// may see. `false` if there is no list. Never waits.
+    fn lacked_service(&self, datacenter: &DatacenterName, service: &FoldedName, caller: &Authority) -> bool;
+
     /// Like [`RemoteCatalogs::read_service`], for a `?stale` read. After an error, that read has to be forwarded.
     fn read_stale_service<'a>(
         &'a self,
@@ -133,7 +137,8 @@ pub struct CopyPosition {
 /// The records of a service in several datacenters.
 #[derive(Debug, Clone, Default)]
 pub struct FederatedRecords {
-    /// The records by datacenter, in order of preference. A failover has one, or none if nothing matched.
+    /// The records by datacenter, in order of preference. A failover has one, or none if nothing matched. For DNS, it
+    /// then has the local records if the name is not in use anywhere.
     pub parts: Vec<FoundRecords>,
     /// The datacenters that could have changed the result but are unreachable, whether `parts` has cached records of
     /// them or not.

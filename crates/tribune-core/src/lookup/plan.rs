@@ -270,6 +270,18 @@ impl LookupPlan {
         is_current
     }
 
+    /// Returns whether no datacenter in the order had such a service when it was last seen, not even without instances.
+    /// The name of a prepared query is in use, unless a template has merely matched it.
+    pub fn is_unused_name(&self, remote: Option<&dyn RemoteCatalogs>) -> bool {
+        let FoundRecords { state, authority, datacenter: own, query, .. } = &self.local;
+        let lacks_it = |name: &DatacenterName| {
+            name == own || remote.is_some_and(|remote| remote.lacked_service(name, &self.service, authority))
+        };
+        query.as_ref().is_none_or(|query| query.template.is_some())
+            && state.view(authority).service(self.service.as_str()).is_none()
+            && self.order.iter().all(lacks_it)
+    }
+
     /// Completes the result of a prepared query, which always has one part.
     ///
     /// # Errors

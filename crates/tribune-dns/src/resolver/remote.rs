@@ -26,8 +26,12 @@ pub(super) struct RemoteDnsQuestion {
 }
 
 impl RemoteDnsQuestion {
-    /// Returns the healthy local instances that a drain has passed over. They are the last resort if the lookup fails.
-    pub(super) fn drained_answer(&self) -> Option<AnswerDraft> {
+    /// Returns the answer if the lookup fails: the healthy local instances that a drain has passed over, or no records
+    /// for the name of a datacenter, because the names below it may be cached.
+    pub(super) fn last_resort(&self, zone: &Zone) -> Option<AnswerDraft> {
+        if let Some(draft) = AnswerDraft::for_parent_name(&self.question, zone) {
+            return Some(draft);
+        }
         if self.unknown.code != ResponseCode::NoError || self.unknown.is_empty_non_terminal {
             return None;
         }
@@ -117,7 +121,7 @@ impl DnsResolver {
             }
             // The name may exist, and resolvers would cache an NXDOMAIN.
             Err(error @ (CallError::NotSent(_) | CallError::Unknown(_))) => {
-                if let Some(draft) = lookup.drained_answer() {
+                if let Some(draft) = lookup.last_resort(&config.zone) {
                     return draft;
                 }
                 debug!(reason = error.reason(), "answering SERVFAIL because the lookup failed");

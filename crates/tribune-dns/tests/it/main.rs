@@ -77,7 +77,7 @@ async fn catalog_and_config_changes_apply_to_next_answer() {
     assert_eq!(lookup().await.answers.len(), 2);
 
     let mut reloaded = config();
-    reloaded.zone.udp_answer_limit = 1;
+    reloaded.zone.udp_answer_limit = Some(1);
     server.config.replace(reloaded);
     assert_eq!(lookup().await.answers.len(), 1);
     server.stop().await;
@@ -429,7 +429,7 @@ async fn recursion_fails_on_timeout_or_for_disallowed_client() {
     settings.recursors = vec![silent.local_addr().unwrap()];
     settings.recursor_timeout = Duration::from_millis(50);
     let mut closed = settings.clone();
-    closed.recursion_allowed.clear();
+    closed.trusted_networks.clear();
     let server = Server::start(settings);
     let lookup = || server.client(|client| client.udp(&question("www.example.com.", RecordType::A)));
     let failed = lookup().await;
@@ -445,8 +445,8 @@ async fn recursion_fails_on_timeout_or_for_disallowed_client() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rate_limit_drops_or_truncates_udp_answers() {
     let mut settings = config();
-    settings.rate_limit =
-        DnsRateLimit { answers_per_second: 5, slip: 2, exempt: Vec::new(), ..DnsRateLimit::default() };
+    settings.rate_limit = DnsRateLimit { answers_per_second: 5, slip: 2, ..DnsRateLimit::default() };
+    settings.trusted_networks.clear();
     let server = Server::start(settings);
     server
         .client(|client| {

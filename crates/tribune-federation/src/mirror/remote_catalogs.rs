@@ -51,6 +51,10 @@ impl RemoteCatalogs for CatalogMirror {
         Box::pin(async move { self.read_counts(datacenter, caller).await })
     }
 
+    fn lacked_service(&self, datacenter: &DatacenterName, service: &FoldedName, caller: &Authority) -> bool {
+        self.is_unlisted(datacenter, service, caller)
+    }
+
     fn read_stale_service<'a>(
         &'a self,
         datacenter: &'a DatacenterName,

@@ -124,6 +124,10 @@ impl RemoteCatalogs for FakeCatalogs {
         })
     }
 
+    fn lacked_service(&self, _: &DatacenterName, _: &FoldedName, _: &Authority) -> bool {
+        unreachable!("only DNS asks")
+    }
+
     fn read_stale_service<'a>(
         &'a self,
         name: &'a DatacenterName,

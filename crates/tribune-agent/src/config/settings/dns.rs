@@ -1,13 +1,14 @@
 //! DNS server settings.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use ipnet::IpNet;
 use tribune_api::hcl::ConfigNode;
 use tribune_core::dns::{DomainName, Zone};
 use tribune_core::{Authority, DatacenterName};
-use tribune_dns::RecursorStrategy;
+use tribune_dns::{RecursorStrategy, private_networks};
 
 use super::{address, naming};
 use crate::config::Config;
@@ -39,8 +40,26 @@ pub(super) fn resolve_dns(
             RecursorStrategy::default()
         }
     };
+    dns.trusted_networks = read_trusted_networks(config);
     let named = parse_recursors(config, &mut dns.recursors);
     (dns, named)
+}
+
+fn read_trusted_networks(config: &mut Config) -> Vec<IpNet> {
+    const KEY: &str = "dns_config.trusted_networks";
+    let description = "networks whose DNS clients get recursion, large datagrams and no rate limit, besides loopback: \
+                       addresses, CIDR blocks, or `private` for all private ones";
+    let mut networks = private_networks();
+    networks.retain(|network| network.addr().is_loopback());
+    for text in config.get(KEY, vec!["private".to_owned()], description) {
+        match text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)) {
+            Ok(network) => networks.push(network),
+            Err(_) if text == "private" => networks.extend(private_networks()),
+            Err(_) => config
+                .refuse(KEY, &format!("must contain \"private\" or networks such as \"203.0.113.0/24\", not {text:?}")),
+        }
+    }
+    networks
 }
 
 fn resolve_zone(config: &mut Config, datacenter: &DatacenterName) -> Zone {
@@ -61,7 +80,7 @@ fn resolve_zone(config: &mut Config, datacenter: &DatacenterName) -> Zone {
     config.read(
         "dns_config.udp_answer_limit",
         &mut zone.udp_answer_limit,
-        "maximum number of answers over UDP without EDNS",
+        "maximum number of answers over UDP without EDNS; by default 3, or with `enable_truncate` as many as fit",
     );
     config.read(
         "dns_config.a_record_limit",

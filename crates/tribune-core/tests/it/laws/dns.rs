@@ -1,9 +1,11 @@
 //! Property tests of DNS answers over random catalogs.
 
+use std::collections::BTreeMap;
+
 use proptest::prelude::*;
 use tribune_core::dns::{
-    AnswerLayout, DnsQuestion, DnsResolution, DomainName, DraftDependencies, RecordData, RecordOwner, RecordType, Zone,
-    needed_topic, resolve_question,
+    AnswerLayout, DnsClientLimits, DnsQuestion, DnsResolution, DnsTransport, DomainName, DraftDependencies, RecordData,
+    RecordOwner, RecordType, Zone, needed_topic, resolve_question,
 };
 use tribune_core::{
     Authority, Command, DatacenterName, Index, InstanceId, Node, NodeName, Registration, ServiceInstance, ServiceName,
@@ -109,7 +111,7 @@ fn zones() -> impl Strategy<Value = Zone> {
     (any::<bool>(), 1..20usize, 0..5usize, any::<bool>()).prop_map(|(truncate, limit, a_records, in_full)| {
         let mut zone = Zone::new(DomainName::parse("consul").unwrap(), DatacenterName::new("dc1").unwrap());
         zone.enable_truncate = truncate;
-        zone.udp_answer_limit = limit;
+        zone.udp_answer_limit = (limit < 15).then_some(limit);
         zone.a_record_limit = a_records;
         zone.disable_compression = in_full;
         zone
@@ -169,4 +171,57 @@ proptest! {
             _ => {}
         }
     }
+}
+
+/// Returns how often each address is among the first `count` of 10,000 answers, for instances with these weights.
+fn frequencies(instances: &[(&str, u16)], count: usize) -> BTreeMap<String, usize> {
+    let mut state = State::default();
+    for (number, (address, weight)) in instances.iter().enumerate() {
+        let mut service = ServiceInstance { address: (*address).into(), ..instance(&number.to_string(), "web") };
+        service.weights.passing = *weight;
+        register(&mut state, node("n"), service);
+    }
+    let zone = Zone::new(DomainName::parse("consul").unwrap(), DatacenterName::new("dc1").unwrap());
+    let question = DnsQuestion { name: DomainName::parse("web.service.consul").unwrap(), record_type: RecordType::A };
+    let authority = Authority::unrestricted();
+    let DnsResolution::Answer(draft) = resolve_question(&question, state.view(&authority), &zone) else { panic!() };
+    let (layout, records) = AnswerLayout::of(&draft);
+
+    let client = DnsClientLimits { transport: DnsTransport::Udp, offered_bytes: 512, is_trusted: true };
+    let mut frequencies = BTreeMap::new();
+    for salt in 0..10_000 {
+        let selected = layout.select(client, &zone, salt, &|_| count);
+        for &position in &selected.positions[..selected.answer_end] {
+            let address = match &records[position].data {
+                RecordData::A(address) => address.to_string(),
+                other => other.target().unwrap().to_string(),
+            };
+            *frequencies.entry(address).or_default() += 1;
+        }
+    }
+    frequencies
+}
+
+#[test]
+fn the_first_address_follows_the_weights() {
+    for (instances, address, expected) in [
+        (&[("10.0.0.1", 1), ("10.0.0.2", 9)][..], "10.0.0.1", 1_000),
+        (&[("10.0.0.1", 1), ("10.0.0.2", 1)], "10.0.0.1", 5_000),
+        (&[("10.0.0.1", 1), ("10.0.0.2", 1), ("10.0.0.2", 1)], "10.0.0.1", 5_000),
+        (&[("10.0.0.1", 1), ("10.0.0.2", 1), ("10.0.0.2", 3)], "10.0.0.1", 2_500),
+        (&[("a.example", 1), ("b.example", 9)], "a.example.", 1_000),
+    ] {
+        let found = frequencies(instances, 1)[address];
+        assert!(found.abs_diff(expected) < 200, "{found} for {instances:?}");
+    }
+}
+
+#[test]
+fn a_cut_answer_keeps_instances_in_proportion_to_their_weights() {
+    let addresses: Vec<_> = (1..=40).map(|last| format!("10.0.0.{last}")).collect();
+    let mut instances: Vec<_> = addresses.iter().map(|address| (address.as_str(), 9)).collect();
+    instances[0].1 = 1;
+    let frequencies = frequencies(&instances, 3);
+    let (light, heavy) = (frequencies["10.0.0.1"], frequencies["10.0.0.2"]);
+    assert!((7..=11).contains(&(heavy / light)), "{light} and {heavy}");
 }

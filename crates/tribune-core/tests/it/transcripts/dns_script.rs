@@ -88,7 +88,7 @@ impl DnsScript {
                 zone.service_ttl = pairs.map(|(name, ttl)| (name, number(ttl))).collect();
             }
             "enable_truncate" => zone.enable_truncate = value == "true",
-            "udp_answer_limit" => zone.udp_answer_limit = number(value),
+            "udp_answer_limit" => zone.udp_answer_limit = (value != "default").then(|| number(value)),
             "a_record_limit" => zone.a_record_limit = number(value),
             "meta" => zone.additional_node_meta_txt = value == "true",
             "wan" => zone.prefers_wan = value == "true",

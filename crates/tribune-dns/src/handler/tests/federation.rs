@@ -283,6 +283,28 @@ async fn plain_names_fail_over_within_the_default_group() {
 }
 
 #[tokio::test]
+async fn a_name_from_a_search_list_is_denied_if_no_datacenter_had_it() {
+    for mut server in FederatedServer::both() {
+        server.apply(&default_group(true));
+        // The servers return the local records only for a name that is not in use.
+        server.script(vec![part("dc1", &[])], &["fra"]);
+        server.check("wiki.service", NXDOMAIN, &[], UNREACHABLE).await;
+        server.check("wiki.service.europe.sg", SERVFAIL, &[], UNREACHABLE).await;
+        server.script(Vec::new(), &["fra"]);
+        server.check("web.service", SERVFAIL, &[], UNREACHABLE).await;
+    }
+}
+
+#[tokio::test]
+async fn the_name_of_a_datacenter_exists_during_a_partition() {
+    for mut server in FederatedServer::both() {
+        server.check("fra", 0, &[], None).await;
+        server.script(vec![part("fra", &[])], &[]);
+        server.check("fra", 0, &[], None).await;
+    }
+}
+
+#[tokio::test]
 async fn a_client_agent_fails_over_when_its_slice_has_the_default_group() {
     let mut state = State::default();
     state.apply(Index(1), &default_group(true));

@@ -7,7 +7,7 @@ use tracing::debug;
 use tribune_core::acl::Resource;
 use tribune_core::federation::{RemoteServiceList, StaleCopyRead};
 use tribune_core::state::{OutlineCounts, ServiceOutline};
-use tribune_core::{Authority, CallError, DatacenterName, Index, State, Topic};
+use tribune_core::{Authority, CallError, DatacenterName, FoldedName, Index, State, Topic};
 
 use super::{MirrorQuery, keep_below, position_of};
 use crate::mirror::CatalogMirror;
@@ -56,6 +56,21 @@ impl CatalogMirror {
             debug!(%datacenter, "ACLs hide services from the caller");
         }
         Ok(read)
+    }
+
+    /// Returns whether the list that this server has now lacks a name, even as a tombstone, or hides it from the caller.
+    pub(in crate::mirror) fn is_unlisted(
+        &self,
+        datacenter: &DatacenterName,
+        name: &FoldedName,
+        caller: &Authority,
+    ) -> bool {
+        let select = |copy: &CatalogCopy, reader: &CopyReader, _: CopyAge| {
+            let is_hidden = reader.authority.require_service_read(name).is_err();
+            Ok::<_, MirrorReadError>(is_hidden || !(copy.has_diverged() || copy.entries().contains_key(name)))
+        };
+        let query = MirrorQuery { datacenter, topic: &Topic::Services, caller, mode: MirrorReadMode::Overview };
+        self.attempt(query, &select).result.is_ok_and(|(is_unlisted, _)| is_unlisted)
     }
 
     pub(in crate::mirror) async fn read_counts(
