@@ -9,4 +9,5 @@ mod patroni;
 pub(crate) mod prometheus;
 mod python;
 mod resolvers;
+mod system_resolvers;
 mod unbound;
