@@ -33,6 +33,7 @@ const PRODUCTION: &[&str] = &[
     "operations/tls.md",
     "operations/backup.md",
 ];
+const APPLICATIONS: &[&str] = &["operations/deployment.md", "operations/docker.md", "operations/weights.md"];
 const SERVER_LOSS: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/server-loss.md"];
 const ENROLLMENT: &[&str] = &["operations/deployment.md", "operations/everyday-tasks.md", "operations/enrollment.md"];
 const PRIMARY_LOSS: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/primary-loss.md"];
@@ -74,7 +75,7 @@ fn an_assertion_cannot_change_the_cluster() {
 #[test]
 fn every_shell_block_is_run_or_has_a_skip_reason() {
     let guides = [README, TUTORIAL, HTTP_API, PRODUCTION, SERVER_LOSS, ENROLLMENT, PRIMARY_LOSS, EXTERNAL_PKI, UPGRADE];
-    for page in guides.concat() {
+    for page in guides.concat().iter().chain(APPLICATIONS) {
         assert!(!page::read(page).is_empty(), "{page} has no steps");
     }
 }
@@ -101,6 +102,12 @@ fn the_requests_in_the_http_api_guide_work() {
 #[ignore = "needs root and network namespaces; run .ci/suite docs"]
 fn two_datacenters_are_deployed_secured_and_restored() {
     follow("production", &format!("{DC1} {DC2}"), BINARY, PRODUCTION);
+}
+
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/suite docs"]
+fn containers_find_services_and_weights_steer_them() {
+    follow("applications", &format!("{DC1} {NEW_HOST}"), BINARY, APPLICATIONS);
 }
 
 #[test]
