@@ -80,14 +80,13 @@ fn a_resolver_with_a_public_address_is_reported_until_it_is_trusted() {
     for address in RESOLVERS {
         assert_eq!(run(&format!("ip address add {address} dev lo")), "");
     }
-    let configuration = json!({"addresses": {"dns": RESOLVERS.join(" ")}});
+    let configuration = json!({"addresses": {"dns": RESOLVERS.join(" ")}, "ports": {"dns": 8600}});
     let settings = NodeSettings { host: host.clone(), configuration, ..NodeSettings::default() };
     let mut node = TestNode::start_with(settings).unwrap();
     let tribune = format!("CONSUL_HTTP_ADDR={} {}", node.http(), Program::Tribune.path().unwrap().display());
-    let port = node.dns().port();
     let loses_queries = |address| {
         let output =
-            run(&format!("yes consul SOA | head -800 | dnsperf -s {address} -a {address} -p {port} -Q 800 -t 2"));
+            run(&format!("yes consul SOA | head -800 | dnsperf -s {address} -a {address} -p 8600 -Q 800 -t 2"));
         assert!(output.contains("NOERROR"), "{output}");
         output.contains("timed out")
     };

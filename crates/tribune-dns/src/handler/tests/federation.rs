@@ -296,6 +296,17 @@ async fn a_name_from_a_search_list_is_denied_if_no_datacenter_had_it() {
 }
 
 #[tokio::test]
+async fn a_known_query_is_not_denied_from_stale_records() {
+    let service = ServiceQuery { service: "web".into(), sameness_group: "europe".into(), ..ServiceQuery::default() };
+    let query = PreparedQueryDefinition { id: "1".into(), name: "q".into(), service, ..Default::default() };
+    for mut server in FederatedServer::both() {
+        server.apply(&Command::PutQuery { query: Box::new(query.clone()), is_new: true });
+        server.script(vec![FoundRecords { query: Some(Arc::new(query.clone())), ..aged(60, part("dc1", &[])) }], &[]);
+        server.check("q.query", SERVFAIL, &[], UNREACHABLE).await;
+    }
+}
+
+#[tokio::test]
 async fn the_name_of_a_datacenter_exists_during_a_partition() {
     for mut server in FederatedServer::both() {
         server.check("fra", 0, &[], None).await;
