@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
 use tokio::time::{Instant, sleep};
-use tribune_core::acl::InvitedRole;
+use tracing::debug;
+use tribune_core::acl::{AclChange, DatacenterAdmission, InvitedRole};
 use tribune_core::state::AclTable;
-use tribune_core::{Authority, Catalog, DatacenterName, Topic};
+use tribune_core::{Authority, Catalog, Command, DatacenterName, State, Topic};
+use tribune_federation::WanTopology;
 use tribune_raft::Replica;
 
 use super::Federation;
@@ -33,14 +35,31 @@ impl Federation {
             if applied.replace(index) != Some(index) {
                 known = self.apply_authorities(state.acl(), &known);
             }
+            let update = self.shared_ca_update(&state).filter(|_| replica.cluster().is_leader);
             drop(state);
+            if let Some(change) = update
+                && let Err(error) = replica.propose(&Authority::Unrestricted, Command::Acl(Box::new(change))).await
+            {
+                debug!(%error, "failed to record the new external CA for the invited datacenters");
+            }
             sleep(ROUND_PAUSE).await;
             replica.changed(&Topic::Acl, index, Instant::now() + ROUND_INTERVAL).await;
         }
     }
 
+    /// Returns the change that tells the invited datacenters of a new `ca_file`, if this is the primary.
+    fn shared_ca_update(&self, state: &State) -> Option<AclChange> {
+        let own = state.acl().admission(&self.own_datacenter).filter(|own| own.has_shared_ca)?;
+        let primary = state.federation().primary(&WanTopology::acl_primary(&self.links)?).clone();
+        let admission = DatacenterAdmission { authorities: self.tls.authority_certificates(), ..own.clone() };
+        (primary == self.own_datacenter && admission != *own).then_some(AclChange::Admit { primary, admission })
+    }
+
     fn apply_authorities(&self, acl: &AclTable, known: &AuthoritiesByName) -> AuthoritiesByName {
+        // A datacenter that shares the external CA has it in `ca_file`, where an operator may just have replaced it.
+        let has_shared_ca = acl.admission(&self.own_datacenter).is_some_and(|own| own.has_shared_ca);
         let recorded = acl.admissions().filter(|it| it.datacenter != self.own_datacenter && !it.authorities.is_empty());
+        let recorded = recorded.filter(|it| !(has_shared_ca && it.has_shared_ca));
         let current: AuthoritiesByName = recorded.map(|it| (it.datacenter.clone(), it.authorities.clone())).collect();
 
         // Used and revoked invitations count, so that their holders can repeat a request or learn why it fails.

@@ -124,6 +124,8 @@ pub struct DatacenterApplicant {
     pub authorities: Vec<Vec<u8>>,
     /// Those of the inviting datacenter.
     pub primary_authorities: Vec<Vec<u8>>,
+    /// Whether those are of an external PKI.
+    pub is_primary_ca_shared: bool,
     /// Whether a datacenter with the name is reachable.
     pub is_name_alive: bool,
 }

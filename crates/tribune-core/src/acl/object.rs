@@ -202,6 +202,8 @@ pub struct DatacenterAdmission {
     pub token: Option<AclId>,
     /// The CA certificates (DER) that are trusted for this name alone. Empty unless an invitation has recorded them.
     pub authorities: Vec<Vec<u8>>,
+    /// Whether those are of an external PKI, which also serves every datacenter that was admitted without an invitation.
+    pub has_shared_ca: bool,
     /// The version of the restriction that it was admitted under, or 0. Admissions and restrictions spread separately,
     /// so it counts as restricted in a datacenter that does not have that version yet.
     pub restriction_version: u64,
@@ -210,7 +212,7 @@ pub struct DatacenterAdmission {
 impl DatacenterAdmission {
     /// Creates the admission of a datacenter that shares a CA with the others.
     pub fn new(datacenter: DatacenterName, token: Option<AclId>) -> Self {
-        Self { datacenter, token, authorities: Vec::new(), restriction_version: 0 }
+        Self { datacenter, token, authorities: Vec::new(), has_shared_ca: false, restriction_version: 0 }
     }
 
     /// Creates the admission of a datacenter that has its own CA.

@@ -72,7 +72,8 @@ async fn add_datacenter(
     let replaces_acls = is_forced && context.replicates_from(&state, &datacenter);
     let grants_acls = context.admission_grants_acls(&state, &datacenter);
     // Nobody shares the built-in CA, and the CA of another datacenter goes with its admission.
-    let lacks_ca = state.acl().hosts().next().is_some() && state.acl().admission(&datacenter).is_none();
+    let has_builtin_ca = state.acl().hosts().any(|host| host.is_server);
+    let lacks_ca = has_builtin_ca && state.acl().admission(&datacenter).is_none();
     let opens_name = match state.federation().datacenter(&datacenter) {
         Some(entry) if entry.is_removed => true,
         Some(entry) if entry.is_member() => !is_running,

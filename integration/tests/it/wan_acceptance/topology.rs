@@ -6,8 +6,9 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 use tribune_integration::{Federation, FederationSettings, Member, eventually};
 
+use crate::enrollment::machine::Machine;
 use crate::wan_acceptance::agent::{Agent, UNREACHABLE, contains, has_header};
-use crate::wan_acceptance::lab::{Lab, defaults, single};
+use crate::wan_acceptance::lab::{Lab, acls, defaults, single};
 use crate::wan_acceptance::step::{hold, report_measurement, step, timing, wait};
 
 /// The status code for `alive`.
@@ -180,4 +181,22 @@ fn the_cost_of_sites_around_two_hubs_is_measured() {
     let cost = (traffic(&federation) - after_idling).saturating_sub(background);
     report_measurement("bytes for one restart, in all", cost, "none");
     all_reach_the_last();
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite federation"]
+fn an_invited_datacenter_links_directly_to_those_with_an_external_pki() {
+    let mut lab = Lab::start_with_pki([single("dc1"), single("dc2")], &acls(Some("dc1")));
+    let [dc1, dc2] = lab.servers();
+    wait("dc2 has an instance", || dc2.register("web", "10.2.0.1"));
+    wait("dc2 is trusted", || dc1.shows("dc2", "Trust", "trusted"));
+    let printed = step("invite dc3", || dc1.run("invite -datacenter=dc3"));
+    let invitation = printed.split_whitespace().max_by_key(|word| word.len()).unwrap();
+    let invited = Machine::new("dc3").federated(invitation);
+    let dc3 = invited.operator();
+    wait("dc3 links to dc2", || dc3.shows("dc2", "State", "direct"));
+
+    lab.kill(0);
+    wait("dc3 has lost the primary", || dc3.shows("dc1", "State", "unreachable"));
+    wait("it still reads dc2", || dc3.finds("/v1/health/service/web?dc=dc2", &["10.2.0.1"]).map(drop));
 }

@@ -225,6 +225,7 @@ impl EnrollmentService {
             // All datacenters take this record, so during a rotation it must still cover the old certificates.
             let oldest = self.rotated_ca().and_then(|history| history.trusted_roots().pop());
             site.primary_authorities = oldest.map_or(authorities, |root| vec![root]);
+            site.is_primary_ca_shared = self.builtin_ca.is_none();
         }
         Ok(enrollment)
     }
@@ -298,6 +299,7 @@ fn to_enrollment(
                 is_restricted,
                 authorities,
                 primary_authorities: Vec::new(),
+                is_primary_ca_shared: false,
                 is_name_alive: false,
             })
         }

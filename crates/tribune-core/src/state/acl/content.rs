@@ -68,9 +68,9 @@ impl<F: FnMut(&[u8])> AclFieldWalk<F> {
     }
 
     fn admission(&mut self, admission: &DatacenterAdmission) {
-        let DatacenterAdmission { datacenter, token, authorities, restriction_version } = admission;
+        let DatacenterAdmission { datacenter, token, authorities, has_shared_ca, restriction_version } = admission;
         self.text("admission").text(datacenter.as_str()).ids(token.as_slice()).number(*restriction_version);
-        self.number(authorities.len() as u64);
+        self.number(u64::from(*has_shared_ca)).number(authorities.len() as u64);
         for certificate in authorities {
             self.bytes(certificate);
         }

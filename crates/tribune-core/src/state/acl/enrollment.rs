@@ -219,7 +219,11 @@ impl StateChange<'_> {
         let own =
             DatacenterAdmission::with_authorities(enrollment.datacenter.clone(), site.primary_authorities.clone());
         self.put_acl_object(&AclObject::Admission(DatacenterAdmission { restriction_version, ..admission }));
-        self.put_acl_object(&AclObject::Admission(own));
+        let own = DatacenterAdmission { has_shared_ca: site.is_primary_ca_shared, ..own };
+        self.put_acl_object(&AclObject::Admission(own.clone()));
+        if own.has_shared_ca {
+            self.record_shared_ca(&own.authorities);
+        }
     }
 
     /// Deletes the oldest invitation that can no longer be used, if the table is full.

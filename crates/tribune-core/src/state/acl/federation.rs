@@ -78,12 +78,30 @@ impl StateChange<'_> {
         if let Some(accessor) = admission.token.as_ref().filter(|accessor| acl.token(accessor).is_none()) {
             return Err(AclRefusal::Missing(AclKey::Token(accessor.clone())));
         }
+        // An admission that has the shared CA replaces the recorded one.
+        let shared_ca = std::iter::once(admission)
+            .chain(acl.admissions())
+            .find(|it| it.has_shared_ca)
+            .map(|it| it.authorities.clone());
         for admission in [admission.clone(), DatacenterAdmission::new(primary.clone(), None)] {
             if self.state.acl.admission(&admission.datacenter).is_none_or(|held| held.token.is_some()) {
                 self.put_acl_object(&AclObject::Admission(admission));
             }
         }
+        if let Some(authorities) = shared_ca {
+            self.record_shared_ca(&authorities);
+        }
         Ok(())
+    }
+
+    /// Records the CA of an external PKI for each datacenter that was admitted without an invitation. An invited one
+    /// has a CA of its own, and would otherwise reach them only through a relay.
+    pub(super) fn record_shared_ca(&mut self, authorities: &[Vec<u8>]) {
+        let sharing = self.state.acl.admissions().filter(|it| it.has_shared_ca || it.authorities.is_empty());
+        for admission in sharing.cloned().collect::<Vec<_>>() {
+            let admission = DatacenterAdmission { authorities: authorities.to_vec(), has_shared_ca: true, ..admission };
+            self.put_acl_object(&AclObject::Admission(admission));
+        }
     }
 
     pub(super) fn replace_authority(&mut self, datacenter: &DatacenterName, replaced: &[u8], root: &[u8]) {

@@ -109,6 +109,7 @@ fn shop(invitation: u16, ca: u8, is_name_alive: bool) -> Enrollment {
         is_restricted: true,
         authorities: vec![vec![ca]],
         primary_authorities: vec![vec![0]],
+        is_primary_ca_shared: false,
         is_name_alive,
     };
     enrollment(invitation, Applicant::Datacenter(site))
@@ -269,4 +270,30 @@ fn a_node_token_keeps_only_its_dns_policy_for_another_datacenter() {
     inviter.change(AclChange::Copy { put: vec![AclObject::Policy(policy), AclObject::Token(token)], removed: vec![] });
     let remote = inviter.0.authorize(&TokenSecret::new("one"), &scope, Timestamp(1)).unwrap();
     assert!(!remote.rights.allows(Resource::Service, "web", Access::Read));
+}
+
+#[test]
+fn only_an_external_ca_is_recorded_for_datacenters_without_an_invitation() {
+    for (is_shared, expected) in [(true, vec![vec![0]]), (false, Vec::new())] {
+        let admit = |name| AclChange::Admit { primary: dc("dc1"), admission: DatacenterAdmission::new(dc(name), None) };
+        let mut inviter = Inviter::default();
+        inviter.change(admit("earlier"));
+        inviter.invite(1, shop_role(), 1);
+        let mut enrollment = shop(1, 7, false);
+        if let Applicant::Datacenter(site) = &mut enrollment.applicant {
+            site.is_primary_ca_shared = is_shared;
+        }
+        inviter.enroll(&enrollment);
+        inviter.change(admit("later"));
+
+        let recorded = |name| inviter.0.acl.admission(&dc(name)).unwrap().authorities.clone();
+        assert_eq!([recorded("earlier"), recorded("later")], [expected.clone(), expected]);
+        assert_eq!(recorded("shop"), [[7]]);
+
+        let replaced = DatacenterAdmission::with_authorities(dc("dc1"), vec![vec![1]]);
+        let admission = DatacenterAdmission { has_shared_ca: is_shared, ..replaced };
+        inviter.change(AclChange::Admit { primary: dc("dc1"), admission });
+        let recorded = |name| inviter.0.acl.admission(&dc(name)).unwrap().authorities.clone();
+        assert_eq!((recorded("earlier") == [[1]], recorded("shop")), (is_shared, vec![vec![7]]));
+    }
 }
