@@ -10,7 +10,7 @@ pub use tribune_api::backup_secret::BackupSecret;
 use tribune_core::acl::TokenSecret;
 
 use crate::data_dir::owned_files::write_for_agent;
-use crate::data_dir::{BACKUP_SECRET_FILE, CA_FILE};
+use crate::data_dir::{BACKUP_SECRET_FILE, CA_FILE, HOST_KEY_FILE};
 
 /// Generates a secret.
 pub fn generate_backup_secret() -> BackupSecret {
@@ -19,7 +19,7 @@ pub fn generate_backup_secret() -> BackupSecret {
 
 /// Reads a server's copy.
 pub fn read_backup_secret(data_dir: &Path) -> anyhow::Result<BackupSecret> {
-    require_server(data_dir)?;
+    require_ca(data_dir)?;
     let file = data_dir.join(BACKUP_SECRET_FILE);
     let read = || anyhow::Ok(BackupSecret::parse(&std::fs::read_to_string(&file)?)?);
     read().with_context(|| format!("cannot read {} (`tribune backup secret -new` replaces it)", file.display()))
@@ -30,13 +30,20 @@ pub(super) fn write_backup_secret(data_dir: &Path, secret: &BackupSecret) -> any
     write_for_agent(data_dir, BACKUP_SECRET_FILE, secret.expose_secret().as_bytes())
 }
 
-pub(super) fn require_server(data_dir: &Path) -> anyhow::Result<()> {
+/// Returns whether `init` or `join` has set this server up. One with `auto_encrypt` has a CA too, but no host key.
+pub(super) fn has_builtin_ca(data_dir: &Path) -> anyhow::Result<bool> {
+    let has = |file| {
+        data_dir.join(file).try_exists().with_context(|| format!("cannot read {}; use sudo", data_dir.display()))
+    };
+    Ok(has(CA_FILE)? && has(HOST_KEY_FILE)?)
+}
+
+pub(super) fn require_ca(data_dir: &Path) -> anyhow::Result<()> {
     let dir = data_dir.display();
-    let has_ca = data_dir.join(CA_FILE).try_exists().with_context(|| format!("cannot read {dir}; use sudo"))?;
     ensure!(
-        has_ca,
+        has_builtin_ca(data_dir)?,
         "{dir} has no CA: run this on a server that `tribune init` or `tribune join` has set up. With an external PKI, \
-         use `tribune snapshot save`"
+         backups are plain snapshots, which have no secret"
     );
     Ok(())
 }

@@ -10,7 +10,7 @@ use tribune_api::diagnosis::BackupStatus;
 use tribune_net::AgentCa;
 
 use super::backup_file::BackupManifest;
-use super::backup_secret::{BackupSecret, read_backup_secret, require_server, write_backup_secret};
+use super::backup_secret::{BackupSecret, has_builtin_ca, read_backup_secret, require_ca, write_backup_secret};
 use crate::data_dir::owned_files::write_for_agent;
 use crate::data_dir::{BACKUP_SECRET_FILE, LAST_BACKUP_FILE, NODE_ID_FILE, read_ca_file};
 
@@ -32,18 +32,30 @@ struct LastBackup {
 impl BackupSource {
     /// Opens the data directory of the server with this node ID. Fails if that server is on another host.
     pub fn open(data_dir: &Path, node_id: &str) -> anyhow::Result<Self> {
-        require_server(data_dir)?;
-        let stored_id = std::fs::read_to_string(data_dir.join(NODE_ID_FILE))?;
+        let stored_id = std::fs::read_to_string(data_dir.join(NODE_ID_FILE));
+        let stored_id =
+            stored_id.with_context(|| format!("cannot read {}; run this as root on a server", data_dir.display()))?;
         ensure!(
             stored_id.trim() == node_id,
-            "the agent is on another host; a backup includes the CA key from the server's disk, so run this on the \
+            "the agent is on another host; a backup needs the server's disk, so run this on the \
              server, without -http-addr or CONSUL_HTTP_ADDR"
         );
         Ok(Self { data_dir: data_dir.to_owned() })
     }
 
+    /// Opens a data directory without asking its agent, in order to record a failure.
+    pub fn unverified(data_dir: &Path) -> Self {
+        Self { data_dir: data_dir.to_owned() }
+    }
+
+    /// Returns whether the server has the built-in CA. Otherwise its backup is a plain snapshot.
+    pub fn has_ca(&self) -> anyhow::Result<bool> {
+        has_builtin_ca(&self.data_dir)
+    }
+
     /// Returns the datacenter's secret, given the one in the replicated state, and keeps this server's copy current.
     pub fn settle_secret(&self, replicated: Option<BackupSecret>) -> anyhow::Result<BackupSecret> {
+        require_ca(&self.data_dir)?;
         let stored = read_backup_secret(&self.data_dir);
         let Some(secret) = replicated else { return stored };
         if stored.ok().as_ref() != Some(&secret) {
@@ -57,10 +69,10 @@ impl BackupSource {
         read_ca_file(&self.data_dir)?.context("the server's CA has been removed")
     }
 
-    /// Records that a backup has been written.
-    pub fn record(&self, manifest: &BackupManifest) -> anyhow::Result<()> {
-        let ca_generation = manifest.ca.version.generation;
-        self.write_last(&LastBackup { saved: Some(manifest.saved), ca_generation, has_failed: false })
+    /// Records that a backup has been written, with its manifest unless it is a plain snapshot.
+    pub fn record(&self, saved: Timestamp, manifest: Option<&BackupManifest>) -> anyhow::Result<()> {
+        let ca_generation = manifest.map_or(0, |manifest| manifest.ca.version.generation);
+        self.write_last(&LastBackup { saved: Some(saved), ca_generation, has_failed: false })
     }
 
     /// Records that an attempt to save a backup has failed.
@@ -68,12 +80,14 @@ impl BackupSource {
         self.write_last(&LastBackup { has_failed: true, ..self.read_last()? })
     }
 
-    /// Compares the last backup with the server's present files.
+    /// Compares the last backup with the server's present files. Fails if nothing suggests that it should have one.
     pub fn status(&self) -> anyhow::Result<BackupStatus> {
         let LastBackup { saved, ca_generation, has_failed } = self.read_last()?;
-        let set_up = self.data_dir.join(BACKUP_SECRET_FILE).metadata()?.modified()?;
+        let has_ca = self.has_ca()?;
+        let set_up =
+            self.data_dir.join(if has_ca { BACKUP_SECRET_FILE } else { LAST_BACKUP_FILE }).metadata()?.modified()?;
         let unsaved_since = saved.unwrap_or(Timestamp::try_from(set_up)?);
-        let has_old_ca = saved.is_some() && ca_generation != self.read_ca()?.version.generation;
+        let has_old_ca = has_ca && saved.is_some() && ca_generation != self.read_ca()?.version.generation;
         Ok(BackupStatus { saved, unsaved_since, has_old_ca, has_failed })
     }
 

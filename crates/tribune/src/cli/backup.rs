@@ -62,7 +62,7 @@ impl BackupSecretArguments {
         let connection = self.connection.with_operator_socket(socket.exists().then_some(socket));
         let own: AgentSelf = connection.query(FAILURE, agent::info())?;
         let source = BackupSource::open(&self.data_dir, &own.config.node_id)?;
-        if let Some(secret) = replacement {
+        if let Some(secret) = replacement.filter(|_| source.has_ca().is_ok_and(|has_ca| has_ca)) {
             connection
                 .send("Error replacing the backup secret", async |client| client.set_backup_secret(secret).await)?;
         }

@@ -20,7 +20,7 @@ use tribune_agent::setup::{
 use tribune_agent::shell::withhold_secrets;
 use tribune_core::DatacenterName;
 
-use super::backup::schedule::{set_up_backups, switch_timer};
+use super::backup::schedule::describe_backups;
 use super::connection::block_on;
 use super::output::{CommandResult, print};
 use membership_check::{agent_client, wait_for_link, wait_for_membership};
@@ -141,7 +141,7 @@ impl HostArguments {
         if !starts {
             print(describe_unverified(&outcome.settings))?;
         }
-        set_up_backups(outcome, is_packaged, starts)?;
+        describe_backups(outcome, is_packaged)?;
         if let Some(text) = web_ui::describe_web_ui(&outcome.settings, &setup.config_dir) {
             print(text)?;
         }
@@ -174,10 +174,6 @@ impl HostArguments {
             systemctl(&["restart"]).context(failed)?;
         }
         systemctl(&["enable", "--now"]).context(failed)?;
-        // The server needs backups even if it becomes a member only after this command has given up.
-        if settings.tls.trust.has_ca_key() {
-            switch_timer("enable");
-        }
         settings.data_dir.as_deref().map_or(Ok(()), wait_for_setup)?;
 
         match agent_client(settings)? {

@@ -7,7 +7,6 @@ use anyhow::{Context as _, bail, ensure};
 use tribune_agent::setup::{CONFIG_DIR, InstalledHost};
 use tribune_client::{agent, operator};
 
-use super::backup::schedule::switch_timer;
 use super::connection::{ConnectionArguments, block_on};
 use super::host_setup::{HostArguments, systemctl};
 use super::output::{CommandResult, print, succeed_with};
@@ -79,8 +78,6 @@ pub(super) fn run(arguments: &ResetArguments) -> CommandResult {
     );
     if has_default_dir && systemctl(&["cat"]).is_ok() {
         systemctl(&["disable", "--now"]).context("failed to stop the agent, so nothing was removed")?;
-        // A manual installation may lack the timer.
-        switch_timer("disable");
     }
     let deadline = Instant::now() + EXIT_TIMEOUT;
     while host.is_running() && Instant::now() < deadline {

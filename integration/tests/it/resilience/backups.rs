@@ -4,9 +4,10 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
+use tribune_integration::{NodeSettings, TestNode};
 
 use crate::enrollment::machine::{AGENT_FILE, CA_FILE, Machine, succeeded, tribune};
-use crate::wan_acceptance::agent::contains;
+use crate::wan_acceptance::agent::{Agent, contains};
 use crate::wan_acceptance::server_names::{NAME, point_name_at, renumbered};
 use crate::wan_acceptance::step::{hold, step, wait};
 
@@ -267,4 +268,21 @@ pub(crate) fn restore(host: &Machine, saved: &Machine, flags: &str) -> Result<St
     command.arg(format!("-restore={}", saved.path("backup").display()));
     command.arg(format!("-secret-file={}", saved.path("secret").display()));
     succeeded(command.output()?)
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite resilience"]
+fn a_server_without_the_built_in_ca_saves_snapshots_and_reports_a_denied_job() {
+    let node = TestNode::start_with(NodeSettings::with_access_control()).unwrap();
+    let server = Agent::at("server", node.http(), node.dns(), None);
+    let dir = node.dir().join("backups");
+    let job = format!("backup save -data-dir={} -dir={}", node.data_dir().display(), dir.display());
+    let denied = step("run the job without access", || server.with_secret("wrong").try_run(&job));
+    step("it names the remedy", || contains(&denied.1, &["operator_socket.token"]));
+    step("status reports it", || contains(&server.try_run("status")?.1, &["last attempt to save a backup"]));
+
+    step("run the job", || server.run(&job));
+    assert!(!step("status", || server.run("status")).contains("last attempt"));
+    let file = fs::read_dir(&dir).unwrap().next().unwrap().unwrap().path();
+    step("the file can be restored", || server.run(&format!("snapshot restore {}", file.display())));
 }

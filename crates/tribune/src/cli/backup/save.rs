@@ -1,4 +1,6 @@
 //! `tribune backup save`: encrypts a snapshot together with the CA. Neither touches the disk unencrypted.
+//!
+//! A server with an external PKI has no CA key to save. Its backup is the plain snapshot.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::num::NonZeroUsize;
@@ -11,9 +13,11 @@ use jiff::Timestamp;
 use serde_json::Value;
 use tribune_agent::backup::{BACKUP_BYTES_MAX, BackupManifest, BackupSource, DatacenterBackup};
 use tribune_agent::data_dir::create_directory;
+use tribune_api::takeover::TakeoverRoute;
 use tribune_client::agent::{self, AgentSelf};
-use tribune_client::{Client, snapshot};
+use tribune_client::{Client, snapshot, takeover};
 use tribune_core::DatacenterName;
+use tribune_core::takeover::ActiveRegistry;
 use tribune_fs::{PRIVATE_MODE, PendingFile};
 
 use super::retention::BackupSeries;
@@ -21,8 +25,11 @@ use crate::cli::connection::{ConnectionArguments, block_on};
 use crate::cli::output::{CommandResult, request_failed};
 
 const FAILURE: &str = "Error saving backup";
+const NO_ACCESS: &str = "Error saving backup (a server that `init` or `join` has not set up needs operator_socket.path \
+                         and operator_socket.token)";
 
-/// Saves the state and the CA of this datacenter to an encrypted file. Run it as root on a server.
+/// Saves the state and the CA of this datacenter to an encrypted file. Run it as root on a server. Without
+/// the built-in CA, it saves a plain snapshot, for `tribune snapshot restore`.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct BackupSaveArguments {
     /// The file to write; - for standard output. Defaults to a name with the datacenter and the time.
@@ -37,16 +44,28 @@ pub(in crate::cli) struct BackupSaveArguments {
     /// Saves this server's state even if there is no leader.
     #[arg(long)]
     stale: bool,
+    /// The server's data directory. With it, `tribune status` also reports a failure to query the agent.
+    #[arg(long, value_name = "DIRECTORY")]
+    data_dir: Option<PathBuf>,
     #[command(flatten)]
     connection: ConnectionArguments,
 }
 
 pub(super) fn run(arguments: &BackupSaveArguments) -> CommandResult {
-    let own: AgentSelf = arguments.connection.query(FAILURE, agent::info())?;
-    let source = open_source(&own)?;
-    let result = save(arguments, &own, &source);
+    let route = arguments.connection.query(FAILURE, takeover::route());
+    if route.is_ok_and(|route: TakeoverRoute| route.registry == ActiveRegistry::Consul) {
+        eprintln!("Nothing was saved, because Consul is in charge and has the data. Use `consul snapshot save`.");
+        // The timer runs throughout a migration, and this is no fault of it.
+        return Ok(if arguments.data_dir.is_some() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+    }
+
+    let mut source = arguments.data_dir.as_deref().map(BackupSource::unverified);
+    let result = arguments.connection.query(NO_ACCESS, agent::info()).and_then(|own: AgentSelf| {
+        let source = source.insert(open_source(&own)?);
+        save(arguments, &own, source)
+    });
     // Nobody watches a scheduled job, so the agent must be able to raise an alert.
-    if result.is_err()
+    if let Some(source) = source.filter(|_| result.is_err())
         && let Err(error) = source.record_failure()
     {
         eprintln!("`tribune status` will not show this failure: {error:#}");
@@ -58,34 +77,42 @@ fn save(arguments: &BackupSaveArguments, own: &AgentSelf, source: &BackupSource)
     let client = arguments.connection.build_client()?;
     let archive = block_on(download_snapshot(&client, arguments.stale))?;
     let meta = tribune_snapshot::inspect_archive(archive.as_slice()).context(FAILURE)?.meta;
-    let query = if arguments.stale { snapshot::backup_secret().stale() } else { snapshot::backup_secret() };
-    let secret = source.settle_secret(arguments.connection.query(FAILURE, query)?)?;
-    let manifest = BackupManifest {
-        datacenter: DatacenterName::new(own.config.datacenter.as_str())?,
-        primary_datacenter: DatacenterName::new(own.config.primary_datacenter.as_str())?,
-        domain: setting(own, "DNSDomain")?.trim_matches('.').to_owned(),
-        servers: meta.configuration.servers.into_iter().map(|server| server.address).collect(),
-        saved: Timestamp::now(),
-        // It is read last, because hosts follow a later CA but reject an earlier one.
-        ca: source.read_ca()?,
-    };
-    let backup = DatacenterBackup { manifest, archive };
-    let manifest = &backup.manifest;
-
+    let datacenter = own.config.datacenter.as_str();
+    let saved = Timestamp::now();
     let dir = arguments.dir.as_deref().unwrap_or(Path::new("."));
-    let series = BackupSeries::new(dir, manifest.datacenter.as_str(), &manifest.ca.id);
-    let file = arguments.file.clone().unwrap_or_else(|| series.file_at(manifest.saved));
+
+    let (series, content, manifest) = if source.has_ca()? {
+        let query = if arguments.stale { snapshot::backup_secret().stale() } else { snapshot::backup_secret() };
+        let secret = source.settle_secret(arguments.connection.query(FAILURE, query)?)?;
+        let manifest = BackupManifest {
+            datacenter: DatacenterName::new(datacenter)?,
+            primary_datacenter: DatacenterName::new(own.config.primary_datacenter.as_str())?,
+            domain: setting(own, "DNSDomain")?.trim_matches('.').to_owned(),
+            servers: meta.configuration.servers.into_iter().map(|server| server.address).collect(),
+            saved,
+            // It is read last, because hosts follow a later CA but reject an earlier one.
+            ca: source.read_ca()?,
+        };
+        let series = BackupSeries::new(dir, datacenter, &manifest.ca.id, "backup");
+        let backup = DatacenterBackup { manifest, archive };
+        (series, backup.encrypt(&secret)?, Some(backup.manifest))
+    } else {
+        eprintln!("Without the built-in CA, the backup is a plain snapshot. It has the tokens and is not encrypted.");
+        (BackupSeries::new(dir, datacenter, &own.config.node_id, "snap"), archive, None)
+    };
+
+    let file = arguments.file.clone().unwrap_or_else(|| series.file_at(saved));
     if arguments.dir.is_some() {
         create_directory(dir)?;
     }
     let destination = describe_destination(&file);
-    write_backup(&file, &backup.encrypt(&secret)?).with_context(|| format!("cannot write to {destination}"))?;
-    eprintln!("Saved a backup of {} at index {} to {destination}", manifest.datacenter, meta.index);
+    write_backup(&file, &content).with_context(|| format!("cannot write to {destination}"))?;
+    eprintln!("Saved a backup of {datacenter} at index {} to {destination}", meta.index);
 
     if let Some(keep) = arguments.keep {
         series.prune(&file, keep).context("failed to delete earlier backups")?;
     }
-    if let Err(error) = source.record(manifest) {
+    if let Err(error) = source.record(saved, manifest.as_ref()) {
         eprintln!("The backup is complete, but `tribune status` will not show it: {error:#}");
     }
     Ok(ExitCode::SUCCESS)
