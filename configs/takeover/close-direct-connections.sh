@@ -6,28 +6,20 @@ command -v ss >/dev/null && command -v conntrack >/dev/null || { echo "install i
 
 consul_ports='( sport = :8500 or sport = :8501 or sport = :8600 )'
 
-# Prints the address and port of each client that is connected to Consul without having used 18500 or 18600.
-direct_clients() {
-    local clients translated
-    clients=$(ss -Htn state established "$consul_ports" | awk '{ print $4 }' | sed -E 's/\[::ffff:(.*)\]/\1/')
-    translated=$(for port in 18500 18600; do conntrack -L -p tcp --orig-port-dst "$port" 2>/dev/null; done |
-        sed -E 's/.* dst=([^ ]+) sport=[0-9]+ dport=([0-9]+).*/\1:\2/')
-    comm -23 <(sort -u <<<"$clients") <(sort -u <<<"$translated")
-}
+# redirect.nft gives these source addresses to the connections that use 18500 or 18600.
+direct="$consul_ports and not dst 127.85.0.0/16"
 
 # Short requests finish by themselves.
 sleep 2
 
-for client in $(direct_clients); do
-    ss -HKtn state established "$consul_ports and dst $client"
-done
+ss -HKtn state established "$direct"
 
 # A resolver that keeps its source port counts as one connection. conntrack fails if there is none.
 for family in ipv4 ipv6; do
     conntrack -D -f "$family" -p udp --orig-port-dst 8600 --reply-port-src 8600 &>/dev/null || true
 done
 
-remaining=$(direct_clients)
+remaining=$(ss -Htn state established "$direct" | awk '{ print $4 }')
 if [ -n "$remaining" ]; then
     printf 'These clients are still connected to Consul. Restart them before the switch:\n%s\n' "$remaining" >&2
     exit 1

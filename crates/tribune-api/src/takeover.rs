@@ -13,6 +13,12 @@ use crate::conversion_report::ConversionReport;
 /// The gossip tag of an agent that fails to keep the idle Consul agent on its host current.
 pub const HANDBACK_FAILING_TAG: &str = "handback_failing";
 
+/// The gossip tag of an agent whose host has clients that reach Consul directly.
+pub const BYPASSED_TAG: &str = "consul_bypass";
+
+/// The gossip tag in which a leader names the hosts whose clients still use the idle Consul.
+pub const UNCOVERED_HOSTS_TAG: &str = "consul_hosts";
+
 /// The gossip tag of a leader whose idle Consul has other datacenters or peers.
 pub const CONSUL_IN_USE_TAG: &str = "consul_in_use";
 

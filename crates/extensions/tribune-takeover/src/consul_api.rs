@@ -97,6 +97,16 @@ impl ConsulApi {
         Ok(Self { url: endpoint.url.clone(), client })
     }
 
+    /// Returns the host of the agent's URL.
+    pub(crate) fn host(&self) -> &str {
+        self.url.host().unwrap_or_default()
+    }
+
+    /// Returns the port of the agent's URL, if it has one.
+    pub(crate) fn port(&self) -> Option<u16> {
+        self.url.port_u16()
+    }
+
     /// Passes a request to Consul and returns its response, with a streaming body.
     pub(crate) async fn forward(&self, request: Request) -> Result<Response, ConsulFailure> {
         let (mut head, body) = request.into_parts();

@@ -5,6 +5,7 @@
 mod agent_ca;
 mod attempt;
 mod callers;
+mod coverage;
 mod dependents;
 mod findings;
 mod global_acls;
@@ -66,6 +67,8 @@ pub struct CoordinatorConfig {
     pub acl_source: Option<Arc<ConsulDatacenters>>,
     /// Returns `acl.tokens.replication`.
     pub replication_token: Box<dyn Fn() -> Option<TokenSecret> + Send + Sync>,
+    /// Returns the token that is most likely to have `node:read` on the Consul agent on this host.
+    pub agent_secret: Box<dyn Fn() -> TokenSecret + Send + Sync>,
     /// Resolves Tribune's tokens.
     pub authorizer: Arc<dyn Authorizer>,
     /// `None` unless this server has `auto_encrypt.allow_tls`.
@@ -77,7 +80,7 @@ pub struct CoordinatorConfig {
     /// Returns the members of Tribune's gossip pool that have not left.
     pub members: Box<dyn Fn() -> Vec<TakeoverMember> + Send + Sync>,
     /// Sets or removes a gossip tag of this server.
-    pub announce: Box<dyn Fn(&'static str, bool) -> BoxFuture<'static, ()> + Send + Sync>,
+    pub announce: Box<dyn Fn(&'static str, Option<String>) -> BoxFuture<'static, ()> + Send + Sync>,
 }
 
 /// Coordinates the migration while this server is the leader.
@@ -161,7 +164,7 @@ impl TakeoverCoordinator {
                 };
                 self.finish_job(Err("the leader has changed".to_owned()));
                 if let Some(config) = self.config.as_ref().filter(|_| role.is_some() && current != RaftRole::Other) {
-                    refresh::announce(config, Default::default()).await;
+                    refresh::announce(config, &Default::default()).await;
                 }
             }
         })

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The log records which registry is in charge. To switch, the leader commits a pause, waits until every agent has
-//! drained its writes and holds new requests, copies the state, and commits the end of the pause. An agent that has
+//! drained its writes and holds new ones, copies the state, and commits the end of the pause. An agent that has
 //! confirmed a pause holds requests until a leader tells it how the pause ended, so writes never go to both registries.
 //!
 //! Other sites read the idle Consul until `finish`. So each agent sends its registrations to the idle Consul agent on

@@ -108,4 +108,6 @@ pub struct TakeoverMember {
     pub is_alive: bool,
     /// Whether it has a `takeover` block with a Consul agent.
     pub is_proxy: bool,
+    /// Whether it has announced that clients on its host reach Consul directly.
+    pub is_bypassed: bool,
 }

@@ -14,7 +14,7 @@ pub(crate) fn list_many_names(names: &[String]) -> String {
     list_first(names, MANY_NAMES_MAX)
 }
 
-fn list_first(names: &[String], count: usize) -> String {
+pub(crate) fn list_first(names: &[String], count: usize) -> String {
     let more = names.len().checked_sub(count).filter(|more| *more > 0).map(|more| format!(" and {more} more"));
     names[..names.len().min(count)].join(", ") + &more.unwrap_or_default()
 }

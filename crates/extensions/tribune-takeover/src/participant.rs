@@ -3,6 +3,7 @@
 //! An agent that has confirmed a pause holds requests until a leader ends it. On its own it cannot know which registry
 //! is in charge, and guessing would split the writes.
 
+mod bypass;
 mod certificates;
 mod continuous_handback;
 mod handback;
@@ -82,8 +83,8 @@ pub trait TakeoverHost: Send + Sync + 'static {
     /// Returns whether they may have changed since the last call or [`Self::reload`].
     fn take_definitions_change(&self) -> bool;
 
-    /// Tells the other agents whether this one fails to keep Consul's agent current.
-    fn announce_handback(&self, is_failing: bool) -> BoxFuture<'_, ()>;
+    /// Sets or removes a gossip tag of this agent.
+    fn announce(&self, tag: &'static str, is_set: bool) -> BoxFuture<'_, ()>;
 
     /// Returns the agent's own tokens that are likely to have `service:read` and `node:read`.
     fn reading_secrets(&self) -> Vec<TokenSecret>;
@@ -105,6 +106,8 @@ pub struct ParticipantConfig {
     pub consul: ConsulApi,
     /// Its data directory.
     pub consul_data_dir: PathBuf,
+    /// The ports on which this agent serves clients.
+    pub own_ports: Vec<u16>,
     /// Maximum size of a request body other than a snapshot, in bytes.
     pub body_bytes_max: usize,
     /// Whether this agent has watches in its configuration.
@@ -164,7 +167,11 @@ impl TakeoverParticipant {
     /// Follows the leader, and keeps an idle Consul agent current, until the migration is finished.
     pub fn run(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            tokio::join!(self.follow_leader(), Box::pin(self.hand_back_continuously()));
+            tokio::join!(
+                self.follow_leader(),
+                Box::pin(self.hand_back_continuously()),
+                Box::pin(self.watch_for_bypass())
+            );
         })
     }
 
@@ -290,6 +297,8 @@ impl TakeoverParticipant {
         let mut report = self.build_report(copied, self.config.host.refresh_permissions().await);
         report.warnings.extend(self.warning_about_watches().await.map(|text| (TakeoverRisk::Watches, text)));
         report.warnings.extend(self.config.host.certificate_problem().map(|text| (TakeoverRisk::Certificates, text)));
+        // The gossip tag can be a few seconds behind.
+        report.warnings.extend(self.find_bypass().await.map(|text| (TakeoverRisk::BypassedProxy, format!("{text}."))));
         Some(report)
     }
 

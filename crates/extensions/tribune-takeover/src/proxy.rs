@@ -7,6 +7,7 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use http::header::{ACCEPT_ENCODING, CONTENT_TYPE};
+use http::request::Parts;
 use http::{Method, StatusCode, Uri};
 use serde::Serialize;
 use tokio::time::timeout;
@@ -38,6 +39,9 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout for an operator's call to the leader.
 const OPERATOR_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Timeout for a read in a pause, after which it is held like a write.
+const PAUSED_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The body of `GET /v1/tribune/takeover`.
 #[derive(Serialize)]
@@ -124,6 +128,14 @@ impl TakeoverParticipant {
             head.headers.remove(ACCEPT_ENCODING);
         }
         loop {
+            let route = self.route();
+            let is_consul_paused = route.paused && route.registry == ActiveRegistry::Consul;
+            if is_consul_paused
+                && !lists_events
+                && let Some(response) = Box::pin(self.read_in_pause(&head)).await
+            {
+                return response;
+            }
             let Ok((registry, mut routes)) = timeout(HOLD_TIMEOUT, self.gate.wait_for(|route| !route.paused)).await
             else {
                 return held_too_long();
@@ -147,6 +159,29 @@ impl TakeoverParticipant {
                 _ = routes.changed() => head.uri = without_wait(&head.uri),
                 response = read => return response,
             }
+        }
+    }
+
+    /// Reads from Consul while it is being copied, which takes seconds. Returns `None` if the request must be held.
+    ///
+    /// Another agent may learn of the switch first and acknowledge a write in Tribune. The response is therefore used
+    /// only if the leader confirms afterward that the pause still lasts. A blocking query is held, because it waits for
+    /// a write anyway.
+    async fn read_in_pause(&self, head: &Parts) -> Option<Response> {
+        if is_blocking(&head.uri) {
+            return None;
+        }
+        let read = async {
+            let response = self.config.consul.forward(Request::from_parts(head.clone(), Body::empty())).await.ok()?;
+            let poll = LeaderCall::Poll { node: self.config.node.clone(), followed: None, report: None };
+            let Ok(LeaderReply::Instruction(current)) = self.call_leader(poll, PAUSED_READ_TIMEOUT).await else {
+                return None;
+            };
+            (current.state.is_paused && current.state.is_consul_in_charge()).then_some(response)
+        };
+        tokio::select! {
+            response = timeout(PAUSED_READ_TIMEOUT, read) => response.ok()?,
+            _ = self.gate.wait_for(|route| !route.paused) => None,
         }
     }
 
@@ -196,9 +231,17 @@ impl TakeoverParticipant {
 
 /// Turns a blocking query into an ordinary read. It has used up part of its wait, and its client would time out.
 fn without_wait(uri: &Uri) -> Uri {
-    let is_kept = |pair: &&str| !matches!(pair.split('=').next(), Some("index" | "hash" | "wait"));
+    let is_kept = |pair: &&str| !is_wait_parameter(pair);
     let kept: Vec<&str> = uri.query().unwrap_or_default().split('&').filter(is_kept).collect();
     format!("{}?{}", uri.path(), kept.join("&")).trim_end_matches('?').parse().unwrap_or_else(|_| uri.clone())
+}
+
+fn is_blocking(uri: &Uri) -> bool {
+    uri.query().unwrap_or_default().split('&').any(is_wait_parameter)
+}
+
+fn is_wait_parameter(pair: &str) -> bool {
+    matches!(pair.split('=').next(), Some("index" | "hash" | "wait"))
 }
 
 fn held_too_long() -> Response {

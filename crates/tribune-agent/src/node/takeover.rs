@@ -8,7 +8,7 @@ use anyhow::{Context as _, anyhow};
 use arc_swap::ArcSwapOption;
 use futures::future::BoxFuture;
 use futures::future::OptionFuture;
-use tribune_api::takeover::{HANDBACK_FAILING_TAG, TakeoverRoute};
+use tribune_api::takeover::{BYPASSED_TAG, TakeoverRoute};
 use tribune_client::ClientTls;
 use tribune_core::acl::{DefaultPolicy, TokenSecret};
 use tribune_core::takeover::ActiveRegistry;
@@ -70,7 +70,8 @@ impl TakeoverParts {
             return Ok(takeover);
         };
         let consul = create_clients(&agent.api).context("takeover")?.pop().context("takeover.http is not set")?;
-        let host = AgentTakeoverHost {
+        let network = &settings.network;
+        let host = Arc::new(AgentTakeoverHost {
             consul: agent.clone(),
             file: settings.data_dir.as_ref().map(|dir| dir.join(TAKEOVER_FILE)),
             role: parts.role.clone(),
@@ -80,18 +81,23 @@ impl TakeoverParts {
             node: takeover.node.clone(),
             reloaded: ArcSwapOption::empty(),
             compared: ArcSwapOption::empty(),
-        };
+        });
         takeover.participant = Some(Arc::new(TakeoverParticipant::new(ParticipantConfig {
             node: settings.identity.name.to_string(),
             node_id: node_id.to_owned(),
             consul: consul.clone(),
             consul_data_dir: agent.data_dir.clone(),
+            own_ports: [&network.http, &network.https, &network.dns]
+                .into_iter()
+                .flatten()
+                .map(|it| it.port())
+                .collect(),
             body_bytes_max: settings.entry.txn_bytes_max.clamp(REQUEST_BYTES_MAX, CONFIGURED_BYTES_MAX),
             has_watches: !settings.watches.is_empty(),
             saved_route: host.file.as_deref().map(read_route).transpose()?.flatten(),
             local_agent: parts.local_agent.clone(),
             rpc_client: parts.security.lan_client(),
-            host: Arc::new(host),
+            host: host.clone(),
         })));
         if let RunningRole::Server(server, _) = &parts.role {
             let pool = parts.lan_pool.clone();
@@ -107,11 +113,12 @@ impl TakeoverParts {
                 consul_datacenters: settings.takeover.datacenters.keys().cloned().collect(),
                 acl_source: takeover.datacenters.clone().filter(|_| can_replicate),
                 replication_token: Box::new(move || tokens.load().get(AgentTokenPurpose::Replication).cloned()),
+                agent_secret: Box::new(move || host.agent_secret()),
                 authorizer: parts.authorizer.clone(),
                 consul,
                 linked_datacenters: Box::new(move || linked_datacenters(&role)),
                 members: Box::new(move || list_members(&pool)),
-                announce: Box::new(move |tag, is_set| Box::pin(announce(tagged.clone(), tag, is_set))),
+                announce: Box::new(move |tag, value| Box::pin(announce(tagged.clone(), tag, value))),
             };
             takeover.coordinator = Some(Arc::new(TakeoverCoordinator::new(server.replica.clone(), Some(config), find)));
         }
@@ -190,9 +197,9 @@ fn list_members(pool: &GossipPool) -> Vec<TakeoverMember> {
     pool.members().iter().filter(|member| member.status != MemberStatus::Left).map(takeover_member).collect()
 }
 
-async fn announce(pool: GossipPool, tag: &'static str, is_set: bool) {
-    if let Err(error) = pool.set_tag(tag, is_set.then(|| "1".to_owned())).await {
-        tracing::warn!(%error, tag, "failed to announce whether the idle Consul is current");
+async fn announce(pool: GossipPool, tag: &'static str, value: Option<String>) {
+    if let Err(error) = pool.set_tag(tag, value).await {
+        tracing::warn!(%error, tag, "failed to announce the state of the migration");
     }
 }
 
@@ -208,6 +215,7 @@ fn takeover_member(member: &GossipMember) -> TakeoverMember {
         is_server: is_server(member),
         is_alive: member.status != MemberStatus::Failed,
         is_proxy: member.tags.contains_key(TAKEOVER_TAG),
+        is_bypassed: member.tags.contains_key(BYPASSED_TAG),
     }
 }
 
@@ -316,13 +324,10 @@ impl TakeoverHost for AgentTakeoverHost {
         self.compared.swap(Some(new.clone())).is_none_or(|old| definitions_differ(&old, &new))
     }
 
-    fn announce_handback(&self, is_failing: bool) -> BoxFuture<'_, ()> {
+    fn announce(&self, tag: &'static str, is_set: bool) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let Some(node) = self.node.get().and_then(Weak::upgrade) else { return };
-            let value = is_failing.then(|| "1".to_owned());
-            if let Err(error) = node.parts.lan_pool.set_tag(HANDBACK_FAILING_TAG, value).await {
-                tracing::warn!(%error, "failed to announce whether Consul's agent is current");
-            }
+            announce(node.parts.lan_pool.clone(), tag, is_set.then(|| "1".to_owned())).await;
         })
     }
 

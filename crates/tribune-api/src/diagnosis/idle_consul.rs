@@ -3,7 +3,9 @@
 use serde::Serialize;
 
 use crate::agent::MemberBody;
-use crate::takeover::{CONSUL_IN_USE_TAG, HANDBACK_FAILING_TAG, LOST_WRITES_TAG, REFRESH_FAILING_TAG};
+use crate::takeover::{
+    CONSUL_IN_USE_TAG, HANDBACK_FAILING_TAG, LOST_WRITES_TAG, REFRESH_FAILING_TAG, UNCOVERED_HOSTS_TAG,
+};
 
 /// The servers whose logs explain what is wrong with the idle Consul.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -13,6 +15,8 @@ pub struct IdleConsulStatus {
     pub refresh_fails_on: Option<String>,
     /// The server that has found writes in it.
     pub lost_writes_found_by: Option<String>,
+    /// The first few hosts whose clients still reach it, as a phrase.
+    pub uncovered_hosts: Option<String>,
 }
 
 impl IdleConsulStatus {
@@ -22,6 +26,9 @@ impl IdleConsulStatus {
         for server in servers {
             if server.tags.contains_key(REFRESH_FAILING_TAG) {
                 status.get_or_insert_default().refresh_fails_on = Some(server.name.clone());
+            }
+            if let Some(hosts) = server.tags.get(UNCOVERED_HOSTS_TAG) {
+                status.get_or_insert_default().uncovered_hosts = Some(hosts.clone());
             }
             if server.tags.contains_key(LOST_WRITES_TAG) {
                 status.get_or_insert_default().lost_writes_found_by = Some(server.name.clone());

@@ -322,6 +322,14 @@ impl Diagnosis<'_> {
             self.warn(Kind::ConsulOutdated, first, &what, &next);
         }
         let Some(consul) = &status.idle_consul else { return };
+        if let Some(hosts) = &consul.uncovered_hosts {
+            let what = format!(
+                "Clients on {hosts} do not reach Tribune, which is in charge. What they write to Consul is lost, and \
+                 a lock can be granted twice."
+            );
+            let next = "Convert those hosts as in step 1 of the migration guide, or stop Consul there.";
+            self.fault(Kind::WritesLost, hosts, &what, next);
+        }
         if let Some(server) = &consul.refresh_fails_on {
             let what = "Tribune cannot copy its changes to the Consul cluster that it has taken over from. Datacenters \
                         that run Consul get outdated keys, tokens or nodes.";

@@ -37,7 +37,7 @@ pub(super) enum TakeoverCommand {
     /// Reports what a switch would copy, what it would not, and which hosts bypass the proxy. Changes nothing in
     /// Consul. Exits with 0 if `run` can proceed with the same -accept flags. Needs a management token.
     Check(TakeoverArguments),
-    /// Holds all requests briefly, copies Consul's state, and resumes them on Tribune. After any failure, Consul stays
+    /// Holds all writes briefly, copies Consul's state, and resumes them on Tribune. After any failure, Consul stays
     /// in charge. Needs a management token.
     Run(TakeoverArguments),
     /// Copies Tribune's state to Consul and resumes all requests there. After any failure, Tribune stays in charge.
@@ -102,7 +102,7 @@ pub(super) fn run(command: &TakeoverCommand) -> CommandResult {
         }
         (_, Some(reason), registry) if registry != target => bail!("Error: {reason}. {registry} is still in charge."),
         _ => match job.pause_millis {
-            Some(millis) => format!("{target} is in charge. Requests were held for {millis} ms."),
+            Some(millis) => format!("{target} is in charge. Writes were held for {millis} ms."),
             None => format!("{target} is in charge."),
         },
     };

@@ -3,6 +3,7 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::process::Stdio;
+use std::time::Duration;
 
 use nix::sys::signal::{SIGINT, kill};
 use nix::unistd::Pid;
@@ -146,6 +147,28 @@ fn an_agent_that_cannot_learn_the_outcome_holds_requests_even_after_a_restart() 
     tribune.servers().for_each(|server| tribune.resume(server).unwrap());
     wait_until_all_use(&tribune, "Consul");
     assert_eq!(root.try_send("GET", "/v1/kv/held", "").unwrap().status, 404);
+}
+
+#[test]
+#[ignore = "needs Consul; run .ci/consul"]
+fn reads_are_answered_in_the_pause_only_while_the_leader_confirms_it() {
+    let site = Site::start(1);
+    let tribune = site.start_proxies(&json!({}));
+    let root = Api(tribune.http(1), ROOT);
+    root.put("/v1/kv/key", &json!(1));
+    let is_paused = || route(&tribune, 1).1;
+    let _ = with_fault_in_pause(&tribune, "run", |write| {
+        assert_eq!(root.get("/v1/kv/key?raw&consistent"), 1);
+        assert!(is_paused(), "the read was held");
+
+        tribune.pause(0).unwrap();
+        let mut held = TcpStream::connect(root.0).unwrap();
+        write!(held, "GET /v1/kv/key?token={ROOT} HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+        held.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+        assert!(held.peek(&mut [0]).is_err(), "the read was answered without the leader");
+        tribune.resume(0).unwrap();
+        drop(write);
+    });
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::info;
-use tribune_api::takeover::{FindingSeverity, TakeoverAction, TakeoverFinding};
+use tribune_api::takeover::{FindingSeverity, TakeoverAction, TakeoverFinding, TakeoverRisk};
 use tribune_core::State;
 use tribune_core::takeover::{ActiveRegistry, MARKER_QUERY, TakeoverState};
 
@@ -18,7 +18,7 @@ use crate::messages::{AgentInstruction, AgentReport};
 use crate::names::list_names;
 
 /// Maximum duration of a pause. A session with the shortest TTL survives it.
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+pub(super) const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// How long agents have to confirm a pause. They wait two seconds for their writes.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(4);
@@ -89,6 +89,11 @@ impl<'a> TakeoverAttempt<'a> {
             );
         }
         if !state.is_finished {
+            if let Err(reason) = self.note_uncovered_hosts().await {
+                let text =
+                    format!("Cannot tell whether hosts still use Consul: {reason}. Start it on the leader's host.");
+                self.note([findings::finding(FindingSeverity::Warning(TakeoverRisk::MissingAgents), text)]);
+            }
             Box::pin(self.note_dependents()).await;
             self.require_no_obstacle()?;
         }

@@ -49,7 +49,14 @@ mod tests {
         let advertised = IpAddr::from([10, 0, 0, 1]);
         let other = IpAddr::from([10, 0, 0, 2]);
         let name = "web".to_owned();
-        let agent = TakeoverMember { name, address: advertised, is_server: false, is_alive: true, is_proxy: true };
+        let agent = TakeoverMember {
+            name,
+            address: advertised,
+            is_server: false,
+            is_alive: true,
+            is_proxy: true,
+            is_bypassed: false,
+        };
         let mut names = NameReservations::default();
         let now = Instant::now();
         assert!(names.admit(&agent, PeerRole::Client, other, now), "an agent behind NAT");

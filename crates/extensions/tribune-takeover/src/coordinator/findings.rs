@@ -1,6 +1,7 @@
 //! What would go wrong in a switch, derived from the members, the agents' reports and Consul's state. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde_json::Value;
 use tribune_api::conversion_report::{ConversionOutcome, ConversionReport, NO_MESH, NO_PEERING};
@@ -12,7 +13,7 @@ use tribune_core::state::{LIVENESS_CHECK, SnapshotRecord};
 use tribune_core::{DatacenterName, FoldedName, State};
 use tribune_snapshot::consul::ConsulOrigin;
 
-use super::attempt::AgentReports;
+use super::attempt::{AgentReports, PAUSE_MAX};
 use crate::messages::{AgentReport, TakeoverMember};
 use crate::names::{list_many_names, list_names};
 use crate::registrations::{NodeRegistrations, RegistrationChanges};
@@ -87,19 +88,6 @@ pub(super) fn of_reports(reports: &AgentReports, missing: &[String]) -> Vec<Take
     }
     let silent = about(Error, "Agents that did not respond", missing, "Look at their logs.");
     silent.into_iter().chain(quotes.into_values().rev().flatten()).collect()
-}
-
-/// Finds the Consul agents that would not get their registrations back.
-pub(super) fn of_handback(origin: &ConsulOrigin, members: &[TakeoverMember]) -> Option<TakeoverFinding> {
-    let proxies: BTreeSet<_> = members.iter().map(|it| FoldedName::new(&it.name)).collect();
-    let absent = origin.agents.iter().filter(|(name, _)| !proxies.contains(&name.folded()));
-    let absent: Vec<_> = absent.map(|(name, _)| name.to_string()).collect();
-    about(
-        Warning(TakeoverRisk::MissingAgents),
-        "Consul members without a Tribune proxy",
-        &absent,
-        "They would return to their old registrations.",
-    )
 }
 
 /// Compares the default ACL policy of Consul, from `/v1/agent/self`, with Tribune's.
@@ -198,28 +186,29 @@ pub(super) fn of_peer_lookups(report: &ConversionReport, records: &[SnapshotReco
     Some(finding(Warning(TakeoverRisk::Peerings), text))
 }
 
-/// Compares Consul's members with Tribune's, and reports the records that Tribune would not import.
+/// Reports the agents that Consul does not know, and the records that Tribune would not import.
 pub(super) fn of_archive(origin: &ConsulOrigin, members: &[TakeoverMember]) -> Vec<TakeoverFinding> {
     let proxies: BTreeSet<_> = members.iter().filter(|it| it.is_proxy).map(|it| FoldedName::new(&it.name)).collect();
     let agents: BTreeSet<_> = origin.agents.iter().map(|(name, _)| name.folded()).collect();
-    let names = |of: &BTreeSet<_>, without| of.difference(without).map(FoldedName::to_string).collect::<Vec<_>>();
-    let bypass =
-        "Their clients would stay on Consul, and their nodes would leave the catalog after restored_node_timeout.";
-    let members = [
-        about(
-            Warning(TakeoverRisk::MissingAgents),
-            "Consul members without a Tribune proxy",
-            &names(&agents, &proxies),
-            bypass,
-        ),
-        about(
-            Warning(TakeoverRisk::ExtraAgents),
-            "Tribune agents that are not in Consul's catalog",
-            &names(&proxies, &agents),
-            "Give both agents of a host the same node_name.",
-        ),
-    ];
-    members.into_iter().flatten().chain(of_conversion(&origin.report)).collect()
+    let extra = about(
+        Warning(TakeoverRisk::ExtraAgents),
+        "Tribune agents that are not in Consul's catalog",
+        &proxies.difference(&agents).map(FoldedName::to_string).collect::<Vec<_>>(),
+        "Give both agents of a host the same node_name.",
+    );
+    extra.into_iter().chain(of_conversion(&origin.report)).collect()
+}
+
+/// Predicts the pause of a switch from the time that a snapshot has taken, which is about three quarters of it.
+pub(super) fn of_expected_pause(snapshot_time: Duration) -> TakeoverFinding {
+    let pause = snapshot_time * 4 / 3;
+    let verdict = if pause < PAUSE_MAX {
+        "That is within"
+    } else {
+        "Delete data or migrate with downtime, because run fails if the pause exceeds"
+    };
+    let (seconds, limit) = (pause.as_secs_f32().max(0.1), PAUSE_MAX.as_secs());
+    finding(Note, format!("A switch would hold writes for about {seconds:.1} s. {verdict} the limit of {limit} s."))
 }
 
 /// Compares what each agent has registered with what Consul's catalog has for its node. The agent's version prevails

@@ -12,7 +12,7 @@ use http::{Method, StatusCode};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
-use tribune_api::takeover::{CONSUL_IN_USE_TAG, LOST_WRITES_TAG, REFRESH_FAILING_TAG};
+use tribune_api::takeover::{CONSUL_IN_USE_TAG, LOST_WRITES_TAG, REFRESH_FAILING_TAG, UNCOVERED_HOSTS_TAG};
 use tribune_core::acl::{AclObject, TokenSecret};
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{Authority, State};
@@ -23,10 +23,16 @@ use super::refresh_token::{has_other_sites, refresh_secret};
 use super::run::ConsulCopy;
 use super::{CoordinatorConfig, TakeoverCoordinator};
 use crate::consul_api::ConsulFailure;
-use crate::names::list_names;
+use crate::names::{list_first, list_names};
 
 /// Interval between comparisons with a snapshot. A foreign write to a key causes one at once.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Interval between looks for hosts whose clients reach Consul.
+const COVERAGE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Maximum number of those hosts that are named in a gossip tag.
+const TAG_NAMES_MAX: usize = 3;
 
 /// Delay before a failure is retried.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
@@ -41,11 +47,12 @@ const REPORT_TIME: Duration = Duration::from_secs(3600);
 const LOCK_HOLDER: &str = "tribune-takeover";
 
 /// What the operator should know about the refresh.
-#[derive(Clone, Copy, Default, PartialEq)]
+#[derive(Clone, Default, PartialEq)]
 pub(super) struct RefreshHealth {
     is_in_use: bool,
     is_failing: bool,
     has_lost_writes: bool,
+    uncovered_hosts: Option<String>,
 }
 
 /// The refresh in one term of the leader.
@@ -56,6 +63,7 @@ pub(super) struct ConsulRefresher<'a> {
     /// Whether another site has been seen. One that is unreachable for a while still needs the data afterward.
     is_needed: bool,
     next_round: Instant,
+    next_coverage_check: Instant,
     /// `None` if what Consul has is unknown.
     sent: Option<SentState>,
     /// The accessors of the tokens that both registries have had, and that this leader has not deleted in Consul.
@@ -84,6 +92,7 @@ impl<'a> ConsulRefresher<'a> {
             term,
             is_needed: false,
             next_round: Instant::now(),
+            next_coverage_check: Instant::now(),
             sent: None,
             shared_tokens: BTreeSet::new(),
             last_lost_write: None,
@@ -104,6 +113,7 @@ impl<'a> ConsulRefresher<'a> {
             self.report(RefreshHealth::default()).await;
             return;
         }
+        self.report_uncovered_hosts().await;
         if Instant::now() < self.next_round {
             return;
         }
@@ -116,12 +126,38 @@ impl<'a> ConsulRefresher<'a> {
         let has_rejections = self.sent.as_ref().is_some_and(|sent| sent.has_rejections);
         let has_lost_writes = self.last_lost_write.is_some_and(|found| found.elapsed() < REPORT_TIME);
         let is_in_use = self.is_needed || !self.config.consul_datacenters.is_empty();
-        self.report(RefreshHealth { is_in_use, is_failing: result.is_err() || has_rejections, has_lost_writes }).await;
+        let is_failing = result.is_err() || has_rejections;
+        self.report(RefreshHealth { is_in_use, is_failing, has_lost_writes, ..self.announced.clone() }).await;
+    }
+
+    async fn report_uncovered_hosts(&mut self) {
+        if Instant::now() < self.next_coverage_check {
+            return;
+        }
+        let token = refresh_secret(&self.coordinator.replica.state()).cloned();
+        let found = self.config.uncovered_hosts(&token.unwrap_or_else(&self.config.agent_secret)).await;
+        self.next_coverage_check = Instant::now() + COVERAGE_INTERVAL;
+        let names: Vec<_> = match found {
+            Ok(found) => found.into_keys().collect(),
+            // The last result stays, and what the agents have announced needs no Consul.
+            Err(_) if self.announced.uncovered_hosts.is_some() => return,
+            Err(error) => {
+                debug!(error, "failed to list Consul's members");
+                (self.config.members)()
+                    .into_iter()
+                    .filter(|it| it.is_alive && it.is_bypassed)
+                    .map(|it| it.name)
+                    .collect()
+            }
+        };
+        let uncovered_hosts = (!names.is_empty()).then(|| list_first(&names, TAG_NAMES_MAX));
+        self.report(RefreshHealth { uncovered_hosts, ..self.announced.clone() }).await;
     }
 
     async fn report(&mut self, health: RefreshHealth) {
-        if std::mem::replace(&mut self.announced, health) != health {
-            announce(self.config, health).await;
+        if self.announced != health {
+            announce(self.config, &health).await;
+            self.announced = health;
         }
     }
 
@@ -346,10 +382,12 @@ fn accessors(state: &State) -> impl Iterator<Item = String> {
 }
 
 /// Publishes the health for `tribune status`.
-pub(super) async fn announce(config: &CoordinatorConfig, health: RefreshHealth) {
-    (config.announce)(CONSUL_IN_USE_TAG, health.is_in_use).await;
-    (config.announce)(REFRESH_FAILING_TAG, health.is_failing).await;
-    (config.announce)(LOST_WRITES_TAG, health.has_lost_writes).await;
+pub(super) async fn announce(config: &CoordinatorConfig, health: &RefreshHealth) {
+    let flag = |is_set: bool| is_set.then(|| "1".to_owned());
+    (config.announce)(CONSUL_IN_USE_TAG, flag(health.is_in_use)).await;
+    (config.announce)(REFRESH_FAILING_TAG, flag(health.is_failing)).await;
+    (config.announce)(LOST_WRITES_TAG, flag(health.has_lost_writes)).await;
+    (config.announce)(UNCOVERED_HOSTS_TAG, health.uncovered_hosts.clone()).await;
 }
 
 /// Returns whether Consul should follow `state`. Servers that have lost their data would erase the only copy.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use tribune_api::takeover::FindingSeverity::{Error, Note, Warning};
-use tribune_api::takeover::TakeoverRisk;
+use tribune_api::takeover::{TakeoverAction, TakeoverRisk};
 use tribune_core::state::SnapshotRecord;
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{Authority, State};
@@ -91,7 +91,13 @@ impl TakeoverAttempt<'_> {
     /// Takes a snapshot, and notes what stands against importing it. Only the CA is imported at once.
     async fn examine_consul(&self) -> Result<ConsulCopy, String> {
         self.begin_step("Reading a snapshot of Consul");
+        let started = Instant::now();
         let copy = self.copy_consul().await?;
+        if self.request.action == TakeoverAction::Check {
+            self.note([findings::of_expected_pause(started.elapsed())]);
+        }
+        self.note_uncovered_hosts().await?;
+        self.note_hidden_members().await;
         let config = self.config;
         self.coordinator.update_job(|job| job.conversion = Some(copy.origin.report.clone()));
         self.note(findings::of_archive(&copy.origin, &(config.members)()));
@@ -180,6 +186,7 @@ impl TakeoverAttempt<'_> {
         self.begin_step("Taking the final snapshot");
         let ConsulCopy { index, records, origin } = self.copy_consul().await?;
         self.note(findings::of_archive(&origin, &(self.config.members)()));
+        self.note_uncovered_hosts().await?;
         self.note(findings::of_registrations(&origin, &reports, &findings::compare_registrations(&records, &reports)));
         self.coordinator.update_job(|job| job.conversion = Some(origin.report));
         self.require_no_obstacle()?;

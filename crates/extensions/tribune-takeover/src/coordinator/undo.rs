@@ -42,18 +42,18 @@ impl TakeoverAttempt<'_> {
         self.begin_step("Reading what only Consul has, such as intentions");
         let archive = self.fetch_snapshot().await?;
         let read = compute(move || {
-            let ConsulCopy { records, origin, .. } = ConsulCopy::read(&archive)?;
+            let records = ConsulCopy::read(&archive)?.records;
             let imported = State::from_records(records).map_err(|error| error.to_string())?;
-            Ok((Arc::new(ForeignRecords::read(archive.as_ref(), &imported).map_err(|error| error.0)?), origin))
+            Ok(Arc::new(ForeignRecords::read(archive.as_ref(), &imported).map_err(|error| error.0)?))
         });
-        let (foreign, origin) = read.await?;
+        let foreign = read.await?;
         let markers = Box::pin(self.config.consul.read_remote_markers(self.config.datacenter.as_str())).await?;
         self.note_remote_writes(ActiveRegistry::Consul, &markers);
         Box::pin(self.note_finished_datacenters(&markers)).await;
         let response = self.config.consul.get("/v1/agent/self", &self.request.token).await?;
         let agent: Value = serde_json::from_slice(response.body()).unwrap_or_default();
         self.note(findings::of_templated_policies(&agent, &self.coordinator.replica.state()));
-        self.note(findings::of_handback(&origin, &(self.config.members)()));
+        self.note_uncovered_hosts().await?;
         self.require_no_obstacle()?;
 
         // This removes services while Consul still has their tokens. Those with new tokens follow in the pause.

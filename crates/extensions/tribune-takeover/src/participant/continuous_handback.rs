@@ -12,7 +12,7 @@ use http::StatusCode;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
-use tribune_api::takeover::TakeoverRoute;
+use tribune_api::takeover::{HANDBACK_FAILING_TAG, TakeoverRoute};
 use tribune_core::acl::TokenSecret;
 use tribune_core::takeover::ActiveRegistry;
 use tribune_local::{AgentSnapshot, ImportedRegistrations, RegistrationOrigin, SyncToken};
@@ -107,7 +107,7 @@ impl TakeoverParticipant {
                     }
                     None => info!("Consul's agent is current again"),
                 }
-                self.config.host.announce_handback(is_failing).await;
+                self.config.host.announce(HANDBACK_FAILING_TAG, is_failing).await;
                 is_announced = is_failing;
             }
             sleep(if progress.round_failure.is_some() { RETRY_PAUSE } else { ROUND_PAUSE }).await;
@@ -115,7 +115,7 @@ impl TakeoverParticipant {
 
         gauge.set(0.0);
         if is_announced {
-            self.config.host.announce_handback(false).await;
+            self.config.host.announce(HANDBACK_FAILING_TAG, false).await;
         }
     }
 
