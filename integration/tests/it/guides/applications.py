@@ -3,7 +3,6 @@
 Runs on a client host. Each function in `main` is repeated in its own thread, which counts its rounds in
 $LAB/applications/rounds and appends its failures to $LAB/logs.d/violations.
 """
-import fcntl
 import http.client
 import json
 import os
@@ -87,12 +86,9 @@ def the_other_site_resolves_a_steady_service(_):
 
 def the_other_site_follows_a_changing_service(number):
     check = {"TTL": "10m", "Status": "passing"}
-    # Waits while `systemctl reload consul` runs.
-    with open(LAB / "deployments.lock") as lock:
-        fcntl.flock(lock, fcntl.LOCK_SH)
-        put("agent/service/register", {"Name": "rolling", "ID": f"rolling-{number}", "Check": check})
-        if number > 0:
-            put(f"agent/service/deregister/rolling-{number - 1}")
+    put("agent/service/register", {"Name": "rolling", "ID": f"rolling-{number}", "Check": check})
+    if number > 0:
+        put(f"agent/service/deregister/rolling-{number - 1}")
     wait_for_instances("rolling", [f"rolling-{number}"])
 
 

@@ -57,7 +57,7 @@ ports { https = 8501 }
 acl { enabled = true, default_policy = "deny", enable_token_persistence = true }
 END
     echo "${4:-}" >"$host/tokens.hcl"
-    tar -C "$host" -c . | ssh "$host" 'sudo tar -C /etc/consul.d -x && sudo chown -R consul /etc/consul.d'
+    tar -C "$host" -c . | ssh "$host" 'sudo tar -C /etc/consul.d -x && sudo chown -R root:consul /etc/consul.d && sudo chmod -R u=rwX,g=rX,o= /etc/consul.d'
     ssh "$host" sudo systemctl start consul
 }
 
@@ -67,9 +67,6 @@ for entry in "${hosts[@]::3}"; do start_agent "$entry" dc1 "$dc1_servers"; done
 bootstrap() { consul acl bootstrap -format=json | jq -er .SecretID >management.token; }
 retry bootstrap
 export CONSUL_HTTP_TOKEN=$(<management.token)
-# For consul.service.
-sudo install -m 644 management.token "$LAB/reload.token"
-sudo install -m 644 /dev/null "$LAB/deployments.lock"
 
 consul acl policy create -name=discovery -rules='
     node_prefix "" { policy = "read" }

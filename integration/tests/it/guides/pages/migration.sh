@@ -79,6 +79,49 @@ the_rules_return_after_a_reboot() {
     ssh server3 sudo systemctl start tribune
 }
 
+# Consul accepts 200 connections from one address, and answers further ones with 429.
+many_watchers_fit() {
+    ssh server2 python3 - <<'END'
+import socket
+watchers = [socket.create_connection(("127.0.0.1", 8500), source_address=(f"127.1.0.{n % 4 + 1}", 0)) for n in range(400)]
+for watcher in watchers:
+    watcher.sendall(b"GET /v1/catalog/services?index=99999999999&wait=3s HTTP/1.1\r\nHost: localhost\r\n\r\n")
+statuses = {watcher.recv(12) for watcher in watchers}
+assert statuses == {b"HTTP/1.1 200"}, statuses
+END
+}
+
+status_says() {
+    { tribune status -http-addr="$dc1" || true; } | tr -s '\n ' ' ' | grep -F "$1"
+}
+
+# is_reported HOST RISK: status and finish fail because of the host.
+is_reported() {
+    eventually status_says "Clients on $1 do not reach Tribune"
+    fails tribune status -http-addr="$dc1"
+    { tribune takeover finish -http-addr="$dc1" 2>&1 || true; } | grep -F -- "-accept=$2"
+}
+
+hosts_left_behind_are_noticed() {
+    # A host from an old image.
+    ssh web1 sudo tar -C /etc/consul.d -c consul.hcl federation.hcl consul-agent-ca.pem |
+        ssh web2 sudo tar -C /etc/consul.d -x
+    ssh web2 sudo sed -i '/^acl/s/}$/,tokens{agent=\"'"$CONSUL_HTTP_TOKEN"'\"}}/' /etc/consul.d/consul.hcl
+    ssh web2 sudo systemctl start consul
+    is_reported web2 missing-agents
+    ssh web2 consul leave -token="$CONSUL_HTTP_TOKEN"
+
+    # A conversion that has stopped before its last rules, and a connection from that time.
+    ssh server2 "grep -v 'jump to_tribune' /etc/tribune-redirect.nft | sudo nft -f -"
+    is_reported server2 bypassed-proxy
+    ssh server2 'curl -s "127.0.0.1:8500/v1/kv/none?index=99999999999&wait=5m&token='"$CONSUL_HTTP_TOKEN"'"' &>/dev/null &
+    eventually ssh server2 "ss -Htnp dst :8500 | grep curl"
+    ssh server2 sudo nft -f /etc/tribune-redirect.nft
+    ssh server2 sudo bash -e <convert.sh
+    fails ssh server2 "ss -Htnp dst :8500 | grep curl"
+    eventually tribune status -http-addr="$dc1"
+}
+
 a_server_answers_without_rules() {
     dig +short @10.0.1.13 -p 8600 web.service.consul | grep -x 10.0.1.21
 }
