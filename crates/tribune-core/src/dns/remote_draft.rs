@@ -35,8 +35,9 @@ pub fn draft_from_records(
         return AnswerDraft::for_parent_name(question, zone);
     };
     // A search list can produce a name without a location. A part then shows that the name was unused when last seen.
-    // A prepared query always has a part while all datacenters are reachable, so that shows nothing.
-    let shows_unused = |part: &FoundRecords| part.query.is_none() || !records.unreachable.is_empty();
+    // A prepared query always has a part while the other datacenters are reachable, so that shows nothing.
+    let is_partitioned = records.unreachable.iter().any(|name| *name != zone.datacenter);
+    let shows_unused = |part: &FoundRecords| part.query.is_none() || is_partitioned;
     let is_foreign = location == LookupScope::Default && records.parts.first().is_some_and(shows_unused);
     let draft_part = |part: &FoundRecords| {
         let query = part.query.as_deref();

@@ -164,7 +164,8 @@ impl<'a> Applications<'a> {
         let mut faults = Vec::new();
         for forwarder in FORWARDERS {
             let dir = TempDir::new().unwrap();
-            let (script, log) = (script("forward"), dir.path().join("log"));
+            let script = script("forward");
+            let log = dir.path().join("log");
             let command = [script.to_str().unwrap(), forwarder, dir.path().to_str().unwrap(), UPSTREAM];
             let mut running = start_on(self.host, &command, &log);
             let is_ready = || Ok(!self.look_up("glibc", &["near1.service.consul."]).is_empty());
