@@ -207,7 +207,8 @@ pub(super) fn of_expected_pause(snapshot_time: Duration) -> TakeoverFinding {
     } else {
         "Delete data or migrate with downtime, because run fails if the pause exceeds"
     };
-    let (seconds, limit) = (pause.as_secs_f32().max(0.1), PAUSE_MAX.as_secs());
+    let seconds = pause.as_secs_f32().max(0.1);
+    let limit = PAUSE_MAX.as_secs();
     finding(Note, format!("A switch would hold writes for about {seconds:.1} s. {verdict} the limit of {limit} s."))
 }
 
