@@ -60,12 +60,21 @@ impl EndpointDiscovery for LanDiscovery {
         if *datacenter != self.own_datacenter {
             return Vec::new();
         }
-        let mut servers = self.verified_servers.select(self.pool.members().servers());
+        let members = self.pool.members();
+        let mut servers = self.verified_servers.select(members.servers());
         servers.retain(|server| !self.known_servers.was_left_out(server));
+        let is_current =
+            |server: &GossipMember| server.status == MemberStatus::Alive && self.known_servers.has_confirmed(server);
+        if !servers.iter().any(is_current) {
+            // After a rebuild, the lost servers must not be used until the new ones have been verified too.
+            let addresses = self.known_servers.addresses();
+            let has_address =
+                |it: &&GossipMember| membership::rpc_address(it).is_some_and(|at| addresses.contains(&at));
+            servers.extend(members.servers().iter().filter(|it| is_current(it)).filter(has_address).cloned());
+        }
         // A former server still has a valid certificate, and outdated data. While no confirmed one is alive, the
         // confirmation may be what is outdated.
-        if servers.iter().any(|server| server.status == MemberStatus::Alive && self.known_servers.has_confirmed(server))
-        {
+        if servers.iter().any(is_current) {
             servers.retain(|server| self.known_servers.has_confirmed(server));
         }
         let to_gateway = |member: &GossipMember| {

@@ -71,6 +71,9 @@ const ROUND_PAUSE: Duration = Duration::from_secs(1);
 /// Maximum number of agents that one round asks to register their node.
 const SYNC_REQUESTS_MAX: usize = 32;
 
+/// Interval at which they are asked again. A request can be lost, or the agent can sync with servers that are outdated.
+const SYNC_REQUEST_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The leader's periodic reconciliation.
 pub(crate) struct LeaderLoop {
     replica: Replica,
@@ -219,6 +222,7 @@ impl LeaderLoop {
 
             tokio::select! {
                 () = self.wait_for_change(&members, seen) => {}
+                () = sleep(SYNC_REQUEST_INTERVAL), if !unregistered.is_empty() => {}
                 () = self.certified_servers.newly_certified.notified() => {}
                 changed = changes.changed() => if changed.is_err() { return std::future::pending().await },
             }
