@@ -222,6 +222,7 @@ fn a_cut_answer_keeps_instances_in_proportion_to_their_weights() {
     let mut instances: Vec<_> = addresses.iter().map(|address| (address.as_str(), 9)).collect();
     instances[0].1 = 1;
     let frequencies = frequencies(&instances, 3);
-    let (light, heavy) = (frequencies["10.0.0.1"], frequencies["10.0.0.2"]);
+    let light = frequencies["10.0.0.1"];
+    let heavy = frequencies["10.0.0.2"];
     assert!((7..=11).contains(&(heavy / light)), "{light} and {heavy}");
 }
