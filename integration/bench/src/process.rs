@@ -19,6 +19,25 @@ pub(crate) fn processor_time(pid: u32) -> Result<Duration> {
     Ok(Duration::from_secs_f64(ticks as f64 / ticks_per_second()))
 }
 
+/// Returns how often the threads of the process have been switched out, voluntarily or not. Omits threads that have
+/// ended, which the kernel no longer lists.
+pub(crate) fn context_switches(pid: u32) -> Result<u64> {
+    let mut switches = 0;
+    for thread in fs::read_dir(format!("/proc/{pid}/task")).context("the server process has exited")? {
+        let status = format!("{}/status", thread?.path().display());
+        for label in ["voluntary_ctxt_switches:", "nonvoluntary_ctxt_switches:"] {
+            // The thread may have ended since it was listed.
+            switches += labelled(&status, label).unwrap_or(0);
+        }
+    }
+    Ok(switches)
+}
+
+/// Returns the number of calls of `write` and its variants, which includes the wake-ups through an eventfd.
+pub(crate) fn write_calls(pid: u32) -> Result<u64> {
+    labelled(&format!("/proc/{pid}/io"), "syscw:")
+}
+
 /// Resident memory in bytes.
 pub(crate) fn resident_bytes(pid: u32) -> Result<u64> {
     Ok(labelled(&format!("/proc/{pid}/status"), "VmRSS:")? * 1024)

@@ -4,6 +4,7 @@
 //! Every request goes to the client agent, over plain HTTP with a token that has a policy of 100 rules, or over DNS.
 //! Each agent chooses its own server. The code blocks, and enters the runtime only for loads.
 
+mod lone_write;
 mod setup;
 
 use std::net::SocketAddr;
@@ -26,7 +27,6 @@ use crate::{dataset, process};
 
 const HEALTH: Measure = Measure::higher("production: health of 10, 64 clients", "requests/s");
 const GET: Measure = Measure::higher("production: KV get, 64 clients", "reads/s");
-const PUT_ONE: Measure = Measure::higher("production: KV put, 1 client", "puts/s");
 const PUT_MANY: Measure = Measure::higher("production: KV put, 64 clients", "puts/s");
 const SERVER_TIME: Measure = Measure::lower("production: KV put, CPU time of the 3 servers", "µs/put");
 const AGENT_TIME: Measure = Measure::lower("production: KV put, CPU time of the agent", "µs/put");
@@ -75,7 +75,7 @@ impl ProductionShape {
         let reading = match load {
             ProductionLoad::Health => (HEALTH, self.health_rate("", duration)?),
             ProductionLoad::KeyReads => (GET, read_keys(agent.http(), duration)?.per_second()),
-            ProductionLoad::OneWriter => (PUT_ONE, write_keys(agent.http(), 1, duration)?.per_second()),
+            ProductionLoad::OneWriter => return lone_write::measure(self.federation.dc(0), duration),
             ProductionLoad::ManyWriters => return self.many_writers(duration),
             ProductionLoad::Dns => (DNS, block_on(wan::dns_rate(agent.dns(), None, duration))?),
             ProductionLoad::Remote => (REMOTE, self.health_rate(&format!("&dc={DATACENTER}"), duration)?),
