@@ -11,17 +11,20 @@ use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_net::{DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint};
 use tribune_rpc::{ForwardingConfig, Uplink, UplinkAuthorizerConfig};
 
-use crate::config::settings::Settings;
 use crate::identity::known_servers::KnownServers;
 use crate::identity::security::NodeSecurity;
 use crate::identity::verified_servers::VerifiedServers;
 use crate::membership;
+use crate::start_context::StartContext;
 
 use cluster_affinity::ClusterAffinity;
 
 /// Creates a client agent's uplink to the servers discovered through `pool`.
-pub(crate) fn create_uplink(settings: &Settings, pool: &GossipPool, security: &NodeSecurity) -> Uplink {
-    let client = Arc::new(security.uplink_client());
+pub(crate) fn create_uplink(context: &StartContext<'_>, pool: &GossipPool, security: &NodeSecurity) -> Uplink {
+    let StartContext { settings, request_runtime, .. } = *context;
+    // Otherwise the first caller, a task of the consensus runtime, would own the connections, and every request would
+    // change threads twice.
+    let client = Arc::new(security.uplink_client().with_runtime(request_runtime.clone()));
     let own_datacenter = settings.datacenter.clone();
     let discovery = Arc::new(LanDiscovery {
         pool: pool.clone(),

@@ -30,7 +30,7 @@ impl RunningRole {
         security: &NodeSecurity,
     ) -> anyhow::Result<Self> {
         if !context.settings.cluster.is_server() {
-            return Ok(Self::Client(client::create_uplink(context.settings, lan, security)));
+            return Ok(Self::Client(client::create_uplink(context, lan, security)));
         }
         let server = ServerAgent::start(context, lan, security).await?;
         let Some(tls) = security.wan_tls().filter(|_| context.advertised.wan.is_some()) else {
