@@ -48,7 +48,7 @@ pub(crate) use journal::{FILE_NAME as JOURNAL_FILE, SALVAGED_EXTENSION};
 pub(crate) use snapshot_trigger::LogGrowth;
 pub(crate) use status::LogStatus;
 pub(crate) use tail::LogTail;
-use writer::{LogWriteJob, LogWriter};
+use writer::{LogWriteJob, LogWriter, QueuedJob};
 
 /// A cheap handle to the log.
 #[derive(Debug, Clone)]
@@ -60,7 +60,7 @@ struct LogStoreInner {
     /// `None` once the log is closed.
     disk: ArcSwapOption<LogDatabase>,
     writer: Mutex<Option<LogWriter>>,
-    queue: UnboundedSender<LogWriteJob>,
+    queue: UnboundedSender<QueuedJob>,
     /// The last committed log id, held back until the next job. Queuing it alone would wake the writer needlessly while
     /// a client is waiting.
     unqueued_hint: Mutex<Option<LogId>>,
@@ -233,11 +233,8 @@ impl LogStore {
     }
 
     fn queue_job(&self, job: LogWriteJob) -> Result<(), io::Error> {
-        let hint = self.0.unqueued_hint.lock().take().map(LogWriteJob::Committed);
-        hint.into_iter()
-            .chain([job])
-            .try_for_each(|job| self.0.queue.send(job))
-            .map_err(|_| self.0.failure.to_io_error())
+        let hint = self.0.unqueued_hint.lock().take();
+        self.0.queue.send(QueuedJob { hint, job }).map_err(|_| self.0.failure.to_io_error())
     }
 
     /// Queues a job and waits until it is durable.

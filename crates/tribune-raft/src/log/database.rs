@@ -336,7 +336,6 @@ fn store_jobs(
             }
             LogWriteJob::Vote(..)
             | LogWriteJob::Purge(..)
-            | LogWriteJob::Committed(_)
             | LogWriteJob::Flush
             | LogWriteJob::Compact
             | LogWriteJob::Rewrite(..)

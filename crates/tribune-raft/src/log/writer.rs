@@ -36,8 +36,6 @@ pub(super) enum LogWriteJob {
     Truncate(u64, JobOutcomeSender),
     /// Remove all entries up to this one. A large purge is spread over several commits.
     Purge(LogId),
-    /// Store the last committed log id. This is only a startup hint, so it is deferred to the next commit.
-    Committed(LogId),
     /// Write the last hint.
     Flush,
     /// Compact the database file.
@@ -46,6 +44,13 @@ pub(super) enum LogWriteJob {
     Rewrite(u64, JobOutcomeSender),
     /// Write the last hint and exit.
     Close,
+}
+
+/// A job, and the last committed log id if that has changed since the previous job. The id is only a hint for the next
+/// start. It shares the message, because one of its own would wake the writer a second time.
+pub(super) struct QueuedJob {
+    pub(super) hint: Option<LogId>,
+    pub(super) job: LogWriteJob,
 }
 
 /// The owner of the thread or task.
@@ -63,7 +68,7 @@ impl LogWriter {
         growth: LogGrowth,
         metrics: AppendMetrics,
         offload: BlockingPool,
-    ) -> Result<(Self, UnboundedSender<LogWriteJob>), io::Error> {
+    ) -> Result<(Self, UnboundedSender<QueuedJob>), io::Error> {
         let (sender, queue) = unbounded_channel();
         let work = LogWriterLoop { disk, tail, failure, growth, metrics, committed: None, purging: None };
         let writer = match offload {
@@ -101,26 +106,27 @@ struct LogWriterLoop {
 }
 
 impl LogWriterLoop {
-    fn run_as_thread(mut self, mut queue: UnboundedReceiver<LogWriteJob>) {
+    fn run_as_thread(mut self, mut queue: UnboundedReceiver<QueuedJob>) {
         loop {
             // Continue an unfinished purge without waiting for a job.
             let first = if self.purging.is_some() { None } else { queue.blocking_recv() };
             self.start_batch();
             let is_closed = first.is_none() && self.purging.is_none();
-            if is_closed || !self.write_batch(take_batch(first, &mut queue)) {
+            let jobs = self.take_batch(first, &mut queue);
+            if is_closed || !self.write_batch(jobs) {
                 return;
             }
         }
     }
 
-    async fn run_as_task(mut self, mut queue: UnboundedReceiver<LogWriteJob>) {
+    async fn run_as_task(mut self, mut queue: UnboundedReceiver<QueuedJob>) {
         loop {
             // Continue an unfinished purge without waiting for a job.
             let first = if self.purging.is_some() { None } else { queue.recv().await };
             self.start_batch();
             tokio::time::sleep(crate::random::random_disk_delay()).await;
             let is_closed = first.is_none() && self.purging.is_none();
-            let jobs = take_batch(first, &mut queue);
+            let jobs = self.take_batch(first, &mut queue);
             let latency = *self.disk.simulated_latency.lock();
             if !latency.is_zero() && self.failure.reason().is_none() {
                 // A commit of the tables also syncs the journal.
@@ -137,20 +143,24 @@ impl LogWriterLoop {
         *self.disk.writing_since.lock() = Some(tokio::time::Instant::now());
     }
 
+    /// Returns this job and the others that are queued, and notes their hints and purges.
+    fn take_batch(&mut self, first: Option<QueuedJob>, queue: &mut UnboundedReceiver<QueuedJob>) -> Vec<LogWriteJob> {
+        let queued = first.into_iter().chain(std::iter::from_fn(|| queue.try_recv().ok()));
+        let mut jobs = Vec::new();
+        for QueuedJob { hint, job } in queued.take(BATCH_JOBS_MAX) {
+            self.committed = hint.or(self.committed);
+            if let LogWriteJob::Purge(up_to) = &job {
+                self.purging = self.purging.max(Some(*up_to));
+            }
+            jobs.push(job);
+        }
+        jobs
+    }
+
     /// Writes the jobs. Returns whether the writer should keep running.
     fn write_batch(&mut self, jobs: Vec<LogWriteJob>) -> bool {
         let open = !jobs.iter().any(|job| matches!(job, LogWriteJob::Close));
-        for job in &jobs {
-            match job {
-                LogWriteJob::Committed(committed) => self.committed = Some(*committed),
-                LogWriteJob::Purge(up_to) => self.purging = self.purging.max(Some(*up_to)),
-                _ => {}
-            }
-        }
-
-        if !open || self.purging.is_some() || jobs.iter().any(|job| !matches!(job, LogWriteJob::Committed(_))) {
-            self.write_jobs(jobs);
-        }
+        self.write_jobs(jobs);
         *self.disk.writing_since.lock() = None;
         open
     }
@@ -226,7 +236,6 @@ impl LogWriterLoop {
                 LogWriteJob::Purge(up_to) => tail.sizes.purge(up_to.index),
                 LogWriteJob::Vote(..)
                 | LogWriteJob::Status(..)
-                | LogWriteJob::Committed(_)
                 | LogWriteJob::Flush
                 | LogWriteJob::Compact
                 | LogWriteJob::Rewrite(..)
@@ -242,15 +251,10 @@ impl LogWriterLoop {
     }
 }
 
-/// Returns this job and the others that are queued.
-fn take_batch(first: Option<LogWriteJob>, queue: &mut UnboundedReceiver<LogWriteJob>) -> Vec<LogWriteJob> {
-    first.into_iter().chain(std::iter::from_fn(|| queue.try_recv().ok())).take(BATCH_JOBS_MAX).collect()
-}
-
 impl LogWriteJob {
     /// Returns whether the job can be written without a commit of the tables.
     pub(super) fn fits_journal(&self) -> bool {
-        matches!(self, Self::Append(..) | Self::Vote(..) | Self::Committed(_) | Self::Flush)
+        matches!(self, Self::Append(..) | Self::Vote(..) | Self::Flush)
     }
 
     fn entry_count(&self) -> usize {
@@ -271,7 +275,7 @@ impl LogWriteJob {
                 // The caller may have dropped the receiver.
                 let _ = done.send(outcome);
             }
-            Self::Purge(_) | Self::Committed(_) | Self::Flush | Self::Compact | Self::Close => {}
+            Self::Purge(_) | Self::Flush | Self::Compact | Self::Close => {}
         }
     }
 }
