@@ -32,6 +32,7 @@ mod recovery;
 
 mod blocking_pool;
 mod codec;
+mod commit_notices;
 mod data_directory;
 mod disk_space;
 mod history_feed;

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{Either, TryFutureExt as _, select};
-use futures::stream::{FuturesUnordered, StreamExt as _};
+use futures::future::{BoxFuture, Either, TryFutureExt as _, select};
+use futures::stream::{BoxStream, FuturesUnordered, Stream, StreamExt as _};
 use openraft::alias::VoteOf;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::RPCOption;
+use openraft::network::{RPCOption, stream_append_sequential};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
@@ -30,6 +30,7 @@ use tribune_core::{Backoff, CallError, LogThrottle, State};
 use crate::blocking_pool::BlockingPool;
 use crate::cluster_identity::ClusterIdentity;
 use crate::codec::{self, CodecError, EntryRecord};
+use crate::commit_notices::CommitNotices;
 use crate::config::{Config, RESPONSE_TIME_MAX, ServerInfo};
 use crate::follower_contact::FollowerContacts;
 use crate::log::LogStore;
@@ -153,6 +154,7 @@ pub(crate) struct NetworkClientFactory {
     retry_interval: Duration,
     contacts: Arc<FollowerContacts>,
     log: LogStore,
+    pub(crate) commit_notices: CommitNotices,
     pub(crate) quorum_check: Arc<QuorumCheck>,
     pub(crate) lost_logs: Arc<LostLogs>,
     pub(crate) stale_servers: Arc<StaleServers>,
@@ -177,6 +179,7 @@ impl NetworkClientFactory {
             retry_interval: config.retry_interval(),
             contacts: Arc::default(),
             log,
+            commit_notices: CommitNotices::default(),
             quorum_check: Arc::new(QuorumCheck::new(config)),
             lost_logs: Arc::default(),
             stale_servers: Arc::default(),
@@ -512,6 +515,18 @@ impl RaftNetworkV2<TypeConfig> for NetworkClient {
             AppendEntriesReply::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
             AppendEntriesReply::NeedsRefill { .. } => return Err(self.request_refill()),
         })
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        appends: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        let merged = self.factory.commit_notices.merge(appends).boxed();
+        stream_append_sequential(self, merged, option)
     }
 
     async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, _: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {

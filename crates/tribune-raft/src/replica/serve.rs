@@ -332,7 +332,10 @@ impl Replica {
         let ProposeCall { proposal, hold_ms, caller } = self.open_envelope::<ProposeCall>(body)?.payload;
         let timeout = Duration::from_millis(hold_ms).min(self.0.config.rpc_hold_timeout);
         Ok(match self.propose_for(caller.as_ref(), proposal, None, timeout).await {
-            ProposeAttempt::Done { index, reply } => ProposeReply::Done { index, reply },
+            ProposeAttempt::Done { index, reply } => {
+                self.0.network.commit_notices.release(index);
+                ProposeReply::Done { index, reply }
+            }
             ProposeAttempt::NotLeader => ProposeReply::NotLeader,
             ProposeAttempt::Failed(Error::Busy) => ProposeReply::Busy,
             ProposeAttempt::Failed(Error::TooLong(_)) => ProposeReply::TooLong,
@@ -355,7 +358,10 @@ impl Replica {
     async fn serve_read_index(&self, body: &[u8]) -> Result<ReadIndexReply, ServeError> {
         let ReadIndexCall { confirmed } = self.open_envelope::<ReadIndexCall>(body)?.payload;
         Ok(match self.read_index_for_others(confirmed).await {
-            ReadIndexOutcome::From(index) => ReadIndexReply::Index(index),
+            ReadIndexOutcome::From(index) => {
+                self.0.network.commit_notices.release(index);
+                ReadIndexReply::Index(index)
+            }
             ReadIndexOutcome::NoLeader | ReadIndexOutcome::Stopped => ReadIndexReply::NotLeader,
         })
     }
