@@ -26,7 +26,7 @@ pub(crate) async fn start_lan_pool(
     let name = settings.identity.name.as_str();
     let mut config = Config::new(name, id, settings.datacenter.clone(), advertised.lan);
     config.tags = membership::gossip_tags(settings, id, advertised, security.uses_tls());
-    config.tags.extend(security.certificate_end_tag());
+    config.tags.extend(security.certificate_end_tag(settings));
     config.tags.insert(SyncLag::TAG.to_owned(), SyncLag::Pending.as_str().to_owned());
 
     // Advertise the ID from the first message on, so that no node of another cluster joins while the log is being read.

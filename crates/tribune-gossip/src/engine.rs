@@ -153,6 +153,8 @@ pub(crate) struct GossipEngine {
     fetching: bool,
     /// Whether a catch-up push-pull is scheduled because the last one discovered new members.
     catching_up: bool,
+    /// Whether this node is merging the members of the pool that it has just joined.
+    is_joining: bool,
     fetches: u64,
     /// Whether there are unpublished changes.
     dirty: bool,
@@ -223,6 +225,7 @@ impl GossipEngine {
             file_writes: JoinSet::new(),
             fetching: false,
             catching_up: false,
+            is_joining: false,
             fetches: 0,
             dirty: true,
             published: now,
@@ -378,7 +381,10 @@ impl GossipEngine {
         let before = self.member_list.mark_up(peer, now);
         self.adapt_to_pool_size();
         self.dirty = true;
-        if let Some(more) = self.throttles.joined.admit((), now) {
+        if self.is_joining {
+            // They were there before, and "joined the pool" gives their number.
+            debug!(member = %self.member_name(peer.key), address = %peer.address, "found a member while joining");
+        } else if let Some(more) = self.throttles.joined.admit((), now) {
             info!(member = %self.member_name(peer.key), address = %peer.address, more, "member joined");
         }
         metrics::counter!("serf.member.join", "network" => "lan").increment(1);

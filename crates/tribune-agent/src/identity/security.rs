@@ -356,8 +356,12 @@ impl NodeSecurity {
         }
     }
 
-    /// Returns the certificate's expiry as a gossip tag.
-    pub(crate) fn certificate_end_tag(&self) -> Option<(String, String)> {
+    /// Returns a server's certificate expiry as a gossip tag. A client agent has none: nobody reads it, and each renewal
+    /// would be sent to every member.
+    pub(crate) fn certificate_end_tag(&self, settings: &Settings) -> Option<(String, String)> {
+        if !settings.cluster.is_server() {
+            return None;
+        }
         let expires_at = self.certificate_expiry()?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
         Some((CERTIFICATE_END_TAG.to_owned(), expires_at.as_secs().to_string()))
     }

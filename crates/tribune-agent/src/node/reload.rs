@@ -42,7 +42,7 @@ impl RunningNode {
             .security
             .reload(&tls)
             .map_err(|error| anyhow!("failed to reload the certificates, keeping the previous ones: {error}"))?;
-        self.announce_certificate_end().await;
+        self.announce_certificate_end(&old).await;
 
         let new = Arc::new(new);
         self.parts
@@ -96,8 +96,8 @@ impl RunningNode {
     }
 
     /// Advertises the expiry of the current certificate to the other members.
-    async fn announce_certificate_end(&self) {
-        if let Some((name, expires_at)) = self.parts.security.certificate_end_tag()
+    async fn announce_certificate_end(&self, settings: &Settings) {
+        if let Some((name, expires_at)) = self.parts.security.certificate_end_tag(settings)
             && let Err(error) = self.parts.lan_pool.set_tag(&name, Some(expires_at)).await
         {
             warn!(%error, "failed to advertise the new certificate's expiry");

@@ -100,6 +100,7 @@ impl GossipEngine {
             self.file_writes.spawn(async move { shared.catch_up_keyring(&keys).await });
         }
 
+        self.is_joining = !spread;
         self.mark_alive(from, metadata, now);
         self.merge_metadata(newer_metadata);
         let mut broadcasts = self.broadcasts.lock();
@@ -114,6 +115,7 @@ impl GossipEngine {
         }
         drop(broadcasts);
         self.merge_records(&records, MEMBERS_MAX, spread, now);
+        self.is_joining = false;
         self.send_missing(from, &wanted, &events_wanted);
         Ok(PushPullOutcome::Joined)
     }

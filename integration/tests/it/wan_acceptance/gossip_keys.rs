@@ -1,12 +1,12 @@
 //! Enrolled hosts get their certificate and the gossip key by their identity, and an expelled one gets neither.
 
-use std::net::TcpListener;
+use std::net::{TcpListener, UdpSocket};
 
 use anyhow::{Result, ensure};
 use serde_json::json;
 
 use super::agent::contains;
-use super::step::{step, wait};
+use super::step::{hold, step, wait};
 use crate::enrollment::machine::Machine;
 
 fn saved_keys(machine: &Machine) -> Vec<String> {
@@ -84,4 +84,33 @@ fn a_host_gets_its_certificate_despite_a_silent_impostor_and_a_wrong_gossip_key(
     client.start();
     client.wait_for_dns();
     assert_eq!(saved_keys(&client), saved_keys(&server));
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite federation"]
+fn a_start_a_reload_and_an_expelled_host_cost_the_other_hosts_little() {
+    let server = Machine::new("server-1").initialized();
+    let invitation = server.invite("-client -uses=2");
+    let _expelled = Machine::new("expelled").joined(&invitation);
+    let client = Machine::new("client-1").joined(&invitation);
+    assert!(!client.read("log").contains("member joined"), "{}", client.read("log"));
+
+    let operator = client.with_token(&server.management_token());
+    step("reload the client", || operator.run("reload"));
+    let own = step("read its tags", || operator.get("/v1/agent/self")?.json());
+    assert!(own["Member"]["Tags"].get("tls_ends").is_none(), "{}", own["Member"]);
+
+    let dials = || -> Result<Option<String>> {
+        let metrics = operator.get("/v1/agent/metrics?format=prometheus")?.text();
+        Ok(metrics.lines().find(|line| line.starts_with("consul_tribune_net_dials ")).map(str::to_owned))
+    };
+    step("expel a host, which keeps running", || server.run("expel expelled"));
+    let before = step("count the connections", dials);
+    assert!(before.is_some());
+    let socket = UdpSocket::bind((server.address, 0)).unwrap();
+    hold("messages with another key cause no fetch", 3, || {
+        socket.send_to(&[1; 64], client.gossip())?;
+        ensure!(dials()? == before, "{:?} after {before:?}", dials()?);
+        Ok(())
+    });
 }

@@ -29,6 +29,10 @@ const FETCH_PAUSE_MIN: Duration = Duration::from_millis(250);
 /// Limit of the backoff between fetches that change nothing, such as those that a host with an old key causes.
 const FETCH_PAUSE_MAX: Duration = Duration::from_secs(10);
 
+/// How long messages that no key decrypts are attributed to the expelled host, once a rotation has ended. That host
+/// still has the old key, and keeps sending to all members until it has marked them as failed.
+const EXPELLED_HOST_GRACE: Duration = Duration::from_secs(15);
+
 /// Interval between comparisons of the confirmed servers with those in gossip.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -73,6 +77,7 @@ impl KeyringSync<'_> {
         let mut backoff = Backoff::new(FETCH_PAUSE_MIN, FETCH_PAUSE_MAX);
         let mut failures = 0_u32;
         let mut searched: Option<Instant> = None;
+        let mut heeds_mismatch_from = Instant::now();
         loop {
             let before = pool.keyring();
             let live_servers = self.live_servers();
@@ -90,6 +95,9 @@ impl KeyringSync<'_> {
             }
             if pool.keyring() != before {
                 backoff.reset();
+                let has_rotation_ended = pool.keyring().is_some_and(|keyring| keyring.keys().count() == 1);
+                let grace = if has_rotation_ended { EXPELLED_HOST_GRACE } else { Duration::ZERO };
+                heeds_mismatch_from = Instant::now() + grace;
             }
 
             sleep(FETCH_PAUSE_MIN).await;
@@ -98,7 +106,7 @@ impl KeyringSync<'_> {
             let due = async {
                 sleep(pause).await;
                 if is_settled {
-                    self.wait_for_stale_keyring(live_servers).await;
+                    self.wait_for_stale_keyring(live_servers, heeds_mismatch_from).await;
                 }
             };
             tokio::select! {
@@ -126,8 +134,15 @@ impl KeyringSync<'_> {
     }
 
     /// Waits for a sign that the keys or the confirmed servers are out of date. `before` is from before the last fetch.
-    async fn wait_for_stale_keyring(&self, mut before: BTreeSet<(String, bool)>) {
-        while timeout(CHECK_INTERVAL, self.client.pool.keyring_mismatched()).await.is_err() {
+    async fn wait_for_stale_keyring(&self, mut before: BTreeSet<(String, bool)>, heeds_mismatch_from: Instant) {
+        loop {
+            if timeout(CHECK_INTERVAL, self.client.pool.keyring_mismatched()).await.is_ok() {
+                if Instant::now() >= heeds_mismatch_from {
+                    return;
+                }
+                debug!("not fetching the gossip keys after a mismatch, because they have just been rotated");
+                sleep(CHECK_INTERVAL).await;
+            }
             let live = self.live_servers();
             // A server that returns may have been replaced meanwhile, or have another address.
             let is_in_doubt =
