@@ -183,7 +183,8 @@ async fn load_keyring(config: &Config) -> Result<Option<Keyring>, Error> {
         if let Some(configured) = configured.as_ref().filter(|it| !saved.contains(it.primary())) {
             let file = fingerprint(saved.primary());
             let encrypt = fingerprint(configured.primary());
-            warn!(path = %path.display(), %file, %encrypt, "the `encrypt` key is not in the keyring file, which takes precedence; remove the file to use \
+            // This is the normal state after a rotation.
+            info!(path = %path.display(), %file, %encrypt, "the `encrypt` key is not in the keyring file, which takes precedence; remove the file to use \
                  `encrypt`");
         }
         Ok(Some(saved))

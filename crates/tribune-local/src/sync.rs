@@ -358,6 +358,12 @@ impl AgentState {
                     self.schedule_sync_retry();
                 }
                 Ok(_) => self.denied.note(&command, None),
+                // The first server of a datacenter creates its own token just after its election.
+                Err(error) if error.is_denied() && !self.sync_progress.lock().has_synced => {
+                    debug!(error = error.reason(), "retrying because the first update of this node was denied");
+                    self.denied.note(&command, Some(&error));
+                    self.schedule_sync_retry();
+                }
                 Err(error) if error.is_denied() => {
                     self.denied.note(&command, Some(&error));
                     report_denial(&command, &error);
@@ -474,7 +480,13 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
                 full_at = state.restart_grace.next_full_sync(started, Instant::now() + interval);
             }
             Err(error) => {
-                warn!(error = error.reason(), "failed to sync remote state");
+                let progress = *state.sync_progress.lock();
+                // An agent that has just started has not found its servers yet.
+                if matches!(error, CallError::NotSent(_)) && !progress.has_synced && !progress.is_stalled() {
+                    debug!(error = error.reason(), "failed to sync remote state while starting");
+                } else {
+                    warn!(error = error.reason(), "failed to sync remote state");
+                }
                 full_at = Instant::now() + add_jitter(state, backoff.delay());
                 early_retry_at = Some(started + state.scale_interval(RETRY_MIN));
             }

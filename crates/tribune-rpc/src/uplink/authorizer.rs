@@ -46,6 +46,9 @@ const RECHECK_PAUSE: Duration = Duration::from_millis(500);
 /// Maximum number of outage log lines per minute.
 const OUTAGE_LINES_MAX: u32 = 2;
 
+/// Time after the start in which an agent is still looking for its servers, so that their absence is no outage.
+const STARTUP_GRACE: Duration = Duration::from_secs(5);
+
 /// The authorization policy while no server is reachable (`acl.down_policy`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum DownPolicy {
@@ -92,6 +95,7 @@ pub(crate) struct UplinkAuthorizer {
     config: UplinkAuthorizerConfig,
     refreshes: Mutex<JoinSet<()>>,
     outage_log: Mutex<LogThrottle<Instant>>,
+    created: Instant,
     resolve_time: Histogram,
     cache_hits: Counter,
     cache_misses: Counter,
@@ -219,6 +223,7 @@ impl UplinkAuthorizer {
             config,
             refreshes: Mutex::default(),
             outage_log: Mutex::new(LogThrottle::per_minute(OUTAGE_LINES_MAX)),
+            created: Instant::now(),
             resolve_time: metrics::histogram!("acl.ResolveToken"),
             cache_hits: metrics::counter!("acl.token.cache_hit"),
             cache_misses: metrics::counter!("acl.token.cache_miss"),
@@ -375,7 +380,7 @@ impl Authorizer for UplinkAuthorizer {
                 decided => return decided,
             };
 
-            if self.outage_log.lock().admit((), Instant::now()).is_some() {
+            if self.created.elapsed() >= STARTUP_GRACE && self.outage_log.lock().admit((), Instant::now()).is_some() {
                 let policy = self.config.down_policy.as_str();
                 warn!(%reason, down_policy = policy, "failed to resolve token on any server, applying down policy");
             }
