@@ -70,12 +70,16 @@ impl BuiltinCa {
         let is_trusted = rpc.authority_certificates().contains(&ca.certificate_der()?);
         ensure!(is_trusted, rejected(format!("the CA in {CA_FILE} is not the one in ca_file")));
 
+        // A name that only a later root permits would make the clients of the earlier `ca.pem` reject the certificate.
+        let own_name = own_host_name(settings).filter(|name| ca.permits(name));
+        let mut request = own_request(settings, rpc.domain());
+        request.dns_names.extend(own_name.clone().filter(|name| !request.dns_names.contains(name)));
         let builtin = Self {
             ca: ArcSwap::from_pointee(ca.clone()),
             published: watch::Sender::new(Some(ca)),
-            configured_names: configured_names(settings),
+            configured_names: configured_names(settings).into_iter().chain(own_name).collect(),
             ttl,
-            request: own_request(settings, rpc.domain()),
+            request,
             rpc: rpc.clone(),
             https: https.filter(|https| !https.has_certificate()).cloned(),
             roots: Arc::clone(roots),
@@ -162,6 +166,13 @@ impl BuiltinCa {
 pub(crate) fn configured_names(settings: &Settings) -> Vec<String> {
     let alt_domain = settings.dns.zone.alt_domain.as_ref().map(ToString::to_string);
     settings.tls.requested_names.iter().cloned().chain(alt_domain).collect()
+}
+
+/// Returns this server's node name, by default its host name, unless that is a public suffix such as `dev`. A name
+/// constraint also permits all subdomains.
+pub(crate) fn own_host_name(settings: &Settings) -> Option<String> {
+    let name = settings.identity.name.as_str().to_ascii_lowercase();
+    (!tld::exist(&name)).then_some(name)
 }
 
 /// Lists the names at which HTTPS clients may reach this server.
