@@ -250,7 +250,7 @@ fn end_with(result: CommandResult) -> ExitCode {
         eprintln!("{}", hide_invitations(&text));
         // Some denials, such as that of a transaction, have another status and only Consul's fixed text.
         if error.is::<output::RequestDenied>() || text.contains("Permission denied:") {
-            connection::suggest_sudo();
+            connection::suggest_credential();
         }
         ExitCode::FAILURE
     })

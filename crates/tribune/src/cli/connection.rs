@@ -17,6 +17,9 @@ use super::output::{OutputFormat, request_failed};
 /// Whether this command has fallen back to no token, because only root may open the operator socket.
 static NEEDS_ROOT: AtomicBool = AtomicBool::new(false);
 
+/// Whether this command uses the operator socket, and so has the permissions of root on this host.
+static ACTS_AS_ROOT: AtomicBool = AtomicBool::new(false);
+
 /// Flags of every command that sends requests to an agent.
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "HTTP API Options")]
@@ -119,6 +122,12 @@ impl ConnectionArguments {
         Self { operator_socket, ..self.clone() }
     }
 
+    /// Uses this token unless the command has one. An empty one counts as none.
+    pub(super) fn with_fallback_token(&self, token: &str) -> Self {
+        let own = self.token.clone().filter(|text| !text.is_empty());
+        Self { token: own.or_else(|| Some(token.to_owned())), ..self.clone() }
+    }
+
     /// Returns the operator socket, if neither a token nor an address was given and this process may use it.
     fn usable_operator_socket(&self) -> Option<PathBuf> {
         let is_set = |value: &Option<String>| value.as_deref().is_some_and(|text| !text.is_empty());
@@ -130,6 +139,7 @@ impl ConnectionArguments {
             NEEDS_ROOT.store(error.kind() == std::io::ErrorKind::PermissionDenied, Ordering::Relaxed);
             return None;
         }
+        ACTS_AS_ROOT.store(true, Ordering::Relaxed);
         Some(path.to_owned())
     }
 
@@ -241,6 +251,16 @@ const SLOW_RESPONSE_MAX: std::time::Duration = std::time::Duration::from_secs(36
 pub(super) fn suggest_sudo() {
     if NEEDS_ROOT.load(Ordering::Relaxed) {
         eprintln!("This command ran without a token. Run it with sudo, or set CONSUL_HTTP_TOKEN.");
+    }
+}
+
+/// Follows a denial with the next step.
+pub(super) fn suggest_credential() {
+    suggest_sudo();
+    if ACTS_AS_ROOT.load(Ordering::Relaxed) {
+        eprintln!(
+            "Root on this host may not do this. Use sudo on a server of the primary datacenter, or pass -token-file."
+        );
     }
 }
 

@@ -4,10 +4,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::bail;
+use tribune_client::agent::ServiceDefinition;
 
-use super::definitions;
+use super::{definitions, end_failed_change};
 use crate::cli::connection::{ScopeArguments, block_on};
-use crate::cli::output::{CommandResult, print, request_failed};
+use crate::cli::output::{CommandResult, print};
 
 /// Deregisters services from the local agent, by ID or by their definition files.
 #[derive(Debug, clap::Args)]
@@ -23,20 +24,20 @@ pub(in crate::cli) struct ServicesDeregisterArguments {
 }
 
 pub(super) fn run(arguments: &ServicesDeregisterArguments) -> CommandResult {
-    let ids = match (&arguments.id, arguments.files.is_empty()) {
+    let services = match (&arguments.id, arguments.files.is_empty()) {
         (None, true) => bail!("Service deregistration requires at least one argument or -id."),
         (Some(_), false) => bail!("Service deregistration requires arguments or -id, not both."),
-        (Some(id), true) => vec![id.clone()],
-        (None, false) => {
-            let services = definitions::read(&arguments.files)?.into_iter();
-            services.map(|service| if service.id.is_empty() { service.name } else { service.id }).collect()
-        }
+        (Some(id), true) => vec![ServiceDefinition { id: id.clone(), ..ServiceDefinition::default() }],
+        (None, false) => definitions::read(&arguments.files)?,
     };
-    let client = arguments.scope.connection.build_client()?;
     block_on(async {
-        for id in &ids {
+        for service in &services {
+            let client = arguments.scope.connection.with_fallback_token(&service.token).build_client()?;
+            let id = if service.id.is_empty() { &service.name } else { &service.id };
             let failure = format!("Error deregistering service {id:?}");
-            client.deregister_service(id).await.map_err(|error| request_failed(&failure, &error))?;
+            if let Err(error) = client.deregister_service(id).await {
+                return end_failed_change(&failure, &error, &service.name);
+            }
             print(format!("Deregistered service: {id}\n"))?;
         }
         Ok(ExitCode::SUCCESS)

@@ -6,9 +6,9 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use tribune_client::agent::{ServiceDefinition, TaggedAddress};
 
-use super::definitions;
+use super::{definitions, end_failed_change};
 use crate::cli::connection::{ScopeArguments, block_on};
-use crate::cli::output::{CommandResult, print, request_failed};
+use crate::cli::output::{CommandResult, print};
 
 /// Registers services with the local agent, from files (HCL or JSON, as in its configuration) or from flags.
 #[derive(Debug, clap::Args)]
@@ -61,11 +61,13 @@ pub(super) fn run(arguments: &ServicesRegisterArguments) -> CommandResult {
         (true, true) => vec![arguments.service.to_definition()?],
         (false, false) => definitions::read(&arguments.files)?,
     };
-    let client = arguments.scope.connection.build_client()?;
     block_on(async {
         for service in &services {
+            let client = arguments.scope.connection.with_fallback_token(&service.token).build_client()?;
             let failure = format!("Error registering service {:?}", service.name);
-            client.register_service(service).await.map_err(|error| request_failed(&failure, &error))?;
+            if let Err(error) = client.register_service(service).await {
+                return end_failed_change(&failure, &error, &service.name);
+            }
             print(format!("Registered service: {}\n", service.name))?;
         }
         Ok(ExitCode::SUCCESS)
