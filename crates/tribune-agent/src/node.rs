@@ -29,6 +29,7 @@ mod xds;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwap;
@@ -129,6 +130,8 @@ pub(crate) struct RunningNode {
     pub(crate) parts: RunningParts,
     /// Lets one reload run at a time.
     pub(crate) reload_permit: Semaphore,
+    /// Whether the last reload has failed.
+    has_reload_failed: AtomicBool,
     /// Notified after a reload, which may have changed the recursors.
     dns_changed: Notify,
     /// Canceled when a leave is requested.
@@ -160,6 +163,7 @@ impl RunningNode {
             record,
             parts,
             reload_permit: Semaphore::new(1),
+            has_reload_failed: AtomicBool::new(false),
             dns_changed: Notify::new(),
             leave_requested: CancellationToken::new(),
             stop_metrics_streams: CancellationToken::new(),

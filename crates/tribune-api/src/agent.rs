@@ -25,7 +25,11 @@ pub const WAN_BLOCKED_TAG: &str = "wan_blocked";
 /// The tag of a server that has a provisional catalog and a full disk.
 pub const DISK_FULL_TAG: &str = "disk_full";
 
-/// The tag with the expiry of a member's certificate, in seconds since the Unix epoch.
+/// The tag of a server whose last reload has failed. A client agent reports that only to its own callers, because a
+/// faulty deployment would otherwise make every host send a message to all others.
+pub const RELOAD_FAILED_TAG: &str = "reload_failed";
+
+/// The tag with the expiry of a server's certificate, in seconds since the Unix epoch.
 pub const CERTIFICATE_END_TAG: &str = "tls_ends";
 
 /// The tag with the time at which a server replaces an imported `auto_encrypt` CA, in seconds since the Unix epoch.

@@ -19,6 +19,7 @@
 pub mod error;
 pub mod headers;
 pub mod in_process;
+pub mod manual;
 pub mod origin;
 pub mod query_parameters;
 pub mod read_scope;

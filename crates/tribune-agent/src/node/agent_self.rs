@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
+use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
 use tribune_api::agent::{AgentSelf, AgentSelfConfig, CoordinateBody};
@@ -79,6 +80,10 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
             "enrollment",
             [("lost", crate::identity::credential_client::NOT_ENROLLED.to_owned())],
         )]);
+    }
+
+    if node.has_reload_failed.load(Ordering::Relaxed) {
+        stats.extend([named_section("reload", [("failed", "true".to_owned())])]);
     }
 
     let limited = settings.dns.limited_client.address();

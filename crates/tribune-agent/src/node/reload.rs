@@ -2,12 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use anyhow::{Context as _, anyhow};
 use tracing::{info, warn};
+use tribune_api::agent::RELOAD_FAILED_TAG;
 
 use super::RunningNode;
 use super::agent_self::left_out_definitions;
+use super::role::RunningRole;
 use crate::config::settings::Settings;
 use crate::membership;
 
@@ -19,6 +22,17 @@ impl RunningNode {
     /// Returns the keys and definitions that were not applied, each with the remedy or the reason.
     pub(crate) async fn reload(&self) -> anyhow::Result<BTreeMap<String, String>> {
         let _one_at_a_time = self.reload_permit.acquire().await.context(STOPPING)?;
+        let result = self.apply_sources().await;
+
+        // The agent keeps running, so nothing else would show that it cannot start again.
+        self.has_reload_failed.store(result.is_err(), Ordering::Relaxed);
+        if let RunningRole::Server(server, _) = &self.parts.role {
+            server.local.announce_tag(RELOAD_FAILED_TAG, result.is_err().then(|| "1".to_owned())).await;
+        }
+        result
+    }
+
+    async fn apply_sources(&self) -> anyhow::Result<BTreeMap<String, String>> {
         let Some(sources) = &self.parts.sources else { return Ok(BTreeMap::new()) };
         let sources = sources.clone();
         // Configuration directories may be large or on a slow disk.

@@ -62,6 +62,8 @@ pub struct ClusterStatus {
     pub blocked_by_acls: BTreeMap<String, String>,
     /// Changed keys that a reload of this agent could not apply, with the remedy.
     pub unapplied_keys: BTreeMap<String, String>,
+    /// Whether the last reload of this agent has failed.
+    pub reload_failed: bool,
     /// Invalid definitions that this agent skipped, as a map from source location to reason.
     pub left_out: BTreeMap<String, String>,
     /// A client whose DNS answers the agent has recently dropped.
@@ -139,6 +141,8 @@ pub struct ServerStatus {
     /// A datacenter that it reaches only through the other servers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub blocked_from: Option<String>,
+    /// Whether its last reload has failed.
+    pub reload_failed: bool,
     /// Its provisional catalog, if it has one.
     pub provisional: Option<ProvisionalSummary>,
     /// Whether it never votes.

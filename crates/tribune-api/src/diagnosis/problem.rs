@@ -118,6 +118,8 @@ pub enum ProblemKind {
     RegistrationBlocked,
     /// An agent ignores a part of its configuration.
     ConfigIgnored,
+    /// An agent could not load its configuration, so it would not start again.
+    ReloadFailed,
     /// An agent drops DNS answers to a client outside the trusted networks.
     DnsClientLimited,
     /// Checks of services or nodes are critical.

@@ -13,7 +13,8 @@ use super::{
 };
 use crate::GoDuration;
 use crate::agent::{
-    AgentSelf, CERTIFICATE_END_TAG, DISK_FULL_TAG, IMPORTED_CA_END_TAG, MemberBody, RECOVERY_TAG, WAN_BLOCKED_TAG,
+    AgentSelf, CERTIFICATE_END_TAG, DISK_FULL_TAG, IMPORTED_CA_END_TAG, MemberBody, RECOVERY_TAG, RELOAD_FAILED_TAG,
+    WAN_BLOCKED_TAG,
 };
 use crate::ca::CaStatusBody;
 use crate::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
@@ -163,6 +164,7 @@ fn agent_status(AgentSelf { mut stats, backup, .. }: AgentSelf) -> ClusterStatus
         blocked_by_acls: stats.remove("blocked_by_acls").unwrap_or_default(),
         foreign_servers: stats.remove("foreign_servers").unwrap_or_default(),
         unapplied_keys: stats.remove("unapplied_keys").unwrap_or_default(),
+        reload_failed: stats.contains_key("reload"),
         limited_dns_client: stats.get_mut("dns").and_then(|section| section.remove("limited_client")),
         left_out: stats.remove("left_out").unwrap_or_default(),
         takeover_routes: stats.remove("takeover_routes").unwrap_or_default(),
@@ -262,6 +264,7 @@ fn server_statuses(members: &[MemberBody], autopilot: Option<&AutopilotState>) -
             is_healthy: is_alive(member),
             recovery_awaits: tag(member, RECOVERY_TAG).map(str::to_owned),
             blocked_from: tag(member, WAN_BLOCKED_TAG).filter(|_| is_alive(member)).map(str::to_owned),
+            reload_failed: tag(member, RELOAD_FAILED_TAG).is_some(),
             provisional: member.provisional_catalog(),
             is_read_replica: tag(member, "read_replica").is_some(),
             version: tag(member, "tribune").or_else(|| tag(member, "build")).unwrap_or_default().to_owned(),

@@ -13,6 +13,7 @@ use tribune_core::state::LIVENESS_CHECK;
 use super::wording::{and_more, format_age, format_seconds, list_names};
 use super::{ClusterStatus, CriticalCheck, FailedQuery, Problem, ProblemKind as Kind, ProblemSeverity, ServerStatus};
 use crate::agent::AWAITS_LOG;
+use crate::manual::manual_section;
 use crate::node_lease::NodeLeaseBody;
 
 /// An fsync that takes longer than this means a hung disk. It is the time after which Raft gives up on a write.
@@ -68,6 +69,7 @@ pub fn diagnose(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
     diagnosis.check_keys();
     diagnosis.check_backup();
     diagnosis.check_agent();
+    diagnosis.check_reloads();
     diagnosis.check_leases();
     diagnosis.check_health();
     diagnosis.check_queries();
@@ -410,8 +412,8 @@ impl Diagnosis<'_> {
             self.fault(Kind::RegistrationBlocked, node, &what, next);
         }
         if let Some(what) = describe_blocked(&status.blocked_by_acls, node) {
-            let next = "Register it with a token that has write access, or give the agent a default token for requests \
-                        without one: tribune acl set-agent-token default TOKEN";
+            let next = "Create a token for the service with `sudo tribune acl token create -service-identity=NAME` on a \
+                        server. Set it as `token` in the service's definition and reload, or register with it again.";
             self.warn(Kind::RegistrationBlocked, node, &what, next);
         }
 
@@ -437,6 +439,18 @@ impl Diagnosis<'_> {
             let what = format!("{node} skipped the invalid definition at {location}{more}: {reason}.");
             let next = "Fix that agent's files until tribune validate passes, then run tribune reload there.";
             self.warn(Kind::ConfigIgnored, node, &what, next);
+        }
+    }
+
+    fn check_reloads(&mut self) {
+        let status = self.status;
+        let servers = status.servers.iter().filter(|server| server.reload_failed).map(|server| &server.name);
+        let nodes: BTreeSet<&String> = servers.chain(status.reload_failed.then_some(&status.node)).collect();
+        for node in nodes {
+            let what = format!("{node} could not reload its configuration, and may not start again with it.");
+            let next =
+                "Its log says why. Fix its files, and run `sudo systemctl reload tribune` or `tribune reload` there.";
+            self.fault(Kind::ReloadFailed, node, &what, next);
         }
     }
 
@@ -514,7 +528,10 @@ fn remedy_for_lost_leader(status: &ClusterStatus, voters: usize) -> String {
          servers are running."
             .to_owned()
     } else if alive == 0 {
-        format!("{start} If all are permanently lost, see \"Rebuild a datacenter\" in the manual, or: tribune init -h")
+        format!(
+            "{start} If all are permanently lost, see {}, or: tribune init -h",
+            manual_section("Rebuild a datacenter")
+        )
     } else {
         format!("{start} Only if they are permanently lost: tribune operator raft recover -h")
     }

@@ -14,6 +14,7 @@ use tribune_core::{DatacenterName, Timestamp};
 use super::remedies::FederationRemedies;
 use super::{FederationDisclosure, first_certificate_end, list_distinct};
 use crate::diagnosis::{Problem, ProblemKind as Kind, ProblemSeverity};
+use crate::manual::manual_section;
 use crate::timestamp::format_rfc3339;
 
 /// A certificate that expires within this time is reported. Two weeks leave time to replace it after a holiday.
@@ -185,7 +186,7 @@ fn describe_conflict(conflict: &NameConflict, disclosure: FederationDisclosure) 
         FederationDisclosure::Full => format!("Name conflict: {conflict}"),
         FederationDisclosure::Summary => format!("Name conflict: two datacenters are called '{name}'"),
     };
-    disclosure.explain(Kind::NameConflict, name, &summary, "", "See \"Name conflicts\" in the manual.")
+    disclosure.explain(Kind::NameConflict, name, &summary, "", &format!("See {}.", manual_section("Name conflicts")))
 }
 
 fn describe_not_added(

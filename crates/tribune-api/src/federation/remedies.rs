@@ -5,6 +5,8 @@
 use tribune_core::DatacenterName;
 use tribune_core::federation::{DatacenterStatus, DatacenterTrust, FederationStatus, LinkState};
 
+use crate::manual::manual_section;
+
 /// Returns the steps that exchange the CAs of `site` and its primary, as part of a sentence.
 pub fn invitation_steps(site: &DatacenterName, primary: &DatacenterName) -> String {
     format!(
@@ -75,8 +77,8 @@ impl FederationRemedies<'_> {
             format!("If {own} was removed from the federation, or one of the two has a new CA, {steps}.")
         } else if own == primary {
             format!(
-                "If you have promoted another datacenter, see \"Loss of the primary\" in the manual; otherwise, if a \
-                 CA is not trusted, {}.",
+                "If you have promoted another datacenter, see {}; otherwise, if a CA is not trusted, {}.",
+                manual_section("Loss of the primary"),
                 invitation_steps(name, primary)
             )
         } else {

@@ -27,7 +27,7 @@ use crate::signals::HandledSignals;
 
 pub(super) use flags::AgentArguments;
 
-use notify::notify_systemd;
+use notify::{is_systemd_service, notify_systemd};
 
 /// Timeout for a graceful shutdown without a leave, after which the process exits anyway. Kubernetes allows 30 s.
 const STOP_WAIT: Duration = Duration::from_secs(28);
@@ -156,6 +156,7 @@ fn run_daemon(
 }
 
 async fn run_until_shutdown(mut daemon: Daemon, settings: &Settings, signals: &mut HandledSignals) -> ExitCode {
+    let mut has_failed = false;
     let (reason, leaves) = loop {
         tokio::select! {
             signal = signals.next() => match signal {
@@ -168,13 +169,18 @@ async fn run_until_shutdown(mut daemon: Daemon, settings: &Settings, signals: &m
                 DaemonExit::Leave => break ("leave requested through the API".to_owned(), true),
                 DaemonExit::Failure(cause) => {
                     error!(why = %cause, "agent stopping after a fatal error");
+                    has_failed = true;
                     break (cause, false);
                 }
             },
         }
     };
     notify_systemd("STOPPING=1");
-    stop_daemon(daemon, &reason, leaves, signals).await
+    let has_left = stop_daemon(daemon, &reason, leaves, signals).await;
+    // Consul exits with 1 unless it has left. systemd would mark the unit as failed for that, and SuccessExitStatus is no
+    // remedy, because it also hides the failures of ExecReload and ExecStartPre.
+    let is_ordinary_stop = !leaves && !has_failed && is_systemd_service();
+    if has_left || is_ordinary_stop { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Waits for SIGINT or SIGTERM.
@@ -202,8 +208,9 @@ fn stop_timeout(leaves: bool) -> Duration {
     if leaves { LEAVE_TIME_MAX + STOP_WAIT } else { STOP_WAIT }
 }
 
-/// Shuts down gracefully within [`stop_timeout`]. A second signal exits immediately.
-async fn stop_daemon(daemon: Daemon, reason: &str, leaves: bool, signals: &mut HandledSignals) -> ExitCode {
+/// Shuts down gracefully within [`stop_timeout`], and returns whether the agent has left its datacenter. A second signal
+/// exits immediately.
+async fn stop_daemon(daemon: Daemon, reason: &str, leaves: bool, signals: &mut HandledSignals) -> bool {
     if leaves {
         info!(reason, "Gracefully shutting down agent: leaving the datacenter");
     } else {
@@ -212,15 +219,14 @@ async fn stop_daemon(daemon: Daemon, reason: &str, leaves: bool, signals: &mut H
     let timeout = stop_timeout(leaves);
     tokio::select! {
         stopped = tokio::time::timeout(timeout, daemon.stop(leaves)) => match stopped {
-            Ok(true) => return ExitCode::SUCCESS,
-            Ok(false) => {}
+            Ok(has_left) => return has_left,
             Err(_) => warn!(waited = ?timeout, "shutdown timed out; acknowledged writes are on disk"),
         },
         signal = next_stop_signal(signals) => {
             warn!(%signal, "caught a second signal, exiting immediately; acknowledged writes are on disk");
         }
     }
-    ExitCode::FAILURE
+    false
 }
 
 /// Raises the open file limit to the hard limit and returns the resulting limit.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tribune_api::conversion_report::{ConversionOutcome, ConversionReport, NO_MESH, NO_PEERING};
+use tribune_api::manual::manual_section;
 use tribune_api::takeover::FindingSeverity::{self, Error, Note, Warning};
 use tribune_api::takeover::{TakeoverFinding, TakeoverJob, TakeoverRisk};
 use tribune_core::acl::{AclObject, BindType, DefaultPolicy};
@@ -173,10 +174,11 @@ pub(super) fn of_peer_lookups(report: &ConversionReport, records: &[SnapshotReco
         queries.extend(peers.filter(|peer| !peer.is_empty()).map(|peer| format!("{name} ({peer})")));
     }
 
-    let mut text =
-        "Lookups with ?peer= or .peer.consul fail until the peer has joined as a datacenter of that name, or \
-                    is in takeover.datacenter. See \"Migrate a peered pair\" in the manual."
-            .to_owned();
+    let mut text = format!(
+        "Lookups with ?peer= or .peer.consul fail until the peer has joined as a datacenter of that name, or is in \
+         takeover.datacenter. See {}.",
+        manual_section("Migrate a peered pair")
+    );
     if !queries.is_empty() {
         text.push_str(&format!(
             " Prepared queries that skip a peer until it has joined: {}.",

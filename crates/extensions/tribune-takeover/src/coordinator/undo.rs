@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use http::Method;
 use serde_json::{Value, json};
 use tokio::time::Instant;
+use tribune_api::manual::manual_section;
 use tribune_api::takeover::FindingSeverity::Note;
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{Authority, DatacenterName, State};
@@ -72,7 +73,7 @@ impl TakeoverAttempt<'_> {
         self.switch(ActiveRegistry::Consul, |_| async {
             self.begin_step("Sending the latest changes");
             let Err(reason) = self.patch_consul(&copy).await else { return Ok(()) };
-            let advice = "For a shorter pause, see \"How a switch works\" in the manual.";
+            let advice = format!("For a shorter pause, see {}.", manual_section("How a switch works"));
             self.note([finding(Note, format!("The pause included a second restore, because {reason}. {advice}"))]);
             self.begin_step("Restoring the final snapshot");
             self.restore_in_consul(&foreign, primary.as_ref()).await.map(drop)

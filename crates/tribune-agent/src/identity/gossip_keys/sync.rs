@@ -13,6 +13,7 @@ use futures::future::{OptionFuture, join_all};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
+use tribune_api::manual::manual_section;
 use tribune_core::Backoff;
 use tribune_core::acl::TokenSecret;
 use tribune_gossip::{Keyring, MemberStatus};
@@ -174,9 +175,9 @@ impl KeyringSync<'_> {
         let response: GossipKeysResponse = response?;
         ensure!(
             !self.client.known.are_abandoned(&response.servers, response.time),
-            "only servers from before the datacenter was rebuilt respond, at {:?}; start the new ones, or see \"Going back to \
-             the lost servers\" in the manual",
-            response.gossip_addresses
+            "only servers from before the datacenter was rebuilt respond, at {:?}; start the new ones, or see {}",
+            response.gossip_addresses,
+            manual_section("Going back to the lost servers")
         );
         if let Some(time) = response.time {
             tribune_clock::follow_servers(time);

@@ -7,6 +7,11 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 use tracing::warn;
 
+/// Returns whether systemd has started this process and waits for its notifications.
+pub(super) fn is_systemd_service() -> bool {
+    env::var_os("NOTIFY_SOCKET").is_some()
+}
+
 /// Sends a state such as `READY=1` to systemd.
 pub(super) fn notify_systemd(state: &str) {
     let Some(name) = env::var_os("NOTIFY_SOCKET").and_then(|name| name.into_string().ok()) else { return };

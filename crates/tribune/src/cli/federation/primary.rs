@@ -4,6 +4,7 @@
 use std::process::ExitCode;
 
 use futures::{StreamExt as _, stream};
+use tribune_api::manual::manual_section;
 use tribune_client::Client;
 use tribune_client::federation::{self, DatacenterBody};
 
@@ -111,7 +112,8 @@ fn describe_cleanup(primary: &str, lost: &str) -> String {
          `sudo tribune acl token create -policy-name=global-management` on a server of {primary}.\n\
          If {lost} is gone for good, run\n  \
          `sudo tribune federation remove {lost}` on a server of {primary}.\n\
-         With an external PKI, use your token in place of sudo. See \"Loss of the primary\" in the manual.\n\n"
+         With an external PKI, use your token in place of sudo. See {}.\n\n",
+        manual_section("Loss of the primary")
     )
 }
 

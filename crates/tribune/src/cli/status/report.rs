@@ -307,6 +307,7 @@ mod tests {
     fn server(name: &str, role: &str) -> ServerStatus {
         let day = 24 * 3600;
         ServerStatus {
+            reload_failed: false,
             recovery_awaits: None,
             blocked_from: None,
             provisional: None,
@@ -362,6 +363,7 @@ mod tests {
 
     fn healthy_status() -> ClusterStatus {
         ClusterStatus {
+            reload_failed: false,
             foreign_servers: Default::default(),
             enrolled_hosts: None,
             backup: None,
@@ -600,7 +602,7 @@ mod tests {
         let report = report(&ClusterStatus { blocked_by_acls, ..healthy_status() }).replace("\n  ", " ");
         assert!(report.starts_with("dc1: healthy") && report.contains("! Warning: service web"), "{report}");
         assert!(report.contains("service web and 1 more on alpha cannot be registered: Permission denied"), "{report}");
-        assert!(report.contains("set-agent-token default TOKEN"), "{report}");
+        assert!(report.contains("-service-identity=NAME"), "{report}");
     }
 
     #[test]
