@@ -2,11 +2,12 @@
 //!
 //! [`page`] describes the comments that annotate the blocks, and `lab.sh` builds the hosts. The tests need root,
 //! overlayfs, and the Debian packages binutils, conntrack, curl, dns-root-data, dnsmasq, dnsutils, iproute2, jq,
-//! nftables, openssl, python3 and unbound.
+//! nftables, openssl, procps, python3, systemd and unbound.
 
 mod join_checks;
 mod lab;
 mod migration;
+mod packaged_service;
 mod page;
 mod shortest_path;
 

@@ -4,8 +4,8 @@ use crate::guides::BINARY;
 use crate::guides::lab::Lab;
 use crate::guides::page::Step;
 
-const HOSTS: &str = "server1=10.0.1.11 new=10.0.1.12";
-const JOIN: &str = "ssh new sudo tribune join -invite-file=- <invitation";
+pub(super) const HOSTS: &str = "server1=10.0.1.11 new=10.0.1.12";
+pub(super) const JOIN: &str = "ssh new sudo tribune join -invite-file=- <invitation";
 
 /// Gives a host a default route through an address that the others cannot reach.
 const ADD_NAT: &str = "sudo ip -batch - <<END
@@ -75,12 +75,12 @@ fn a_repeated_join_of_a_site_checks_its_link() {
 }
 
 /// Joins the lines of the output, which the CLI may have wrapped.
-fn passes(script: &str, expected: &str) -> Step {
+pub(super) fn passes(script: &str, expected: &str) -> Step {
     let script = format!("{{\n{script}\n}} 2>&1 | tr -s '[:space:]' ' '");
     Step { script, hosts: vec!["server1".to_owned()], expected: vec![expected.to_owned()], ..Step::default() }
 }
 
-fn fails(script: &str, expected: &str) -> Step {
+pub(super) fn fails(script: &str, expected: &str) -> Step {
     Step { fails: true, ..passes(script, expected) }
 }
 

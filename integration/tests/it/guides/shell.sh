@@ -16,10 +16,13 @@ eventually() {
     done
 }
 
+# For hidden steps: kills a unit on a host, and keeps systemd from restarting it.
+crash() { ssh "$1" "sudo systemctl kill --signal=KILL $2 && sudo systemctl stop $2"; }
+
 # For hidden steps: kills the agents of the given hosts, and leaves each host as if it had been reinstalled.
 destroy() {
     local host
-    for host; do ssh "$host" sudo systemctl kill --signal=KILL tribune; done
+    for host; do crash "$host" tribune; done
     for host; do
         ssh "$host" sudo rm -rf /var/lib/tribune /run/tribune
         ssh "$host" sudo find /etc/tribune.d -mindepth 1 -not -name slow-machine.hcl -delete
@@ -77,7 +80,7 @@ interrupt)
     while kill -0 -- "-$group" 2>/dev/null; do sleep 0.1; done
     ;;
 block)
-    unset -f fails in_dc2 eventually destroy start_writer no_write_is_lost
+    unset -f fails in_dc2 eventually crash destroy start_writer no_write_is_lost
     # Export all variables, so that they are saved for the next block.
     set -a
     eval "$3"

@@ -72,7 +72,7 @@ a_token_is_replaced_in_consul() {
 
 # Consul starts first, and must not get its old clients back.
 the_rules_return_after_a_reboot() {
-    for unit in tribune consul; do ssh server3 sudo systemctl kill --signal=KILL "$unit"; done
+    for unit in tribune consul; do crash server3 "$unit"; done
     ssh server3 'sudo nft flush ruleset && sudo systemctl start consul'
     eventually ssh server3 'curl -fs 127.0.0.1:18500/v1/status/leader | grep :8300'
     fails ssh server3 curl -s 127.0.0.1:8500/v1/status/leader

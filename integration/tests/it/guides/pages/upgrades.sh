@@ -16,6 +16,6 @@ clients_were_served() {
 
 new_binary_runs() {
     for host in server1 server2 server3 web1 server4 server5 server6; do
-        ssh "$host" sudo cmp "/proc/$(ssh "$host" cat /run/tribune.main-pid)/exe" "$LAB/tribune-new"
+        ssh "$host" sudo cmp "/proc/$(ssh "$host" sudo systemctl show -P MainPID tribune)/exe" "$LAB/tribune-new"
     done
 }
