@@ -20,7 +20,7 @@ RUN --mount=type=cache,id=tribune-crates-$TARGETARCH,target=/usr/local/cargo/reg
 FROM scratch AS files
 COPY --from=build /image-files/ /
 
-FROM scratch AS image
+FROM scratch
 LABEL org.opencontainers.image.title="Tribune" org.opencontainers.image.licenses="Apache-2.0"
 COPY --from=files /root/ /
 COPY --from=files --chown=65532:65532 /empty/ /consul/data/
@@ -33,10 +33,3 @@ VOLUME /consul/data
 EXPOSE 8300 8301 8301/udp 8302 8500 8600 8600/udp
 ENTRYPOINT ["/usr/local/bin/docker-entrypoint.sh"]
 CMD ["agent", "-dev", "-client=0.0.0.0"]
-
-# For the setup scripts in examples/compose.yaml. This BusyBox is static, so it does not depend on the image's glibc.
-FROM image AS with-shell
-COPY --from=docker.io/library/busybox:1.37-musl /bin/busybox /bin/sh
-
-# The last stage is the default, which has no shell.
-FROM image

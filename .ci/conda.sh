@@ -11,3 +11,10 @@ conda_install() {
     fi
     micromamba create --quiet -y -p "$prefix" -c conda-forge "$@" >/dev/null
 }
+
+# install_mdbook PARENT: puts mdBook in PATH, and installs it below PARENT if necessary.
+install_mdbook() {
+    local prefix=$1/mdbook-0.5.2
+    [ -x "$prefix/bin/mdbook" ] || conda_install "$prefix" mdbook=0.5.2
+    PATH=$prefix/bin:$PATH
+}

@@ -22,6 +22,8 @@ jobs:
         # packaging/build runs the binary and copies the host's glibc, so each architecture builds its own.
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
+    # Only the packages are tested on ARM64. If that fails, a release is published without them.
+    continue-on-error: ${{ endsWith(matrix.runner, '-arm') }}
     timeout-minutes: 240
     container:
       image: rust:1.95-bookworm
@@ -33,7 +35,8 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - name: Update the glibc that goes into the image
         run: apt-get update && apt-get install -y --no-install-recommends libc6
-      - run: .ci/packages
+      # The address is the one at which manual.yml publishes the manual.
+      - run: TRIBUNE_MANUAL="https://$GITHUB_REPOSITORY_OWNER.github.io/${GITHUB_REPOSITORY#*/}/" .ci/packages
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.runner }}

@@ -103,7 +103,7 @@ fn configuration(fleet: &Fleet) -> Value {
 /// A Prometheus that has this discovery.
 pub(crate) fn find_prometheus() -> PathBuf {
     let found = Client::find("prometheus").unwrap();
-    assert!(supports_consul_discovery(&found), "this Prometheus has no consul_sd_configs: install that of Debian 11");
+    assert!(supports_consul_discovery(&found), "this Prometheus has no consul_sd_configs: install that of conda-forge");
     found
 }
 
