@@ -199,7 +199,9 @@ fn a_finished_takeover_needs_neither_consul_nor_takeover_blocks() {
     root.wait_for("/v1/agent/members", |members| members.to_string().contains("handback_failing"));
     let status = root.cli(&["status"]).unwrap();
     assert!(!status.contains("Consul's agent"), "{status}");
-    root.cli(&["takeover", "finish"]).unwrap();
+    // Without Consul, nobody can tell whether a host was left behind.
+    assert!(root.cli(&["takeover", "finish"]).unwrap_err().contains("Cannot tell whether hosts still use Consul"));
+    root.cli(&["takeover", "finish", "-accept=missing-agents"]).unwrap();
     assert!(root.cli(&["takeover", "undo"]).unwrap_err().contains("is finished"));
     for host in [CLIENT, SERVER] {
         Api(tribune.http(host), "").wait_for(ROUTE, |route| route["Finished"] == true);
