@@ -122,12 +122,6 @@ impl ConnectionArguments {
         Self { operator_socket, ..self.clone() }
     }
 
-    /// Uses this token unless the command has one. An empty one counts as none.
-    pub(super) fn with_fallback_token(&self, token: &str) -> Self {
-        let own = self.token.clone().filter(|text| !text.is_empty());
-        Self { token: own.or_else(|| Some(token.to_owned())), ..self.clone() }
-    }
-
     /// Returns the operator socket, if neither a token nor an address was given and this process may use it.
     fn usable_operator_socket(&self) -> Option<PathBuf> {
         let is_set = |value: &Option<String>| value.as_deref().is_some_and(|text| !text.is_empty());

@@ -8,7 +8,8 @@ mod register;
 
 use std::process::ExitCode;
 
-use tribune_client::Error;
+use tribune_client::agent::ServiceDefinition;
+use tribune_client::{Client, Config, Error, SecretString};
 
 use super::output::{CommandResult, RequestDenied, replace_controls, request_failed};
 
@@ -28,6 +29,22 @@ pub(super) fn run(command: &ServicesCommand) -> CommandResult {
         ServicesCommand::Export(arguments) => export::run(arguments),
         ServicesCommand::ExportedServices(arguments) => exported_services::run(arguments),
     }
+}
+
+/// Sends a change with the command's credential, as Consul does. If that is denied, repeats it with the token in the
+/// service's definition, so that the file for an agent's configuration also works here.
+async fn change_service(
+    config: &Config,
+    service: &ServiceDefinition,
+    change: impl AsyncFn(Client) -> Result<(), Error>,
+) -> anyhow::Result<Result<(), Error>> {
+    let result = change(Client::new(config.clone())?).await;
+    let is_denied = result.as_ref().is_err_and(|error| matches!(error.error_response(), Some((403, _))));
+    if !is_denied || service.token.is_empty() {
+        return Ok(result);
+    }
+    let token = Some(SecretString::new(service.token.clone()));
+    Ok(change(Client::new(Config { token, ..config.clone() })?).await)
 }
 
 /// Ends a command whose change to the service `name` has failed. A denial leads to a token for that service. The usual

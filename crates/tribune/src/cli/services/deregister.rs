@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::bail;
 use tribune_client::agent::ServiceDefinition;
 
-use super::{definitions, end_failed_change};
+use super::{change_service, definitions, end_failed_change};
 use crate::cli::connection::{ScopeArguments, block_on};
 use crate::cli::output::{CommandResult, print};
 
@@ -30,12 +30,13 @@ pub(super) fn run(arguments: &ServicesDeregisterArguments) -> CommandResult {
         (Some(id), true) => vec![ServiceDefinition { id: id.clone(), ..ServiceDefinition::default() }],
         (None, false) => definitions::read(&arguments.files)?,
     };
+    let config = arguments.scope.connection.build_config()?;
     block_on(async {
         for service in &services {
-            let client = arguments.scope.connection.with_fallback_token(&service.token).build_client()?;
             let id = if service.id.is_empty() { &service.name } else { &service.id };
             let failure = format!("Error deregistering service {id:?}");
-            if let Err(error) = client.deregister_service(id).await {
+            let changed = change_service(&config, service, async |client| client.deregister_service(id).await).await?;
+            if let Err(error) = changed {
                 return end_failed_change(&failure, &error, &service.name);
             }
             print(format!("Deregistered service: {id}\n"))?;

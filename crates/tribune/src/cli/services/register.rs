@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use tribune_client::agent::{ServiceDefinition, TaggedAddress};
 
-use super::{definitions, end_failed_change};
+use super::{change_service, definitions, end_failed_change};
 use crate::cli::connection::{ScopeArguments, block_on};
 use crate::cli::output::{CommandResult, print};
 
@@ -61,11 +61,13 @@ pub(super) fn run(arguments: &ServicesRegisterArguments) -> CommandResult {
         (true, true) => vec![arguments.service.to_definition()?],
         (false, false) => definitions::read(&arguments.files)?,
     };
+    let config = arguments.scope.connection.build_config()?;
     block_on(async {
         for service in &services {
-            let client = arguments.scope.connection.with_fallback_token(&service.token).build_client()?;
             let failure = format!("Error registering service {:?}", service.name);
-            if let Err(error) = client.register_service(service).await {
+            let changed =
+                change_service(&config, service, async |client| client.register_service(service).await).await?;
+            if let Err(error) = changed {
                 return end_failed_change(&failure, &error, &service.name);
             }
             print(format!("Registered service: {}\n", service.name))?;
