@@ -132,7 +132,8 @@ fn run_daemon(
             started = start => started,
             signal = next_stop_signal(&mut signals) => {
                 info!(%signal, "agent stopped during startup");
-                return Ok(ExitCode::FAILURE);
+                // See `run_until_shutdown` for why systemd gets another code.
+                return Ok(if is_systemd_service() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
             }
         };
         let daemon = match started {
