@@ -56,7 +56,7 @@ fn denied_registrations_are_reported_without_blocking_setup() {
     let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
     // The exit code varies, because node writes are denied too until the leader has registered the node.
     assert!(words.contains("! Warning: service web ") && !words.contains("! service web "), "{text}");
-    assert!(words.contains("cannot be registered") && words.contains("tribune acl set"), "{text}");
+    assert!(words.contains("cannot be registered") && words.contains("-service-identity=NAME"), "{text}");
 
     let setup = run(&node, ROOT, &["acl", "setup"]);
     assert!(setup.contains("Service web has no token") && setup.contains("-service-identity=web"), "{setup}");
