@@ -168,8 +168,8 @@ pub(crate) fn configured_names(settings: &Settings) -> Vec<String> {
     settings.tls.requested_names.iter().cloned().chain(alt_domain).collect()
 }
 
-/// Returns this server's node name, by default its host name, unless that is a public suffix such as `dev`. A name
-/// constraint also permits all subdomains.
+/// Returns this server's node name, by default its host name, unless that is a top-level domain such as `dev`. A
+/// name constraint also permits all subdomains.
 pub(crate) fn own_host_name(settings: &Settings) -> Option<String> {
     let name = settings.identity.name.as_str().to_ascii_lowercase();
     (!tld::exist(&name)).then_some(name)
