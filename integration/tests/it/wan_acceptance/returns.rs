@@ -139,6 +139,8 @@ fn gossip_creates_no_node_that_would_block_a_name() {
     let mut member = Machine::unattended("web1").configured(&changes);
     member.start();
     wait("it gossips", || contains(&server.run("members")?, &["web1"]));
+    // A new server answers SERVFAIL until it has resolved its DNS token.
+    server.wait_for_dns();
     hold("it gets no node", 4, || server.agent().denies_name("web1.node"));
     step("status names it", || contains(&server.run("status")?, &["not enrolled", "web1"]));
     step("its name is free", || Machine::new("web1").join("", &server.invite("-client")));
