@@ -13,11 +13,10 @@ fn saved_keys(machine: &Machine) -> Vec<String> {
     serde_json::from_str(&machine.read("data/serf/local.keyring")).unwrap()
 }
 
-/// Checks that a server lists exactly these members, and all as alive. Members that have left do not count: an expelled
-/// host leaves if it learns of its expulsion while the others still accept its key.
+/// Checks that a server lists exactly these members, and all as alive.
 fn lists_only(server: &Machine, expected: &[&str]) -> Result<()> {
     let members = server.operator().get("/v1/agent/members")?.json()?;
-    let rows: Vec<_> = members.as_array().unwrap().iter().filter(|row| row["Status"] != 3).collect();
+    let rows = members.as_array().unwrap();
     let is_alive = |name: &&str| rows.iter().any(|row| row["Name"] == *name && row["Status"] == 1);
     ensure!(rows.len() == expected.len() && expected.iter().all(is_alive), "{members}");
     Ok(())

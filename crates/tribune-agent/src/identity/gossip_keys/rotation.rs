@@ -196,7 +196,8 @@ impl GossipKeyRotation {
         }
     }
 
-    /// Removes failed members that are not enrolled: an expelled host and those that it invented fail without the key.
+    /// Removes departed members that are not enrolled. An expelled host and those that it invented fail without the key,
+    /// unless the host learns of its expulsion in time to leave.
     async fn prune_strangers(&self) {
         let state = self.server.replica.state();
         if state.acl().last_expulsion().0 == 0 {
@@ -204,12 +205,13 @@ impl GossipKeyRotation {
         }
         let mut strangers = Vec::new();
         for member in self.server.pool.members().iter() {
-            if member.status == MemberStatus::Failed && state.acl().host_named(&member.name).is_none() {
+            let has_departed = matches!(member.status, MemberStatus::Failed | MemberStatus::Left);
+            if has_departed && state.acl().host_named(&member.name).is_none() {
                 strangers.push(member.name.clone());
             }
         }
         for name in strangers {
-            debug!(member = %name, "pruning a failed member because it is not enrolled");
+            debug!(member = %name, "pruning a departed member because it is not enrolled");
             self.server.pool.force_leave(&name, true).await;
         }
     }
