@@ -28,15 +28,15 @@ use usage::UsageMonitor;
 
 /// The variable with the duration of all rounds, in minutes.
 const MINUTES: &str = "TRIBUNE_SOAK_MINUTES";
-/// A multiple of three, because the last third is compared with the one before it.
-const ROUNDS: u32 = 6;
+/// The approximate duration of a round, so that a longer run has more of them.
+const ROUND_MINUTES: u32 = 10;
 /// Long enough for each datacenter to consider the other unreachable.
 const CUT_SECONDS: u64 = 40;
 
 #[test]
 #[ignore = "slow; run .ci/suite soak"]
 fn resource_use_levels_off_under_churn_restarts_and_link_cuts() {
-    let minutes: u64 = std::env::var(MINUTES).map_or(60, |text| text.parse().unwrap());
+    let minutes: u32 = std::env::var(MINUTES).map_or(60, |text| text.parse().unwrap());
     let mut sites = SoakSite::start_two();
     let reader = step("create a token", || sites[0].operator().create_token("read-all", READ_ALL));
     sites.iter().for_each(caches::register_large_service);
@@ -51,7 +51,7 @@ fn resource_use_levels_off_under_churn_restarts_and_link_cuts() {
             scope.spawn(|| worker.run(&is_done));
         }
         sites.iter_mut().rev().for_each(SoakSite::restart_all);
-        let usage = run_rounds(&mut sites, Duration::from_secs(minutes * 60), &is_done);
+        let usage = run_rounds(&mut sites, minutes, &is_done);
         sites.iter().for_each(SoakSite::assert_log_was_compacted);
         sites.iter_mut().rev().for_each(SoakSite::restart_all);
         usage
@@ -66,17 +66,20 @@ fn resource_use_levels_off_under_churn_restarts_and_link_cuts() {
     usage.assert_leveled_off();
 }
 
-fn run_rounds(sites: &mut [SoakSite; 2], duration: Duration, is_done: &AtomicBool) -> UsageMonitor {
+fn run_rounds(sites: &mut [SoakSite; 2], minutes: u32, is_done: &AtomicBool) -> UsageMonitor {
+    let duration = Duration::from_secs(60) * minutes;
+    // A multiple of three, because the last third is compared with the one before it.
+    let rounds = (minutes / ROUND_MINUTES).max(6).next_multiple_of(3);
     let mut usage = UsageMonitor::new(sites.iter().flat_map(SoakSite::long_lived));
     let started = Instant::now();
-    for round in 1..=ROUNDS {
+    for round in 1..=rounds {
         usage.record_round(|| {
             caches::overflow(&sites[0], &sites[1], round);
             caches::overflow(&sites[1], &sites[0], round);
             cut_link(sites);
             sites.iter_mut().rev().for_each(SoakSite::restart_some);
 
-            let remaining = (duration * round / ROUNDS).saturating_sub(started.elapsed());
+            let remaining = (duration * round / rounds).saturating_sub(started.elapsed());
             hold("every worker is running", remaining.as_secs(), || {
                 ensure!(!is_done.load(Ordering::Acquire), "a worker has failed");
                 Ok(())
