@@ -32,12 +32,5 @@ plugin "raw_exec" {
 consul {
   address = "AGENT"
   token   = "SECRET"
-  service_identity {
-    aud = ["consul.io"]
-    ttl = "1h"
-  }
-  task_identity {
-    aud = ["consul.io"]
-    ttl = "1h"
-  }
+  IDENTITIES
 }

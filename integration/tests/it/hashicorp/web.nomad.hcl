@@ -7,14 +7,14 @@ job "web" {
         type     = "script"
         task     = "web"
         command  = "/bin/grep"
-        args     = ["hello", "${NOMAD_TASK_DIR}/greeting"]
+        args     = ["hello", "local/greeting"]
         interval = "1s"
         timeout  = "10s"
       }
     }
     task "web" {
       driver = "raw_exec"
-      consul {}
+      TASK_LOGIN
       config {
         command = "/bin/sleep"
         args    = ["300"]
