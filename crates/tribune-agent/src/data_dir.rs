@@ -1,6 +1,6 @@
 //! The data directory, which is locked by one process at a time and records its datacenter and node ID.
 //!
-//! [`DATA_ENTRIES`] is the only list of its files. In a data directory of Consul, they are all in the subdirectory
+//! `DATA_ENTRIES` is the only list of its files. In a data directory of Consul, they are all in the subdirectory
 //! `tribune`, and nothing else is written.
 
 mod consul;
