@@ -110,20 +110,30 @@ fn start_readers(federation: &mut Federation) -> Vec<Reader> {
 fn expect(readers: &[&Reader], is_granted: bool, step: &str) {
     let started = Instant::now();
     let mut behind = readers.to_vec();
+    let mut findings = Vec::new();
     // A round can take a minute on a busy machine, so a reader fails only in one that began after the limit.
     let rounds = eventually(step, ROUNDS_LIMIT, || {
         let is_last = started.elapsed() > FOLLOW_LIMIT;
-        behind.retain(|reader| (reader.sees)() != Some(is_granted));
+        findings.clear();
+        behind.retain(|reader| {
+            let finding = match (reader.sees)() {
+                Some(sees) if sees == is_granted => return false,
+                Some(true) => "sees the data",
+                Some(false) => "does not see the data",
+                None => "gets a server error or no response",
+            };
+            findings.push(format!("{}: {finding} after {:.0?}", reader.name, started.elapsed()));
+            true
+        });
         Ok(behind.is_empty() || is_last)
     });
 
-    let names: Vec<_> = behind.iter().map(|reader| reader.name.as_str()).collect();
     assert!(
-        rounds.is_ok() && names.is_empty(),
+        rounds.is_ok() && findings.is_empty(),
         "{step}: {} of {} readers did not follow:\n{}",
-        names.len(),
+        findings.len(),
         readers.len(),
-        names.join("\n")
+        findings.join("\n")
     );
     println!("{:>5} ms for {} readers: {step}", started.elapsed().as_millis(), readers.len());
 }

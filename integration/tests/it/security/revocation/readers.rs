@@ -14,8 +14,9 @@ use super::{ADDRESS, FOLLOW_LIMIT, MANAGEMENT, READER, send};
 
 /// Part of the name of each configured watch.
 pub(super) const WATCH: &str = "configured watch";
-/// How long a reader pauses before it retries after an error.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How long a reader pauses before it retries after an error. With a deleted token, over 100 readers retry, and each
+/// attempt costs a read at the leader. Once a second, that overloads debug builds, which then respond with 503.
+const RETRY_PAUSE: Duration = Duration::from_secs(3);
 
 /// A reader of the private data. Its thread, if it has one, ends when it is dropped and its agent stops.
 pub(super) struct Reader {
