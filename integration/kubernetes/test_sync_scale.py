@@ -18,6 +18,10 @@ from harness.waiting import figure, until
 ENDPOINTS = int(os.environ.get("TRIBUNE_TEST_ENDPOINTS", 10_000))
 SLICE = 100
 PODS = 1000
+CHANGES = 500
+# In seconds, from sync/registrar.rs: the minimum time between two rounds that write, and between two reads of the node.
+WRITE_INTERVAL = 0.4
+READ_INTERVAL = 2
 
 
 def address(first, index):
@@ -27,6 +31,17 @@ def address(first, index):
 def in_parallel(function, count):
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(function, range(count)))
+
+
+def batch_limit(seconds):
+    """The most batches that the sync may write in this time: one in each round, and one after each read of the node.
+
+    A fixed limit would be a deadline for the control plane, because the sync must not hold changes back.
+    """
+    # A round may already be under way when the time starts.
+    rounds = int(seconds / WRITE_INTERVAL) + 2
+    reads = int(seconds / READ_INTERVAL) + 1
+    return rounds + reads
 
 
 def count_answers(server, name):
@@ -45,7 +60,7 @@ class Scale(SyncTest):
         self.pod = active_pod()
         self.sync = endpoints_of(self.pod)
 
-    def test_replacing_a_thousand_pods_takes_at_most_a_hundred_writes(self):
+    def test_replacing_a_thousand_pods_is_written_in_batches(self):
         objects.namespace("rollout")
         self.addCleanup(kube.delete, "services", "rollout", "web")
         labels = {"app": "web"}
@@ -66,10 +81,37 @@ class Scale(SyncTest):
         in_parallel(replace, PODS)
         wait_for("10.7.0.1")
         writes = self.sync.metric("transactions_total") - before
-        figure(f"replacing {PODS} pods in {time.monotonic() - began:.0f} s took {writes:.0f} writes; the limit is 100")
-        self.assertLessEqual(writes, 100)
+        seconds = time.monotonic() - began
+        # Only a full transaction splits a batch. Replacing a pod takes up to four operations, and at least 126 fit.
+        limit = batch_limit(seconds) + 4 * PODS // 126
+        figure(f"replacing {PODS} pods in {seconds:.0f} s took {writes:.0f} writes; the limit is {limit}")
+        self.assertLessEqual(writes, limit)
         # The pods need at least this many transactions of 128 operations.
         self.assertGreaterEqual(writes, 2 * PODS / 128)
+
+    def test_a_burst_of_changes_is_written_in_batches(self):
+        # On a slow machine, a rollout changes its EndpointSlices so rarely that a sync without batches would stay near
+        # the limit. Changing a slice directly is many times faster.
+        objects.namespace("burst")
+        objects.endpoint_slice("burst", "web", [endpoint("10.9.0.1")], suffix="-0")
+        objects.service("burst", "web", clusterIP="None")
+        self.addCleanup(kube.delete, "services", "burst", "web")
+
+        def wait_for(expected):
+            until(f"the endpoint {expected}", lambda: self.health("web-burst") == {expected: "passing"})
+
+        wait_for("10.9.0.1")
+        began = time.monotonic()
+        before = self.sync.metric("transactions_total")
+        for index in range(1, CHANGES + 1):
+            objects.set_endpoints("burst", "web-0", [endpoint(address("10.9.0.1", index))])
+        wait_for(address("10.9.0.1", CHANGES))
+        writes = self.sync.metric("transactions_total") - before
+        seconds = time.monotonic() - began
+        limit = batch_limit(seconds)
+        figure(f"{CHANGES} changes in {seconds:.0f} s took {writes:.0f} writes; the limit is {limit}")
+        self.assertLessEqual(writes, limit)
+        self.assertGreaterEqual(writes, 1)
 
     def test_latency_and_memory_with_many_endpoints(self):
         # Half of the endpoints belong to one Service and are not ready. The others belong to Services of 100.
