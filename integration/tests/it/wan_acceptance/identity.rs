@@ -69,6 +69,8 @@ fn another_cluster_gets_a_name_only_by_admission_or_from_its_snapshot() {
     let rebuilt_id = own_id(&owner);
     step("register another instance", || owner.register("web", "10.3.0.1"));
     wait("status names the remedy", || hub.reports(&[&rebuilt_id, "tribune federation add twin"]));
+    // The new cluster can call before the hub has noticed that the old one stopped. Until then it refuses an admission.
+    wait("the hub has lost the owner", || hub.shows("twin", "State", "unreachable"));
     step("admit it", || hub.run("federation add twin"));
     wait("it serves the name", || hub.resolves("web.service.twin", &["10.3.0.1"]).and_then(|()| owner.reaches("hub")));
     step("it owns the name", || hub.shows("twin", "ClusterID", &rebuilt_id));

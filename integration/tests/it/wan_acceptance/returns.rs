@@ -34,7 +34,9 @@ fn a_host_returns_after_a_long_absence_unless_its_name_was_taken() {
     wait("the other one learns why not", || contains(&displaced.read("log"), &["no longer enrolled"]));
     successor.start();
     successor.wait_for_dns();
-    step("both are present", || {
+    // The successor can join only when the displaced host has left gossip, which takes longer than this test's
+    // `reconnect_timeout`. The leader may therefore remove its node once, and it then registers the node again.
+    wait("both are present", || {
         contains(&server.run("invite hosts")?, &["web1 client present", "web2 client present"])
     });
 }
