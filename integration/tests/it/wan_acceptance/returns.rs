@@ -18,7 +18,9 @@ const HOUR: i64 = 3600;
 #[test]
 #[ignore = "slow; run .ci/suite federation"]
 fn a_host_returns_after_a_long_absence_unless_its_name_was_taken() {
-    let server = Machine::new("server-1").configured(&json!({"reconnect_timeout": "2s"})).initialized();
+    // The timeout also applies to the successor, which needs about 4 s: it can join only when the displaced host has
+    // left gossip.
+    let server = Machine::new("server-1").configured(&json!({"reconnect_timeout": "10s"})).initialized();
     let invitation = server.invite("-client -uses=2");
     let [mut returning, mut displaced] = ["web1", "web2"].map(|name| Machine::new(name).joined(&invitation));
     returning.kill();
@@ -34,9 +36,7 @@ fn a_host_returns_after_a_long_absence_unless_its_name_was_taken() {
     wait("the other one learns why not", || contains(&displaced.read("log"), &["no longer enrolled"]));
     successor.start();
     successor.wait_for_dns();
-    // The successor can join only when the displaced host has left gossip, which takes longer than this test's
-    // `reconnect_timeout`. The leader may therefore remove its node once, and it then registers the node again.
-    wait("both are present", || {
+    step("both are present", || {
         contains(&server.run("invite hosts")?, &["web1 client present", "web2 client present"])
     });
 }
