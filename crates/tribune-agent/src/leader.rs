@@ -33,7 +33,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use tribune_core::config_entry::ConfigEntry;
-use tribune_core::membership::{Member, SyncLag, UnknownNodes, UnsyncedAgents, fail_missing_nodes, reconcile_members};
+use tribune_core::membership::{
+    Member, SyncLag, UnknownNodes, UnsyncedAgents, fail_missing_nodes, mark_missing_nodes, reconcile_members,
+};
 use tribune_core::{Authority, Command, CommandOutcome, FoldedName, Index, Node, State, Topic};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_net::NodeClient;
@@ -190,9 +192,12 @@ impl LeaderLoop {
             let now = tribune_clock::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
             restored_nodes.add_awaited(&mut members, state.view(&self.authority), now);
             let is_rejoining = quorum.awaits_rejoins(Instant::now());
-            // During a mass failure, the members that this server has never seen may be part of it.
-            if quorum.has_majority() && !is_rejoining && guard == GuardState::Off {
-                fail_missing_nodes(&mut members, unknown_nodes, state.view(&self.authority));
+            if quorum.has_majority() && !is_rejoining {
+                // During a mass failure, the members that this server has never seen may be part of it.
+                if guard == GuardState::Off {
+                    fail_missing_nodes(&mut members, unknown_nodes, state.view(&self.authority));
+                }
+                self.propose_commands(term, mark_missing_nodes(&members, state.view(&self.authority))).await;
             }
             if self.has_access_control {
                 let servers: Vec<_> = self.replica.cluster().servers.iter().map(|it| it.server.clone()).collect();

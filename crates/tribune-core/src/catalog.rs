@@ -256,6 +256,9 @@ pub struct FoundRecords {
     /// The time since the records were last confirmed, if their datacenter is unreachable or has no leader. A response
     /// that uses them must be marked as stale.
     pub age: Option<Duration>,
+    /// Whether the datacenter of records that have an `age` has responded in the last seconds, as it does during an
+    /// election or a restart. Only a server sets this.
+    pub is_in_contact: bool,
     /// A cache key for responses: on one node, equal versions of one datacenter and subject have the same records,
     /// of which `authority` decides which are visible. `None` if responses must not be cached.
     pub version: Option<u64>,
@@ -264,6 +267,6 @@ pub struct FoundRecords {
 impl FoundRecords {
     /// Creates current records without a prepared query or a version.
     pub fn new(datacenter: DatacenterName, state: Arc<State>, authority: Authority) -> Self {
-        Self { datacenter, state, authority, query: None, age: None, version: None }
+        Self { datacenter, state, authority, query: None, age: None, is_in_contact: false, version: None }
     }
 }

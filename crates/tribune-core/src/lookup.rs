@@ -22,7 +22,7 @@ use crate::ids::{DatacenterName, FoldedName};
 use crate::prepared_query::{PreparedQueryDefinition, QueryOrigin};
 use crate::state::Topic;
 
-pub use plan::{LookupPlan, UnknownGroup};
+pub use plan::{BestMatch, LookupPlan, UnknownGroup};
 
 /// Resolves lookups, on a server or through one.
 pub trait Resolver: Send + Sync + 'static {

@@ -24,12 +24,12 @@ use crate::state::{LIVENESS_CHECK, NodeView, View};
 
 pub use host_absences::HostAbsences;
 pub use mass_failure::{KEPT_KIND, MassFailure};
-pub use missing_nodes::fail_missing_nodes;
+pub use missing_nodes::{MISSING_KIND, fail_missing_nodes, mark_missing_nodes};
 pub(crate) use ownership::is_agent_record;
 pub use ownership::{AGENT_META_KEY, VERSION_META_KEY};
 use ownership::{has_liveness_check, is_node_of_agent};
 pub use reachability::REACHABLE_PREFIX;
-pub(crate) use unknown_health::UNREACHABLE_PREFIX;
+pub(crate) use unknown_health::{UNREACHABLE_PREFIX, shows_unknown_health};
 pub use unsynced::{SyncLag, UnsyncedAgents};
 
 /// The human-readable name of the liveness check.
@@ -199,8 +199,8 @@ fn register_member(member: &Member, known: Option<NodeView<'_>>) -> Result<Optio
     })))
 }
 
-/// Returns whether a leader has recorded the node as alive, and neither as kept after a mass failure nor as stalled.
-/// The liveness check also passes in those two cases, but then it has a type.
+/// Returns whether a leader has recorded the node as alive, and not as kept after a mass failure, stalled or missing.
+/// The liveness check also passes in those cases, but then it has a type.
 pub fn is_marked_alive(node: &NodeView<'_>) -> bool {
     let check = node.check(LIVENESS_CHECK).map(|it| &it.check.value);
     check.is_some_and(|check| check.status == HealthStatus::Passing && check.kind.is_empty())

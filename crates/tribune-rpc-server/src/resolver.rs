@@ -160,6 +160,7 @@ impl ServerResolver {
             debug!(
                 service = plan.service.as_str(),
                 order = ?plan.order,
+                local = ?plan.matches(&plan.local),
                 found_in = ?records.parts.iter().map(|part| part.datacenter.as_str()).collect::<Vec<_>>(),
                 unreachable = ?records.unreachable,
                 "resolved a lookup that can span datacenters"

@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tribune_core::membership::{Liveness, Member};
+use tribune_core::membership::{Liveness, MISSING_KIND, Member};
 use tribune_core::reconcile::SERVER_INSTANCE;
-use tribune_core::state::{LIVENESS_CHECK, RestoreMark, View};
+use tribune_core::state::{CheckView, LIVENESS_CHECK, RestoreMark, View};
 use tribune_core::{Command, Deregistration, DeregistrationTarget, FoldedName};
 
 /// One leader's state for the most recent restore.
@@ -30,9 +30,9 @@ impl RestoredNodes {
         let mark = view.state().restored();
         if mark != self.mark {
             self.mark = mark;
-            let restored = view
-                .nodes()
-                .filter(|node| node.check(LIVENESS_CHECK).is_some_and(|liveness| liveness.check.modified <= mark.at));
+            // An earlier leader may have marked the node as missing, which does not end the wait.
+            let is_unseen = |it: CheckView<'_>| it.check.modified <= mark.at || it.check.value.kind == MISSING_KIND;
+            let restored = view.nodes().filter(|node| node.check(LIVENESS_CHECK).is_some_and(is_unseen));
             self.awaited = restored.map(|node| node.name().folded()).collect();
         }
 

@@ -9,14 +9,16 @@ use super::{DnsResolution, RemoteDnsTarget};
 use crate::config_entry::SERVER_SERVICE;
 use crate::federation::{SearchScope, ServiceSearch};
 use crate::ids::FoldedName;
-use crate::state::Topic;
+use crate::model::HealthStatus;
+use crate::state::{InstanceView, Topic};
 
 impl DnsLookup<'_> {
     /// Resolves a name without a datacenter. A service fails over within the group that sets `DefaultForFailover`.
     pub(super) fn resolve_with_failover(self, subject: DnsSubject) -> DnsResolution {
-        if !matches!(&subject, DnsSubject::Service { name, .. } if !name.eq_ignore_ascii_case(SERVER_SERVICE)) {
-            return self.resolve_locally(subject);
-        }
+        let service = match &subject {
+            DnsSubject::Service { name, .. } if !name.eq_ignore_ascii_case(SERVER_SERVICE) => name,
+            _ => return self.resolve_locally(subject),
+        };
 
         let state = self.view.state();
         let answer_locally = || {
@@ -30,15 +32,17 @@ impl DnsLookup<'_> {
             // If the group is deleted before the search, the local instances apply, and they have not been read.
             Some(_) | None => AnswerDraft::empty(ResponseCode::ServFail, DraftDependencies::Everything),
         };
-        if unknown.code == ResponseCode::NoError && !unknown.is_empty_non_terminal && !self.is_drained() {
+        if unknown.code == ResponseCode::NoError && !unknown.is_empty_non_terminal && !self.may_be_outranked(service) {
             return DnsResolution::Answer(unknown);
         }
         self.resolve_by_search(subject, SearchScope::Group(FoldedName::new(&entry.value.name)), unknown)
     }
 
-    /// Returns whether this datacenter is drained, so that its healthy instances do not end a failover.
-    pub(super) fn is_drained(self) -> bool {
-        self.view.state().federation().is_drained(&self.zone.datacenter)
+    /// Returns whether local instances may not end a failover, because this datacenter is drained or their health is
+    /// unknown. The [plan](crate::lookup::LookupPlan) then decides.
+    pub(super) fn may_be_outranked(self, service: &str) -> bool {
+        let is_kept = |it: InstanceView<'_>| it.has_unknown_health(&[]) && it.status() != HealthStatus::Critical;
+        self.view.state().federation().is_drained(&self.zone.datacenter) || self.view.instances(service).any(is_kept)
     }
 
     /// Resolves a service by searching `scope`. Other subjects cannot be searched for, and get the answer `unknown`.

@@ -159,12 +159,12 @@ impl<'a> DnsLookup<'a> {
     }
 
     /// Returns whether a query cannot be answered by a shared draft of this view, because it uses its own token,
-    /// sorts by the client's address, or may prefer another datacenter: a peer, a group member, or any during a drain.
+    /// sorts by the client's address, or may prefer another datacenter: a peer, a group member, or one of a better rank.
     fn is_always_executed(self, query: &PreparedQueryDefinition) -> bool {
         let has_own_token = !query.token.is_empty() && matches!(self.view.authority(), Authority::Token(_));
         let may_prefer_others = !query.service.sameness_group.is_empty()
             || !query.service.peer.is_empty()
-            || (query.service.fails_over() && self.is_drained());
+            || (query.service.fails_over() && self.may_be_outranked(&query.service.service));
         has_own_token || query.service.near == NEAR_CLIENT || may_prefer_others
     }
 

@@ -1,7 +1,15 @@
 //! The one failover planner: which datacenters a lookup reads, in which order, and how their records combine.
 //!
-//! A datacenter is used only if none of a better rank has a matching instance. Reachable ones rank first, then drained
-//! ones, whose instances are at least known to be healthy, and then the cached records of unreachable ones.
+//! A datacenter is used only if none of a better rank has a matching instance. **An instance that is known to be
+//! healthy beats one of unknown health, wherever it is.** The ranks are:
+//!
+//! 1. Instances that are known to be healthy.
+//! 2. The same in a datacenter that has no leader, or has only just stopped responding. An election there must not
+//!    send clients back to the next rank.
+//! 3. Instances that are kept in service although their health is unknown (see `membership/unknown_health.rs`).
+//! 4. The cached records of unreachable datacenters, which the clients probably cannot reach either.
+//!
+//! Within each rank, drained datacenters come last.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -16,11 +24,11 @@ use crate::catalog::FoundRecords;
 use crate::config_entry::{SERVER_SERVICE, SamenessGroup};
 use crate::federation::{FederatedRecords, RemoteCatalogs, RemoteWatch, SearchScope};
 use crate::ids::{DatacenterName, FoldedName};
-use crate::prepared_query::{ServiceQuery, failover_datacenters, has_match, has_match_with_port};
-use crate::state::{State, Topic};
+use crate::prepared_query::{ServiceQuery, failover_datacenters, matching_instances};
+use crate::state::{InstanceView, State, Topic};
 
-/// Decides whether the records of a datacenter end a failover.
-type RecordMatcher<'a> = &'a (dyn for<'r> Fn(&'r FoundRecords) -> bool + Sync);
+/// Finds the best matching instance in the records of a datacenter.
+type RecordMatcher<'a> = &'a (dyn for<'r> Fn(&'r FoundRecords) -> BestMatch + Sync);
 
 /// The datacenters in which a service is looked up.
 #[derive(Debug, Clone)]
@@ -48,10 +56,23 @@ enum DatacenterSelection {
     WithFallbacks,
 }
 
+/// The best instance that a datacenter has for a lookup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BestMatch {
+    /// One that is known to be healthy.
+    Healthy,
+    /// One that is in service although its health is unknown.
+    UnknownHealth,
+    /// No instance in service matches.
+    Nothing,
+}
+
 /// How much a datacenter is preferred. Lower is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct DatacenterRank {
     is_unreachable: bool,
+    has_unknown_health: bool,
+    is_unconfirmed: bool,
     is_drained: bool,
 }
 
@@ -147,19 +168,20 @@ impl LookupPlan {
     pub fn reads_others(&self) -> bool {
         let starts_here = self.order.first() == Some(&self.local.datacenter);
         let is_failover = self.selection == DatacenterSelection::First;
-        !(self.stays_local() || (starts_here && is_failover && self.matches(&self.local)))
+        !(self.stays_local() || (starts_here && is_failover && self.matches(&self.local) == BestMatch::Healthy))
     }
 
     /// Returns what can change `records`, the result of this plan, in other datacenters.
-    pub fn remote_watch(&self, records: &FederatedRecords) -> RemoteWatch {
-        let chosen =
-            records.parts.first().filter(|part| self.selection == DatacenterSelection::First && part.age.is_none());
+    pub fn remote_watch(&self, records: &FederatedRecords, matches: RecordMatcher<'_>) -> RemoteWatch {
+        let chosen = records.parts.first().filter(|part| {
+            self.selection == DatacenterSelection::First && part.age.is_none() && matches(part) == BestMatch::Healthy
+        });
         let mut datacenters = Vec::new();
         for name in &self.order {
             if *name != self.local.datacenter {
                 datacenters.push(name.clone());
             }
-            // A failover does not look beyond a reachable match.
+            // A failover does not look beyond a current, healthy match.
             if chosen.is_some_and(|part| part.datacenter == *name) {
                 break;
             }
@@ -168,14 +190,13 @@ impl LookupPlan {
         RemoteWatch { datacenters, topic, caller: self.local.authority.clone(), is_prompt: true }
     }
 
-    /// Returns whether the records have an instance that ends a failover.
-    pub fn matches(&self, found: &FoundRecords) -> bool {
+    /// Returns the best instance in the records that meets the criteria.
+    pub fn matches(&self, found: &FoundRecords) -> BestMatch {
         let view = found.state.view(&found.authority);
         let criteria = self.local.query.as_ref().map_or(&self.criteria, |query| &query.service);
-        match &self.port {
-            Some(port) => has_match_with_port(view, criteria, port),
-            None => has_match(view, criteria),
-        }
+        let has_port =
+            |it: &InstanceView<'_>| self.port.as_ref().is_none_or(|port| it.service.value.named_port(port).is_some());
+        BestMatch::among(matching_instances(view, criteria).filter(has_port), &criteria.ignore_check_ids)
     }
 
     /// Returns the result of [`LookupPlan::run`], unless that needs a remote call.
@@ -195,8 +216,8 @@ impl LookupPlan {
         Some(records)
     }
 
-    /// Returns the records of all datacenters in the order, or of the first for which `matches` holds. A reachable
-    /// datacenter takes precedence over the cached records of an unreachable one. An unknown one is unreachable.
+    /// Returns the records of all datacenters in the order, or of the first of the best rank that has a match. An
+    /// unknown datacenter counts as unreachable.
     pub async fn run(&self, remote: Option<&dyn RemoteCatalogs>, matches: RecordMatcher<'_>) -> FederatedRecords {
         if let Some(records) = self.peek(remote, matches) {
             return records;
@@ -225,19 +246,30 @@ impl LookupPlan {
 
     /// Sorts the parts of a result by rank, and drops those that a union does not need.
     fn apply_ranks(&self, parts: &mut Vec<FoundRecords>, matches: RecordMatcher<'_>) {
-        let rank = |part: &FoundRecords| DatacenterRank {
-            is_unreachable: part.age.is_some(),
-            is_drained: self.local.state.federation().is_drained(&part.datacenter),
-        };
-        // Usually all ranks are equal, and no instance has to be looked at.
-        if parts.windows(2).all(|pair| rank(&pair[0]) == rank(&pair[1])) {
+        // A failover has already chosen.
+        if parts.len() < 2 {
             return;
         }
-        parts.sort_by_key(rank);
+        let mut ranked = Vec::new();
+        for part in parts.drain(..) {
+            let best = matches(&part);
+            ranked.push((self.rank(&part, best), best, part));
+        }
+        ranked.sort_by_key(|(rank, ..)| *rank);
         if self.selection == DatacenterSelection::Union
-            && let Some(best) = parts.iter().find(|part| matches(part)).map(rank)
+            && let Some(&(needed, ..)) = ranked.iter().find(|(_, best, _)| *best != BestMatch::Nothing)
         {
-            parts.retain(|part| rank(part) <= best);
+            ranked.retain(|(rank, ..)| *rank <= needed);
+        }
+        parts.extend(ranked.into_iter().map(|(.., part)| part));
+    }
+
+    fn rank(&self, part: &FoundRecords, best: BestMatch) -> DatacenterRank {
+        DatacenterRank {
+            is_unreachable: part.age.is_some() && !part.is_in_contact,
+            has_unknown_health: best == BestMatch::UnknownHealth,
+            is_unconfirmed: part.age.is_some(),
+            is_drained: self.local.state.federation().is_drained(&part.datacenter),
         }
     }
 
@@ -260,14 +292,15 @@ impl LookupPlan {
             records.parts.push(found);
             return false;
         }
-        if !matches(&found) {
+        let best = matches(&found);
+        if best == BestMatch::Nothing {
             return false;
         }
-        // The first cached match is kept as a fallback, while the search for a reachable datacenter goes on.
-        if is_current || records.parts.is_empty() {
+        // The best match so far is kept as a fallback, while the search for a healthy one goes on.
+        if records.parts.first().is_none_or(|kept| self.rank(&found, best) < self.rank(kept, matches(kept))) {
             records.parts = vec![found];
         }
-        is_current
+        is_current && best == BestMatch::Healthy
     }
 
     /// Returns whether no datacenter in the order had such a service when it was last seen, not even without instances.
@@ -300,6 +333,20 @@ impl LookupPlan {
     /// Returns the records that stand for a failover that found nothing. A sameness group may exclude the local ones.
     pub fn without_instances(&self) -> FoundRecords {
         FoundRecords { state: Default::default(), version: None, ..self.local.clone() }
+    }
+}
+
+impl BestMatch {
+    /// Returns the best of the instances that a lookup would return. The checks with the `ignored` IDs do not count.
+    pub fn among<'a>(instances: impl Iterator<Item = InstanceView<'a>>, ignored: &[String]) -> Self {
+        let mut best = Self::Nothing;
+        for instance in instances {
+            if !instance.has_unknown_health(ignored) {
+                return Self::Healthy;
+            }
+            best = Self::UnknownHealth;
+        }
+        best
     }
 }
 
@@ -342,3 +389,6 @@ fn denial_in(found: &FoundRecords, service: &FoldedName, local: &Authority) -> O
     let is_filtered = omission.load(Ordering::Relaxed) && authority.secret().is_some();
     authority.empty_list_denial(service, is_filtered)
 }
+
+#[cfg(test)]
+mod tests;

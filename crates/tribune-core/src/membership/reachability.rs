@@ -7,14 +7,16 @@ use std::collections::BTreeSet;
 
 use super::ownership::has_liveness_check;
 use super::unknown_health::{UNREACHABLE_PREFIX, UnknownHealth, new_mark, remove_marks};
-use super::{ALIVE_OUTPUT, Liveness, Member, NOT_ALIVE_OUTPUT, is_marked_alive, is_same_node, liveness_check};
+use super::{
+    ALIVE_OUTPUT, KEPT_KIND, Liveness, Member, NOT_ALIVE_OUTPUT, is_marked_alive, is_same_node, liveness_check,
+};
 use crate::command::{Command, Deregistration, DeregistrationTarget, Registration};
 use crate::ids::FoldedName;
 use crate::model::{Check, HealthStatus, Node, Versioned};
 use crate::state::{InstanceView, LIVENESS_CHECK, NodeView, View};
 
-/// The prefix of the ID of the critical check that takes an instance on an unreachable host out of service. The
-/// instance's ID follows.
+/// The prefix of the ID of the check that an instance on an unreachable host gets. The instance's ID follows. The check
+/// is critical, unless the instance is among the last of its service.
 pub const REACHABLE_PREFIX: &str = "tribune-reachable:";
 
 /// Returns the nodes of agents that are not live members. After a restart, gossip does not list those that stayed off.
@@ -49,15 +51,21 @@ pub(crate) fn mark_instances(service: &FoldedName, unreachable: &BTreeSet<Folded
     let has_alternative = UnknownHealth::new(view, unreachable, REACHABLE_PREFIX).has_alternative(service.clone());
     let update = |instance: InstanceView<'_>| {
         let node = &instance.node.value;
-        let should_mark = has_alternative && is_unreachable(&instance) && !instance.node_checks().any(is_failed_host);
-        match (instance.own_checks().find(|check| is_mark(&check.value)), should_mark) {
-            (None, true) => Some(put_check(node, new_mark(&instance, REACHABLE_PREFIX, NOT_ALIVE_OUTPUT)?)),
-            (Some(mark), false) => {
-                let target = DeregistrationTarget::Check(mark.value.id.clone());
-                Some(Command::Deregister(Deregistration { node: node.name.clone(), target }))
-            }
-            (None, false) | (Some(_), true) => None,
+        let present = instance.own_checks().map(|check| &check.value).find(|check| is_mark(check));
+        if !is_unreachable(&instance) || instance.node_checks().any(is_failed_host) {
+            let target = DeregistrationTarget::Check(present?.id.clone());
+            return Some(Command::Deregister(Deregistration { node: node.name.clone(), target }));
         }
+
+        let mut mark = new_mark(&instance, REACHABLE_PREFIX, NOT_ALIVE_OUTPUT)?;
+        if !has_alternative {
+            mark.status = HealthStatus::Passing;
+            mark.kind = KEPT_KIND.into();
+        }
+        if present.is_some_and(|present| present.status == mark.status) {
+            return None;
+        }
+        Some(put_check(node, mark))
     };
     view.instances(service.as_str()).filter_map(update).collect()
 }
@@ -89,6 +97,6 @@ pub(crate) fn is_mark(check: &Check) -> bool {
     check.id.as_str().starts_with(REACHABLE_PREFIX)
 }
 
-fn put_check(node: &Node, check: Check) -> Command {
+pub(super) fn put_check(node: &Node, check: Check) -> Command {
     Command::from(Registration { skip_node_update: true, checks: vec![check], ..Registration::new(node.clone()) })
 }

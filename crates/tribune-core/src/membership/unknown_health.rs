@@ -11,10 +11,15 @@
 //!
 //! Each instance is taken out of service by a critical check of its own, a *mark*. The node's liveness check would
 //! affect all its instances, end its sessions and free its name.
+//!
+//! An instance that stays in service has a passing check with a type instead, so that a failover can prefer another
+//! datacenter (see `lookup/plan.rs`). In the log that is the liveness check, and in a provisional catalog its mark.
+//! Hosts that a leader still expects after a power loss or a restore have one too (see `missing_nodes.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::liveness_check;
+use super::reachability::is_from_gossip;
 use crate::command::{Command, Deregistration, DeregistrationTarget, Registration};
 use crate::ids::{CheckId, FoldedName, InvalidName};
 use crate::model::{Check, HealthStatus};
@@ -84,6 +89,11 @@ impl<'a> UnknownHealth<'a> {
         }
         Ok(commands)
     }
+}
+
+/// Returns whether a check records that its instances are in service although their health is unknown.
+pub(crate) fn shows_unknown_health(check: &Check) -> bool {
+    !check.kind.is_empty() && is_from_gossip(check)
 }
 
 /// Returns the status of an instance without the marks that have this prefix.

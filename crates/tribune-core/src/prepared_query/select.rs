@@ -76,16 +76,6 @@ pub fn select_instances<'a>(
     found
 }
 
-/// Whether a query returns any instance.
-pub fn has_match(view: View<'_>, query: &ServiceQuery) -> bool {
-    matching_instances(view, query).next().is_some()
-}
-
-/// Whether a query returns any instance that has a port with this name.
-pub fn has_match_with_port(view: View<'_>, query: &ServiceQuery, port: &str) -> bool {
-    matching_instances(view, query).any(|instance| instance.service.value.named_port(port).is_some())
-}
-
 /// The instances that a query returns, ordered by node and instance id.
 pub(crate) fn matching_instances<'a>(view: View<'a>, query: &ServiceQuery) -> impl Iterator<Item = InstanceView<'a>> {
     let criteria = InstanceCriteria::new(query);

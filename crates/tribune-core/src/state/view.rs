@@ -13,6 +13,7 @@ use super::tables::{InstanceRow, NodeRow, ServiceRow};
 use crate::acl::{Access, Permission, Resource};
 use crate::authority::Authority;
 use crate::ids::{FoldedName, NodeName, ServiceName};
+use crate::membership::shows_unknown_health;
 use crate::model::{Check, HealthStatus, Node, ServiceInstance, Versioned};
 
 /// A state as one caller may see it.
@@ -320,6 +321,14 @@ impl<'a> InstanceView<'a> {
     pub fn status(&self) -> HealthStatus {
         let all = self.node_checks().chain(self.own_checks());
         all.map(|check| check.value.status).max().unwrap_or(HealthStatus::Passing)
+    }
+
+    /// Returns whether its status may be outdated because the servers do not hear from its host. The checks with the
+    /// `ignored` IDs do not count.
+    pub fn has_unknown_health(&self, ignored: &[String]) -> bool {
+        let is_ignored = |check: &Check| ignored.iter().any(|id| FoldedName::new(id) == check.id.folded());
+        let mut checks = self.node_checks().chain(self.own_checks());
+        checks.any(|check| shows_unknown_health(&check.value) && !is_ignored(&check.value))
     }
 
     /// Returns the instance's address, or the node's if the instance has none.

@@ -26,7 +26,7 @@ pub(super) struct RemoteDnsQuestion {
 }
 
 impl RemoteDnsQuestion {
-    /// Returns the answer if the lookup fails: the healthy local instances that a drain has passed over, or no records
+    /// Returns the answer if the lookup fails: the local instances that a failover may have passed over, or no records
     /// for the name of a datacenter, because the names below it may be cached.
     pub(super) fn last_resort(&self, zone: &Zone) -> Option<AnswerDraft> {
         if let Some(draft) = AnswerDraft::for_parent_name(&self.question, zone) {
@@ -35,7 +35,7 @@ impl RemoteDnsQuestion {
         if self.unknown.code != ResponseCode::NoError || self.unknown.is_empty_non_terminal {
             return None;
         }
-        debug!("answering with the instances of this drained datacenter because the lookup failed");
+        debug!("answering with the local instances because the lookup failed");
         let mut draft = self.unknown.clone();
         draft.mark(ExtendedDnsError::NoReachableAuthority);
         Some(draft)

@@ -50,6 +50,10 @@ const CONFIRMATION_WAIT: Duration = Duration::from_secs(1);
 /// Age up to which data counts as current. A link is unreachable after the same time.
 pub(super) const CURRENT_MAX: Duration = Duration::from_secs(3);
 
+/// Time without a response after which a failover no longer counts on the datacenter. It outlasts the loss of the
+/// server that the feed came from, and the restart of a single one.
+const CONTACT_GRACE: Duration = Duration::from_secs(10);
+
 /// Time after which an idle feed is called again if heartbeats show changes that it has not delivered, or if its ACL
 /// stamp is outdated. Neither usually affects the copy.
 const UNCONFIRMED_MAX: Duration = Duration::from_secs(30);
@@ -115,7 +119,10 @@ enum FeedState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CopyFreshness {
     Current,
-    Stale,
+    /// A failover ranks the datacenter by whether it is still in contact.
+    Stale {
+        is_in_contact: bool,
+    },
     Expired,
 }
 
@@ -193,7 +200,7 @@ impl DatacenterMirror {
             decided_at: None,
             acls: LocalAclTerms::default(),
             lag_since: now,
-            announced: CopyFreshness::Stale,
+            announced: CopyFreshness::Stale { is_in_contact: false },
             demand: ReaderDemand::new(now),
             calls: CallSchedule::new(),
             bulk_source: BulkSource::Undecided,
@@ -298,6 +305,12 @@ impl DatacenterMirror {
         matches!(self.state, FeedState::Live)
     }
 
+    /// Returns whether the source has sent or confirmed the copy within [`CONTACT_GRACE`], with or without a leader.
+    fn is_in_contact(&self, now: Instant) -> bool {
+        let contact = self.decided_at.map_or(self.confirmed_at, |at| at.max(self.confirmed_at));
+        self.copy.header().is_some() && now - contact <= CONTACT_GRACE
+    }
+
     /// An idle copy is old without being stale. It turns stale once a confirmation is overdue.
     fn freshness(&self, now: Instant) -> CopyFreshness {
         let age = now - self.confirmed_at;
@@ -306,7 +319,7 @@ impl DatacenterMirror {
         if self.is_live() && (age <= CURRENT_MAX || is_idle) {
             CopyFreshness::Current
         } else if age < self.limits.max_stale {
-            CopyFreshness::Stale
+            CopyFreshness::Stale { is_in_contact: self.is_in_contact(now) }
         } else {
             CopyFreshness::Expired
         }

@@ -309,7 +309,7 @@ fn select_records(
         return Err(MirrorReadError::UnconfirmedAbsence);
     }
     let found = FoundRecords::new(datacenter.clone(), state, authority.clone());
-    Ok(FoundRecords { age: age.mark(), version: Some(version), ..found })
+    Ok(FoundRecords { age: age.mark(), is_in_contact: age.is_in_contact, version: Some(version), ..found })
 }
 
 /// Returns the index of a service as far as its reader may know. It is the same for a hidden name and an unused one.

@@ -11,7 +11,7 @@ use axum::body::Body;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tribune_core::federation::{DatacenterTrust, FederatedRecords, RemoteCatalogs, SearchScope};
-use tribune_core::lookup::{Lookup, LookupPlan, LookupScope, LookupSubject, Resolver};
+use tribune_core::lookup::{BestMatch, Lookup, LookupPlan, LookupScope, LookupSubject, Resolver};
 use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, NoAccessControl, State, Topic};
 use tribune_federation::{CatalogMirror, DcLayer, Forwarder, MirrorConfig, MirrorStore};
 use tribune_rpc::calls::{CallErrorMessage, LookupChanges, LookupResponse, encode_message};
@@ -120,7 +120,7 @@ pub(crate) fn is_unknown<T>(result: Result<T, CallError>) -> bool {
 pub(crate) async fn read_union(mirror: &CatalogMirror, local: FoundRecords, service: &str) -> FederatedRecords {
     let scope = LookupScope::Search(SearchScope::All);
     let plan = LookupPlan::for_service(local, &FoldedName::new(service), &scope, Some(mirror)).unwrap();
-    plan.with_fallbacks().run(Some(mirror), &|_| true).await
+    plan.with_fallbacks().run(Some(mirror), &|_| BestMatch::Healthy).await
 }
 
 /// Returns the lookup of a prepared query of a datacenter.

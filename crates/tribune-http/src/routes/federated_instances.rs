@@ -10,9 +10,9 @@ use serde::Serialize;
 use tribune_api::error::NO_PATH_TO_DATACENTER;
 use tribune_api::render::{CatalogServiceJson, HealthEntryJson};
 use tribune_api::{AddressTranslation, ApiError, Layout, json};
-use tribune_core::federation::{CopyPosition, FederatedRecords, RemoteCatalogs, SearchScope};
+use tribune_core::federation::{CopyPosition, FederatedRecords, RemoteCatalogs, RemoteWatch, SearchScope};
 use tribune_core::filter::Filterable;
-use tribune_core::lookup::{LookupPlan, LookupScope};
+use tribune_core::lookup::{BestMatch, LookupPlan, LookupScope};
 use tribune_core::state::InstanceView;
 use tribune_core::{Authority, DatacenterName, FoldedName, FoundRecords, HealthStatus, State, Topic};
 
@@ -139,7 +139,7 @@ impl InstanceListing {
         self: &Arc<Self>,
         read: &DatacenterRead,
         plan: &LookupPlan,
-    ) -> Result<FederatedRecords, ApiError> {
+    ) -> Result<(RemoteWatch, FederatedRecords), ApiError> {
         let remote = read.remote_instances();
         let filter = if self.query.is_slow {
             let listing = Arc::clone(self);
@@ -147,17 +147,21 @@ impl InstanceListing {
         } else {
             Arc::new(self.compile_filter()?)
         };
-        if let Some(records) = plan.peek(remote.as_deref(), &|part| self.has_healthy_instance(part, &filter)) {
-            return Ok(records);
+        let matches = |part: &FoundRecords| self.best_match(part, &filter);
+        if let Some(records) = plan.peek(remote.as_deref(), &matches) {
+            return Ok((plan.remote_watch(&records, &matches), records));
         }
         drop(filter);
 
         // Anyone can cause a call by making up a name, so only a service that exists is worth compiling again for.
         let matches = |part: &FoundRecords| {
-            part.state.view(&part.authority).service(self.service.as_str()).is_some()
-                && self.compile_filter().is_ok_and(|filter| self.has_healthy_instance(part, &filter))
+            if part.state.view(&part.authority).service(self.service.as_str()).is_none() {
+                return BestMatch::Nothing;
+            }
+            self.compile_filter().map_or(BestMatch::Nothing, |filter| self.best_match(part, &filter))
         };
-        Ok(plan.run(remote.as_deref(), &matches).await)
+        let records = plan.run(remote.as_deref(), &matches).await;
+        Ok((plan.remote_watch(&records, &matches), records))
     }
 
     async fn evaluate(
@@ -175,8 +179,7 @@ impl InstanceListing {
         if *scope == SearchScope::All && read.query.has_flag(FALLBACKS) {
             plan = plan.with_fallbacks();
         }
-        let mut records = self.run_plan(read, &plan).await?;
-        let mut watch = plan.remote_watch(&records);
+        let (mut watch, mut records) = self.run_plan(read, &plan).await?;
         // A failover must notice a partition within seconds. A union of many datacenters relies on the heartbeats.
         watch.is_prompt = *scope != SearchScope::All;
         // Without a healthy instance anywhere, a member of the group lists its own.
@@ -194,10 +197,11 @@ impl InstanceListing {
         })
     }
 
-    fn has_healthy_instance(&self, part: &FoundRecords, filter: &CompiledFilter) -> bool {
+    fn best_match(&self, part: &FoundRecords, filter: &CompiledFilter) -> BestMatch {
         let datacenter = part.datacenter.as_str();
         let addresses = self.addresses.translation_for(&part.datacenter);
-        self.selection.instances_of(part.state.view(&part.authority), &self.service).any(|instance| {
+        let instances = self.selection.instances_of(part.state.view(&part.authority), &self.service);
+        let matching = instances.filter(|&instance| {
             if instance.status() == HealthStatus::Critical {
                 return false;
             }
@@ -205,7 +209,8 @@ impl InstanceListing {
                 InstanceForm::Health => filter.matches(&HealthEntryJson { instance, datacenter, addresses }),
                 InstanceForm::Catalog => filter.matches(&CatalogServiceJson { instance, datacenter, addresses }),
             }
-        })
+        });
+        BestMatch::among(matching, &[])
     }
 
     async fn render_records(

@@ -269,11 +269,7 @@ impl ServerResolver {
         let mut outcome = LookupOutcome::depending_on(topics, context, &state, &plan.local.authority);
         outcome.update.records = self.run(lookup, &plan).await?;
         // Even a plan that stays local changes when a datacenter joins.
-        let mut watch = plan.remote_watch(&outcome.update.records);
-        if outcome.update.records.parts.iter().any(|part| part.version.is_none()) {
-            // That part only stands for a failover that has found nothing.
-            watch = plan.remote_watch(&FederatedRecords::default());
-        }
+        let mut watch = plan.remote_watch(&outcome.update.records, &|found| plan.matches(found));
         watch.is_prompt = plan.reads_others();
         outcome.inputs.remote = RemoteLookupInputs::Mirrored(watch);
         Ok(outcome)

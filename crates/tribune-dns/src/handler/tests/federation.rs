@@ -409,3 +409,28 @@ async fn a_drained_datacenter_answers_with_its_own_instances_if_the_lookup_fails
         server.check("web.service", SERVFAIL, &[], UNREACHABLE).await;
     }
 }
+
+#[tokio::test]
+async fn unknown_health_replaces_the_cached_local_answers_of_names_that_fail_over() {
+    use tribune_core::{Check, CheckId, HealthStatus};
+
+    let service = ServiceQuery { service: "web".into(), nearest_n: 1, ..ServiceQuery::default() };
+    let query = PreparedQueryDefinition { id: "1".into(), name: "q".into(), service, ..Default::default() };
+    for mut server in FederatedServer::both() {
+        server.apply(&default_group(true));
+        server.apply(&Command::PutQuery { query: Box::new(query.clone()), is_new: true });
+        for (kind, expected) in [("", "10.1.0.1"), ("kept", "10.2.0.1"), ("", "10.1.0.1")] {
+            let Command::Register(mut registration) = register(instance("web", "10.1.0.1")) else { unreachable!() };
+            let liveness = Check::new(CheckId::new("serfHealth").unwrap(), "liveness", HealthStatus::Passing);
+            registration.checks.push(Check { kind: kind.into(), ..liveness });
+            server.apply(&Command::Register(registration));
+
+            let remote = part("fra", &["10.2.0.1"]);
+            server.script(vec![remote.clone()], &[]);
+            server.check("web.service", 0, &[expected], None).await;
+            server.check("web.service.dc1", 0, &["10.1.0.1"], None).await;
+            server.script(vec![FoundRecords { query: Some(Arc::new(query.clone())), ..remote }], &[]);
+            server.check("q.query", 0, &[expected], None).await;
+        }
+    }
+}

@@ -58,6 +58,7 @@ pub(in crate::mirror) enum MirrorLookup {
 pub(in crate::mirror) struct CopyAge {
     pub(in crate::mirror) elapsed: Duration,
     pub(in crate::mirror) is_current: bool,
+    pub(in crate::mirror) is_in_contact: bool,
 }
 
 /// What the readers of a datacenter need.
@@ -273,7 +274,8 @@ impl DatacenterMirror {
             _ => self.confirmed_at,
         };
         let elapsed = now - current_at;
-        Some(CopyAge { elapsed, is_current: self.is_live() && elapsed <= CURRENT_MAX })
+        let is_current = self.is_live() && elapsed <= CURRENT_MAX;
+        Some(CopyAge { elapsed, is_current, is_in_contact: self.is_in_contact(now) })
     }
 
     fn is_absent(&self, topic: &Topic) -> bool {

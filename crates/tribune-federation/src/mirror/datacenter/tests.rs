@@ -316,3 +316,17 @@ fn a_service_is_reported_at_its_first_lookup_and_once_per_interval_of_use() {
         assert_eq!(reports, expected);
     }
 }
+
+#[test]
+fn watchers_wake_when_a_datacenter_without_a_leader_stops_responding() {
+    let start = Instant::now();
+    let mut mirror = mirror_in("Unconfirmed", start);
+    let mut changes = delta(2, &[], start + 60 * SECOND);
+    changes.is_leaderless = true;
+    call(&mut mirror, FeedCallOutcome::Changes(changes), start + 60 * SECOND);
+    for (seconds, is_in_contact) in [(69, true), (71, false)] {
+        let now = start + seconds * SECOND;
+        assert_eq!(mirror.handle(tick(false), now).contains(&MirrorAction::WakeAll), !is_in_contact);
+        assert_eq!(mirror.is_in_contact(now), is_in_contact);
+    }
+}

@@ -80,7 +80,7 @@ async fn fail_over(
     };
     let records = plan.run(read.server.remote_catalogs().as_deref(), &matches).await;
 
-    let watch = plan.remote_watch(&records);
+    let watch = plan.remote_watch(&records, &|part| plan.matches(part));
     let order = &plan.order;
     let found = records.parts.first();
     let position = found.and_then(|found| order.iter().position(|name| *name == found.datacenter));
