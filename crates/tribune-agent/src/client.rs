@@ -5,6 +5,7 @@ pub(crate) mod lookup_reports;
 
 use std::sync::Arc;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tribune_core::DatacenterName;
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
@@ -32,6 +33,7 @@ pub(crate) fn create_uplink(context: &StartContext<'_>, pool: &GossipPool, secur
         known_servers: security.known_servers.clone(),
         own_datacenter: own_datacenter.clone(),
         cluster_affinity: ClusterAffinity::default(),
+        has_lost_name: security.has_lost_name.subscribe(),
     });
 
     let config = ForwardingConfig { hold_timeout: settings.raft.rpc_hold_timeout, ..ForwardingConfig::default() };
@@ -56,6 +58,7 @@ struct LanDiscovery {
     known_servers: Arc<KnownServers>,
     own_datacenter: DatacenterName,
     cluster_affinity: ClusterAffinity,
+    has_lost_name: watch::Receiver<bool>,
 }
 
 impl EndpointDiscovery for LanDiscovery {
@@ -99,6 +102,10 @@ impl EndpointDiscovery for LanDiscovery {
             .select(self.pool.members().servers())
             .iter()
             .any(|server| server.status == MemberStatus::Alive)
+    }
+
+    fn is_dismissed(&self) -> bool {
+        *self.has_lost_name.borrow()
     }
 
     fn fleet_size(&self) -> usize {

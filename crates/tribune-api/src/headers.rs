@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use http::HeaderMap;
+use tribune_core::cache_rule::DataPosition;
 use tribune_core::{Index, ReadConsistency};
 
 use crate::error::ApiError;
@@ -52,6 +53,24 @@ pub const DIGEST: &str = "x-tribune-digest";
 /// Between nodes: marks a body as a [delta](crate::delta), which is empty if nothing has changed. The value is the
 /// encoding for the client: `gzip` or `identity`.
 pub const DELTA: &str = "x-tribune-delta";
+/// Between nodes: the [`DataPosition`] of a response that involves other datacenters. Its [`INDEX`] does not tell which
+/// of two servers has the newer data.
+pub const POSITION: &str = "x-tribune-position";
+
+/// Returns the position of a response's data. That of a provisional catalog has none, because each counts by itself.
+pub fn read_position(headers: &HeaderMap) -> Option<DataPosition> {
+    match headers.get(POSITION) {
+        Some(position) => DataPosition::parse(position.to_str().ok()?),
+        None if headers.contains_key(PROVISIONAL) => None,
+        None => read_index(headers).map(DataPosition::of_index),
+    }
+}
+
+/// Returns how old a response says that its data may be, by its [`LAST_CONTACT`] and [`AGE`].
+pub fn read_staleness(headers: &HeaderMap) -> Duration {
+    let number = |name| headers.get(name).and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0);
+    Duration::from_millis(number(LAST_CONTACT)).max(Duration::from_secs(number(AGE)))
+}
 
 /// Returns the [`INDEX`] of a response, if it has a valid one.
 pub fn read_index(headers: &HeaderMap) -> Option<Index> {

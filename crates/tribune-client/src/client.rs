@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -87,22 +87,39 @@ impl Client {
 
     /// Sends a query. If no agent can serve it, returns the last known response, marked as such in
     /// [`ApiQueryResponse::source`]. [`ApiQueryResponse::require_fresh`] rejects such a response.
+    ///
+    /// The last known response is the newest that this query or a watch of it has received. It is used for up to a day,
+    /// unless it was over ten minutes old when the query first failed, or an agent has refused the query since.
     pub async fn query<T: DeserializeOwned>(&self, query: &ApiQuery<T>) -> Result<ApiQueryResponse<T>, Error> {
-        let request = &query.request;
-        match self.send_with_retries(request).await {
-            Ok(reply) => {
-                let response = decode_response(&reply, ResponseSource::Agent)?;
-                self.inner.fallback_cache.lock().insert_response(request.cache_key(), &reply, current_instant());
-                Ok(response)
-            }
-            Err(error @ Error::Unavailable { .. }) => {
-                let known = self.inner.fallback_cache.lock().get_response(&request.cache_key(), current_instant());
-                let Some((reply, age)) = known else { return Err(error) };
-                debug!(%error, age_s = age.as_secs(), "no agent responded, returning the last known response");
-                decode_response(&reply, ResponseSource::LastKnown { age })
-            }
-            Err(error) => Err(error),
+        let sent = current_instant();
+        let outcome = self.send_with_retries(&query.request).await;
+        if let Some((reply, age)) = self.update_fallback(&query.request, &outcome, sent) {
+            debug!(age_s = age.as_secs(), "no agent has newer data, returning the last known response");
+            return decode_response(&reply, ResponseSource::LastKnown { age });
         }
+        decode_response(&outcome?, ResponseSource::Agent)
+    }
+
+    /// Records the outcome of a read that was `sent` then. Returns the last known response and its age if that is better.
+    pub(crate) fn update_fallback(
+        &self,
+        request: &ApiRequest,
+        outcome: &Result<RawResponse, Error>,
+        sent: Instant,
+    ) -> Option<(RawResponse, Duration)> {
+        let key = request.cache_key();
+        let now = current_instant();
+        let mut cache = self.inner.fallback_cache.lock();
+        match outcome {
+            Ok(reply) => match cache.newer_response(&key, reply, now) {
+                Some(newer) => return Some(newer),
+                None => cache.insert_response(key, reply, now),
+            },
+            Err(Error::Unavailable { .. }) => return cache.fall_back(&key, sent, now),
+            // A refusal or a 404 supersedes the last response.
+            Err(_) => cache.remove_response(&key),
+        }
+        None
     }
 
     /// Watches a query. The stream yields the current value and then every change, for as long as it is polled.

@@ -82,13 +82,19 @@ impl WatchLoop {
                 Some(hash) => request.with_hash(hash, wait),
                 None => request.with_wait(self.cursor.index, wait),
             };
-            let seen = match self.client.try_each_agent(&request).await {
-                Ok(reply) => self.decode_change(reply),
+            let outcome = match self.client.try_each_agent(&request).await {
+                Ok(reply) => Ok(reply),
                 Err(AttemptError::Final(error)) => Err(error),
                 Err(AttemptError::NotDone(last) | AttemptError::OutcomeUnknown(last)) => {
                     Err(Error::Unavailable { attempts: 1, last })
                 }
             };
+            let last_known = self.client.update_fallback(&self.request, &outcome, sent_at.into_std());
+            // An error is reported even if there is a fallback, so that the caller knows of the outage.
+            let seen = outcome.and_then(|reply| match last_known {
+                Some((newer, age)) => self.decode_change(newer, ResponseSource::LastKnown { age }),
+                None => self.decode_change(reply, ResponseSource::Agent),
+            });
             match seen {
                 Ok(Some(response)) => {
                     self.pacing = WatchPacing::Changed;
@@ -104,8 +110,12 @@ impl WatchLoop {
         }
     }
 
-    fn decode_change<T: DeserializeOwned>(&mut self, reply: RawResponse) -> Result<Option<ApiQueryResponse<T>>, Error> {
-        let response = decode_response(&reply, ResponseSource::Agent)?;
+    fn decode_change<T: DeserializeOwned>(
+        &mut self,
+        reply: RawResponse,
+        source: ResponseSource,
+    ) -> Result<Option<ApiQueryResponse<T>>, Error> {
+        let response = decode_response(&reply, source)?;
         let hash = reply.headers.get(headers::CONTENT_HASH).and_then(|hash| hash.to_str().ok());
         self.cursor.hash = hash.map(str::to_owned);
         if response.index.0 == 0 && hash.is_none() {

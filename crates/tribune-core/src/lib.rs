@@ -74,6 +74,8 @@ pub mod locality;
 mod catalog;
 mod watch;
 
+pub mod cache_rule;
+
 pub use agent_command::{AgentCommand, AgentDeregistrationTarget};
 pub use authority::{AccessObserver, Authority, TokenAuthority, TokenSource};
 pub use backoff::Backoff;

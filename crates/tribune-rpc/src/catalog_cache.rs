@@ -2,7 +2,8 @@
 //!
 //! An entry is fetched once for all callers (single-flight), then refreshed by one blocking call while in use, which
 //! returns only what has changed. While the remote side is unreachable, the last good version is served up to a
-//! maximum age.
+//! maximum age. The cache follows [the rule for every cache](tribune_core::cache_rule): an entry that is refreshed is
+//! current, and one that is not is evicted before it becomes too old.
 
 mod entry;
 mod table;
@@ -16,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, field};
+use tribune_core::cache_rule::UNVERIFIED_MAX;
 use tribune_core::federation::FederatedRecords;
 use tribune_core::{Backoff, CallError, DatacenterName, FoundRecords};
 
@@ -56,7 +58,7 @@ impl Default for CatalogCacheConfig {
     fn default() -> Self {
         Self {
             stale_max: Duration::from_secs(600),
-            idle_max: Duration::from_secs(600),
+            idle_max: UNVERIFIED_MAX,
             entries_max: 1024,
             bytes_max: 64 << 20,
             fetch_timeout: Duration::from_secs(3),
@@ -272,12 +274,9 @@ fn classify(key: &SliceKey, fetched: Fetched<CachedContent>) -> Result<CachedCon
         Err(error @ ForwardError::UnknownDatacenter) => {
             FetchFailure::Invalidating(CallError::Refused(error.to_string()))
         }
-        // The token is gone, or the entry has become too large to refresh.
-        Err(error @ (ForwardError::UnknownToken(_) | ForwardError::Refused(StatusCode::PAYLOAD_TOO_LARGE, _))) => {
-            FetchFailure::Invalidating(unavailable(&error))
-        }
-        // This datacenter may no longer read the result of another's query.
-        Err(error @ ForwardError::Denied(_)) if matches!(key.subject, SliceSubject::Lookup(_)) => {
+        Err(error) if error.is_refusal() => FetchFailure::Invalidating(unavailable(&error)),
+        // The entry has become too large to refresh.
+        Err(error @ ForwardError::Refused(StatusCode::PAYLOAD_TOO_LARGE, _)) => {
             FetchFailure::Invalidating(unavailable(&error))
         }
         Err(error) => FetchFailure::Transient(unavailable(&error)),

@@ -1,9 +1,12 @@
 //! The subscriber's side of `/rpc/lookup`: the result of a lookup as one replica per datacenter.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::Instant;
 use tracing::debug;
+use tribune_core::cache_rule::DataPosition;
 use tribune_core::federation::FederatedRecords;
 use tribune_core::lookup::{Lookup, LookupUpdate};
 use tribune_core::state::SliceError;
@@ -25,6 +28,8 @@ pub(crate) type Fetched<T> = Result<Result<T, CallError>, ForwardError>;
 pub(crate) struct FollowedLookup {
     pub(crate) update: LookupUpdate,
     version: Option<LookupVersion>,
+    /// The position of the records, and when a server last had them.
+    position: Option<(DataPosition, Instant)>,
     /// The replica of each part.
     slices: Vec<FollowedSlice>,
     /// The encoded size of everything but the records.
@@ -36,7 +41,8 @@ impl FollowedLookup {
     pub(crate) fn bytes(&self) -> usize {
         let slices: usize = self.slices.iter().map(FollowedSlice::bytes).sum();
         let parts = self.slices.len() + self.update.records.unreachable.len();
-        slices + parts * PART_BYTES + self.extra_bytes
+        let position = self.position.as_ref().map_or(0, |(position, _)| position.bytes());
+        slices + parts * PART_BYTES + position + self.extra_bytes
     }
 
     /// Returns the next version from a server of `datacenter`, which waits at most `wait` for a change.
@@ -52,10 +58,15 @@ impl FollowedLookup {
         let mut base = self;
         loop {
             let request = base.request(lookup, wait);
+            let sent = Instant::now();
             let response = match calls::call_server(transport, datacenter, &request, authority).await?.0 {
                 Ok(response) => response,
                 Err(error) => return Ok(Err(error.into())),
             };
+            if self.is_ahead_of(&response, sent) {
+                debug!(%datacenter, "keeping the last result of a lookup because the server has an older one");
+                return Ok(Ok(self.clone().with_freshness(&response.parts, response.unreachable)));
+            }
             match base.apply(lookup, response, authority) {
                 Ok(next) => return Ok(Ok(next)),
                 // Without cursors, the server sends everything or rejects it as too large.
@@ -68,6 +79,24 @@ impl FollowedLookup {
                 }
             }
         }
+    }
+
+    /// Returns whether the response to a call that was `sent` then is from a server that has yet to reach this version.
+    fn is_ahead_of(&self, response: &LookupResponse, sent: Instant) -> bool {
+        let (Some(position), Some((known, received_at))) = (&response.position, &self.position) else { return false };
+        let ages = response.parts.iter().filter_map(|(_, age)| *age);
+        let staleness = ages.fold(Duration::from_secs(response.staleness_secs), Duration::max);
+        position.lags(staleness, known, sent - *received_at)
+    }
+
+    /// Takes over what a response says about the ages and the reachability of the datacenters.
+    fn with_freshness(mut self, ages: &[(DatacenterName, Option<Duration>)], unreachable: Vec<DatacenterName>) -> Self {
+        let ages: BTreeMap<_, _> = ages.iter().cloned().collect();
+        for part in &mut self.update.records.parts {
+            part.age = ages.get(&part.datacenter).copied().flatten();
+        }
+        self.update.records.unreachable = unreachable;
+        self
     }
 
     fn replicas(&self) -> impl Iterator<Item = (&DatacenterName, &FollowedSlice)> {
@@ -87,7 +116,7 @@ impl FollowedLookup {
     }
 
     fn apply(&self, lookup: &Lookup, response: LookupResponse, authority: &Authority) -> Result<Self, SliceError> {
-        let LookupResponse { version, parts, unreachable, changes } = response;
+        let LookupResponse { version, parts, unreachable, changes, position, .. } = response;
         let mut next = match changes {
             Some(changes) => self.apply_changes(lookup, &parts, changes, authority)?,
             // The server omits the records if this node has their version. Only their ages may differ.
@@ -95,10 +124,8 @@ impl FollowedLookup {
             None => return Err(SliceError::Diverged),
         };
         next.version = Some(version);
-        next.update.records.unreachable = unreachable;
-        for (part, (_, age)) in next.update.records.parts.iter_mut().zip(parts) {
-            part.age = age;
-        }
+        next.position = position.map(|position| (position, Instant::now()));
+        let next = next.with_freshness(&parts, unreachable);
         // Small changes must not add up to more than a server may send at once.
         if next.bytes() > FOLLOWED_BYTES_MAX {
             return Err(SliceError::Diverged);
@@ -149,6 +176,7 @@ impl FollowedLookup {
         Ok(Self {
             update: LookupUpdate { records, service_names, denial: changes.denial },
             version: None,
+            position: None,
             slices,
             extra_bytes,
         })

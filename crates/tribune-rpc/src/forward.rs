@@ -1,5 +1,6 @@
 //! Request forwarding, shared by WAN federation and client agents: the request, its errors and the response cache.
 
+mod buffered_response;
 pub(crate) mod cache;
 pub mod cache_refresher;
 mod delta_receiver;

@@ -140,6 +140,7 @@ impl From<ForwardError> for CallError {
             ForwardError::Unreachable
             | ForwardError::NotFederated { .. }
             | ForwardError::NoServers
+            | ForwardError::Dismissed
             | ForwardError::Overloaded => Self::NotSent(failure.to_string()),
         }
     }

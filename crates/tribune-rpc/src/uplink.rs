@@ -14,6 +14,7 @@ use http_body::Body;
 use tokio::time::Instant;
 use tracing::debug;
 use tribune_api::headers;
+use tribune_core::cache_rule::OUTAGE_MAX;
 use tribune_core::ephemeral::{CopiesQuery, InstanceCopy};
 use tribune_core::federation::ALL_DATACENTERS;
 use tribune_core::{Authority, Authorizer, CallError, DatacenterName, NoAccessControl, NodeName};
@@ -34,10 +35,6 @@ use crate::uplink::token_aware_transport::TokenAwareTransport;
 
 /// Time that an uncached DNS query waits for paused servers: just under the five-second timeout of resolvers.
 const SLICE_FETCH_TIMEOUT: Duration = Duration::from_millis(4500);
-
-/// How long cached discovery is served while no server responds, unless a setting or the request has a limit. It leaves
-/// the time to restore the servers from a backup.
-const OUTAGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// A client agent's access to its servers. Clones are cheap and share state.
 #[derive(Clone)]

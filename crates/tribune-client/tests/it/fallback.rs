@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::StreamExt;
 use tribune_client::{Client, Config, Error, ResponseSource, catalog};
 
 use crate::fake_agent::{FakeAgent, Reply, config, refusing_address};
@@ -59,6 +60,22 @@ async fn fallback_cache_does_not_mask_permission_errors() {
     let client = server.client();
     client.query(&catalog::datacenters()).await.unwrap();
     assert!(matches!(client.query(&catalog::datacenters()).await, Err(Error::Refused { status: 403, .. })));
+    server.stop().await;
+    assert!(matches!(client.query(&catalog::datacenters()).await, Err(Error::Unavailable { .. })));
+}
+
+#[tokio::test]
+async fn the_fallback_is_the_last_response_of_a_watch() {
+    let server = FakeAgent::start(|number, _| match number {
+        0 => Reply::Json(1, r#"{"web":["v1"]}"#.into()),
+        _ => Reply::Json(2, r#"{"web":["v2"]}"#.into()),
+    })
+    .await;
+    let client = server.client();
+    client.query(&catalog::services()).await.unwrap();
+    client.watch(catalog::services()).next().await.unwrap().unwrap();
+    server.stop().await;
+    assert_eq!(client.query(&catalog::services()).await.unwrap().value["web"], ["v2"]);
 }
 
 #[test]

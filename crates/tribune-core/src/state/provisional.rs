@@ -177,7 +177,7 @@ impl State {
 
     /// Returns the ID of the provisional catalog that has changed a topic with this index, if any, and the highest index
     /// up to which the topic's history is known. A topic that is unchanged here still belongs to the log.
-    pub(super) fn provisional_position(&self, topic_index: Index) -> (Option<u64>, Index) {
+    pub(crate) fn provisional_position(&self, topic_index: Index) -> (Option<u64>, Index) {
         match self.provisional {
             Some(origin) if topic_index > origin.base => (Some(origin.id), self.index),
             Some(origin) => (None, origin.base),

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod authorizer;
+mod cache_rule;
 mod cached;
 mod change_stream;
 mod deltas;

@@ -317,7 +317,7 @@ async fn server_outage_serves_cached_response_with_age() {
     tokio::time::sleep(Duration::from_secs(90)).await;
     let (status, headers, _) = read(uplink.handle(get(uri)).await).await;
     assert_eq!((status, headers["x-cache"].to_str().unwrap()), (200, "HIT"));
-    assert_eq!(headers["age"], "90");
+    assert_eq!(headers["age"], "97", "the read has waited for the hold timeout");
     for uri in ["/v1/health/service/db", "/v1/kv/a", "/v1/health/service/web?passing&consistent"] {
         let (status, _, body) = read(uplink.handle(get(uri)).await).await;
         assert_eq!((status, body.as_str()), (500, "No known Consul servers"), "{uri}");

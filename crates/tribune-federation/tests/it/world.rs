@@ -74,6 +74,8 @@ struct Inside {
     links: HashMap<(String, String), Link>,
     sent: Vec<Sent>,
     topologies: HashMap<String, Arc<StaticTopology>>,
+    /// Whether the servers have told the client agents that they are no longer enrolled.
+    is_dismissed: bool,
     /// Number of in-flight requests.
     open: usize,
     /// The total size of the response bodies.
@@ -129,6 +131,12 @@ impl World {
     /// Sets the link from datacenter `from` to `to`.
     pub(crate) fn link_between(&self, from: &str, to: &str, link: Link) {
         self.0.lock().unwrap().links.insert((from.into(), to.into()), link);
+    }
+
+    /// Makes the servers of a datacenter refuse the client agents, as after an expulsion.
+    pub(crate) fn dismiss_agents(&self, datacenter: &str) {
+        self.link(datacenter, Link::Closed);
+        self.0.lock().unwrap().is_dismissed = true;
     }
 
     /// Returns the sent requests, excluding pings.
@@ -305,6 +313,10 @@ impl EndpointDiscovery for Everybody {
             responded_at: None,
         };
         matching.map(candidate).collect()
+    }
+
+    fn is_dismissed(&self) -> bool {
+        self.world.0.lock().unwrap().is_dismissed
     }
 
     fn datacenters(&self) -> Vec<DatacenterName> {

@@ -11,6 +11,7 @@ use foldhash::quality::FixedState;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use tribune_api::error::{NO_PATH_TO_DATACENTER, REMOTE_DC_UNREACHABLE};
 use tribune_api::{AddressTranslation, ApiError, Layout, OriginAgent, headers};
+use tribune_core::cache_rule::DataPosition;
 use tribune_core::federation::{ALL_DATACENTERS, FederatedRecords, RemoteCatalogs};
 use tribune_core::lookup::UnknownGroup;
 use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, Index, ReadConsistency};
@@ -25,6 +26,7 @@ use crate::read::parsed_read::ParsedRead;
 use crate::read::shared_rendering::reads_whole_catalog;
 use crate::server_context::ServerContext;
 
+const POSITION: HeaderName = HeaderName::from_static(headers::POSITION);
 const UNREACHABLE: HeaderName = HeaderName::from_static(headers::UNREACHABLE);
 
 /// The datacenters that a read covers, unless that is only the local one.
@@ -47,6 +49,8 @@ pub(crate) struct FederatedResponse {
     pub(crate) age: Option<Duration>,
     /// A number whose change ends a blocking query even if the body stays the same. Equal on every server.
     pub(crate) signal: u64,
+    /// Lets a client agent recognize that another server has given it newer data.
+    pub(crate) position: Option<DataPosition>,
 }
 
 /// Selects the addresses that a client gets for each datacenter.
@@ -116,6 +120,14 @@ impl FederatedResponse {
         let is_provisional = parts.iter().any(|part| part.state.is_provisional());
         let entry = read.cache_entry(authority, &query.key, is_provisional).await;
 
+        // Only a client agent names a base. Local records that the leader has confirmed must not be replaced there.
+        let is_confirmed = read.dc.required_consistency(&read.options) != ReadConsistency::Stale
+            && parts.iter().any(|part| part.datacenter == read.dc.config.name);
+        let mut position = None;
+        if read.options.delta_base.is_some() && !is_confirmed {
+            position = DataPosition::of_records(&parts, query.topics.subject(), Index(0));
+        }
+
         let prepare = move || {
             let bytes =
                 |part: &FoundRecords| part.state.estimated_bytes(query.topics.subject(), RENDERED_INLINE_BYTES_MAX);
@@ -123,7 +135,7 @@ impl FederatedResponse {
             (is_large, move |omission: &AtomicBool| render(&parts, omission))
         };
         let shared = read.dc.render_version(entry, version, is_shared, &read.options.client, prepare).await?;
-        Ok(Self { shared, unreachable, age, signal: 0 })
+        Ok(Self { shared, unreachable, age, signal: 0, position })
     }
 
     /// Returns a hash of the body, the signal and the unreachable datacenters, which is the same on every server.
@@ -149,6 +161,9 @@ impl FederatedResponse {
 
     /// Inserts the headers that mark a response as incomplete or stale, if it is.
     pub(crate) fn insert_marks(&self, read: &ParsedRead, headers: &mut HeaderMap) {
+        if let Some(position) = &self.position {
+            headers.extend(HeaderValue::from_str(&position.to_string()).ok().map(|value| (POSITION, value)));
+        }
         if !self.unreachable.is_empty() {
             let names: Vec<&str> = self.unreachable.iter().map(DatacenterName::as_str).collect();
             headers.extend(HeaderValue::from_str(&names.join(",")).ok().map(|names| (UNREACHABLE, names)));

@@ -46,6 +46,12 @@ pub trait EndpointDiscovery: Send + Sync + 'static {
         true
     }
 
+    /// Returns whether the servers have told this host that it is no longer enrolled. They then refuse its connections,
+    /// which would otherwise look like an outage.
+    fn is_dismissed(&self) -> bool {
+        false
+    }
+
     /// Returns the approximate number of nodes that call the same gateways, and lose them at the same time.
     fn fleet_size(&self) -> usize {
         1

@@ -5,6 +5,7 @@ use std::time::Duration;
 use http::{Response, StatusCode};
 use tracing::debug;
 use tribune_core::acl::{Access, Resource};
+use tribune_core::cache_rule::DataPosition;
 use tribune_core::lookup::{Lookup, LookupScope, LookupSubject, LookupUpdate};
 use tribune_core::prepared_query::{PreparedQueryDefinition, QueryOrigin, ServiceQuery};
 use tribune_core::state::{SliceChanges, SliceCursor, SliceQuery};
@@ -33,6 +34,7 @@ struct LookupDelivery {
     request: LookupRequest,
     update: LookupUpdate,
     version: LookupVersion,
+    staleness_secs: u64,
     /// Whether the caller gets the criteria of the prepared query, if there is one, and selects the instances itself.
     shares_criteria: bool,
     /// For another datacenter, this one. It gets only the selected instances of any third.
@@ -77,7 +79,9 @@ impl RpcService {
             LookupSender::OwnAgent => None,
             LookupSender::OtherDatacenter => Some(self.own.clone()),
         };
-        let delivery = LookupDelivery { request, update, version, shares_criteria, only_whole_service_of };
+        let staleness_secs = self.staleness_secs();
+        let delivery =
+            LookupDelivery { request, update, version, staleness_secs, shares_criteria, only_whole_service_of };
         let mut response = delivery.encode().await?;
         if is_unknown && version.index < known {
             debug!(known = known.0, index = version.index.0, "marking a lookup as behind because its caller is ahead");
@@ -166,9 +170,11 @@ impl LookupDelivery {
 
     fn into_response(self) -> LookupResponse {
         let changes = if self.has_changes() { Some(self.changes()) } else { None };
-        let records = self.update.records;
+        let topic = self.topic();
+        let Self { update: LookupUpdate { records, .. }, version, staleness_secs, .. } = self;
+        let position = topic.and_then(|topic| DataPosition::of_records(&records.parts, &topic, version.index));
         let parts = records.parts.into_iter().map(|part| (part.datacenter, part.age)).collect();
-        LookupResponse { version: self.version, parts, unreachable: records.unreachable, changes }
+        LookupResponse { version, parts, unreachable: records.unreachable, changes, position, staleness_secs }
     }
 }
 

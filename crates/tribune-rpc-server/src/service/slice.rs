@@ -80,7 +80,7 @@ impl RpcService {
         Watch { catalog, authorizer, topics, consistency }.wait(&authority, request.index, wait).await
     }
 
-    fn staleness_secs(&self) -> u64 {
+    pub(super) fn staleness_secs(&self) -> u64 {
         self.discovery.staleness(&Topic::Catalog, &Authority::Unrestricted).as_secs_f64().ceil() as u64
     }
 

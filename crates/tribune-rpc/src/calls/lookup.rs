@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tribune_core::cache_rule::DataPosition;
 use tribune_core::lookup::Lookup;
 use tribune_core::prepared_query::PreparedQueryDefinition;
 use tribune_core::state::{SliceChanges, SliceCursor};
@@ -54,6 +55,12 @@ pub struct LookupResponse {
     pub unreachable: Vec<DatacenterName>,
     /// `None` if the caller has this version.
     pub changes: Option<LookupChanges>,
+    /// Orders the result against those of other servers. `None` if it has no order, or the server is too old to tell.
+    #[serde(default)]
+    pub position: Option<DataPosition>,
+    /// The staleness of the server, in whole seconds rounded up.
+    #[serde(default)]
+    pub staleness_secs: u64,
 }
 
 /// The content of a new version.

@@ -4,7 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::Instant;
 use tracing::debug;
+use tribune_core::cache_rule::DataPosition;
 use tribune_core::federation::FederatedRecords;
 use tribune_core::lookup::{Lookup, LookupScope, LookupSubject};
 use tribune_core::prepared_query::QueryOrigin;
@@ -52,6 +54,7 @@ pub(crate) struct CatalogSlice {
     followed: FollowedSlice,
     /// The staleness of the server when it responded.
     staleness: Duration,
+    received_at: Instant,
 }
 
 /// When a server responds to a fetch.
@@ -121,17 +124,25 @@ impl SliceKey {
             }
             SliceSubject::Topic(topic) => {
                 let mut request = SliceRequest::new(topic);
-                let base = match (known, timing) {
+                let base = match (&known, timing) {
                     (Some(CachedContent::Slice(known)), FetchTiming::OnChange(wait)) => {
                         // A topic that never changed has no index. The lowest valid index is 1.
                         request = request.blocking(known.index.max(Index(1)), wait);
-                        known.followed
+                        known.followed.clone()
                     }
                     // The servers may have been replaced while the slice was not followed.
-                    (Some(CachedContent::Slice(known)), FetchTiming::Immediate) => known.followed.unverified(),
+                    (Some(CachedContent::Slice(known)), FetchTiming::Immediate) => known.followed.clone().unverified(),
                     _ => FollowedSlice::default(),
                 };
-                Ok(request_slice(transport, self, request, base).await?.map(CachedContent::Slice))
+                let sent = Instant::now();
+                let next = match (request_slice(transport, self, request, base).await?, known) {
+                    (Ok(next), Some(CachedContent::Slice(known))) if next.lags(&known, topic, sent) => {
+                        debug!(subject = %self, "keeping the cached records because the server has older ones");
+                        Ok(CatalogSlice { staleness: next.staleness, ..known })
+                    }
+                    (next, _) => next,
+                };
+                Ok(next.map(CachedContent::Slice))
             }
         }
     }
@@ -155,6 +166,15 @@ impl fmt::Display for SliceKey {
             "" => f.write_str(" in several datacenters"),
             datacenter => write!(f, " in {datacenter}"),
         }
+    }
+}
+
+impl CatalogSlice {
+    /// Returns whether this response to a call that was `sent` then is from a server that has yet to reach `known`.
+    fn lags(&self, known: &Self, topic: &Topic, sent: Instant) -> bool {
+        let position = |it: &Self| DataPosition::of_records(std::slice::from_ref(&it.records), topic, it.index);
+        let (Some(own), Some(known_position)) = (position(self), position(known)) else { return false };
+        own.lags(self.staleness, &known_position, sent - known.received_at)
     }
 }
 
@@ -225,7 +245,7 @@ pub(crate) async fn request_slice(
         let found = FoundRecords::new(datacenter.clone(), Arc::new(state), authority.clone());
         let records = FoundRecords { version: Some(rand::random()), ..found };
         let staleness = Duration::from_secs(staleness_secs);
-        return Ok(Ok(CatalogSlice { index, records, followed, staleness }));
+        return Ok(Ok(CatalogSlice { index, records, followed, staleness, received_at: Instant::now() }));
     }
 }
 
@@ -246,7 +266,13 @@ pub(super) mod tests {
         let changes = tribune_core::state::SliceChanges::whole(vec![header(Index(1))]);
         let followed = FollowedSlice::default().apply(&Topic::Nodes, changes).unwrap();
         let records = FoundRecords::new(datacenter.clone(), Arc::default(), Authority::Anonymous);
-        CachedContent::Slice(CatalogSlice { index: Index(1), records, followed, staleness: Duration::ZERO })
+        CachedContent::Slice(CatalogSlice {
+            index: Index(1),
+            records,
+            followed,
+            staleness: Duration::ZERO,
+            received_at: Instant::now(),
+        })
     }
 
     fn header(index: Index) -> SnapshotRecord {

@@ -1,65 +1,38 @@
 //! The cache of responses from other nodes: freshness rules and eviction. Pure: time is an argument.
 //!
 //! An entry refreshed by a blocking query is as old as the last contact with its datacenter. Any other entry is as old
-//! as its last fetch.
+//! as its last fetch. What may replace an entry, and when it is served in an outage, follows
+//! [the rule for every cache](tribune_core::cache_rule).
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use tokio::time::Instant;
+use tracing::debug;
 use tribune_api::headers::CacheControl;
+use tribune_core::DatacenterName;
 
-use crate::forward::response_key::{EvictionGroup, ForwardCacheKey};
+use crate::forward::buffered_response::ForwardedResponse;
+use crate::forward::response_key::ForwardCacheKey;
 
 /// Maximum age of a cached response for clients that specify no `max-age`.
 pub(crate) const DEFAULT_AGE_MAX: Duration = Duration::from_secs(10);
 /// Maximum age that counts as current, given about one heartbeat per second.
-const CURRENT_AGE_MAX: Duration = Duration::from_secs(2);
+pub(super) const CURRENT_AGE_MAX: Duration = Duration::from_secs(2);
 /// Per-entry memory overhead, excluding headers and body.
 const ENTRY_BYTES: usize = 1024;
-/// Per-header memory overhead, excluding its text.
-const HEADER_BYTES: usize = 160;
 
-/// A fully buffered response.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct ForwardedResponse {
-    pub(crate) status: StatusCode,
-    pub(crate) headers: HeaderMap,
-    pub(crate) body: Bytes,
-    /// The index for the next blocking query.
-    pub(crate) index: Option<u64>,
-    /// Age of the response on arrival. The sender may have served it from a cache because no server was reachable.
-    pub(crate) age: Duration,
-    /// The server's name for the body, if it can be the base of a delta.
-    pub(crate) digest: Option<HeaderValue>,
-}
-
-impl ForwardedResponse {
-    /// Returns whether this is a transient error that carries no information about the resource.
-    pub(crate) fn is_unavailable(&self) -> bool {
-        self.status.is_server_error() || self.status == StatusCode::TOO_MANY_REQUESTS
-    }
-
-    fn size(&self) -> usize {
-        let header = |(name, value): (&HeaderName, &HeaderValue)| HEADER_BYTES + name.as_str().len() + value.len();
-        let headers: usize = self.headers.iter().map(header).sum();
-        ENTRY_BYTES + headers + self.body.len()
-    }
-}
-
-/// A size-bounded cache of responses, keyed by request. It evicts from the group that has the most bytes.
+/// A size-bounded cache of responses, keyed by request. It evicts from the datacenter that has the most bytes.
 pub(crate) struct ForwardCache {
     entries: HashMap<ForwardCacheKey, ForwardCacheEntry>,
-    groups: BTreeMap<EvictionGroup, GroupResponses>,
+    groups: BTreeMap<DatacenterName, GroupResponses>,
     uses: u64,
     bytes: usize,
     bytes_max: usize,
 }
 
-/// The part of the cache that one [`EvictionGroup`] occupies. Never empty.
+/// The part of the cache that one datacenter occupies. Never empty.
 #[derive(Default)]
 struct GroupResponses {
     /// Keys from least to most recently used.
@@ -73,6 +46,9 @@ pub(crate) struct ForwardCacheEntry {
     response: Arc<ForwardedResponse>,
     /// The time at which it was last confirmed as current.
     confirmed_at: Instant,
+    /// The time until which the servers had nothing newer to offer. Unlike a confirmation, this does not reduce the age:
+    /// they may have been behind themselves.
+    verified_at: Instant,
     /// Whether a blocking query is open for it.
     is_live: bool,
     /// Whether a background task refreshes it.
@@ -154,11 +130,29 @@ impl ForwardCache {
         })
     }
 
-    /// Returns the most recent response under these keys that can be the base of a delta, whatever its age.
-    pub(crate) fn delta_base(&self, keys: &[&ForwardCacheKey]) -> Option<Arc<ForwardedResponse>> {
-        let entries = keys.iter().filter_map(|key| self.entries.get(*key));
-        let newest = entries.filter(|entry| entry.response.digest.is_some()).max_by_key(|entry| entry.confirmed_at);
-        newest.map(|entry| entry.response.clone())
+    /// Returns for how long the servers may have had newer data than an entry when contact with them ended.
+    pub(crate) fn unverified_for(&self, key: &ForwardCacheKey, contact_end: Instant) -> Option<Duration> {
+        let entry = self.entries.get(key)?;
+        if entry.has_refresher {
+            return Some(Duration::ZERO);
+        }
+        Some(contact_end.saturating_duration_since(entry.verified_at.max(entry.confirmed_at)))
+    }
+
+    /// Records that a client's blocking query has waited at `index` from `sent` until contact ended. It would have
+    /// reported a change, so that time does not count as unverified.
+    pub(crate) fn note_watch(&mut self, key: &ForwardCacheKey, index: u64, sent: Instant, contact_end: Instant) {
+        if let Some(entry) = self.entries.get_mut(key)
+            && entry.response.index == Some(index)
+        {
+            // The time before it still counts, because the query may never have reached a server.
+            entry.verified_at += contact_end.saturating_duration_since(sent.max(entry.verified_at));
+        }
+    }
+
+    /// Returns the cached response as the base of a delta, whatever its age.
+    pub(crate) fn delta_base(&self, key: &ForwardCacheKey) -> Option<Arc<ForwardedResponse>> {
+        Some(self.entries.get(key)?.response.clone())
     }
 
     fn get(
@@ -179,7 +173,7 @@ impl ForwardCache {
     fn mark_used(&mut self, key: &ForwardCacheKey, now: Instant) -> Option<&ForwardCacheEntry> {
         let entry = self.entries.get_mut(key)?;
         self.uses += 1;
-        if let Some(group) = self.groups.get_mut(key.group())
+        if let Some(group) = self.groups.get_mut(key.datacenter())
             && let Some(name) = group.by_use.remove(&entry.use_number)
         {
             group.by_use.insert(self.uses, name);
@@ -189,25 +183,46 @@ impl ForwardCache {
         Some(entry)
     }
 
-    /// Caches a response and marks it as used, unless a fresher one is cached.
-    pub(crate) fn insert(&mut self, key: &ForwardCacheKey, response: Arc<ForwardedResponse>, now: Instant) {
-        if let Some(cached) = self.mark_used(key, now)
-            && cached.age(now, None) < response.age
-        {
-            return;
+    /// Like [`Self::refresh`], but creates the entry if necessary, and marks it as used.
+    pub(crate) fn insert(
+        &mut self,
+        key: &ForwardCacheKey,
+        response: Arc<ForwardedResponse>,
+        now: Instant,
+    ) -> Option<Arc<ForwardedResponse>> {
+        if self.mark_used(key, now).is_some() {
+            return self.refresh(key, response, now);
         }
         self.store(key, response, now);
+        None
     }
 
-    /// Updates an existing entry without marking it as used.
-    pub(crate) fn refresh(&mut self, key: &ForwardCacheKey, response: Arc<ForwardedResponse>, now: Instant) {
-        if self.entries.contains_key(key) {
+    /// Updates an existing entry, unless that would make it older. If the response is from a server that lags, returns
+    /// the one that clients get instead.
+    pub(crate) fn refresh(
+        &mut self,
+        key: &ForwardCacheKey,
+        response: Arc<ForwardedResponse>,
+        now: Instant,
+    ) -> Option<Arc<ForwardedResponse>> {
+        let entry = self.entries.get_mut(key)?;
+        entry.verified_at = now;
+        if response.is_older_than(&entry.response) {
+            debug!(cached = entry.response.index, received = response.index, "keeping a newer cached response");
+            return if response.may_lag { Some(Arc::new(entry.response.in_place_of(&response))) } else { None };
+        }
+        // This node may have confirmed the same data more recently than the server that has sent it now.
+        let adds_only_age = entry.age(now, None) < response.age
+            && response.index == entry.response.index
+            && response.body == entry.response.body;
+        if !adds_only_age {
             self.store(key, response, now);
         }
+        None
     }
 
     fn store(&mut self, key: &ForwardCacheKey, response: Arc<ForwardedResponse>, now: Instant) {
-        let bytes = response.size() + 2 * key.bytes();
+        let bytes = ENTRY_BYTES + response.size() + 2 * key.bytes();
         // The old response is outdated even if the new one is too large to replace it.
         let old = self.remove(key);
         if bytes > self.bytes_max {
@@ -221,6 +236,7 @@ impl ForwardCache {
                 ForwardCacheEntry {
                     response,
                     confirmed_at: now,
+                    verified_at: now,
                     is_live: false,
                     has_refresher: false,
                     last_use: now,
@@ -230,7 +246,7 @@ impl ForwardCache {
             }
         };
 
-        let group = self.groups.entry(key.group().clone()).or_default();
+        let group = self.groups.entry(key.datacenter().clone()).or_default();
         group.by_use.insert(entry.use_number, key.clone());
         group.bytes += bytes;
         self.bytes += bytes;
@@ -250,11 +266,11 @@ impl ForwardCache {
     /// Removes an entry.
     pub(crate) fn remove(&mut self, key: &ForwardCacheKey) -> Option<ForwardCacheEntry> {
         let gone = self.entries.remove(key)?;
-        if let Some(group) = self.groups.get_mut(key.group()) {
+        if let Some(group) = self.groups.get_mut(key.datacenter()) {
             group.by_use.remove(&gone.use_number);
             group.bytes -= gone.bytes;
             if group.by_use.is_empty() {
-                self.groups.remove(key.group());
+                self.groups.remove(key.datacenter());
             }
         }
         self.bytes -= gone.bytes;
@@ -308,6 +324,11 @@ impl ForwardCache {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use http::{HeaderMap, StatusCode};
+    use tribune_core::Index;
+    use tribune_core::cache_rule::DataPosition;
+
     use super::*;
     use crate::forward::response_key::tests::key_in;
 
@@ -324,6 +345,10 @@ mod tests {
             index: Some(7),
             age: Duration::ZERO,
             digest: None,
+            position: Some(DataPosition::of_index(Index(7))),
+            may_lag: true,
+            requested_at: Instant::now(),
+            received_at: Instant::now(),
         })
     }
 
@@ -384,10 +409,16 @@ mod tests {
             found.map(|(response, age)| (response.body.clone(), age.as_secs())).unwrap()
         };
         assert_eq!(found(&mut cache, 5), ("old".into(), 35));
-        cache.insert(&key("k"), aged("older", 36), start + secs(5));
+        let position = Some(DataPosition::of_index(Index(6)));
+        let older = ForwardedResponse { position, ..(*aged("older", 36)).clone() };
+        assert_eq!(cache.insert(&key("k"), Arc::new(older), start + secs(5)).unwrap().body, "old");
+        cache.insert(&key("k"), aged("old", 36), start + secs(5));
         assert_eq!(found(&mut cache, 5), ("old".into(), 35));
         cache.insert(&key("k"), aged("younger", 34), start + secs(5));
         assert_eq!(found(&mut cache, 6), ("younger".into(), 35));
+        // A failover can move on to the stale records of another datacenter.
+        cache.insert(&key("k"), aged("elsewhere", 90), start + secs(6));
+        assert_eq!(found(&mut cache, 6), ("elsewhere".into(), 90));
     }
 
     #[test]
@@ -430,7 +461,7 @@ mod tests {
         cache.insert(&key("e"), Arc::new(large), now);
         assert!(!held(&mut cache, "e"));
         let (entries, bytes) = cache.size();
-        assert_eq!((entries, cache.groups[key("").group()].by_use.len()), (3, 3));
+        assert_eq!((entries, cache.groups[key("").datacenter()].by_use.len()), (3, 3));
         assert!(bytes <= cache.bytes_max);
     }
 
@@ -448,7 +479,7 @@ mod tests {
         assert!(!held("unused") && held("used") && held("late") && held("new"));
         cache.refresh(&key("unused"), response_with("z"), now);
         assert_eq!(
-            (cache.entries.len(), cache.groups[key("").group()].by_use.len()),
+            (cache.entries.len(), cache.groups[key("").datacenter()].by_use.len()),
             (3, 3),
             "a refresh does not restore an evicted entry"
         );
@@ -472,20 +503,5 @@ mod tests {
             cache.insert(&key_in(datacenter, name), response_with("x"), Instant::now());
         }
         assert!(cache.entries.contains_key(&key_in("dc2", "a")) && !cache.entries.contains_key(&key_in("edge", "a")));
-    }
-
-    #[test]
-    fn delta_bases_are_not_served_and_evict_each_other() {
-        let now = Instant::now();
-        let mut cache = ForwardCache::new(3 * ENTRY_BYTES + 100);
-        cache.insert(&key("served"), response_with("x"), now);
-        let bases = ["dc1", "dc2", "dc3"].map(|datacenter| key_in(datacenter, "a").to_delta_base());
-        for base in &bases {
-            cache.insert(base, response_with("x"), now);
-        }
-
-        assert_eq!(bases.map(|base| cache.entries.contains_key(&base)), [false, true, true]);
-        assert!(cache.get_fresh(&key("served"), &control(""), now, None).is_some());
-        assert!(cache.get_fresh(&key_in("dc3", "a"), &control(""), now, None).is_none());
     }
 }

@@ -18,12 +18,12 @@ use tribune_core::{Backoff, DatacenterName};
 use tribune_net::{BodyError, CollectError};
 
 use crate::calls::NodeCall;
-use crate::forward::cache::{ForwardCache, ForwardedResponse};
+use crate::forward::buffered_response::ForwardedResponse;
+use crate::forward::cache::ForwardCache;
 use crate::forward::delta_receiver::DeltaReceiver;
 use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig};
 use crate::forward::request::{ForwardedRequest, HoldPolicy, RequestKind};
 use crate::forward::response_key::ForwardCacheKey;
-use crate::forward::shared_fetch::collect_response;
 
 /// Wait time of a blocking query. It bounds the time to detect a gateway that vanished without closing its connections.
 pub const QUERY_WAIT: Duration = Duration::from_secs(30);
@@ -198,7 +198,8 @@ impl EntryRefresher {
                 self.start_aging();
             }
         };
-        let base = self.cache.lock().delta_base(&[&self.key]);
+        let base = self.cache.lock().delta_base(&self.key);
+        let requested_at = Instant::now();
         let sent = match &self.deltas {
             Some(deltas) => deltas.send(&*self.transport, &self.datacenter, forwarded, base, &on_head).await,
             None => {
@@ -209,7 +210,15 @@ impl EntryRefresher {
                 sent
             }
         };
-        let response = sent.map_err(|failure| CollectError::Broken(BodyError::new(failure)))?;
-        collect_response(response).await
+        let response = match sent {
+            Ok(response) => response,
+            Err(failure) => {
+                if failure.is_refusal() {
+                    self.cache.lock().remove(&self.key);
+                }
+                return Err(CollectError::Broken(BodyError::new(failure)));
+            }
+        };
+        ForwardedResponse::collect(response, &self.forwarded, requested_at).await
     }
 }

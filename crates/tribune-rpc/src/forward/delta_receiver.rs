@@ -1,7 +1,7 @@
 //! A client agent's side of delta encoding: names the body that it has, and rebuilds the server's response from a
 //! delta. Omits where bases are stored.
 //!
-//! A base is never served on its own account. The status and the headers are the server's, and the body is the one
+//! This never serves a base on its own account. The status and the headers are the server's, and the body is the one
 //! that the server would have sent, so neither the age of a base nor its token's permissions matter.
 
 use std::io::{Read, Write};
@@ -20,7 +20,7 @@ use tribune_api::headers;
 use tribune_core::DatacenterName;
 use tribune_net::{BODY_STALL_MAX, RemoteBody, collect_body};
 
-use crate::forward::cache::ForwardedResponse;
+use crate::forward::buffered_response::ForwardedResponse;
 use crate::forward::error::ForwardError;
 use crate::forward::fetcher::{DatacenterTransport, MEMORY_UNIT_BYTES, RESPONSE_BYTES_MAX};
 use crate::forward::request::{ForwardedRequest, RequestKind};

@@ -40,6 +40,9 @@ pub enum ForwardError {
     /// A client agent cannot reach any of its servers. The request was not processed.
     #[error("{NO_KNOWN_SERVERS}")]
     NoServers,
+    /// The servers refuse this client agent, so nothing that it has cached may be served.
+    #[error("{NO_KNOWN_SERVERS}: this host is no longer enrolled; run `tribune status` on it")]
+    Dismissed,
     /// A client agent cannot hold any more requests. The request was not processed.
     #[error("too many requests are waiting for a server; try again later")]
     Overloaded,
@@ -110,6 +113,17 @@ impl ForwardError {
         matches!(self, Self::UnknownToken(_))
     }
 
+    /// Returns whether the request was turned down. Unlike in an outage, no cached response may stand in then.
+    pub(crate) fn is_refusal(&self) -> bool {
+        match self {
+            Self::UnknownDatacenter | Self::Dismissed | Self::UnknownToken(_) | Self::Denied(_) => true,
+            Self::Refused(status, _) => *status == StatusCode::FORBIDDEN,
+            // Servers that have just started do not know their federation yet.
+            Self::NotFederated { .. } => false,
+            Self::Unreachable | Self::NoServers | Self::Overloaded | Self::TimedOut | Self::OutcomeUnknown(_) => false,
+        }
+    }
+
     fn status(&self) -> StatusCode {
         match self {
             Self::Refused(status, _) => *status,
@@ -126,7 +140,7 @@ impl ForwardError {
             Self::Unreachable | Self::NoServers | Self::NotFederated { .. } => Some((FAILURE_HEADER, UNREACHABLE)),
             Self::UnknownToken(_) => Some((DENIAL_HEADER, UNKNOWN_TOKEN)),
             Self::Denied(_) => Some((DENIAL_HEADER, MISSING_PERMISSION)),
-            Self::Overloaded | Self::TimedOut | Self::OutcomeUnknown(_) | Self::Refused(..) => None,
+            Self::Dismissed | Self::Overloaded | Self::TimedOut | Self::OutcomeUnknown(_) | Self::Refused(..) => None,
         }
     }
 

@@ -12,21 +12,23 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tracing::{debug, field};
+use tribune_api::ApiError;
 use tribune_api::headers::{self, CacheControl};
 use tribune_api::read_scope::is_served_from_remote_cache;
-use tribune_api::routes::ResponseReuse;
-use tribune_api::{ApiError, OriginAgent};
+use tribune_api::routes::{ResponseReuse, RouteKind};
 use tribune_core::DatacenterName;
 use tribune_core::acl::TokenSecret;
+use tribune_core::cache_rule::UNVERIFIED_MAX;
 use tribune_net::{BODY_STALL_MAX, RemoteBody, collect_body};
 
-use crate::forward::cache::{AgedResponse, DEFAULT_AGE_MAX, ForwardCache, ForwardedResponse};
+use crate::forward::buffered_response::ForwardedResponse;
+use crate::forward::cache::{CURRENT_AGE_MAX, DEFAULT_AGE_MAX, ForwardCache};
 use crate::forward::cache_refresher::CacheRefresher;
 use crate::forward::delta_receiver::DeltaReceiver;
 use crate::forward::error::ForwardError;
 use crate::forward::request::{self, ForwardedRequest, HoldPolicy, RequestKind};
 use crate::forward::response_body;
-use crate::forward::response_key::ForwardCacheKey;
+use crate::forward::response_key::{ForwardCacheKey, SharedFetchKey};
 use crate::forward::shared_fetch::{SharedFetch, SharedFetchCall, SharedFetchError, interrupted_read};
 use crate::forward::single_flight::{JoinPolicy, SingleFlight};
 
@@ -52,6 +54,12 @@ pub trait DatacenterTransport: Send + Sync + 'static {
 
     /// Returns the time of the last contact with a datacenter.
     fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant>;
+
+    /// Returns when a client agent noticed that none of its servers responds, unless one has since. The last contact
+    /// does not tell when an outage began, because the agent may have been idle.
+    fn outage_start(&self) -> Option<Instant> {
+        None
+    }
 
     /// Returns a number that changes when a token is deleted or its rights in `datacenter` change, as far as this node
     /// knows. `None` means that the cache must not be used for the token.
@@ -125,8 +133,13 @@ struct ShareableRequest {
     allows_stale: bool,
     /// The client's limits for that response.
     stale_limits: CacheControl,
-    /// Whether the route is [`ResponseReuse::Cached`].
-    may_be_cached: bool,
+    /// The age limit of that response if the client sets none.
+    stale_max: Duration,
+    /// Whether the client accepts data that was already stale at the server.
+    is_stale_read: bool,
+    /// Whether its response is cached. This includes requests that are never served from the cache, such as blocking
+    /// queries, because the client must not get older data later.
+    is_reusable: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -137,15 +150,12 @@ enum FetchMode {
     Cached(CacheControl),
 }
 
-/// Identifies the requests that can share a call.
-#[derive(Clone, PartialEq, Eq, Hash)]
-enum SharedFetchKey {
-    /// Reads that may be held while no server responds.
-    Read(ForwardCacheKey),
-    /// Reads that have a stale response to fall back on, and so must not join a call that is held.
-    ReadWithFallback(ForwardCacheKey),
-    /// Blocking queries with this query string, which has the index that they wait on.
-    Blocking(ForwardCacheKey, Arc<str>),
+/// A cached response that may stand in for the servers.
+struct FallbackResponse {
+    response: Arc<ForwardedResponse>,
+    age: Duration,
+    /// Whether it was current when contact ended, so that it is served without waiting for them.
+    was_current: bool,
 }
 
 impl ResponseFetcher {
@@ -239,10 +249,10 @@ impl ResponseFetcher {
             Err(SharedFetchError::Failure(failure)) => failure,
         };
         // A timeout does not show that the servers are unreachable, which alone justifies a stale response.
-        if !classified.allows_stale || failure == ForwardError::TimedOut {
+        if failure == ForwardError::TimedOut {
             return Err(failure);
         }
-        self.last_good_response(datacenter, &classified.key, &classified.stale_limits, &failure).ok_or(failure)
+        self.last_good_response(datacenter, &classified, &failure).ok_or(failure)
     }
 
     /// Returns the cached response if it is fresh enough for the client.
@@ -295,12 +305,12 @@ impl ResponseFetcher {
             Ok(response) => response,
             Err(SharedFetchError::TooLong) => return self.stream_response(datacenter, forwarded).await.map(cache_miss),
             Err(SharedFetchError::Failure(failure)) => {
-                return self.last_good_response(datacenter, key, &control, &failure).ok_or(failure);
+                return self.last_good_response(datacenter, &classified, &failure).ok_or(failure);
             }
         };
 
         if response.is_unavailable() {
-            let stale = self.last_good_response(datacenter, key, &control, &response.status);
+            let stale = self.last_good_response(datacenter, &classified, &response.status);
             return Ok(stale.unwrap_or_else(|| build_response(&response)));
         }
         if !response.age.is_zero() {
@@ -311,7 +321,7 @@ impl ResponseFetcher {
                 return Ok(cache_hit(&response, response.age));
             }
             let failure = ForwardError::Unreachable;
-            return self.last_good_response(datacenter, key, &control, &failure).ok_or(failure);
+            return self.last_good_response(datacenter, &classified, &failure).ok_or(failure);
         }
         if response.status == StatusCode::OK {
             self.refresher.start_refresh(datacenter, &forwarded, key);
@@ -323,14 +333,13 @@ impl ResponseFetcher {
     fn last_good_response(
         &self,
         datacenter: &DatacenterName,
-        key: &ForwardCacheKey,
-        control: &CacheControl,
+        request: &ShareableRequest,
         error: &dyn Display,
     ) -> Option<Response<RemoteBody>> {
-        let Some((reply, age)) = self.fallback(datacenter, key, control) else {
+        let Some(FallbackResponse { response: reply, age, .. }) = self.fallback(datacenter, request) else {
             debug!(
                 %datacenter,
-                cached_age = self.cached_age(datacenter, key).map(field::debug),
+                cached_age = self.cached_age(datacenter, &request.key).map(field::debug),
                 %error,
                 "the fetch failed and no stale response is within the client's limits"
             );
@@ -341,22 +350,42 @@ impl ResponseFetcher {
 
         // Clients detect stale data by the headers of a server that has lost its leader.
         let mut response = cache_hit(&reply, age);
-        let behind = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+        let behind = headers::read_staleness(&reply.headers).saturating_add(age.saturating_sub(reply.age));
+        let behind = u64::try_from(behind.as_millis()).unwrap_or(u64::MAX);
+        response.headers_mut().insert(headers::EFFECTIVE_CONSISTENCY, HeaderValue::from_static("stale"));
         response.headers_mut().insert(headers::LAST_CONTACT, HeaderValue::from(behind));
         response.headers_mut().insert(headers::KNOWN_LEADER, HeaderValue::from_static("false"));
         Some(response)
     }
 
     /// Returns the cached response that the client accepts if no server responds.
-    fn fallback(
-        &self,
-        datacenter: &DatacenterName,
-        key: &ForwardCacheKey,
-        control: &CacheControl,
-    ) -> Option<AgedResponse> {
+    fn fallback(&self, datacenter: &DatacenterName, request: &ShareableRequest) -> Option<FallbackResponse> {
+        if !request.allows_stale {
+            return None;
+        }
+        let ShareableRequest { key, stale_limits, stale_max, .. } = request;
+        let now = Instant::now();
         let last_contact = self.transport.last_contact(datacenter);
-        let age_max = self.config.stale_max;
-        self.cache.lock().get_stale(key, control, age_max, Instant::now(), last_contact)
+        // If this request finds no server, the outage starts now.
+        let contact_end = self.transport.outage_start().unwrap_or(now);
+        let mut cache = self.cache.lock();
+        let (response, age) = cache.get_stale(key, stale_limits, *stale_max, now, last_contact)?;
+        let mut unverified = cache.unverified_for(key, contact_end)?;
+        drop(cache);
+
+        // A read without limits may have cached what a server has had for hours without a leader.
+        let server_lag = headers::read_staleness(&response.headers);
+        if !request.is_stale_read {
+            unverified = unverified.saturating_add(server_lag);
+        }
+        let is_too_old = match stale_limits.stale_if_error {
+            Some(limit) => server_lag.saturating_add(age.saturating_sub(response.age)) > limit,
+            None => unverified > UNVERIFIED_MAX,
+        };
+        if is_too_old {
+            return None;
+        }
+        Some(FallbackResponse { response, age, was_current: unverified <= CURRENT_AGE_MAX })
     }
 
     fn cached_age(&self, datacenter: &DatacenterName, key: &ForwardCacheKey) -> Option<Duration> {
@@ -377,23 +406,19 @@ impl ResponseFetcher {
             FetchMode::Cached(control) => Some(self.fresh_within(control)),
             FetchMode::New(_) => None,
         };
-        let is_reusable = classified.allows_stale || fresh_limits.is_some();
-
-        // During an outage, a stale response now is better than a request that waits for a server.
-        let has_fallback = is_reusable && self.fallback(datacenter, key, &classified.stale_limits).is_some();
-        let hold = if has_fallback { HoldPolicy::Never } else { forwarded.hold };
-        let flight_key = match forwarded.kind {
-            RequestKind::Wait(_) | RequestKind::Watch(_) => {
-                SharedFetchKey::Blocking(key.clone(), forwarded.query.as_str().into())
-            }
-            RequestKind::Read if has_fallback => SharedFetchKey::ReadWithFallback(key.clone()),
-            RequestKind::Read | RequestKind::Write => SharedFetchKey::Read(key.clone()),
+        let is_reusable = classified.is_reusable;
+        let hold = match self.fallback(datacenter, classified) {
+            // Waiting for a server would most likely yield the same data.
+            Some(fallback) if fallback.was_current => HoldPolicy::Never,
+            Some(_) => HoldPolicy::AtStartOfOutage,
+            None => forwarded.hold,
         };
+        let flight_key = key.to_fetch_key(forwarded, hold);
 
         let call = SharedFetchCall {
             transport: self.transport.clone(),
             cache: self.cache.clone(),
-            deltas: if classified.may_be_cached { self.deltas.clone() } else { None },
+            deltas: if is_reusable { self.deltas.clone() } else { None },
             memory_permits: self.memory_permits.clone(),
             datacenter: datacenter.clone(),
             forwarded: Arc::clone(forwarded),
@@ -422,17 +447,20 @@ impl ResponseFetcher {
         }
 
         let query = &forwarded.query;
-        let may_be_cached = reuse == ResponseReuse::Cached;
-        let wants_cached = query.has_flag("cached") && !query.has_flag("consistent");
         let waits = matches!(forwarded.kind, RequestKind::Wait(_));
-        let accepts_cached = wants_cached && may_be_cached && forwarded.entry_settings().use_cache && !waits;
-        let is_discovery =
-            self.config.caches_catalog_responses && may_be_cached && !waits && !query.has_flag("consistent");
+        // Each request that follows the history has a new cursor, so its response would only evict others.
+        let may_be_cached =
+            reuse == ResponseReuse::Cached && !(waits && forwarded.target.route().kind == RouteKind::History);
+        let is_consistent = query.has_flag("consistent");
+        let wants_cached =
+            may_be_cached && query.has_flag("cached") && !is_consistent && forwarded.entry_settings().use_cache;
+        let accepts_cached = wants_cached && !waits;
+        let uses_cache = wants_cached || (may_be_cached && self.config.caches_catalog_responses);
 
         // Without a version of the token, a cached response could outlive its permissions.
         let token = forwarded.token();
         let mut version = self.transport.token_version(datacenter, &token);
-        if version.is_none() && (accepts_cached || is_discovery) {
+        if version.is_none() && uses_cache {
             self.transport.resolve_token(&token).await;
             version = self.transport.token_version(datacenter, &token);
             if version.is_none() {
@@ -442,14 +470,14 @@ impl ResponseFetcher {
 
         let is_delegated = self.is_cached_by_server(forwarded);
         let mut stale_limits = CacheControl::default();
+        let mut stale_max = self.config.stale_max;
         if accepts_cached {
             stale_limits = cache_control(&forwarded.headers)?;
         } else if let Ok(Some(max_stale)) = query.parse_max_stale() {
             // A server enforces this limit, so the response that stands in for a server must respect it too.
             stale_limits.stale_if_error = Some(max_stale);
         } else {
-            let configured = forwarded.entry_settings().discovery_max_stale;
-            stale_limits.stale_if_error = configured.filter(|limit| *limit > self.config.stale_max);
+            stale_max = stale_max.max(forwarded.entry_settings().discovery_max_stale.unwrap_or_default());
         }
         let mode = if accepts_cached && version.is_some() && !is_delegated {
             FetchMode::Cached(stale_limits)
@@ -460,27 +488,23 @@ impl ResponseFetcher {
             FetchMode::New(JoinPolicy::NotStarted)
         };
 
-        let token_version = version.unwrap_or_default();
-        let mut key =
-            ForwardCacheKey::of_request(datacenter, token_version, forwarded, matches!(mode, FetchMode::Cached(_)));
         if is_delegated {
             debug!(%datacenter, "leaving the cache policy to the server, which alone knows the age of remote data");
-            key = key.with_cache_policy(query.datacenter(), wants_cached, stale_limits);
         }
-        let allows_stale = is_discovery && version.is_some();
-        Ok(Some(ShareableRequest { key, mode, allows_stale, stale_limits, may_be_cached }))
+        let key = ForwardCacheKey::of_request(datacenter, version, forwarded, wants_cached);
+        let is_reusable = uses_cache && version.is_some();
+        let allows_stale = is_reusable && !waits && !is_consistent;
+        let is_stale_read = wants_cached || query.has_flag("stale") || forwarded.is_stale_discovery();
+        Ok(Some(ShareableRequest { key, mode, allows_stale, stale_limits, stale_max, is_stale_read, is_reusable }))
     }
 
     /// Returns whether the responding server builds the response from its cache of other datacenters. Only that server
     /// knows the age of the data, so a copy here is never fresh.
     fn is_cached_by_server(&self, forwarded: &ForwardedRequest) -> bool {
         let query = &forwarded.query;
-        let is_for_other = |origin: &Arc<OriginAgent>| {
-            query.datacenter().is_some_and(|name| !name.eq_ignore_ascii_case(origin.datacenter.as_str()))
-        };
         let is_mirrored = || {
             self.config.caches_catalog_responses
-                && forwarded.origin.as_ref().map_or(query.datacenter().is_some(), is_for_other)
+                && forwarded.names_other_datacenter()
                 && is_served_from_remote_cache(forwarded.target.route(), query)
         };
         query.sameness_group().is_some() || query.names_all_datacenters() || is_mirrored()

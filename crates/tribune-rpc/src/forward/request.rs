@@ -101,15 +101,18 @@ pub struct ForwardedRequest {
 }
 
 /// Whether a client agent holds and retries a request while none of its servers responds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum HoldPolicy {
     /// For the hold timeout. For API requests, whose failure the application would have to handle.
     Always,
+    /// Until the outage has lasted for the hold timeout. For reads whose fallback may be outdated: they get current data
+    /// after a short outage, and are not all delayed during a long one.
+    AtStartOfOutage,
     /// Only while the servers may be paused: not if they refuse connections, have been declared failed, or have been
     /// silent for the hold timeout. For the agent's own calls, which must not slow down DNS and the agent API during a
     /// long outage.
     WhilePaused,
-    /// Never, because the caller has a fallback or must detect every gap.
+    /// Never, because the caller has a current fallback or must detect every gap.
     Never,
 }
 
@@ -171,6 +174,12 @@ impl ForwardedRequest {
     /// Returns the request's token, or the anonymous token if it has none.
     pub fn token(&self) -> TokenSecret {
         read_token(&self.headers)
+    }
+
+    /// Returns whether the query names another datacenter than the one in which the request entered.
+    pub(super) fn names_other_datacenter(&self) -> bool {
+        let Some(name) = self.query.datacenter() else { return false };
+        self.origin.as_ref().is_none_or(|origin| !name.eq_ignore_ascii_case(origin.datacenter.as_str()))
     }
 
     /// Returns whether the client has asked that its token stay in its datacenter.
@@ -342,7 +351,7 @@ impl ForwardedRequest {
     }
 
     /// Returns whether this is a read that a provisional catalog can serve.
-    fn is_stale_discovery(&self) -> bool {
+    pub(super) fn is_stale_discovery(&self) -> bool {
         if self.kind == RequestKind::Write {
             return false;
         }

@@ -5,31 +5,33 @@ use std::sync::Arc;
 use http::{HeaderValue, header};
 use sha2::{Digest, Sha256};
 use tribune_api::EntrySettings;
-use tribune_api::headers::{self, CacheControl};
+use tribune_api::headers;
 use tribune_core::DatacenterName;
 
-use crate::forward::request::ForwardedRequest;
+use crate::forward::request::{ForwardedRequest, HoldPolicy};
 
 /// Parameters that control how a request is served rather than its content.
-const MODE_PARAMETERS: [&str; 4] = ["index", "wait", "cached", "dc"];
+const MODE_PARAMETERS: [&str; 7] = ["index", "wait", "cached", "stale", "max_stale", "leader", "consistent"];
 /// Room for the inputs of most requests.
 const TYPICAL_KEY_BYTES: usize = 256;
 
-/// Identifies a response. It does not implement `Debug`, because a path or a parameter can contain a secret.
+/// Identifies one query of one caller, whether it blocks or not and whatever its consistency mode, so that all of these
+/// leave their response in one entry. It does not implement `Debug`, because a path or a parameter can contain a secret.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct ForwardCacheKey {
-    group: EvictionGroup,
+    datacenter: DatacenterName,
     /// Every input that the response depends on, including the datacenter. It is only compared, never parsed.
     inputs: Arc<[u8]>,
 }
 
-/// The responses that evict each other. A full cache evicts from the group that has the most bytes.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum EvictionGroup {
-    /// The responses of any datacenter that are never served, but only kept as the base of the next delta.
-    DeltaBases,
-    /// The responses of one datacenter that may be served.
-    Datacenter(DatacenterName),
+/// Identifies the requests that can share a call: those for one query that are also served in the same way.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct SharedFetchKey {
+    query: ForwardCacheKey,
+    /// The [`MODE_PARAMETERS`] and the `Cache-Control` header.
+    mode: Vec<u8>,
+    /// A read that has a fallback must not join a call that is held for longer.
+    hold: HoldPolicy,
 }
 
 impl ForwardCacheKey {
@@ -37,12 +39,12 @@ impl ForwardCacheKey {
     /// A change of the token version invalidates that token's entries.
     pub(super) fn of_request(
         datacenter: &DatacenterName,
-        token_version: u64,
+        token_version: Option<u64>,
         forwarded: &ForwardedRequest,
         is_cached: bool,
     ) -> Self {
-        let mut pairs: Vec<(&str, &str)> =
-            forwarded.query.pairs().filter(|(name, _)| !MODE_PARAMETERS.contains(name)).collect();
+        let is_input = |name: &str| name != "dc" && !MODE_PARAMETERS.contains(&name);
+        let mut pairs: Vec<(&str, &str)> = forwarded.query.pairs().filter(|(name, _)| is_input(name)).collect();
         pairs.sort_by_key(|(name, _)| *name);
 
         // Responses are per token. Hash it, so that keys do not contain its secret.
@@ -56,9 +58,11 @@ impl ForwardCacheKey {
 
         let mut inputs = Vec::with_capacity(TYPICAL_KEY_BYTES);
         inputs.extend_from_slice(&token);
-        inputs.extend_from_slice(&token_version.to_le_bytes());
+        inputs.extend_from_slice(&token_version.unwrap_or(u64::MAX).to_le_bytes());
         // `is_cached` separates responses that may come from a remote cache from all others.
         inputs.extend([use_cache, translates_addresses, is_pretty, is_cached].map(u8::from));
+        // The union of all datacenters is read in the local one.
+        inputs.push(forwarded.query.names_all_datacenters().into());
         inputs.extend_from_slice(&discovery_max_stale.map_or(u128::MAX, |limit| limit.as_nanos()).to_le_bytes());
         push_field(&mut inputs, Some(datacenter.as_str().as_bytes()));
         push_field(&mut inputs, Some(forwarded.target.path().as_bytes()));
@@ -68,31 +72,21 @@ impl ForwardCacheKey {
             push_field(&mut inputs, Some(name.as_bytes()));
             push_field(&mut inputs, Some(value.as_bytes()));
         }
-        // This ends the parameters, so that none can be mistaken for a cache policy.
-        push_field(&mut inputs, None);
-        Self { group: EvictionGroup::Datacenter(datacenter.clone()), inputs: inputs.into() }
+        Self { datacenter: datacenter.clone(), inputs: inputs.into() }
     }
 
-    /// Adds the inputs that matter only if the responding server, instead of this node, applies the client's cache
-    /// policy.
-    pub(super) fn with_cache_policy(
-        self,
-        named_datacenter: Option<&str>,
-        wants_cached: bool,
-        limits: CacheControl,
-    ) -> Self {
-        let policy = format!("{named_datacenter:?} {wants_cached} {limits:?}");
-        let inputs: Vec<u8> = [&*self.inputs, policy.as_bytes()].concat();
-        Self { inputs: inputs.into(), ..self }
+    /// Returns the key of the call that fetches this query for `forwarded`.
+    pub(super) fn to_fetch_key(&self, forwarded: &ForwardedRequest, hold: HoldPolicy) -> SharedFetchKey {
+        let mut mode = Vec::with_capacity(TYPICAL_KEY_BYTES / 2);
+        for name in MODE_PARAMETERS {
+            push_field(&mut mode, forwarded.query.get(name).map(str::as_bytes));
+        }
+        push_field(&mut mode, forwarded.headers.get(header::CACHE_CONTROL).map(HeaderValue::as_bytes));
+        SharedFetchKey { query: self.clone(), mode, hold }
     }
 
-    /// Returns the key for keeping the same response as the base of a delta. No request has this key.
-    pub(super) fn to_delta_base(&self) -> Self {
-        Self { group: EvictionGroup::DeltaBases, inputs: self.inputs.clone() }
-    }
-
-    pub(super) fn group(&self) -> &EvictionGroup {
-        &self.group
+    pub(super) fn datacenter(&self) -> &DatacenterName {
+        &self.datacenter
     }
 
     /// Returns the size of the key on the heap, in bytes.
@@ -117,8 +111,8 @@ pub(super) mod tests {
     use crate::forward::request::RequestKind;
 
     pub(crate) fn key_in(datacenter: &str, name: &str) -> ForwardCacheKey {
-        let group = EvictionGroup::Datacenter(DatacenterName::new(datacenter).unwrap());
-        ForwardCacheKey { group, inputs: format!("{datacenter} {name}").into_bytes().into() }
+        let inputs = format!("{datacenter} {name}").into_bytes().into();
+        ForwardCacheKey { datacenter: DatacenterName::new(datacenter).unwrap(), inputs }
     }
 
     #[test]
@@ -126,7 +120,7 @@ pub(super) mod tests {
         let key = |query: &str| {
             let mut request = ForwardedRequest::node_call(NodeCall::Lookup, Bytes::new(), RequestKind::Read);
             request.query = ForwardedQuery::parse(query).unwrap();
-            ForwardCacheKey::of_request(&DatacenterName::new("dc1").unwrap(), 0, &request, false)
+            ForwardCacheKey::of_request(&DatacenterName::new("dc1").unwrap(), Some(0), &request, false)
         };
         assert!(key("a=1&b=2") == key("b=2&a=1"));
         for (one, other) in [("a=bc", "ab=c"), ("a=1&b=2", "a=1b2"), ("a=1&a=2", "a=2&a=1"), ("", "a")] {

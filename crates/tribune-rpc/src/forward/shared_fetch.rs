@@ -2,22 +2,23 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use http::{HeaderMap, Response, StatusCode};
 use http_body::Body;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tracing::debug;
-use tribune_api::headers::{self, CacheControl};
+use tribune_api::headers::CacheControl;
 use tribune_core::DatacenterName;
-use tribune_net::{BODY_STALL_MAX, BodyError, CollectError, RemoteBody, collect_body};
+use tribune_net::{BodyError, CollectError, RemoteBody};
 
-use crate::forward::cache::{ForwardCache, ForwardedResponse};
-use crate::forward::delta_receiver::{DIGEST, DeltaReceiver, RebuiltResponse};
+use crate::forward::buffered_response::ForwardedResponse;
+use crate::forward::cache::ForwardCache;
+use crate::forward::cache_refresher::BACKOFF_MIN;
+use crate::forward::delta_receiver::DeltaReceiver;
 use crate::forward::error::ForwardError;
-use crate::forward::fetcher::{DatacenterTransport, MEMORY_UNIT_BYTES, RESPONSE_BYTES_MAX, read_age};
-use crate::forward::request::{self, ForwardedRequest, HoldPolicy};
+use crate::forward::fetcher::{DatacenterTransport, MEMORY_UNIT_BYTES, RESPONSE_BYTES_MAX};
+use crate::forward::request::{ForwardedRequest, HoldPolicy};
 use crate::forward::response_key::ForwardCacheKey;
 
 /// A call that fetches, buffers and caches one response. It owns its data, because it may outlast its first caller.
@@ -61,17 +62,24 @@ impl SharedFetchCall {
             }
         }
 
-        let response = self.fetch().await?;
-        if self.is_reusable || self.deltas.is_some() {
-            self.update_cache(&response);
+        let sent = Instant::now();
+        let fetched = self.fetch().await;
+        if !self.is_reusable {
+            return fetched;
         }
-        Ok(response)
+        let Some(newer) = self.update_cache(&fetched, sent) else { return fetched };
+        if self.forwarded.is_blocking() {
+            // The client may already have this response, and would ask the same server again at once.
+            Box::pin(sleep(BACKOFF_MIN)).await;
+        }
+        Ok(newer)
     }
 
     /// Fetches and buffers the response if the memory budget allows. An interrupted read is retried once.
     async fn fetch(&self) -> SharedFetch {
         let mut may_retry = true;
         loop {
+            let requested_at = Instant::now();
             let response = self.send().await.map_err(SharedFetchError::Failure)?;
             // A body of unknown length reserves the maximum.
             let bytes = response.body().size_hint().upper().map_or(RESPONSE_BYTES_MAX, |bytes| bytes as usize);
@@ -79,7 +87,7 @@ impl SharedFetchCall {
             let Ok(_permit) = self.memory_permits.try_acquire_many(units) else {
                 return Err(SharedFetchError::TooLong);
             };
-            match collect_response(response).await {
+            match ForwardedResponse::collect(response, &self.forwarded, requested_at).await {
                 Ok(reply) => return Ok(Arc::new(reply)),
                 Err(CollectError::TooLong(_)) => return Err(SharedFetchError::TooLong),
                 Err(reason) if may_retry => {
@@ -96,24 +104,31 @@ impl SharedFetchCall {
         let Some(deltas) = &self.deltas else {
             return self.transport.send(&self.datacenter, forwarded).await;
         };
-        // A blocking query can also start from the response to the plain read before it.
-        let base = self.cache.lock().delta_base(&[&self.key, &self.storage_key()]);
+        let base = self.cache.lock().delta_base(&self.key);
         deltas.send(&*self.transport, &self.datacenter, forwarded, base, &ignore_head).await
     }
 
-    fn update_cache(&self, response: &Arc<ForwardedResponse>) {
-        let key = self.storage_key();
-        let can_be_base = response.digest.is_some();
-        if response.status == StatusCode::OK && (self.is_reusable || can_be_base) {
-            self.cache.lock().insert(&key, response.clone(), Instant::now());
-        } else if !response.is_unavailable() {
-            // A rejection or a 404 supersedes the cached response.
-            self.cache.lock().remove(&key);
+    /// Records the outcome of a fetch. Returns the cached response if it replaces that of a server that lags.
+    fn update_cache(&self, fetched: &SharedFetch, sent: Instant) -> Option<Arc<ForwardedResponse>> {
+        match fetched {
+            Ok(response) if response.status == StatusCode::OK => {
+                return self.cache.lock().insert(&self.key, response.clone(), Instant::now());
+            }
+            Ok(response) if response.is_unavailable() => {}
+            Err(SharedFetchError::Failure(failure)) if !failure.is_refusal() => {
+                if let Some(index) = self.forwarded.query.seen_index()
+                    && self.forwarded.is_blocking()
+                    && let Some(contact_end) = self.transport.outage_start()
+                {
+                    self.cache.lock().note_watch(&self.key, index.0, sent, contact_end);
+                }
+            }
+            // A refusal, a 404, or a response that clients get past the cache supersedes the cached one.
+            Ok(_) | Err(_) => {
+                self.cache.lock().remove(&self.key);
+            }
         }
-    }
-
-    fn storage_key(&self) -> ForwardCacheKey {
-        if self.is_reusable { self.key.clone() } else { self.key.to_delta_base() }
+        None
     }
 }
 
@@ -122,26 +137,4 @@ fn ignore_head(_: &HeaderMap) {}
 pub(super) fn interrupted_read(reason: &CollectError<BodyError>) -> ForwardError {
     let text = format!("rpc error making call: the response was interrupted ({reason}); retry the request");
     ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, text)
-}
-
-/// Buffers a response. Copies its parts, which would otherwise keep the connection's much larger buffers alive.
-pub(crate) async fn collect_response(
-    response: Response<RemoteBody>,
-) -> Result<ForwardedResponse, CollectError<BodyError>> {
-    let (head, body) = response.into_parts();
-    let body = collect_body(body, RESPONSE_BYTES_MAX, BODY_STALL_MAX).await?;
-    let body = if head.extensions.get::<RebuiltResponse>().is_some() { body } else { Bytes::copy_from_slice(&body) };
-    let digest = head.headers.get(DIGEST).map(copy_value);
-    let mut headers = request::strip_hop_headers(head.headers);
-    for value in headers.values_mut() {
-        *value = copy_value(value);
-    }
-    let index = headers.get(headers::INDEX).and_then(|value| value.to_str().ok()?.parse().ok());
-    let age = read_age(&headers);
-    Ok(ForwardedResponse { status: head.status, headers, body, index, age, digest })
-}
-
-fn copy_value(value: &HeaderValue) -> HeaderValue {
-    let copied = HeaderValue::from_bytes(value.as_bytes());
-    copied.unwrap_or_else(|_| HeaderValue::from_static(""))
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use http::Response;
 use metrics::Counter;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::debug;
@@ -30,6 +31,8 @@ pub(crate) struct ServerTransport {
     pub(super) discovery: Arc<dyn EndpointDiscovery>,
     pub(crate) hold_timeout: Duration,
     hold_permits: Semaphore,
+    /// When the latest outage was noticed. Any contact since then has ended it.
+    outage_noticed: Mutex<Option<Instant>>,
     requests: Counter,
 }
 
@@ -46,6 +49,7 @@ impl ServerTransport {
             discovery,
             hold_timeout: config.hold_timeout,
             hold_permits: Semaphore::new(HELD_REQUESTS_MAX),
+            outage_noticed: Mutex::default(),
             requests: metrics::counter!("client.rpc"),
         }
     }
@@ -78,6 +82,14 @@ impl ServerTransport {
                     return Err(ForwardError::NoServers);
                 }
             };
+
+            if self.discovery.is_dismissed() {
+                debug!(%reason, "failing the request because this host is no longer enrolled");
+                return Err(ForwardError::Dismissed);
+            }
+            if self.outage_start().is_none() {
+                *self.outage_noticed.lock() = Some(Instant::now());
+            }
 
             // A blocking query that had reconnected has hit a new outage, so restart the hold timeout.
             let has_time_left = matches!(request.kind, RequestKind::Wait(wait) if request.started.elapsed() < wait);
@@ -112,6 +124,7 @@ impl ServerTransport {
         let servers = self.discovery.gateways(&self.own);
         let since = match hold {
             HoldPolicy::Always if !servers.is_empty() => failed,
+            HoldPolicy::AtStartOfOutage => self.outage_start().unwrap_or(failed).min(failed),
             HoldPolicy::WhilePaused if self.discovery.has_live_gateway(&self.own) => {
                 // Counting from the start of the silence keeps a long outage from delaying every call.
                 self.balancer.silent_since(&servers)?.min(failed)
@@ -152,5 +165,10 @@ impl DatacenterTransport for ServerTransport {
 
     fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant> {
         self.balancer.last_contact(datacenter)
+    }
+
+    fn outage_start(&self) -> Option<Instant> {
+        let noticed = (*self.outage_noticed.lock())?;
+        if self.balancer.last_contact(&self.own) > Some(noticed) { None } else { Some(noticed) }
     }
 }

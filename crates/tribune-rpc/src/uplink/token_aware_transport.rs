@@ -57,6 +57,10 @@ impl DatacenterTransport for TokenAwareTransport {
         self.servers.last_contact(datacenter)
     }
 
+    fn outage_start(&self) -> Option<Instant> {
+        self.servers.outage_start()
+    }
+
     fn token_version(&self, _: &DatacenterName, secret: &TokenSecret) -> Option<u64> {
         self.authorizer.token_version(secret)
     }
