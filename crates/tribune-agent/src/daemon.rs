@@ -478,7 +478,7 @@ impl Daemon {
         let role = &self.node.parts.role;
         let has_whole_catalog = matches!(role, RunningRole::Server(..));
         let sources = DnsSources {
-            catalog: role.catalog(),
+            catalog: role.dns_catalog(),
             has_whole_catalog,
             remote: self.node.resolver(),
             on_service_query: Some(role.lookup_observer(DNS_PROGRAM)),

@@ -219,6 +219,11 @@ impl ServerResolver {
             Ok(records) => Ok(FederatedRecords::of(records)),
             // That a token is rejected there does not mean that the name is absent, or that the token is invalid here.
             Err(CallError::Denied(reason)) => Err(CallError::NotSent(reason)),
+            // The result of another datacenter's prepared query is not in the mirror, but its SRV answer names nodes.
+            Err(error @ CallError::NotSent(_)) if self.foreign_catalog(&datacenter).is_none() => {
+                let queries = self.mirror().map(|mirror| mirror.resolver_in(datacenter));
+                queries.and_then(|queries| queries.find_cached_node(&topic, caller)).ok_or(error)
+            }
             Err(error) => Err(error),
         }
     }

@@ -6,6 +6,7 @@
 //! current, and one that is not is evicted before it becomes too old.
 
 mod entry;
+mod node_fallback;
 mod table;
 
 use std::sync::Arc;
@@ -102,7 +103,7 @@ impl CatalogCache {
 
     /// Returns a view of one datacenter's catalog through this cache.
     pub fn catalog(&self, datacenter: DatacenterName) -> RemoteCatalog {
-        RemoteCatalog { datacenter, cache: self.clone() }
+        RemoteCatalog { datacenter, cache: self.clone(), has_node_fallback: false }
     }
 
     /// Sets the staleness that readers accept. Entries are confirmed twice in that time, and are stale otherwise.

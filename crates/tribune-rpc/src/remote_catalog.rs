@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tracing::debug;
+use tribune_core::federation::FederatedRecords;
 use tribune_core::{
     AgentCommand, Authority, CallError, Catalog, CommandOutcome, DatacenterName, FoldedName, Index, ReadConsistency,
     State, Topic,
@@ -24,9 +25,23 @@ use crate::forward::error::ForwardError;
 pub struct RemoteCatalog {
     pub(crate) datacenter: DatacenterName,
     pub(crate) cache: CatalogCache,
+    pub(crate) has_node_fallback: bool,
 }
 
 impl RemoteCatalog {
+    /// Lets stale reads of a node use any cached records that have it while no server responds. The result then has
+    /// the node's addresses and metadata, but not all of its services and checks.
+    #[must_use]
+    pub fn with_node_fallback(self) -> Self {
+        Self { has_node_fallback: true, ..self }
+    }
+
+    /// Returns cached records of another name that have the node of `topic`, such as the result of a prepared query.
+    pub fn find_cached_node(&self, topic: &Topic, authority: &Authority) -> Option<FederatedRecords> {
+        let key = self.key(topic, authority);
+        self.cache.peek_source(&key, &self.cache.node_source(&key)?)
+    }
+
     fn key(&self, topic: &Topic, authority: &Authority) -> SliceKey {
         SliceKey::of_topic(&self.datacenter, topic, authority)
     }
@@ -41,7 +56,11 @@ impl RemoteCatalog {
 
 impl Catalog for RemoteCatalog {
     fn cached(&self, topic: &Topic, authority: &Authority) -> Option<Arc<State>> {
-        Some(self.cache.peek(&self.key(topic, authority))?.state)
+        let key = self.key(topic, authority);
+        if self.has_node_fallback {
+            return Some(self.cache.peek_with_node_fallback(&key)?.parts.pop()?.state);
+        }
+        Some(self.cache.peek(&key)?.state)
     }
 
     fn is_current(&self, topic: &Topic, authority: &Authority) -> bool {
@@ -49,7 +68,9 @@ impl Catalog for RemoteCatalog {
     }
 
     fn staleness(&self, topic: &Topic, authority: &Authority) -> Duration {
-        self.cache.staleness(&self.key(topic, authority))
+        let key = self.key(topic, authority);
+        let source = if self.has_node_fallback { self.cache.node_source(&key) } else { None };
+        self.cache.staleness(&source.unwrap_or(key))
     }
 
     fn read<'a>(
@@ -60,6 +81,10 @@ impl Catalog for RemoteCatalog {
     ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
         Box::pin(async move {
             match consistency {
+                ReadConsistency::Stale if self.has_node_fallback => {
+                    let mut records = self.cache.get_with_node_fallback(self.key(topic, authority)).await?;
+                    Ok(records.parts.pop().ok_or(ForwardError::Unreachable)?.state)
+                }
                 ReadConsistency::Stale => Ok(self.cache.get(self.key(topic, authority)).await?.state),
                 ReadConsistency::Default => {
                     let request = SliceRequest { fresh: true, ..SliceRequest::new(topic) };

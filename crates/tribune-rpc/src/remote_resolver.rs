@@ -33,7 +33,7 @@ impl Resolver for RemoteCatalog {
     fn cached(&self, lookup: &Lookup, caller: &Authority) -> Option<FederatedRecords> {
         // Only the result tells whether a prepared query sorts by the client's address, so start without it.
         let shared_key = self.lookup_key(without_client(lookup), caller).ok()?;
-        let shared = self.cache.peek_records(&shared_key).ok()?;
+        let shared = self.cache.peek_with_node_fallback(&shared_key)?;
         if !sorts_by_client(&shared) {
             return Some(shared);
         }
@@ -47,7 +47,7 @@ impl Resolver for RemoteCatalog {
         caller: &'a Authority,
     ) -> BoxFuture<'a, Result<FederatedRecords, CallError>> {
         Box::pin(async move {
-            let shared = self.cache.get_records(self.lookup_key(without_client(lookup), caller)?).await?;
+            let shared = self.cache.get_with_node_fallback(self.lookup_key(without_client(lookup), caller)?).await?;
             if !sorts_by_client(&shared) {
                 return Ok(shared);
             }
@@ -90,7 +90,7 @@ impl RemoteCatalog {
 
 impl LookupSubscription {
     async fn next_update(&mut self) -> Result<LookupUpdate, AuthorizeError> {
-        let RemoteCatalog { datacenter, cache } = &self.catalog;
+        let RemoteCatalog { datacenter, cache, .. } = &self.catalog;
         // Only a call that follows a success blocks, so that a recovery is reported immediately.
         let wait = self.wait;
         self.wait = Duration::ZERO;

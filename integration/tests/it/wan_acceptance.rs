@@ -34,6 +34,7 @@ mod returns;
 pub(crate) mod server_names;
 pub(crate) mod site_copy;
 mod site_tokens;
+mod srv_targets;
 mod stale_clients;
 pub(crate) mod step;
 mod topology;

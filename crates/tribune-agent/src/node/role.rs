@@ -53,6 +53,14 @@ impl RunningRole {
         }
     }
 
+    /// The same catalog for DNS, which needs none of a node's services and checks.
+    pub(crate) fn dns_catalog(&self) -> Arc<dyn Catalog> {
+        match self {
+            Self::Server(..) => self.catalog(),
+            Self::Client(uplink) => Arc::new(uplink.catalog().with_node_fallback()),
+        }
+    }
+
     /// Makes a client agent confirm its cached records often enough for `dns_config.max_stale`.
     pub(crate) fn apply_max_stale(&self, dns: &tribune_dns::Config) {
         if let Self::Client(uplink) = self {

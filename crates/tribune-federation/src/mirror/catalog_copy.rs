@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tribune_core::acl::DefaultPolicy;
 use tribune_core::federation::ClusterId;
 use tribune_core::state::{AclLag, ServiceOutline};
-use tribune_core::{FoldedName, Index, State, Topic};
+use tribune_core::{Authority, FoldedName, Index, State, Topic};
 use tribune_rpc::FollowedSlice;
 
 use super::slice::{CachedSlice, SliceUsage};
@@ -179,6 +179,30 @@ impl CatalogCopy {
             return (Arc::clone(content.state()), *version);
         }
         self.no_records()
+    }
+
+    /// Returns the topic of the slice that serves `topic`. While the slice of all nodes is missing or behind, a node
+    /// comes from the newest service that has it, because the SRV answer for that service names it.
+    pub(super) fn serving_topic<'a>(&'a self, topic: &'a Topic, reader: &Authority) -> &'a Topic {
+        let Topic::Node(name) = topic else { return topic };
+        let mut newest = &Topic::Nodes;
+        let mut newest_at = None;
+        // The slice of all nodes goes first, and usually ends the search.
+        for (candidate, slice) in self.slices.get_key_value(&Topic::Nodes).into_iter().chain(&self.slices) {
+            let Some(content) = &slice.content else { continue };
+            let has_node = content.state().view(reader).node(name.as_str()).is_some();
+            if !has_node && *candidate != Topic::Nodes {
+                continue;
+            }
+            if slice.outdated_at.is_none() {
+                return candidate;
+            }
+            if slice.outdated_at > newest_at {
+                newest = candidate;
+                newest_at = slice.outdated_at;
+            }
+        }
+        newest
     }
 
     /// Returns what [`Self::records`] does for a name that has never been used.

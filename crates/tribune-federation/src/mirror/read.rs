@@ -223,6 +223,10 @@ impl CatalogMirror {
         self.drive(datacenter, followed, MirrorEvent::Read(topic, self.1), now);
 
         let mirror = &followed.mirror;
+        let topic = match &reader {
+            Ok(reader) if *topic == Topic::Nodes => mirror.copy().serving_topic(query.topic, &reader.authority),
+            _ => topic,
+        };
         let has_route = || self.0.forwarder.topology().route(datacenter).is_ok_and(|route| route.exists());
         let (age, improves_until) = match mirror.look_up(topic, query.mode, now) {
             MirrorLookup::Found(age) => (age, None),
@@ -293,13 +297,14 @@ fn select_records(
     CopyReader { authority, .. }: &CopyReader,
     age: CopyAge,
 ) -> Result<FoundRecords, MirrorReadError> {
+    let serving = copy.serving_topic(topic, authority);
     let (state, version) = if matches!(topic, Topic::Service(_)) && require_read(authority, topic).is_err() {
         // Filtering is not enough: the cursor that a client agent gets for a slice would show that the name exists.
         copy.no_records()
     } else if let Some(index) = copy.tombstone(topic) {
         (Arc::new(State::without_services(index)), index.0)
     } else {
-        copy.records(cached_topic(topic))
+        copy.records(serving)
     };
     // All nodes share one slice, so having the slice says nothing about this node.
     if !age.is_current
@@ -309,6 +314,11 @@ fn select_records(
         return Err(MirrorReadError::UnconfirmedAbsence);
     }
     let found = FoundRecords::new(datacenter.clone(), state, authority.clone());
+    if serving != cached_topic(topic) {
+        debug!(%datacenter, source = describe(serving), "taking a node from a service because that is newer");
+        // That slice lacks the index of the nodes. Without a version, subscribers compare the records instead.
+        return Ok(FoundRecords { age: age.mark(), ..found });
+    }
     Ok(FoundRecords { age: age.mark(), is_in_contact: age.is_in_contact, version: Some(version), ..found })
 }
 

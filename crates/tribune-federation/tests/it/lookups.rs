@@ -9,10 +9,13 @@ use tribune_core::acl::TokenSecret;
 use tribune_core::federation::{FederatedRecords, SearchScope};
 use tribune_core::lookup::{Lookup, LookupScope, LookupSubject, Resolver};
 use tribune_core::prepared_query::{PreparedQueryDefinition, ServiceQuery};
-use tribune_core::{Authority, CallError, Command, FoldedName};
+use tribune_core::{
+    AgentCommand, Authority, CallError, Command, FoldedName, Node, NodeName, ReadConsistency, Registration, Topic,
+};
+use tribune_federation::MirrorConfig;
 
 use crate::change_stream::{CHANGE_BYTES_MAX, register_large, uplink};
-use crate::mirror::{config, query_lookup, start, world};
+use crate::mirror::{config, is_unknown, partition, query_lookup, start, world};
 use crate::world::{FakeStore, Link, World, dc};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -140,4 +143,66 @@ async fn another_datacenter_can_only_execute_a_query() {
     assert!(hub.resolve(&query_lookup("hub", "q"), &Authority::Anonymous).await.is_ok());
     let error = hub.resolve(&service("web", LookupScope::Default), &Authority::Anonymous).await.unwrap_err();
     assert!(error.reason().contains("may only execute a query"), "{error}");
+}
+
+async fn node_address(agent: &impl Resolver, name: &str, site: &str, caller: &Authority) -> Result<String, CallError> {
+    let lookup = Lookup::new(LookupSubject::Node(FoldedName::new(name)), LookupScope::of(&dc(site)));
+    let part = agent.resolve(&lookup, caller).await?.parts.remove(0);
+    Ok(part.state.view(&part.authority).node(name).unwrap().node().value.address.to_string())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_finds_a_node_in_a_cached_service_during_a_partition() {
+    let (world, _) = world();
+    let shop = start(&world, MirrorConfig { caches_only_used: true, ..config() });
+    assert_eq!(shop.count("web").await, Ok((1, None)));
+    partition(&world);
+    sleep(120 * SECOND).await;
+
+    let agent = uplink(&world, &shop, &Arc::default()).catalog();
+    assert_eq!(node_address(&agent, "n1", "hub", &Authority::Anonymous).await.unwrap(), "10.1.2.3");
+    assert!(is_unknown(node_address(&agent, "n2", "hub", &Authority::Anonymous).await));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_agent_without_servers_takes_a_node_from_the_newest_records_of_its_caller() {
+    let (world, hub) = world();
+    let shop = start(&world, config());
+    let agent = uplink(&world, &shop, &Arc::default()).catalog();
+    let caller = Authority::Anonymous;
+    assert_eq!(node_address(&agent, "n1", "hub", &caller).await.unwrap(), "10.1.2.3");
+
+    // The node moves after its entry has been paused.
+    sleep(15 * SECOND).await;
+    let moved = Registration::new(Node::new(NodeName::new("n1").unwrap(), "10.1.2.4"));
+    hub.apply(&AgentCommand::Register(Box::new(moved)).into());
+    sleep(15 * SECOND).await;
+    agent.resolve(&service("web", LookupScope::of(&dc("hub"))), &caller).await.unwrap();
+    sleep(15 * SECOND).await;
+
+    world.link("agents", Link::Cut);
+    assert_eq!(node_address(&agent, "n1", "hub", &caller).await.unwrap(), "10.1.2.4");
+    let again = timeout(Duration::ZERO, node_address(&agent, "n1", "hub", &caller)).await;
+    assert_eq!(again.expect("only the first reader waits").unwrap(), "10.1.2.4");
+    assert!(is_unknown(node_address(&agent, "n1", "other", &caller).await));
+    assert!(is_unknown(node_address(&agent, "n1", "hub", &Authority::Bearer(TokenSecret::new("other"))).await));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_reader_that_needs_no_checks_gets_a_node_from_a_service() {
+    use tribune_core::Catalog as _;
+
+    let (world, _) = world();
+    let shop = start(&world, config());
+    let home = Arc::new(FakeStore::default());
+    home.register("web", "n1");
+    let plain = uplink(&world, &shop, &home).catalog();
+    let for_dns = plain.clone().with_node_fallback();
+    let caller = Authority::Anonymous;
+    for_dns.read(&Topic::Service(FoldedName::new("web")), ReadConsistency::Stale, &caller).await.unwrap();
+
+    world.link("agents", Link::Cut);
+    let node = Topic::Node(FoldedName::new("n1"));
+    assert!(for_dns.read(&node, ReadConsistency::Stale, &caller).await.unwrap().view(&caller).node("n1").is_some());
+    assert!(is_unknown(plain.read(&node, ReadConsistency::Stale, &caller).await));
 }

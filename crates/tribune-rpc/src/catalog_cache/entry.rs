@@ -11,7 +11,7 @@ use tribune_core::federation::FederatedRecords;
 use tribune_core::lookup::{Lookup, LookupScope, LookupSubject};
 use tribune_core::prepared_query::QueryOrigin;
 use tribune_core::state::{SliceError, SnapshotRecord};
-use tribune_core::{Authority, CallError, DatacenterName, FoundRecords, Index, State, Topic};
+use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, Index, State, Topic};
 
 use crate::calls::{self, SliceRequest, SliceResponse};
 use crate::followed_lookup::{Fetched, FollowedLookup};
@@ -28,7 +28,7 @@ pub(super) const REMOTE_FOLLOW_MAX: Duration = Duration::from_secs(5);
 pub struct SliceKey {
     pub(super) datacenter: DatacenterName,
     pub(super) subject: SliceSubject,
-    authority: Authority,
+    pub(super) authority: Authority,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -78,6 +78,21 @@ impl SliceKey {
 
     fn lookup(&self) -> Option<&Lookup> {
         if let SliceSubject::Lookup(lookup) = &self.subject { Some(lookup) } else { None }
+    }
+
+    /// Returns the name of the node, if the entry is that of one node.
+    pub(super) fn node(&self) -> Option<&FoldedName> {
+        match &self.subject {
+            SliceSubject::Topic(Topic::Node(name))
+            | SliceSubject::Lookup(Lookup { subject: LookupSubject::Node(name), .. }) => Some(name),
+            _ => None,
+        }
+    }
+
+    /// Returns whether `part` has that node.
+    pub(super) fn has_node_in(&self, part: &FoundRecords) -> bool {
+        let Some(name) = self.node() else { return false };
+        part.datacenter.as_str() == self.owner() && part.state.view(&part.authority).node(name.as_str()).is_some()
     }
 
     /// Returns whether the entry is for all clients, instead of being sorted for one.
@@ -199,12 +214,15 @@ impl CachedContent {
         if let Self::Slice(slice) = self { slice.staleness } else { Duration::ZERO }
     }
 
-    pub(super) fn has_nodes(&self) -> bool {
-        let parts = match self {
+    pub(super) fn parts(&self) -> &[FoundRecords] {
+        match self {
             Self::Slice(slice) => std::slice::from_ref(&slice.records),
             Self::Lookup(lookup) => &lookup.update.records.parts,
-        };
-        parts.iter().any(|part| part.state.view(&Authority::Unrestricted).nodes().next().is_some())
+        }
+    }
+
+    pub(super) fn has_nodes(&self) -> bool {
+        self.parts().iter().any(|part| part.state.view(&Authority::Unrestricted).nodes().next().is_some())
     }
 }
 

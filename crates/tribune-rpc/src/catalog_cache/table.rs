@@ -155,6 +155,23 @@ impl SliceTable {
         }
     }
 
+    /// Returns the most recently confirmed of the caller's entries that have the node of `key`. The node's own entry
+    /// counts even without it, so that an older one does not bring back a node that was removed.
+    pub(super) fn newest_with_node(&self, key: &SliceKey, now: Instant) -> Option<SliceKey> {
+        let mut candidates = Vec::new();
+        for (other, entry) in &self.entries {
+            // A result that is sorted for one client has a placeholder node with that client's address.
+            if other.authority != key.authority || !other.is_shared() {
+                continue;
+            }
+            if let Some(part) = entry.content.parts().iter().find(|part| other == key || key.has_node_in(part)) {
+                let age = now.saturating_duration_since(entry.confirmed_at);
+                candidates.push((age.saturating_add(part.age.unwrap_or_default()), other));
+            }
+        }
+        candidates.into_iter().min_by_key(|(age, _)| *age).map(|(_, newest)| newest.clone())
+    }
+
     /// Returns the content of a paused entry.
     pub(super) fn paused(&self, key: &SliceKey) -> Option<CachedContent> {
         let entry = self.entries.get(key)?;
