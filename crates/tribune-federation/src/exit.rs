@@ -38,7 +38,7 @@ use crate::recheck::wait_while;
 use crate::remote_caller::RESTRICTED_HEADER;
 use crate::topology::{WanRoute, WanTopology};
 use crate::withheld_token::{WITHHELD_HEADER, WithheldToken};
-pub use consul::{ConsulExit, forward_to_consul};
+pub use consul::{ConsulExit, forward_to_consul, keeps_permissions_in_consul};
 pub use link_channel::{InboundTunnels, LinkTransports};
 pub(crate) use link_channel::{LinkChannel, LinkChannels};
 

@@ -31,7 +31,7 @@ mod withheld_token;
 
 pub use acl_replication::{AclCopyRequest, AclUpdate, AdmissionWriter, root_replacement};
 pub use dc_layer::DcLayer;
-pub use exit::{ConsulExit, InboundTunnels, LinkTransports, forward_to_consul};
+pub use exit::{ConsulExit, InboundTunnels, LinkTransports, forward_to_consul, keeps_permissions_in_consul};
 pub use forwarder::Forwarder;
 pub use gateway::Gateway;
 pub use links::{FederationLog, Links, LinksConfig, WanAddressFilter, WanJoinError};

@@ -56,6 +56,9 @@ const LINK_SETTLE_TIME: Duration = Duration::from_secs(3);
 /// Interval at which the links are observed for that purpose.
 const LINK_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Maximum time between the first request that fails because of an `undo`, and the refused link that reveals it.
+const UNDO_NOTICE_MAX: Duration = Duration::from_secs(3);
+
 /// How far the link to a listed datacenter can replace its HTTP API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkReadiness {
@@ -149,6 +152,24 @@ impl ConsulDatacenters {
             }
             sleep(LINK_POLL_INTERVAL).await;
         }
+    }
+
+    /// Returns whether a datacenter is listed, however it is reached now.
+    pub fn is_listed(&self, datacenter: &DatacenterName) -> bool {
+        self.datacenters.contains_key(datacenter)
+    }
+
+    /// Returns whether a datacenter has gone back to Consul, after a request over its link has failed with `status`.
+    pub async fn has_returned(&self, datacenter: &DatacenterName, status: StatusCode) -> bool {
+        let until = Instant::now() + UNDO_NOTICE_MAX;
+        while !self.contains(datacenter) {
+            // Its proxy responds with 503. A partition causes 500, which must not be delayed.
+            if status != StatusCode::SERVICE_UNAVAILABLE || Instant::now() >= until {
+                return false;
+            }
+            sleep(LINK_POLL_INTERVAL).await;
+        }
+        true
     }
 
     /// Describes how each listed datacenter is reached now, by name.

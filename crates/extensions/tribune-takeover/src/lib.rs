@@ -41,4 +41,5 @@ pub use datacenters::{ConsulAclReader, ConsulAclUpdate, ConsulDatacenters, LinkR
 pub use idle_copy::IdleCopyGuard;
 pub use messages::{TakeoverMember, TakeoverRequest};
 pub use participant::{ParticipantConfig, TakeoverHost, TakeoverParticipant};
+pub use proxy::without_wait;
 pub use wan_gate::WanGate;

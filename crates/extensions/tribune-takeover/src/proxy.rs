@@ -8,13 +8,15 @@ use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use http::header::{ACCEPT_ENCODING, CONTENT_TYPE};
 use http::request::Parts;
-use http::{Method, StatusCode, Uri};
+use http::{Extensions, Method, StatusCode, Uri};
 use serde::Serialize;
 use tokio::time::timeout;
+use tracing::debug;
 use tribune_api::QueryParameters;
 use tribune_api::query_parameters::routed_path;
 use tribune_api::routes::{ApiRoute, RouteKind};
 use tribune_api::takeover::{TakeoverAction, TakeoverRisk, TakeoverRoute};
+use tribune_core::Authority;
 use tribune_core::takeover::ActiveRegistry;
 use tribune_net::collect_body;
 
@@ -29,6 +31,9 @@ const API_PATH: &str = "/v1/tribune/takeover";
 /// Consul's leader exits if it is given one of Tribune's archives, and the proxy cannot tell without reading it all.
 const NO_RESTORE: &str = "Consul is in charge, and a snapshot in Tribune's format would crash it. Restore one in \
     Consul's format through Consul's own HTTP port. If both have lost their data, remove the takeover block";
+
+const NEEDS_TOKEN: &str = "Consul is in charge of the other datacenter again, and needs the token, which was not sent; \
+    retry, and list that datacenter in takeover.datacenter";
 
 /// Maximum time for which a request is held: three times the longest pause that a leader allows.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -168,7 +173,7 @@ impl TakeoverParticipant {
     /// only if the leader confirms afterward that the pause still lasts. A blocking query is held, because it waits for
     /// a write anyway.
     async fn read_in_pause(&self, head: &Parts) -> Option<Response> {
-        if is_blocking(&head.uri) {
+        if is_blocking(&head.uri) || is_delegated(&head.extensions) {
             return None;
         }
         let read = async {
@@ -190,6 +195,10 @@ impl TakeoverParticipant {
     }
 
     async fn proxy(&self, request: Request) -> Response {
+        if is_delegated(request.extensions()) {
+            debug!("refusing a read of another datacenter because Consul cannot apply the rules of its token");
+            return (StatusCode::SERVICE_UNAVAILABLE, NEEDS_TOKEN).into_response();
+        }
         metrics::counter!("tribune.takeover.proxied").increment(1);
         self.config.consul.forward(request).await.unwrap_or_else(|failure| {
             let outcome = if failure.is_unsent { "" } else { "; the request may still take effect" };
@@ -229,8 +238,13 @@ impl TakeoverParticipant {
     }
 }
 
+/// Returns whether another datacenter has sent rules in place of a token. Such a request would be anonymous in Consul.
+fn is_delegated(extensions: &Extensions) -> bool {
+    extensions.get::<Authority>().is_some_and(Authority::is_delegated)
+}
+
 /// Turns a blocking query into an ordinary read. It has used up part of its wait, and its client would time out.
-fn without_wait(uri: &Uri) -> Uri {
+pub fn without_wait(uri: &Uri) -> Uri {
     let is_kept = |pair: &&str| !is_wait_parameter(pair);
     let kept: Vec<&str> = uri.query().unwrap_or_default().split('&').filter(is_kept).collect();
     format!("{}?{}", uri.path(), kept.join("&")).trim_end_matches('?').parse().unwrap_or_else(|_| uri.clone())

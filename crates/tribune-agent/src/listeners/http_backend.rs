@@ -10,10 +10,10 @@ use axum::response::{IntoResponse, Response};
 use tracing::debug;
 use tribune_api::routes::{ApiRoute, RouteKind};
 use tribune_core::{Catalog, DatacenterName, ForeignCatalogs as _};
-use tribune_federation::{DcLayer, forward_to_consul};
+use tribune_federation::{DcLayer, forward_to_consul, keeps_permissions_in_consul};
 use tribune_http::{ForwardedRequestMetrics, HttpService, UnansweredStaleRead};
 use tribune_rpc::{StreamedResponse, Uplink, remote_datacenter};
-use tribune_takeover::ConsulDatacenters;
+use tribune_takeover::{ConsulDatacenters, without_wait};
 
 /// The servers' route for the CA roots.
 const SERVER_CA_ROOTS_PATH: &str = "/v1/connect/ca/roots";
@@ -60,6 +60,7 @@ impl Backend {
             Self::Server(datacenters, service, consul) => {
                 if let Some(consul) = consul
                     && let Some(dc) = consul.datacenter_of(request)
+                    && consul.on_consul.contains(&dc)
                 {
                     debug!(%dc, "forwarding the request to Consul because its datacenter has not migrated");
                     return RequestDestination::Consul(consul, dc);
@@ -91,6 +92,41 @@ impl Backend {
 
     /// Returns the response of `destination`.
     pub(super) async fn send_to(&self, destination: &RequestDestination<'_>, request: &mut Request) -> Response {
+        if let Self::Server(_, _, Some(consul)) = self
+            && request.method().is_safe()
+            && !matches!(destination, RequestDestination::Consul(..))
+            && let Some(dc) = consul.datacenter_of(request)
+        {
+            return Box::pin(self.read_across_undo(destination, consul, dc, take(request))).await;
+        }
+        self.send_once(destination, request).await
+    }
+
+    /// Serves a read of a migrated datacenter, and repeats it in Consul if an `undo` there has made it fail. That
+    /// datacenter cannot pass it on itself, because only this one has its token.
+    async fn read_across_undo(
+        &self,
+        destination: &RequestDestination<'_>,
+        consul: &ConsulForwarding,
+        dc: DatacenterName,
+        request: Request,
+    ) -> Response {
+        let (mut head, body) = request.into_parts();
+        let response = self.send_once(destination, &mut Request::from_parts(head.clone(), body)).await;
+        let status = response.status();
+        if !status.is_server_error() || !consul.on_consul.has_returned(&dc, status).await {
+            return response;
+        }
+        if !keeps_permissions_in_consul(&*consul.catalog, &head.headers).await {
+            debug!(%dc, "not repeating a read in Consul because its token does not count there");
+            return response;
+        }
+        debug!(%dc, "repeating a read because its datacenter has gone back to Consul");
+        head.uri = without_wait(&head.uri);
+        self.send_once(&RequestDestination::Consul(consul, dc), &mut Request::from_parts(head, Body::empty())).await
+    }
+
+    async fn send_once(&self, destination: &RequestDestination<'_>, request: &mut Request) -> Response {
         let service = self.service();
         let peer_naming = service.prepare_peer_read(request);
         // Forwarding is boxed to keep the future of a local request small.
@@ -125,11 +161,11 @@ impl Backend {
 }
 
 impl ConsulForwarding {
-    /// Returns the datacenter that a request names, if that one still runs Consul.
+    /// Returns the datacenter that a request names, if that one runs Consul or may go back to it.
     fn datacenter_of(&self, request: &Request) -> Option<DatacenterName> {
         let name = remote_datacenter(&self.own, request)?;
         let name = DatacenterName::new(name.to_lowercase()).ok()?;
-        if self.on_consul.contains(&name) { Some(name) } else { None }
+        if self.on_consul.is_listed(&name) { Some(name) } else { None }
     }
 }
 

@@ -440,7 +440,7 @@ impl HttpFrontend {
         takeover: &'a TakeoverParticipant,
         active: &'a ActiveBackend,
         route: &'a ApiRoute,
-        request: Request,
+        mut request: Request,
     ) -> BoxFuture<'a, Response> {
         let serve = move |mut request| async move { self.serve_from_tribune(active, route, &mut request).await };
         if matches!(self.listener, ListenerKind::Datacenters) {
@@ -452,6 +452,12 @@ impl HttpFrontend {
             && takeover.route().registry == ActiveRegistry::Tribune
         {
             return Box::pin(serve(request));
+        }
+        // Consul would give such a request its agent's default token instead.
+        if matches!(self.listener, ListenerKind::OperatorSocket)
+            && let Some(secret) = &active.operator_token
+        {
+            move_token_to_header(&mut request, Some(secret));
         }
         Box::pin(takeover.handle_client_request(request, serve))
     }

@@ -213,6 +213,25 @@ async fn a_consul_datacenter_gets_no_local_token_and_sets_no_cookie() {
     }
 }
 
+#[tokio::test]
+async fn a_local_token_is_denied_if_consul_hides_all_results() {
+    let home = FakeStore::default();
+    put_reader(&home, 1, "global", &[], false);
+    put_reader(&home, 2, "local", &[], true);
+    for (secret, is_filtered, body, status) in [
+        ("local", "true", "[]", 403),
+        ("local", "true", "null\n", 403),
+        ("local", "true", r#"{"a":[]}"#, 200),
+        ("local", "false", "[]", 200),
+        ("global", "true", "[]", 200),
+        ("anonymous", "true", "[]", 200),
+    ] {
+        let send = |_| async move { ([("x-consul-results-filtered-by-acls", is_filtered)], body).into_response() };
+        let response = forward_to_consul(&home, with_token("/v1/catalog/services", secret).map(Body::new), send).await;
+        assert_eq!(response.status(), status, "{secret} {is_filtered} {body}");
+    }
+}
+
 /// A Consul datacenter that returns the authority that it was shown.
 struct EchoingConsul;
 
