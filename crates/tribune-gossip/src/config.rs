@@ -57,7 +57,7 @@ pub struct Config {
     /// grows with the pool, from 128. Default: no maximum.
     pub probes_max: usize,
     /// Whether to probe a member before accepting a report that it has failed or is leaving. Intended for the few nodes
-    /// that act on departures. Default: false.
+    /// that act on departures, which also give a new member time to fetch their key. Default: false.
     pub confirms_departures: bool,
     /// The tags that define a member's role. While a member is reachable, changes to them require its confirmation.
     /// Default: none.

@@ -2,8 +2,8 @@
 //! passed in.
 //!
 //! * [`Awareness`] tracks local health, as in Lifeguard. A worse score lengthens timeouts.
-//! * [`IsolationDetector`] detects that no traffic is arriving. An isolated node waits longer before it declares other
-//!   members failed.
+//! * [`IsolationDetector`] detects that nobody responds to this node. An isolated node waits longer before it declares
+//!   other members failed.
 
 use std::time::Duration;
 
@@ -47,26 +47,38 @@ impl Awareness {
     }
 }
 
-/// Detects that this node receives nothing from the others.
+/// Detects that nobody responds to this node. Other messages do not count, because they also reach a node whose own are
+/// lost or rejected.
 #[derive(Debug)]
 pub(crate) struct IsolationDetector {
-    last_contact: Instant,
+    last_response: Instant,
+    last_check: Instant,
 }
 
 impl IsolationDetector {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { last_contact: now }
+        Self { last_response: now, last_check: now }
     }
 
-    /// Records that a message was received from another member.
-    pub(crate) fn record_contact(&mut self, now: Instant) {
-        self.last_contact = now;
+    /// Records that another member has responded to this node.
+    pub(crate) fn record_response(&mut self, now: Instant) {
+        self.last_response = now;
     }
 
-    /// Returns whether the fault is more likely local than remote: several members are known, and none was heard from
+    /// Returns whether a probe interval has passed without a response and without an attempt to get one.
+    pub(crate) fn is_check_due(&self, now: Instant, probe_interval: Duration) -> bool {
+        now.duration_since(self.last_response.max(self.last_check)) > probe_interval
+    }
+
+    /// Records an attempt to get a response.
+    pub(crate) fn record_check(&mut self, now: Instant) {
+        self.last_check = now;
+    }
+
+    /// Returns whether the fault is more likely local than remote: several members are known, and none has responded
     /// for long enough to have probed some of them. One or two peers are too few to decide.
     pub(crate) fn is_isolated(&self, now: Instant, others: usize, probe_interval: Duration) -> bool {
-        others >= 3 && now.duration_since(self.last_contact) > probe_interval * 5 / 2
+        others >= 3 && now.duration_since(self.last_response) > probe_interval * 5 / 2
     }
 }
 
@@ -102,7 +114,7 @@ mod tests {
         assert!(!isolation.is_isolated(second(start, 2), 5, interval));
         assert!(isolation.is_isolated(second(start, 3), 5, interval));
         assert!(!isolation.is_isolated(second(start, 3), 2, interval), "two peers may both have failed");
-        isolation.record_contact(second(start, 3));
+        isolation.record_response(second(start, 3));
         assert!(!isolation.is_isolated(second(start, 4), 5, interval));
     }
 }

@@ -23,7 +23,7 @@ pub(crate) struct MemberEntry {
     pub(crate) left: bool,
     pub(crate) since: Instant,
     /// When this node first learned of the member.
-    known_since: Instant,
+    pub(crate) known_since: Instant,
     pub(crate) round_trip: Option<Duration>,
 }
 

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 use foca::{Member, State};
 use tokio::time::Instant;
-use tracing::warn;
+use tracing::{debug, warn};
 
 use super::GossipEngine;
 use super::exchanges::PendingExchange;
@@ -41,7 +41,7 @@ pub(super) struct MemberClaim {
 
 /// A claim whose member is being probed.
 pub(super) struct OpenDispute {
-    holder: GossipPeer,
+    pub(super) holder: GossipPeer,
     claim: MemberClaim,
     step: DisputeStep,
 }
@@ -170,6 +170,15 @@ impl GossipEngine {
             }
             _ => self.accept_claim(dispute, now),
         }
+    }
+
+    /// Queues a claim again, because its member has responded but can neither confirm nor disprove it yet.
+    pub(super) fn postpone_dispute(&mut self, dispute: OpenDispute, now: Instant) {
+        let holder = dispute.holder;
+        debug!(address = %holder.address, "postponing a claim about a member that may be fetching the gossip key");
+        self.disputes.in_flight -= 1;
+        self.disputes.busy.insert(holder.key, Some(now + self.timing.probe_interval * DISPUTE_PAUSE_INTERVALS));
+        self.resubmit_claim(dispute.claim, now);
     }
 
     fn accept_claim(&mut self, dispute: OpenDispute, now: Instant) {

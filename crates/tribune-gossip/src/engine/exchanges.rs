@@ -16,6 +16,7 @@ use super::disputes::OpenDispute;
 use super::requests::PendingPushPull;
 use crate::member::{GossipPeer, MemberKey};
 use crate::pool::PushPullOutcome;
+use crate::stream_client::GossipExchangeError;
 use crate::timer_queue::TimedTask;
 use crate::wire::{GossipRequest, GossipResponse, METADATA_BATCH_MAX, PushPullPurpose};
 
@@ -59,6 +60,8 @@ pub(super) enum PendingExchange {
     ProbeHolder { holder: GossipPeer, held: Box<PendingPushPull>, last: bool },
     /// Request to a member whose address, role or liveness is disputed.
     Dispute(Box<OpenDispute>),
+    /// Probe of a live member, to find out whether anybody responds to this node.
+    IsolationCheck,
     /// Request for missing metadata.
     FetchMetadata,
     /// Push of metadata and events that the peer lacks.
@@ -68,7 +71,7 @@ pub(super) enum PendingExchange {
 /// A completed exchange.
 pub(super) struct CompletedExchange {
     exchange: PendingExchange,
-    response: Result<GossipResponse, String>,
+    response: Result<GossipResponse, GossipExchangeError>,
     elapsed: Duration,
 }
 
@@ -100,7 +103,7 @@ impl GossipEngine {
         let client = self.shared.stream_client.clone();
         tasks.spawn(async move {
             let start = Instant::now();
-            let response = client.send_request(to, &request, wait).await;
+            let response = client.exchange(to, &request, wait).await;
             CompletedExchange { exchange, response, elapsed: start.elapsed() }
         });
         None
@@ -112,7 +115,20 @@ impl GossipEngine {
             Ok(finished) => finished,
             Err(error) => return warn!(%error, "gossip exchange task failed"),
         };
+        if response.is_ok() {
+            self.lifeguard.isolation.record_response(now);
+        }
+        let was_unreadable = matches!(response, Err(GossipExchangeError::Unreadable(_)));
+        let response = response.map_err(|error| error.to_string());
         match exchange {
+            PendingExchange::ProbeSuspect { peer, incarnation, last }
+                if was_unreadable && self.may_be_fetching_key(peer, now) =>
+            {
+                self.postpone_suspicion(peer, incarnation, last, now);
+            }
+            PendingExchange::Dispute(dispute) if was_unreadable && self.may_be_fetching_key(dispute.holder, now) => {
+                self.postpone_dispute(*dispute, now);
+            }
             PendingExchange::Join { address, reply } => self.finish_join(address, reply, response, now),
             PendingExchange::PushPull { peer } => {
                 metrics::histogram!("memberlist.pushPullNode", "network" => "lan")
@@ -131,6 +147,7 @@ impl GossipEngine {
                 self.finish_holder_probe(holder, last, lives, *held, now);
             }
             PendingExchange::Dispute(dispute) => self.continue_dispute(*dispute, response.ok(), now),
+            PendingExchange::IsolationCheck => {}
             PendingExchange::FetchMetadata => {
                 self.fetching = false;
                 if let Ok(GossipResponse::Metadata { metadata }) = response {

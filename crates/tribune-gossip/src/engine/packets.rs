@@ -46,7 +46,12 @@ impl GossipEngine {
         let Some(FilteredPacket { packet, own_generation }) = self.filter_packet(packet, &header, rest, now) else {
             return;
         };
-        self.lifeguard.isolation.record_contact(now);
+        match header.message {
+            Message::Ack(_) | Message::IndirectAck { .. } | Message::ForwardedAck { .. } => {
+                self.lifeguard.isolation.record_response(now);
+            }
+            _ => self.check_isolation(header.src, now),
+        }
         let round_trip = self.measure_round_trip(&header, now);
         let declared_failed = header.message == Message::TurnUndead && header.dst == self.own_peer();
         if let Err(error) = self.foca.handle_data(&packet, &mut self.runtime) {

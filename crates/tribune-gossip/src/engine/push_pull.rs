@@ -94,7 +94,6 @@ impl GossipEngine {
 
         // A node that is just joining does not rebroadcast, because the other members already have this state.
         let spread = self.member_list.active_count() > 1;
-        self.lifeguard.isolation.record_contact(now);
         if let Some(keys) = keyring {
             let shared = self.shared.clone();
             self.file_writes.spawn(async move { shared.catch_up_keyring(&keys).await });

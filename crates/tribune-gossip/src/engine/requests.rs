@@ -52,7 +52,6 @@ impl GossipEngine {
             return;
         }
 
-        self.lifeguard.isolation.record_contact(now);
         let response = match request {
             GossipRequest::Sync(request) => {
                 return self.handle_push_pull(PendingPushPull { request, old_key, reply }, now);

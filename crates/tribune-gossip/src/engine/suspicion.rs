@@ -8,6 +8,10 @@
 //!
 //! The probe names the suspected incarnation: the member refutes it and responds, and only then is the higher
 //! incarnation broadcast from here. An isolated node waits longer before it declares any member failed.
+//!
+//! A member that responds that it cannot read a probe is running, and the prober's key may be the unusual one. A server
+//! that was restored from a backup has a new key, and learns of all members from the first one that fetches it. So a
+//! server gives the members that are new to it time to do the same.
 
 use std::sync::Arc;
 
@@ -23,6 +27,10 @@ use crate::wire::GossipRequest;
 
 /// Number of additional suspicion timeouts that an isolated node waits before declaring other members failed.
 const ISOLATED_TIMEOUT_FACTOR: u32 = 2;
+
+/// Probe intervals after a server has learned of a member, in which that may lack the server's key without failing. It
+/// covers two of a host's attempts to fetch the key. The limit exists because anybody can claim to lack a key.
+const KEY_FETCH_INTERVALS: u32 = 30;
 
 /// A suspected member.
 #[derive(Debug, Clone, Copy)]
@@ -86,10 +94,45 @@ impl GossipEngine {
         self.is_isolated(now) && now.duration_since(suspect.since) < timeout
     }
 
-    /// Whether this node receives nothing from the others.
+    /// Probes the sender of a packet if this node's other probes go unanswered. After a mass failure most of those go to
+    /// dead members, and a response from one survivor shows that the fault is not local.
+    pub(super) fn check_isolation(&mut self, sender: GossipPeer, now: Instant) {
+        if self.lifeguard.suspects.is_empty() || !self.lifeguard.isolation.is_check_due(now, self.timing.probe_interval)
+        {
+            return;
+        }
+        debug!(address = %sender.address, "probing a live member to check whether this agent is isolated");
+        self.lifeguard.isolation.record_check(now);
+        let request = GossipRequest::Ping { target: sender.key, suspected: None };
+        self.start_exchange(PendingExchange::IsolationCheck, sender.address, request, self.timing.stream_timeout);
+    }
+
+    /// Whether nobody responds to this node.
     pub(super) fn is_isolated(&self, now: Instant) -> bool {
         let others = self.member_list.active_count().saturating_sub(1);
         self.lifeguard.isolation.is_isolated(now, others, self.timing.probe_interval)
+    }
+
+    /// Returns whether a member that cannot read this node's probes still has time to fetch the key.
+    pub(super) fn may_be_fetching_key(&self, peer: GossipPeer, now: Instant) -> bool {
+        // A client agent must not wait, because the failure of its servers is what makes it look for a new key.
+        if !self.broadcasts.lock().guarded.departures {
+            return false;
+        }
+        let grace = self.timing.probe_interval * KEY_FETCH_INTERVALS;
+        self.member_list.get(peer.key).is_some_and(|entry| now.duration_since(entry.known_since) < grace)
+    }
+
+    /// Keeps a member suspected after a probe that it could not read, and repeats that probe if it was the final one.
+    pub(super) fn postpone_suspicion(&mut self, peer: GossipPeer, incarnation: u16, last: bool, now: Instant) {
+        debug!(address = %peer.address, "waiting for a suspect that may be fetching the gossip key");
+        // Members that already have the key will report it as failed, which must not be accepted without a probe.
+        if let Some(suspect) = self.lifeguard.suspects.get_mut(&peer.key) {
+            suspect.is_confirmed = false;
+        }
+        if last {
+            self.timers.schedule(now + self.timing.probe_interval, TimedTask::SuspicionTimeout { peer, incarnation });
+        }
     }
 
     /// Probes a suspected member over a stream. Returns whether the probe was sent.
@@ -111,7 +154,6 @@ impl GossipEngine {
     ) {
         match alive {
             Ok(result) if result.key == peer.key => {
-                self.lifeguard.isolation.record_contact(now);
                 self.lifeguard.suspects.remove(&peer.key);
                 // Only a false suspicion counts against this node's health. If dead members did too, losing many at
                 // once would slow down the detection of each.

@@ -109,9 +109,7 @@ impl GossipEngine {
     /// link to this node is down.
     pub(super) fn finish_sweep_probe(&mut self, peer: GossipPeer, has_responded: bool, now: Instant) {
         self.sweep.in_flight -= 1;
-        if has_responded {
-            self.lifeguard.isolation.record_contact(now);
-        } else if let Some(incarnation) = self.incarnation_if_active(peer) {
+        if !has_responded && let Some(incarnation) = self.incarnation_if_active(peer) {
             self.apply_changes([Member::new(peer, incarnation, State::Suspect)], true, now);
             self.suspect_member(peer, incarnation, now);
         }

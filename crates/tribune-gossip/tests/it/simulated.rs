@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 use tribune_gossip::{GossipTiming, Keyring, MemberStatus, UserEvent};
 
 use crate::network::{Host, SimulatedNetwork};
-use crate::support::{KEY_32, alive, eventually_within, slow_timing, status};
+use crate::support::{KEY_16, KEY_32, alive, eventually_within, slow_timing, status};
 
 fn has_converged(hosts: &[Host], count: usize) -> bool {
     hosts.iter().filter(|host| host.running.is_some()).all(|host| alive(&host.pool) == count)
@@ -402,5 +402,96 @@ async fn a_server_detects_a_lost_zone_within_ten_seconds() {
             eventually_within(deadline - Instant::now(), "all have failed", || alive(server) == survivors).await;
             stop(hosts).await;
         }
+    }
+}
+
+/// Returns the members that a host lists as failed at any point within this time.
+async fn failed_at(host: &Host, seconds: u64) -> BTreeSet<String> {
+    let pairs = false_failures(std::slice::from_ref(host), Duration::from_secs(seconds)).await;
+    pairs.into_iter().map(|(_, member)| member).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restored_server_gives_members_time_to_fetch_its_key() {
+    let network = SimulatedNetwork::new(16);
+    network.encrypt(Keyring::new(KEY_16).unwrap());
+    let mut hosts = network.hosts(10, &GossipTiming::lan()).await;
+    settled(&hosts, 10).await;
+    hosts[..3].iter_mut().for_each(|host| network.kill(host));
+    settled(&hosts, 20).await;
+
+    network.encrypt(Keyring::new(KEY_32).unwrap());
+    let restored = |config: &mut tribune_gossip::Config| {
+        config.id = "restored".into();
+        config.confirms_departures = true;
+    };
+    let server = network.host_with(0, GossipTiming::lan(), restored).await;
+    let fetch_key = async |hosts: &[Host]| {
+        for host in hosts {
+            host.pool.lock_keyring().await.replace(Keyring::new(KEY_32).unwrap()).await;
+            assert_eq!(host.pool.join(&[server.address]).await.joined, 1);
+        }
+    };
+
+    // The first two tell the server of the others, and soon report them as failed. Only one of those has died.
+    network.kill(&mut hosts[9]);
+    fetch_key(&hosts[3..5]).await;
+    let dead = BTreeSet::from([1, 2, 9].map(|number| hosts[number].name.clone()));
+    assert_eq!(failed_at(&server, 15).await, dead);
+    fetch_key(&hosts[5..8]).await;
+    assert_eq!(failed_at(&server, 10).await, dead);
+
+    let mut excluded = dead;
+    excluded.insert(hosts[8].name.clone());
+    assert_eq!(failed_at(&server, 10).await, excluded, "a member that never gets the key fails");
+    stop(hosts.into_iter().chain([server]).collect()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_a_rotation_excludes_fails_without_delay() {
+    let network = SimulatedNetwork::new(17);
+    network.encrypt(Keyring::new(KEY_16).unwrap());
+    let hosts = network.hosts(3, &GossipTiming::lan()).await;
+    let server = network.host_with(3, GossipTiming::lan(), |config| config.confirms_departures = true).await;
+    server.pool.join(&[hosts[0].address]).await;
+    assert_eq!(failed_at(&server, 30).await, BTreeSet::new());
+    for host in [&server, &hosts[0], &hosts[1]] {
+        host.pool.lock_keyring().await.replace(Keyring::new(KEY_32).unwrap()).await;
+    }
+    assert_eq!(failed_at(&server, 10).await, BTreeSet::from([hosts[2].name.clone()]));
+    stop(hosts.into_iter().chain([server]).collect()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_hears_others_but_gets_no_response_doubts_itself() {
+    for seed in 0..3 {
+        let network = SimulatedNetwork::new(seed);
+        let hosts = network.hosts(10, &GossipTiming::lan()).await;
+        settled(&hosts, 10).await;
+        sleep(Duration::from_millis(5000 + 370 * seed)).await;
+        for host in &hosts[1..] {
+            network.cut(hosts[0].address, host.address);
+        }
+        assert_eq!(failed_at(&hosts[0], 10).await, BTreeSet::new(), "seed {seed}");
+        network.heal();
+        assert_eq!(failed_at(&hosts[0], 15).await, BTreeSet::new(), "seed {seed}");
+        settled(&hosts, 30).await;
+        stop(hosts).await;
+    }
+}
+
+/// Failover to another datacenter waits for this.
+#[tokio::test(start_paused = true)]
+async fn a_surviving_server_detects_a_power_loss_within_twenty_seconds() {
+    for (count, surviving_clients) in [(5, 0), (5, 1), (20, 0), (20, 1), (20, 3)] {
+        let network = SimulatedNetwork::new(18);
+        let mut hosts = network.hosts(count, &GossipTiming::lan()).await;
+        settled(&hosts, 10).await;
+        hosts[1..usize::from(count) - surviving_clients].iter_mut().for_each(|host| network.kill(host));
+        let lost = Instant::now();
+        let have_failed = || alive(&hosts[0].pool) == 1 + surviving_clients;
+        eventually_within(Duration::from_secs(20), "all have failed", have_failed).await;
+        println!("{count} members, {surviving_clients} surviving clients: detected after {:.1?}", lost.elapsed());
+        stop(hosts).await;
     }
 }
