@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use futures::future::{OptionFuture, join_all};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 use tribune_api::manual::manual_section;
@@ -79,6 +79,7 @@ impl KeyringSync<'_> {
         let mut failures = 0_u32;
         let mut searched: Option<Instant> = None;
         let mut heeds_mismatch_from = Instant::now();
+        let mut retries_early_from = Instant::now();
         loop {
             let before = pool.keyring();
             let live_servers = self.live_servers();
@@ -110,8 +111,18 @@ impl KeyringSync<'_> {
                     self.wait_for_stale_keyring(live_servers, heeds_mismatch_from).await;
                 }
             };
+            // A message with an unknown key during an outage may come from a restored server, which already probes this
+            // host. Anybody can send one, so only one in each longest pause counts.
+            let unknown_key = async move {
+                sleep_until(retries_early_from).await;
+                pool.keyring_mismatched().await;
+            };
             tokio::select! {
                 () = pool.keyring_announced() => backoff.reset(),
+                () = unknown_key, if !is_settled => {
+                    debug!("fetching the gossip keys early, because a member uses another key");
+                    retries_early_from = Instant::now() + FETCH_PAUSE_MAX;
+                }
                 () = due => {}
             }
         }
