@@ -10,6 +10,7 @@ mod missing_hosts;
 mod replaced_state;
 mod request_memory;
 mod restarts;
+mod restored_server;
 mod returning_quorum;
 mod slow_servers;
 mod slow_transfers;
