@@ -6,14 +6,23 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context as _, Result, ensure};
 
-/// A rule that drops the TCP packets to one port of some addresses while it exists.
+/// A rule that drops the packets to one port of some addresses while it exists.
 pub struct BlockedPort {
     table: String,
 }
 
 impl BlockedPort {
-    /// Blocks the packets from `sources`, or from everywhere if there are none. The targets must have the same port.
+    /// Blocks TCP from `sources`, or from everywhere if there are none. The targets must have the same port.
     pub fn new(sources: &[Ipv4Addr], targets: &[SocketAddr]) -> Result<Self> {
+        Self::for_protocol("tcp", sources, targets)
+    }
+
+    /// Like `new`, for UDP.
+    pub fn udp(sources: &[Ipv4Addr], targets: &[SocketAddr]) -> Result<Self> {
+        Self::for_protocol("udp", sources, targets)
+    }
+
+    fn for_protocol(protocol: &str, sources: &[Ipv4Addr], targets: &[SocketAddr]) -> Result<Self> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let table = format!("table ip tribune_test_{}_{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let port = targets.first().context("no target")?.port();
@@ -21,7 +30,7 @@ impl BlockedPort {
         let set = format!("type inet_service; flags timeout; elements = {{ {port} timeout 10m }}");
 
         let targets: Vec<String> = targets.iter().map(|target| target.ip().to_string()).collect();
-        let mut rule = format!("ip daddr {{ {} }} tcp dport @ports drop", targets.join(", "));
+        let mut rule = format!("ip daddr {{ {} }} {protocol} dport @ports drop", targets.join(", "));
         if !sources.is_empty() {
             let sources: Vec<String> = sources.iter().map(ToString::to_string).collect();
             rule = format!("ip saddr {{ {} }} {rule}", sources.join(", "));

@@ -1,23 +1,31 @@
 //! Healing as a property. A seed chooses a story of what happens to a fleet that was set up by invitation, and the test
-//! requires two things:
+//! requires that:
 //!
 //! 1. Once the faults end, DNS and HTTP on every host that should be a member equal the truth, without any command on
 //!    that host.
 //! 2. While an answer stays wrong, or a member is missing, `status` on a server does not say healthy.
+//! 3. No reader of a service that is redeployed throughout gets older data than it had, or an empty answer while an
+//!    instance was always healthy. `oracle.rs` has the exceptions.
+//! 4. Readers see deployments and failovers within a deadline, during an outage and after each event that the next one
+//!    does not overlap.
 //!
 //! A failure prints the seed and the story so far. The seed fixes the story but not the timing of the processes. To play
 //! it again: `TRIBUNE_TEST_SEED=N TRIBUNE_TEST_SEEDS=1 .ci/suite resilience new_stories`.
 
 mod events;
 mod fleet;
+mod lost_contact;
+mod oracle;
 mod outages;
+mod readers;
 mod sites;
+mod workload;
 
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use fleet::Fleet;
-pub(crate) use fleet::FleetShape;
+pub(crate) use fleet::{Fleet, FleetShape};
+pub(crate) use workload::{DB_CLIENT, LOCAL_DB, REMOTE_DB};
 
 #[test]
 #[ignore = "slow; run .ci/run"]
@@ -31,7 +39,7 @@ const GATE_SEED: u64 = 7;
 /// Plays the story of a seed with this many events.
 pub(crate) fn play(seed: u64, length: usize, shape: FleetShape) {
     let mut random = StdRng::seed_from_u64(seed);
-    let mut fleet = Fleet::start(seed, shape);
+    let mut fleet = Fleet::start(&format!("seed {seed}"), shape);
     for _ in 0..length {
         events::play_one(&mut fleet, &mut random);
     }

@@ -7,6 +7,7 @@ mod healing;
 mod hostile_datacenter;
 mod irregular_servers;
 mod missing_hosts;
+mod outage_answers;
 mod replaced_state;
 mod request_memory;
 mod restarts;

@@ -46,6 +46,7 @@ pub(super) fn play_one(fleet: &mut Fleet, random: &mut StdRng) {
     if random.random() {
         fleet.watch_briefly();
     }
+    fleet.workload.require_no_violations();
 }
 
 fn switch_client_off(fleet: &mut Fleet, number: usize, _: &mut StdRng) {
@@ -71,8 +72,9 @@ pub(super) fn lose_power(fleet: &mut Fleet, _: usize, _: &mut StdRng) {
 
 fn change_address(fleet: &mut Fleet, number: usize, random: &mut StdRng) {
     let hosts = if random.random() { &mut fleet.servers } else { &mut fleet.clients };
-    let FleetHost { machine, clock, .. } = hosts.remove(number);
-    hosts.insert(number, FleetHost { machine: renumbered(machine), is_running: false, clock });
+    let mut host = hosts.remove(number);
+    host.power_off();
+    hosts.insert(number, FleetHost { machine: renumbered(host.machine), ..host });
     hosts[number].power_on();
     let name = hosts[number].machine.name.clone();
     fleet.tell(format!("{name} boots with another address"));
@@ -98,6 +100,7 @@ fn leave_and_return(fleet: &mut Fleet, number: usize, random: &mut StdRng) {
     fleet.tell(format!("{}-{number} leaves and is started again", if is_server { "server" } else { "client" }));
     let host = if is_server { &mut fleet.servers[number] } else { &mut fleet.clients[number] };
     host.power_on();
+    fleet.workload.host_stops(&host.machine.name);
     wait("leave", || host.machine.run_as_root("leave").map(drop));
     wait("it exits", || host.machine.exit_code().map(drop));
     host.power_off();
@@ -109,6 +112,7 @@ fn reset_and_join(fleet: &mut Fleet, number: usize, _: &mut StdRng) {
     let host = &mut fleet.clients[number];
     host.power_on();
     host.machine.wait_for_dns();
+    fleet.workload.host_stops(&host.machine.name);
     let arguments = format!("reset -config-dir={}", host.machine.path("config").display());
     step("reset", || {
         let output = succeeded(tribune(&arguments).output()?)?;
@@ -120,6 +124,7 @@ fn reset_and_join(fleet: &mut Fleet, number: usize, _: &mut StdRng) {
 
 fn expel_and_reuse_name(fleet: &mut Fleet, number: usize, _: &mut StdRng) {
     fleet.tell(format!("client-{number} is expelled but keeps running, and a new host takes its name"));
+    fleet.workload.host_stops(&format!("client-{number}"));
     step("expel", || fleet.operator().run(&format!("expel client-{number}")));
     cast_out_client(fleet, number);
 }
@@ -132,10 +137,8 @@ fn take_name_of_absent_host(fleet: &mut Fleet, number: usize, random: &mut StdRn
 
 fn cast_out_client(fleet: &mut Fleet, number: usize) {
     let successor = fleet.new_client(&format!("client-{number}"), "");
-    let mut outcast = std::mem::replace(&mut fleet.clients[number], successor);
-    outcast.clock = None;
-    outcast.power_on();
-    fleet.outcasts.push(outcast.machine);
+    let outcast = std::mem::replace(&mut fleet.clients[number], successor);
+    fleet.outcasts.push(outcast.into_outcast());
 }
 
 fn replace_server(fleet: &mut Fleet, number: usize, _: &mut StdRng) {
@@ -144,12 +147,10 @@ fn replace_server(fleet: &mut Fleet, number: usize, _: &mut StdRng) {
     fleet.tell(format!("server-{number} fails, is replaced, and then boots"));
     fleet.servers[number].power_off();
     let successor = fleet.join(&format!("server-{number}"), &format!("-server -replace=server-{number}"));
-    let mut outcast = std::mem::replace(&mut fleet.servers[number], FleetHost::running(successor));
+    let outcast = std::mem::replace(&mut fleet.servers[number], FleetHost::running(successor, &fleet.workload));
     fleet.publish_servers();
     fleet.wait_for_servers();
-    outcast.clock = None;
-    outcast.power_on();
-    fleet.outcasts.push(outcast.machine);
+    fleet.outcasts.push(outcast.into_outcast());
 }
 
 fn rotate_ca(fleet: &mut Fleet, _: usize, _: &mut StdRng) {
@@ -182,11 +183,12 @@ pub(super) fn rebuild(fleet: &mut Fleet, keeps_address: bool, random: &mut StdRn
     }
     let mut lost = std::mem::take(&mut fleet.servers);
     lost.iter_mut().for_each(FleetHost::power_off);
+    fleet.workload.oracle().is_restoring = true;
     let arguments = format!("init -restore={} -secret-file={}", backup.display(), secret.display());
     step("restore", || succeeded(machine.host_command(&arguments).output()?));
     fs::write(machine.path(MANAGEMENT_FILE), token).unwrap();
     machine.start();
-    fleet.servers.push(FleetHost::running(machine));
+    fleet.servers.push(FleetHost::running(machine, &fleet.workload));
     // Until `retry_join` leads to the new server, the hosts are missing, and `status` must say so.
     if !keeps_address && random.random() {
         fleet.wait_for_servers();

@@ -1,6 +1,7 @@
 //! The hosts of one story, the truth about them, and the comparison of their answers with it.
 
 use std::fs;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -8,8 +9,10 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tribune_integration::{BlockedPort, ShiftedClock, eventually};
 
+use super::readers::{LOCAL_LOOKUPS, time_of_day};
+use super::workload::{DB_CLIENT, LOCAL_DB, LOCAL_READERS, READER_POLICY, REMOTE_DB, Workload};
 use crate::enrollment::machine::{MANAGEMENT_FILE, Machine};
-use crate::wan_acceptance::agent::{Agent, node_addresses};
+use crate::wan_acceptance::agent::{Agent, READ_ALL, has_header, node_addresses};
 use crate::wan_acceptance::step::{LIMIT, step, wait};
 
 /// The number of servers, and of client hosts. A DNS answer has room for that many addresses.
@@ -18,28 +21,31 @@ pub(super) const HOSTS_PER_ROLE: usize = 3;
 /// How long an answer may be wrong while `status` says healthy. Gossip needs a part of that to detect a failure.
 const UNNOTICED_MAX: Duration = Duration::from_secs(30);
 
-const SERVICE_RULES: &str = r#"service "web" { policy = "write" } node_prefix "" { policy = "read" }"#;
+const SERVICE_RULES: &str = r#"service_prefix "" { policy = "write" } node_prefix "" { policy = "read" }"#;
 
 /// The datacenters of a story.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FleetShape {
     OneSite,
+    /// For chosen events. It has the default timeouts, so that no dead host disappears merely by being forgotten.
+    TwoSites,
     /// The fleet is the primary of two more, and also suffers outages that need root.
     ThreeSites,
 }
 
 /// A host that should be a member whenever it runs.
-pub(super) struct FleetHost {
-    pub(super) machine: Machine,
+pub(crate) struct FleetHost {
+    pub(crate) machine: Machine,
     pub(super) is_running: bool,
     /// `None` if its clock is right.
     pub(super) clock: Option<ShiftedClock>,
+    pub(super) workload: Rc<Workload>,
 }
 
 /// A datacenter in which each client host runs an instance of `web`.
-pub(super) struct Fleet {
-    pub(super) servers: Vec<FleetHost>,
-    pub(super) clients: Vec<FleetHost>,
+pub(crate) struct Fleet {
+    pub(crate) servers: Vec<FleetHost>,
+    pub(crate) clients: Vec<FleetHost>,
     /// Running hosts that were expelled or replaced. They must not affect any answer.
     pub(super) outcasts: Vec<Machine>,
     /// Servers from before a restore that are running again. They must not affect any answer either.
@@ -47,6 +53,9 @@ pub(super) struct Fleet {
     pub(super) shape: FleetShape,
     /// The only server of each other datacenter.
     pub(super) sites: Vec<Machine>,
+    /// The client host of dc2.
+    pub(super) site_client: Option<Machine>,
+    pub(crate) workload: Rc<Workload>,
     /// The rules that keep one server from the WAN.
     pub(super) firewall: Vec<BlockedPort>,
     /// Has the file that `retry_join` reads, which stands for a DNS name or a cloud provider, and the backups.
@@ -59,26 +68,44 @@ pub(super) struct Fleet {
 }
 
 impl FleetHost {
-    pub(super) fn running(machine: Machine) -> Self {
-        Self { machine, is_running: true, clock: None }
+    pub(super) fn running(machine: Machine, workload: &Rc<Workload>) -> Self {
+        workload.host_starts(&machine);
+        Self { machine, is_running: true, clock: None, workload: workload.clone() }
     }
 
-    pub(super) fn power_off(&mut self) {
+    /// Returns the machine with its agent running, but without the applications, which its successor has.
+    pub(super) fn into_outcast(mut self) -> Machine {
+        if !self.is_running {
+            self.machine.start();
+        }
+        self.machine
+    }
+
+    /// Stops the agent gracefully.
+    pub(crate) fn shut_down(&mut self) {
+        self.workload.host_stops(&self.machine.name);
+        self.machine.stop();
+        self.is_running = false;
+    }
+
+    pub(crate) fn power_off(&mut self) {
+        self.workload.host_stops(&self.machine.name);
         self.machine.kill();
         self.is_running = false;
     }
 
-    pub(super) fn power_on(&mut self) {
+    pub(crate) fn power_on(&mut self) {
         if !self.is_running {
             let environment = self.clock.as_ref().map(ShiftedClock::environment);
             self.machine.start_with_environment(environment.as_ref().map_or(&[], |variables| variables));
+            self.workload.host_starts(&self.machine);
             self.is_running = true;
         }
     }
 }
 
 impl Fleet {
-    pub(super) fn start(seed: u64, shape: FleetShape) -> Self {
+    pub(crate) fn start(title: &str, shape: FleetShape) -> Self {
         let mut fleet = Self {
             servers: Vec::new(),
             clients: Vec::new(),
@@ -86,54 +113,72 @@ impl Fleet {
             abandoned: Vec::new(),
             shape,
             sites: Vec::new(),
+            site_client: None,
+            workload: Rc::default(),
             firewall: Vec::new(),
             shared: TempDir::with_prefix("tribune-healing-").unwrap(),
             template: Machine::new("template"),
             management_token: String::new(),
             service_token: String::new(),
-            story: vec![format!("seed {seed}")],
+            story: vec![title.to_owned()],
         };
         fleet.publish_servers();
         let first = fleet.new_machine("server-0").initialized();
         fleet.management_token = first.management_token();
         fleet.service_token = step("create a token", || first.operator().create_token("web", SERVICE_RULES)).secret;
-        fleet.servers.push(FleetHost::running(first));
+        fleet.servers.push(FleetHost::running(first, &fleet.workload));
         fleet.add_servers();
         for number in 0..HOSTS_PER_ROLE {
             let client = fleet.new_client(&format!("client-{number}"), "");
             fleet.clients.push(client);
         }
-        if shape == FleetShape::ThreeSites {
-            fleet.add_sites();
+        let policy = json!({"Name": READER_POLICY, "Rules": READ_ALL});
+        step("create a policy", || fleet.operator().ok("PUT", "/v1/acl/policy", &policy));
+        fleet.workload.add_deployments(&fleet.service_token);
+        fleet.workload.add_readers(&fleet.operator(), LOCAL_READERS, &LOCAL_LOOKUPS);
+        match shape {
+            FleetShape::OneSite => {}
+            FleetShape::TwoSites => fleet.add_sites(1),
+            FleetShape::ThreeSites => fleet.add_sites(2),
         }
         wait("the new fleet is right", || fleet.check_answers());
+        for machine in fleet.clients.iter().map(|client| &client.machine).chain(&fleet.site_client) {
+            fleet.workload.host_starts(machine);
+        }
+        fleet.require_current_readers();
         fleet
     }
 
-    pub(super) fn tell(&mut self, event: String) {
-        self.story.push(event);
+    pub(crate) fn tell(&mut self, event: String) {
+        self.story.push(format!("{} {event}", time_of_day(Instant::now())));
     }
 
-    /// Returns a machine on which days pass in seconds.
+    /// Returns a machine on which days pass in seconds, if it is for a story.
     pub(super) fn new_machine(&self, name: &str) -> Machine {
         let list = format!("exec=cat {}", self.shared.path().join("servers").display());
-        let changes = json!({"retry_join": [list], "reconnect_timeout": "12s", "restored_node_timeout": "12s"});
-        let machine = Machine::new(name).with_ports_of(&self.template).configured(&changes);
+        let mut machine = Machine::new(name).with_ports_of(&self.template).configured(&json!({"retry_join": [list]}));
+        if self.shape != FleetShape::TwoSites {
+            machine = machine.configured(&json!({"reconnect_timeout": "12s", "restored_node_timeout": "12s"}));
+        }
         let may_fill_disk = self.shape == FleetShape::ThreeSites && name.starts_with("server");
         if may_fill_disk { machine.with_small_disk() } else { machine }
     }
 
-    /// Joins a new client host and registers its instance.
+    /// Joins a new client host and registers its instances.
     pub(super) fn new_client(&self, name: &str, flags: &str) -> FleetHost {
         let machine = self.join(name, &format!("-client{flags}"));
         let application = machine.with_token(&self.service_token);
         let service = json!({"Name": "web", "Port": 80});
         wait("register", || application.ok("PUT", "/v1/agent/service/register", &service).map(drop));
-        FleetHost::running(machine)
+        if name == format!("client-{DB_CLIENT}") {
+            let service = json!({"Name": "db", "Address": LOCAL_DB});
+            wait("register db", || application.ok("PUT", "/v1/agent/service/register", &service).map(drop));
+        }
+        FleetHost::running(machine, &self.workload)
     }
 
     /// Joins a new host with an invitation that has these flags.
-    pub(super) fn join(&self, name: &str, flags: &str) -> Machine {
+    pub(crate) fn join(&self, name: &str, flags: &str) -> Machine {
         let mut machine = self.new_machine(name);
         wait("join", || {
             let output = self.operator().run(&format!("invite {flags}"))?;
@@ -148,7 +193,7 @@ impl Fleet {
     pub(super) fn add_servers(&mut self) {
         for number in self.servers.len()..HOSTS_PER_ROLE {
             let machine = self.join(&format!("server-{number}"), "-server");
-            self.servers.push(FleetHost::running(machine));
+            self.servers.push(FleetHost::running(machine, &self.workload));
         }
         self.publish_servers();
         self.wait_for_servers();
@@ -161,12 +206,12 @@ impl Fleet {
     }
 
     /// Returns a client with the management token, at the first server.
-    pub(super) fn operator(&self) -> Agent {
+    pub(crate) fn operator(&self) -> Agent {
         self.servers[0].machine.with_token(&self.management_token)
     }
 
     /// Waits until exactly the current servers vote and are healthy, as an operator does before touching one.
-    pub(super) fn wait_for_servers(&self) {
+    pub(crate) fn wait_for_servers(&self) {
         let mut expected: Vec<String> = self.servers.iter().map(|server| server.machine.rpc().to_string()).collect();
         expected.sort();
         wait("all servers vote", || {
@@ -187,7 +232,7 @@ impl Fleet {
     }
 
     /// Starts every host that is off, and requires the truth on all of them.
-    pub(super) fn end_faults(&mut self) {
+    pub(crate) fn end_faults(&mut self) {
         self.tell("the faults end".to_owned());
         self.firewall.clear();
         self.settle();
@@ -197,12 +242,34 @@ impl Fleet {
             let response = step("ask an outcast", || outcast.operator().send("GET", "/v1/kv/ready", &Value::Null));
             assert_ne!(response.status, 200, "{} is served although it is no longer enrolled", outcast.name);
         }
+        self.workload.require_no_violations();
     }
 
     /// Starts every client host, and waits until all answers are right.
-    pub(super) fn settle(&mut self) {
+    pub(crate) fn settle(&mut self) {
         self.clients.iter_mut().for_each(FleetHost::power_on);
         step("the fleet heals", || self.watch(2 * LIMIT));
+        self.require_current_readers();
+    }
+
+    /// Requires the truth from the readers too, once the hosts have it. That ends the exceptions for earlier faults.
+    fn require_current_readers(&self) {
+        // This comes first, so that the deployment replaces whatever a reader has from a provisional catalog.
+        let may_be_provisional = self.servers.iter().any(|server| {
+            let response = server.machine.with_token(&self.service_token).get("/v1/health/service/app?stale");
+            response.and_then(|response| has_header(&response, "x-tribune-provisional", None)).is_err()
+        });
+        let instances = self.workload.running_instances();
+        self.workload.require_deployment(&instances, |_| true);
+        self.workload.require_failover(if self.clients[DB_CLIENT].is_running { LOCAL_DB } else { REMOTE_DB });
+
+        let mut oracle = self.workload.oracle();
+        oracle.undisturbed = instances.into_iter().collect();
+        // A host that is off has yet to replace what was lost of its instance, and may first meet abandoned servers.
+        if self.clients.iter().all(|client| client.is_running) {
+            oracle.may_be_provisional = may_be_provisional;
+            oracle.is_restoring = false;
+        }
     }
 
     /// Returns the report of `status`, unless it has a fault. The return of lost servers excuses no wrong answer.
@@ -217,7 +284,12 @@ impl Fleet {
 
     /// Waits a while for the answers to be right. Whether or not they are by then, `status` must have been honest.
     pub(super) fn watch_briefly(&self) {
-        let _outcome = self.watch(UNNOTICED_MAX + Duration::from_secs(5));
+        if self.watch(UNNOTICED_MAX + Duration::from_secs(5)).is_ok() {
+            self.require_current_readers();
+        } else {
+            // A dead instance may be kept for longer, but that is no reason to miss a new one.
+            self.workload.require_deployment(&self.workload.running_instances(), |_| true);
+        }
     }
 
     /// Waits until the answers are right, and panics if `status` hides for too long that they are not.
@@ -278,12 +350,19 @@ impl Fleet {
 
 impl Drop for Fleet {
     fn drop(&mut self) {
+        self.workload.stop();
         // The logs of the hosts come first, so that the story is what a reader sees last.
         self.servers.clear();
         self.clients.clear();
         self.outcasts.clear();
         self.abandoned.clear();
         self.sites.clear();
+        self.site_client = None;
+        // Another failure may have ended the story before these were reported.
+        let violations = std::mem::take(&mut self.workload.oracle().violations);
+        for violation in violations.values() {
+            eprintln!("wrong answer in {}: {violation}", self.story[0]);
+        }
         let outcome = if std::thread::panicking() { "FAILED" } else { "passed" };
         eprintln!("{outcome}: {}", self.story.join("; "));
     }

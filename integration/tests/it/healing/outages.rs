@@ -4,25 +4,32 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::{Result, ensure};
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use serde_json::json;
 use tribune_integration::BlockedPort;
 
 use super::events::{FleetEvent, lose_power, rebuild};
 use super::fleet::{Fleet, FleetHost};
+use super::workload::DB_CLIENT;
 use crate::enrollment::machine::Machine;
 use crate::wan_acceptance::agent::contains;
 use crate::wan_acceptance::site_copy::widen_policy_between_requests;
 use crate::wan_acceptance::step::{hold, step, wait};
 
-pub(super) const OUTAGES: [FleetEvent; 7] = [
+pub(super) const OUTAGES: [FleetEvent; 12] = [
     lose_power_and_a_host,
     block_rpc_of_all_clients,
-    stop_all_servers,
+    |fleet, _, _| fleet.stop_all_servers(),
     fill_all_disks,
     return_lost_servers,
     block_wan_of_server,
     widen_policy_during_cut,
+    |fleet, _, _| fleet.stop_server_of_other_site(),
+    |fleet, _, random| fleet.lose_packets_of_rare_reader(random.random()),
+    |fleet, number, _| fleet.lose_quorum_and_db(number),
+    |fleet, number, _| fleet.isolate_server(number),
+    |fleet, number, _| fleet.split_site(number),
 ];
 
 fn lose_power_and_a_host(fleet: &mut Fleet, number: usize, random: &mut StdRng) {
@@ -38,12 +45,10 @@ fn block_rpc_of_all_clients(fleet: &mut Fleet, _: usize, _: &mut StdRng) {
     fleet.tell("all client hosts lose the RPC port".to_owned());
     let targets: Vec<SocketAddr> = fleet.servers.iter().map(|server| server.machine.rpc()).collect();
     let _blocked = step("block the port", || BlockedPort::new(&addresses(&fleet.clients), &targets));
-    // An agent stalls only with a change to deliver.
+    // An agent stalls only with a change to deliver. The others have their deployments.
     let check = json!({"Name": format!("check-{}", fleet.story.len()), "TTL": "1h", "Status": "passing"});
-    for client in &fleet.clients {
-        let agent = client.machine.with_token(&fleet.management_token);
-        let _unconfirmed = agent.send("PUT", "/v1/agent/check/register", &check);
-    }
+    let idle = fleet.clients[DB_CLIENT].machine.with_token(&fleet.management_token);
+    let _unconfirmed = idle.send("PUT", "/v1/agent/check/register", &check);
     wait("status names the agents", || {
         step("the last instances stay", || serve_instances(&fleet.servers, &fleet.clients));
         fleet.operator().reports(&["and 2 more cannot deliver"])
@@ -51,17 +56,10 @@ fn block_rpc_of_all_clients(fleet: &mut Fleet, _: usize, _: &mut StdRng) {
     hold("they still stay", 3, || serve_instances(&fleet.servers, &fleet.clients));
 }
 
-fn stop_all_servers(fleet: &mut Fleet, _: usize, _: &mut StdRng) {
-    fleet.settle();
-    fleet.tell("all servers are down for a while".to_owned());
-    fleet.servers.iter_mut().for_each(FleetHost::power_off);
-    hold("the client hosts keep answering", 8, || serve_instances(&fleet.clients, &fleet.clients));
-    fleet.servers.iter_mut().for_each(FleetHost::power_on);
-}
-
 fn fill_all_disks(fleet: &mut Fleet, number: usize, _: &mut StdRng) {
     fleet.settle();
     fleet.tell(format!("the servers' disks are full, and client-{number} is switched off"));
+    fleet.workload.oracle().may_be_provisional = true;
     let disks: Vec<_> = fleet.servers.iter().filter_map(|server| server.machine.disk.as_ref()).collect();
     step("fill the disks", || disks.iter().try_for_each(|disk| disk.fill()));
     wait("writes fail", || fleet.operator().fails("PUT", "/v1/kv/probe", 500, ""));
@@ -126,7 +124,7 @@ fn cut_wan(one: &[&Machine], other: &[&Machine]) -> Result<Vec<BlockedPort>> {
 }
 
 /// Checks that DNS on these hosts has the instances of exactly the clients that are running.
-fn serve_instances(hosts: &[FleetHost], clients: &[FleetHost]) -> Result<()> {
+pub(super) fn serve_instances(hosts: &[FleetHost], clients: &[FleetHost]) -> Result<()> {
     let mut instances: Vec<String> = addresses(clients).iter().map(ToString::to_string).collect();
     instances.sort();
     for FleetHost { machine, .. } in hosts {

@@ -6,6 +6,8 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 
 use super::fleet::Fleet;
+use super::readers::{FAILOVER_LOOKUPS, REMOTE_LOOKUPS};
+use super::workload::{LOCAL_READERS, REMOTE_DB, REMOTE_READERS};
 use crate::enrollment::machine::Machine;
 use crate::wan_acceptance::agent::{UNREACHABLE, contains, has_header, node_addresses};
 use crate::wan_acceptance::step::step;
@@ -14,15 +16,30 @@ use crate::wan_acceptance::step::step;
 const SITES: [(&str, &str); 2] = [("dc2", "10.2.0.1"), ("dc3", "10.3.0.1")];
 
 impl Fleet {
-    /// Invites the other datacenters. The last follows only the services that it uses.
-    pub(super) fn add_sites(&mut self) {
-        for ((name, address), followed) in SITES.into_iter().zip([vec!["*"], Vec::new()]) {
+    /// Invites this many other datacenters. dc3 follows only the services that it uses.
+    pub(super) fn add_sites(&mut self, count: usize) {
+        for ((name, address), followed) in SITES.into_iter().zip([vec!["*"], Vec::new()]).take(count) {
             let machine = Machine::new(name).with_ports_of(&self.template);
             let machine = machine.configured(&json!({"federation": {"replicate_from": followed}}));
             let machine = machine.federated(&self.servers[0].machine.invite(&format!("-datacenter={name}")));
             step("register", || machine.operator().register("api", address));
             self.sites.push(machine);
         }
+        step("let db fail over", || self.add_failover());
+        self.workload.add_readers(&self.operator(), LOCAL_READERS, &FAILOVER_LOOKUPS);
+        self.workload.add_readers(&self.operator(), REMOTE_READERS, &REMOTE_LOOKUPS);
+        let client = Machine::new(REMOTE_READERS).with_ports_of(&self.template);
+        self.site_client = Some(client.joined(&self.sites[0].invite("-client")));
+    }
+
+    /// Gives dc2 an instance of `db`, and dc1 a prepared query and a sameness group that lead there.
+    fn add_failover(&self) -> Result<()> {
+        let service = json!({"Name": "db", "Address": REMOTE_DB, "Check": {"TTL": "1h", "Status": "passing"}});
+        self.sites[0].operator().ok("PUT", "/v1/agent/service/register", &service)?;
+        self.operator().create_query("db", &json!({"Datacenters": ["dc2"]}))?;
+        let members = json!([{"Peer": "dc2"}]);
+        let group = json!({"Kind": "sameness-group", "Name": "both", "IncludeLocal": true, "Members": members});
+        self.operator().ok("PUT", "/v1/config", &group).map(drop)
     }
 
     /// Checks what a host of the fleet finds in the other datacenters.
@@ -31,12 +48,12 @@ impl Fleet {
             return Ok(());
         }
         let agent = host.with_token(&self.management_token);
-        for (name, address) in SITES {
+        let everywhere = agent.get("/v1/health/service/api?dc=_all")?;
+        for (name, address) in SITES.into_iter().take(self.sites.len()) {
+            contains(&everywhere.text(), &[address])?;
             agent.resolves(&format!("api.service.{name}"), &[address])?;
             agent.finds(&format!("/v1/health/service/api?dc={name}"), &[address])?;
         }
-        let everywhere = agent.get("/v1/health/service/api?dc=_all")?;
-        contains(&everywhere.text(), &SITES.map(|(_, address)| address))?;
         has_header(&everywhere, UNREACHABLE, None)
     }
 

@@ -234,7 +234,8 @@ impl Agent {
         Ok(records.filter_map(|record| if let RData::SRV(srv) = record.data { Some(srv) } else { None }).collect())
     }
 
-    fn query(&self, name: &str, record_type: RecordType) -> Result<Message> {
+    /// Returns the response for a name below `consul.`.
+    pub(crate) fn query(&self, name: &str, record_type: RecordType) -> Result<Message> {
         self.dns.query(&format!("{name}.consul."), record_type).with_context(|| format!("{}: {name}", self.name))
     }
 
@@ -313,14 +314,16 @@ fn node_name(service: &str, address: &str) -> String {
     format!("{service}-{}", address.replace('.', "-"))
 }
 
-fn a_records(response: &Message) -> Vec<String> {
+/// Returns the sorted addresses in a response.
+pub(crate) fn a_records(response: &Message) -> Vec<String> {
     let records = response.answers.iter().filter(|record| matches!(record.data, RData::A(_)));
     let mut addresses: Vec<_> = records.map(|record| record.data.to_string()).collect();
     addresses.sort();
     addresses
 }
 
-fn extended_error(response: &Message) -> Option<u16> {
+/// Returns the code of a response's Extended DNS Error.
+pub(crate) fn extended_error(response: &Message) -> Option<u16> {
     match response.edns.as_ref()?.option(EdnsCode::from(EXTENDED_ERROR))? {
         EdnsOption::Unknown(_, data) => data.first_chunk().copied().map(u16::from_be_bytes),
         _ => None,
