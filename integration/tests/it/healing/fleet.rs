@@ -238,6 +238,8 @@ impl Fleet {
         self.settle();
         self.wait_for_servers();
         wait("status says healthy", || self.says_healthy().map(drop));
+        // A host that was off during a restore may have found these, which cannot know that it was cast out later.
+        self.abandoned.iter_mut().for_each(FleetHost::power_off);
         for outcast in &self.outcasts {
             let response = step("ask an outcast", || outcast.operator().send("GET", "/v1/kv/ready", &Value::Null));
             assert_ne!(response.status, 200, "{} is served although it is no longer enrolled", outcast.name);
