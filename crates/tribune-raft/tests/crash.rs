@@ -8,9 +8,8 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use openraft::alias::OneshotReceiverOf;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
@@ -56,9 +55,8 @@ struct Recorder {
     content: Arc<Mutex<Vec<u8>>>,
     moments: Arc<Mutex<Vec<Moment>>>,
     acknowledged: Arc<AtomicUsize>,
-    syncs: Arc<AtomicUsize>,
-    /// Syncs from this one to before that one do nothing.
-    forgotten: Range<usize>,
+    /// Whether syncs do nothing for now.
+    is_forgetful: Arc<AtomicBool>,
 }
 
 impl Recorder {
@@ -98,7 +96,7 @@ impl StorageBackend for Recorder {
     }
 
     fn sync_data(&self) -> Result<(), io::Error> {
-        if !self.forgotten.contains(&self.syncs.fetch_add(1, Ordering::SeqCst)) {
+        if !self.is_forgetful.load(Ordering::SeqCst) {
             self.note(Event::Sync);
         }
         Ok(())
@@ -228,8 +226,9 @@ struct Recording {
     models: Vec<Model>,
 }
 
-async fn record(forgotten: Range<usize>) -> Recording {
-    let disk = Recorder { forgotten, ..Recorder::default() };
+/// Runs the script, without the syncs of the `forgotten` burst. Their numbers would depend on how the writer batches.
+async fn record(forgotten: Option<usize>) -> Recording {
+    let disk = Recorder::default();
     let journal = disk.journal();
     let mut log = LogStore::open(disk.open_log(&journal).unwrap(), BlockingPool::Threads).unwrap();
     disk.moments.lock().clear();
@@ -237,7 +236,8 @@ async fn record(forgotten: Range<usize>) -> Recording {
     let made = [disk.content.lock().clone(), journal.content.lock().clone()];
     let mut models = vec![Model::default()];
     let mut durable = 0;
-    for burst in script(&mut SplitMix64(7)) {
+    for (number, burst) in script(&mut SplitMix64(7)).into_iter().enumerate() {
+        disk.is_forgetful.store(forgotten == Some(number), Ordering::SeqCst);
         let mut waiting = vec![];
         for operation in burst {
             models.push(models.last().unwrap().after(&operation));
@@ -352,13 +352,13 @@ fn cut_everywhere(recording: Recording) -> (usize, Vec<String>) {
 
 #[tokio::test]
 async fn acknowledged_writes_survive_power_loss_at_any_point() {
-    let (tried, violations) = cut_everywhere(record(0..0).await);
+    let (tried, violations) = cut_everywhere(record(None).await);
     assert!(tried > 250, "only {tried} disks were tried");
     assert_eq!(violations.first(), None, "{} of {tried} disks are wrong", violations.len());
 }
 
 #[tokio::test]
 async fn missing_fsync_is_detected() {
-    let (_, violations) = cut_everywhere(record(20..22).await);
+    let (_, violations) = cut_everywhere(record(Some(4)).await);
     assert!(!violations.is_empty(), "a log that does not sync passed");
 }
