@@ -6,6 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use serde_json::json;
 use tribune_integration::BlockedPort;
 
 use super::fleet::{Fleet, FleetHost};
@@ -13,6 +14,7 @@ use super::outages::serve_instances;
 use super::readers::{Lookup, Reader};
 use super::workload::{DB_CLIENT, LOCAL_DB, LOCAL_READERS, REMOTE_DB, REMOTE_READERS, create_reader_token};
 use crate::enrollment::machine::Machine;
+use crate::wan_acceptance::agent::has_header;
 use crate::wan_acceptance::step::{hold, step, wait};
 
 /// The time between the two reads of a rare reader, after which its agent must not take the first for current.
@@ -96,6 +98,11 @@ impl Fleet {
     /// Switches off the host of `db` and all servers but one, until the readers have failed over.
     pub(crate) fn lose_quorum_and_db(&mut self, survivor: usize) {
         self.settle();
+        // An earlier event may have created it.
+        let _duplicate = self.operator().create_query("web", &json!({"Datacenters": ["dc2"]}));
+        wait("the survivor has the query", || {
+            self.servers[survivor].machine.agent().get("/v1/query/web/execute").map(drop)
+        });
         self.tell(format!("the host of db and all servers but server-{survivor} lose power"));
         self.clients[DB_CLIENT].power_off();
         for (number, server) in self.servers.iter_mut().enumerate() {
@@ -108,6 +115,10 @@ impl Fleet {
         self.workload.pin_failover(Some(REMOTE_DB));
         self.workload.require_deployment(&[0, 1], |reader| reader.host == LOCAL_READERS && reader.accepts_stale());
         self.workload.pin_failover(None);
+        let agent = self.servers[survivor].machine.with_token(&self.management_token);
+        step("a prepared query that fails over says that its local result is provisional", || {
+            has_header(&agent.get("/v1/query/web/execute?stale")?, "x-tribune-provisional", Some("true"))
+        });
 
         self.tell("the power returns".to_owned());
         self.servers.iter_mut().chain(&mut self.clients).for_each(FleetHost::power_on);

@@ -13,6 +13,7 @@ use tribune_core::{Authority, DatacenterName, FoldedName, FoundRecords, State, T
 use super::execute::{QueryRendering, executing_authority, find_query_for, query_topics, serialization_error};
 use crate::error::Error;
 use crate::forwarded_call::ForwardedCall;
+use crate::read::blocking::mark_provisional;
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::{AddressPolicy, FederatedResponse, stable_hash, unknown_group_error};
@@ -53,6 +54,7 @@ pub(super) async fn execute_with_failover(
     let body = QueryExecuteResponse { failovers: failovers as u64, ..rendering.into_body(read, &query).await? };
     let mut response = acls.respond(JsonBody::from(json::to_vec(&body, read.query.layout)?));
     read.dc.insert_read_headers(response.headers_mut(), index, &read.options);
+    mark_provisional(response.headers_mut(), federated.shared.entry.key().is_provisional);
     federated.insert_marks(read, response.headers_mut());
     Ok(response)
 }
