@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use http::{Request, Response};
+use http::{Request, Response, StatusCode};
 use http_body_util::Full;
 use tokio::time::{Instant, sleep};
 use tribune_api::{QueryParameters, headers};
@@ -13,6 +13,7 @@ use tribune_core::acl::TokenSecret;
 use tribune_core::lookup::{Lookup, LookupScope, LookupSubject, Resolver};
 use tribune_core::{Authority, Catalog, FoldedName, Index, NoAccessControl, NodeName, ReadConsistency, State, Topic};
 use tribune_net::RemoteBody;
+use tribune_rpc::forward::error::text_response;
 use tribune_rpc::{ForwardingConfig, Uplink};
 use tribune_rpc_server::RpcService;
 
@@ -83,6 +84,9 @@ async fn respond(request: Request<Bytes>, rpc: RpcService, store: Arc<FakeStore>
         return rpc.handle_call(request.map(Full::new)).await;
     }
     let query = QueryParameters::parse(request.uri().query().unwrap_or_default()).unwrap();
+    if query.has_flag("stale") && query.has_flag("consistent") {
+        return text_response(StatusCode::BAD_REQUEST, "conflicting modes".to_owned());
+    }
     let seen = Index(query.get("index").map_or(0, |index| index.parse().unwrap()));
     let wait = query.parse_wait(Default::default()).unwrap();
     let state = store.wait_for_change(&topic(), seen, wait, ALL).await.unwrap();
@@ -139,6 +143,7 @@ async fn a_client_that_changes_its_consistency_mode_does_not_go_back() {
         site.read(first).await;
         site.deploy();
         site.read(second).await;
+        assert_eq!(site.read("stale&consistent").await, None);
         site.world.link("dc1", Link::Closed);
         assert_eq!(site.read(first).await, Some(2), "{first} after {second}");
     }
@@ -193,7 +198,7 @@ async fn a_response_of_a_stale_server_is_a_fallback_only_for_stale_reads() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lagging_server_takes_nobody_back_until_it_has_a_leader() {
+async fn older_data_of_a_server_is_ignored_until_it_has_a_leader() {
     let site = Site::new();
     let old = State::clone(&site.store.newest());
     site.deploy();

@@ -114,7 +114,8 @@ impl SharedFetchCall {
             Ok(response) if response.status == StatusCode::OK => {
                 return self.cache.lock().insert(&self.key, response.clone(), Instant::now());
             }
-            Ok(response) if response.is_unavailable() => {}
+            // An invalid mode, such as `?stale&consistent`, says nothing about the query that it shares an entry with.
+            Ok(response) if response.is_unavailable() || response.status == StatusCode::BAD_REQUEST => {}
             Err(SharedFetchError::Failure(failure)) if !failure.is_refusal() => {
                 if let Some(index) = self.forwarded.query.seen_index()
                     && self.forwarded.is_blocking()
