@@ -99,7 +99,7 @@ fn is_in_service(node: &NodeView<'_>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::reconcile_members;
+    use crate::membership::{MassFailure, reconcile_members};
     use crate::{
         Authority, Command, Index, InstanceId, Node, NodeName, Registration, ServiceInstance, ServiceName, State,
     };
@@ -167,5 +167,17 @@ mod tests {
             let unknown = state.view(&all).instances("web").filter(|it| it.has_unknown_health(&[]));
             assert_eq!(unknown.map(|it| it.node.value.name.as_str()).collect::<String>(), expected);
         }
+    }
+
+    #[test]
+    fn a_missing_host_is_no_alternative_to_a_failed_one() {
+        let all = Authority::unrestricted();
+        let mut state = datacenter();
+        let mut members = [member('a', Liveness::Failed)];
+        let marks = mark_missing_nodes(&members, state.view(&all));
+        apply(&mut state, &marks);
+        let failure = MassFailure { failed: [FoldedName::new("a")].into(), ..MassFailure::default() };
+        failure.keep_last_instances(&mut members, state.view(&all)).unwrap();
+        assert_eq!(members[0].liveness, Liveness::Unconfirmed);
     }
 }

@@ -18,8 +18,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::liveness_check;
 use super::reachability::is_from_gossip;
+use super::{MISSING_KIND, liveness_check};
 use crate::command::{Command, Deregistration, DeregistrationTarget, Registration};
 use crate::ids::{CheckId, FoldedName, InvalidName};
 use crate::model::{Check, HealthStatus};
@@ -50,6 +50,8 @@ impl<'a> UnknownHealth<'a> {
         let is_alternative = |instance: InstanceView<'_>| {
             !self.hosts.contains(&instance.node.value.name.folded())
                 && own_status(&instance, self.prefix) == HealthStatus::Passing
+                // Gossip does not list such a host, so the caller cannot have named it.
+                && instance.node_checks().all(|check| check.value.kind != MISSING_KIND)
         };
         let find = |service: &FoldedName| self.view.instances(service.as_str()).any(is_alternative);
         *self.alternatives.entry(service).or_insert_with_key(find)

@@ -68,6 +68,8 @@ fn a_host_that_gossip_does_not_list_is_unreachable() {
     let mut catalog = ProvisionalCatalog::new(&datacenter(), ID);
     catalog.observe_members(&members("")[..1]);
     assert_eq!(passing(&catalog), "db@b db@c web@a");
+    let mut checks = catalog.state().view(ALL).checks();
+    assert!(checks.all(|it| it.check.value.kind != crate::membership::KEPT_KIND), "status would blame the guard");
 }
 
 #[test]
