@@ -256,17 +256,27 @@ pub struct FoundRecords {
     /// The time since the records were last confirmed, if their datacenter is unreachable or has no leader. A response
     /// that uses them must be marked as stale.
     pub age: Option<Duration>,
-    /// Whether the datacenter of records that have an `age` has responded in the last seconds, as it does during an
-    /// election or a restart. Only a server sets this.
-    pub is_in_contact: bool,
+    /// Why records that have an `age` are unconfirmed. Only a server sets this.
+    pub contact: SourceContact,
     /// A cache key for responses: on one node, equal versions of one datacenter and subject have the same records,
     /// of which `authority` decides which are visible. `None` if responses must not be cached.
     pub version: Option<u64>,
 }
 
+/// The contact with a datacenter that does not confirm its records, which decides its rank in a failover.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SourceContact {
+    /// It responds, and has lost its leader only seconds ago.
+    Electing,
+    /// It has responded in the last seconds. It may be restarting, or have no quorum.
+    Recent,
+    /// It is unreachable.
+    Lost,
+}
+
 impl FoundRecords {
     /// Creates current records without a prepared query or a version.
     pub fn new(datacenter: DatacenterName, state: Arc<State>, authority: Authority) -> Self {
-        Self { datacenter, state, authority, query: None, age: None, is_in_contact: false, version: None }
+        Self { datacenter, state, authority, query: None, age: None, contact: SourceContact::Lost, version: None }
     }
 }

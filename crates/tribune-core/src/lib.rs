@@ -81,7 +81,8 @@ pub use authority::{AccessObserver, Authority, TokenAuthority, TokenSource};
 pub use backoff::Backoff;
 pub use call_error::CallError;
 pub use catalog::{
-    AuthorizeError, Authorizer, Catalog, ForeignCatalogs, FoundRecords, NoAccessControl, ReadConsistency, SyncTarget,
+    AuthorizeError, Authorizer, Catalog, ForeignCatalogs, FoundRecords, NoAccessControl, ReadConsistency,
+    SourceContact, SyncTarget,
 };
 pub use change::{
     CHANGE_VALUE_BYTES_MAX, Change, ChangeAuthor, ChangeKind, ChangedValue, KeyChange, RecordChange, SessionEnd,

@@ -3,8 +3,8 @@
 //! A datacenter is used only if none of a better rank has a matching instance. **An instance that is known to be
 //! healthy beats one of unknown health, wherever it is.** The ranks are:
 //!
-//! 1. Instances that are known to be healthy.
-//! 2. The same in a datacenter that has no leader, or has only just stopped responding. An election there must not
+//! 1. Instances that are known to be healthy, also during an election in their datacenter.
+//! 2. The same in another datacenter that has no quorum, or has only just stopped responding. A restart there must not
 //!    send clients back to the next rank.
 //! 3. Instances that are kept in service although their health is unknown (see `membership/unknown_health.rs`).
 //! 4. The cached records of unreachable datacenters, which the clients probably cannot reach either.
@@ -20,7 +20,7 @@ use smol_str::SmolStr;
 use super::{FailoverCriteria, LookupScope};
 use crate::authority::Authority;
 use crate::call_error::CallError;
-use crate::catalog::FoundRecords;
+use crate::catalog::{FoundRecords, SourceContact};
 use crate::config_entry::{SERVER_SERVICE, SamenessGroup};
 use crate::federation::{FederatedRecords, RemoteCatalogs, RemoteWatch, SearchScope};
 use crate::ids::{DatacenterName, FoldedName};
@@ -266,9 +266,9 @@ impl LookupPlan {
 
     fn rank(&self, part: &FoundRecords, best: BestMatch) -> DatacenterRank {
         DatacenterRank {
-            is_unreachable: part.age.is_some() && !part.is_in_contact,
+            is_unreachable: part.age.is_some() && part.contact == SourceContact::Lost,
             has_unknown_health: best == BestMatch::UnknownHealth,
-            is_unconfirmed: part.age.is_some(),
+            is_unconfirmed: part.age.is_some() && part.contact != SourceContact::Electing,
             is_drained: self.local.state.federation().is_drained(&part.datacenter),
         }
     }

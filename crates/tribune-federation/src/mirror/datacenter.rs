@@ -23,9 +23,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tribune_core::Topic;
 use tribune_core::federation::{CacheProblem, ClusterId};
 use tribune_core::state::{AclLag, AclStamp};
+use tribune_core::{SourceContact, Topic};
 use tribune_rpc::FollowedSlice;
 
 use self::bulk::BulkSource;
@@ -50,8 +50,8 @@ const CONFIRMATION_WAIT: Duration = Duration::from_secs(1);
 /// Age up to which data counts as current. A link is unreachable after the same time.
 pub(super) const CURRENT_MAX: Duration = Duration::from_secs(3);
 
-/// Time without a response after which a failover no longer counts on the datacenter. It outlasts the loss of the
-/// server that the feed came from, and the restart of a single one.
+/// Time without a leader, or without a response, after which a datacenter loses a rank in a failover. It outlasts an
+/// election, the loss of the server that the feed came from, and the restart of a single one.
 const CONTACT_GRACE: Duration = Duration::from_secs(10);
 
 /// Time after which an idle feed is called again if heartbeats show changes that it has not delivered, or if its ACL
@@ -119,10 +119,8 @@ enum FeedState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CopyFreshness {
     Current,
-    /// A failover ranks the datacenter by whether it is still in contact.
-    Stale {
-        is_in_contact: bool,
-    },
+    /// A failover ranks the datacenter by the contact with it.
+    Stale(SourceContact),
     Expired,
 }
 
@@ -200,7 +198,7 @@ impl DatacenterMirror {
             decided_at: None,
             acls: LocalAclTerms::default(),
             lag_since: now,
-            announced: CopyFreshness::Stale { is_in_contact: false },
+            announced: CopyFreshness::Stale(SourceContact::Lost),
             demand: ReaderDemand::new(now),
             calls: CallSchedule::new(),
             bulk_source: BulkSource::Undecided,
@@ -305,10 +303,16 @@ impl DatacenterMirror {
         matches!(self.state, FeedState::Live)
     }
 
-    /// Returns whether the source has sent or confirmed the copy within [`CONTACT_GRACE`], with or without a leader.
-    fn is_in_contact(&self, now: Instant) -> bool {
-        let contact = self.decided_at.map_or(self.confirmed_at, |at| at.max(self.confirmed_at));
-        self.copy.header().is_some() && now - contact <= CONTACT_GRACE
+    fn contact(&self, now: Instant) -> SourceContact {
+        let responded_at = self.decided_at.map_or(self.confirmed_at, |at| at.max(self.confirmed_at));
+        let is_leaderless = matches!(self.state, FeedState::Unconfirmed(FeedLoss::SourceLeaderless));
+        if self.copy.header().is_none() || now - responded_at > CONTACT_GRACE {
+            SourceContact::Lost
+        } else if is_leaderless && now - self.confirmed_at <= CONTACT_GRACE {
+            SourceContact::Electing
+        } else {
+            SourceContact::Recent
+        }
     }
 
     /// An idle copy is old without being stale. It turns stale once a confirmation is overdue.
@@ -319,7 +323,7 @@ impl DatacenterMirror {
         if self.is_live() && (age <= CURRENT_MAX || is_idle) {
             CopyFreshness::Current
         } else if age < self.limits.max_stale {
-            CopyFreshness::Stale { is_in_contact: self.is_in_contact(now) }
+            CopyFreshness::Stale(self.contact(now))
         } else {
             CopyFreshness::Expired
         }

@@ -319,7 +319,7 @@ fn select_records(
         // That slice lacks the index of the nodes. Without a version, subscribers compare the records instead.
         return Ok(FoundRecords { age: age.mark(), ..found });
     }
-    Ok(FoundRecords { age: age.mark(), is_in_contact: age.is_in_contact, version: Some(version), ..found })
+    Ok(FoundRecords { age: age.mark(), contact: age.contact, version: Some(version), ..found })
 }
 
 /// Returns the index of a service as far as its reader may know. It is the same for a hidden name and an unused one.

@@ -61,7 +61,7 @@ fn state_with(condition: &str) -> State {
     applied(state, commands)
 }
 
-/// Runs a plan over dc1, dc2 and so on. Each is described by a condition, which `electing` or `cut` may follow.
+/// Runs a plan over dc1, dc2 and so on. Each is described by a condition, which the state of its link may follow.
 fn run(selection: DatacenterSelection, datacenters: &[&str]) -> (LookupPlan, FederatedRecords) {
     let mut parts = Vec::new();
     for (description, number) in datacenters.iter().zip(1..) {
@@ -69,7 +69,12 @@ fn run(selection: DatacenterSelection, datacenters: &[&str]) -> (LookupPlan, Fed
         let name = DatacenterName::new(format!("dc{number}")).unwrap();
         let found = FoundRecords::new(name, Arc::new(state_with(condition)), ALL.clone());
         let age = (!link.is_empty()).then_some(Duration::from_secs(5));
-        parts.push(FoundRecords { age, is_in_contact: link == "electing", ..found });
+        let contact = match link {
+            "electing" => SourceContact::Electing,
+            "silent" => SourceContact::Recent,
+            _ => SourceContact::Lost,
+        };
+        parts.push(FoundRecords { age, contact, ..found });
     }
     let plan = LookupPlan::for_service(parts[0].clone(), &FoldedName::new("db"), &LookupScope::Default, None).unwrap();
     let plan = LookupPlan { selection, order: parts.iter().map(|part| part.datacenter.clone()).collect(), ..plan };
@@ -112,9 +117,11 @@ fn last_instances_stay_without_an_alternative() {
 }
 
 #[test]
-fn an_election_elsewhere_sends_nobody_back_to_unknown_health() {
-    check(DatacenterSelection::First, &["guarded", "healthy electing"], "dc2");
-    check(DatacenterSelection::First, &["guarded", "healthy electing", "healthy"], "dc3");
+fn an_election_or_restart_elsewhere_causes_no_flap() {
+    check(DatacenterSelection::First, &["guarded", "healthy electing", "healthy"], "dc2");
+    check(DatacenterSelection::Union, &["healthy", "healthy electing"], "dc1 dc2");
+    check(DatacenterSelection::First, &["guarded", "healthy silent"], "dc2");
+    check(DatacenterSelection::First, &["guarded", "healthy silent", "healthy"], "dc3");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tribune_core::{FoldedName, Topic};
+use tribune_core::{FoldedName, SourceContact, Topic};
 
 use super::{CONFIRM_AFTER, CONFIRMATION_WAIT, CURRENT_MAX, DatacenterMirror, FeedState, MirrorAction};
 use crate::feed::WANTED_SLICES_MAX;
@@ -58,7 +58,7 @@ pub(in crate::mirror) enum MirrorLookup {
 pub(in crate::mirror) struct CopyAge {
     pub(in crate::mirror) elapsed: Duration,
     pub(in crate::mirror) is_current: bool,
-    pub(in crate::mirror) is_in_contact: bool,
+    pub(in crate::mirror) contact: SourceContact,
 }
 
 /// What the readers of a datacenter need.
@@ -275,7 +275,7 @@ impl DatacenterMirror {
         };
         let elapsed = now - current_at;
         let is_current = self.is_live() && elapsed <= CURRENT_MAX;
-        Some(CopyAge { elapsed, is_current, is_in_contact: self.is_in_contact(now) })
+        Some(CopyAge { elapsed, is_current, contact: self.contact(now) })
     }
 
     fn is_absent(&self, topic: &Topic) -> bool {

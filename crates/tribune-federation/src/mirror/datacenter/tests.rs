@@ -321,12 +321,13 @@ fn a_service_is_reported_at_its_first_lookup_and_once_per_interval_of_use() {
 fn watchers_wake_when_a_datacenter_without_a_leader_stops_responding() {
     let start = Instant::now();
     let mut mirror = mirror_in("Unconfirmed", start);
+    assert_eq!(mirror.contact(start + 9 * SECOND), SourceContact::Electing);
     let mut changes = delta(2, &[], start + 60 * SECOND);
     changes.is_leaderless = true;
     call(&mut mirror, FeedCallOutcome::Changes(changes), start + 60 * SECOND);
-    for (seconds, is_in_contact) in [(69, true), (71, false)] {
+    for (seconds, contact) in [(69, SourceContact::Recent), (71, SourceContact::Lost)] {
         let now = start + seconds * SECOND;
-        assert_eq!(mirror.handle(tick(false), now).contains(&MirrorAction::WakeAll), !is_in_contact);
-        assert_eq!(mirror.is_in_contact(now), is_in_contact);
+        assert_eq!(mirror.handle(tick(false), now).contains(&MirrorAction::WakeAll), contact == SourceContact::Lost);
+        assert_eq!(mirror.contact(now), contact);
     }
 }
