@@ -32,7 +32,7 @@ fn block(agent: SocketAddr, target: String) -> JoinHandle<(String, Response)> {
 }
 
 fn wait_until_blocked(cluster: &TestCluster, server: usize, count: u32) {
-    eventually("the queries are blocked", LIMIT, || {
+    eventually(&format!("{count} queries are blocked"), LIMIT, || {
         let metrics = cluster.node(server).json("/v1/agent/metrics")?;
         let is_blocking = |name: &str| name.ends_with("rpc.queries_blocking");
         let mut gauges = metrics["Gauges"].as_array().into_iter().flatten();
@@ -70,6 +70,12 @@ fn blocking_queries_move_off_a_leaderless_server() {
     let isolated = followers[0];
     let majority = [leader, followers[1]];
     register(cluster, leader, "old");
+    // If the cut interrupted the copy, dc2 would forward its stale read instead of waiting there.
+    eventually("dc2 has a copy of the service", LIMIT, || {
+        let response = Request::new("GET", "/v1/health/service/web?dc=dc1&cached").send(federation.dc(1).http(0))?;
+        Ok(response.text().contains("\"old\""))
+    })
+    .unwrap();
 
     // Every wait starts at the server that is about to be isolated, because no other one can be reached.
     network.part(&[CLIENT, REMOTE], &majority).unwrap();
