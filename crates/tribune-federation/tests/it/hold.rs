@@ -114,11 +114,16 @@ async fn a_read_with_a_current_fallback_is_not_held() {
     for uri in uris {
         assert_eq!(status(&uplink, get(uri)).await, 200);
     }
+    // The responses are still current at the next read, but would not be by the time that it fails.
+    sleep(Duration::from_millis(1500)).await;
     world.link("dc1", Link::Cut);
+    for uri in uris {
+        assert!(timed(status(&uplink, get(uri))).await.1 < Duration::from_secs(1), "{uri}");
+    }
+    sleep(Duration::from_secs(20)).await;
     for uri in uris {
         let (status, elapsed) = timed(status(&uplink, get(uri))).await;
         assert!(status == 200 && elapsed < Duration::from_secs(1), "{uri}: {status} after {elapsed:?}");
-        sleep(Duration::from_secs(20)).await;
     }
 }
 

@@ -87,9 +87,9 @@ impl ServerTransport {
                 debug!(%reason, "failing the request because this host is no longer enrolled");
                 return Err(ForwardError::Dismissed);
             }
-            if self.outage_start().is_none() {
-                *self.outage_noticed.lock() = Some(Instant::now());
-            }
+            // Detecting silence takes about a second, in which a current fallback must not turn into an outdated one. A
+            // blocking query, however, may have been at a server until now.
+            self.note_outage(if request.kind == RequestKind::Read { sent } else { Instant::now() });
 
             // A blocking query that had reconnected has hit a new outage, so restart the hold timeout.
             let has_time_left = matches!(request.kind, RequestKind::Wait(wait) if request.started.elapsed() < wait);
@@ -116,6 +116,14 @@ impl ServerTransport {
                 debug!(timeout = ?self.hold_timeout, "failing the request because no server responded in time");
                 return Err(ForwardError::NoServers);
             }
+        }
+    }
+
+    /// Records that no server has responded since this time, or since a later contact.
+    fn note_outage(&self, since: Instant) {
+        let since = self.balancer.last_contact(&self.own).map_or(since, |contact| contact.max(since));
+        if self.outage_start().is_none_or(|start| since < start) {
+            *self.outage_noticed.lock() = Some(since);
         }
     }
 
