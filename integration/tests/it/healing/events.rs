@@ -181,6 +181,7 @@ pub(super) fn rebuild(fleet: &mut Fleet, keeps_address: bool, random: &mut StdRn
     if keeps_address {
         machine = machine.at_address(saved.address);
     }
+    fleet.has_former_server |= fleet.outcasts.iter().any(|outcast| outcast.name.starts_with("server"));
     let mut lost = std::mem::take(&mut fleet.servers);
     lost.iter_mut().for_each(FleetHost::power_off);
     fleet.workload.oracle().is_restoring = true;

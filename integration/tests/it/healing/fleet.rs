@@ -50,6 +50,8 @@ pub(crate) struct Fleet {
     pub(super) outcasts: Vec<Machine>,
     /// Servers from before a restore that are running again. They must not affect any answer either.
     pub(super) abandoned: Vec<FleetHost>,
+    /// Whether a server from before a restore is running, as one of those or as an outcast. `status` rightly names it.
+    pub(super) has_former_server: bool,
     pub(super) shape: FleetShape,
     /// The only server of each other datacenter.
     pub(super) sites: Vec<Machine>,
@@ -111,6 +113,7 @@ impl Fleet {
             clients: Vec::new(),
             outcasts: Vec::new(),
             abandoned: Vec::new(),
+            has_former_server: false,
             shape,
             sites: Vec::new(),
             site_client: None,
@@ -278,7 +281,7 @@ impl Fleet {
     pub(super) fn says_healthy(&self) -> Result<String> {
         let report = self.operator().try_run("status -format=json")?.1;
         let status: Value = serde_json::from_str(&report)?;
-        let is_excluded = |problem: &Value| problem["Kind"] == "name-conflict" && !self.abandoned.is_empty();
+        let is_excluded = |problem: &Value| problem["Kind"] == "name-conflict" && self.has_former_server;
         let problems = status["Problems"].as_array().context("no list of problems")?;
         ensure!(problems.iter().all(is_excluded), "{problems:?}");
         Ok(report)

@@ -81,6 +81,7 @@ fn return_lost_servers(fleet: &mut Fleet, number: usize, random: &mut StdRng) {
     lost.remove(number);
     lost.iter_mut().for_each(FleetHost::power_on);
     fleet.abandoned = lost;
+    fleet.has_former_server = true;
     for agent in [fleet.sites[0].operator(), fleet.operator()] {
         wait("status names them", || agent.reports(&["its former servers"]));
     }
