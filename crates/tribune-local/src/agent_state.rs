@@ -23,7 +23,7 @@ use crate::jitter::NodeJitter;
 use crate::registry::{ExistingChecks, LocalRegistry, PutResult, RegistryKey};
 use crate::snapshot::{AgentSnapshot, RegisteredCheck, Registrar, RegistrationOrigin};
 use crate::store::{PendingWrite, RegistrationStore, SavedRegistrations, StoreOperation, StorePermit};
-use crate::sync::{ProvisionalTargets, RestartGrace, SyncProgress};
+use crate::sync::{ProvisionalTargets, RestartGrace, SyncProgress, WriteOrder};
 use crate::sync_authorizer::SyncAuthorizer;
 
 /// Maximum number of changes left unsaved by disk errors before new registrations are rejected.
@@ -73,6 +73,7 @@ pub(crate) struct AgentState {
     pub(crate) outage_since: watch::Sender<Option<Instant>>,
     pub(crate) restart_grace: RestartGrace,
     pub(crate) sync_progress: Mutex<SyncProgress>,
+    pub(crate) write_order: WriteOrder,
     alerts: AlertQueue,
     registry: Mutex<LocalRegistry>,
     published: ArcSwap<AgentSnapshot>,
@@ -137,6 +138,7 @@ impl AgentState {
             outage_since: watch::Sender::default(),
             restart_grace: RestartGrace::default(),
             sync_progress: Mutex::default(),
+            write_order: WriteOrder::default(),
             alerts,
             registry: Mutex::new(registry),
             published: ArcSwap::default(),

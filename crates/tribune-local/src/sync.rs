@@ -2,9 +2,8 @@
 //!
 //! A change is sent immediately, without reading the catalog. A full sync, at startup, after a reload and about once a
 //! minute, compares all registrations with the catalog to find any other differences. It yields the same kind of keys,
-//! so [`AgentState::push_changes`] sends all commands. That method compares again after a command is applied and
-//! resends anything changed or removed in the meantime, so the order in which the catalog applies concurrent commands
-//! does not matter.
+//! so [`AgentState::push_changes`] sends all commands. That method sends one write at a time per instance, compares
+//! again after a command is applied, and resends anything changed or removed in the meantime.
 
 mod commands;
 mod failing_checks;
@@ -12,6 +11,7 @@ mod maintenance;
 mod progress;
 mod provisional;
 mod restart_grace;
+mod write_order;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,6 +44,7 @@ pub use progress::{SYNC_STALL_TIMEOUT, SyncProgress};
 pub use provisional::ProvisionalTargets;
 pub(crate) use provisional::run_provisional_sync;
 pub(crate) use restart_grace::RestartGrace;
+pub(crate) use write_order::WriteOrder;
 
 /// Maximum number of commands in flight: enough to fill the log's group commit, but no more than a server can handle
 /// from each of a thousand agents.
@@ -103,6 +104,10 @@ impl AgentState {
                 return Ok(());
             }
             let mut unsynced = UnsyncedKeys { state: self, keys, wake: true };
+            let Some(_turn) = self.write_order.wait_for_turn(&unsynced.keys, &self.snapshot()).await else {
+                // Dropping the guard leaves the keys for the next round.
+                return Err(CallError::NotSent("an earlier write of the registration is still pending".to_owned()));
+            };
             if self.is_paused() {
                 // Dropping the guard leaves the keys for the first round after the pause.
                 debug!(changes = unsynced.keys.len(), "deferring changes to the catalog because the sync is paused");

@@ -21,6 +21,8 @@ pub(crate) struct Datacenter {
     pub(crate) leaderless: AtomicBool,
     /// Whether writes are held, as a server holds them while it waits for a leader.
     pub(crate) is_holding: watch::Sender<bool>,
+    /// How long the next write is held while later ones pass, as at a server that is cut off.
+    pub(crate) next_write_delay: Mutex<Option<Duration>>,
     pub(crate) writes: AtomicU64,
     /// Number of full reads.
     pub(crate) reads: AtomicU64,
@@ -40,6 +42,7 @@ impl Datacenter {
             newest: watch::Sender::new(Arc::default()),
             leaderless: AtomicBool::new(false),
             is_holding: watch::Sender::new(false),
+            next_write_delay: Mutex::default(),
             writes: AtomicU64::new(0),
             reads: AtomicU64::new(0),
             nodes: AtomicUsize::new(1),
@@ -135,6 +138,10 @@ impl Catalog for Datacenter {
     ) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
         Box::pin(async move {
             tokio::task::yield_now().await;
+            let delay = self.next_write_delay.lock().unwrap().take();
+            if let Some(delay) = delay {
+                tokio::time::sleep(delay).await;
+            }
             self.is_holding.subscribe().wait_for(|is_holding| !is_holding).await.unwrap();
             if let Some(secret) = authority.secret() {
                 self.proposals.lock().unwrap().push(describe(&command, secret.expose_secret()));

@@ -7,7 +7,8 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tribune_core::reconcile::registration_command;
 use tribune_core::{
-    AgentCommand, AgentDeregistrationTarget, Catalog, CheckDefinition, CheckId, HealthStatus, ServiceInstance,
+    AgentCommand, AgentDeregistrationTarget, Authority, Catalog, CheckDefinition, CheckId, HealthStatus,
+    ServiceInstance,
 };
 use tribune_local::{CheckSettings, Config};
 
@@ -292,4 +293,34 @@ async fn an_idle_agent_stalls_until_its_results_are_delivered() {
     agent.wait_for_sync().await;
     assert!(!agent.sync_progress().is_stalled());
     running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_held_write_is_overtaken_only_by_those_of_other_services() {
+    for held in [3, 20].map(Duration::from_secs) {
+        let catalog = Datacenter::new();
+        let (agent, running) = start(memory(), &catalog).await;
+        let deploy = async |port| {
+            agent.register_service(ServiceInstance { port, ..service("web") }, vec![], false).await.unwrap();
+        };
+        let port =
+            || catalog.newest().view(&Authority::Unrestricted).instances("web").next().unwrap().service.value.port;
+        deploy(1).await;
+        sleep(Duration::from_secs(1)).await;
+
+        *catalog.next_write_delay.lock().unwrap() = Some(held);
+        let later = async {
+            sleep(Duration::from_secs(1)).await;
+            timeout(Duration::from_secs(10), deploy(3)).await.expect("the wait is bounded");
+        };
+        let meanwhile = async {
+            sleep(Duration::from_secs(2)).await;
+            agent.register_service(service("db"), vec![], false).await.unwrap();
+            assert!(catalog.has_service("db"));
+            assert_eq!(port(), 1, "the held write would revert this one");
+        };
+        tokio::join!(deploy(2), later, meanwhile);
+        catalog.eventually("the last deployment has arrived", |_| port() == 3).await;
+        running.stop().await;
+    }
 }
