@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use anyhow::{Result, ensure};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
-use serde_json::json;
+use serde_json::{Value, json};
 use tribune_integration::BlockedPort;
 
 use super::events::{FleetEvent, lose_power, rebuild};
@@ -42,6 +42,13 @@ fn lose_power_and_a_host(fleet: &mut Fleet, number: usize, random: &mut StdRng) 
 
 fn block_rpc_of_all_clients(fleet: &mut Fleet, _: usize, _: &mut StdRng) {
     fleet.settle();
+    // An agent that is still stalled from an earlier outage would rightly leave service before the others stall.
+    wait("no agent is stalled", || {
+        let members = fleet.operator().get("/v1/agent/members")?.json()?;
+        let is_stalled = |member: &Value| member["Status"] == 1 && member["Tags"]["sync"] == "stalled";
+        ensure!(!members.as_array().into_iter().flatten().any(is_stalled), "{members}");
+        Ok(())
+    });
     fleet.tell("all client hosts lose the RPC port".to_owned());
     let targets: Vec<SocketAddr> = fleet.servers.iter().map(|server| server.machine.rpc()).collect();
     let _blocked = step("block the port", || BlockedPort::new(&addresses(&fleet.clients), &targets));
