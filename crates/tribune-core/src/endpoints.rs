@@ -18,6 +18,7 @@ use crate::model::{HealthStatus, SmallMap};
 use crate::prepared_query::{QueryOrigin, ServiceQuery, matching_instances};
 use crate::state::InstanceView;
 use crate::wan_address::WanAddressUse;
+use crate::weight_scale::WeightScale;
 
 /// A lookup, with the DNS settings of the agent that received it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -164,12 +165,15 @@ impl EndpointRequest {
         let datacenter = found.datacenter.clone();
         let is_local = found.datacenter == self.datacenter;
         let mut selected = DatacenterEndpoints { datacenter, is_local, endpoints: Vec::new(), omitted_host: None };
-        for instance in matching_instances(found.state.view(&found.authority), criteria) {
+        let instances: Vec<_> = matching_instances(found.state.view(&found.authority), criteria).collect();
+        let weight_scale = WeightScale::of(instances.iter().map(|instance| &instance.service.value));
+        for instance in instances {
             let node = &instance.node.value;
             let service = &instance.service.value;
             let (host, port) = self.host_and_port(&instance, self.translates_wan && !is_local);
             let has_warning = counted_status(&instance, criteria) == HealthStatus::Warning;
             let weight = if has_warning { service.weights.warning } else { service.weights.passing };
+            let weight = weight_scale.apply(service, weight);
             if port == 0 || weight == 0 {
                 continue;
             }

@@ -19,6 +19,7 @@ mod secret;
 
 mod model;
 mod wan_address;
+pub mod weight_scale;
 
 mod kv;
 mod session;

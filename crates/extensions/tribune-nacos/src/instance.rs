@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tribune_core::ephemeral::{ENABLED_KEY, EPHEMERAL_KEY, INSTANCE_CHECK_PREFIX, OPERATOR_KEY, is_ephemeral};
+use tribune_core::weight_scale::EXACT_WEIGHT_KEY;
 use tribune_core::{
     CheckDefinition, CheckId, CheckSpec, HealthStatus, InstanceId, ServiceInstance, ServiceName, ServiceWeights,
 };
@@ -17,7 +18,6 @@ use crate::operator::OperatorValues;
 /// The metadata keys that hold an instance's other fields. Clients can neither set nor see them.
 pub(crate) const RESERVED_PREFIX: &str = "nacos-";
 pub(crate) const CLUSTER_KEY: &str = "nacos-cluster";
-pub(crate) const WEIGHT_KEY: &str = "nacos-weight";
 /// The application's own `instanceId`, if it has one.
 pub(crate) const INSTANCE_ID_KEY: &str = "nacos-instance-id";
 /// The address as it was registered, if that had brackets.
@@ -142,7 +142,7 @@ impl NacosInstance {
         metadata.extend(own.map(|(key, value)| (key.to_string(), Some(value.to_string()))));
         Self {
             instance_id: current.meta.get(INSTANCE_ID_KEY).map(ToString::to_string),
-            weight: current.meta.get(WEIGHT_KEY).and_then(|text| text.parse().ok()),
+            weight: current.meta.get(EXACT_WEIGHT_KEY).and_then(|text| text.parse().ok()),
             enabled: current.meta.get(ENABLED_KEY).and_then(|text| text.parse().ok()),
             ephemeral: Some(is_ephemeral(current)),
             metadata: Some(metadata),
@@ -177,7 +177,7 @@ impl NacosInstance {
             (CLUSTER_KEY, Some(cluster.to_owned())),
             (ENABLED_KEY, Some(enabled.to_string())),
             (EPHEMERAL_KEY, Some(self.is_ephemeral().to_string())),
-            (WEIGHT_KEY, Some(weight.to_string())),
+            (EXACT_WEIGHT_KEY, Some(weight.to_string())),
             (INSTANCE_ID_KEY, self.instance_id.clone().filter(|id| !id.is_empty())),
             (IP_KEY, self.ip.clone().filter(|given| given != ip)),
             (OPERATOR_KEY, operator.encode()),
@@ -185,13 +185,14 @@ impl NacosInstance {
         ];
         let meta = own.into_iter().chain(operator.metadata.iter().map(|(key, value)| (key.as_str(), value.as_str())));
         let meta = meta.chain(fields.iter().filter_map(|(key, value)| Some((*key, value.as_deref()?))));
-        let dns_weight = (weight.ceil() as u16).max(1);
+        // DNS and xDS read the fraction from the metadata.
+        let whole_weight = (weight.ceil() as u16).max(1);
         let instance = ServiceInstance {
             tags: (cluster != DEFAULT_CLUSTER).then(|| cluster.into()).into_iter().collect(),
             address: ip.into(),
             port,
             meta: meta.map(|(key, value)| (key.into(), value.into())).collect(),
-            weights: ServiceWeights { passing: dns_weight, warning: dns_weight },
+            weights: ServiceWeights { passing: whole_weight, warning: whole_weight },
             ..ServiceInstance::new(id.clone(), service.clone())
         };
 

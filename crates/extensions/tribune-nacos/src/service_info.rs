@@ -10,10 +10,11 @@ use tribune_api::health::{HealthCheck, HealthEntry};
 use tribune_core::HealthStatus;
 use tribune_core::check::SERVICE_MAINTENANCE_PREFIX;
 use tribune_core::ephemeral::{DEPARTED_KEY, ENABLED_KEY, EPHEMERAL_KEY, OPERATOR_KEY, is_agent_check};
+use tribune_core::weight_scale::EXACT_WEIGHT_KEY;
 
 use crate::error::Error;
 use crate::instance::{
-    CLUSTER_KEY, DISABLED_CHECK_PREFIX, INSTANCE_ID_KEY, IP_KEY, NacosInstance, RESERVED_PREFIX, WEIGHT_KEY, WEIGHT_MAX,
+    CLUSTER_KEY, DISABLED_CHECK_PREFIX, INSTANCE_ID_KEY, IP_KEY, NacosInstance, RESERVED_PREFIX, WEIGHT_MAX,
 };
 use crate::names::{DEFAULT_CLUSTER, NacosService, ServiceSource, check_name, or_default};
 use crate::operator::{OperatorRank, OperatorValues};
@@ -222,7 +223,7 @@ impl<'a> HostCandidate<'a> {
     }
 
     fn weight(&self) -> f64 {
-        let exact = self.meta(WEIGHT_KEY).parse().ok().filter(|weight| (0.0..=WEIGHT_MAX).contains(weight));
+        let exact = self.meta(EXACT_WEIGHT_KEY).parse().ok().filter(|weight| (0.0..=WEIGHT_MAX).contains(weight));
         let is_warning = self.entry.checks.iter().any(|check| check.status == HealthStatus::Warning.as_str());
         let weights = &self.entry.service.weights;
         exact.unwrap_or(if is_warning { weights.warning } else { weights.passing } as f64)

@@ -10,6 +10,7 @@ use super::weights::choose_by_weight;
 use crate::ids::{DatacenterName, FoldedName, InstanceId, NodeName};
 use crate::split_mix::SplitMix64;
 use crate::state::{State, Topic};
+use crate::weight_scale::WeightScale;
 
 /// Maximum number of a host name's records copied into one answer.
 pub const COPIED_RECORDS_MAX: usize = 5;
@@ -41,6 +42,8 @@ pub struct AnswerDraft {
     pub set_section: MessageSection,
     /// Configured maximum number of records per set, regardless of what the client accepts.
     pub records_max: usize,
+    /// The factor by which the weights in its SRV records have been multiplied.
+    pub weight_scale: WeightScale,
     /// Whether the draft depends on the client's address, so that resolvers must not share it between clients.
     pub is_client_specific: bool,
     /// Whether records from recursors keep their own TTL. Otherwise they get that of the record that refers to them.
@@ -164,6 +167,7 @@ impl AnswerDraft {
             group_ends: Vec::new(),
             set_section: MessageSection::Answer,
             records_max: usize::MAX,
+            weight_scale: WeightScale::ONE,
             is_client_specific: false,
             keeps_external_ttls: false,
             dependencies: depends,

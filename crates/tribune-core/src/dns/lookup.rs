@@ -22,6 +22,7 @@ use crate::ids::FoldedName;
 use crate::model::{HealthStatus, Node};
 use crate::prepared_query::{NEAR_CLIENT, NearNode, PreparedQueryDefinition, QueryOrigin, select_instances};
 use crate::state::{InstanceView, Topic, View};
+use crate::weight_scale::WeightScale;
 
 /// Maximum number of aliases followed inside the zone.
 pub const ALIAS_DEPTH_MAX: usize = 3;
@@ -231,9 +232,10 @@ impl<'a> DnsLookup<'a> {
         let mut unusable = Vec::new();
         let mut would_hide_addresses = false;
         let mut positions = BTreeMap::new();
+        let weight_scale = weight_scale(instances);
         for instance in instances {
             // Instances can share an address. Their sum would make the default weights unequal, so the highest counts.
-            let weight = instance_weight(instance);
+            let weight = instance_weight(instance, weight_scale);
             match self.instance_address(instance) {
                 Some(RegisteredAddress::Ip(ip)) if self.wants_family(ip) => {
                     let position = *positions.entry(ip).or_insert(units.len());
@@ -284,6 +286,7 @@ impl<'a> DnsLookup<'a> {
         let mut units = Vec::new();
         let mut unusable = Vec::new();
         let mut seen = BTreeSet::new();
+        let weight_scale = weight_scale(instances);
         for instance in instances {
             let node = &instance.node.value;
             let service = &instance.service.value;
@@ -302,7 +305,8 @@ impl<'a> DnsLookup<'a> {
             depends = depends.merge(target.depends);
             target.records.extend(self.additional_txt_records(node, ttl));
             let port = named.unwrap_or_else(|| self.service_address_for_client(service).1);
-            let data = RecordData::Srv { priority: 1, weight: instance_weight(instance), port, target: target.name };
+            let weight = instance_weight(instance, weight_scale);
+            let data = RecordData::Srv { priority: 1, weight, port, target: target.name };
             let answer = DnsRecord { owner: RecordOwner::Question, ttl, data };
             // The client applies the weight in the record, so the order must not apply it too.
             units.push(RecordBundle {
@@ -312,7 +316,7 @@ impl<'a> DnsLookup<'a> {
                 weight: 1,
             });
         }
-        AnswerDraft { unusable, ..AnswerDraft::shuffled(units, depends) }
+        AnswerDraft { unusable, weight_scale, ..AnswerDraft::shuffled(units, depends) }
     }
 
     /// Returns the target of an SRV record, or the address for which there is none.
@@ -521,13 +525,18 @@ fn has_tag_below(instance: &InstanceView<'_>, folded: &str) -> bool {
     dotted.any(|tag| tag.to_lowercase().strip_suffix(folded).is_some_and(|start| start.ends_with('.')))
 }
 
-fn instance_weight(instance: &InstanceView<'_>) -> u16 {
+fn weight_scale(instances: &[InstanceView<'_>]) -> WeightScale {
+    WeightScale::of(instances.iter().map(|instance| &instance.service.value))
+}
+
+fn instance_weight(instance: &InstanceView<'_>, scale: WeightScale) -> u16 {
     let weights = instance.service.value.weights;
-    match instance.status() {
+    let weight = match instance.status() {
         HealthStatus::Passing => weights.passing,
         HealthStatus::Warning => weights.warning,
         HealthStatus::Critical => 0,
-    }
+    };
+    scale.apply(&instance.service.value, weight)
 }
 
 #[cfg(test)]

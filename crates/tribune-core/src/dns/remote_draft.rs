@@ -13,6 +13,7 @@ use super::{DnsQuestion, draft_from_slice};
 use crate::catalog::FoundRecords;
 use crate::federation::{FederatedRecords, SearchScope};
 use crate::lookup::LookupScope;
+use crate::weight_scale::WeightScale;
 
 /// The SRV priority of other datacenters' instances in an answer for all datacenters. Local instances have 1.
 const REMOTE_SRV_PRIORITY: u16 = 2;
@@ -112,13 +113,16 @@ fn unite(drafts: Vec<(AnswerDraft, bool)>) -> Option<AnswerDraft> {
         return others.into_iter().map(|(draft, _)| draft).min_by_key(|draft| draft.sets.is_empty());
     };
 
+    // A client compares the SRV weights of all other datacenters with each other.
+    let scale = listing.iter().map(|(draft, _)| draft.weight_scale).max().unwrap_or(WeightScale::ONE);
     let mut bundles = Vec::new();
     let mut group_ends = Vec::new();
     let mut seen = BTreeSet::new();
     for (draft, is_local) in listing {
         for mut bundle in draft.sets.into_iter().flatten().filter(|bundle| seen.insert(bundle.answer.data.clone())) {
-            if !is_local && let RecordData::Srv { priority, .. } = &mut bundle.answer.data {
+            if !is_local && let RecordData::Srv { priority, weight, .. } = &mut bundle.answer.data {
                 *priority = REMOTE_SRV_PRIORITY;
+                *weight = scale.convert(*weight, draft.weight_scale);
             }
             bundles.push(bundle);
         }

@@ -1,9 +1,11 @@
 //! The parameters of naming requests, in `/v1`, `/v2` and gRPC.
 
+use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 
 use super::grpc_client::instance_request;
 use super::*;
+use crate::wan_acceptance::agent::Agent;
 
 const INSTANCE: &str = "ns/instance?serviceName=web&ip=10.0.0.9&port=80";
 const BATCH: &str = "ns/instance/metadata/batch?serviceName=web";
@@ -156,4 +158,25 @@ fn a_selector_is_rejected_unless_it_selects_everything() {
         assert_eq!(send(&node, "GET", "ns/service/list", &[("selector", selector)]).status, status);
         assert_eq!(client.call("ServiceListRequest", json!({"selector": selector}))["errorCode"], code);
     }
+}
+
+#[test]
+fn fractional_weights_keep_their_ratio_in_dns() {
+    let node = start_node(json!({}));
+    for (ip, weight) in [("10.0.0.1", "0.9"), ("10.0.0.2", "0.1")] {
+        let instance = format!("ns/instance?serviceName=web&ip={ip}&port=80&weight={weight}");
+        assert_response(&send(&node, "POST", &instance, &[]), 200, "ok");
+    }
+    let agent = Agent::at("node", node.http(), node.dns(), None);
+    retry(|| {
+        let mut weights: Vec<u16> = agent.srv_records("web.service")?.iter().map(|record| record.weight).collect();
+        weights.sort_unstable();
+        ensure!(weights == [10, 90], "{weights:?}");
+        Ok(())
+    });
+
+    let first_address = || agent.query("web.service", RecordType::A).unwrap().answers[0].data.to_string();
+    let light = (0..500).filter(|_| first_address() == "10.0.0.2").count();
+    // The standard deviation is below 7.
+    assert!((15..=100).contains(&light), "{light} of 500");
 }
