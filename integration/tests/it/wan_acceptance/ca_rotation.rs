@@ -1,6 +1,7 @@
 //! The built-in CA is replaced while it is in use and while others are offline, and vouches only for its cluster.
 
 use std::fs;
+use std::process::Command;
 use std::sync::atomic::AtomicBool;
 use std::thread;
 
@@ -11,7 +12,7 @@ use tribune_net::HostKey;
 use tribune_net::ca::CertificateHolder::Server;
 use tribune_rpc::NodeCall;
 
-use crate::enrollment::machine::{HOST_KEY_FILE, Machine, has_text};
+use crate::enrollment::machine::{CA_FILE, HOST_KEY_FILE, Machine, has_text, succeeded};
 use crate::enrollment::tls_client::{TlsClient, rpc_accepts, sign, wan_accepts};
 use crate::wan_acceptance::agent::contains;
 use crate::wan_acceptance::renewal::{Load, repeat, resolve, watch, write_and_read};
@@ -126,6 +127,34 @@ fn a_site_a_client_and_a_server_that_miss_rotations_return_untouched() {
         wait("the old key stays rejected", || rpc_accepts(machine, &of_old_key, false));
     }
     step("also in dc2", || wan_accepts(&site, &of_old_key, false));
+}
+
+#[test]
+#[ignore = "needs gnutls-bin and openssl; run .ci/suite federation"]
+fn other_tls_libraries_accept_https_after_several_rotations() {
+    let server = Machine::new("dc1-1").initialized();
+    let client = Machine::new("client-1").joined(&server.invite("-client"));
+    let root = |generation: usize| server.path(&format!("root-{generation}.pem"));
+    fs::write(root(0), server.read(CA_FILE)).unwrap();
+    for generation in 1..=3 {
+        step("rotate", || server.run("tls ca rotate"));
+        fs::write(root(generation), server.read("data/ca.pem")).unwrap();
+    }
+
+    for machine in [&server, &client] {
+        let address = machine.https();
+        let gnutls =
+            format!("gnutls-cli --verify-hostname localhost -p {} {} --x509cafile", address.port(), address.ip());
+        let openssl = format!("openssl s_client -verify_return_error -connect {address} -CAfile");
+        for (command, generations) in [(&gnutls, 2..=3), (&openssl, 0..=3)] {
+            for generation in generations {
+                wait(&format!("{command} with root {generation}"), || {
+                    let words: Vec<&str> = command.split(' ').collect();
+                    succeeded(Command::new(words[0]).args(&words[1..]).arg(root(generation)).output()?).map(drop)
+                });
+            }
+        }
+    }
 }
 
 #[test]

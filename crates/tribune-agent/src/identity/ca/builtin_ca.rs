@@ -140,15 +140,16 @@ impl BuiltinCa {
     fn renew(&self) -> anyhow::Result<()> {
         let _renewing = self.renewing.lock();
         let ca = self.current();
-        let install = |credentials: &TlsCredentials, dns_names: Vec<String>| -> anyhow::Result<()> {
+        let issue = |dns_names: Vec<String>| -> anyhow::Result<(AgentKey, Vec<u8>)> {
             let key = AgentKey::generate()?;
             let request = CertificateRequest { dns_names, ..self.request.clone() };
             let certificate = ca.issue_for_node(&key.public_key(), &request, self.ttl)?;
-            Ok(credentials.install_certificate(&key, ca.chain_of(certificate))?)
+            Ok((key, certificate))
         };
 
         // Other nodes may verify this one with an earlier root, which need not permit the configured names.
-        install(&self.rpc, Vec::new())?;
+        let (key, certificate) = issue(Vec::new())?;
+        self.rpc.install_certificate(&key, ca.chain_of(certificate))?;
         let Some(https) = &self.https else { return Ok(()) };
         let (names, omitted): (Vec<_>, Vec<_>) =
             self.request.dns_names.iter().cloned().partition(|name| ca.permits(name));
@@ -158,7 +159,8 @@ impl BuiltinCa {
                 "the CA does not permit some names of this server; run `tribune tls ca rotate` to add them"
             );
         }
-        install(https, names)
+        let (key, certificate) = issue(names)?;
+        Ok(https.install_certificate(&key, ca.https_chain_of(certificate)?)?)
     }
 }
 

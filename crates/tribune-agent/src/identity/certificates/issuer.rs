@@ -185,7 +185,7 @@ impl CertificateIssuer {
         };
         let ttl = self.builtin_ca.as_ref().map_or(CERTIFICATE_TTL, |builtin| builtin.ttl);
         let (certificate, omitted) = ca.issue(&public_key, &names, &policy, ttl).map_err(forbidden)?;
-        Ok(HttpsCertificateResponse { chain: ca.chain_of(certificate), omitted })
+        Ok(HttpsCertificateResponse { chain: ca.https_chain_of(certificate).map_err(forbidden)?, omitted })
     }
 
     /// The names and addresses of all servers of the federation and of the client agents other than `node`.

@@ -2,7 +2,9 @@
 
 use std::time::UNIX_EPOCH;
 
+use rcgen::{CertificateParams, DnType, IsCa};
 use rustls_pki_types::DnsName;
+use x509_parser::parse_x509_certificate;
 
 use super::{AgentCa, KeyHolders, normalize_name};
 use crate::tls::ca::{self, AuthorityError, CaRequest, CertificateAndKey};
@@ -75,6 +77,37 @@ impl AgentCa {
         std::iter::once(certificate).chain(intermediates).chain(links).collect()
     }
 
+    /// Like [`AgentCa::chain_of`], for HTTPS, whose clients may use any TLS library.
+    pub fn https_chain_of(&self, certificate: Vec<u8>) -> Result<Vec<Vec<u8>>, AuthorityError> {
+        let mut chain = self.chain_of(certificate);
+        if let [previous, _, ..] = self.predecessors.as_slice() {
+            chain.push(self.root_hint(&previous.root)?);
+        }
+        Ok(chain)
+    }
+
+    /// Issues a certificate that only tells GnuTLS which trusted roots to try: the current and the previous one.
+    ///
+    /// GnuTLS looks for roots under the issuer and the subject of the last certificate that it gets. From the second
+    /// rotation on, that would be a link between two earlier roots. A shorter chain, or one that contains the current
+    /// root, would instead lock out the OpenSSL clients that still have an earlier `ca.pem`.
+    ///
+    /// The certificate vouches for nothing: it is not a CA, has no DNS name, and its key is discarded.
+    fn root_hint(&self, previous_root: &[u8]) -> Result<Vec<u8>, AuthorityError> {
+        let damaged = || AuthorityError::Ca("the previous root is damaged".to_owned());
+        let (_, previous) = parse_x509_certificate(previous_root).map_err(|_| damaged())?;
+        let name = previous.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
+        let [start, end] = self.validity()?;
+
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, name.ok_or_else(damaged)?);
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.not_before = start.into();
+        params.not_after = end.into();
+        let hint = params.signed_by(&ca::fresh_key()?, &ca::issuer(&self.pem())?).map_err(ca::generation_error)?;
+        Ok(hint.der().to_vec())
+    }
+
     /// Returns whether the name constraints allow a DNS name. A single other name invalidates a whole certificate.
     pub fn permits(&self, name: &str) -> bool {
         let Some(name) = subtree_of(name) else { return false };
@@ -135,7 +168,8 @@ mod tests {
         request.dns_names.push(name.to_owned());
         let issued = ca::issue_certificate(&signer.pem(), &request).unwrap();
         let issued = CertificateDer::from_pem_slice(issued.certificate.as_bytes()).unwrap();
-        let chain: Vec<_> = signer.chain_of(issued.to_vec()).into_iter().map(CertificateDer::from).collect();
+        let chain: Vec<_> =
+            signer.https_chain_of(issued.to_vec()).unwrap().into_iter().map(CertificateDer::from).collect();
 
         let mut roots = TrustedCertificates::default();
         roots.add([CertificateDer::from(root(trusted))]);
