@@ -8,3 +8,15 @@ canary_gets_a_tenth() {
     done
     ((count >= 15 && count <= 50))
 }
+
+# Asks for 20 TTLs. dnsmasq rotates a cached answer with both addresses, which would give the canary half of them.
+cached_canary_gets_a_tenth() {
+    local count=0 total=0 end=$((SECONDS + 20)) answer
+    [[ $(dig +noall +answer @127.0.0.1 web.service.consul) =~ consul\.[[:space:]]+1[[:space:]] ]] || return 1
+    while ((SECONDS < end)); do
+        answer=$(dig +short @127.0.0.1 web.service.consul)
+        total=$((total + 1))
+        if [[ $answer = 10.0.1.22* ]]; then count=$((count + 1)); fi
+    done
+    ((count > 0 && count * 10 < total * 3))
+}
