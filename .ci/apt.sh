@@ -18,3 +18,28 @@ apt_install() (
     "${apt[@]}" update
     "${apt[@]}" install -y --no-install-recommends "$@" >/dev/null
 )
+
+# Sets TRIBUNE_TEST_NFT to the nft of Debian 13, unless it is set. That needs a newer libc, so it is unpacked with its
+# libraries into the cache directory, from the mirror that apt uses. The system's packages and sources stay as they are.
+unpack_newer_nft() {
+    [ -z "${TRIBUNE_TEST_NFT:-}" ] || return 0
+    local dir=${XDG_CACHE_HOME:-$HOME/.cache}/tribune/nft-trixie mirror package libraries
+    export TRIBUNE_TEST_NFT=$dir/nft
+    [ ! -x "$TRIBUNE_TEST_NFT" ] || return 0
+
+    mkdir -p "$dir"/{lists,cache/archives}/partial
+    # shellcheck disable=SC2016
+    mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror trixie main" >"$dir/sources.list"
+    : >"$dir/status"
+    local apt=(apt-get -qq -o Acquire::Retries=3 -o Dir::Etc::SourceList="$dir/sources.list" -o Dir::Etc::SourceParts=-
+        -o Dir::State::Lists="$dir/lists" -o Dir::State::status="$dir/status" -o Dir::Cache="$dir/cache")
+    "${apt[@]}" update
+    "${apt[@]}" install -y --download-only --no-install-recommends nftables
+    for package in "$dir"/cache/archives/*.deb; do dpkg-deb --extract "$package" "$dir/root"; done
+
+    libraries=$(echo "$dir"/root/usr/lib/*-linux-gnu)
+    printf '#!/bin/bash\nexec %q --library-path %q %q "$@"\n' \
+        "$libraries"/ld-linux-*.so.? "$libraries" "$dir/root/usr/sbin/nft" >"$TRIBUNE_TEST_NFT"
+    chmod +x "$TRIBUNE_TEST_NFT"
+}

@@ -9,6 +9,7 @@ mod lab;
 mod migration;
 mod packaged_service;
 mod page;
+mod redirect_rules;
 mod shortest_path;
 
 use tribune_integration::Program;
