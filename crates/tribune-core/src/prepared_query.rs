@@ -156,10 +156,15 @@ impl ServiceQuery {
         !self.sameness_group.is_empty() || !self.targets.is_empty() || !self.peer.is_empty()
     }
 
+    /// Returns the peers that the query reads or fails over to.
+    pub fn peers(&self) -> impl Iterator<Item = &str> {
+        let names = self.targets.iter().map(|target| target.peer.as_str()).chain([self.peer.as_str()]);
+        names.filter(|name| !name.is_empty())
+    }
+
     /// Returns whether the query refers to a datacenter as a peer.
     pub fn names_as_peer(&self, datacenter: &str) -> bool {
-        let mut peers = self.targets.iter().map(|target| &target.peer).chain([&self.peer]);
-        peers.any(|peer| peer.eq_ignore_ascii_case(datacenter))
+        self.peers().any(|peer| peer.eq_ignore_ascii_case(datacenter))
     }
 
     /// Whether critical instances may be returned, because checks are ignored.

@@ -6,8 +6,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
-use tribune_integration::{NodeSettings, Ready, Request, TestNode};
+use tribune_integration::{DnsProbe, NodeSettings, Ready, Request, TestNode};
 
 use crate::consul::lab::{Api, LIMIT};
 use crate::repository;
@@ -110,6 +112,39 @@ fn archives_give_the_recorded_responses_and_can_go_back() {
         let report = root.cli(&["snapshot", "restore", &back]).unwrap();
         assert!(report.contains("Peerings"), "{report}");
         assert_eq!(revoked.try_send("GET", "/v1/acl/token/self", "").unwrap().status, 403);
+    }
+}
+
+#[test]
+fn an_imported_query_skips_its_peer_with_a_remark() {
+    let node = TestNode::start().unwrap();
+    let api = Api(node.http(), "");
+    let archive = fixtures(VERSIONS[0]).join("full.snap").display().to_string();
+    let inspected = api.cli(&["snapshot", "inspect", &archive]).unwrap();
+    let restored = api.cli(&["snapshot", "restore", "-force", &archive]).unwrap();
+
+    let peer = json!({"Service": "web", "Peer": "dc2"});
+    api.send("POST", "/v1/query", &json!({"Name": "of-peer", "Service": peer}));
+    let template = json!({"Type": "name_prefix_match"});
+    let failover = json!({"Service": "${name.suffix}", "Failover": {"Targets": [{"Peer": "DC2"}]}});
+    api.send("POST", "/v1/query", &json!({"Name": "near-", "Template": template, "Service": failover}));
+    let both = json!({"Service": "billing", "Failover": {"Targets": [{"Peer": "dc2"}, {"Datacenter": "dc3"}]}});
+    api.send("POST", "/v1/query", &json!({"Name": "both", "Service": both}));
+
+    let dns = DnsProbe::new(node.dns());
+    for (name, expected) in [
+        ("billing-anywhere", ResponseCode::NXDomain),
+        ("of-peer", ResponseCode::NXDomain),
+        ("near-billing", ResponseCode::NXDomain),
+        // A datacenter that has not joined may still run Consul, and have instances.
+        ("both", ResponseCode::ServFail),
+    ] {
+        let answer = dns.query(&format!("{name}.query.consul"), RecordType::A).unwrap();
+        assert_eq!(answer.metadata.response_code, expected, "{name}");
+    }
+    for report in [inspected, restored] {
+        let report = report.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(report.contains("joins the federation: billing-anywhere (dc2)"), "{report}");
     }
 }
 

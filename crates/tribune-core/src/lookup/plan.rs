@@ -321,6 +321,8 @@ impl LookupPlan {
     ///
     /// If nothing was found while a datacenter that may have instances is unreachable.
     pub fn to_query_result(&self, mut records: FederatedRecords) -> Result<FederatedRecords, CallError> {
+        // A peering that ended with the migration from Consul is not an outage. As there, such a peer has no instances.
+        records.unreachable.retain(|name| !self.is_unjoined_peer(name));
         if records.parts.is_empty() && !records.unreachable.is_empty() {
             return Err(CallError::Unknown("a datacenter that may have instances did not respond".to_owned()));
         }
@@ -328,6 +330,12 @@ impl LookupPlan {
             records.parts.push(self.without_instances());
         }
         Ok(records)
+    }
+
+    /// Returns whether the prepared query names a datacenter as a peer, and that has never been in the federation.
+    fn is_unjoined_peer(&self, name: &DatacenterName) -> bool {
+        let is_peer = self.local.query.as_ref().is_some_and(|query| query.service.names_as_peer(name.as_str()));
+        is_peer && self.local.state.federation().datacenter(name).is_none()
     }
 
     /// Returns the records that stand for a failover that found nothing. A sameness group may exclude the local ones.

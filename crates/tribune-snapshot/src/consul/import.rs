@@ -416,7 +416,17 @@ impl ConsulImport {
         report.count("Keys", self.keys.len());
         report.count("Sessions", self.sessions.len());
         report.count("Locks", self.keys.values().filter(|entry| entry.value.session.is_some()).count());
-        report.count("Prepared queries", self.queries.len());
+        for Versioned { value: query, .. } in self.queries.values() {
+            let peers: Vec<_> = query.service.peers().collect();
+            if peers.is_empty() {
+                report.count("Prepared queries", 1);
+                continue;
+            }
+            // The ID of a query is a secret, so one without a name is known by its service.
+            let name = if query.name.is_empty() { query.service.service.as_str() } else { query.name.as_str() };
+            let caveat = "they skip a peer until a datacenter of that name joins the federation";
+            report.note("Prepared queries", Converted, caveat, &format!("{name} ({})", peers.join(", ")));
+        }
         report.count("Coordinates", self.coordinates.len());
         report.count("Autopilot settings", self.autopilot.iter().len());
         self.acl.values().for_each(|object| report.count(acl_kind(&object.value), 1));

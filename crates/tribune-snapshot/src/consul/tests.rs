@@ -55,9 +55,9 @@ fn every_record_of_consul_is_imported_or_reported() {
     for (archive, checks, tokens, rules) in [(OLDER_ARCHIVE, 14, 10, 3), (ARCHIVE, 15, 12, 4)] {
         let (state, report) = import(archive).unwrap();
         let expected = format!(
-            "2 Nodes, 5 Service instances, {checks} Checks, 10 Keys, 4 Sessions, 4 Locks, 3 Prepared queries, \
+            "2 Nodes, 5 Service instances, {checks} Checks, 10 Keys, 4 Sessions, 4 Locks, 2 Prepared queries, \
              1 Coordinates, 1 Autopilot settings, 6 ACL policies, 1 ACL roles, {tokens} ACL tokens, 2 Auth methods, \
-             {rules} Binding rules"
+             {rules} Binding rules, 1 Prepared queries"
         );
         let rows = summary(&report);
         let converted: Vec<_> = rows.iter().filter_map(|row| row.strip_suffix(" Converted")).collect();

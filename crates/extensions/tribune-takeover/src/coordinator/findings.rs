@@ -170,8 +170,7 @@ pub(super) fn of_peer_lookups(report: &ConversionReport, records: &[SnapshotReco
         let SnapshotRecord::Query(stored) = record else { continue };
         let query = &stored.value;
         let name = if query.name.is_empty() { query.id.as_str() } else { query.name.as_str() };
-        let peers = query.service.targets.iter().map(|target| &target.peer).chain([&query.service.peer]);
-        queries.extend(peers.filter(|peer| !peer.is_empty()).map(|peer| format!("{name} ({peer})")));
+        queries.extend(query.service.peers().map(|peer| format!("{name} ({peer})")));
     }
 
     let mut text = format!(
