@@ -7,8 +7,8 @@ use std::process::Command;
 
 use serde_json::json;
 use tribune_integration::{
-    CertificateAuthority, CertificateFiles, Client, ClusterSettings, Program, TestCluster, free_port,
-    long_election_timeout, skip,
+    CertificateAuthority, CertificateFiles, Client, ClusterSettings, Program, Request, TestCluster, eventually,
+    free_port, long_election_timeout, skip,
 };
 
 /// How long curl may take for one request.
@@ -130,4 +130,41 @@ fn ports_accept_only_authorized_certificates() {
         .collect();
     assert!(wrong.is_empty(), "{}\n{}", wrong.join("\n"), cluster.log_tails());
     cluster.write("after", "fine").unwrap();
+}
+
+/// Consul's agents would talk in plaintext. Whichever side has the certificate, the client agent's log has the remedy.
+#[test]
+#[ignore = "slow; run .ci/run"]
+fn a_certificate_that_is_meant_for_https_is_reported_with_its_remedy() {
+    const CLIENT: usize = 1;
+    let authority = CertificateAuthority::create(&Program::Tribune).unwrap();
+    let own = authority.server("dc1").unwrap();
+    let files = json!({"ca_file": own.authority, "cert_file": own.certificate, "key_file": own.key});
+    for (holder, failure) in [(CLIENT, "the peer does not use TLS"), (0, "the peer uses TLS but this node does not")] {
+        let settings = ClusterSettings { program: Program::Tribune, servers: 1, clients: 1, ..Default::default() };
+        let locations = settings.locations().unwrap();
+        let https = format!("https://{}:{}", locations[holder].host.address, locations[holder].ports.serf_wan);
+        let mut extra = [json!({}), json!({})];
+        extra[holder] = files.clone();
+        extra[holder]["ports"] = json!({"https": locations[holder].ports.serf_wan});
+        let mut cluster = TestCluster::launch(settings, locations, &extra).unwrap();
+
+        let has_remedy = |line: &str| line.contains(failure) && line.contains("to the block tls.https");
+        let reported = || Ok(cluster.node(CLIENT).log().lines().any(has_remedy));
+        eventually("the remedy", crate::LIMIT, reported).unwrap_or_else(|_| panic!("{}", cluster.log_tails()));
+        let warning = "ca_file also requires TLS between agents";
+        assert!(cluster.node(holder).log().contains(warning), "{}", cluster.log_tails());
+
+        let moved = json!({"ca_file": "", "cert_file": "", "key_file": "", "tls": {"https": files}});
+        cluster.node_mut(holder).configure(&moved).unwrap();
+        cluster.kill(holder).unwrap();
+        cluster.restart(holder).unwrap();
+        cluster.wait_formed().unwrap();
+        cluster.send_until_ok(CLIENT, &Request::new("PUT", "/v1/kv/reached")).unwrap();
+        assert!(!cluster.node(holder).log().contains(warning));
+        let mut command = Command::new(Program::Tribune.path().unwrap());
+        command.args(["kv", "get", "-http-addr", &https, "-tls-server-name=server.dc1.consul", "-ca-file"]);
+        let output = command.arg(&own.authority).arg("reached").output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
 }

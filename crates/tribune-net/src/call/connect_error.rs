@@ -25,7 +25,10 @@ impl From<ConnectError> for CallError {
     fn from(error: ConnectError) -> Self {
         match error {
             ConnectError::WithoutTls => {
-                Self::Refused("the peer does not use TLS: configure its certificates, or use another port".to_owned())
+                let reason = "the peer does not use TLS: configure its certificates, or use another port; if this \
+                              agent's certificate is meant only for HTTPS, move its TLS keys, such as ca_file, to the \
+                              block tls.https";
+                Self::Refused(reason.to_owned())
             }
             ConnectError::RefusedByPeer(alert) => {
                 Self::Refused(format!("the peer rejected the connection ({alert:?}): {}", describe_alert(alert)))

@@ -27,7 +27,8 @@ const PREFACE_BYTES: usize = 4;
 const SETTINGS_FRAME: u8 = 4;
 /// The first byte that a TLS node sends to a plaintext client. The next is the major version, always 3.
 const TLS_ALERT: u8 = 21;
-const TLS_WANTED: &str = "the peer uses TLS but this node does not: set ca_file to the CA of the peer's certificate";
+const TLS_WANTED: &str = "the peer uses TLS but this node does not: set ca_file to the CA of the peer's certificate, \
+                          or, if that is meant only for HTTPS, move the peer's TLS keys to the block tls.https";
 
 /// A stream whose first bytes are inspected.
 pub(crate) struct ProtocolSniffer<T> {

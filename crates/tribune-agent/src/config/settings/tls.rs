@@ -139,8 +139,14 @@ impl TlsResolver<'_> {
 
         let of_rpc = self.read_verify_incoming("internal_rpc", "verify_incoming_rpc");
         let of_https = self.read_verify_incoming("https", "verify_incoming_https");
+        let is_on = |key: &Option<(String, bool)>| matches!(key, Some((_, true)));
+        // A client agent accepts no RPCs, so its `verify_incoming` says nothing about the other nodes.
+        let asks_for_tls = is_on(&verify_outgoing) || is_on(&verify_names) || (self.is_server && is_on(&of_rpc));
         let is_optional = self.is_optional(of_rpc.as_ref(), verify_outgoing, &rpc_files);
         let agents = self.resolve_auto_encrypt(&rpc_files);
+        if serves_https && is_same && !asks_for_tls && !is_optional && agents == AgentCertificates::Installed {
+            self.warn_of_implied_tls(&rpc_files);
+        }
         let peers = match agents {
             _ if is_optional => PeerCheck::Optional,
             // A client agent accepts no RPCs, and it will be issued a certificate.
@@ -284,6 +290,16 @@ impl TlsResolver<'_> {
                    both keys as soon as all nodes have certificates";
         self.config.warn(&key, reason);
         true
+    }
+
+    /// Warns that a CA which may be meant for HTTPS cuts this node off from those without TLS, which Consul would reach.
+    ///
+    /// Falling back to plaintext instead would let an attacker on the path turn off the TLS of such a configuration.
+    fn warn_of_implied_tls(&mut self, named: &ConfiguredTlsFiles) {
+        let Some(key) = named.key_paths.get("ca_file").or_else(|| named.key_paths.get("ca_path")) else { return };
+        let reason = "also requires TLS between agents, unlike in Consul: if the other agents have no certificates, \
+                      move it and the other TLS keys to the block tls.https; otherwise, set verify_outgoing = true";
+        self.config.warn(key, reason);
     }
 
     /// Reads `verify_outgoing` and `verify_server_hostname`. With a CA, calls to other nodes use TLS and are verified.
