@@ -178,3 +178,27 @@ fn https_verifies_against_the_roots_across_leader_changes_and_never_as_a_server(
     let journal = std::fs::read(setup.cluster.node(leader).data_dir().join("raft/log.journal")).unwrap();
     assert!(!journal.windows(key.len()).any(|bytes| bytes == key.as_bytes()));
 }
+
+/// Follows "Rebuild a datacenter" in `docs/operations/external-pki-operations.md`.
+#[test]
+#[ignore = "slow; run .ci/run"]
+fn a_rebuilt_datacenter_keeps_its_root_with_a_copy_of_the_file() {
+    let mut setup = AutoEncryptCluster::launch(1, MANAGEMENT);
+    setup.wait_for_certificate();
+    let (root, pem) = setup.save_root(setup.agent, ROOTS);
+    let snapshot = setup.cluster.send_until_ok(0, &Request::new("GET", "/v1/snapshot")).unwrap().body;
+    let data_dir = setup.cluster.node(0).data_dir();
+    let file = data_dir.join("auto-encrypt-ca.json");
+    let copy = std::fs::read(&file).unwrap();
+
+    setup.cluster.kill(0).unwrap();
+    std::fs::remove_dir_all(&data_dir).unwrap();
+    std::fs::create_dir(&data_dir).unwrap();
+    std::fs::write(&file, copy).unwrap();
+    setup.cluster.restart(0).unwrap();
+    setup.cluster.send_until_ok(0, &Request::new("PUT", "/v1/snapshot").body(snapshot)).unwrap();
+    setup.restart(setup.agent, &json!({}));
+
+    setup.wait_until_verified(&root);
+    assert_eq!(setup.save_root(0, ROOTS).1, pem);
+}
