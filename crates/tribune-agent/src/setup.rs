@@ -51,6 +51,7 @@ pub fn awaited_enrollment(sources: &ConfigSources) -> Option<(HostSetup, Invitat
         patience: STARTUP_PATIENCE,
         // Nobody is there to correct anything, and the agent joins as soon as it can.
         verifies: false,
+        is_unattended: true,
         follows_other_primary: false,
     };
     Some((setup, code))

@@ -51,7 +51,7 @@ use crate::telemetry::TelemetrySettings;
 use crate::watch::WatchDefinition;
 
 pub use acl::{AclSettings, KubernetesAclSettings, LoginSettings};
-pub(crate) use address::KeptAddress;
+pub(crate) use address::{HostAddresses, KeptAddress};
 pub use cluster::{BootstrapMode, ClusterSettings, JoinSettings, NodeRole};
 pub use definitions::read_services;
 pub use federation::WanSettings;

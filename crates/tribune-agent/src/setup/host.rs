@@ -13,7 +13,7 @@ use tribune_core::DatacenterName;
 use tribune_core::acl::{EnrollmentRefusal, InvitedRole, SecretHash};
 use tribune_net::{HostKey, TlsCredentials, authorities_hash};
 
-use super::host_address::{address_toward, require_own_address, with_address};
+use super::host_address::{require_own_address, with_address};
 use super::host_config::HostConfig;
 use super::host_files::{
     CA_CERTIFICATE_FILE, FileOwner, HostContent, HostFiles, HostSecrets, MANAGEMENT_TOKEN_FILE, new_secret,
@@ -52,6 +52,8 @@ pub struct HostSetup {
     pub patience: Duration,
     /// Whether to check the host's address, ports and clock first.
     pub verifies: bool,
+    /// Whether a starting agent sets itself up, and so can wait for an address that the host lacks.
+    pub is_unattended: bool,
     /// Whether the running server follows another datacenter, whatever its configuration names as the primary.
     pub follows_other_primary: bool,
 }
@@ -172,21 +174,6 @@ impl HostSetup {
             require_own_address(settings.network.advertise)?;
         }
         Ok(())
-    }
-
-    /// Returns the address to write: the user's, or else the one from which this host reaches the servers.
-    async fn choose_address(&self, code: &InvitationCode) -> anyhow::Result<Option<String>> {
-        let keys = ["advertise_addr", "advertise_addr_ipv4", "advertise_addr_ipv6"];
-        let is_configured = keys.into_iter().any(|key| self.sources.read().is_written(key));
-        let current = self.current_settings()?;
-        if !self.verifies || self.advertise.is_some() || is_configured || !current.network.rpc.ip().is_unspecified() {
-            return Ok(self.advertise.clone());
-        }
-        // The default is not written, so that it follows the host if its address changes. A loopback address may only
-        // stand for the lack of a default.
-        let reached = Box::pin(address_toward(code)).await;
-        let differing = reached.filter(|address| *address != current.network.advertise || address.is_loopback());
-        Ok(differing.map(|address| address.to_string()))
     }
 
     async fn join_as_host(&self, code: &InvitationCode) -> anyhow::Result<HostOutcome> {
@@ -368,6 +355,9 @@ impl HostSetup {
     fn plan(&self, mut config: HostConfig) -> anyhow::Result<HostPlan> {
         let sources = ConfigSources { base: Some(config.to_hcl()), text_only: true, ..self.sources.clone() };
         let (settings, _) = Settings::read(&sources)?;
+        if let Some(missing) = settings.network.awaited_address.as_ref().filter(|_| !self.is_unattended) {
+            bail!("this host does not have {missing}");
+        }
         if let Some(key) = overridden_key(&config, &settings) {
             bail!(
                 "the existing configuration sets {key}, which would override the value that `init` or `join` \

@@ -6,14 +6,14 @@ mod notify;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
 use tracing::{error, info, warn};
-use tribune_agent::config::ConfigSources;
 use tribune_agent::config::settings::Settings;
+use tribune_agent::config::{ConfigSources, Diagnostic};
 use tribune_agent::data_dir::{RejectedDataDir, check_format, create_directory};
 use tribune_agent::logging::{LogHandle, LoggingThread};
 use tribune_agent::runtimes::Runtimes;
@@ -35,6 +35,10 @@ const STOP_WAIT: Duration = Duration::from_secs(28);
 /// Interval between checks while this host waits for DHCP or a VPN.
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How long the agent waits for an address that it can run without. The interface may never come, or belong to a
+/// service that starts after this one, such as Docker.
+const OPTIONAL_ADDRESS_WAIT: Duration = Duration::from_secs(30);
+
 /// Open file limit that a busy server needs: one file per watcher or client connection.
 const OPEN_FILES_TARGET: u64 = 65_536;
 
@@ -45,6 +49,8 @@ pub(super) fn run(arguments: AgentArguments) -> CommandResult {
     if std::process::id() == 1 {
         return init::supervise_agent();
     }
+    // A handler stays installed, so these do not end an agent that still waits for its network.
+    block_on(async { HandledSignals::listen(&[Signal::SIGHUP, Signal::SIGUSR1]).map(drop) })?;
     let sources = arguments.0;
     if let Err(error) = enroll(&sources) {
         eprintln!("==> {error:#}");
@@ -84,18 +90,38 @@ struct PreparedAgent {
     pid_file: Option<PidFile>,
 }
 
+/// Reads the configuration again and again, until this host has the addresses that it names.
+fn wait_for_addresses(sources: &ConfigSources) -> anyhow::Result<(Settings, Vec<Diagnostic>)> {
+    let mut deadline = Instant::now() + OPTIONAL_ADDRESS_WAIT;
+    let mut announced = None;
+    loop {
+        // Configuration errors use Consul's format.
+        let (settings, warnings) = Settings::read(sources).map_err(|refused| anyhow!("==> {refused}"))?;
+        let network = &settings.network;
+        // Other interfaces, such as that of a VPN, may come only after the main one.
+        if network.awaited_address.is_some() {
+            deadline = Instant::now() + OPTIONAL_ADDRESS_WAIT;
+        }
+        let optional = network.optional_address.clone().filter(|_| Instant::now() < deadline);
+        let awaited = network.awaited_address.clone().or(optional);
+        if awaited != announced {
+            let status = awaited.as_ref().map(|missing| format!("Waiting for {missing}."));
+            notify_systemd(&format!("STATUS={}", status.as_deref().unwrap_or_default()));
+            if let Some(status) = status {
+                println!("==> {status}");
+            }
+            announced = awaited;
+        }
+        if announced.is_none() {
+            return Ok((settings, warnings));
+        }
+        std::thread::sleep(ADDRESS_POLL_INTERVAL);
+    }
+}
+
 /// Reads the configuration, starts logging and writes the PID file.
 fn prepare(sources: &ConfigSources) -> anyhow::Result<PreparedAgent> {
-    // Configuration errors use Consul's format.
-    let read = || Settings::read(sources).map_err(|refused| anyhow!("==> {refused}"));
-    let (mut settings, mut warnings) = read()?;
-    if let Some(awaited) = &settings.network.awaited_address {
-        println!("==> Waiting for {awaited}. To use another one, set advertise_addr.");
-    }
-    while settings.network.awaited_address.is_some() {
-        std::thread::sleep(ADDRESS_POLL_INTERVAL);
-        (settings, warnings) = read()?;
-    }
+    let (settings, warnings) = wait_for_addresses(sources)?;
     // The log and the PID file may be inside the data directory.
     if let Some(data_dir) = &settings.data_dir {
         check_format(data_dir).map_err(|rejected| anyhow!("==> {rejected}"))?;

@@ -95,6 +95,7 @@ impl HostArguments {
             owner: user.map(|user| FileOwner { user: user.uid.as_raw(), group: user.gid.as_raw() }),
             patience: PATIENCE,
             verifies: !self.no_verify,
+            is_unattended: false,
             follows_other_primary: false,
         })
     }

@@ -10,6 +10,8 @@ use tribune_integration::{
 };
 
 use crate::LIMIT;
+use crate::wan_acceptance::agent::contains;
+use crate::wan_acceptance::step::wait;
 
 /// An agent on a loopback address of its own.
 struct PoolAgent {
@@ -109,14 +111,16 @@ fn the_variables_of_the_container_image_configure_the_agent() {
         let node = TestNode::start_with(with(&[variable, "CONSUL_BIND_INTERFACE=lo".to_owned()])).unwrap();
         assert_eq!(node.get("/v1/agent/self").unwrap().status, 403);
     }
-    for (variable, error) in [
-        ("CONSUL_LOCAL_CONFIG={\"acl\": ", "CONSUL_LOCAL_CONFIG"),
-        ("CONSUL_BIND_INTERFACE=missing0", "CONSUL_BIND_INTERFACE"),
-        ("CONSUL_CONFIG_DIR=/nonexistent", "/nonexistent"),
-    ] {
+    for (variable, error) in
+        [("CONSUL_LOCAL_CONFIG={\"acl\": ", "CONSUL_LOCAL_CONFIG"), ("CONSUL_CONFIG_DIR=/nonexistent", "/nonexistent")]
+    {
         let mut node = TestNode::launch(with(&[variable.to_owned()])).unwrap();
         assert!(!node.wait_end().unwrap().success() && node.log().contains(error), "{}", node.log());
     }
+    let node = TestNode::launch(with(&["CONSUL_BIND_INTERFACE=missing0".to_owned()])).unwrap();
+    let waits = || contains(&node.log(), &["Waiting for an address that matches bind_addr", "CONSUL_BIND_INTERFACE"]);
+    wait("it waits for the interface", waits);
+    assert!(node.get("/v1/agent/self").is_err());
 }
 
 #[test]

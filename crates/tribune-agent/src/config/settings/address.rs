@@ -14,7 +14,7 @@ mod special_networks;
 mod template;
 mod value;
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use ipnet::IpNet;
@@ -25,21 +25,22 @@ use special_networks::is_within;
 
 use crate::config::Config;
 
-pub(super) use host::HostAddresses;
+pub(crate) use host::HostAddresses;
 pub(crate) use kept_address::KeptAddress;
+pub(super) use rendering::is_incomplete;
 
 use rendering::expand_templates;
 
 /// Prefix of a Unix socket address, followed by the path.
 const UNIX_SCHEME: &str = "unix://";
 
-/// IPv4 networks whose addresses are advertised by default: those that Consul considers private.
-const PRIVATE_NETWORKS: &str =
-    "10.0.0.0/8 100.64.0.0/10 169.254.0.0/16 172.16.0.0/12 192.0.0.0/24 192.0.2.0/24 192.168.0.0/16";
+/// IPv4 networks whose addresses are advertised by default: those that Consul considers private, except the link-local
+/// one, from which an interface takes an address while it waits for DHCP.
+const PRIVATE_NETWORKS: &str = "10.0.0.0/8 100.64.0.0/10 172.16.0.0/12 192.0.0.0/24 192.0.2.0/24 192.168.0.0/16";
 
 /// Name prefixes of bridges for containers and virtual machines. The host's address on such a bridge is not reachable
 /// from other hosts.
-const CONTAINER_BRIDGES: [&str; 8] = ["br-", "cbr", "cni", "docker", "lxcbr", "lxdbr", "podman", "virbr"];
+const CONTAINER_BRIDGES: [&str; 7] = ["cbr", "cni", "docker", "lxcbr", "lxdbr", "podman", "virbr"];
 
 /// Parses a space-separated list of addresses, expanding templates. The result is empty if the text is, or if a
 /// template matches nothing on this host.
@@ -68,9 +69,9 @@ pub(super) fn parse_listen_addresses(text: &str, host: &HostAddresses) -> Result
         }
     }
 
-    // Drop IPv6 link-local addresses, which accompany an interface's others and need a zone that templates omit.
+    // Drop IPv6 link-local addresses, which an interface has before its others and need a zone that templates omit.
     let needs_zone = |ip: &IpAddr| ip.is_ipv6() && is_link_local(*ip);
-    if plain != text && !addresses.iter().all(needs_zone) {
+    if plain != text {
         addresses.retain(|ip| !needs_zone(ip));
     }
     Ok((addresses, sockets))
@@ -104,32 +105,20 @@ pub(super) fn read_list(config: &mut Config, key: &str, description: &'static st
 
 /// Returns the address to advertise when none is configured and the node binds to a wildcard address. This is the
 /// host's only private IPv4 address or only IPv6 address, or else that of the interface with the default route. It may
-/// be a public address if the only private ones are on container bridges. A host without a network advertises its
-/// loopback address.
-pub(super) fn reachable_address(host: &HostAddresses, is_ipv6: bool) -> Result<IpAddr, String> {
-    let outside = host.addresses.iter().filter(|it| it.is_up() && !it.ip().is_loopback());
-    let outside = sort(USUAL_ORDER, outside.cloned().collect(), host)?;
-    if outside.iter().all(|address| address.ip().is_ipv6() && is_link_local(address.ip())) {
-        return Ok(if is_ipv6 { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() });
-    }
-
-    let candidates: Vec<_> = outside.iter().filter(|address| is_fit(address, is_ipv6)).collect();
-    let kind = if is_ipv6 { "IPv6" } else { "private IPv4" };
+/// be a public address if the only private ones are on container bridges. Returns `None` if the host has none yet.
+pub(super) fn reachable_address(host: &HostAddresses, is_ipv6: bool) -> Result<Option<IpAddr>, String> {
+    let outside = host.addresses.iter().filter(|it| it.is_up() && !it.ip().is_loopback() && !is_link_local(it.ip()));
+    let outside = sort(USUAL_ORDER, outside.filter(|it| it.ip().is_ipv6() == is_ipv6).cloned().collect(), host)?;
     let is_default = |address: &InterfaceAddress| host.default_interface.as_ref() == Some(&address.interface);
-    let is_bridge = |name: &str| CONTAINER_BRIDGES.iter().any(|prefix| name.starts_with(prefix));
-    let is_reached = |it: &&InterfaceAddress| is_default(it) && it.ip().is_ipv6() == is_ipv6 && !is_link_local(it.ip());
-    if !candidates.is_empty()
-        && candidates.iter().all(|it| is_bridge(&it.interface))
-        && let Some(reached) = outside.iter().find(is_reached)
-    {
-        return Ok(reached.ip());
-    }
+    let fit = outside.iter().filter(|address| is_ipv6 || is_within(PRIVATE_NETWORKS, &IpNet::from(address.ip())));
+    let (bridges, candidates): (Vec<&InterfaceAddress>, Vec<_>) =
+        fit.partition(|it| is_container_bridge(&it.interface) && !is_default(it));
 
+    let kind = if is_ipv6 { "IPv6" } else { "private IPv4" };
     match candidates.as_slice() {
-        [] => {
-            Err(format!("this host has no {kind} address; set advertise_addr to an address that other nodes can reach"))
-        }
-        [first, others @ ..] if others.is_empty() || is_default(first) => Ok(first.ip()),
+        [] if bridges.is_empty() => Ok(None),
+        [] => Ok(outside.iter().find(|address| is_default(address)).map(InterfaceAddress::ip)),
+        [first, others @ ..] if others.is_empty() || is_default(first) => Ok(Some(first.ip())),
         several => Err(format!(
             "Multiple {kind} addresses found. Please configure one with 'bind' and/or 'advertise'. They are {}",
             join_addresses(&several.iter().map(|address| address.ip()).collect::<Vec<_>>())
@@ -137,16 +126,11 @@ pub(super) fn reachable_address(host: &HostAddresses, is_ipv6: bool) -> Result<I
     }
 }
 
-/// Returns whether the host has an address of the kind that [`reachable_address`] prefers.
-pub(super) fn has_fit_address(host: &HostAddresses, is_ipv6: bool) -> bool {
-    host.addresses.iter().any(|it| it.is_up() && !it.ip().is_loopback() && is_fit(it, is_ipv6))
-}
-
-fn is_fit(address: &InterfaceAddress, is_ipv6: bool) -> bool {
-    match address.ip() {
-        IpAddr::V4(ip) => !is_ipv6 && is_within(PRIVATE_NETWORKS, &IpNet::from(IpAddr::V4(ip))),
-        IpAddr::V6(ip) => is_ipv6 && !ip.is_unicast_link_local(),
-    }
+fn is_container_bridge(name: &str) -> bool {
+    // Docker names the bridge of a network after its short ID, whereas `br-lan` and `br-100` lead to other hosts.
+    let is_docker_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    name.strip_prefix("br-").is_some_and(is_docker_id)
+        || CONTAINER_BRIDGES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 fn parse_ip(text: &str) -> Result<IpAddr, String> {
@@ -288,14 +272,16 @@ mod tests {
     #[test]
     fn reachable_address_is_advertised() {
         let check = |interfaces: &[(&str, &str)], is_ipv6, expected: Result<&str, &str>| {
-            let found = reachable_address(&host(interfaces, "eth0"), is_ipv6).map(|ip| ip.to_string());
+            let found = reachable_address(&host(interfaces, "eth0"), is_ipv6);
+            let found = found.map(|ip| ip.map_or("awaited".to_owned(), |ip| ip.to_string()));
             match expected {
                 Ok(ip) => assert_eq!(found.as_deref(), Ok(ip), "{interfaces:?}"),
                 Err(reason) => assert!(found.unwrap_err().contains(reason), "{interfaces:?}"),
             }
         };
-        check(&[LOOPBACK], false, Ok("127.0.0.1"));
-        check(&[LOOPBACK, ("eth0", "fe80::5/64")], true, Ok("::1"));
+        check(&[LOOPBACK], false, Ok("awaited"));
+        check(&[LOOPBACK, ("eth0", "fe80::5/64")], true, Ok("awaited"));
+        check(&[LOOPBACK, ("eth0", "169.254.3.4/16 fd00::5/64")], false, Ok("awaited"));
         check(&[LOOPBACK, ("eth0", "100.64.0.7/10")], false, Ok("100.64.0.7"));
         check(&[LOOPBACK, ("eth0", "192.0.2.7/24"), ("eth1", "8.8.4.4/24")], false, Ok("192.0.2.7"));
         check(&[LOOPBACK, ("eth0", "192.0.0.2/29")], false, Ok("192.0.0.2"));
@@ -303,12 +289,13 @@ mod tests {
         check(&[LOOPBACK, ("tun0", "10.9.0.1/24"), ("eth1", "10.0.0.5/24")], false, Ok("10.0.0.5"));
         check(&[LOOPBACK, DOCKER, ("eth0", "10.0.0.9/32 10.0.0.5/24")], false, Ok("10.0.0.5"));
         check(&[LOOPBACK, DOCKER, ("eth0", "8.8.4.4/24")], false, Ok("8.8.4.4"));
-        check(&[DOCKER, ("br-7f3a", "172.18.0.1/16"), ("eth0", "8.8.4.4/24")], false, Ok("8.8.4.4"));
-        check(&[LOOPBACK, DOCKER], false, Ok("172.17.0.1"));
+        check(&[DOCKER, ("br-7f3a09c4e1b2", "172.18.0.1/16"), ("eth0", "8.8.4.4/24")], false, Ok("8.8.4.4"));
+        check(&[LOOPBACK, DOCKER, ("br-7f3a09c4e1b2", "172.18.0.1/16")], false, Ok("awaited"));
+        check(&[DOCKER, ("br-lan", "10.0.0.5/24")], false, Ok("10.0.0.5"));
         check(&[DOCKER, ("eth0", "2a01:4f8::5/64"), ("eth1", "fd00::5/64")], true, Ok("2a01:4f8::5"));
-        check(&[DOCKER, ("eth1", "10.0.0.5/24")], false, Err("Multiple private IPv4 addresses found"));
-        check(&[LOOPBACK, ("eth0", "8.8.4.4/24")], false, Err("no private IPv4 address"));
-        check(&[LOOPBACK, ("eth0", "10.0.0.5/24")], true, Err("no IPv6 address"));
+        check(&[("wg0", "10.9.0.1/24"), ("eth1", "10.0.0.5/24")], false, Err("Multiple private IPv4 addresses found"));
+        check(&[LOOPBACK, ("eth0", "8.8.4.4/24")], false, Ok("awaited"));
+        check(&[LOOPBACK, ("eth0", "10.0.0.5/24")], true, Ok("awaited"));
     }
 }
 

@@ -13,6 +13,7 @@ use super::unix_sockets::{self, UnixSocketSettings};
 use crate::config::{Config, ConfiguredPort, TextMap};
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+const IPV6_KEY: &str = "advertise_addr_ipv6";
 /// The xDS port in development mode.
 const XDS_DEV_PORT: u16 = 8504;
 
@@ -33,8 +34,12 @@ pub struct NetworkSettings {
     pub advertise: IpAddr,
     /// Whether no key sets that address, so that it follows its interface.
     pub is_advertise_detected: bool,
-    /// What the agent must wait for before it starts, if this host lacks its address. `advertise` means nothing then.
+    /// What the agent must wait for before it starts, if this host lacks its address, and how to choose another.
+    /// `advertise` means nothing then.
     pub awaited_address: Option<String>,
+    /// Like `awaited_address`, for one that the agent can start without. For example, fleets share a template in
+    /// `advertise_addr_wan` with hosts on which it never matches, because Consul then treats it as unset.
+    pub optional_address: Option<String>,
     /// Address advertised to other datacenters.
     pub advertise_wan: IpAddr,
     /// The hostname whose address replaces `advertise_wan` once it resolves.
@@ -79,7 +84,8 @@ pub struct NetworkSettings {
 pub(super) fn resolve_network(config: &mut Config, is_server: bool) -> NetworkSettings {
     let data_dir = config.peek::<String>("data_dir").filter(|_| !config.is_dev).map(PathBuf::from);
     let kept = crate::data_dir::locate(data_dir, None).0.as_deref().and_then(KeptAddress::read);
-    NetworkResolver { host: HostAddresses::read(), kept, is_detected: false, awaited: None, config }.resolve(is_server)
+    let host = HostAddresses::read();
+    NetworkResolver { host, kept, is_server, is_detected: false, awaited: None, optional: None, config }.resolve()
 }
 
 /// Reads a list of networks in CIDR notation, or of single addresses.
@@ -139,26 +145,23 @@ struct NetworkResolver<'a> {
     config: &'a mut Config,
     host: HostAddresses,
     kept: Option<KeptAddress>,
+    is_server: bool,
     is_detected: bool,
     awaited: Option<String>,
+    optional: Option<String>,
 }
 
 impl NetworkResolver<'_> {
-    fn resolve(&mut self, is_server: bool) -> NetworkSettings {
-        let any = IpAddr::V4(if self.config.is_dev { Ipv4Addr::LOCALHOST } else { Ipv4Addr::UNSPECIFIED });
-        let description = "bind address for traffic between nodes; defaults to all addresses";
-        let bind = self.address("bind_addr", description);
-        // A template matches nothing until its interface has an address.
-        let is_early = self.kept.as_ref().is_some_and(|kept| kept.find_in(&self.host).is_none());
-        if bind.is_none() && self.config.is_written("bind_addr") && !is_early {
-            let reason = "cannot be empty: set an address of this host, or omit the key to listen on all addresses";
-            self.config.refuse("bind_addr", reason);
-        }
-        let bind = bind.unwrap_or(any);
-        let lan = self.address("serf_lan", "bind address for LAN gossip; defaults to `bind_addr`");
-        let wan = self.address("serf_wan", "bind address for traffic between datacenters; defaults to `bind_addr`");
+    fn resolve(&mut self) -> NetworkSettings {
+        let mut bind = self.read_bind_address();
         let configured_wan = self.read_wan_address();
         let (advertise, advertise_wan, tagged_addresses) = self.resolve_advertised(bind, &configured_wan);
+        // Other nodes may know this one by its IPv6 address, and have only that kind themselves.
+        if self.is_detected && self.config.is_written(IPV6_KEY) && tagged_addresses.contains_key("lan_ipv6") {
+            bind = Ipv6Addr::UNSPECIFIED.into();
+        }
+        let lan = self.address("serf_lan", "bind address for LAN gossip; defaults to `bind_addr`");
+        let wan = self.address("serf_wan", "bind address for traffic between datacenters; defaults to `bind_addr`");
 
         let description = "space-separated bind addresses for HTTP and DNS; defaults to 127.0.0.1";
         let client = self.config.get("client_addr", None::<String>, description);
@@ -186,7 +189,7 @@ impl NetworkResolver<'_> {
             self.config.refuse("addresses.https", &format!("must differ from addresses.http: both are {path:?}"));
         }
 
-        let rpc_port = self.required_port("ports.server", 8300, is_server, "server RPC port");
+        let rpc_port = self.required_port("ports.server", 8300, self.is_server, "server RPC port");
         let lan_port = self.required_port("ports.serf_lan", 8301, true, "LAN gossip port");
         let wan_port = self.port("ports.serf_wan", 8302, "port for traffic between datacenters; -1 or 0 disables it");
         let description = "HTTPS port for Prometheus, on `bind_addr`; if it is taken, a free one is announced instead";
@@ -200,6 +203,7 @@ impl NetworkResolver<'_> {
             advertise,
             is_advertise_detected: self.is_detected,
             awaited_address: self.awaited.take(),
+            optional_address: self.optional.take(),
             advertise_wan,
             advertise_wan_host: configured_wan.hostname,
             advertise_wan_port: configured_wan.port,
@@ -222,6 +226,22 @@ impl NetworkResolver<'_> {
         }
     }
 
+    fn read_bind_address(&mut self) -> IpAddr {
+        let key = "bind_addr";
+        if let Some(bind) = self.address(key, "bind address for traffic between nodes; defaults to all addresses") {
+            return bind;
+        }
+        let reason = "cannot be empty: set an address of this host, or omit the key to listen on all addresses";
+        let has_lost_address = self.kept.as_ref().is_some_and(|kept| kept.find_in(&self.host).is_none());
+        if self.awaited.is_none() && self.config.is_written(key) {
+            self.config.refuse(key, reason);
+        } else if self.awaited.is_some() && !has_lost_address {
+            // The agent waits, but nothing shows that the template will ever match.
+            self.config.fail_validation(key, &format!("{reason}. Its template matches no address now"));
+        }
+        if self.config.is_dev { LOOPBACK } else { Ipv4Addr::UNSPECIFIED.into() }
+    }
+
     /// Resolves the LAN and WAN advertise addresses and the node's tagged addresses.
     fn resolve_advertised(&mut self, bind: IpAddr, configured_wan: &ConfiguredWanAddress) -> (IpAddr, IpAddr, TextMap) {
         let description =
@@ -229,7 +249,7 @@ impl NetworkResolver<'_> {
         let advertise = self.advertised_address("advertise_addr", description);
         let by_version = [
             ("lan_ipv4", "advertise_addr_ipv4", "additional IPv4 address advertised to other nodes"),
-            ("lan_ipv6", "advertise_addr_ipv6", "additional IPv6 address advertised to other nodes"),
+            ("lan_ipv6", IPV6_KEY, "additional IPv6 address advertised to other nodes"),
             ("wan_ipv4", "advertise_addr_wan_ipv4", "additional IPv4 address advertised to other datacenters"),
             ("wan_ipv6", "advertise_addr_wan_ipv6", "additional IPv6 address advertised to other datacenters"),
         ];
@@ -237,7 +257,11 @@ impl NetworkResolver<'_> {
             by_version.map(|(purpose, key, description)| (purpose, self.advertised_address(key, description)));
         let [(_, ipv4), (_, ipv6), ..] = by_version;
         let bound = Some(bind).filter(|bind| !bind.is_unspecified());
-        let lan = advertise.or(bound).or(ipv4).or(ipv6).unwrap_or_else(|| self.reachable_address(bind.is_ipv6()));
+        // The key for one IP version adds an address. It does not change the version that this node uses.
+        let is_ipv6 = self.kept.as_ref().map_or(bind.is_ipv6(), |kept| kept.address.is_ipv6());
+        let (same_version, other_version) = if is_ipv6 { (ipv6, ipv4) } else { (ipv4, ipv6) };
+        let configured = advertise.or(bound);
+        let lan = configured.or(same_version).unwrap_or_else(|| self.detect_address(is_ipv6, other_version));
         let wan = configured_wan.address.unwrap_or(lan);
 
         let version = |ip: IpAddr| if ip.is_ipv4() { "ipv4" } else { "ipv6" };
@@ -248,6 +272,13 @@ impl NetworkResolver<'_> {
             (format!("wan_{}", version(wan)), wan.to_string()),
         ]);
         tagged.extend(configured_wan.hostname.clone().map(|host| ("wan".to_owned(), host)));
+        // A host that has enrolled with that IPv6 address keeps it, and still needs its A records.
+        if configured.is_none()
+            && ipv6 == Some(lan)
+            && let Ok(Some(detected)) = address::reachable_address(&self.host, false)
+        {
+            tagged.insert("lan_ipv4".to_owned(), detected.to_string());
+        }
 
         let by_version = by_version.into_iter().filter_map(|(purpose, ip)| Some((purpose.to_owned(), ip?)));
         tagged.extend(by_version.map(|(purpose, ip)| (purpose, ip.to_string())));
@@ -281,25 +312,42 @@ impl NetworkResolver<'_> {
         Some(address)
     }
 
-    /// Returns the address to advertise when no key sets one.
-    fn reachable_address(&mut self, is_ipv6: bool) -> IpAddr {
-        self.is_detected = true;
-        if let Some(kept) = &self.kept {
-            return kept.find_in(&self.host).unwrap_or_else(|| {
-                self.awaited = Some(format!("an address on {}, which had {}", kept.interface, kept.address));
-                LOOPBACK
-            });
+    /// Returns the address to advertise when no key sets one, or a placeholder if the agent has to wait for it.
+    /// `other_version` is the configured address for a host that has none of this IP version.
+    fn detect_address(&mut self, is_ipv6: bool, other_version: Option<IpAddr>) -> IpAddr {
+        // A template that matches nothing yet decides, so no other address may take its place.
+        if self.awaited.is_some() {
+            return LOOPBACK;
         }
-        address::reachable_address(&self.host, is_ipv6).unwrap_or_else(|reason| {
-            // Nobody is there to restart an agent that enrolls at its first boot.
-            let is_unattended = ["invitation", "invitation_file"].iter().any(|key| self.config.is_written(key));
-            if is_unattended && !address::has_fit_address(&self.host, is_ipv6) {
-                self.awaited = Some("a private address".to_owned());
-            } else {
-                self.config.refuse("advertise_addr", &format!("is not set, and {reason}"));
+        self.is_detected = true;
+        let (found, missing) = match &self.kept {
+            Some(kept) => {
+                (kept.find_in(&self.host), format!("an address on {}, which had {}", kept.interface, kept.address))
             }
-            LOOPBACK
-        })
+            None => {
+                let found = address::reachable_address(&self.host, is_ipv6).unwrap_or_else(|reason| {
+                    self.config.refuse("advertise_addr", &format!("is not set, and {reason}"));
+                    Some(LOOPBACK)
+                });
+                let missing = if is_ipv6 { "an IPv6 address" } else { "a private IPv4 address" };
+                // Only time tells a host with one IP version from one whose DHCP is late.
+                if found.is_none() && other_version.is_some() {
+                    self.optional = Some(format!("{missing}. If this host has none, set advertise_addr"));
+                }
+                (found.or(other_version), missing.to_owned())
+            }
+        };
+        match found {
+            Some(address) => address,
+            // A development agent also works without a network.
+            None if self.config.is_dev && is_ipv6 => Ipv6Addr::LOCALHOST.into(),
+            None if self.config.is_dev => LOOPBACK,
+            None => {
+                self.config.warn("advertise_addr", &format!("is not set, so the agent waits for {missing}"));
+                self.awaited = Some(format!("{missing}. To use another one, set advertise_addr"));
+                LOOPBACK
+            }
+        }
     }
 
     /// Returns the addresses and Unix sockets that an interface listens on, or none if it is disabled.
@@ -313,13 +361,7 @@ impl NetworkResolver<'_> {
         let written = self.config.get(addresses, None::<String>, description);
         let description = "port for clients; -1 or 0 disables the interface, \"auto\" picks a free port";
         let Some(port) = self.port(port, default_port, description) else { return Default::default() };
-        let written = written.map(|text| {
-            let parsed = address::parse_listen_addresses(&text, &self.host);
-            parsed.unwrap_or_else(|reason| {
-                self.config.refuse(addresses, &reason);
-                Default::default()
-            })
-        });
+        let written = written.map(|text| self.parse_listen_addresses(addresses, &text));
         let written = written.filter(|(ips, sockets)| !ips.is_empty() || !sockets.is_empty());
         let (ips, sockets) = written.unwrap_or_else(|| (client.to_vec(), Vec::new()));
         (ips.into_iter().map(|ip| SocketAddr::new(ip, port)).collect(), sockets)
@@ -414,7 +456,9 @@ impl NetworkResolver<'_> {
             self.config.refuse(key, &reason);
             Some(LOOPBACK)
         });
-        self.warn_of_nothing(key, text, found.is_none());
+        if found.is_none() {
+            self.await_template(key, text);
+        }
         found
     }
 
@@ -423,13 +467,38 @@ impl NetworkResolver<'_> {
             self.config.refuse(key, &reason);
             vec![LOOPBACK]
         });
-        self.warn_of_nothing(key, text, found.is_empty());
+        if found.is_empty() || address::is_incomplete(text, &self.host) {
+            self.await_template(key, text);
+        }
         found
     }
 
-    fn warn_of_nothing(&mut self, key: &str, text: &str, is_nothing: bool) {
-        if is_nothing && !text.trim().is_empty() {
-            self.config.warn(key, &format!("is treated as unset: {text:?} matches no address on this host"));
+    fn parse_listen_addresses(&mut self, key: &str, text: &str) -> (Vec<IpAddr>, Vec<PathBuf>) {
+        let (ips, sockets) = address::parse_listen_addresses(text, &self.host).unwrap_or_else(|reason| {
+            self.config.refuse(key, &reason);
+            (vec![LOOPBACK], Vec::new())
+        });
+        if (ips.is_empty() && sockets.is_empty()) || address::is_incomplete(text, &self.host) {
+            self.await_template(key, text);
         }
+        (ips, sockets)
+    }
+
+    /// Makes the agent wait for the interface of a template that matches nothing. An empty text leaves its key unset.
+    fn await_template(&mut self, key: &str, text: &str) {
+        if text.trim().is_empty() {
+            return;
+        }
+        let place = self.config.location_of(key);
+        let missing = format!("an address that matches {key} = {text:?}. To use another one, change it in {place}");
+        let is_required =
+            matches!(key, "bind_addr" | "advertise_addr" | "serf_lan") || (key == "serf_wan" && self.is_server);
+        let (awaited, effect) = if is_required {
+            (&mut self.awaited, "the agent starts only once it does")
+        } else {
+            (&mut self.optional, "the agent starts without it, after a wait")
+        };
+        awaited.get_or_insert(missing);
+        self.config.warn(key, &format!("has a template that matches no address on this host, {text:?}: {effect}"));
     }
 }

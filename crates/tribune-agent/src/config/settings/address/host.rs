@@ -1,7 +1,7 @@
 //! The interfaces of this host, their addresses, and which of them has the default route.
 
 use std::fs;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::IpNet;
 use nix::ifaddrs::getifaddrs;
@@ -9,9 +9,14 @@ use nix::sys::socket::SockaddrStorage;
 
 use super::interface_address::InterfaceAddress;
 
+/// The flags of an IPv6 address in Linux's table (`IFA_F_*`).
+const TEMPORARY: u32 = 0x01;
+const DUPLICATE: u32 = 0x08;
+const TENTATIVE: u32 = 0x40;
+
 /// The host's addresses, from which templates and defaults select.
 #[derive(Debug, Clone, Default)]
-pub(in crate::config::settings) struct HostAddresses {
+pub(crate) struct HostAddresses {
     /// All addresses, interface by interface in the system's order.
     pub(super) addresses: Vec<InterfaceAddress>,
     /// The interface with the default route.
@@ -20,12 +25,41 @@ pub(in crate::config::settings) struct HostAddresses {
 
 impl HostAddresses {
     /// Reads the host's current interfaces, omitting anything that cannot be read.
-    pub(in crate::config::settings) fn read() -> Self {
+    pub(crate) fn read() -> Self {
         let table = |path| fs::read_to_string(path).unwrap_or_default();
         let default_interface = default_interface(&table("/proc/net/route"));
+        let mut addresses = read_addresses();
+        remove_unstable(&mut addresses, &table("/proc/net/if_inet6"));
         Self {
-            addresses: read_addresses(),
+            addresses,
             default_interface: default_interface.or_else(|| default_interface_ipv6(&table("/proc/net/ipv6_route"))),
+        }
+    }
+
+    /// Returns the address to advertise in place of the source address of a connection, for which the OS prefers a
+    /// temporary one. That is derived from a stable address in the same network.
+    pub(crate) fn stable_address(&self, source: IpAddr) -> Option<IpAddr> {
+        if source.is_ipv4() || self.addresses.iter().any(|own| own.ip() == source) {
+            return Some(source);
+        }
+        self.addresses.iter().find(|own| own.network.contains(&source)).map(InterfaceAddress::ip)
+    }
+}
+
+/// Removes the IPv6 addresses that expire within days (RFC 8981), or that cannot be bound. The columns of `table` are
+/// address, index, prefix length, scope, flags and interface.
+fn remove_unstable(addresses: &mut Vec<InterfaceAddress>, table: &str) {
+    for row in table.lines() {
+        let columns: Vec<&str> = row.split_whitespace().collect();
+        let [address, _, _, _, flags, interface] = columns[..] else { continue };
+        let (Ok(bits), Ok(flags)) = (u128::from_str_radix(address, 16), u32::from_str_radix(flags, 16)) else {
+            continue;
+        };
+        if flags & (TEMPORARY | DUPLICATE) != 0 {
+            addresses.retain(|own| own.ip() != IpAddr::V6(Ipv6Addr::from_bits(bits)));
+        } else if flags & TENTATIVE != 0 {
+            // Duplicate address detection ends in random order, which must not decide among an interface's addresses.
+            addresses.retain(|own| own.interface != interface || own.ip().is_ipv4());
         }
     }
 }

@@ -47,7 +47,7 @@ impl KeptAddress {
 
     /// Returns the same address on any interface, or else the one that has replaced it on its own.
     pub(in crate::config::settings) fn find_in(&self, host: &HostAddresses) -> Option<IpAddr> {
-        let mut replacement = None;
+        let mut replacements = Vec::new();
         for own in host.addresses.iter().filter(|own| own.is_up()) {
             if own.ip() == self.address {
                 return Some(self.address);
@@ -55,10 +55,12 @@ impl KeptAddress {
             // An interface has a link-local address while it waits for DHCP.
             let is_alike = own.ip().is_ipv6() == self.address.is_ipv6() && !is_link_local(own.ip());
             if own.interface == self.interface && is_alike && (self.is_alone || !is_alone(own.network)) {
-                replacement = replacement.or(Some(own.ip()));
+                replacements.push(own.network);
             }
         }
-        replacement
+        // The interface may be in several networks.
+        let in_same_network = replacements.iter().find(|network| network.contains(&self.address));
+        in_same_network.or(replacements.first()).map(IpNet::addr)
     }
 }
 
@@ -79,6 +81,7 @@ mod tests {
         for (interfaces, expected) in [
             ("docker0=172.17.0.1/16 eth0=10.0.0.99/24 eth0=10.0.0.5/24", Some("10.0.0.5")),
             ("eth0=10.0.0.200/32", None),
+            ("eth0=10.9.0.6/24 eth0=10.0.0.6/24", Some("10.0.0.6")),
             ("ens5=10.0.0.5/24", Some("10.0.0.5")),
             ("tailscale0=100.64.0.1/32 eth0=fd00::1/64 eth0=10.0.0.6/24", Some("10.0.0.6")),
             ("lo=127.0.0.1/8 docker0=172.17.0.1/16 eth0=169.254.1.1/16", None),

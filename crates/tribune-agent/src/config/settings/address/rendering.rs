@@ -14,12 +14,19 @@ pub(super) fn expand_templates(text: &str, host: &HostAddresses) -> Result<Strin
     if !text.contains("{{") {
         return Ok(text.to_owned());
     }
-    let expanded = template::parse(text).and_then(|nodes| {
-        let mut renderer = TemplateRenderer { host, variables: Vec::new(), result: String::new() };
-        renderer.render(&nodes, &TemplateValue::Addresses(host.addresses.clone()))?;
-        Ok(renderer.result)
-    });
+    let expanded = render_text(text, host).map(|renderer| renderer.result);
     expanded.map_err(|reason| format!("contains an invalid template, {text:?}: {reason}"))
+}
+
+/// Returns whether an action in `text` yields nothing on this host, even if the rest of the text has addresses.
+pub(in crate::config::settings) fn is_incomplete(text: &str, host: &HostAddresses) -> bool {
+    render_text(text, host).is_ok_and(|renderer| renderer.has_empty_action)
+}
+
+fn render_text<'a>(text: &str, host: &'a HostAddresses) -> Result<TemplateRenderer<'a>, String> {
+    let mut renderer = TemplateRenderer { host, variables: Vec::new(), result: String::new(), has_empty_action: false };
+    renderer.render(&template::parse(text)?, &TemplateValue::Addresses(host.addresses.clone()))?;
+    Ok(renderer)
 }
 
 struct TemplateRenderer<'a> {
@@ -27,6 +34,7 @@ struct TemplateRenderer<'a> {
     /// Variables in scope, innermost last.
     variables: Vec<(String, TemplateValue)>,
     result: String,
+    has_empty_action: bool,
 }
 
 impl TemplateRenderer<'_> {
@@ -38,7 +46,9 @@ impl TemplateRenderer<'_> {
                 TemplateNode::Action(pipeline) => {
                     let value = self.evaluate(pipeline, dot)?;
                     if pipeline.variables.is_empty() {
-                        self.result.push_str(&value.to_text()?);
+                        let text = value.to_text()?;
+                        self.has_empty_action |= text.is_empty();
+                        self.result.push_str(&text);
                     }
                     self.keep(&pipeline.variables, &[value]);
                 }
