@@ -63,6 +63,7 @@ use crate::config::ConfigSources;
 use crate::config::settings::{AgentTokenPurpose, Settings};
 use crate::federation::Federation;
 use crate::host_port::resolve_address;
+use crate::identity::hosts::refused_hosts::RefusedHosts;
 use crate::identity::security::NodeSecurity;
 use crate::leader::record_replication_gauges;
 use crate::listeners::http_backend::{Backend, ConsulForwarding};
@@ -142,6 +143,8 @@ pub(crate) struct RunningNode {
     pub(crate) has_left: watch::Sender<Option<Result<(), String>>>,
     /// The failed servers at whose address another datacenter responds: their IP addresses by name.
     foreign_servers: Mutex<BTreeMap<String, String>>,
+    /// The hosts that this server has refused.
+    refused_hosts: Arc<RefusedHosts>,
     /// The backups of an enrolled server, as of a few seconds ago.
     backup: Mutex<Option<BackupStatus>>,
     /// User events that have arrived and concern this node.
@@ -169,6 +172,7 @@ impl RunningNode {
             stop_metrics_streams: CancellationToken::new(),
             has_left: watch::Sender::new(None),
             foreign_servers: Mutex::default(),
+            refused_hosts: Arc::default(),
             backup: Mutex::default(),
             received_events: ReceivedEvents::default(),
             seen_event_ids: Mutex::default(),

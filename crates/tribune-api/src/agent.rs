@@ -11,7 +11,7 @@ use tribune_core::state::ProvisionalStatus;
 pub use definition::{AgentCheckDefinition, DefinitionOrigin, ServiceDefinition};
 
 use crate::decode::{DecodeError, ObjectDecoder, parse_body};
-use crate::diagnosis::BackupStatus;
+use crate::diagnosis::{AgentFinding, BackupStatus};
 
 /// The tag of a server that cannot vote because it is recovering its Raft log. The value names the step it is waiting
 /// for.
@@ -137,6 +137,9 @@ pub struct AgentSelf {
     /// The backups of an enrolled server, which Consul does not have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupStatus>,
+    /// What only this agent has noticed, which Consul does not have.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub findings: Vec<AgentFinding>,
 }
 
 /// The part of `/v1/agent/self` that most clients read.

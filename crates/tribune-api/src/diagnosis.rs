@@ -10,6 +10,7 @@
 //! step needs a leader. The rules for links between datacenters are in `federation/problems.rs`, because only a server
 //! has their facts. Their results arrive here among the responses.
 
+mod agent_finding;
 mod cluster_status;
 mod collect;
 mod idle_consul;
@@ -18,6 +19,7 @@ mod responses;
 mod rules;
 mod wording;
 
+pub use agent_finding::AgentFinding;
 pub use cluster_status::{
     AclCopy, BackupStatus, ClusterStatus, CriticalCheck, FailedQuery, MaintenanceStatus, NacosStatus, ServerStatus,
     XdsStatus,

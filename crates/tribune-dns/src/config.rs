@@ -40,6 +40,8 @@ pub struct Config {
     pub trusted_networks: Vec<IpNet>,
     /// Where the server notes a client that the rate limit affects.
     pub limited_client: Arc<LimitedDnsClient>,
+    /// Where it notes a client that gets no recursion because it is not trusted.
+    pub refused_client: Arc<LimitedDnsClient>,
     /// The per-network response limit for UDP, where source addresses can be spoofed.
     pub rate_limit: DnsRateLimit,
     /// Whether answers about other datacenters give addresses tagged `wan` (`translate_wan_addrs`; default no).
@@ -100,6 +102,7 @@ impl Config {
             recursor_timeout: Duration::from_secs(2),
             trusted_networks: private_networks(),
             limited_client: Arc::default(),
+            refused_client: Arc::default(),
             rate_limit: DnsRateLimit::default(),
             translate_wan_addrs: false,
             max_stale: None,

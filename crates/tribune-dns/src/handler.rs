@@ -112,7 +112,7 @@ impl DnsHandler {
         if verdict != RateVerdict::Send {
             debug!(%client, ?verdict, "client exceeds the DNS response rate limit");
             metrics::counter!("dns.rate_limited").increment(1);
-            context.config.limited_client.note(client);
+            context.config.limited_client.note(client, "dropping DNS answers over the rate limit");
         }
         verdict
     }

@@ -15,10 +15,10 @@ use crate::config::DnsRateLimit;
 /// unrelated network in 65,536.
 const COUNTERS: usize = 1 << 16;
 
-/// Time for which a limited client is reported, and the interval between warnings.
+/// Time for which a client is reported, and the interval between warnings.
 const REPORT_TIME: Duration = Duration::from_secs(300);
 
-/// The first client that the rate limit has affected in the last minutes.
+/// The first client that a limit for untrusted networks has affected in the last minutes.
 #[derive(Debug, Default)]
 pub struct LimitedDnsClient(Mutex<Option<(IpAddr, Instant)>>);
 
@@ -28,11 +28,12 @@ impl LimitedDnsClient {
         self.0.lock().filter(|(_, since)| since.elapsed() < REPORT_TIME).map(|(address, _)| address)
     }
 
-    pub(crate) fn note(&self, client: IpAddr) {
+    /// Notes a client and logs what the server is doing to it, unless there is one already.
+    pub(crate) fn note(&self, client: IpAddr, action: &str) {
         if self.address().is_none() {
             let client = client.to_canonical();
             *self.0.lock() = Some((client, Instant::now()));
-            warn!(%client, "dropping DNS answers over the rate limit; add the client to dns_config.trusted_networks if it is yours");
+            warn!(%client, "{action}; add the client to dns_config.trusted_networks if it is yours");
         }
     }
 }

@@ -348,6 +348,11 @@ impl DnsResolver {
             DnsResolution::OutsideZone => {
                 debug!("refusing a name outside the zone because recursion is not requested or not allowed");
                 metrics::counter!("dns.refused").increment(1);
+                let config = &scope.context.config;
+                // Then only its address has kept the client from an answer.
+                if scope.query.request.metadata.recursion_desired && !config.recursors.is_empty() {
+                    config.refused_client.note(scope.query.client(), "refusing recursion");
+                }
                 Ok(PreparedAnswer::from_code(ResponseCode::Refused))
             }
             DnsResolution::NotImplemented => Ok(PreparedAnswer::from_code(ResponseCode::NotImp)),

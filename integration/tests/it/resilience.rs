@@ -13,6 +13,7 @@ mod request_memory;
 mod restarts;
 mod restored_server;
 mod returning_quorum;
+mod server_findings;
 mod slow_servers;
 mod slow_transfers;
 mod staleness;

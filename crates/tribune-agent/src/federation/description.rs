@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use smol_str::SmolStr;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
+use tribune_api::diagnosis::AgentFinding;
 use tribune_core::DatacenterName;
 use tribune_core::federation::{ClusterId, DatacenterEntry, WanServer, WanServerStatus};
 use tribune_federation::Links;
@@ -97,7 +98,7 @@ impl ServerDescriber {
         let member = members.iter().find(|member| member.id == self.id);
         let is_default = !self.has_configured_primary && state.federation().promotion().is_none();
         let current = WanServer {
-            tags: member.map_or(&own.tags, |member| &member.tags).clone(),
+            tags: member.map_or_else(|| own.tags.clone(), wan_tags),
             primary: self.primary.as_ref().map(|configured| state.federation().primary(configured).clone()),
             is_primary_by_default: self.primary.is_some() && is_default,
             log_id: self.replica.cluster_id().map(|id| ClusterId(id.into())),
@@ -234,6 +235,13 @@ impl ServerDescriber {
     }
 }
 
+/// Returns the tags of a server that other datacenters get. Its findings name hosts and clients of this one.
+fn wan_tags(member: &GossipMember) -> BTreeMap<String, String> {
+    let mut tags = BTreeMap::clone(&member.tags);
+    tags.remove(AgentFinding::TAG);
+    tags
+}
+
 /// Describes a server by what gossip says about it.
 pub(super) fn observe_server(member: &GossipMember, address: SocketAddr) -> WanServer {
     WanServer {
@@ -244,7 +252,7 @@ pub(super) fn observe_server(member: &GossipMember, address: SocketAddr) -> WanS
             MemberStatus::Leaving | MemberStatus::Left => WanServerStatus::Left,
         },
         address,
-        tags: BTreeMap::clone(&member.tags),
+        tags: wan_tags(member),
         via: Vec::new(),
         primary: None,
         is_primary_by_default: false,

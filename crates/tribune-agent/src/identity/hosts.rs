@@ -10,5 +10,6 @@ pub(crate) mod host_name;
 pub(crate) mod port_check;
 pub(crate) mod reaping;
 pub(crate) mod redemption;
+pub(crate) mod refused_hosts;
 pub(crate) mod replicated_hosts;
 pub(crate) mod retirement;

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
 use tribune_api::agent::{AgentSelf, AgentSelfConfig, CoordinateBody};
+use tribune_api::diagnosis::AgentFinding;
 use tribune_core::Node as Record;
 use tribune_core::acl::TokenSecret;
 use tribune_core::coordinate::Coordinate;
@@ -45,7 +46,19 @@ pub(super) fn describe_agent(node: &RunningNode) -> AgentSelf {
             .map(|(key, value)| (key.to_string(), value.to_string()))
             .collect(),
         backup: node.backup.lock().clone(),
+        findings: agent_findings(node, &settings),
     }
+}
+
+/// Returns what only this agent has noticed. The last entries are the first that a server omits from its tag.
+fn agent_findings(node: &RunningNode, settings: &Settings) -> Vec<AgentFinding> {
+    let mut findings = Vec::new();
+    findings.extend(settings.dns.limited_client.address().map(|client| AgentFinding::DnsClientLimited { client }));
+    findings.extend(settings.dns.refused_client.address().map(|client| AgentFinding::RecursionRefused { client }));
+    if let RunningRole::Server(server, _) = &node.parts.role {
+        findings.extend(node.refused_hosts.findings(server.replica.state().acl()));
+    }
+    findings
 }
 
 /// Returns the node's network coordinate: on a server the one in the catalog, and otherwise the measured one.
@@ -85,9 +98,6 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
     if node.has_reload_failed.load(Ordering::Relaxed) {
         stats.extend([named_section("reload", [("failed", "true".to_owned())])]);
     }
-
-    let limited = settings.dns.limited_client.address();
-    stats.extend(limited.map(|client| named_section("dns", [("limited_client", client.to_string())])));
 
     let refusals = node.parts.security.refusals.current();
     if !refusals.is_empty() {

@@ -49,6 +49,7 @@ impl RunningNode {
             links: self.federation().map(|federation| federation.links.clone()),
             credentials: self.parts.security.wan_tls(),
             builtin_ca: self.parts.security.builtin_ca.clone(),
+            refused_hosts: Arc::clone(&self.refused_hosts),
             refusal_throttle: Mutex::new(LogThrottle::per_minute(1)),
         }
     }

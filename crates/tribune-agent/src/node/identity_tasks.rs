@@ -37,6 +37,7 @@ impl RunningNode {
             wan_members: Box::new(move || federation.as_deref().map(Federation::members).unwrap_or_default()),
             takeover: self.parts.takeover.participant.clone(),
             settings: self.settings.load_full(),
+            refused_hosts: self.refused_hosts.clone(),
             refusal_throttle: Mutex::new(LogThrottle::per_minute(1)),
         })
     }

@@ -1,4 +1,4 @@
-//! A server's own diagnosis, which it exports as the gauge `tribune.problems`.
+//! A server's own diagnosis, which it exports as the gauge `tribune.problems`, and from which it announces its findings.
 //!
 //! The facts come from the server's memory, so this needs neither a token nor a leader. Every server reports on itself
 //! and on its links to other datacenters. The datacenter as a whole is the leader's to describe, because only it knows
@@ -10,7 +10,9 @@ use std::time::SystemTime;
 use serde::Serialize;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
-use tribune_api::diagnosis::{DISK_HUNG_MS, ProblemKind, ProblemSeverity, StatusResponses, diagnose};
+use tribune_api::diagnosis::{
+    AgentFinding, ClusterStatus, DISK_HUNG_MS, ProblemKind, ProblemSeverity, StatusResponses, diagnose,
+};
 use tribune_api::federation::{FederationBody, FederationDisclosure};
 use tribune_api::health::HealthCheck;
 use tribune_api::invitation::{EnrolledHostBody, InvitationBody};
@@ -37,7 +39,7 @@ const INITIAL_SERIES: [(ProblemKind, ProblemSeverity); 3] = [
 ];
 
 impl RunningNode {
-    /// Keeps the gauge current. Returns only on a client agent.
+    /// Keeps the gauge and the tag with the findings current. Returns only on a client agent.
     pub(crate) async fn export_problems(&self) {
         let Ok(server) = self.require_server() else { return };
         let mut counts = BTreeMap::from(INITIAL_SERIES.map(|series| (series, 0_u32)));
@@ -45,16 +47,22 @@ impl RunningNode {
             sleep(INTERVAL).await;
             // A series would keep its last value until it expires.
             counts.values_mut().for_each(|count| *count = 0);
+            let mut tag = None;
             // While Consul is in charge, this server's state describes nothing.
             if !self.parts.takeover.is_idle() {
-                let responses = self.read_facts(&server.replica).await;
-                for problem in diagnose(&responses.into(), jiff::Timestamp::now()) {
+                let mut status = ClusterStatus::from(self.read_facts(&server.replica).await);
+                // Each server reports its own, so that an alert names the right host, and no finding is passed around.
+                status.findings.retain(|agent, _| *agent == status.node);
+                let problems = diagnose(&status, jiff::Timestamp::now());
+                for problem in &problems {
                     *counts.entry((problem.kind, problem.severity)).or_default() += 1;
                 }
+                tag = AgentFinding::to_tag(&status.findings.remove(&status.node).unwrap_or_default(), &problems);
             }
             for ((kind, severity), count) in &counts {
                 metrics::gauge!("tribune.problems", "kind" => label(kind), "severity" => label(severity)).set(*count);
             }
+            server.local.announce_tag(AgentFinding::TAG, tag).await;
         }
     }
 

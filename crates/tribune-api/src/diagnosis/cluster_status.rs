@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tribune_core::takeover::ActiveRegistry;
 
-use super::{IdleConsulStatus, Problem};
+use super::{AgentFinding, IdleConsulStatus, Problem};
 use crate::agent::ProvisionalSummary;
 use crate::ca::CaStatusBody;
 use crate::federation::DatacenterBody;
@@ -66,9 +66,9 @@ pub struct ClusterStatus {
     pub reload_failed: bool,
     /// Invalid definitions that this agent skipped, as a map from source location to reason.
     pub left_out: BTreeMap<String, String>,
-    /// A client whose DNS answers the agent has recently dropped.
-    #[serde(rename = "LimitedDNSClient", skip_serializing_if = "Option::is_none")]
-    pub limited_dns_client: Option<String>,
+    /// What this agent and the running servers have noticed, by their names.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub findings: BTreeMap<String, Vec<AgentFinding>>,
     /// The failed servers at whose address another datacenter responds, with that address.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub foreign_servers: BTreeMap<String, String>,

@@ -66,6 +66,8 @@ pub enum ProblemKind {
     HostsMissing,
     /// Members have the gossip key, but are not enrolled.
     HostsNotEnrolled,
+    /// The servers refuse hosts of which they have no record, as after the restore of an older backup.
+    HostsRefused,
     /// The invitation of a group of hosts is nearly used up, or about to expire.
     InvitationEnding,
     /// Agents cannot deliver their check results.
@@ -80,7 +82,7 @@ pub enum ProblemKind {
     ClockSkew,
     /// Other datacenters are unreachable, or rejected.
     DatacenterUnreachable,
-    /// A server reaches another datacenter only through the other servers.
+    /// A server reaches another datacenter only through the other servers, or unlike them not at all.
     WanBlocked,
     /// Two datacenters have the same name.
     NameConflict,
@@ -122,6 +124,8 @@ pub enum ProblemKind {
     ReloadFailed,
     /// An agent drops DNS answers to a client outside the trusted networks.
     DnsClientLimited,
+    /// An agent refuses recursion to a client outside the trusted networks.
+    RecursionRefused,
     /// Checks of services or nodes are critical.
     ChecksCritical,
     /// The agents or machines of some nodes are down.

@@ -9,7 +9,8 @@ use tribune_core::state::LIVENESS_CHECK;
 
 use super::idle_consul::{IdleConsulStatus, failing_handbacks};
 use super::{
-    AclCopy, ClusterStatus, CriticalCheck, FailedQuery, MaintenanceStatus, NacosStatus, ServerStatus, XdsStatus,
+    AclCopy, AgentFinding, ClusterStatus, CriticalCheck, FailedQuery, MaintenanceStatus, NacosStatus, ServerStatus,
+    XdsStatus,
 };
 use crate::GoDuration;
 use crate::agent::{
@@ -118,6 +119,7 @@ impl From<StatusResponses> for ClusterStatus {
             failing_handbacks: failing_handbacks(members.iter().filter(|member| is_alive(member))),
             unmonitored_nodes: responses.unmonitored.into_iter().collect(),
             acl_copy: responses.acl_replication.and_then(AclCopy::of),
+            findings: findings(&members, responses.agent.as_ref()),
             idle_consul: IdleConsulStatus::of(servers(&members).filter(|server| is_alive(server))),
             leases: responses.leases,
             open_invitations: open_invitations.as_ref().map(Vec::len),
@@ -165,11 +167,25 @@ fn agent_status(AgentSelf { mut stats, backup, .. }: AgentSelf) -> ClusterStatus
         foreign_servers: stats.remove("foreign_servers").unwrap_or_default(),
         unapplied_keys: stats.remove("unapplied_keys").unwrap_or_default(),
         reload_failed: stats.contains_key("reload"),
-        limited_dns_client: stats.get_mut("dns").and_then(|section| section.remove("limited_client")),
         left_out: stats.remove("left_out").unwrap_or_default(),
         takeover_routes: stats.remove("takeover_routes").unwrap_or_default(),
         ..ClusterStatus::default()
     }
+}
+
+/// Returns the findings that the running servers announce, and those of the queried agent.
+fn findings(members: &[MemberBody], agent: Option<&AgentSelf>) -> BTreeMap<String, Vec<AgentFinding>> {
+    let mut findings = BTreeMap::new();
+    for server in servers(members).filter(|server| is_alive(server)) {
+        let announced = tag(server, AgentFinding::TAG).map(AgentFinding::from_tag);
+        findings.insert(server.name.clone(), announced.unwrap_or_default());
+    }
+    // The agent's own list is newer than its tag, and its other facts have the details of its local problems.
+    if let Some(agent) = agent {
+        findings.insert(agent.config.node_name.clone(), agent.findings.clone());
+    }
+    findings.retain(|_, list| !list.is_empty());
+    findings
 }
 
 /// Returns a server as the gossip of its datacenter reports it.

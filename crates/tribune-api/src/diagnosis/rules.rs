@@ -2,6 +2,7 @@
 
 mod enrollment;
 mod federation;
+mod findings;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,6 +70,7 @@ pub fn diagnose(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
     diagnosis.check_keys();
     diagnosis.check_backup();
     diagnosis.check_agent();
+    diagnosis.check_findings();
     diagnosis.check_reloads();
     diagnosis.check_leases();
     diagnosis.check_health();
@@ -415,16 +417,6 @@ impl Diagnosis<'_> {
             let next = "Create a token for the service with `sudo tribune acl token create -service-identity=NAME` on a \
                         server. Set it as `token` in the service's definition and reload, or register with it again.";
             self.warn(Kind::RegistrationBlocked, node, &what, next);
-        }
-
-        if let Some(client) = &status.limited_dns_client {
-            let what =
-                format!("{node} has dropped DNS answers to {client}, which is over the rate limit for strangers.");
-            let next = format!(
-                "If that is your resolver, set dns_config.trusted_networks = [\"private\", \"{client}\"] on {node}, and \
-                 run tribune reload there. Otherwise close the DNS port to it."
-            );
-            self.warn(Kind::DnsClientLimited, node, &what, &next);
         }
 
         let remedies: BTreeSet<&String> = status.unapplied_keys.values().collect();

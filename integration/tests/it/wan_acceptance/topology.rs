@@ -131,6 +131,33 @@ fn a_server_without_wan_access_fails_no_request_and_status_names_it() {
     });
 }
 
+#[test]
+#[ignore = "slow; run .ci/suite federation"]
+fn every_server_of_a_hub_names_the_one_that_an_outbound_only_edge_does_not_reach() {
+    let lab = Lab::invite([Member::new("hub", 3, 0), single("edge")]);
+    let agents = lab.managed_agents(0);
+    step("close the way into the edge", || lab.cut_one_way(0, 1));
+    step("keep the edge from one server", || lab.isolate_server(0, 2));
+    wait("that server has a fault", || agents[2].reports(&["edge has been unreachable"]));
+    let problem = format!("Server {} cannot reach edge", lab.dc(0).name(2));
+    for agent in &agents[..2] {
+        wait("the others use a tunnel", || agent.shows("edge", "State", "inbound only"));
+        wait("their status names it", || contains(&agent.run("status")?, &[&problem, "outbound-only"]));
+    }
+    let [_, edge] = lab.operators();
+    let listed = step("list the servers at the edge", || edge.get("/v1/agent/members?wan=1")).text();
+    assert!(listed.contains(lab.dc(0).name(2).as_str()) && !listed.contains("findings"), "{listed}");
+
+    step("let the edge reach that server", || lab.heal().and_then(|()| lab.cut_one_way(0, 1)));
+    for agent in &agents {
+        wait("the warning ends", || {
+            let report = agent.run("status")?;
+            ensure!(!report.contains(&problem), "{report}");
+            Ok(())
+        });
+    }
+}
+
 /// Measures the figures in `docs/operations/federation-members.md`. `TRIBUNE_TEST_SITES` is the number of datacenters,
 /// and `TRIBUNE_TEST_MESH` turns the hubs off.
 #[test]

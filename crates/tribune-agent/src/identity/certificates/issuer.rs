@@ -30,6 +30,7 @@ use crate::identity::ca::agent_ca_store::AgentCaStore;
 use crate::identity::ca::builtin_ca::BuiltinCa;
 use crate::identity::credential_client::NOT_ENROLLED_STATUS;
 use crate::identity::hosts::host_caller::{find_host, presented_key};
+use crate::identity::hosts::refused_hosts::RefusedHosts;
 use crate::membership;
 use crate::rpc_message::{RpcRefusal, encode_message, read_message};
 
@@ -49,6 +50,7 @@ pub(crate) struct CertificateIssuer {
     pub(crate) wan_members: WanMemberSource,
     pub(crate) takeover: Option<Arc<TakeoverParticipant>>,
     pub(crate) settings: Arc<Settings>,
+    pub(crate) refused_hosts: Arc<RefusedHosts>,
     pub(crate) refusal_throttle: Mutex<LogThrottle<Instant>>,
 }
 
@@ -126,7 +128,12 @@ impl CertificateIssuer {
     /// Returns the ID of the host that makes the request, and denies any other caller.
     async fn identify_host(&self, key: &HostPublicKey, request: &IssuerRequest) -> Result<AclId, RpcRefusal> {
         let host = match find_host(&self.replica, key).await {
-            Err(refusal) if refusal.0 == NOT_ENROLLED_STATUS => return Err(self.deny(request.source, refusal)),
+            Err(refusal) if refusal.0 == NOT_ENROLLED_STATUS => {
+                if let Some(address) = request.source {
+                    self.refused_hosts.note(&request.node, key, address, self.replica.state().acl());
+                }
+                return Err(self.deny(request.source, refusal));
+            }
             found => found?,
         };
         if !host.node.as_str().eq_ignore_ascii_case(&request.node) {

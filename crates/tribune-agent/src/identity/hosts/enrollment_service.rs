@@ -33,6 +33,7 @@ use super::enrollment_messages::{
 };
 use super::host_caller::gossip_addresses;
 use super::port_check::{PortReport, ServerPorts};
+use super::refused_hosts::RefusedHosts;
 use crate::backup::{BackupSecret, read_backup_secret};
 use crate::config::settings::Settings;
 use crate::identity::ca::builtin_ca::BuiltinCa;
@@ -63,6 +64,7 @@ pub(crate) struct EnrollmentService {
     /// `None` without TLS.
     pub(crate) credentials: Option<TlsCredentials>,
     pub(crate) builtin_ca: Option<Arc<BuiltinCa>>,
+    pub(crate) refused_hosts: Arc<RefusedHosts>,
     pub(crate) refusal_throttle: Mutex<LogThrottle<Instant>>,
 }
 
@@ -112,21 +114,35 @@ impl EnrollmentService {
         let key = request.extensions().get::<HostPublicKey>().cloned();
         if call == NodeCall::CheckPorts {
             let request: PortCheckRequest = read_message(call, request).await?;
-            let response = Box::pin(self.check_ports(request, key)).await;
+            let claims = request.enrollment.applicant.clone();
+            let response = Box::pin(self.check_ports(request, key.clone())).await;
             if let Ok(Err(refusal)) = &response {
-                self.report_refusal(refusal, source);
+                self.report_refusal(refusal, &claims, key.as_ref(), source);
             }
             return encode_message(&response);
         }
         let request: EnrollmentRequest = read_message(call, request).await?;
-        let response = self.enroll(request, key, port, source).await;
+        let claims = request.applicant.clone();
+        let response = self.enroll(request, key.clone(), port, source).await;
         if let Ok(Err(refusal)) = &response {
-            self.report_refusal(refusal, source);
+            self.report_refusal(refusal, &claims, key.as_ref(), source);
         }
         encode_message(&response)
     }
 
-    fn report_refusal(&self, refusal: &EnrollmentRefusal, source: Option<IpAddr>) {
+    fn report_refusal(
+        &self,
+        refusal: &EnrollmentRefusal,
+        claims: &ApplicantClaims,
+        key: Option<&HostPublicKey>,
+        source: Option<IpAddr>,
+    ) {
+        // A restore deletes all invitations, so no warning about one explains why the new hosts of a group fail.
+        if let (EnrollmentRefusal::Unknown(_), ApplicantClaims::Host { node, is_server: false, .. }) = (refusal, claims)
+            && let (Some(key), Some(address)) = (key, source)
+        {
+            self.refused_hosts.note(node.as_str(), key, address, self.replica.state().acl());
+        }
         metrics::counter!("tribune.enrollment.refused", "reason" => refusal.label()).increment(1);
         let admitted = self.refusal_throttle.lock().admit((), Instant::now());
         if let Some(more) = admitted {

@@ -386,7 +386,7 @@ mod tests {
             blocked_by_acls: Default::default(),
             unapplied_keys: Default::default(),
             left_out: Default::default(),
-            limited_dns_client: None,
+            findings: Default::default(),
             acl_copy: None,
             nacos: None,
             xds: None,

@@ -1,0 +1,88 @@
+//! The rules about what single agents have noticed.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use super::Diagnosis;
+use crate::diagnosis::agent_finding::summarize_local_problem;
+use crate::diagnosis::wording::list_names;
+use crate::diagnosis::{AgentFinding, ProblemKind as Kind};
+
+impl Diagnosis<'_> {
+    pub(super) fn check_findings(&mut self) {
+        let status = self.status;
+        // Several servers may have refused the same host.
+        let mut refused_hosts = BTreeSet::new();
+        for (agent, findings) in &status.findings {
+            for finding in findings {
+                match finding {
+                    AgentFinding::DnsClientLimited { client } => {
+                        let what = format!(
+                            "{agent} has dropped DNS answers to {client}, which is over the rate limit for strangers."
+                        );
+                        self.warn(Kind::DnsClientLimited, agent, &what, &remedy_for_dns_client(agent, *client));
+                    }
+                    AgentFinding::RecursionRefused { client } => {
+                        let what =
+                            format!("{agent} has refused recursion to {client}, which is not in a trusted network.");
+                        self.warn(Kind::RecursionRefused, agent, &what, &remedy_for_dns_client(agent, *client));
+                    }
+                    AgentFinding::HostRefused { node, address } => {
+                        refused_hosts.insert((node.as_str(), *address));
+                    }
+                    AgentFinding::DatacenterUnreachable { datacenter } => self.check_route(agent, datacenter),
+                    AgentFinding::LocalProblem { problem } => self.check_local_problem(agent, *problem),
+                    AgentFinding::Unknown => self.check_local_problem(agent, Kind::Unknown),
+                }
+            }
+        }
+        self.check_refused_hosts(&refused_hosts);
+    }
+
+    fn check_refused_hosts(&mut self, hosts: &BTreeSet<(&str, IpAddr)>) {
+        let Some((first, _)) = hosts.first() else { return };
+        let names = list_names(hosts.iter().map(|(node, address)| format!("{node} ({address})")).collect());
+        let what = format!(
+            "The servers refuse hosts of which they have no record, as when those are newer than a restored backup. \
+             They include {names}."
+        );
+        // The hosts may be right, and these servers a copy that nobody meant to keep.
+        let next = "If these servers were restored by mistake, leave the hosts alone. Otherwise stop the agent on \
+                    each, and run `sudo tribune join -invite-file=FILE` there with a new invitation from `sudo tribune \
+                    invite -client`. A group whose hosts join unattended needs a new invitation too.";
+        self.warn(Kind::HostsRefused, first, &what, next);
+    }
+
+    fn check_route(&mut self, server: &str, datacenter: &str) {
+        // A datacenter that the queried server does not reach either is reported with its cause.
+        let mut known = self.status.datacenters.iter().flatten();
+        if !known.any(|it| it.name == datacenter && it.servers_alive > 0) {
+            return;
+        }
+        let what = format!(
+            "Server {server} cannot reach {datacenter}, although other servers can. Its requests to {datacenter} fail."
+        );
+        let next = format!(
+            "If {datacenter} is outbound-only, let its servers reach the WAN port (8302) of {server}. For the cause, \
+             run `tribune federation` on {server}."
+        );
+        self.warn(Kind::WanBlocked, server, &what, &next);
+    }
+
+    fn check_local_problem(&mut self, server: &str, kind: Kind) {
+        // Most problems of the federation affect all servers, and the queried one has told the details.
+        if self.status.federation_problems.iter().any(|problem| problem.kind == kind) {
+            return;
+        }
+        let summary = summarize_local_problem(kind).unwrap_or("has a problem that this version does not know");
+        let next = format!("For the details and the remedy, run `tribune status` on {server}.");
+        self.warn(kind, server, &format!("Server {server} {summary}."), &next);
+    }
+}
+
+fn remedy_for_dns_client(agent: &str, client: IpAddr) -> String {
+    format!(
+        "If that is your resolver, add \"{client}\" to dns_config.trusted_networks (by default [\"private\"]) on {agent}, \
+         and run tribune reload there. Otherwise close the DNS port to it."
+    )
+}
