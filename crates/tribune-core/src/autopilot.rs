@@ -237,7 +237,7 @@ impl<'a> AutopilotInput<'a> {
     fn removal_reason(&self, id: &str) -> Option<RemovalReason> {
         match self.find_member(id).map(|member| member.liveness) {
             Some(Liveness::Alive | Liveness::Unconfirmed) => None,
-            Some(Liveness::Failed) => Some(RemovalReason::Failed),
+            Some(Liveness::Failed | Liveness::Missing) => Some(RemovalReason::Failed),
             Some(Liveness::Left) => Some(RemovalReason::Left),
             None => Some(RemovalReason::NotAMember),
         }

@@ -24,7 +24,7 @@ use crate::state::{LIVENESS_CHECK, NodeView, View};
 
 pub use host_absences::HostAbsences;
 pub use mass_failure::{KEPT_KIND, MassFailure};
-pub use missing_nodes::{MISSING_KIND, fail_missing_nodes, mark_missing_nodes};
+pub use missing_nodes::{MISSING_KIND, MISSING_NOTES, fail_missing_nodes, mark_missing_nodes};
 pub(crate) use ownership::is_agent_record;
 pub use ownership::{AGENT_META_KEY, VERSION_META_KEY};
 use ownership::{has_liveness_check, is_node_of_agent};
@@ -57,6 +57,8 @@ pub enum Liveness {
     Alive,
     /// The member stopped responding without leaving.
     Failed,
+    /// Gossip has not seen the member since the servers started, and the leader takes it for failed.
+    Missing,
     /// The member left gracefully.
     Left,
     /// The member seems to have failed together with many others, so the fault may be on the observer's side, or it
@@ -118,7 +120,7 @@ pub fn reconcile_members(
                 }
                 commands.extend(register_member(member, known)?);
             }
-            Liveness::Failed => {
+            Liveness::Failed | Liveness::Missing => {
                 // Another node may have its name by now.
                 let same = known.filter(|known| known.node().value.id == member.node.id);
                 commands.extend(mark_failed(member, same)?);
@@ -214,9 +216,13 @@ fn mark_failed(member: &Member, known: Option<NodeView<'_>>) -> Result<Option<Co
     if is_marked {
         return Ok(None);
     }
+    let mut check = liveness_check(HealthStatus::Critical, NOT_ALIVE_OUTPUT)?;
+    if member.liveness == Liveness::Missing {
+        check.notes = MISSING_NOTES.into();
+    }
     Ok(Some(Command::from(Registration {
         skip_node_update: true,
-        checks: vec![liveness_check(HealthStatus::Critical, NOT_ALIVE_OUTPUT)?],
+        checks: vec![check],
         ..Registration::new(member.node.clone())
     })))
 }

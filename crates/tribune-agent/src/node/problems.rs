@@ -134,6 +134,7 @@ fn describe_check(CheckView { node, check, .. }: CheckView<'_>) -> HealthCheck {
         node: node.value.name.to_string(),
         check_id: check.value.id.to_string(),
         service_id: check.value.service_id.as_ref().map(ToString::to_string).unwrap_or_default(),
+        notes: check.value.notes.to_string(),
         ..HealthCheck::default()
     }
 }

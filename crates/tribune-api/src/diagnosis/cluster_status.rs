@@ -84,7 +84,7 @@ pub struct ClusterStatus {
     /// Those invitations. `tribune invite list` prints them.
     #[serde(skip)]
     pub invitations: Vec<InvitationBody>,
-    /// The enrolled hosts that have not left, and of which gossip knows nothing.
+    /// The enrolled hosts that have not left, and of which gossip knows nothing, except clients that it saw fail.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub missing_hosts: Vec<String>,
     /// The live members that are not enrolled, although all hosts must be.

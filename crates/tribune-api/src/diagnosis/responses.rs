@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use jiff::Timestamp;
-use tribune_core::membership::SyncLag;
+use tribune_core::membership::{MISSING_NOTES, SyncLag};
 use tribune_core::state::LIVENESS_CHECK;
 
 use super::idle_consul::{IdleConsulStatus, failing_handbacks};
@@ -81,7 +81,7 @@ impl From<StatusResponses> for ClusterStatus {
     fn from(responses: StatusResponses) -> Self {
         let StatusResponses { mut members, autopilot, critical, kept, federation, .. } = responses;
         let hosts = responses.hosts.as_deref();
-        let missing_hosts = missing_hosts(hosts.unwrap_or_default(), &members);
+        let missing_hosts = missing_hosts(hosts.unwrap_or_default(), &members, critical.as_deref().unwrap_or_default());
         // Without the built-in CA, only some hosts are enrolled.
         let unenrolled = hosts.filter(|_| responses.ca.is_some()).map(|hosts| unenrolled_members(hosts, &members));
         let unenrolled_members = unenrolled.unwrap_or_default();
@@ -217,10 +217,21 @@ fn is_stalled(member: &MemberBody) -> bool {
 }
 
 /// Returns the hosts that should be members, and that gossip does not list in any state.
-fn missing_hosts(hosts: &[EnrolledHostBody], members: &[MemberBody]) -> Vec<String> {
+fn missing_hosts(hosts: &[EnrolledHostBody], members: &[MemberBody], critical: &[HealthCheck]) -> Vec<String> {
+    // Gossip forgets a failed host in a power loss, but the catalog does not. It remains an unreachable node.
+    let seen_to_fail = critical.iter().filter(|check| check.check_id == LIVENESS_CHECK && check.notes != MISSING_NOTES);
+    let dead: BTreeSet<String> = seen_to_fail.map(|check| check.node.to_lowercase()).collect();
     let listed: BTreeSet<String> = members.iter().map(|member| member.name.to_lowercase()).collect();
-    let missing = hosts.iter().filter(|host| !host.absent && !listed.contains(&host.node.to_lowercase()));
-    missing.map(|host| host.node.clone()).collect()
+    let mut missing = Vec::new();
+    for host in hosts.iter().filter(|host| !host.absent) {
+        let name = host.node.to_lowercase();
+        // A dead server was a fault before, and nothing else may be left to show it.
+        let is_expected = host.server || !dead.contains(&name);
+        if is_expected && !listed.contains(&name) {
+            missing.push(host.node.clone());
+        }
+    }
+    missing
 }
 
 /// Returns the live members that are not enrolled.

@@ -163,7 +163,7 @@ impl From<&ServerHealth> for ServerHealthBody {
 fn serf_status_text(liveness: Option<Liveness>) -> &'static str {
     match liveness {
         Some(Liveness::Alive) => "alive",
-        Some(Liveness::Failed | Liveness::Unconfirmed) => "failed",
+        Some(Liveness::Failed | Liveness::Missing | Liveness::Unconfirmed) => "failed",
         Some(Liveness::Left) => "left",
         None => "none",
     }

@@ -18,6 +18,10 @@ pub const MISSING_KIND: &str = "missing";
 /// The output of that check.
 const MISSING_OUTPUT: &str = "Agent has not rejoined since the servers started";
 
+/// The notes of the critical liveness check of a host that was alive until the servers started, and has not returned.
+/// They tell it from one that was seen to fail. A type would mean unknown health. They are stored, and so cannot change.
+pub const MISSING_NOTES: &str = "Did not rejoin after an outage";
+
 /// The node of an agent that gossip has not seen.
 struct MissingNode<'a> {
     node: NodeView<'a>,
@@ -45,7 +49,7 @@ pub fn fail_missing_nodes(members: &mut Vec<Member>, unknown_nodes: UnknownNodes
         let is_overdue = unknown_nodes == UnknownNodes::Remove && !is_awaited;
         let has_failed = if is_overdue { is_enrolled } else { are_few };
         if has_failed {
-            failed.insert(name, Member { node: node.node().value.clone(), liveness: Liveness::Failed, server: None });
+            failed.insert(name, Member { node: node.node().value.clone(), liveness: Liveness::Missing, server: None });
         }
     }
     members.retain(|member| !failed.contains_key(&member.node.name.folded()));
@@ -136,7 +140,7 @@ mod tests {
         let mut members: Vec<Member> = alive.chars().map(|name| member(name, Liveness::Alive)).collect();
         members.extend(awaited.chars().map(|name| member(name, Liveness::Unconfirmed)));
         fail_missing_nodes(&mut members, unknown_nodes, state.view(&all));
-        members.iter().filter(|it| it.liveness == Liveness::Failed).map(|it| it.node.name.to_string()).collect()
+        members.iter().filter(|it| it.liveness == Liveness::Missing).map(|it| it.node.name.to_string()).collect()
     }
 
     #[test]

@@ -192,7 +192,7 @@ fn a_host_that_gossip_has_forgotten_fails_and_keeps_its_node_until_it_has_left()
         let state = inviter.0.clone();
         let mut members = Vec::new();
         fail_missing_nodes(&mut members, UnknownNodes::Remove, state.view(&Authority::Unrestricted));
-        assert!(members.iter().all(|member| member.liveness == Liveness::Failed));
+        assert!(members.iter().all(|member| member.liveness == Liveness::Missing));
         for command in reconcile_members(&members, UnknownNodes::Remove, state.view(&Authority::Unrestricted)).unwrap()
         {
             inviter.apply(command);
