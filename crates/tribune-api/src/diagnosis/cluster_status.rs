@@ -81,7 +81,7 @@ pub struct ClusterStatus {
     /// Number of invitations that can still be redeemed, or `None` if it is not known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub open_invitations: Option<usize>,
-    /// Those invitations. `tribune invite list` prints them.
+    /// All invitations that the servers still store. `tribune invite list` prints them.
     #[serde(skip)]
     pub invitations: Vec<InvitationBody>,
     /// The enrolled hosts that have not left, and of which gossip knows nothing, except clients that it saw fail.

@@ -68,7 +68,7 @@ pub enum ProblemKind {
     HostsNotEnrolled,
     /// The servers refuse hosts of which they have no record, as after the restore of an older backup.
     HostsRefused,
-    /// The invitation of a group of hosts is nearly used up, or about to expire.
+    /// The invitation of a group of hosts is used up or has expired, or soon will be.
     InvitationEnding,
     /// Agents cannot deliver their check results.
     AgentsStalled,

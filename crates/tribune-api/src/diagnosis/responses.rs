@@ -86,8 +86,7 @@ impl From<StatusResponses> for ClusterStatus {
         let unenrolled = hosts.filter(|_| responses.ca.is_some()).map(|hosts| unenrolled_members(hosts, &members));
         let unenrolled_members = unenrolled.unwrap_or_default();
         members.retain(|member| !unenrolled_members.contains(&member.name));
-        let open_invitations =
-            responses.invitations.map(|all| all.into_iter().filter(InvitationBody::is_open).collect());
+        let invitations = responses.invitations;
         if let (Some(report), Some(critical), Some(kept)) = (&autopilot, &critical, &kept) {
             members.retain(|member| !is_forgotten(member, report, critical.iter().chain(kept)));
         }
@@ -122,8 +121,8 @@ impl From<StatusResponses> for ClusterStatus {
             findings: findings(&members, responses.agent.as_ref()),
             idle_consul: IdleConsulStatus::of(servers(&members).filter(|server| is_alive(server))),
             leases: responses.leases,
-            open_invitations: open_invitations.as_ref().map(Vec::len),
-            invitations: open_invitations.unwrap_or_default(),
+            open_invitations: invitations.as_ref().map(|all| all.iter().filter(|it| it.is_open()).count()),
+            invitations: invitations.unwrap_or_default(),
             enrolled_hosts: hosts.map(|hosts| hosts.iter().filter(|host| !host.absent).count()),
             missing_hosts,
             unenrolled_members,

@@ -4,6 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::ensure;
+use regex::Regex;
 use serde_json::json;
 use tribune_integration::{ShiftedClock, eventually};
 
@@ -188,13 +189,26 @@ fn a_changed_domain_or_name_is_refused_before_the_agent_starts() {
 
 #[test]
 #[ignore = "slow; run .ci/suite federation"]
-fn status_warns_before_the_invitation_of_a_group_is_used_up() {
+fn status_warns_about_the_ending_invitation_of_a_group_until_it_is_revoked() {
     let server = Machine::new("server-1").initialized();
     let invitation = server.invite("-client -uses=3");
     let _hosts = ["web1", "web2"].map(|name| Machine::new(name).joined(&invitation));
     wait("status warns", || {
         contains(&server.run("status")?, &["has been used 2 of 3 times", "tribune invite -client"])
     });
+
+    let _last = Machine::new("web3").joined(&invitation);
+    let expiring = server.invite("-client -uses=100 -ttl=1s");
+    wait("the other one expires", || server.lists(&expiring, "expired", 0));
+    let report = step("status", || server.run("status"));
+    step("both warnings stay", || contains(&report, &["3 of 3 times. New hosts cannot", "ago. New hosts cannot"]));
+
+    server.invite("-client -uses=100 -ttl=720h");
+    for command in Regex::new("invite revoke [0-9a-f-]+").unwrap().find_iter(&report) {
+        step("revoke as advised", || server.run(command.as_str()));
+    }
+    let report = step("status", || server.run("status"));
+    assert!(!report.contains("cannot join"), "{report}");
 }
 
 #[test]

@@ -1,10 +1,11 @@
 //! The rules about enrolled hosts and invitations.
 
 use jiff::{SignedDuration, Timestamp};
+use tribune_core::acl::InvitationStatus;
 
 use super::Diagnosis;
 use crate::diagnosis::ProblemKind as Kind;
-use crate::diagnosis::wording::{format_seconds, list_names};
+use crate::diagnosis::wording::{format_age, format_seconds, list_names};
 use crate::invitation::InvitationBody;
 
 /// An invitation with at least this many uses is taken for that of a group whose hosts start unattended.
@@ -36,7 +37,8 @@ impl Diagnosis<'_> {
         }
     }
 
-    /// Warns before the new hosts of a group are refused.
+    /// Warns before the new hosts of a group are refused, and while they are. That ends with a revocation, or when the
+    /// servers delete the invitation. A newer invitation does not end it, because it may be that of another group.
     pub(super) fn check_invitation(&mut self, invitation: &InvitationBody) {
         let InvitationBody { id, uses, max_uses, .. } = invitation;
         let (Ok(created), Ok(expires)) =
@@ -44,20 +46,24 @@ impl Diagnosis<'_> {
         else {
             return;
         };
-        if invitation.role != "client" || *max_uses < GROUP_USES_MIN {
+        let has_status = |status: InvitationStatus| invitation.status == status.as_str();
+        if invitation.role != "client" || *max_uses < GROUP_USES_MIN || has_status(InvitationStatus::Revoked) {
             return;
         }
 
         let time_left = expires.duration_since(self.now);
         let notice = EXPIRY_NOTICE_MAX.min(expires.duration_since(created) / i32::from(LAST_PART));
-        let end = if max_uses.saturating_sub(*uses) <= (max_uses / u32::from(LAST_PART)).max(1) {
+        let end = if has_status(InvitationStatus::Expired) {
+            format!("expired {} ago", format_age(expires, self.now))
+        } else if max_uses.saturating_sub(*uses) <= (max_uses / u32::from(LAST_PART)).max(1) {
             format!("has been used {uses} of {max_uses} times")
         } else if time_left <= notice {
             format!("expires in {}", format_seconds(time_left.as_secs().max(0)))
         } else {
             return;
         };
-        let what = format!("Invitation {id} {end}. After that, new hosts cannot join with it.");
+        let consequence = if invitation.is_open() { "After that, new" } else { "New" };
+        let what = format!("Invitation {id} {end}. {consequence} hosts cannot join with it.");
         let next = format!(
             "If more hosts will need it, give them a new one from `tribune invite -client -uses=N -ttl=DURATION`. Then \
              run: tribune invite revoke {id}"
