@@ -41,6 +41,7 @@ if [ -n "${TRIBUNE_TEST_CONSUL:-}" ]; then
     install -m 644 "$here/consul.service" "$lab/image/usr/lib/systemd/system/"
     mkdir "$lab/image/etc/consul.d"
 fi
+if [ -n "${TRIBUNE_TEST_NFT:-}" ]; then ln -s "$TRIBUNE_TEST_NFT" "$lab/nft-new"; fi
 
 # The only programs that assertions can find.
 mkdir "$lab/read-only"

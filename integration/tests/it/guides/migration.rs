@@ -4,6 +4,7 @@
 
 use crate::guides::lab::Lab;
 use crate::guides::page::{self, Step};
+use crate::guides::redirect_rules::newer_nft;
 use crate::guides::{BINARY, DC1, NEW_HOST};
 
 const LIVE: &str = "consul/migration.md";
@@ -15,19 +16,39 @@ const SECONDARY: &str = "server4=10.0.2.11 web3=10.0.2.21";
 #[test]
 #[ignore = "needs root and Consul; run .ci/consul"]
 fn two_datacenters_are_migrated_with_an_undo_on_the_way() {
-    start_lab("migration").follow(LIVE, &page::read(LIVE));
+    start_lab("migration", &all_hosts()).follow(LIVE, &page::read(LIVE));
 }
 
 #[test]
 #[ignore = "needs root and Consul; run .ci/consul"]
 fn hosts_with_and_without_rules_are_migrated_without_the_optional_steps() {
-    start_lab("mixed-migration").follow(LIVE, &steps_with_restarts());
+    start_lab("mixed-migration", &all_hosts()).follow(LIVE, &steps_with_restarts());
 }
 
 #[test]
 #[ignore = "needs root and Consul; run .ci/consul"]
 fn a_datacenter_is_migrated_with_downtime_and_rolled_back() {
-    start_lab("offline-migration").follow(OFFLINE, &page::read(OFFLINE));
+    start_lab("offline-migration", &all_hosts()).follow(OFFLINE, &page::read(OFFLINE));
+}
+
+#[test]
+#[ignore = "needs root and Consul; run .ci/consul"]
+fn a_consul_with_default_settings_is_migrated() {
+    let mut steps = page::read(LIVE);
+    // These blocks are for a federation and for `auto_encrypt`.
+    for text in ["cat > datacenters.hcl", r#"check -http-addr="$dc" "#, "tribune invite", "ssh web2"] {
+        steps.retain(|step| !step.script.contains(text));
+    }
+    for step in &mut steps {
+        step.script = step.script.replace(r#"check -http-addr="$dc2""#, r#"check -http-addr="$dc1""#);
+    }
+    follow_with_default_consul("default-migration", steps);
+}
+
+#[test]
+#[ignore = "needs root and Consul; run .ci/consul"]
+fn a_consul_with_default_settings_is_migrated_with_downtime() {
+    follow_with_default_consul("default-offline-migration", page::read(OFFLINE));
 }
 
 #[test]
@@ -36,14 +57,40 @@ fn every_shell_block_of_the_migration_guides_is_run() {
     assert!(!page::read(OFFLINE).is_empty());
 }
 
-fn start_lab(name: &str) -> Lab {
+fn start_lab(name: &str, hosts: &str) -> Lab {
     assert!(std::env::var_os("TRIBUNE_TEST_CONSUL").is_some(), "set TRIBUNE_TEST_CONSUL to the path of Consul");
-    Lab::start(name, &format!("{DC1} {SECONDARY} {NEW_HOST}"), BINARY)
+    Lab::start(name, hosts, BINARY)
+}
+
+fn all_hosts() -> String {
+    format!("{DC1} {SECONDARY} {NEW_HOST}")
+}
+
+/// Follows a guide as it says for one datacenter without ACLs or TLS. Two hosts have the newer `nft`.
+fn follow_with_default_consul(name: &str, mut steps: Vec<Step>) {
+    assert!(std::path::Path::new(&newer_nft()).is_absolute(), "the hosts link to TRIBUNE_TEST_NFT");
+    for step in &mut steps {
+        let mut script = step.script.replace("https://10.0.1.11:8501", "http://10.0.1.11:8500");
+        for omitted in [" server4", " web3", " -accept=remote-writes"] {
+            script = script.replace(omitted, "");
+        }
+        let is_for_dc2 = |line: &&str| line.contains("10.0.2.") || line.contains(r#""$dc2""#);
+        step.script = script.lines().filter(|line| !is_for_dc2(line)).collect::<Vec<_>>().join("\n");
+
+        // The hidden steps of the pages need tokens.
+        step.given.clear();
+        step.expected.retain(|text| !text.contains("web3") && !text.contains("dc2"));
+        if !step.assertions.is_empty() {
+            step.assertions = vec![("data_is_intact".to_owned(), true)];
+        }
+    }
+    steps.retain(|step| !step.script.is_empty());
+    start_lab(name, DC1).follow("default-consul.md", &steps);
 }
 
 /// Returns the required steps of the live migration, with those of the page on ports where a reader would take them.
 fn steps_with_restarts() -> Vec<Step> {
-    let [revert, restart, remove_rules] = <[Step; 3]>::try_from(page::read(PORTS)).unwrap();
+    let [revert, restart] = <[Step; 2]>::try_from(page::read(PORTS)).unwrap();
     let mut steps = page::read(LIVE);
     steps.retain(|step| !step.is_optional);
 
@@ -55,6 +102,5 @@ fn steps_with_restarts() -> Vec<Step> {
     }
     steps.insert(conversion + 1, revert);
     steps.insert(conversion + 2, restart);
-    steps.push(remove_rules);
     steps
 }

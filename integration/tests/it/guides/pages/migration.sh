@@ -122,8 +122,34 @@ hosts_left_behind_are_noticed() {
     eventually tribune status -http-addr="$dc1"
 }
 
-a_server_answers_without_rules() {
-    dig +short @10.0.1.13 -p 8600 web.service.consul | grep -x 10.0.1.21
+root_token_of() { ssh "$1" sudo cat /etc/tribune.d/root.hcl | cut -d '"' -f 4; }
+
+root_tokens_are_local() {
+    token_status "$dc1" "$(root_token_of server1)" 200
+    token_status "$dc2" "$(root_token_of server1)" 403
+    token_status "$dc2" "$(root_token_of server4)" 200
+    token_status "$dc1" "$(root_token_of server4)" 403
+}
+
+recovers_agent() { ssh web1 curl -fs -o /dev/null -H "X-Consul-Token:$(<recovery.token)" 127.0.0.1:8500/v1/agent/self; }
+
+the_recovery_token_works() {
+    ssh web1 sudo cat /etc/consul.d/00-takeover.hcl | cut -d '"' -f 2 >recovery.token
+    recovers_agent
+}
+
+# The hosts start again without nftables and Consul, and what was created for the migration is gone.
+nothing_of_the_migration_is_needed() {
+    for host in server3 web1; do
+        ssh "$host" 'sudo nft flush ruleset && sudo rm -r /usr/sbin/nft /usr/bin/consul /var/lib/consul'
+        ssh "$host" sudo systemctl restart tribune
+        eventually ssh "$host" 'dig +short @127.0.0.1 -p 8600 web.service.consul | grep -x 10.0.1.21'
+        eventually ssh "$host" curl -fs 127.0.0.1:8500/v1/status/leader
+    done
+    eventually tribune status
+    fails recovers_agent
+    tribune acl policy list >policies
+    fails grep tribune-setup policies
 }
 
 data_is_intact() {
