@@ -21,6 +21,7 @@ use crate::allowed_networks::AllowedNetworks;
 use crate::blocking::run_off_runtime;
 use crate::config::Config;
 use crate::crypto::{GossipCrypto, GossipRefusal, PoolLabel, ResponseBinding};
+use crate::duplicates::DuplicateTable;
 use crate::engine::{EngineChannels, GossipEngine};
 use crate::error::Error;
 use crate::event::{UserEvent, UserEventError};
@@ -108,6 +109,7 @@ pub(crate) struct PoolShared {
     pub(crate) event_changes: watch::Sender<u64>,
     pub(crate) catalog_sync_requested: Notify,
     pub(crate) suspicions: ArcSwap<Suspicions>,
+    pub(crate) duplicates: Mutex<DuplicateTable>,
     pub(crate) stream_client: StreamClient,
     pub(crate) allowed_networks: AllowedNetworks,
     pub(crate) stop: CancellationToken,
@@ -214,6 +216,7 @@ async fn start_pool(
         event_changes: watch::Sender::new(0),
         catalog_sync_requested: Notify::new(),
         suspicions: ArcSwap::default(),
+        duplicates: Mutex::default(),
         stream_client: StreamClient { transport: transport.clone(), crypto: Arc::new(crypto) },
         allowed_networks: config.allowed_networks.clone(),
         stop: stop.clone(),

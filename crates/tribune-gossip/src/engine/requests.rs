@@ -34,6 +34,8 @@ pub(super) struct PendingPushPull {
 enum JoinDecision {
     Accept,
     Refuse(String),
+    /// This member holds the name or id, and is known to be alive.
+    Conflict(GossipPeer),
     /// This member holds the name or id and is probed first.
     ProbeHolder(GossipPeer),
 }
@@ -94,6 +96,7 @@ impl GossipEngine {
         match self.decide_join(&held.request) {
             JoinDecision::Accept => self.accept_push_pull(held, now),
             JoinDecision::Refuse(reason) => self.refuse_join(held, reason, now),
+            JoinDecision::Conflict(holder) => self.refuse_conflict(holder, held, now),
             JoinDecision::ProbeHolder(holder) => self.probe_holder(holder, held, false, now),
         }
     }
@@ -120,13 +123,23 @@ impl GossipEngine {
         now: Instant,
     ) {
         if lives {
-            let reason = self.conflict_reason(holder, &held.request);
-            self.refuse_join(held, reason, now);
+            self.refuse_conflict(holder, held, now);
         } else if last {
             self.replace_holder(holder, held, now);
         } else {
             self.probe_holder(holder, held, true, now);
         }
+    }
+
+    /// Refuses an agent that has the name or id of the live `holder`.
+    fn refuse_conflict(&mut self, holder: GossipPeer, held: PendingPushPull, now: Instant) {
+        let claimant = held.request.from;
+        // The key covers the name and the id, which only a copy of a data directory has in common with its original.
+        if claimant.key == holder.key && claimant.address != holder.address {
+            self.shared.duplicates.lock().record(&held.request.metadata.name, holder.address, claimant.address, now);
+        }
+        let reason = self.conflict_reason(holder, &held.request);
+        self.refuse_join(held, reason, now);
     }
 
     fn refuse_join(&mut self, held: PendingPushPull, reason: String, now: Instant) {
@@ -160,7 +173,7 @@ impl GossipEngine {
 
         let wants = |holder: &MemberMetadata| is_same_name_or_id(holder, metadata);
         if wants(broadcasts.own_metadata()) {
-            return JoinDecision::Refuse(conflict_text(broadcasts.own_metadata(), own, request));
+            return JoinDecision::Conflict(own);
         }
 
         let holders = self.member_list.iter().filter(|entry| entry.active && !entry.peer.is_same_agent(*from));
