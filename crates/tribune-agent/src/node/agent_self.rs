@@ -53,6 +53,15 @@ pub(super) fn describe_agent(node: &RunningNode) -> AgentSelf {
 /// Returns what only this agent has noticed. The last entries are the first that a server omits from its tag.
 fn agent_findings(node: &RunningNode, settings: &Settings) -> Vec<AgentFinding> {
     let mut findings = Vec::new();
+    // The remedy is for enrolled hosts. Other agents share no key, and their log has the conflict.
+    if node.parts.security.trust.is_enrolled() {
+        findings.extend(node.parts.lan_pool.duplicates().into_iter().map(|agents| AgentFinding::HostCloned {
+            are_both_running: agents.are_both_running(),
+            first: agents.first.ip(),
+            second: agents.second.ip(),
+            node: agents.name,
+        }));
+    }
     findings.extend(settings.dns.limited_client.address().map(|client| AgentFinding::DnsClientLimited { client }));
     findings.extend(settings.dns.refused_client.address().map(|client| AgentFinding::RecursionRefused { client }));
     if let RunningRole::Server(server, _) = &node.parts.role {

@@ -16,6 +16,9 @@ use super::{Problem, ProblemKind};
 /// Maximum size of the tag, which every host stores. It is a quarter of what gossip allows for all tags of a member.
 const TAG_BYTES_MAX: usize = 1024;
 
+/// Maximum length of a host's name, which is that of a DNS name.
+const NAME_BYTES_MAX: usize = 253;
+
 /// Something that an agent has noticed, and that the others cannot see for themselves.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "Kind", rename_all = "kebab-case", rename_all_fields = "PascalCase")]
@@ -36,6 +39,17 @@ pub enum AgentFinding {
         node: String,
         /// The address from which it has called.
         address: IpAddr,
+    },
+    /// It has seen an enrolled host and a copy of it at the same time. Nothing tells which is which.
+    HostCloned {
+        /// The name of both.
+        node: String,
+        /// The address of the one that had the name when they first met.
+        first: IpAddr,
+        /// The address of the other.
+        second: IpAddr,
+        /// Whether both are running. Otherwise the first has stopped, and the second has taken the name.
+        are_both_running: bool,
     },
     /// It has no route to another datacenter.
     DatacenterUnreachable {
@@ -78,6 +92,13 @@ impl AgentFinding {
 
     pub(super) fn from_tag(tag: &str) -> Vec<Self> {
         serde_json::from_str(tag).unwrap_or_else(|_| vec![Self::Unknown])
+    }
+
+    /// Returns whether the name in this finding, if it has one, could be that of an enrolled host. Any other may be a
+    /// command that an attacker wants to appear in a remedy.
+    pub fn has_plain_name(&self) -> bool {
+        let (Self::HostRefused { node, .. } | Self::HostCloned { node, .. }) = self else { return true };
+        node.len() <= NAME_BYTES_MAX && node.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'))
     }
 
     fn of_problem(problem: &Problem) -> Option<Self> {

@@ -90,6 +90,9 @@ pub struct ClusterStatus {
     /// The live members that are not enrolled, although all hosts must be.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unenrolled_members: Vec<String>,
+    /// The servers that are still enrolled, although they have left or were removed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub departed_servers: Vec<String>,
     /// Number of enrolled hosts that are not absent, or `None` if it is not known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub enrolled_hosts: Option<usize>,

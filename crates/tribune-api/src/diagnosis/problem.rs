@@ -68,6 +68,10 @@ pub enum ProblemKind {
     HostsNotEnrolled,
     /// The servers refuse hosts of which they have no record, as after the restore of an older backup.
     HostsRefused,
+    /// A host and a copy of its disk have run at the same time.
+    HostCloned,
+    /// A server that has left or was removed can still fetch the key of the CA.
+    ServerDeparted,
     /// The invitation of a group of hosts is used up or has expired, or soon will be.
     InvitationEnding,
     /// Agents cannot deliver their check results.

@@ -99,6 +99,9 @@ impl From<StatusResponses> for ClusterStatus {
         let since = since.filter_map(|it| Some(((it.node, it.check_id), it.since?.parse().ok()?))).collect();
         let mut statuses = server_statuses(&members, autopilot.as_ref());
         statuses.extend(responses.listed_servers.into_iter().map(listed_server));
+        // Without the leader's report, a server that this agent does not list may still be in Raft.
+        let departed = hosts.filter(|_| autopilot.is_some());
+        let departed_servers = departed_servers(departed.unwrap_or_default(), &statuses, &missing_hosts);
         let (datacenters, federation_problems) = federation.map(|body| (body.datacenters, body.problems)).unzip();
         Self {
             datacenter: responses.datacenter,
@@ -126,6 +129,7 @@ impl From<StatusResponses> for ClusterStatus {
             enrolled_hosts: hosts.map(|hosts| hosts.iter().filter(|host| !host.absent).count()),
             missing_hosts,
             unenrolled_members,
+            departed_servers,
             ca: responses.ca,
             unanswered: responses.unanswered,
             ..responses.agent.map(agent_status).unwrap_or_default()
@@ -238,6 +242,18 @@ fn unenrolled_members(hosts: &[EnrolledHostBody], members: &[MemberBody]) -> Vec
     let enrolled: BTreeSet<String> = hosts.iter().map(|host| host.node.to_lowercase()).collect();
     let others = members.iter().filter(|member| is_alive(member) && !enrolled.contains(&member.name.to_lowercase()));
     others.map(|member| member.name.clone()).collect()
+}
+
+/// Returns the enrolled servers that are neither among the `current` ones nor expected to arrive.
+fn departed_servers(hosts: &[EnrolledHostBody], current: &[ServerStatus], missing: &[String]) -> Vec<String> {
+    let mut departed = Vec::new();
+    for host in hosts.iter().filter(|host| host.server) {
+        let is_current = current.iter().any(|server| server.name.eq_ignore_ascii_case(&host.node));
+        if !is_current && !missing.contains(&host.node) {
+            departed.push(host.node.clone());
+        }
+    }
+    departed
 }
 
 /// Returns the servers that have not left.

@@ -212,7 +212,7 @@ impl Diagnosis<'_> {
             next += &format!(
                 " If it is permanently lost, run `sudo tribune invite -server -replace={name}` on another server, and \
                  join a new host named {name} with it. For a host with another name, omit -replace, and afterward run \
-                 `sudo tribune force-leave {name}`."
+                 `sudo tribune expel {name}`."
             );
         } else if status.has_leader {
             next += &format!(" If it is permanently lost: tribune force-leave {name}");

@@ -16,9 +16,6 @@ use tribune_core::state::AclTable;
 /// Maximum number of hosts, which is as many as a message names. Further ones are noted once these are gone.
 const HOSTS_MAX: usize = 5;
 
-/// Maximum length of a name, which is that of a DNS name.
-const NAME_BYTES_MAX: usize = 253;
-
 /// How long a host is reported after its last attempt. A running agent tries again within seconds.
 const REPORT_TIME: Duration = Duration::from_secs(300);
 
@@ -27,7 +24,7 @@ const REPORT_TIME: Duration = Duration::from_secs(300);
 pub(crate) struct RefusedHosts(Mutex<BTreeMap<String, RefusedHost>>);
 
 struct RefusedHost {
-    address: IpAddr,
+    finding: AgentFinding,
     /// The enrolled host that had the name at that time.
     holder: Option<AclId>,
     refused_at: Instant,
@@ -38,15 +35,14 @@ impl RefusedHosts {
     pub(crate) fn note(&self, node: &str, key: &HostPublicKey, address: IpAddr, acl: &AclTable) {
         // An operator has decided to lock out a host that was expelled or replaced.
         let is_locked_out = acl.former_host(node).is_some_and(|it| it.host.key == *key && it.end != HostEnd::Retired);
-        // The name ends up in a message, and no host can have enrolled with other characters.
-        let is_plain = node.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'));
-        if is_locked_out || !is_plain || node.len() > NAME_BYTES_MAX {
+        let finding = AgentFinding::HostRefused { node: node.to_owned(), address: address.to_canonical() };
+        if is_locked_out || !finding.has_plain_name() {
             return;
         }
         let mut hosts = self.0.lock();
         if hosts.len() < HOSTS_MAX || hosts.contains_key(node) {
             let holder = acl.host_named(node).map(|host| host.id.clone());
-            let host = RefusedHost { address: address.to_canonical(), holder, refused_at: Instant::now() };
+            let host = RefusedHost { finding, holder, refused_at: Instant::now() };
             hosts.insert(node.to_owned(), host);
         }
     }
@@ -57,9 +53,6 @@ impl RefusedHosts {
         hosts.retain(|node, host| {
             host.refused_at.elapsed() < REPORT_TIME && acl.host_named(node).map(|it| &it.id) == host.holder.as_ref()
         });
-        hosts
-            .iter()
-            .map(|(node, host)| AgentFinding::HostRefused { node: node.clone(), address: host.address })
-            .collect()
+        hosts.values().map(|host| host.finding.clone()).collect()
     }
 }

@@ -35,6 +35,18 @@ impl Diagnosis<'_> {
                         invitation.";
             self.warn(Kind::HostsNotEnrolled, first, &what, next);
         }
+        for name in &status.departed_servers {
+            let what = format!(
+                "{name} is no longer a server of {}, but whoever has its disk can return as one, and fetch the key of \
+                 the CA even after a rotation.",
+                status.datacenter
+            );
+            let next = format!(
+                "If it should return, start it. Otherwise run `sudo tribune expel {name}` on a server. That rotates \
+                 the CA, and revokes all open invitations unless you add -keep-invitation."
+            );
+            self.warn(Kind::ServerDeparted, name, &what, &next);
+        }
     }
 
     /// Warns before the new hosts of a group are refused, and while they are. That ends with a revocation, or when the

@@ -395,6 +395,7 @@ mod tests {
             invitations: Vec::new(),
             missing_hosts: Vec::new(),
             unenrolled_members: Vec::new(),
+            departed_servers: Vec::new(),
             ca: None,
             gossip_key: None,
             takeover: None,
