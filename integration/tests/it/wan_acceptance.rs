@@ -9,6 +9,7 @@ pub(crate) mod agent;
 mod ca_rotation;
 mod cache;
 mod clocks;
+mod copied_disks;
 mod drain;
 pub(crate) mod exports;
 mod failover;

@@ -384,6 +384,7 @@ fn load_host_key(settings: &Settings) -> Result<Option<HostKey>, RejectedDataDir
     )))
 }
 
-fn specific_address(ip: IpAddr) -> Option<IpAddr> {
+/// Returns the source address for the calls of a node that listens on `ip`, or `None` to let the route decide.
+pub(crate) fn specific_address(ip: IpAddr) -> Option<IpAddr> {
     (!ip.is_unspecified()).then_some(ip)
 }

@@ -68,7 +68,7 @@ impl InstalledHost {
         !self.data_dir.join(DEPARTED_FILE).exists() && !tribune_raft::is_directory_unused(&self.data_dir.join(RAFT_DIR))
     }
 
-    /// Asks the servers to end this host's enrollment, which frees its name. Its agent must have stopped.
+    /// Asks the servers to free this host's name. Its agent must have stopped.
     pub async fn retire(&self) -> anyhow::Result<()> {
         Box::pin(retire_own_host(&self.settings)).await
     }

@@ -123,7 +123,7 @@ node_calls! {
     AgentAccess: "/rpc/agent-access", NODES_AND_UNCERTIFIED, Read, KIB;
     /// Returns the leader's gossip keys and the list of servers, for the key of an enrolled host.
     GossipKeys: "/rpc/gossip-keys", NODES_AND_UNCERTIFIED, Read, KIB;
-    /// Ends the enrollment of the host whose key is presented. Repeating it changes nothing.
+    /// Frees the name of the host whose key is presented, and ends a server's enrollment. It can be repeated.
     Retire: "/rpc/retire", NODES_AND_UNCERTIFIED, Read, KIB;
 
     /// Returns the datacenter's CA certificates and time. The WAN port serves it too, to callers without a certificate.

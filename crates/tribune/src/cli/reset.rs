@@ -17,7 +17,7 @@ const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Undoes init or join on this host, so that it can be set up again.
 ///
-/// Leaves the datacenter, stops the packaged service, ends the host's enrollment, and removes its key, the agent's data
+/// Leaves the datacenter, stops the packaged service, frees the host's name, and removes its key, the agent's data
 /// and the generated configuration. Your own files and backups stay. Refuses if the datacenter could lose its quorum or its only copy of the data.
 #[derive(Debug, clap::Args)]
 pub(super) struct ResetArguments {
@@ -84,7 +84,7 @@ pub(super) fn run(arguments: &ResetArguments) -> CommandResult {
         std::thread::sleep(EXIT_POLL_INTERVAL);
     }
 
-    // Without the key, nobody could end the enrollment in this host's name anymore.
+    // Without the key, this host could no longer give up its name.
     let is_enrolled = host.settings.tls.files.is_some() && !host.is_configured_by_hand;
     let retired = if is_enrolled && !host.is_running() { block_on(host.retire()) } else { Ok(()) };
     for kept in host.erase(arguments.force)? {
@@ -94,9 +94,10 @@ pub(super) fn run(arguments: &ResetArguments) -> CommandResult {
         let node = &host.settings.identity.name;
         let role = if host.settings.cluster.is_server() { "server" } else { "client" };
         print(format!(
-            "No server has ended this host's enrollment ({error:#}).\nThe name {node} may still be taken. To join under \
-             it again, create the invitation on a server with:\n    sudo tribune invite -{role} -replace={node}\n\
-             If a copy of this host's disk may exist, lock its key out with:\n    sudo tribune expel {node}\n"
+            "The name {node} may still be taken ({error:#}).\n\
+             If this host is a copy of {node}, leave it at that, and join with another -node.\n\
+             Otherwise run one of these on a server, to reuse the name or to give it up. Both lock out any other host \
+             that runs as {node}:\n    sudo tribune invite -{role} -replace={node}\n    sudo tribune expel {node}\n"
         ))?;
     }
     succeed_with("This host was reset, and is ready for `tribune join` or `tribune init`.\n")

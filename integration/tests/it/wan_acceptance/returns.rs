@@ -1,4 +1,4 @@
-//! An enrolled host comes back by itself, and only `reset` or `expel` keeps it out. `healing.rs` combines these cases.
+//! An enrolled host comes back by itself, and only `expel` or a successor keeps it out. `healing.rs` combines these cases.
 
 use std::fs;
 use std::time::Duration;
@@ -213,7 +213,7 @@ fn status_warns_about_the_ending_invitation_of_a_group_until_it_is_revoked() {
 
 #[test]
 #[ignore = "slow; run .ci/suite federation"]
-fn reset_retires_a_stopped_host_but_not_the_original_of_a_clone() {
+fn reset_frees_the_name_of_a_stopped_host_but_not_of_the_original_of_a_clone() {
     let server = Machine::new("server-1").initialized();
     let mut host = Machine::new("web1").joined(&server.invite("-client"));
     let reset = |machine: &Machine| {
@@ -228,10 +228,11 @@ fn reset_retires_a_stopped_host_but_not_the_original_of_a_clone() {
         fs::write(clone.path(file), own_paths).unwrap();
     }
     step("the clone is only erased", || contains(&reset(&clone)?, &["still seems to run", "was reset"]));
-    step("the original stays", || contains(&server.run("invite hosts")?, &["web1"]));
+    step("the original stays", || contains(&server.run("invite hosts")?, &["web1 client present"]));
 
     host.kill();
     wait("it has failed", || contains(&server.run("members")?, &["failed"]));
     step("reset it", || reset(&host));
-    assert!(!server.run("invite hosts").unwrap().contains("web1"));
+    step("its node is gone", || contains(&server.run("invite hosts")?, &["web1 client absent"]));
+    step("its name is free", || Machine::new("web1").join("", &server.invite("-client")));
 }
