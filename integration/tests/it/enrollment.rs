@@ -11,6 +11,7 @@ mod interruptions;
 pub(crate) mod machine;
 mod next_steps;
 mod refusals;
+mod repetition;
 mod request_ids;
 mod signing_keys;
 pub(crate) mod tls_client;

@@ -4,7 +4,7 @@
 pub(super) mod restore;
 
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -13,8 +13,9 @@ use tribune_core::DatacenterName;
 use tribune_core::acl::{EnrollmentRefusal, InvitedRole, SecretHash};
 use tribune_net::{HostKey, TlsCredentials, authorities_hash};
 
-use super::host_address::{require_own_address, with_address};
-use super::host_config::HostConfig;
+use super::generated_config::GeneratedConfig;
+use super::host_address::require_own_address;
+use super::host_config::{HostConfig, invitation_origin};
 use super::host_files::{
     CA_CERTIFICATE_FILE, FileOwner, HostContent, HostFiles, HostSecrets, MANAGEMENT_TOKEN_FILE, new_secret,
 };
@@ -100,17 +101,17 @@ impl HostSetup {
     ///
     /// The error is a [`RedemptionError`] if the invitation was presented and not accepted.
     pub async fn join(&self, code: &InvitationCode, force: bool) -> anyhow::Result<HostOutcome> {
-        let generated = std::fs::read_to_string(self.config_dir.join(ENROLLED_CONFIG_FILE)).unwrap_or_default();
+        let generated = GeneratedConfig::read(&self.config_dir)?;
         let current = self.current_settings()?;
         match (&code.role, is_set_up(&current)) {
-            (_, true) if generated.contains(code.id.as_str()) => return self.unchanged(current),
+            (_, true) if self.was_set_up_by(&invitation_origin(&code.id))? => return self.unchanged(current),
             (InvitedRole::Datacenter { name, is_restricted }, true) => {
                 return self.federate_again(code, current, name, *is_restricted).await;
             }
             (InvitedRole::Datacenter { name, is_restricted }, false) => {
                 return self.join_as_datacenter(code, name, *is_restricted).await;
             }
-            (_, false) if generated.is_empty() => return self.join_as_host(code).await,
+            (_, false) if generated.is_none() => return self.join_as_host(code).await,
             (_, false) => {}
             (role, true) => {
                 ensure!(*role == InvitedRole::Client && !current.cluster.is_server(), self.already_set_up(&current));
@@ -123,12 +124,18 @@ impl HostSetup {
                 );
             }
         }
-        self.continuing(&current, &generated).join_as_host(code).await
+        self.continuing(&current, generated.as_ref()).join_as_host(code).await
+    }
+
+    /// Returns whether the generated file names this invitation or backup as its origin.
+    fn was_set_up_by(&self, origin: &str) -> anyhow::Result<bool> {
+        Ok(GeneratedConfig::read(&self.config_dir)?.is_some_and(|generated| generated.origin() == Some(origin)))
     }
 
     /// Returns this setup with the values of an earlier one, where it has none itself.
-    fn continuing(&self, current: &Settings, generated: &str) -> Self {
-        let advertise = generated.contains("\nadvertise_addr ").then(|| current.network.advertise.to_string());
+    fn continuing(&self, current: &Settings, generated: Option<&GeneratedConfig>) -> Self {
+        let advertise =
+            generated.and_then(|it| it.value("advertise_addr")).map(|_| current.network.advertise.to_string());
         Self {
             node: self.node.clone().or_else(|| Some(current.identity.name.to_string())),
             advertise: self.advertise.clone().or(advertise),
@@ -140,11 +147,14 @@ impl HostSetup {
     /// Returns the outcome of a repeated command, which may change the address and nothing else.
     fn unchanged(&self, settings: Box<Settings>) -> anyhow::Result<HostOutcome> {
         let file = self.config_dir.join(ENROLLED_CONFIG_FILE);
-        let generated = std::fs::read_to_string(&file).unwrap_or_default();
-        let data_dir = self.data_dir.as_ref().map(|dir| dir.to_string_lossy().into_owned());
+        let generated = GeneratedConfig::read(&self.config_dir)?;
+        // Another file may have overridden the flag from the start.
+        let data_dirs =
+            [settings.data_dir.as_deref(), generated.as_ref().and_then(|it| it.value("data_dir")).map(Path::new)];
+        let keeps_data_dir = self.data_dir.is_none() || data_dirs.contains(&self.data_dir.as_deref());
+        let keeps_node = self.node.as_ref().is_none_or(|node| node == settings.identity.name.as_str());
         let reset = reset_command(&self.config_dir, None);
-        for (flag, value) in [("-node", &self.node), ("-data-dir", &data_dir)] {
-            let is_kept = value.as_ref().is_none_or(|value| generated.contains(&format!(" = {value:?}\n")));
+        for (flag, is_kept) in [("-node", keeps_node), ("-data-dir", keeps_data_dir)] {
             ensure!(
                 is_kept,
                 "this host is already set up with another {flag}: edit {}, or start over with `{reset}`",
@@ -153,9 +163,9 @@ impl HostSetup {
         }
         let outcome = HostOutcome { is_new: false, has_new_address: false, has_management_token: false, settings };
         let Some(address) = &self.advertise else { return Ok(outcome) };
-        ensure!(!generated.is_empty(), "this host was set up by hand: set advertise_addr instead of -advertise");
+        let generated = generated.context("this host was set up by hand: set advertise_addr instead of -advertise")?;
 
-        let corrected = with_address(&generated, address);
+        let corrected = generated.with_address(address);
         let sources = ConfigSources { base: Some(corrected.clone()), text_only: true, ..self.sources.clone() };
         let (settings, _) = Settings::read(&sources)?;
         let effective = settings.network.advertise;

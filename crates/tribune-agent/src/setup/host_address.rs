@@ -117,9 +117,3 @@ async fn address_toward(code: &InvitationCode, prefers_ipv6: bool) -> Option<IpA
     }
     None
 }
-
-/// Returns a generated configuration with another `advertise_addr`.
-pub(super) fn with_address(generated: &str, address: &str) -> String {
-    let kept: Vec<_> = generated.lines().filter(|line| !line.starts_with("advertise_addr ")).collect();
-    format!("{}\n\nadvertise_addr = {address:?}\n", kept.join("\n").trim_end())
-}

@@ -17,6 +17,9 @@ const PACKAGE_CONFIG_DIRS: [&str; 2] = ["/etc/tribune.d", "/var/lib/tribune/enro
 /// The start of the file, by which `tribune reset` recognizes it. It is part of the format, so it cannot be reworded.
 pub(super) const GENERATED_MARK: &str = "# Written for ";
 
+/// What follows the origin in that line. It is part of the format too.
+pub(super) const HEADER_END: &str = ". To change a key";
+
 const SERVER_KEYS: &str = r#"
 # This server signs and renews its own certificate, and those of client agents, with the CA in its data directory.
 auto_encrypt {
@@ -68,10 +71,9 @@ pub(super) struct HostConfig {
 
 impl HostConfig {
     pub(super) fn to_hcl(&self) -> String {
-        let origin = self.invitation.as_ref().map_or("`tribune init`".to_owned(), |id| format!("invitation {id}"));
+        let origin = self.invitation.as_ref().map_or("`tribune init`".to_owned(), invitation_origin);
         let origin = self.backup.clone().unwrap_or(origin);
-        let header =
-            format!("{GENERATED_MARK}{origin}. To change a key, set it in another file, which overrides this one.");
+        let header = format!("{GENERATED_MARK}{origin}{HEADER_END}, set it in another file, which overrides this one.");
         let role = if self.is_server { SERVER_KEYS.to_owned() } else { self.client_keys() };
         format!("{header}\n\n{}{role}\n{}", self.identity_keys(), self.security_keys())
     }
@@ -150,6 +152,11 @@ acl {{
 "#
         )
     }
+}
+
+/// Returns how the header names an invitation.
+pub(super) fn invitation_origin(id: &AclId) -> String {
+    format!("invitation {id}")
 }
 
 #[cfg(test)]

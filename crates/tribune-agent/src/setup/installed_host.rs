@@ -8,8 +8,8 @@ use std::{fs, io};
 
 use anyhow::{Context as _, ensure};
 
+use super::generated_config::GeneratedConfig;
 use super::host::HostSetup;
-use super::host_config::GENERATED_MARK;
 use super::host_files::{CA_CERTIFICATE_FILE, MANAGEMENT_TOKEN_FILE};
 use crate::config::settings::Settings;
 use crate::data_dir::{
@@ -95,12 +95,7 @@ impl InstalledHost {
 
 /// Goes by the header, because an operator may have given a file of their own the same name.
 fn has_generated_config(dir: &Path) -> anyhow::Result<bool> {
-    let file = dir.join(ENROLLED_CONFIG_FILE);
-    match fs::read_to_string(&file) {
-        Ok(text) => Ok(text.contains(GENERATED_MARK)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(error).with_context(|| format!("cannot read {}; run this as root", file.display())),
-    }
+    Ok(GeneratedConfig::read(dir)?.is_some_and(|generated| generated.origin().is_some()))
 }
 
 fn remove_entries(dir: &Path, names: &[&str]) -> anyhow::Result<()> {

@@ -11,7 +11,6 @@ use super::{HostOutcome, HostSetup, is_set_up, key_file};
 use crate::backup::backup_file::BackupManifest;
 use crate::backup::backup_secret::{BackupSecret, generate_backup_secret};
 use crate::backup::restored_state::encode_state;
-use crate::data_dir::ENROLLED_CONFIG_FILE;
 use crate::identity::hosts::port_check::own_addresses;
 use crate::setup::host_config::HostConfig;
 use crate::setup::host_files::{HostContent, HostSecrets};
@@ -44,8 +43,7 @@ impl HostSetup {
         let purpose = if mode == RebuildMode::Rehearsal { "rehearsal" } else { "restore" };
         let backup = format!("a {purpose} of {} as of {}", manifest.datacenter, manifest.saved);
         if is_set_up(&current) {
-            let generated = std::fs::read_to_string(self.config_dir.join(ENROLLED_CONFIG_FILE)).unwrap_or_default();
-            ensure!(generated.contains(&backup), self.already_set_up(&current));
+            ensure!(self.was_set_up_by(&backup)?, self.already_set_up(&current));
             return self.unchanged(current);
         }
 
