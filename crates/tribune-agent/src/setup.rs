@@ -54,6 +54,7 @@ pub fn awaited_enrollment(sources: &ConfigSources) -> Option<(HostSetup, Invitat
         verifies: false,
         is_unattended: true,
         follows_other_primary: false,
+        is_linked_to_inviter: false,
     };
     Some((setup, code))
 }

@@ -263,6 +263,7 @@ impl RpcService {
                 | NodeCall::Authorities
                 | NodeCall::CheckPorts
                 | NodeCall::Enroll
+                | NodeCall::ConfirmEnrollment
                 | NodeCall::BootstrapVote
                 | NodeCall::AgentCa
                 | NodeCall::CaHistory

@@ -28,6 +28,7 @@ mod reenrollment;
 mod reloads;
 mod remedies;
 mod renewal;
+mod repeated_joins;
 mod resets;
 mod responses;
 mod restarts;

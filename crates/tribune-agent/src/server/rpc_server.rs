@@ -196,7 +196,7 @@ impl RpcServer {
             NodeCall::Certificate | NodeCall::HttpsCertificate | NodeCall::AgentAccess => {
                 self.issuer()?.respond(call, request).await
             }
-            NodeCall::Authorities | NodeCall::CheckPorts | NodeCall::Enroll => {
+            NodeCall::Authorities | NodeCall::CheckPorts | NodeCall::Enroll | NodeCall::ConfirmEnrollment => {
                 Box::pin(self.enroll(call, request)).await
             }
             NodeCall::Keyring | NodeCall::GossipKeys => Box::pin(self.serve_keys(call, request)).await,
@@ -388,7 +388,7 @@ mod tests {
     #[test]
     fn each_caller_is_admitted_only_to_its_own_calls() {
         let uncertified = "/rpc/certificate /rpc/https-certificate /rpc/agent-access /rpc/authorities /rpc/enroll \
-                           /rpc/check-ports /rpc/ca-history /rpc/ca-key \
+                           /rpc/confirm-enrollment /rpc/check-ports /rpc/ca-history /rpc/ca-key \
                            /rpc/gossip-keys /rpc/retire";
         let agent = "/rpc/identity /rpc/keyring /rpc/takeover /rpc/takeover-command /rpc/lookup \
                      /rpc/instance-copies /rpc/clients /rpc/propose /rpc/provisional /rpc/authorize /rpc/ping \

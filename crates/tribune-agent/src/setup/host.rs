@@ -1,6 +1,7 @@
 //! `init` and `join` on one host: decides from its files what remains to be done, and checks the resulting
 //! configuration before an invitation is used.
 
+mod repetition;
 pub(super) mod restore;
 
 use std::net::IpAddr;
@@ -15,7 +16,7 @@ use tribune_net::{HostKey, TlsCredentials, authorities_hash};
 
 use super::generated_config::GeneratedConfig;
 use super::host_address::require_own_address;
-use super::host_config::{HostConfig, invitation_origin};
+use super::host_config::HostConfig;
 use super::host_files::{
     CA_CERTIFICATE_FILE, FileOwner, HostContent, HostFiles, HostSecrets, MANAGEMENT_TOKEN_FILE, new_secret,
 };
@@ -57,6 +58,8 @@ pub struct HostSetup {
     pub is_unattended: bool,
     /// Whether the running server follows another datacenter, whatever its configuration names as the primary.
     pub follows_other_primary: bool,
+    /// Whether the running server has a link of its own to the datacenter that sent the invitation.
+    pub is_linked_to_inviter: bool,
 }
 
 /// The result of setting up a host.
@@ -95,7 +98,8 @@ impl HostSetup {
         plan.install_first_server(secrets, None)
     }
 
-    /// Redeems an invitation. `force` lets a client agent move to a datacenter with another CA.
+    /// Redeems an invitation, unless this host already has its role. `force` lets a client agent move to a datacenter
+    /// with another CA.
     ///
     /// # Errors
     ///
@@ -103,8 +107,10 @@ impl HostSetup {
     pub async fn join(&self, code: &InvitationCode, force: bool) -> anyhow::Result<HostOutcome> {
         let generated = GeneratedConfig::read(&self.config_dir)?;
         let current = self.current_settings()?;
+        if is_set_up(&current) && Box::pin(self.has_joined(code, &current)).await? {
+            return self.unchanged(current);
+        }
         match (&code.role, is_set_up(&current)) {
-            (_, true) if self.was_set_up_by(&invitation_origin(&code.id))? => return self.unchanged(current),
             (InvitedRole::Datacenter { name, is_restricted }, true) => {
                 return self.federate_again(code, current, name, *is_restricted).await;
             }

@@ -132,6 +132,8 @@ node_calls! {
     CheckPorts: "/rpc/check-ports", NODES_AND_UNCERTIFIED, Read, 4 * KIB;
     /// Redeems an invitation. The WAN port serves it too, to callers without a certificate.
     Enroll: "/rpc/enroll", NODES_AND_UNCERTIFIED, Read, 32 * KIB;
+    /// Confirms that an applicant needs no invitation, and revokes one that was for it alone. Served like `Enroll`.
+    ConfirmEnrollment: "/rpc/confirm-enrollment", NODES_AND_UNCERTIFIED, Read, 32 * KIB;
     /// Returns the roots of the built-in CA, and how far its rotations have come.
     CaHistory: "/rpc/ca-history", NODES_AND_UNCERTIFIED, Read, KIB;
     /// Returns the built-in CA with its key, for the key of an enrolled server.

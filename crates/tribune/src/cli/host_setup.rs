@@ -97,6 +97,7 @@ impl HostArguments {
             verifies: !self.no_verify,
             is_unattended: false,
             follows_other_primary: false,
+            is_linked_to_inviter: false,
         })
     }
 

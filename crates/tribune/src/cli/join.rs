@@ -9,7 +9,7 @@ use anyhow::{Context as _, bail, ensure};
 use tribune_agent::config::INVITATION_VARIABLE;
 use tribune_agent::setup::{HostSetup, InstalledHost};
 use tribune_api::invitation::InvitationCode;
-use tribune_client::agent;
+use tribune_client::{agent, federation};
 use tribune_core::acl::InvitedRole;
 
 use super::connection::{ConnectionArguments, block_on};
@@ -22,7 +22,8 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 /// Sets up this host from an invitation, or joins a running agent to other members by their addresses.
 ///
 /// With an invitation from `tribune invite`, writes the configuration and starts the packaged service. It is safe to
-/// repeat. With -wan, the host becomes the first server of the invited datacenter.
+/// repeat, also with a new invitation: a host that is still a member in that role stays unchanged. With -wan, the host
+/// becomes the first server of the invited datacenter.
 #[derive(Debug, clap::Args)]
 pub(super) struct JoinArguments {
     /// Joins the federation of datacenters.
@@ -65,7 +66,9 @@ fn join_by_invitation(arguments: &JoinArguments, code: &InvitationCode) -> Comma
     }
 
     let mut setup = arguments.host.to_setup()?;
-    setup.follows_other_primary = arguments.wan && follows_other_primary(&setup, &arguments.connection);
+    if arguments.wan {
+        ask_running_server(&mut setup, &arguments.connection, code);
+    }
     eprintln!("Joining with the invitation of datacenter {}...", code.datacenter);
     let outcome = block_on(Box::pin(setup.join(code, arguments.force)))?;
     let node = &outcome.settings.identity.name;
@@ -82,12 +85,20 @@ fn join_by_invitation(arguments: &JoinArguments, code: &InvitationCode) -> Comma
     arguments.host.finish(&setup, &outcome, claim, outcome.has_management_token)
 }
 
-/// Asks this host's agent, because `tribune federation primary` changes the Raft log and not the configuration.
-fn follows_other_primary(setup: &HostSetup, connection: &ConnectionArguments) -> bool {
-    let Some(host) = InstalledHost::find(setup).ok().flatten().filter(InstalledHost::is_running) else { return false };
+/// Asks this host's agent for what is in its Raft log and not in the configuration, such as a new primary.
+fn ask_running_server(setup: &mut HostSetup, connection: &ConnectionArguments, code: &InvitationCode) {
+    let Some(host) = InstalledHost::find(setup).ok().flatten().filter(InstalledHost::is_running) else { return };
     let connection = connection.with_operator_socket(host.settings.operator_socket_path());
-    let Ok(own) = connection.query("Error querying agent", agent::info()) else { return false };
-    host.has_node_id(&own.config.node_id) && own.config.primary_datacenter != host.settings.datacenter.as_str()
+    let Ok(own) = connection.query("Error querying agent", agent::info()) else { return };
+    if !host.has_node_id(&own.config.node_id) {
+        return;
+    }
+    setup.follows_other_primary = own.config.primary_datacenter != host.settings.datacenter.as_str();
+
+    let Ok(status) = connection.query("Error querying agent", federation::status()) else { return };
+    let inviter = status.datacenters.iter().find(|datacenter| datacenter.name == code.datacenter.as_str());
+    // A relay hides that one of the two rejects the CA of the other.
+    setup.is_linked_to_inviter = inviter.is_some_and(|it| !it.is_cut_off() && !it.removed && it.relay.is_none());
 }
 
 fn read_invitation(file: &Path) -> std::io::Result<String> {

@@ -8,7 +8,7 @@ use crate::enrollment::tls_client::TlsClient;
 use crate::wan_acceptance::step::{step, wait};
 
 /// The calls of `join`, on both ports.
-const ENROLLMENT_CALLS: [NodeCall; 2] = [NodeCall::Authorities, NodeCall::Enroll];
+const ENROLLMENT_CALLS: [NodeCall; 3] = [NodeCall::Authorities, NodeCall::Enroll, NodeCall::ConfirmEnrollment];
 /// The calls of `auto_encrypt` and the port check, which need a secret instead of a certificate.
 const CERTIFICATE_CALLS: [NodeCall; 8] = [
     NodeCall::CheckPorts,

@@ -32,6 +32,15 @@ pub(crate) struct PortCheckRequest {
 /// The outer error is why this server cannot tell.
 pub(crate) type PortCheckResponse = Result<Result<PortReport, EnrollmentRefusal>, String>;
 
+/// Asks whether an applicant that has joined before can do without its invitation. The response is an
+/// [`EnrollmentResponse`] without a grant, or [`EnrollmentRefusal::Invalid`] with the reason why it cannot.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ConfirmationRequest {
+    pub(crate) enrollment: EnrollmentRequest,
+    /// The RPC addresses at which a client host would look for the servers. Empty if they do not matter.
+    pub(crate) known_servers: Vec<SocketAddr>,
+}
+
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct EnrollmentRequest {
     pub(crate) invitation: AclId,

@@ -1,8 +1,9 @@
 //! Redeems invitations: those of hosts on the RPC port, and those of datacenters on the WAN port.
 //!
-//! Callers have no certificate. A request is judged on this server's own state first, so without the secret of an open
+//! Callers have no certificate. A request is judged on this server's own state first, so without the secret of an
 //! invitation it costs one hash and never reaches the leader.
 
+mod confirmation;
 #[cfg(test)]
 mod fuzz;
 
@@ -28,8 +29,8 @@ use tribune_rpc::NodeCall;
 
 use super::clock_check::DatacenterTime;
 use super::enrollment_messages::{
-    ApplicantClaims, EnrollmentRequest, EnrollmentResponse, HostGrant, OfferedAuthorities, PortCheckRequest,
-    PortCheckResponse, check_node_labels,
+    ApplicantClaims, ConfirmationRequest, EnrollmentRequest, EnrollmentResponse, HostGrant, OfferedAuthorities,
+    PortCheckRequest, PortCheckResponse, check_node_labels,
 };
 use super::host_caller::gossip_addresses;
 use super::port_check::{PortReport, ServerPorts};
@@ -68,6 +69,15 @@ pub(crate) struct EnrollmentService {
     pub(crate) refusal_throttle: Mutex<LogThrottle<Instant>>,
 }
 
+impl EnrollmentPort {
+    fn check_applicant(self, applicant: &Applicant) -> Result<(), EnrollmentRefusal> {
+        match (applicant, self) {
+            (Applicant::Host(_), Self::Rpc) | (Applicant::Datacenter(_), Self::Wan) => Ok(()),
+            _ => Err(EnrollmentRefusal::Altered),
+        }
+    }
+}
+
 impl EnrollmentService {
     /// Returns the CA certificates that an invitation for `role` vouches for, or what this server lacks to redeem one.
     pub(crate) fn authorities_for(&self, role: &InvitedRole) -> Result<Vec<Vec<u8>>, String> {
@@ -92,7 +102,7 @@ impl EnrollmentService {
         Err(format!("an invitation for a {role} needs {missing}"))
     }
 
-    /// Responds to [`NodeCall::Authorities`], [`NodeCall::CheckPorts`] or [`NodeCall::Enroll`].
+    /// Responds to [`NodeCall::Enroll`], or to one of the calls with which `join` prepares it.
     pub(crate) async fn respond(
         &self,
         call: NodeCall,
@@ -117,6 +127,16 @@ impl EnrollmentService {
             let claims = request.enrollment.applicant.clone();
             let response = Box::pin(self.check_ports(request, key.clone())).await;
             if let Ok(Err(refusal)) = &response {
+                self.report_refusal(refusal, &claims, key.as_ref(), source);
+            }
+            return encode_message(&response);
+        }
+        if call == NodeCall::ConfirmEnrollment {
+            let request: ConfirmationRequest = read_message(call, request).await?;
+            let claims = request.enrollment.applicant.clone();
+            let response = Box::pin(self.confirm(request, key.clone(), port, source)).await;
+            // The other refusals are ordinary answers to this question.
+            if let Ok(Err(refusal @ EnrollmentRefusal::Altered)) = &response {
                 self.report_refusal(refusal, &claims, key.as_ref(), source);
             }
             return encode_message(&response);
@@ -224,10 +244,7 @@ impl EnrollmentService {
         port: EnrollmentPort,
     ) -> Result<Enrollment, EnrollmentRefusal> {
         let mut enrollment = to_enrollment(request, key, &self.settings.datacenter)?;
-        match (&enrollment.applicant, port) {
-            (Applicant::Host(_), EnrollmentPort::Rpc) | (Applicant::Datacenter(_), EnrollmentPort::Wan) => {}
-            _ => return Err(EnrollmentRefusal::Altered),
-        }
+        port.check_applicant(&enrollment.applicant)?;
         self.replica.state().check_enrollment(&enrollment)?;
 
         let authorities = self.authorities_for(&enrollment.applicant.role()).map_err(EnrollmentRefusal::Invalid)?;
@@ -236,14 +253,18 @@ impl EnrollmentService {
                 .ok()
                 .filter(|parsed| parsed.authority_certificates() == site.authorities)
                 .ok_or_else(|| EnrollmentRefusal::Invalid("the datacenter's CA certificate is invalid".to_owned()))?;
-            let mut all = self.links.iter().flat_map(|links| links.status().datacenters);
-            site.is_name_alive = all.any(|status| status.entry.name == site.name && status.state.is_reachable());
+            site.is_name_alive = self.reaches(&site.name);
             // All datacenters take this record, so during a rotation it must still cover the old certificates.
             let oldest = self.rotated_ca().and_then(|history| history.trusted_roots().pop());
             site.primary_authorities = oldest.map_or(authorities, |root| vec![root]);
             site.is_primary_ca_shared = self.builtin_ca.is_none();
         }
         Ok(enrollment)
+    }
+
+    fn reaches(&self, datacenter: &DatacenterName) -> bool {
+        let mut all = self.links.iter().flat_map(|links| links.status().datacenters);
+        all.any(|status| status.entry.name == *datacenter && status.state.is_reachable())
     }
 
     fn grant(&self, role: &InvitedRole) -> Option<HostGrant> {

@@ -115,7 +115,7 @@ impl HostName<'_> {
                 RedemptionError::Unreachable { .. } | RedemptionError::CheckFailed(_) => {
                     debug!(%failure, "cannot check this host's enrollment yet")
                 }
-                RedemptionError::Foreign { .. } | RedemptionError::Refused(_) => {
+                RedemptionError::Foreign { .. } | RedemptionError::Refused(_) | RedemptionError::Unsupported(_) => {
                     error!(why = %failure, "the configured invitation cannot enroll this host again");
                     return;
                 }

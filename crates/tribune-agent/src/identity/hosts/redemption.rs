@@ -14,8 +14,8 @@ use tribune_rpc::NodeCall;
 
 use super::clock_check::ClockComparison;
 use super::enrollment_messages::{
-    ApplicantClaims, EnrollmentRequest, EnrollmentResponse, HostGrant, OfferedAuthorities, PortCheckRequest,
-    PortCheckResponse,
+    ApplicantClaims, ConfirmationRequest, EnrollmentRequest, EnrollmentResponse, HostGrant, OfferedAuthorities,
+    PortCheckRequest, PortCheckResponse,
 };
 use super::port_check::PortCheck;
 use crate::host_port::resolve_host;
@@ -52,6 +52,9 @@ pub enum RedemptionError {
     /// The host's agent could not work, because of a closed port or a wrong clock.
     #[error("{0}. Then run this again; this attempt has not used the invitation")]
     CheckFailed(String),
+    /// The servers rejected the call that confirms an enrollment, as older versions do.
+    #[error("the servers cannot tell whether this host has joined ({0}). If they are older, upgrade them")]
+    Unsupported(String),
     /// No server decided the request.
     #[error("no server of the invitation responded: {reason}. {advice}")]
     Unreachable {
@@ -84,6 +87,8 @@ struct Redeemer<'a> {
     request: EnrollmentRequest,
     key: Option<&'a HostKey>,
     checks: JoinChecks<'a>,
+    /// Set to confirm an earlier enrollment instead. See [`ConfirmationRequest::known_servers`].
+    confirms_with: Option<Vec<SocketAddr>>,
     /// From the last server that has offered the invitation's CA.
     clocks: Option<ClockComparison>,
     may_have_arrived: bool,
@@ -108,7 +113,28 @@ pub(crate) async fn check_and_redeem(
     checks: JoinChecks<'_>,
 ) -> Result<Redemption, RedemptionError> {
     let request = EnrollmentRequest { invitation: code.id.clone(), secret: code.secret.clone(), applicant };
-    let mut redeemer = Redeemer { code, request, key, checks, clocks: None, may_have_arrived: false };
+    let redeemer = Redeemer { code, request, key, checks, confirms_with: None, clocks: None, may_have_arrived: false };
+    try_until_decided(redeemer, patience).await
+}
+
+/// Succeeds if the servers already accept the applicant, so that it need not [`redeem`] the invitation.
+pub(crate) async fn confirm_enrollment(
+    code: &InvitationCode,
+    applicant: ApplicantClaims,
+    key: Option<&HostKey>,
+    known_servers: Vec<SocketAddr>,
+    patience: Duration,
+) -> Result<(), RedemptionError> {
+    let request = EnrollmentRequest { invitation: code.id.clone(), secret: code.secret.clone(), applicant };
+    let checks = JoinChecks::default();
+    let confirms_with = Some(known_servers);
+    let redeemer = Redeemer { code, request, key, checks, confirms_with, clocks: None, may_have_arrived: false };
+    try_until_decided(redeemer, patience).await.map(drop)
+}
+
+async fn try_until_decided(mut redeemer: Redeemer<'_>, patience: Duration) -> Result<Redemption, RedemptionError> {
+    let code = redeemer.code;
+    let checks = redeemer.checks;
     let started = Instant::now();
     let mut backoff = BACKOFF;
     loop {
@@ -135,9 +161,10 @@ pub(crate) async fn check_and_redeem(
             }
             RedemptionError::Unreachable { .. } => patience,
             RedemptionError::Refused(EnrollmentRefusal::Unknown(_)) => UNKNOWN_PATIENCE,
-            RedemptionError::Refused(_) | RedemptionError::Foreign { .. } | RedemptionError::CheckFailed(_) => {
-                Duration::ZERO
-            }
+            RedemptionError::Refused(_)
+            | RedemptionError::Foreign { .. }
+            | RedemptionError::CheckFailed(_)
+            | RedemptionError::Unsupported(_) => Duration::ZERO,
         };
         if started.elapsed() >= limit {
             return Err(error);
@@ -164,7 +191,7 @@ impl Redeemer<'_> {
         let failure = failures.into_iter().max_by_key(|error| match error {
             RedemptionError::Unreachable { may_have_arrived: true, .. } => 3,
             RedemptionError::Refused(_) | RedemptionError::CheckFailed(_) => 2,
-            RedemptionError::Foreign { .. } => 1,
+            RedemptionError::Foreign { .. } | RedemptionError::Unsupported(_) => 1,
             RedemptionError::Unreachable { .. } => 0,
         });
         Err(failure.unwrap_or_else(|| self.unreachable("it has no address".to_owned())))
@@ -186,8 +213,17 @@ impl Redeemer<'_> {
         // The request may use the invitation, after which a check must not keep the host from repeating it.
         self.checks = JoinChecks::default();
 
-        let response: Result<EnrollmentResponse, _> =
-            client.call(&to, NodeCall::Enroll.path(), &self.request, Instant::now() + RESPONSE_TIMEOUT).await;
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
+        let response: Result<EnrollmentResponse, _> = match self.confirms_with.clone() {
+            None => client.call(&to, NodeCall::Enroll.path(), &self.request, deadline).await,
+            Some(known_servers) => {
+                let request = ConfirmationRequest { enrollment: self.request.clone(), known_servers };
+                match client.call(&to, NodeCall::ConfirmEnrollment.path(), &request, deadline).await {
+                    Err(CallError::Refused(reason)) => return Err(RedemptionError::Unsupported(reason)),
+                    response => response,
+                }
+            }
+        };
         match response.and_then(|response| response.map_err(CallError::Unknown)) {
             Ok(decision) => Ok(Redemption { authorities, grant: decision.map_err(RedemptionError::Refused)? }),
             Err(error) => {
@@ -293,7 +329,7 @@ impl RedemptionError {
         match self {
             Self::Refused(refusal) => !matches!(refusal, EnrollmentRefusal::Unknown(_)),
             Self::CheckFailed(_) => true,
-            Self::Foreign { .. } | Self::Unreachable { .. } => false,
+            Self::Foreign { .. } | Self::Unsupported(_) | Self::Unreachable { .. } => false,
         }
     }
 }

@@ -97,6 +97,17 @@ impl State {
         Ok(true)
     }
 
+    /// Returns whether an applicant is a member under its name and in its role, by whatever invitation.
+    pub fn accepts(&self, applicant: &Applicant) -> bool {
+        match applicant {
+            Applicant::Host(host) => self.holder_of_own_name(host).is_some_and(|own| own.is_server == host.is_server),
+            Applicant::Datacenter(site) => {
+                let is_removed = self.federation.datacenter(&site.name).is_some_and(|entry| entry.is_removed);
+                self.has_authorities_of(site) && !is_removed
+            }
+        }
+    }
+
     /// Returns whether this very invitation has enrolled the applicant. A key from another one must not count: a
     /// client could then get the CA's key with a server's used invitation.
     fn is_enrolled(&self, invitation: &Invitation, enrollment: &Enrollment) -> bool {
