@@ -398,7 +398,9 @@ impl Daemon {
         let authorizer = self.node.parts.authorizer.clone();
         let catalog = Arc::new(server.replica.clone());
         if authorizer.default_policy().is_some() {
-            let initial_management = settings.acl.initial_management.clone();
+            // After `tribune init`, the setup file creates this token, and stores only the hash of its secret.
+            let initial_management =
+                settings.acl.initial_management.clone().filter(|_| !settings.tls.trust.has_ca_key());
             let own = settings.datacenter.clone();
             let configured_primary = settings.primary_datacenter.clone();
             let kubernetes = settings.acl.kubernetes.clone();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use tribune_api::invitation::InvitationCode;
 use tribune_core::DatacenterName;
-use tribune_core::acl::{EnrollmentRefusal, InvitedRole, SecretHash};
+use tribune_core::acl::{EnrollmentRefusal, InvitedRole, SecretHash, TokenSecret};
 use tribune_net::{HostKey, TlsCredentials, authorities_hash};
 
 use super::generated_config::GeneratedConfig;
@@ -417,7 +417,17 @@ impl HostPlan {
         secrets: HostSecrets,
         primary: Option<InvitingPrimary>,
     ) -> anyhow::Result<HostOutcome> {
-        let management = new_secret();
+        let management = self.settings.acl.initial_management.clone().unwrap_or_else(new_secret);
+        // These forms stand for other tokens, so the secret would not work.
+        ensure!(
+            management != TokenSecret::ANONYMOUS && !management.is_of_host(),
+            "acl.tokens.initial_management has a reserved value: set it to a random UUID"
+        );
+        // A vault often adds a line break, which no client can send.
+        ensure!(
+            management.expose_secret().bytes().all(|byte| byte.is_ascii_graphic()),
+            "acl.tokens.initial_management must have only printable ASCII characters, and no space or line break"
+        );
         let first_tokens = FirstTokens { management: SecretHash::of(&management), host: secrets.key.credential() };
         self.files.install(&HostContent {
             host: key_file(&self.settings, secrets.key),
@@ -453,6 +463,8 @@ fn is_set_up(settings: &Settings) -> bool {
 fn overridden_key(config: &HostConfig, settings: &Settings) -> Option<&'static str> {
     let ca_file = settings.tls.files.as_ref().and_then(|files| files.ca_file.as_ref());
     let gossip_key = settings.cluster.gossip_key.as_ref().map(|keyring| keyring.primary());
+    // The servers of the primary may share a file. Any other host would only hold a secret that it must not have.
+    let may_have_management = config.is_server && config.primary_datacenter == config.datacenter;
     let keys = [
         ("datacenter", settings.datacenter == config.datacenter),
         ("domain", settings.has_domain(&config.domain)),
@@ -462,7 +474,7 @@ fn overridden_key(config: &HostConfig, settings: &Settings) -> Option<&'static s
         ("encrypt", gossip_key == Some(&config.gossip_key)),
         ("acl.enabled", settings.acl.enabled),
         ("acl.tokens.agent", settings.acl.tokens.get(AgentTokenPurpose::Agent).is_none()),
-        ("acl.tokens.initial_management", settings.acl.initial_management.is_none()),
+        ("acl.tokens.initial_management", may_have_management || settings.acl.initial_management.is_none()),
     ];
     keys.into_iter().find(|(_, is_kept)| !is_kept).map(|(key, _)| key)
 }

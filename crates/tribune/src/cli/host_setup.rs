@@ -117,7 +117,11 @@ impl HostArguments {
         }
         let dir = setup.config_dir.display();
         if outcome.has_management_token {
-            print(format!("Management token: {dir}/{MANAGEMENT_TOKEN_FILE} (the only copy; store another safely)\n"))?;
+            let note = match outcome.settings.acl.initial_management {
+                Some(_) => "from acl.tokens.initial_management",
+                None => "the only copy; store another safely",
+            };
+            print(format!("Management token: {dir}/{MANAGEMENT_TOKEN_FILE} ({note})\n"))?;
         }
         print(format!("Configuration:    {dir}\n"))?;
         print(self.describe_address(outcome))?;

@@ -2,7 +2,9 @@
 
 use std::fs;
 
-use crate::enrollment::machine::{AGENT_FILE, Machine, succeeded};
+use serde_json::json;
+
+use crate::enrollment::machine::{AGENT_FILE, MANAGEMENT_FILE, Machine, OVERRIDES_FILE, has_text, succeeded};
 use crate::wan_acceptance::agent::contains;
 use crate::wan_acceptance::step::step;
 
@@ -25,4 +27,29 @@ fn a_repeated_init_compares_values_and_not_their_spelling() {
     server.name = "dc1".to_owned();
     let refusal = succeeded(server.host_command("init").output().unwrap()).unwrap_err().to_string();
     assert!(refusal.contains("another -node"), "{refusal}");
+}
+
+#[test]
+fn init_takes_a_prepared_management_token() {
+    const SECRET: &str = "5f1d7c52-93b0-4c1e-8a44-0e6b2d9f7a13";
+    let prepared = |name: &str, secret: &str| {
+        Machine::new(name).configured(&json!({"acl": {"tokens": {"initial_management": secret}}}))
+    };
+    let server = prepared("server-1", SECRET).initialized();
+    assert_eq!(server.management_token(), SECRET);
+    let holders = server.files().into_iter().filter(|(_, content)| has_text(content, SECRET));
+    assert_eq!(
+        holders.map(|(path, _)| path).collect::<Vec<_>>(),
+        [OVERRIDES_FILE, MANAGEMENT_FILE].map(|it| server.path(it))
+    );
+
+    let other = prepared("other", SECRET);
+    step("a client must not have it", || other.is_refused("", &server.invite("-client"), "initial_management"));
+    step("nor a site", || other.is_refused("-wan", &server.invite("-datacenter=dc2"), "initial_management"));
+    step("another server may", || other.join("", &server.invite("-server")));
+
+    let refusal = succeeded(prepared("reserved", "anonymous").host_command("init").output().unwrap());
+    assert!(refusal.unwrap_err().to_string().contains("reserved value"));
+    let refusal = succeeded(prepared("pasted", &format!("{SECRET}\n")).host_command("init").output().unwrap());
+    assert!(refusal.unwrap_err().to_string().contains("line break"));
 }
