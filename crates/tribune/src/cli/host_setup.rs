@@ -5,11 +5,12 @@ mod web_ui;
 
 use std::os::unix::net::SocketAddr as UnixSocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use nix::unistd::{Uid, User};
+use serde_json::json;
 use tribune_agent::config::settings::Settings;
 use tribune_agent::config::{ConfigSource, ConfigSources};
 use tribune_agent::data_dir::ENROLLED_CONFIG_FILE;
@@ -22,7 +23,7 @@ use tribune_core::DatacenterName;
 
 use super::backup::schedule::describe_backups;
 use super::connection::block_on;
-use super::output::{CommandResult, print};
+use super::output::{CommandResult, OutputFormat};
 use membership_check::{agent_client, wait_for_link, wait_for_membership};
 
 pub(super) const DATA_DIR: &str = "/var/lib/tribune";
@@ -57,6 +58,8 @@ pub(super) struct HostArguments {
     /// Skips the detection of this host's address, and the checks of its address, ports, clock and membership.
     #[arg(long)]
     no_verify: bool,
+    #[command(flatten)]
+    pub(super) format: OutputFormat,
 }
 
 /// What a command claims once the agent works.
@@ -112,8 +115,9 @@ impl HostArguments {
     ) -> CommandResult {
         let is_packaged = setup.config_dir == Path::new(CONFIG_DIR) && systemctl(&["cat"]).is_ok();
         let starts = is_packaged && !self.no_start;
+        let changes_service = starts && (systemctl(&["is-active"]).is_err() || systemctl(&["is-enabled"]).is_err());
         if !starts {
-            print(claim.unverified)?;
+            self.format.explain(claim.unverified)?;
         }
         let dir = setup.config_dir.display();
         if outcome.has_management_token {
@@ -121,42 +125,57 @@ impl HostArguments {
                 Some(_) => "from acl.tokens.initial_management",
                 None => "the only copy; store another safely",
             };
-            print(format!("Management token: {dir}/{MANAGEMENT_TOKEN_FILE} ({note})\n"))?;
+            self.format.explain(format!("Management token: {dir}/{MANAGEMENT_TOKEN_FILE} ({note})\n"))?;
         }
-        print(format!("Configuration:    {dir}\n"))?;
-        print(self.describe_address(outcome))?;
+        self.format.explain(format!("Configuration:    {dir}\n"))?;
+        self.format.explain(self.describe_address(outcome))?;
         if let Some(address) = custom_socket_address(&outcome.settings) {
-            print(format!("Commands:         export CONSUL_HTTP_ADDR={address}\n"))?;
+            self.format.explain(format!("Commands:         export CONSUL_HTTP_ADDR={address}\n"))?;
         } else if outcome.settings.operator_socket_path().is_some_and(|socket| !fits_socket_address(&socket)) {
-            print("Commands:         need a token, unless you set operator_socket.path to a shorter, absolute path\n")?;
+            self.format.explain(
+                "Commands:         need a token, unless you set operator_socket.path to a shorter, absolute path\n",
+            )?;
         }
 
         if !starts && outcome.has_new_address {
-            print("\nThe address has changed, so stop the agent if it is running.\n")?;
+            self.format.explain("\nThe address has changed, so stop the agent if it is running.\n")?;
         }
         let sudo = sudo_prefix();
         if !is_packaged {
-            print(format!("\nStart the agent, unless it is running:\n    {sudo}tribune agent -config-dir={dir}\n"))?;
+            self.format.explain(format!(
+                "\nStart the agent, unless it is running:\n    {sudo}tribune agent -config-dir={dir}\n"
+            ))?;
         } else if self.no_start {
-            print(format!(
+            self.format.explain(format!(
                 "\nStart the agent, unless it is running:\n    {sudo}systemctl enable --now {PACKAGE_NAME}\n"
             ))?;
         } else {
             self.start_agent(outcome, claim)?;
         }
         if !starts {
-            print(describe_unverified(&outcome.settings))?;
+            self.format.explain(describe_unverified(&outcome.settings))?;
         }
-        describe_backups(outcome, is_packaged)?;
+        describe_backups(outcome, is_packaged, &self.format)?;
         if let Some(text) = web_ui::describe_web_ui(&outcome.settings, &setup.config_dir) {
-            print(text)?;
+            self.format.explain(text)?;
         }
         if is_first_server {
             let invite = operator_command(&outcome.settings, "invite -server -uses=2");
-            print(format!("\nTo add two more servers, run this here, and `{sudo}tribune join` on each of them:\n"))?;
-            print(format!("    {invite}\n"))?;
+            self.format.explain(format!(
+                "\nTo add two more servers, run this here, and `{sudo}tribune join` on each of them:\n"
+            ))?;
+            self.format.explain(format!("    {invite}\n"))?;
         }
-        Ok(ExitCode::SUCCESS)
+
+        let settings = &outcome.settings;
+        let result = json!({
+            "Changed": outcome.is_new || outcome.has_new_address || changes_service,
+            "Node": settings.identity.name.as_str(),
+            "Datacenter": settings.datacenter.as_str(),
+            "Server": settings.cluster.is_server(),
+            "Address": settings.network.advertise.to_string(),
+        });
+        self.format.print(&result, |_| String::new())
     }
 
     fn describe_address(&self, outcome: &HostOutcome) -> String {
@@ -188,12 +207,12 @@ impl HostArguments {
                 if let Some(inviter) = claim.inviter {
                     block_on(wait_for_link(&client, inviter))?;
                 }
-                print(format!("The agent is running, and is a member of {}.\n", settings.datacenter))?;
-                print(claim.verified)?;
+                self.format.explain(format!("The agent is running, and is a member of {}.\n", settings.datacenter))?;
+                self.format.explain(claim.verified)?;
             }
             _ => {
-                print(claim.unverified)?;
-                print(format!("The agent is running. {}", describe_unverified(settings)))?;
+                self.format.explain(claim.unverified)?;
+                self.format.explain(format!("The agent is running. {}", describe_unverified(settings)))?;
             }
         }
         Ok(())

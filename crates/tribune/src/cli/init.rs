@@ -31,7 +31,7 @@ pub(super) fn run(arguments: &InitDatacenterArguments) -> CommandResult {
     ensure!(!arguments.domain.is_empty(), "-domain cannot be empty");
     let setup = arguments.host.to_setup()?;
     if let Some(file) = &arguments.backup.restore {
-        let outcome = arguments.backup.restore_from(file, &setup)?;
+        let outcome = arguments.backup.restore_from(file, &setup, &arguments.host.format)?;
         return arguments.host.finish(&setup, &outcome, SetupClaim::local(""), true);
     }
     let outcome = setup.init(&datacenter, &arguments.domain)?;

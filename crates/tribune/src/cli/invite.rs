@@ -3,10 +3,12 @@
 use std::process::ExitCode;
 
 use anyhow::{bail, ensure};
+use serde_json::json;
 use tribune_client::invitation::{self, EnrolledHostBody, InvitationBody, InvitationRequestBody};
+use tribune_core::acl::InvitationStatus;
 
 use super::connection::ConnectionArguments;
-use super::output::{CommandResult, OutputFormat, format_table, print, row, succeed_with};
+use super::output::{CommandResult, OutputFormat, format_table, row};
 
 /// Prints an invitation with which a server, a client or a datacenter joins.
 ///
@@ -42,6 +44,8 @@ pub(super) struct InviteArguments {
     #[arg(long, value_name = "HOST:PORT")]
     address: Vec<String>,
     #[command(flatten)]
+    format: OutputFormat,
+    #[command(flatten)]
     connection: ConnectionArguments,
 }
 
@@ -69,6 +73,8 @@ struct InviteRevokeArguments {
     #[arg(value_name = "ID")]
     id: String,
     #[command(flatten)]
+    format: OutputFormat,
+    #[command(flatten)]
     connection: ConnectionArguments,
 }
 
@@ -86,7 +92,9 @@ fn create(arguments: &InviteArguments) -> CommandResult {
     let connection = &arguments.connection;
     let created =
         connection.send("Error creating invitation", async |client| client.create_invitation(&request).await)?;
-    print(format!("{}\n", created.code))?;
+    let mut result = serde_json::to_value(&created)?;
+    result["Changed"] = true.into();
+    arguments.format.print(&result, |_| format!("{}\n", created.code))?;
     eprint!("{}", next_steps(&created));
     Ok(ExitCode::SUCCESS)
 }
@@ -111,8 +119,16 @@ fn revoke(arguments: &InviteRevokeArguments) -> CommandResult {
     // Not even a part of an invitation may reach a URL or an error message.
     ensure!(tribune_core::acl::AclId::new(id).is_ok(), "Specify the ID of the invitation: see tribune invite list");
     let connection = &arguments.connection;
+    let mut was_revoked = false;
+    if arguments.format.is_json() {
+        let invitations = connection.query("Error listing invitations", invitation::list())?;
+        was_revoked = invitations.iter().any(|it| it.id == *id && it.status == InvitationStatus::Revoked.as_str());
+    }
     connection.send("Error revoking invitation", async |client| client.revoke_invitation(id).await)?;
-    succeed_with(format!("Revoked invitation {id}. The hosts that have already used it stay members.\n"))
+    let result = json!({"Changed": !was_revoked, "ID": id});
+    arguments
+        .format
+        .print(&result, |_| format!("Revoked invitation {id}. The hosts that have already used it stay members.\n"))
 }
 
 impl InviteArguments {

@@ -30,11 +30,17 @@ impl std::fmt::Display for RequestDenied {
 }
 
 /// The `-format` flag of a command that prints either text or JSON.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, PartialEq, clap::Args)]
 pub(super) struct OutputFormat {
     /// Output format.
     #[arg(long, default_value = "pretty", value_parser = ["pretty", "json"])]
     format: String,
+}
+
+impl Default for OutputFormat {
+    fn default() -> Self {
+        Self { format: "pretty".to_owned() }
+    }
 }
 
 impl OutputFormat {
@@ -46,6 +52,15 @@ impl OutputFormat {
     pub(super) fn require_text(&self, condition: &str) -> anyhow::Result<()> {
         ensure!(!self.is_json(), "-format=json can only be used {condition}");
         Ok(())
+    }
+
+    /// Prints text for a person. With JSON it goes to standard error, so that warnings are not lost.
+    pub(super) fn explain(&self, text: impl AsRef<str>) -> anyhow::Result<()> {
+        if self.is_json() {
+            eprint!("{}", text.as_ref());
+            return Ok(());
+        }
+        print(text.as_ref())
     }
 
     /// Prints `value` as JSON, or as the text that `to_text` returns for it.

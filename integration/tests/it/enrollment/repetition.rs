@@ -1,10 +1,11 @@
 //! `init`, `invite` and `join` as a playbook runs them: several times, with prepared files.
 
 use std::fs;
+use std::process::Output;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::enrollment::machine::{AGENT_FILE, MANAGEMENT_FILE, Machine, OVERRIDES_FILE, has_text, succeeded};
+use crate::enrollment::machine::{AGENT_FILE, MANAGEMENT_FILE, Machine, OVERRIDES_FILE, has_text, succeeded, tribune};
 use crate::wan_acceptance::agent::contains;
 use crate::wan_acceptance::step::step;
 
@@ -52,4 +53,38 @@ fn init_takes_a_prepared_management_token() {
     assert!(refusal.unwrap_err().to_string().contains("reserved value"));
     let refusal = succeeded(prepared("pasted", &format!("{SECRET}\n")).host_command("init").output().unwrap());
     assert!(refusal.unwrap_err().to_string().contains("line break"));
+}
+
+#[test]
+fn json_output_reports_whether_anything_changed() {
+    let parse = |output: Output| -> Value {
+        assert!(output.status.success(), "{output:?}");
+        serde_json::from_slice(&output.stdout).unwrap()
+    };
+    let mut server = Machine::new("server-1");
+    for is_changed in [true, false] {
+        let expected = json!({
+            "Changed": is_changed, "Node": "server-1", "Datacenter": "dc1", "Server": true, "Address": server.address,
+        });
+        assert_eq!(parse(server.host_command("init -format=json").output().unwrap()), expected);
+    }
+    server.start();
+    server.wait_for_management();
+    let run = |command: &str, id: &str| {
+        let flags = format!("-format=json -http-addr={} -token={}", server.http(), server.management_token());
+        parse(tribune(&format!("{command} {flags} {id}")).output().unwrap())
+    };
+
+    let client = Machine::new("web1");
+    for is_changed in [true, false] {
+        let invitation = run("invite -client", "");
+        assert_eq!(invitation["Changed"], true);
+        let joined = parse(client.try_join("-format=json", invitation["Code"].as_str().unwrap()).unwrap());
+        assert_eq!(joined["Changed"], is_changed, "{joined}");
+    }
+
+    let unused = run("invite -client", "");
+    for is_changed in [true, false] {
+        assert_eq!(run("invite revoke", unused["ID"].as_str().unwrap())["Changed"], is_changed);
+    }
 }

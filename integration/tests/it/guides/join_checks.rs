@@ -74,6 +74,25 @@ fn a_repeated_join_of_a_site_checks_its_link() {
     Lab::start("repeated-site", HOSTS, BINARY).follow("join-checks", &steps);
 }
 
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/suite docs"]
+fn a_second_pass_over_packaged_hosts_changes_nothing() {
+    let init = "sudo tribune init -format=json";
+    let join = "sudo tribune invite -client | ssh new sudo tribune join -invite-file=- -format=json";
+    let changed = |script: &str, is_changed: bool| passes(script, &format!("\"Changed\": {is_changed}"));
+    let steps = [
+        changed(init, true),
+        changed(join, true),
+        changed(init, false),
+        changed(join, false),
+        passes("sudo tribune invite list -format=json | jq -c 'map(.Status) | sort'", r#"["revoked","used"]"#),
+        passes("ssh new sudo systemctl stop tribune", ""),
+        changed(join, true),
+        resolves("new", "10.0.1.12"),
+    ];
+    Lab::start("second-pass", HOSTS, BINARY).follow("join-checks", &steps);
+}
+
 /// Joins the lines of the output, which the CLI may have wrapped.
 pub(super) fn passes(script: &str, expected: &str) -> Step {
     let script = format!("{{\n{script}\n}} 2>&1 | tr -s '[:space:]' ' '");

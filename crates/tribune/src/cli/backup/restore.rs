@@ -8,7 +8,7 @@ use tribune_agent::setup::{HostOutcome, HostSetup, RebuildMode};
 
 use super::read_secret;
 use crate::cli::host_setup::sudo_prefix;
-use crate::cli::output::print;
+use crate::cli::output::OutputFormat;
 
 /// The flags of `tribune init` for a restore.
 #[derive(Debug, clap::Args)]
@@ -29,7 +29,12 @@ pub(in crate::cli) struct BackupRestoreArguments {
 
 impl BackupRestoreArguments {
     /// Sets the host up from a backup, and says what the operator must still do.
-    pub(in crate::cli) fn restore_from(&self, file: &Path, setup: &HostSetup) -> anyhow::Result<HostOutcome> {
+    pub(in crate::cli) fn restore_from(
+        &self,
+        file: &Path,
+        setup: &HostSetup,
+        format: &OutputFormat,
+    ) -> anyhow::Result<HostOutcome> {
         let missing = "-restore needs -secret-file, with the secret that `tribune backup secret` has printed";
         let secret = read_secret(self.secret_file.as_deref().context(missing)?)?;
         let DatacenterBackup { manifest, archive } = DatacenterBackup::read(file, &secret)?;
@@ -41,17 +46,22 @@ impl BackupRestoreArguments {
         };
         let outcome = setup.restore(&manifest, records, secret, mode)?;
         if !outcome.is_new {
-            print("This host was already restored from this backup, and keeps its current data.\n")?;
+            format.explain("This host was already restored from this backup, and keeps its current data.\n")?;
             return Ok(outcome);
         }
 
-        print(format!("Restored datacenter {} as of {:.0}, with its tokens.\n", manifest.datacenter, manifest.saved))?;
+        format.explain(format!(
+            "Restored datacenter {} as of {:.0}, with its tokens.\n",
+            manifest.datacenter, manifest.saved
+        ))?;
         if self.rehearse {
             let sudo = sudo_prefix();
             let dir = setup.config_dir.display();
-            print(format!("This is an isolated copy. To remove it: {sudo}tribune reset -force -config-dir={dir}\n"))?;
+            format.explain(format!(
+                "This is an isolated copy. To remove it: {sudo}tribune reset -force -config-dir={dir}\n"
+            ))?;
         } else {
-            print(format!(
+            format.explain(format!(
                 "Client hosts and other datacenters reconnect once a server has the DNS name or address of a lost \
                  server: {}\nChanges made after the backup are lost. If you have expelled hosts, removed datacenters \
                  or deleted tokens since then, do so again. Hosts that joined after the backup need a new \

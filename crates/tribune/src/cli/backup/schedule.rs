@@ -5,17 +5,21 @@ use std::path::Path;
 use tribune_agent::setup::HostOutcome;
 
 use crate::cli::host_setup::{DATA_DIR, sudo_prefix};
-use crate::cli::output::print;
+use crate::cli::output::OutputFormat;
 
 /// On a server, says when backups are saved, and how to keep them safe.
-pub(in crate::cli) fn describe_backups(outcome: &HostOutcome, is_packaged: bool) -> anyhow::Result<()> {
+pub(in crate::cli) fn describe_backups(
+    outcome: &HostOutcome,
+    is_packaged: bool,
+    format: &OutputFormat,
+) -> anyhow::Result<()> {
     if !outcome.settings.tls.trust.has_ca_key() {
         return Ok(());
     }
     if is_packaged {
-        print("\nBackups are saved hourly to /var/lib/tribune-backups. Copy them to another site.\n")?;
+        format.explain("\nBackups are saved hourly to /var/lib/tribune-backups. Copy them to another site.\n")?;
     } else {
-        print("\nFor backups, schedule `tribune backup save`.\n")?;
+        format.explain("\nFor backups, schedule `tribune backup save`.\n")?;
     }
 
     let mut command = format!("{}tribune backup secret", sudo_prefix());
@@ -24,7 +28,7 @@ pub(in crate::cli) fn describe_backups(outcome: &HostOutcome, is_packaged: bool)
     {
         command += &format!(" -data-dir={}", dir.display());
     }
-    print(format!(
+    format.explain(format!(
         "A restore needs the datacenter's backup secret. Store it elsewhere, unless you already have:\n    {command}\n"
     ))
 }
