@@ -24,7 +24,7 @@ use crate::data_dir::{
     LAST_BACKUP_FILE, RESTORED_STATE_FILE, ROTATED_ROOTS_FILE, SECRETS_FILE, SERVERS_FILE, SETUP_FILE,
     create_directory,
 };
-use crate::identity::ca::builtin_ca::{configured_names, own_host_name};
+use crate::identity::ca::builtin_ca::configured_names;
 use crate::identity::known_servers::ConfirmedServer;
 
 /// The file with the management token, next to the configuration of a datacenter's first server.
@@ -85,9 +85,9 @@ pub(super) struct StoredSecrets {
 impl HostSecrets {
     pub(super) fn generate(settings: &Settings) -> anyhow::Result<Self> {
         let domain = settings.dns.zone.domain.to_string();
-        let mut names = configured_names(settings);
-        names.extend(own_host_name(settings));
-        let ca = AgentCa::generate_builtin(uuid::Uuid::new_v4().to_string(), &domain, &names)?;
+        let names = configured_names(settings);
+        let hosts = [settings.identity.name.to_string()];
+        let ca = AgentCa::generate_builtin(uuid::Uuid::new_v4().to_string(), &domain, &names, &hosts)?;
         Ok(Self { key: HostKey::generate()?, ca })
     }
 }

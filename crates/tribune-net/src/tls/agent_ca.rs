@@ -42,12 +42,15 @@ pub struct AgentCa {
     /// The root certificate, as PEM.
     pub certificate: String,
     key: String,
-    /// How far its rotations have come. This and the next three fields are set only in a built-in CA.
+    /// How far its rotations have come. This and the next four fields are set only in a built-in CA.
     #[serde(default)]
     pub version: CaVersion,
-    /// Its name constraints.
+    /// The names that its constraints permit together with their subdomains.
     #[serde(default)]
     pub permitted_names: Vec<String>,
+    /// The names that they permit without their subdomains.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub permitted_hosts: Vec<String>,
     /// The servers for which the last rotation made the key.
     #[serde(default)]
     pub holders: KeyHolders,
@@ -81,6 +84,7 @@ impl AgentCa {
             key,
             version: CaVersion::default(),
             permitted_names: Vec::new(),
+            permitted_hosts: Vec::new(),
             holders: KeyHolders::default(),
             predecessors: Vec::new(),
             imported: None,

@@ -1,10 +1,15 @@
 //! The key of a datacenter's CA is good only for that datacenter's name.
 
+use std::fs;
+use std::process::Command;
+
 use anyhow::ensure;
+use tribune_core::DatacenterName;
 use tribune_net::ca::CertificateHolder::{Client, Server};
+use tribune_net::ca::{CertificateRequest, issue_certificate};
 
 use crate::enrollment::interceptor::{Interceptor, Upstream};
-use crate::enrollment::machine::Machine;
+use crate::enrollment::machine::{CA_FILE, Machine, succeeded};
 use crate::enrollment::tls_client::{TlsClient, rpc_accepts, sign, wan_accepts};
 use crate::wan_acceptance::step::{step, wait};
 
@@ -42,6 +47,27 @@ fn a_signing_key_is_accepted_only_for_the_name_of_its_datacenter() {
         Ok(())
     });
     assert_eq!(impostor.traffic().handshakes_completed, 0);
+}
+
+#[test]
+#[ignore = "needs openssl; run .ci/run"]
+fn the_name_of_the_first_server_is_no_domain_of_its_ca() {
+    for name in ["internal", "server1", "co.uk", "corp.example.com"] {
+        let server = Machine::new(name);
+        step("init", || succeeded(server.host_command("init").output()?));
+        let is_accepted = |signed: &str| {
+            let mut request = CertificateRequest::new(Server, DatacenterName::new("dc1").unwrap(), "consul");
+            request.dns_names.push(signed.to_owned());
+            let file = server.path("signed.pem");
+            fs::write(&file, issue_certificate(&server.signing_key(), &request).unwrap().certificate).unwrap();
+            let mut openssl = Command::new("openssl");
+            openssl.args(["verify", "-CAfile"]).arg(server.path(CA_FILE)).arg(file);
+            openssl.output().expect("install openssl").status.success()
+        };
+        assert!(is_accepted(name), "{name}");
+        assert!(!is_accepted(&format!("git.{name}")), "{name}");
+        assert!(!is_accepted(&format!("*.{name}")), "{name}");
+    }
 }
 
 /// Presents certificates for the name `other` from the CA of `owner` to every port.

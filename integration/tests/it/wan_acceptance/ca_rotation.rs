@@ -141,10 +141,10 @@ fn other_tls_libraries_accept_https_after_several_rotations() {
         fs::write(root(generation), server.read("data/ca.pem")).unwrap();
     }
 
-    for machine in [&server, &client] {
+    // The first server's own name is permitted with an exclusion of its subdomains, which both libraries must accept.
+    for (machine, name) in [(&server, "dc1-1"), (&client, "localhost")] {
         let address = machine.https();
-        let gnutls =
-            format!("gnutls-cli --verify-hostname localhost -p {} {} --x509cafile", address.port(), address.ip());
+        let gnutls = format!("gnutls-cli --verify-hostname {name} -p {} {} --x509cafile", address.port(), address.ip());
         let openssl = format!("openssl s_client -verify_return_error -connect {address} -CAfile");
         for (command, generations) in [(&gnutls, 2..=3), (&openssl, 0..=3)] {
             for generation in generations {

@@ -34,6 +34,8 @@ pub(crate) struct BuiltinCa {
     /// The lifetime of the certificates between nodes.
     pub(crate) ttl: Duration,
     request: CertificateRequest,
+    /// Added to the HTTPS certificate while the CA permits it.
+    node_name: Option<String>,
     rpc: TlsCredentials,
     /// `None` if HTTPS has its own certificate.
     https: Option<TlsCredentials>,
@@ -71,15 +73,14 @@ impl BuiltinCa {
         ensure!(is_trusted, rejected(format!("the CA in {CA_FILE} is not the one in ca_file")));
 
         // A name that only a later root permits would make the clients of the earlier `ca.pem` reject the certificate.
-        let own_name = own_host_name(settings).filter(|name| ca.permits(name));
-        let mut request = own_request(settings, rpc.domain());
-        request.dns_names.extend(own_name.clone().filter(|name| !request.dns_names.contains(name)));
+        let node_name = Some(settings.identity.name.as_str().to_ascii_lowercase()).filter(|name| ca.permits(name));
         let builtin = Self {
             ca: ArcSwap::from_pointee(ca.clone()),
             published: watch::Sender::new(Some(ca)),
-            configured_names: configured_names(settings).into_iter().chain(own_name).collect(),
+            configured_names: configured_names(settings),
             ttl,
-            request,
+            request: own_request(settings, rpc.domain()),
+            node_name,
             rpc: rpc.clone(),
             https: https.filter(|https| !https.has_certificate()).cloned(),
             roots: Arc::clone(roots),
@@ -151,7 +152,7 @@ impl BuiltinCa {
         let (key, certificate) = issue(Vec::new())?;
         self.rpc.install_certificate(&key, ca.chain_of(certificate))?;
         let Some(https) = &self.https else { return Ok(()) };
-        let (names, omitted): (Vec<_>, Vec<_>) =
+        let (mut names, omitted): (Vec<_>, Vec<_>) =
             self.request.dns_names.iter().cloned().partition(|name| ca.permits(name));
         if !omitted.is_empty() {
             warn!(
@@ -159,22 +160,18 @@ impl BuiltinCa {
                 "the CA does not permit some names of this server; run `tribune tls ca rotate` to add them"
             );
         }
+        let node_name = self.node_name.clone().filter(|name| ca.permits(name) && !names.contains(name));
+        names.extend(node_name);
         let (key, certificate) = issue(names)?;
         Ok(https.install_certificate(&key, ca.https_chain_of(certificate)?)?)
     }
 }
 
-/// Returns the names besides the cluster's domain for which a root that this server generates is valid.
+/// Returns the names besides the cluster's domain for which a root that this server generates is valid, together with
+/// their subdomains.
 pub(crate) fn configured_names(settings: &Settings) -> Vec<String> {
     let alt_domain = settings.dns.zone.alt_domain.as_ref().map(ToString::to_string);
     settings.tls.requested_names.iter().cloned().chain(alt_domain).collect()
-}
-
-/// Returns this server's node name, by default its host name, unless that is a top-level domain such as `dev`. A
-/// name constraint also permits all subdomains.
-pub(crate) fn own_host_name(settings: &Settings) -> Option<String> {
-    let name = settings.identity.name.as_str().to_ascii_lowercase();
-    (!tld::exist(&name)).then_some(name)
 }
 
 /// Lists the names at which HTTPS clients may reach this server.

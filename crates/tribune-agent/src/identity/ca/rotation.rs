@@ -107,7 +107,11 @@ impl CaRotation<'_> {
         }
         names.extend(reports.into_iter().flat_map(|other| other.report.configured_names));
 
-        let next = current.rotate(self.builtin.domain(), &names, holders)?;
+        // The first server keeps its name, also if an earlier version has permitted that with its subdomains.
+        let nodes = state.acl().hosts().filter(|host| host.is_server).map(|host| host.node.to_string());
+        let hosts: Vec<String> = nodes.filter(|node| current.permits(node)).collect();
+
+        let next = current.rotate(self.builtin.domain(), &names, &hosts, holders)?;
         let generation = next.version.generation;
         ensure!(self.store(next).await?, "another rotation has just changed the CA; try again");
         info!(generation, "started a rotation of the datacenter's CA");

@@ -1,8 +1,9 @@
 //! The generations of a built-in CA, and the names to which each is constrained.
 
+use std::collections::BTreeSet;
 use std::time::UNIX_EPOCH;
 
-use rcgen::{CertificateParams, DnType, IsCa};
+use rcgen::{CertificateParams, DnType, GeneralSubtree, IsCa};
 use rustls_pki_types::DnsName;
 use x509_parser::parse_x509_certificate;
 
@@ -11,29 +12,45 @@ use crate::tls::ca::{self, AuthorityError, CaRequest, CertificateAndKey};
 use crate::tls::ca_history::{CaHistory, CaPredecessor, CaVersion, PREDECESSORS_MAX, ROOT_BYTES_MAX};
 
 impl AgentCa {
-    /// Generates the CA of a new datacenter. It is valid only for `domain`, `localhost`, `names` and the names below
-    /// them. It has the longest possible validity, so that no datacenter fails because nobody has rotated it.
-    pub fn generate_builtin(id: String, domain: &str, names: &[String]) -> Result<Self, AuthorityError> {
+    /// Generates the CA of a new datacenter. It is valid only for `domain`, `localhost`, `names`, the names below
+    /// those, and `hosts`. It has the longest possible validity, so that no datacenter fails because nobody has rotated
+    /// it.
+    pub fn generate_builtin(
+        id: String,
+        domain: &str,
+        names: &[String],
+        hosts: &[String],
+    ) -> Result<Self, AuthorityError> {
         let request = builtin_request(&id, domain, names);
         let key = ca::fresh_key()?;
         let mut params = ca::authority_params(&request, &key)?;
+        let permitted_names = ca::permitted_names(&request);
+        let permitted_hosts = permit_hosts(&mut params, hosts, &permitted_names);
         // A start date protects nothing here. It would lock out hosts whose clocks are behind, and this one too if its
         // clock is ahead and is corrected later.
         params.not_before = UNIX_EPOCH.into();
         let root = params.self_signed(&key).map_err(ca::generation_error)?;
         let pem = CertificateAndKey { certificate: root.pem(), key: key.serialize_pem() };
-        Ok(Self { permitted_names: ca::permitted_names(&request), ..Self::new(id, pem) })
+        Ok(Self { permitted_names, permitted_hosts, ..Self::new(id, pem) })
     }
 
     /// Generates the next generation, with a new key for which this one vouches. The current root stays trusted until
     /// [`AgentCa::retire_predecessors`]. `holders` are the servers that are to get the key.
-    pub fn rotate(&self, domain: &str, names: &[String], holders: KeyHolders) -> Result<Self, AuthorityError> {
+    pub fn rotate(
+        &self,
+        domain: &str,
+        names: &[String],
+        hosts: &[String],
+        holders: KeyHolders,
+    ) -> Result<Self, AuthorityError> {
         if self.version.overlap() >= PREDECESSORS_MAX {
             return Err(AuthorityError::Failed("too many rotations are in progress; wait until they end".to_owned()));
         }
         let request = builtin_request(&self.id, domain, names);
         let key = ca::fresh_key()?;
         let mut params = ca::authority_params(&request, &key)?;
+        let permitted_names = ca::permitted_names(&request);
+        let permitted_hosts = permit_hosts(&mut params, hosts, &permitted_names);
         // All generations have the same dates, so a wrong clock cannot produce a CA that the others reject.
         let [start, end] = self.validity()?;
         params.not_before = start.into();
@@ -53,7 +70,8 @@ impl AgentCa {
             certificate: root.pem(),
             key: key.serialize_pem(),
             version: CaVersion { generation: self.version.generation.saturating_add(1), ..self.version },
-            permitted_names: ca::permitted_names(&request),
+            permitted_names,
+            permitted_hosts,
             holders,
             predecessors,
             imported: None,
@@ -110,9 +128,10 @@ impl AgentCa {
 
     /// Returns whether the name constraints allow a DNS name. A single other name invalidates a whole certificate.
     pub fn permits(&self, name: &str) -> bool {
-        let Some(name) = subtree_of(name) else { return false };
-        let covers = |permitted: &String| name == *permitted || name.ends_with(&format!(".{permitted}"));
-        self.permitted_names.is_empty() || self.permitted_names.iter().any(covers)
+        let Some(subtree) = subtree_of(name) else { return false };
+        self.permitted_names.is_empty()
+            || self.permitted_names.iter().any(|permitted| is_within(&subtree, permitted))
+            || self.permitted_hosts.contains(&normalize_name(name))
     }
 }
 
@@ -124,6 +143,32 @@ fn builtin_request(id: &str, domain: &str, names: &[String]) -> CaRequest {
         cluster_id: Some(id.to_owned()),
         name_constraints: Some(names.iter().filter_map(|name| subtree_of(name)).collect()),
     }
+}
+
+/// Adds constraints that permit `hosts` but no name below them, and returns the hosts that were added.
+///
+/// A host's name may also be the domain of other hosts, as `internal` is, and a constraint permits all subdomains. An
+/// exclusion with a leading dot takes those away again. RFC 5280 does not define that form, but TLS libraries agree on it.
+fn permit_hosts(params: &mut CertificateParams, hosts: &[String], permitted_names: &[String]) -> Vec<String> {
+    let Some(constraints) = &mut params.name_constraints else { return Vec::new() };
+    let hosts: BTreeSet<String> = hosts.iter().filter_map(|host| subtree_of(host)).collect();
+    let mut added = Vec::new();
+    for host in &hosts {
+        let is_permitted = permitted_names.iter().any(|permitted| is_within(host, permitted));
+        // An exclusion overrides every permission.
+        let would_exclude = permitted_names.iter().chain(&hosts).any(|other| other != host && is_within(other, host));
+        if !is_permitted && !would_exclude {
+            constraints.permitted_subtrees.push(GeneralSubtree::DnsName(host.clone()));
+            constraints.excluded_subtrees.push(GeneralSubtree::DnsName(format!(".{host}")));
+            added.push(host.clone());
+        }
+    }
+    added
+}
+
+/// Returns whether a name is `domain` or below it.
+fn is_within(name: &str, domain: &str) -> bool {
+    name.strip_suffix(domain).is_some_and(|start| start.is_empty() || start.ends_with('.'))
 }
 
 /// Returns the constraint that allows a name or a wildcard, or `None` for an address or a malformed name.
@@ -148,11 +193,12 @@ mod tests {
     const SERVER: &str = "server.dc1.consul";
 
     fn first(id: &str) -> AgentCa {
-        AgentCa::generate_builtin(id.to_owned(), "consul.", &["*.registry.example".to_owned()]).unwrap()
+        let hosts = ["Internal", "consul", "example"].map(str::to_owned);
+        AgentCa::generate_builtin(id.to_owned(), "consul.", &["*.registry.example".to_owned()], &hosts).unwrap()
     }
 
     fn next(ca: &AgentCa) -> AgentCa {
-        let mut next = ca.rotate("consul", &ca.permitted_names, KeyHolders::default()).unwrap();
+        let mut next = ca.rotate("consul", &ca.permitted_names, &ca.permitted_hosts, KeyHolders::default()).unwrap();
         next.retire_predecessors();
         next
     }
@@ -193,10 +239,10 @@ mod tests {
     #[test]
     fn a_signing_key_vouches_for_no_name_outside_the_cluster() {
         for ca in [first("a"), next(&first("a"))] {
-            for name in ["web.service.consul", "localhost", "s1.registry.example"] {
+            for name in ["web.service.consul", "localhost", "s1.registry.example", "internal"] {
                 assert!(ca.permits(name) && accepts(&ca, &ca, name), "{name}");
             }
-            for name in ["login.bank.example", "notconsul", "consul.example", "myregistry.example"] {
+            for name in ["login.bank.example", "notconsul", "consul.example", "myregistry.example", "git.internal"] {
                 assert!(!ca.permits(name) && !accepts(&ca, &ca, name), "{name}");
             }
         }
@@ -231,7 +277,7 @@ mod tests {
 
     #[test]
     fn a_retirement_supersedes_any_rotation_that_still_trusts_the_root() {
-        let rotate = |ca: &AgentCa| ca.rotate("consul", &[], KeyHolders::default()).unwrap();
+        let rotate = |ca: &AgentCa| ca.rotate("consul", &[], &[], KeyHolders::default()).unwrap();
         let old = first("a");
         assert!(next(&old).history().unwrap().supersedes(&rotate(&rotate(&old)).history().unwrap()));
     }
@@ -241,7 +287,7 @@ mod tests {
         let old = first("a");
         let other = first("b");
         let tls = TlsCredentials::trusting(&[root(&old), root(&other)], "consul").unwrap();
-        let mut new = old.rotate("consul", &[], KeyHolders::default()).unwrap();
+        let mut new = old.rotate("consul", &[], &[], KeyHolders::default()).unwrap();
         tls.follow_ca(&new.history().unwrap()).unwrap();
         assert_eq!(tls.authority_certificates(), [root(&other), root(&new), root(&old)]);
 
