@@ -1,6 +1,6 @@
 //! A minimal xDS client that follows the endpoints of one name. It shares no code with the server.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 
 use anyhow::{Result, bail, ensure};
@@ -30,10 +30,30 @@ pub struct XdsSubscription {
 
 #[derive(Message)]
 struct WireRequest {
+    #[prost(message, optional, tag = "2")]
+    node: Option<WireNode>,
     #[prost(string, tag = "3")]
     resource_name: String,
     #[prost(string, tag = "4")]
     type_url: String,
+}
+
+#[derive(Message)]
+struct WireNode {
+    #[prost(message, required, tag = "3")]
+    metadata: WireStruct,
+}
+
+#[derive(Message)]
+struct WireStruct {
+    #[prost(map = "string, message", tag = "1")]
+    fields: HashMap<String, WireValue>,
+}
+
+#[derive(PartialEq, Message)]
+struct WireValue {
+    #[prost(string, tag = "3")]
+    text: String,
 }
 
 #[derive(Message)]
@@ -88,6 +108,16 @@ struct WireSocket {
 impl XdsSubscription {
     /// Subscribes to `name` at [`XDS_PORT`] of the agent with this HTTP address.
     pub async fn open(http: SocketAddr, token: &str, name: &str) -> Result<Self> {
+        Self::open_as(http, token, None, name).await
+    }
+
+    /// The same with the token in the metadata of the node, where gRPC's bootstrap file has it.
+    pub async fn open_with_node_token(http: SocketAddr, token: &str, name: &str) -> Result<Self> {
+        let fields = HashMap::from([("token".to_owned(), WireValue { text: token.to_owned() })]);
+        Self::open_as(http, "", Some(WireNode { metadata: WireStruct { fields } }), name).await
+    }
+
+    async fn open_as(http: SocketAddr, token: &str, node: Option<WireNode>, name: &str) -> Result<Self> {
         let (client, connection) = h2::client::handshake(TcpStream::connect((http.ip(), XDS_PORT)).await?).await?;
         let mut driver = JoinSet::new();
         driver.spawn(connection);
@@ -95,7 +125,8 @@ impl XdsSubscription {
         let request = request.header("x-consul-token", token).body(())?;
         let (response, mut requests) = client.ready().await?.send_request(request, false)?;
 
-        let message = WireRequest { resource_name: name.to_owned(), type_url: ASSIGNMENT.to_owned() }.encode_to_vec();
+        let message =
+            WireRequest { node, resource_name: name.to_owned(), type_url: ASSIGNMENT.to_owned() }.encode_to_vec();
         requests.send_data([&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat().into(), false)?;
         let (head, responses) = response.await?.into_parts();
         ensure!(head.status == 200 && !head.headers.contains_key("grpc-status"), "{} {:?}", head.status, head.headers);

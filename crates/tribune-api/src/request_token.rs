@@ -5,7 +5,7 @@ use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use tribune_core::acl::TokenSecret;
 
-use crate::query_parameters::QueryParameters;
+use crate::query_parameters::{QueryParameters, may_name};
 
 /// The query parameter that holds a token.
 pub const TOKEN_PARAMETER: &str = "token";
@@ -29,6 +29,21 @@ pub fn find_token<'a>(query: &'a QueryParameters, headers: &'a HeaderMap) -> Opt
 /// Returns the result of [`find_token`], or the anonymous token if there is none.
 pub fn token_or_anonymous(query: &QueryParameters, headers: &HeaderMap) -> TokenSecret {
     find_token(query, headers).map_or(TokenSecret::ANONYMOUS, TokenSecret::new)
+}
+
+/// The same for a request that has passed its port's check of [`find_host_tokens`], and so may have a host's token.
+pub fn vouched_token_or_anonymous(query: &QueryParameters, headers: &HeaderMap) -> TokenSecret {
+    find_token(query, headers).map_or(TokenSecret::ANONYMOUS, TokenSecret::vouched)
+}
+
+/// Returns the secrets of hosts and their operators in a request. It includes those that another token precedes, because
+/// a later hop may remove that one.
+pub fn find_host_tokens(query: Option<&str>, headers: &HeaderMap) -> Vec<TokenSecret> {
+    let query = query.filter(|query| may_name(query, TOKEN_PARAMETER));
+    let query = query.and_then(|query| QueryParameters::parse(query).ok()).unwrap_or_default();
+    let header = headers.get(TOKEN).and_then(|value| value.to_str().ok());
+    let tokens = [query.get_non_empty(TOKEN_PARAMETER), header, bearer_token(headers)].into_iter().flatten();
+    tokens.filter(|token| TokenSecret::has_host_form(token)).map(TokenSecret::vouched).collect()
 }
 
 /// Returns the token in the `Authorization` header, unless that has another scheme.

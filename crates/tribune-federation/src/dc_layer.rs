@@ -8,7 +8,7 @@ use axum::response::IntoResponse;
 use http::{Method, StatusCode};
 use tracing::debug;
 use tribune_api::read_scope::{is_remote_overview, is_served_from_remote_cache, is_stale_remote_read};
-use tribune_api::request_token::token_or_anonymous;
+use tribune_api::request_token::vouched_token_or_anonymous;
 use tribune_api::{ApiRoute, EntrySettings, OriginAgent, QueryParameters};
 use tribune_core::federation::ALL_DATACENTERS;
 use tribune_core::{Authorizer, DatacenterName};
@@ -104,7 +104,7 @@ impl DcLayer {
             return false;
         }
         let has_acls = self.authorizer.default_policy().is_some();
-        if has_acls && self.authorizer.cached(&token_or_anonymous(query, request.headers())).is_none() {
+        if has_acls && self.authorizer.cached(&vouched_token_or_anonymous(query, request.headers())).is_none() {
             debug!(dc = %datacenter, "bypassing the mirror because the token is unknown in this datacenter");
             return false;
         }

@@ -25,8 +25,9 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use tower::ServiceExt;
 use tracing::debug;
 use tribune_api::error::NO_CLUSTER_LEADER;
+use tribune_api::request_token::find_host_tokens;
 use tribune_api::routes::WanExposure;
-use tribune_core::acl::{Access, Resource, TokenSecret};
+use tribune_core::acl::{Access, Resource};
 use tribune_core::fair_share::ShareHolder;
 use tribune_core::federation::{ClusterId, DatacenterTrust};
 use tribune_core::{Authority, AuthorizeError, DatacenterName, Topic};
@@ -99,7 +100,7 @@ impl Gateway {
     }
 
     /// Checks the peer's certificate and dispatches its request.
-    async fn handle(&self, peer: Option<&PeerIdentity>, mut request: Request) -> Result<Response, ForwardError> {
+    async fn handle(&self, peer: Option<&PeerIdentity>, request: Request) -> Result<Response, ForwardError> {
         let Some(peer) = peer else {
             return Err(forbidden("requests from other datacenters require TLS with a client certificate".to_owned()));
         };
@@ -111,11 +112,8 @@ impl Gateway {
         }
 
         // The token of a host counts only with the certificate of that host. Any server may have seen it.
-        let token = request::read_token(request.headers());
-        if token.is_of_host()
-            && let Ok(unknown) = TokenSecret::from_client(token.expose_secret()).expose_secret().parse()
-        {
-            request.headers_mut().insert(request::TOKEN_HEADER, unknown);
+        if !find_host_tokens(request.uri().query(), request.headers()).is_empty() {
+            return Err(ForwardError::UnknownToken(AuthorizeError::UnknownToken.to_string()));
         }
 
         let target = RequestTarget::from_path(request.uri().path());

@@ -145,7 +145,7 @@ impl ServerResolver {
             Authority::Token(_) if !query.token.is_empty() => {
                 // `state` may be provisional, so only the authorizer decides what the stored token may do.
                 debug!("running a prepared query with its stored token instead of the caller's");
-                self.authorizer.cached(&TokenSecret::from_client(&query.token)).ok_or(LookupFailure::QueryToken)?
+                self.authorizer.cached(&TokenSecret::new(query.token.clone())).ok_or(LookupFailure::QueryToken)?
             }
             _ => caller.clone(),
         };

@@ -9,6 +9,7 @@ mod cross_site;
 mod delayed_requests;
 mod gossip;
 mod hidden_data;
+mod host_tokens;
 mod identity;
 mod letter_case;
 mod protective_settings;

@@ -74,7 +74,7 @@ impl AgentApi {
         if text.len() > TOKEN_BYTES_MAX || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(tribune_core::AuthorizeError::UnknownToken.into());
         }
-        Ok(Some(TokenSecret::from_client(text)))
+        Ok(Some(TokenSecret::new(text)))
     }
 
     pub(crate) async fn authorize(&self, token: Option<&TokenSecret>) -> Result<Authority, Error> {

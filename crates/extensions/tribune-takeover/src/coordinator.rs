@@ -369,7 +369,9 @@ impl TakeoverCoordinator {
 
 impl CoordinatorConfig {
     async fn authorize_in_tribune(&self, token: &TokenSecret) -> Result<(), (StatusCode, String)> {
-        let authority = self.authorizer.authorize(token).await.map_err(|error| error.to_string());
+        // The token was decoded from the body of a call, for which no certificate vouches.
+        let token = TokenSecret::new(token.expose_secret());
+        let authority = self.authorizer.authorize(&token).await.map_err(|error| error.to_string());
         let allowed =
             authority.and_then(|it| it.require(Resource::Acl, "", Access::Write).map_err(|reason| reason.to_string()));
         allowed.map_err(|reason| (StatusCode::FORBIDDEN, reason))

@@ -112,7 +112,7 @@ impl XdsServer {
         let token = request.headers().get(TOKEN_HEADER).filter(|value| !value.is_empty());
         let client = AdsClient {
             address: request.extensions().get().map_or(Ipv4Addr::LOCALHOST.into(), |ClientAddress(address)| *address),
-            token: token.map(|value| TokenSecret::from_client(&String::from_utf8_lossy(value.as_bytes()))),
+            token: token.map(|value| TokenSecret::new(String::from_utf8_lossy(value.as_bytes()))),
             connection: connection.clone(),
             buffer: Arc::new(Mutex::new(charge)),
         };

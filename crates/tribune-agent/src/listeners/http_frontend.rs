@@ -33,7 +33,7 @@ use tracing::debug;
 use tribune_api::error::MISPLACED_INVITATION;
 use tribune_api::in_process::InProcessAgent;
 use tribune_api::query_parameters::routed_path;
-use tribune_api::request_token::{find_token, token_or_anonymous};
+use tribune_api::request_token::{find_host_tokens, token_or_anonymous};
 use tribune_api::routes::ServedBy;
 use tribune_api::{ApiRoute, QueryParameters, headers};
 use tribune_core::acl::TokenSecret;
@@ -487,8 +487,9 @@ fn has_invitation_in_head(request: &Request) -> bool {
         || request.headers().values().any(contains_invitation)
 }
 
+/// The `token` parameter has been moved to a header by now.
 fn claims_host(request: &Request) -> bool {
-    find_token(&QueryParameters::default(), request.headers()).is_some_and(TokenSecret::has_host_form)
+    !find_host_tokens(None, request.headers()).is_empty()
 }
 
 /// Turns a handler's markers into the headers that make the calling node try another server.

@@ -240,7 +240,7 @@ impl RequestAdmission {
     /// Returns the token of a request, unless it is one that every client can use.
     fn own_token(&self, request: &Request) -> Option<TokenSecret> {
         self.authorizer.default_policy()?;
-        let secret = find_token(&QueryParameters::default(), request.headers()).map(TokenSecret::new)?;
+        let secret = find_token(&QueryParameters::default(), request.headers()).map(TokenSecret::vouched)?;
         let is_default = request.headers().contains_key(DEFAULT_TOKEN_HEADER) || self.has_default_token(request);
         (!is_default && secret != TokenSecret::ANONYMOUS).then_some(secret)
     }

@@ -61,7 +61,7 @@ impl TokenCheck for PortTokenCheck {
 
     fn check(self: Arc<Self>, client: IpAddr, uri: &Uri, headers: &HeaderMap) -> BoxFuture<'static, TokenStatus> {
         let query = QueryParameters::parse(uri.query().unwrap_or_default()).unwrap_or_default();
-        let own = find_token(&query, headers).map(TokenSecret::from_client);
+        let own = find_token(&query, headers).map(TokenSecret::new);
         Box::pin(async move { self.status_of(client, own).await })
     }
 }

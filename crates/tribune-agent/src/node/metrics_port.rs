@@ -77,7 +77,6 @@ impl MetricsPort {
         }
 
         let token = token_or_anonymous(&QueryParameters::default(), &head.headers);
-        let token = TokenSecret::from_client(token.expose_secret());
         match may_scrape(&*self.node.parts.authorizer, &self.lookup_turns, &token).await {
             Ok(true) => {}
             Ok(false) | Err(AuthorizeError::UnknownToken) => {

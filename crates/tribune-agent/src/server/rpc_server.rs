@@ -18,10 +18,9 @@ use http::{HeaderName, Method, StatusCode, Version};
 use metrics::Counter;
 use tower::Service;
 use tracing::debug;
-use tribune_api::request_token::find_token;
-use tribune_api::{OriginAgent, QueryParameters};
+use tribune_api::OriginAgent;
+use tribune_api::request_token::find_host_tokens;
 use tribune_core::NodeName;
-use tribune_core::acl::TokenSecret;
 use tribune_core::check::PROBE_HEADER;
 use tribune_http::is_addressed_by_ip;
 use tribune_nacos::{ForwardOutcome, ForwardedChange, NacosServer};
@@ -138,12 +137,8 @@ impl RpcServer {
             return Ok(());
         }
         let host = request.extensions().get::<PeerIdentity>().and_then(PeerIdentity::client_host);
-        let query = QueryParameters::parse(request.uri().query().unwrap_or_default()).unwrap_or_default();
-        // Some handlers read only the headers, so a parameter must not hide one.
-        for query in [&query, &QueryParameters::default()] {
-            let Some(token) = find_token(query, request.headers()) else { continue };
-            let is_own = || host.is_some_and(|host| owns_token(&self.agent.replica, host, &TokenSecret::new(token)));
-            if TokenSecret::has_host_form(token) && !is_own() {
+        for token in find_host_tokens(request.uri().query(), request.headers()) {
+            if !host.is_some_and(|host| owns_token(&self.agent.replica, host, &token)) {
                 debug!(?host, "refusing a request because it has the token of another host");
                 return Err((StatusCode::FORBIDDEN, "Permission denied: this is the token of another host".to_owned()));
             }

@@ -4,7 +4,8 @@
 //! the host. Its secret is the host's, with a prefix.
 //!
 //! Neither secret is a bearer credential. No client may present one, and with the built-in CA a server accepts it only
-//! over a connection with that host's certificate, which takes the host's key.
+//! over a connection with that host's certificate, which takes the host's key. [`TokenSecret::new`] therefore rejects
+//! both, and only code behind such a check calls [`TokenSecret::vouched`].
 
 use std::ops::Range;
 
@@ -20,7 +21,7 @@ use crate::model::Versioned;
 use crate::time::Timestamp;
 
 /// What precedes the secret of a host in that of its operator.
-const OPERATOR_SECRET_PREFIX: &str = "tribune-operator:";
+pub(super) const OPERATOR_SECRET_PREFIX: &str = "tribune-operator:";
 
 /// The third and fourth group of a host's secret. It is a UUID of version 8, so no random UUID looks like it.
 const HOST_SECRET_MARK: &str = "8057-8057";
@@ -76,12 +77,7 @@ impl TokenSecret {
     pub fn for_host(random: [u8; 16]) -> Self {
         let mut text = AclId::from_bytes(random).as_str().to_owned();
         text.replace_range(HOST_SECRET_MARK_RANGE, HOST_SECRET_MARK);
-        Self::new(text)
-    }
-
-    /// Returns the secret that a client has presented, or one that no token has if it is that of a host.
-    pub fn from_client(text: &str) -> Self {
-        Self::new(if Self::has_host_form(text) { OPERATOR_SECRET_PREFIX } else { text })
+        Self::vouched(text)
     }
 
     /// Returns whether a text has the form of the secret of a host or its operator.
@@ -97,12 +93,12 @@ impl TokenSecret {
     /// Returns the secret of the operator of the host that has this secret.
     #[must_use]
     pub fn to_operator(&self) -> Self {
-        Self::new(format!("{OPERATOR_SECRET_PREFIX}{}", self.expose_secret()))
+        Self::vouched(format!("{OPERATOR_SECRET_PREFIX}{}", self.expose_secret()))
     }
 
     /// Returns the secret of the host, if this has the form of an operator's secret.
     pub fn operated_host(&self) -> Option<Self> {
-        self.expose_secret().strip_prefix(OPERATOR_SECRET_PREFIX).map(Self::new)
+        self.expose_secret().strip_prefix(OPERATOR_SECRET_PREFIX).map(Self::vouched)
     }
 }
 

@@ -102,8 +102,19 @@ impl TokenSecret {
     /// The secret of the anonymous token, used for requests without a token.
     pub const ANONYMOUS: Self = Self(SmolStr::new_static("anonymous"));
 
-    /// Wraps a secret without normalizing it.
+    /// The operator's secret of no host. It keeps that form, so that it stays in its datacenter.
+    const REJECTED_HOST: Self = Self(SmolStr::new_static(super::host_operator::OPERATOR_SECRET_PREFIX));
+
+    /// Wraps a secret without normalizing it. That of a host or its operator is no bearer credential, so it becomes one
+    /// that no token has, whichever port, parameter or field it has come from.
     pub fn new(text: impl Into<SmolStr>) -> Self {
+        let text = text.into();
+        if Self::has_host_form(&text) { Self::REJECTED_HOST } else { Self(text) }
+    }
+
+    /// Wraps a secret that may be that of a host or its operator. Use it only if the sender's certificate or the operator
+    /// socket vouches for the text.
+    pub fn vouched(text: impl Into<SmolStr>) -> Self {
         Self(text.into())
     }
 

@@ -7,7 +7,7 @@ use futures::future::Either;
 use http::{HeaderMap, Uri};
 use tracing::debug;
 use tribune_api::query_parameters::{PARAMETERS_MAX, may_name};
-use tribune_api::request_token::{TOKEN_PARAMETER, token_or_anonymous};
+use tribune_api::request_token::{TOKEN_PARAMETER, vouched_token_or_anonymous};
 use tribune_api::routes::RouteAccess;
 use tribune_api::{ApiError, ApiRoute, QueryParameters};
 use tribune_core::acl::{Access, Resource, TokenSecret};
@@ -112,7 +112,7 @@ pub(crate) fn request_token(uri: &Uri, headers: &HeaderMap) -> Result<TokenSecre
         Some(query) if query.contains('=') && needs_parsing(query) => QueryParameters::parse(query)?,
         _ => QueryParameters::default(),
     };
-    Ok(token_or_anonymous(&query, headers))
+    Ok(vouched_token_or_anonymous(&query, headers))
 }
 
 impl From<AuthorizeError> for Error {

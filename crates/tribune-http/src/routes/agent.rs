@@ -192,7 +192,7 @@ async fn set_token(context: Authorized<AgentContext>, name: PathTail, body: Byte
         return Err(ApiError::new(401, "ACL support disabled").into());
     }
     let AgentTokenUpdate { token } = AgentTokenUpdate::from_body(&body)?;
-    let secret = (!token.is_empty()).then(|| TokenSecret::from_client(&token));
+    let secret = (!token.is_empty()).then(|| TokenSecret::new(&token));
     Ok(context.operations.set_token(&name.0, secret).await?)
 }
 

@@ -467,10 +467,10 @@ pub fn strip_hop_headers(mut headers: HeaderMap) -> HeaderMap {
     headers
 }
 
-/// Returns the token that another node has sent, or the anonymous token.
+/// Returns the token that another node has sent, or the anonymous token. The port has checked that of a host.
 pub fn read_token(headers: &HeaderMap) -> TokenSecret {
     let shown = headers.get(TOKEN_HEADER).and_then(|value| value.to_str().ok());
-    shown.map_or(TokenSecret::ANONYMOUS, TokenSecret::new)
+    shown.map_or(TokenSecret::ANONYMOUS, TokenSecret::vouched)
 }
 
 /// Sets [`DEFAULT_TOKEN_HEADER`].

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::warn;
 use tribune_api::QueryParameters;
-use tribune_api::request_token::token_or_anonymous;
+use tribune_api::request_token::vouched_token_or_anonymous;
 use tribune_core::acl::{Access, AclId, HostPublicKey, Resource, TokenSecret};
 use tribune_core::takeover::{ActiveRegistry, TRIBUNE_IS_IDLE};
 use tribune_core::{AuthorizeError, Authorizer, LogThrottle};
@@ -89,7 +89,7 @@ impl CertificateIssuer {
 
     /// Reads a request and checks the gossip key, if that is required.
     async fn read_request(&self, call: NodeCall, request: Request) -> Result<IssuerRequest, RpcRefusal> {
-        let secret = token_or_anonymous(&QueryParameters::default(), request.headers());
+        let secret = vouched_token_or_anonymous(&QueryParameters::default(), request.headers());
         let source = request.extensions().get::<ClientAddress>().map(|client| client.0);
         let CertificateCall { node, body, proof } = read_message(call, request).await?;
         let knows_hosts = self.builtin_ca.is_some();

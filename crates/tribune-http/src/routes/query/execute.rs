@@ -160,7 +160,7 @@ pub(super) async fn executing_authority(
 ) -> Result<Authority, Error> {
     match query.token.as_str() {
         "" => Ok(caller.clone()),
-        token => Ok(read.dc.authorizer.authorize(&TokenSecret::from_client(token)).await?),
+        token => Ok(read.dc.authorizer.authorize(&TokenSecret::new(token)).await?),
     }
 }
 
