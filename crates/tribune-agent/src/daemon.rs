@@ -356,6 +356,8 @@ impl Daemon {
         }
 
         if let Some(nacos) = self.node.parts.nacos.clone() {
+            let tokens = api_tokens.for_nacos();
+            let acceptor = |listener| base_acceptor(listener).with_stranger_limits(&frontend.strangers, tokens.clone());
             let (http, grpc) = bound.nacos.into_iter().map(|it| (acceptor(it.http), acceptor(it.grpc))).unzip();
             let stop = self.stop_serving.clone();
             let serving = async move {

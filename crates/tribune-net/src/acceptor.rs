@@ -517,7 +517,7 @@ impl ConnectionServer {
             Box::pin(async {
                 stranger.wait_until_bytes_used().await;
                 closing.cancel();
-                std::future::pending().await
+                stranger.wait_until_stuck().await;
             })
         } else {
             Box::pin(std::future::pending())

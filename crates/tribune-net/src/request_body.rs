@@ -13,7 +13,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use crate::client_connection::ClientConnection;
 use crate::memory::MemoryReservation;
-use crate::stranger::{STRANGER_BODY_BYTES_MAX, StrangerConnection};
+use crate::stranger::{LARGE_BODY_BYTES_MAX, STRANGER_BODY_BYTES_MAX, StrangerConnection, StrangerTurn};
 
 /// Minimum number of bytes that a body must deliver per [`AcceptorLimits::upload_interval`](crate::AcceptorLimits),
 /// sized for the slowest links. A body that completes within the interval may be shorter.
@@ -39,6 +39,8 @@ pub struct RequestBody {
     total_bytes: usize,
     /// Whether the rest of a stranger's body is being discarded.
     is_refused: bool,
+    may_contain_token: bool,
+    large_body_turn: Option<StrangerTurn>,
 }
 
 impl RequestBody {
@@ -48,7 +50,33 @@ impl RequestBody {
         interval: Duration,
         stranger: Option<Arc<StrangerConnection>>,
     ) -> Self {
-        Self { frames, memory, interval, timer: None, bytes: 0, stranger, total_bytes: 0, is_refused: false }
+        Self {
+            frames,
+            memory,
+            interval,
+            timer: None,
+            bytes: 0,
+            stranger,
+            total_bytes: 0,
+            is_refused: false,
+            may_contain_token: false,
+            large_body_turn: None,
+        }
+    }
+
+    /// Lets a stranger send a large body, for a protocol that has its token inside. Keep the result until that token has
+    /// been checked, and call [`Self::require_token`] before acting on the request.
+    #[must_use]
+    pub fn with_token_inside(self) -> Self {
+        Self { may_contain_token: true, ..self }
+    }
+
+    /// Fails if more has been read than a stranger may send, and the client has still shown no valid token.
+    pub fn require_token(&self) -> io::Result<()> {
+        if self.total_bytes > STRANGER_BODY_BYTES_MAX && self.stranger.as_ref().is_some_and(|it| it.is_limited()) {
+            return Err(too_large_for_stranger());
+        }
+        Ok(())
     }
 
     /// Returns the connection on which this body arrives.
@@ -68,7 +96,7 @@ impl RequestBody {
         let length = frame.data_ref().map_or(0, Bytes::len);
         self.bytes += length;
         self.total_bytes += length;
-        if self.total_bytes > STRANGER_BODY_BYTES_MAX && self.stranger.as_ref().is_some_and(|it| it.is_limited()) {
+        if !self.admit_from_stranger(length) {
             self.is_refused = true;
             return Err(too_large_for_stranger());
         }
@@ -82,6 +110,20 @@ impl RequestBody {
             return Ok(frame.map_data(|data| Bytes::copy_from_slice(&data)));
         }
         Ok(frame)
+    }
+
+    /// Returns whether the body is within the limits for strangers with its last `length` bytes, or they do not apply.
+    fn admit_from_stranger(&mut self, length: usize) -> bool {
+        let Some(stranger) = self.stranger.as_ref().filter(|it| it.is_limited()) else { return true };
+        // The turn is taken early, because an HTTP/2 connection may have few bytes left.
+        if self.may_contain_token && self.large_body_turn.is_none() && self.total_bytes > STRANGER_BODY_BYTES_MAX / 2 {
+            self.large_body_turn = stranger.take_large_body_turn();
+        }
+        if self.large_body_turn.is_none() {
+            return self.total_bytes <= STRANGER_BODY_BYTES_MAX;
+        }
+        stranger.note_consumed(length);
+        self.total_bytes <= LARGE_BODY_BYTES_MAX
     }
 
     /// Resolves when too few bytes arrived in an interval.

@@ -11,7 +11,7 @@ use http::{HeaderMap, HeaderValue};
 
 use crate::connection_activity::OpenStream;
 use crate::memory::{COUNTED_BYTES_MIN, MemoryReservation};
-use crate::stranger::StrangerTurn;
+use crate::stranger::StrangerRequest;
 
 /// Approximate size of an entry in h2's queue of frames.
 const FRAME_BYTES: usize = 256;
@@ -20,7 +20,7 @@ const FRAME_BYTES: usize = 256;
 pub(crate) struct ResponseCharge {
     pub(crate) memory: MemoryReservation,
     pub(crate) _stream: OpenStream,
-    pub(crate) _turn: Option<Arc<StrangerTurn>>,
+    pub(crate) _turn: Option<Arc<StrangerRequest>>,
 }
 
 /// A part of a response body.

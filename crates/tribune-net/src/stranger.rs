@@ -8,23 +8,27 @@
 //!
 //! The ordinary budgets rest on estimates of what a request holds. These limits count connections, requests and
 //! received bytes instead, so they also hold for a cost that nobody has foreseen. They come on top of the budgets.
+//!
+//! Many programs can share an address, on one host or behind a proxy. So when an address has too many requests, the
+//! oldest one is ended, a watch if possible, and logins and probes still get through.
 
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum_core::body::Body;
 use axum_core::response::IntoResponse;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture, maybe_done};
 use futures::task::AtomicWaker;
 use http::header::RETRY_AFTER;
 use http::{HeaderMap, Request, Response, StatusCode, Uri};
 use hyper::body::{Body as _, Incoming};
 use moka::sync::Cache;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 use tribune_core::client_network;
@@ -32,6 +36,7 @@ use tribune_core::fair_share::{ShareHolder, ShareId, ShareTable};
 
 use crate::connection_activity::ConnectionActivity;
 use crate::connection_limiter::TURN;
+use crate::connection_service::uri_bytes;
 use crate::refusal_log::report_excess;
 
 /// Maximum number of connections that are read from, for all strangers together.
@@ -40,10 +45,16 @@ const CONNECTIONS_MAX: usize = 512;
 const REQUESTS_MAX: usize = 1024;
 /// Maximum number of requests that are served for one address at a time: enough for a browser, probes and logins.
 const ADDRESS_REQUESTS_MAX: usize = 32;
-/// Maximum size of a request's URL and headers. Caches keep names after the request has ended.
-const HEAD_BYTES_MAX: usize = 8 << 10;
+/// Maximum size of a request's URL. Caches keep names after the request has ended.
+const URL_BYTES_MAX: usize = 8 << 10;
+/// Maximum memory of its URL and headers, with room for the cookies and JWTs that authenticating proxies add.
+const HEAD_BYTES_MAX: usize = 64 << 10;
 /// Maximum size of a request body: several times the largest login.
 pub(crate) const STRANGER_BODY_BYTES_MAX: usize = 64 << 10;
+/// The same for a body that may have the token inside: a value of the default maximum size, with escapes.
+pub(crate) const LARGE_BODY_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of such bodies, for all strangers together.
+const LARGE_BODIES_MAX: usize = 4;
 /// The bytes that are read from an HTTP/2 connection, which buffers whatever it reads. After half of them, the client
 /// is asked to reconnect.
 const RECEIVED_BYTES_MAX: usize = 128 << 10;
@@ -61,7 +72,11 @@ const PAUSE_MIN: Duration = Duration::from_millis(10);
 const TOO_MANY_REQUESTS: &str = "too many concurrent requests without a valid ACL token: send a token, or allow the \
                                  anonymous token to read";
 
-const HEAD_TOO_LARGE: &str = "Permission denied: a URL and headers of more than 8 kB need a valid token";
+const HEAD_TOO_LARGE: &str =
+    "Permission denied: a URL of more than 8 kB, or headers of more than 64 kB, need a valid token";
+
+const WRITE_ENDED: &str = "the write was interrupted and may have been applied: its address has too many concurrent \
+                           requests without a valid ACL token";
 
 /// Tells a port who its strangers are.
 pub trait TokenCheck: Send + Sync {
@@ -70,6 +85,9 @@ pub trait TokenCheck: Send + Sync {
 
     /// Resolves the token of a request from `client`.
     fn check(self: Arc<Self>, client: IpAddr, uri: &Uri, headers: &HeaderMap) -> BoxFuture<'static, TokenStatus>;
+
+    /// Returns whether a request only waits for a change, so that its client loses nothing by repeating it.
+    fn is_watch(&self, uri: &Uri) -> bool;
 }
 
 /// The result of a [`TokenCheck`].
@@ -93,6 +111,9 @@ pub struct StrangerLimiter {
     known: Cache<IpAddr, ()>,
     connections: Arc<TurnTable>,
     requests: Arc<TurnTable>,
+    /// The requests that have been passed to their handler.
+    served: Arc<TurnTable<ServedRequest>>,
+    large_bodies: Arc<TurnTable>,
 }
 
 /// A connection that began as a stranger's.
@@ -106,16 +127,37 @@ pub(crate) struct StrangerConnection {
     bytes_used: Notify,
 }
 
+/// The turns of a request, released on drop.
+pub(crate) struct StrangerRequest {
+    turn: StrangerTurn,
+    served: OnceLock<StrangerTurn<ServedRequest>>,
+}
+
 /// The place of a connection or request in its table, released on drop.
-pub(crate) struct StrangerTurn {
-    table: Arc<TurnTable>,
+pub(crate) struct StrangerTurn<T = ()> {
+    table: Arc<TurnTable<T>>,
     id: ShareId,
 }
 
 /// Connections or requests, with the time at which each got its turn.
-struct TurnTable {
+struct TurnTable<T = ()> {
+    /// For all addresses together, except in the table of served requests.
     capacity: usize,
-    turns: Mutex<ShareTable<(Arc<ConnectionStanding>, Instant)>>,
+    turns: Mutex<ShareTable<TurnEntry<T>>>,
+}
+
+struct TurnEntry<T> {
+    standing: Arc<ConnectionStanding>,
+    since: Instant,
+    details: T,
+}
+
+struct ServedRequest {
+    is_watch: bool,
+    /// Whether the check has found no valid token. Until then, the request may be about to lift the limits.
+    is_checked: bool,
+    /// Makes the request respond at once. It is closed when the response has begun.
+    end: oneshot::Sender<()>,
 }
 
 struct ConnectionStanding {
@@ -129,8 +171,10 @@ impl Default for StrangerLimiter {
     fn default() -> Self {
         Self {
             known: Cache::builder().max_capacity(KNOWN_ADDRESSES_MAX).time_to_idle(KNOWN_TIME_MAX).build(),
-            connections: Arc::new(TurnTable { capacity: CONNECTIONS_MAX, turns: Mutex::default() }),
-            requests: Arc::new(TurnTable { capacity: REQUESTS_MAX, turns: Mutex::default() }),
+            connections: TurnTable::new(CONNECTIONS_MAX),
+            requests: TurnTable::new(REQUESTS_MAX),
+            served: TurnTable::new(ADDRESS_REQUESTS_MAX),
+            large_bodies: TurnTable::new(LARGE_BODIES_MAX),
         }
     }
 }
@@ -143,6 +187,7 @@ impl StrangerLimiter {
             self.known.insert(client_network(address), ());
             self.connections.release_address(address);
             self.requests.release_address(address);
+            self.served.release_address(address);
         }
     }
 
@@ -204,10 +249,27 @@ impl StrangerConnection {
         self.received_bytes.fetch_add(bytes, Relaxed);
     }
 
+    /// Stops counting bytes of a large body, which have left the connection's buffers.
+    pub(crate) fn note_consumed(&self, bytes: usize) {
+        if self.speaks_http2() {
+            self.received_bytes.fetch_sub(bytes, Relaxed);
+            self.standing.paused_reader.wake();
+        }
+    }
+
+    /// Returns a turn for a body of up to [`LARGE_BODY_BYTES_MAX`], if there is one.
+    pub(crate) fn take_large_body_turn(&self) -> Option<StrangerTurn> {
+        self.limiter.large_bodies.take_turn(self.address, &self.standing)
+    }
+
+    fn is_paused(&self) -> bool {
+        self.is_limited() && self.received_bytes.load(Relaxed) >= RECEIVED_BYTES_MAX
+    }
+
     /// Resolves when more may be read over HTTP/2. A client with a token thus only waits for that to be checked.
     pub(crate) fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<()> {
         self.standing.paused_reader.register(cx.waker());
-        if self.is_limited() && self.received_bytes.load(Relaxed) >= RECEIVED_BYTES_MAX {
+        if self.is_paused() {
             return Poll::Pending;
         }
         Poll::Ready(())
@@ -218,6 +280,14 @@ impl StrangerConnection {
         self.bytes_used.notified().await;
     }
 
+    /// Resolves when nothing more is read, and no request is left whose token could change that. A proxy would otherwise
+    /// go on waiting for the responses to its other clients.
+    pub(crate) async fn wait_until_stuck(&self) {
+        while !self.is_paused() || !self.standing.activity.is_idle() {
+            sleep(TURN).await;
+        }
+    }
+
     /// Passes a request whose URL and headers take `head_bytes` to `handle`, or responds with 429. Also returns the
     /// request's turn, which must be held until the response has been sent.
     pub(crate) fn serve(
@@ -225,43 +295,60 @@ impl StrangerConnection {
         request: Request<Incoming>,
         head_bytes: usize,
         handle: impl FnOnce(Request<Incoming>) -> BoxFuture<'static, Response<Body>>,
-    ) -> (BoxFuture<'static, Response<Body>>, Option<Arc<StrangerTurn>>) {
+    ) -> (BoxFuture<'static, Response<Body>>, Option<Arc<StrangerRequest>>) {
         // Counted before the request gets a task, because tasks can pile up faster than they run.
         let Some(turn) = self.limiter.requests.take_turn(self.address, &self.standing) else {
             return (Box::pin(std::future::ready(self.refuse())), None);
         };
-        let turn = Arc::new(turn);
+        let turns = Arc::new(StrangerRequest { turn, served: OnceLock::new() });
         let has_small_body = request.body().size_hint().upper().is_some_and(|it| it <= STRANGER_BODY_BYTES_MAX as u64);
+        let has_small_head = head_bytes <= HEAD_BYTES_MAX && uri_bytes(request.uri()) <= URL_BYTES_MAX;
+        let is_watch = self.tokens.is_watch(request.uri());
+        let is_write = !is_watch && !request.method().is_safe();
         let status = Arc::clone(&self.tokens).check(self.address, request.uri(), request.headers());
         let reply = handle(request);
-        let own_turn = Arc::clone(&turn);
+        let own = Arc::clone(&turns);
         let response = async move {
-            let checked = async { self.note_status(status.await, &own_turn) };
-            let response = if has_small_body && head_bytes <= HEAD_BYTES_MAX && !self.has_too_many_requests() {
-                // The check may wait for a server, which a probe or a read from a cache must not.
-                tokio::select! {
-                    biased;
-                    never = async { checked.await; std::future::pending().await } => never,
-                    response = reply => response,
-                }
-            } else {
-                checked.await;
-                if self.has_too_many_requests() {
-                    own_turn.release();
-                    return self.refuse();
-                }
-                if self.is_limited() && head_bytes > HEAD_BYTES_MAX {
+            let mut checked = pin!(maybe_done(async { self.note_status(status.await, &own) }));
+            let mut ended = None;
+            // The check may wait for a server, which a probe or a read from a cache must not. A watch can, and so ends
+            // no other if it turns out to have a token.
+            if has_small_body && has_small_head {
+                ended = self.start_serving(&own, is_watch, !is_watch);
+            }
+            if ended.is_none() {
+                checked.as_mut().await;
+            }
+            if ended.is_none() && self.is_limited() {
+                if !has_small_head {
                     return (StatusCode::FORBIDDEN, HEAD_TOO_LARGE).into_response();
                 }
-                reply.await
+                ended = self.start_serving(&own, is_watch, true);
+                if ended.is_none() {
+                    own.turn.release();
+                    return self.refuse();
+                }
+            }
+
+            let response = tokio::select! {
+                biased;
+                never = async { checked.await; own.mark_checked(); std::future::pending().await } => never,
+                response = reply => response,
+                Some(Ok(())) = OptionFuture::from(ended) => {
+                    if is_write {
+                        (StatusCode::INTERNAL_SERVER_ERROR, WRITE_ENDED).into_response()
+                    } else {
+                        too_many_requests()
+                    }
+                }
             };
             self.ask_to_reconnect_in_time();
             response
         };
-        (Box::pin(response), Some(turn))
+        (Box::pin(response), Some(turns))
     }
 
-    fn note_status(&self, status: TokenStatus, request: &StrangerTurn) {
+    fn note_status(&self, status: TokenStatus, request: &StrangerRequest) {
         if status == TokenStatus::Valid {
             self.limiter.recognize(self.address);
         }
@@ -269,13 +356,43 @@ impl StrangerConnection {
         if status != TokenStatus::Missing || self.limiter.is_known(self.address) {
             self.standing.lift_limits();
             self.turn.release();
-            request.release();
+            request.turn.release();
+            if let Some(served) = request.served.get() {
+                served.release();
+            }
         }
     }
 
-    fn has_too_many_requests(&self) -> bool {
-        let held = self.limiter.requests.turns.lock().held_by(ShareHolder::anonymous(self.address));
-        self.is_limited() && held > ADDRESS_REQUESTS_MAX
+    /// Counts a request as served, if its address has room or `may_end_other` makes some. Returns the signal that ends it.
+    fn start_serving(
+        &self,
+        request: &StrangerRequest,
+        is_watch: bool,
+        may_end_other: bool,
+    ) -> Option<oneshot::Receiver<()>> {
+        let table = &self.limiter.served;
+        let holder = ShareHolder::anonymous(self.address);
+        let mut turns = table.turns.lock();
+        if turns.held_by(holder) >= table.capacity {
+            if !may_end_other {
+                return None;
+            }
+            // Later requests have greater IDs.
+            let (_, id) =
+                turns.entries_of(holder).filter_map(|(id, other)| Some((other.cost_of_ending()?, id))).min()?;
+            let oldest = turns.remove(id)?;
+            report_refusal(self.address, "ended a request without a valid token to serve a newer one");
+            if oldest.details.end.send(()).is_err() {
+                // A response that has begun cannot be replaced.
+                oldest.standing.activity.request_close();
+            }
+        }
+        let (end, ended) = oneshot::channel();
+        let details = ServedRequest { is_watch, is_checked: false, end };
+        let entry = TurnEntry { standing: Arc::clone(&self.standing), since: Instant::now(), details };
+        let id = turns.insert(holder, 1, entry);
+        request.served.get_or_init(|| StrangerTurn { table: Arc::clone(table), id });
+        Some(ended)
     }
 
     /// Lets a client that never sends a token, such as a probe, move to a new connection before this one is paused.
@@ -286,10 +403,43 @@ impl StrangerConnection {
     }
 
     fn refuse(&self) -> Response<Body> {
-        metrics::counter!("tribune.http.strangers_refused").increment(1);
-        report_excess(self.address, None, "rejected a request, because too many without a valid token are open");
+        report_refusal(self.address, "rejected a request, because too many without a valid token are open");
         self.ask_to_reconnect_in_time();
-        (StatusCode::TOO_MANY_REQUESTS, [(RETRY_AFTER, "1")], TOO_MANY_REQUESTS).into_response()
+        too_many_requests()
+    }
+}
+
+impl StrangerRequest {
+    fn mark_checked(&self) {
+        let Some(served) = self.served.get() else { return };
+        let mut turns = served.table.turns.lock();
+        if let Some(entry) = turns.get_mut(served.id) {
+            entry.details.is_checked = true;
+        }
+    }
+}
+
+/// What a client loses if its request is ended, from least to most.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum EndingCost {
+    Watch,
+    /// A stream, or a response that the client does not read.
+    Response,
+    /// For example a login, which a program that repeats its watches at once would otherwise never let finish.
+    Work,
+}
+
+impl TurnEntry<ServedRequest> {
+    /// Returns `None` if the request must not be ended now.
+    fn cost_of_ending(&self) -> Option<EndingCost> {
+        if self.details.end.is_closed() {
+            // A recent response is probably just being written.
+            return (self.since.elapsed() >= TURN).then_some(EndingCost::Response);
+        }
+        if !self.details.is_checked {
+            return None;
+        }
+        Some(if self.details.is_watch { EndingCost::Watch } else { EndingCost::Work })
     }
 }
 
@@ -301,30 +451,36 @@ impl TurnTable {
         if turns.total() >= self.capacity {
             let (largest, held) = turns.holders().next()?;
             let is_larger = held > turns.held_by(holder) + 1;
-            let is_evictable = |(other, since): &(Arc<ConnectionStanding>, Instant)| {
+            let is_evictable = |other: &TurnEntry<()>| {
                 if largest == holder {
                     // A burst of one client must not end its own requests while their token is being checked.
-                    since.elapsed() >= OWN_TURN && other.activity.is_idle()
+                    other.since.elapsed() >= OWN_TURN && other.standing.activity.is_idle()
                 } else {
-                    is_larger || since.elapsed() >= TURN
+                    is_larger || other.since.elapsed() >= TURN
                 }
             };
             let (id, _) = turns.entries_of(largest).take(SEARCHED_CONNECTIONS_MAX).find(|(_, it)| is_evictable(it))?;
-            let (evicted, _) = turns.remove(id)?;
-            metrics::counter!("tribune.http.strangers_refused").increment(1);
-            report_excess(largest.network(), None, "closed a connection without a valid token to admit another");
-            evicted.activity.request_close();
+            let evicted = turns.remove(id)?;
+            report_refusal(largest.network(), "closed a connection without a valid token to admit another");
+            evicted.standing.activity.request_close();
         }
-        let id = turns.insert(holder, 1, (Arc::clone(standing), Instant::now()));
+        let id =
+            turns.insert(holder, 1, TurnEntry { standing: Arc::clone(standing), since: Instant::now(), details: () });
         Some(StrangerTurn { table: Arc::clone(self), id })
+    }
+}
+
+impl<T> TurnTable<T> {
+    fn new(capacity: usize) -> Arc<Self> {
+        Arc::new(Self { capacity, turns: Mutex::default() })
     }
 
     /// Removes the entries of an address, and lifts the limits of their connections.
     fn release_address(&self, address: IpAddr) {
         let mut turns = self.turns.lock();
         let ids: Vec<ShareId> = turns.entries_of(ShareHolder::anonymous(address)).map(|(id, _)| id).collect();
-        for (standing, _) in ids.into_iter().filter_map(|id| turns.remove(id)) {
-            standing.lift_limits();
+        for entry in ids.into_iter().filter_map(|id| turns.remove(id)) {
+            entry.standing.lift_limits();
         }
     }
 }
@@ -336,14 +492,23 @@ impl ConnectionStanding {
     }
 }
 
-impl StrangerTurn {
+impl<T> StrangerTurn<T> {
     fn release(&self) {
         self.table.turns.lock().remove(self.id);
     }
 }
 
-impl Drop for StrangerTurn {
+impl<T> Drop for StrangerTurn<T> {
     fn drop(&mut self) {
         self.release();
     }
+}
+
+fn report_refusal(address: IpAddr, action: &'static str) {
+    metrics::counter!("tribune.http.strangers_refused").increment(1);
+    report_excess(address, None, action);
+}
+
+fn too_many_requests() -> Response<Body> {
+    (StatusCode::TOO_MANY_REQUESTS, [(RETRY_AFTER, "1")], TOO_MANY_REQUESTS).into_response()
 }

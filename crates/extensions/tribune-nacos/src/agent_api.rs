@@ -92,7 +92,7 @@ impl AgentApi {
         Ok(authority)
     }
 
-    /// Lifts the limits for strangers if a caller has a valid token, which the listener cannot find in a Nacos request.
+    /// Lifts the limits for strangers if a caller has a valid token, which the listener cannot find in a body.
     pub(crate) async fn recognize(&self, caller: &NacosCaller) {
         let strangers = self.host.strangers();
         if caller.token.is_some()

@@ -18,6 +18,7 @@ use tonic::{Status, Streaming};
 use tower::service_fn;
 use tribune_net::{RequestBody, SoleStream, collect_body};
 
+use crate::agent_api::NacosCaller;
 use crate::http_api::client_address;
 use crate::server::{BODY_BYTES_MAX, BODY_TIMEOUT, NacosServer};
 use payload::{Payload, PayloadCodec};
@@ -35,15 +36,25 @@ pub(crate) async fn handle(server: &Arc<NacosServer>, request: Request<RequestBo
     match path {
         "/Request/request" => {
             let (head, body) = request.into_parts();
-            let body = match collect_body(body, BODY_BYTES_MAX, BODY_TIMEOUT).await {
-                Ok(body) => Full::new(body),
+            let mut body = body.with_token_inside();
+            let message = match collect_body(&mut body, BODY_BYTES_MAX, BODY_TIMEOUT).await {
+                Ok(message) => Full::new(message),
                 Err(error) => return Status::resource_exhausted(error.to_string()).into_http(),
             };
             let call = service_fn(async |request: tonic::Request<Payload>| {
-                Ok(tonic::Response::new(calls::handle(server, address, &connection, request.into_inner()).await))
+                let payload = request.into_inner();
+                // A stranger's large call must show its token before any more of it is decoded.
+                if body.require_token().is_err() {
+                    let token = server.api.parse_token(payload.token()).unwrap_or_default();
+                    server.api.recognize(&NacosCaller { token, address, connection: connection.clone() }).await;
+                }
+                if let Err(error) = body.require_token() {
+                    return Err(Status::resource_exhausted(error.to_string()));
+                }
+                Ok(tonic::Response::new(calls::handle(server, address, &connection, payload).await))
             });
             let mut grpc = Grpc::new(PayloadCodec).max_decoding_message_size(BODY_BYTES_MAX);
-            grpc.unary(call, Request::from_parts(head, body)).await
+            grpc.unary(call, Request::from_parts(head, message)).await
         }
         "/BiRequestStream/requestBiStream" => {
             let open = service_fn(|request: tonic::Request<Streaming<Payload>>| {

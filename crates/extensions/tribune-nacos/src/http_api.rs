@@ -10,10 +10,11 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
-use http::{HeaderValue, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body_util::Full;
 use serde::Serialize;
 use serde_json::json;
+use tribune_api::QueryParameters;
 use tribune_net::{ClientAddress, RequestBody, collect_body};
 
 use crate::agent_api::NacosCaller;
@@ -27,7 +28,17 @@ const LOGIN_TTL_SECONDS: u32 = 18_000;
 
 const LOGIN_PATHS: [&str; 3] = ["/nacos/v3/auth/user/login", "/nacos/v1/auth/users/login", "/nacos/v1/auth/login"];
 
+/// The path of the long poll for changed configurations.
+pub const LISTENER_PATH: &str = "/nacos/v1/cs/configs/listener";
+
+const ACCESS_TOKEN: &str = "accessToken";
+
 type HttpResponse = Response<Full<Bytes>>;
+
+/// Returns the token in the URL or the headers of a request. It can also be in the body.
+pub fn find_access_token<'a>(query: &'a QueryParameters, headers: &'a HeaderMap) -> Option<&'a str> {
+    query.get_non_empty(ACCESS_TOKEN).or_else(|| headers.get(ACCESS_TOKEN)?.to_str().ok())
+}
 
 pub(crate) async fn handle(server: &NacosServer, request: Request<RequestBody>) -> HttpResponse {
     let is_v2 = request.uri().path().starts_with("/nacos/v2/");
@@ -50,21 +61,24 @@ async fn route(server: &NacosServer, request: Request<RequestBody>) -> Result<Ht
     let address = client_address(&request);
     let connection = request.body().connection();
     let (head, body) = request.into_parts();
-    let body =
-        collect_body(body, BODY_BYTES_MAX, BODY_TIMEOUT).await.map_err(|error| Error::Invalid(error.to_string()))?;
-    let parameters = &RequestParameters::new(&head, &body)?;
-    drop(body);
+    let mut body = body.with_token_inside();
+    let collected = collect_body(&mut body, BODY_BYTES_MAX, BODY_TIMEOUT).await;
+    let form = collected.map_err(|error| Error::Invalid(error.to_string()))?;
+    let parameters = &RequestParameters::new(&head, &form)?;
+    drop(form);
 
     let method = head.method.as_str();
     let path = head.uri.path();
-    if method == "POST" && LOGIN_PATHS.contains(&path) {
-        let token = server.api.parse_token(parameters.text("password"))?;
-        return log_in(server, &NacosCaller { token, address, connection }, parameters).await;
+    let is_login = method == "POST" && LOGIN_PATHS.contains(&path);
+    let token = if is_login { parameters.text("password") } else { parameters.text_or_header(ACCESS_TOKEN) };
+    let caller = &NacosCaller { token: server.api.parse_token(token)?, address, connection };
+    server.api.recognize(caller).await;
+    body.require_token().map_err(|error| Error::Denied(error.to_string()))?;
+    drop(body);
+    if is_login {
+        return log_in(server, caller, parameters).await;
     }
 
-    let caller =
-        &NacosCaller { token: server.api.parse_token(parameters.text_or_header("accessToken"))?, address, connection };
-    server.api.recognize(caller).await;
     let response = Box::pin(dispatch(server, caller, method, path, parameters));
     // Writes are charged by the API, and listeners by their watches. Probes must work on a full agent.
     if method == "GET" && !path.contains("/console/health/") {
@@ -92,7 +106,7 @@ async fn dispatch(
         (_, path @ ("v1/cs/configs" | "v2/cs/config" | "v2/cs/config/searchDetail")) => {
             configs::handle(server, caller, method, path, parameters).await
         }
-        ("POST", "v1/cs/configs/listener") => listener::listen(server, caller, parameters).await.map(text_response),
+        ("POST", _) if path == LISTENER_PATH => listener::listen(server, caller, parameters).await.map(text_response),
         _ => Err(Error::Unsupported(format!("{method} {path}"))),
     }
 }
@@ -106,7 +120,6 @@ async fn log_in(
     if server.api.has_access_control() {
         let missing = || Error::Denied("the password must be the secret of an ACL token".to_owned());
         server.api.authorize(Some(caller.token.as_ref().ok_or_else(missing)?)).await?;
-        server.api.recognize(caller).await;
     }
     // Also without ACLs, because clients keep the token for hours and ACLs may be enabled meanwhile.
     let token = parameters.get("password").unwrap_or("anonymous");

@@ -35,5 +35,6 @@ mod server;
 
 pub use error::Error;
 pub use host::NacosHost;
+pub use http_api::{LISTENER_PATH, find_access_token};
 pub use registry::{ForwardOutcome, ForwardedChange, HolderRank};
 pub use server::{GRPC_PORT_OFFSET, NacosServer, NacosStats};

@@ -175,6 +175,7 @@ impl HttpFrontend {
             tokens: Arc::clone(&self.tokens),
             lent_token,
             takeover,
+            is_nacos: false,
         })
     }
 

@@ -8,11 +8,13 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use http::{HeaderMap, Uri};
 use tribune_api::QueryParameters;
+use tribune_api::query_parameters::is_likely_blocking;
 use tribune_api::request_token::find_token;
 use tribune_core::Authorizer;
 use tribune_core::acl::TokenSecret;
 use tribune_core::fair_share::ShareHolder;
 use tribune_core::takeover::ActiveRegistry;
+use tribune_nacos::{LISTENER_PATH, find_access_token};
 use tribune_net::{TokenCheck, TokenStatus};
 use tribune_takeover::TakeoverParticipant;
 
@@ -21,6 +23,7 @@ use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::AgentTokenPurpose;
 
 /// Checks the tokens of requests to one kind of port.
+#[derive(Clone)]
 pub(crate) struct PortTokenCheck {
     pub(super) authorizer: Arc<dyn Authorizer>,
     pub(super) failed_lookups: Arc<FailedLookups>,
@@ -28,9 +31,15 @@ pub(crate) struct PortTokenCheck {
     /// The agent's token that this port lends to callers without one.
     pub(super) lent_token: AgentTokenPurpose,
     pub(super) takeover: Option<Arc<TakeoverParticipant>>,
+    pub(super) is_nacos: bool,
 }
 
 impl PortTokenCheck {
+    /// Returns this check for the Nacos ports, whose requests have their token in other places.
+    pub(crate) fn for_nacos(&self) -> Arc<Self> {
+        Arc::new(Self { is_nacos: true, ..self.clone() })
+    }
+
     async fn status_of(&self, client: IpAddr, own: Option<TokenSecret>) -> TokenStatus {
         let has_own = own.is_some();
         let secret = own.unwrap_or_else(|| self.tokens.load().for_use(self.lent_token));
@@ -61,7 +70,12 @@ impl TokenCheck for PortTokenCheck {
 
     fn check(self: Arc<Self>, client: IpAddr, uri: &Uri, headers: &HeaderMap) -> BoxFuture<'static, TokenStatus> {
         let query = QueryParameters::parse(uri.query().unwrap_or_default()).unwrap_or_default();
-        let own = find_token(&query, headers).map(TokenSecret::new);
+        let own = if self.is_nacos { find_access_token(&query, headers) } else { find_token(&query, headers) };
+        let own = own.map(TokenSecret::new);
         Box::pin(async move { self.status_of(client, own).await })
+    }
+
+    fn is_watch(&self, uri: &Uri) -> bool {
+        if self.is_nacos { uri.path() == LISTENER_PATH } else { uri.query().is_some_and(is_likely_blocking) }
     }
 }

@@ -249,6 +249,9 @@ fn unauthenticated_requests_to_any_route_hold_little_memory() {
         attacks.retain(|attack| matches!(attack, Attack::Whole(request) if !request.target.contains("matches")));
         attacks.extend(writes_and_unfinished("/v1/catalog/register", "1", 60_000));
         attacks.push(Attack::Whole(Request::new("GET", &format!("/v1/kv/{}?index=1", "x".repeat(60_000)))));
+        let index = attacker.index_of("/v1/health/service/web");
+        let watch = Request::new("GET", &format!("/v1/health/service/web?index={index}&wait=10m"));
+        attacks.push(Attack::Whole(watch.header("Cookie", &"c".repeat(60_000))));
         for attack in attacks.chunks(1) {
             for version in VERSIONS {
                 attacker.held.clear();
@@ -353,4 +356,17 @@ fn the_responses_that_waiting_queries_keep_count_toward_the_budget() {
         }
     }
     panic!("all queries wait, and hold {} MiB", attacker.growth_mib());
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite resilience"]
+fn a_connection_that_is_no_longer_read_is_closed() {
+    let server = Machine::new("server-1").initialized();
+    let mut proxy = RawConnection::open(Ipv4Addr::new(127, 250, 0, 1), server.http(), HttpVersion::Http2).unwrap();
+    proxy.send(&Request::new("POST", "/v1/acl/login").body(vec![b' '; 150_000]));
+    // An unanswered keep-alive ping closes it too, but only after 80 seconds.
+    let limit = std::time::Duration::from_secs(45);
+    step("the proxy's other clients do not hang", || {
+        eventually("it is closed", limit, || Ok(proxy.poll_responses().1))
+    });
 }

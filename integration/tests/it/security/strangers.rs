@@ -2,14 +2,17 @@
 //!
 //! `resilience::request_memory` measures what requests hold within these limits.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::ensure;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::json;
+use tokio::net::TcpSocket;
+use tribune_integration::nacos::{self, NacosConnection};
 use tribune_integration::{HttpVersion, RawConnection, Request};
 
 use crate::enrollment::machine::Machine;
+use crate::enrollment::tls_client::block_on;
 use crate::wan_acceptance::agent::{READ_ALL, contains, index_of};
 use crate::wan_acceptance::step::{hold, step, wait};
 
@@ -66,6 +69,17 @@ fn wait_for_queries(server: &Machine, expected: usize) {
     });
 }
 
+/// Sends a request over HTTP/1.1, and waits for a response with these parts.
+fn check_response(from: Ipv4Addr, to: SocketAddr, request: &Request, expected: &[&str]) {
+    let mut connection = RawConnection::open(from, to, HttpVersion::Http1).unwrap();
+    connection.send(request);
+    wait("the response arrives", || {
+        ensure!(connection.poll_responses().1, "the connection is open");
+        Ok(())
+    });
+    step(&format!("{:.40} from {from}", request.target), || contains(&connection.received_text(), expected));
+}
+
 fn allow_many_files() {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).unwrap();
@@ -81,7 +95,7 @@ fn only_unauthenticated_addresses_are_limited_to_few_requests() {
     let mut next_address = || addresses.next().unwrap();
 
     for (number, machine) in [&server, &client].into_iter().enumerate() {
-        for (version, token) in VERSIONS.into_iter().zip(["", "made-up"]) {
+        for version in VERSIONS {
             // An unknown token is rejected at once, so only the anonymous one can wait.
             let address = next_address();
             let mut strangers = Watchers::open(&server, machine, address, version, 100, "");
@@ -90,17 +104,19 @@ fn only_unauthenticated_addresses_are_limited_to_few_requests() {
                 ensure!(refused == 100 - STRANGER_REQUESTS_MAX, "{refused} of 100 requests were refused");
                 contains(&strangers.0.iter().map(RawConnection::received_text).collect::<String>(), &[REFUSAL])
             });
-            let mut late = Watchers::open(&server, machine, address, version, 1, token);
+            let mut late = Watchers::open(&server, machine, address, version, 1, "made-up");
             wait("a made-up token does not help", || {
                 late.ended();
-                contains(&late.0[0].received_text(), &[REFUSAL])
+                let (ended, _) = strangers.ended();
+                ensure!(ended == 101 - STRANGER_REQUESTS_MAX, "{ended} requests have ended");
+                contains(&late.0[0].received_text(), &["ACL not found"])
             });
 
             // More connections than all strangers get, from the same address, before the token has been resolved.
             let reader =
                 step("create a token", || server.operator().create_token(&format!("r{number}-{version:?}"), READ_ALL));
             let mut readers = Watchers::open(&server, machine, address, version, 600, &reader.secret);
-            wait_for_queries(&server, STRANGER_REQUESTS_MAX + 600);
+            wait_for_queries(&server, STRANGER_REQUESTS_MAX - 1 + 600);
             assert_eq!(readers.ended(), (0, 0), "{} over {version:?}", machine.name);
         }
         wait("the refusal is logged", || contains(&machine.read("log"), &["without a valid token"]));
@@ -116,6 +132,90 @@ fn only_unauthenticated_addresses_are_limited_to_few_requests() {
         wait_for_queries(&server, 600);
         assert_eq!(readers.ended(), (0, 0), "{version:?}");
     }
+}
+
+#[test]
+fn watches_without_a_token_yield_to_logins_and_probes() {
+    let server = Machine::new("server-1").initialized();
+    let login = Request::new("POST", "/v1/acl/login").body(r#"{"AuthMethod": "missing", "BearerToken": "x"}"#);
+    let cases = [
+        (Request::new("GET", "/v1/tribune/live"), "200 OK"),
+        (Request::new("GET", "/v1/status/leader"), "200 OK"),
+        (login.clone(), "403 Forbidden"),
+    ];
+    let mut addresses = (1..).map(|number| Ipv4Addr::new(127, 250, 0, number));
+    for version in VERSIONS {
+        for (request, expected) in &cases {
+            let address = addresses.next().unwrap();
+            let mut slow_login = RawConnection::open(address, server.http(), HttpVersion::Http1).unwrap();
+            slow_login.send_unfinished(&login);
+            let mut watchers = Watchers::open(&server, &server, address, version, 40, "");
+            let mut wait_until_ended = |expected: usize| {
+                wait("the excess has ended", || {
+                    let (ended, _) = watchers.ended();
+                    ensure!(ended == expected, "{ended} watches have ended instead of {expected}");
+                    Ok(())
+                })
+            };
+            wait_until_ended(41 - STRANGER_REQUESTS_MAX);
+            check_response(address, server.http(), request, &[expected]);
+            wait_until_ended(42 - STRANGER_REQUESTS_MAX);
+            assert_eq!(slow_login.poll_responses(), (0, false), "the oldest request is no watch");
+        }
+    }
+
+    // Without a watch, the oldest request is ended. It is a write, so its outcome is unknown.
+    let address = addresses.next().unwrap();
+    let mut logins = Watchers(Vec::new());
+    for _ in 0..=STRANGER_REQUESTS_MAX {
+        logins.0.push(RawConnection::open(address, server.http(), HttpVersion::Http1).unwrap());
+        logins.0.last_mut().unwrap().send_unfinished(&login);
+    }
+    wait("one login is ended", || {
+        logins.ended();
+        contains(
+            &logins.0.iter().map(RawConnection::received_text).collect::<String>(),
+            &["500", "may have been applied"],
+        )
+    });
+    check_response(address, server.http(), &cases[0].0, &["200 OK"]);
+}
+
+#[test]
+fn the_first_nacos_request_may_be_large_wherever_its_token_is() {
+    let server = Machine::new("server-1").configured(&json!({"ports": {"nacos": nacos::PORT}})).initialized();
+    let port = SocketAddr::new(server.http().ip(), nacos::PORT);
+    let content = "x".repeat(200_000);
+    let form = format!("dataId=a&group=g&content={content}");
+    let publish = |query: &str| Request::new("POST", &format!("/nacos/v1/cs/configs?{query}"));
+    let mut addresses = (1..).map(|number| Ipv4Addr::new(127, 250, 0, number));
+    for (token, is_valid) in [(server.management_token(), true), ("made-up".to_owned(), false)] {
+        for request in [
+            publish(&format!("accessToken={token}")).body(form.clone()),
+            publish(&format!("accessToken={token}&{}", &form[..10_000])),
+            publish("").header("accessToken", &token).body(form.clone()),
+            publish("").body(format!("{form}&accessToken={token}")),
+        ] {
+            let expected = if is_valid { ["200 OK", "true"] } else { ["403 Forbidden", "a valid token"] };
+            check_response(addresses.next().unwrap(), port, &request, &expected);
+        }
+
+        let from = addresses.next().unwrap();
+        let reply = block_on(Box::pin(async {
+            let socket = TcpSocket::new_v4()?;
+            socket.bind((from, 0).into())?;
+            let connection =
+                NacosConnection::over(socket.connect((port.ip(), port.port() + 1000).into()).await?).await?;
+            let _pushes = connection.open_stream().await?;
+            let fields = json!({"dataId": "a", "group": "g", "content": content});
+            Ok(connection.call("ConfigPublishRequest", &token, &fields).await?.fields()?["success"].take())
+        }));
+        let expected = if is_valid { "Ok(Bool(true))" } else { "grpc-status" };
+        step("publish over gRPC", || contains(&format!("{reply:?}"), &[expected]));
+    }
+
+    let oversized = publish("").body(format!("{}&accessToken={}", form.repeat(6), server.management_token()));
+    check_response(addresses.next().unwrap(), port, &oversized, &["needs a valid token"]);
 }
 
 #[test]
@@ -142,8 +242,15 @@ fn a_large_body_needs_a_token_and_gets_a_response_without_one() {
 }
 
 #[test]
-fn a_long_url_needs_a_token() {
+fn a_long_url_needs_a_token_but_the_headers_of_a_proxy_do_not() {
     let server = Machine::new("server-1").initialized();
+    let mut proxied = Request::new("GET", "/v1/status/leader").header("Cookie", &"c".repeat(8000));
+    proxied = proxied.header("X-Forwarded-Access-Token", &"j".repeat(4000));
+    for number in 0..40 {
+        proxied = proxied.header(&format!("X-Proxy-{number}"), "value");
+    }
+    check_response(Ipv4Addr::new(127, 250, 0, 1), server.http(), &proxied, &["200 OK"]);
+
     let request = Request::new("GET", &format!("/v1/health/service/{}", "x".repeat(9000)));
     for (token, expected) in [(String::new(), "need a valid token"), (server.management_token(), "200 OK")] {
         let mut connection =

@@ -52,10 +52,17 @@ impl Payload {
         }
     }
 
-    /// Returns the `accessToken` header, or an empty string, and frees all headers.
+    /// Returns the `accessToken` header, or an empty string.
+    pub(super) fn token(&self) -> &str {
+        let mut headers = self.metadata.headers.iter();
+        headers.find(|(key, _)| key.eq_ignore_ascii_case("accessToken")).map_or("", |(_, token)| token.as_str())
+    }
+
+    /// Returns the token, and frees all headers.
     pub(super) fn take_token(&mut self) -> String {
-        let mut headers = std::mem::take(&mut self.metadata.headers).into_iter();
-        headers.find(|(key, _)| key.eq_ignore_ascii_case("accessToken")).map(|(_, token)| token).unwrap_or_default()
+        let token = self.token().to_owned();
+        self.metadata.headers = HashMap::new();
+        token
     }
 }
 
