@@ -3,6 +3,7 @@
 
 mod repetition;
 pub(super) mod restore;
+mod running_original;
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};

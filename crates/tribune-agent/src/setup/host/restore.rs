@@ -1,12 +1,12 @@
 //! `init -restore` on one host. Nothing is written until the backup and the configuration have passed all checks.
 
-use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::time::Duration;
+use std::net::{IpAddr, SocketAddr};
 
-use anyhow::{bail, ensure};
+use anyhow::ensure;
 use tribune_core::state::{DatacenterRebuild, SnapshotRecord};
 use tribune_net::HostKey;
 
+use super::running_original::require_lost_servers;
 use super::{HostOutcome, HostSetup, is_set_up, key_file};
 use crate::backup::backup_file::BackupManifest;
 use crate::backup::backup_secret::{BackupSecret, generate_backup_secret};
@@ -15,9 +15,6 @@ use crate::identity::hosts::port_check::own_addresses;
 use crate::setup::host_config::HostConfig;
 use crate::setup::host_files::{HostContent, HostSecrets};
 use crate::setup::setup_file::PendingSetup;
-
-/// How long a server of the backup has to accept a connection before it counts as lost.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How a restored datacenter relates to the one that was saved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,7 +29,7 @@ pub enum RebuildMode {
 
 impl HostSetup {
     /// Makes this host the only server of the datacenter in a backup.
-    pub fn restore(
+    pub async fn restore(
         &self,
         manifest: &BackupManifest,
         records: Vec<SnapshotRecord>,
@@ -57,9 +54,6 @@ impl HostSetup {
             plan = self.plan(HostConfig { advertise: Some(address.to_string()), ..plan.config })?;
         }
         self.check_chosen_address(&plan.settings)?;
-        if mode == RebuildMode::Checked {
-            require_lost_servers(manifest)?;
-        }
 
         let key = HostKey::generate()?;
         let rebuild = DatacenterRebuild {
@@ -69,7 +63,17 @@ impl HostSetup {
             now: tribune_clock::now().into(),
             is_rehearsal: mode == RebuildMode::Rehearsal,
         };
+        let mut directory = Vec::new();
+        for record in &records {
+            if let SnapshotRecord::Datacenter(entry) = record {
+                directory.push((**entry).clone());
+            }
+        }
         let state = rebuild.build_state(records)?;
+        if mode == RebuildMode::Checked {
+            Box::pin(require_lost_servers(manifest, &directory, state.acl())).await?;
+        }
+
         let mut ca = manifest.ca.clone();
         if rebuild.is_rehearsal {
             secret = generate_backup_secret();
@@ -99,21 +103,6 @@ impl HostSetup {
 fn reused_address(servers: &[String], own: &[IpAddr]) -> Option<IpAddr> {
     let addresses = servers.iter().filter_map(|server| server.parse::<SocketAddr>().ok());
     addresses.map(|address| address.ip()).find(|address| own.contains(address))
-}
-
-/// Two clusters with one CA and one identity would split the hosts and the other datacenters between them.
-fn require_lost_servers(manifest: &BackupManifest) -> anyhow::Result<()> {
-    for address in manifest.servers.iter().filter_map(|address| address.parse::<SocketAddr>().ok()) {
-        if TcpStream::connect_timeout(&address, PROBE_TIMEOUT).is_ok() {
-            bail!(
-                "a server of {} still responds at {address}, so nothing was changed. Its data is newer than the \
-                 backup: add this host with `tribune join`, after `tribune operator raft recover` if there is no \
-                 leader. To test the backup, add -rehearse. If something else has that address now, add -force",
-                manifest.datacenter
-            );
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use tribune_agent::backup::DatacenterBackup;
 use tribune_agent::setup::{HostOutcome, HostSetup, RebuildMode};
 
 use super::read_secret;
+use crate::cli::connection::block_on;
 use crate::cli::host_setup::sudo_prefix;
 use crate::cli::output::OutputFormat;
 
@@ -22,7 +23,7 @@ pub(in crate::cli) struct BackupRestoreArguments {
     /// Tests the backup by restoring an isolated copy, which no existing host or datacenter accepts.
     #[arg(long, requires = "restore")]
     rehearse: bool,
-    /// Restores even if something responds at the address of a server in the backup.
+    /// Restores even if a server of the backup seems to be running. The federation then rejects that server.
     #[arg(long, requires = "restore")]
     force: bool,
 }
@@ -44,7 +45,7 @@ impl BackupRestoreArguments {
             (false, true) => RebuildMode::Forced,
             (false, false) => RebuildMode::Checked,
         };
-        let outcome = setup.restore(&manifest, records, secret, mode)?;
+        let outcome = block_on(Box::pin(setup.restore(&manifest, records, secret, mode)))?;
         if !outcome.is_new {
             format.explain("This host was already restored from this backup, and keeps its current data.\n")?;
             return Ok(outcome);
