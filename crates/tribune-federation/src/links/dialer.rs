@@ -19,7 +19,7 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, info};
-use tribune_core::federation::LinkState;
+use tribune_core::federation::{LinkState, NameConflict};
 use tribune_core::{Backoff, CallError, DatacenterName};
 use tribune_net::{NodeEndpoint, WAN_SILENCE_MAX};
 
@@ -165,6 +165,13 @@ impl Links {
             // A reverse tunnel makes an attempt to connect pointless.
             () = self.wait_for_tunnel(datacenter) => self.try_servers(datacenter).await,
         };
+
+        let is_other_cluster = |conflict: &NameConflict| conflict.datacenter == *datacenter;
+        if result.as_ref().is_err_and(|failure| failure.conflict.as_deref().is_some_and(is_other_cluster)) {
+            // A tunnel carries the calls for all addresses of its name, so that of a former owner hides the new one.
+            debug!(%datacenter, "closing any reverse tunnels because a cluster that does not own the name responded");
+            self.0.transports.tunnels.close(datacenter);
+        }
 
         let health = match &result {
             Ok((endpoint, peer)) => {

@@ -56,6 +56,8 @@ pub(super) struct LinkTable {
 #[derive(Debug)]
 pub(super) struct DatacenterLink {
     pub(super) health: LinkHealth,
+    /// The cluster that owns the name. `health` and `cursor` say nothing about another one.
+    owner: Option<ClusterId>,
     /// Whether `federation.via` allows a direct link on both sides, and there are servers to connect to.
     pub(super) may_dial: bool,
     pub(super) trust: DatacenterTrust,
@@ -117,6 +119,7 @@ impl DatacenterLink {
     fn new(now: Instant) -> Self {
         Self {
             health: LinkHealth::Connecting,
+            owner: None,
             may_dial: true,
             trust: DatacenterTrust::default(),
             was_up: false,
@@ -254,6 +257,7 @@ impl LinkTable {
         // An entry in `via` is enough, so that two datacenters that both set it can be linked from one side.
         let is_allowed = via.contains(name) || (entry.links_with(own) && (via.is_empty() || lists(entry, own)));
         let may_dial = is_allowed && !entry.is_awaited;
+        let owner = entry.cluster.clone();
         let link = self.links.entry(name.clone()).or_insert_with(|| DatacenterLink::new(now));
         if link.endpoint().is_none_or(|endpoint| !entry.addresses().contains(&endpoint.address)) {
             link.wake.notify_one();
@@ -265,6 +269,17 @@ impl LinkTable {
 
         if link.may_dial != may_dial {
             *link = DatacenterLink { may_dial, reported: self.directory.next_sequence(), ..DatacenterLink::new(now) };
+        }
+        if link.owner != owner {
+            link.owner = owner;
+            // The former owner may still respond at a listed address or through a tunnel. A server identifies itself
+            // only to a call without a position.
+            link.cursor = None;
+            link.wake.notify_one();
+            if link.endpoint().is_some() {
+                tracing::debug!(dc = %name, "probing a link again because another cluster owns the name now");
+                self.set_health(name, LinkHealth::Connecting);
+            }
         }
     }
 
@@ -479,6 +494,35 @@ mod tests {
             table.apply_reports(&from, None, &LinkUpdate { reports, ..LinkUpdate::default() }, now);
             let link = &table.links[&from.datacenter];
             assert_eq!((link.reports.len(), link.reported_names.len()), (expected, expected), "{count} {id_bytes}");
+        }
+    }
+
+    #[test]
+    fn a_link_is_probed_again_after_its_name_has_changed_owner() {
+        let [own, other] = ["dc1", "dc2"].map(|name| DatacenterName::new(name).unwrap());
+        let endpoint = NodeEndpoint { address: ([10, 0, 0, 1], 8302).into(), datacenter: other.clone() };
+        let server = tribune_core::federation::WanServer {
+            version: 1,
+            status: WanServerStatus::Alive,
+            address: endpoint.address,
+            tags: BTreeMap::new(),
+            via: Vec::new(),
+            primary: None,
+            is_primary_by_default: false,
+            log_id: None,
+        };
+        let mut table = LinkTable::new(own, None);
+        for (cluster, name, stays_up) in [("id", "s1", false), ("id", "s2", true), ("id.7", "s2", false)] {
+            table.directory.edit(&other, |entry| {
+                entry.cluster = Some(ClusterId(cluster.into()));
+                entry.servers.insert(name.into(), server.clone());
+            });
+            table.refresh(&[], |_, _| DatacenterTrust::default(), Instant::now());
+            let link = table.links.get_mut(&other).unwrap();
+            assert_eq!([link.endpoint().is_some(), link.cursor.is_some()], [stays_up; 2], "{cluster} {name}");
+            link.cursor = Some(LinkCursor(1, 1));
+            let peer = PeerQuality::Current;
+            table.set_health(&other, LinkHealth::Up { endpoint: endpoint.clone(), peer, is_tunnel: false });
         }
     }
 
