@@ -14,7 +14,6 @@ use tribune_core::{DatacenterName, Timestamp};
 use super::remedies::FederationRemedies;
 use super::{FederationDisclosure, first_certificate_end, list_distinct};
 use crate::diagnosis::{Problem, ProblemKind as Kind, ProblemSeverity};
-use crate::manual::manual_section;
 use crate::timestamp::format_rfc3339;
 
 /// A certificate that expires within this time is reported. Two weeks leave time to replace it after a holiday.
@@ -123,9 +122,9 @@ pub(super) fn find(
             let next = "Check its addresses, port 8302, and that both sides trust the same CA.";
             problems.push(disclosure.explain(Kind::WanJoinFailed, local.entry.name.as_str(), summary, error, next));
         }
+        let conflicts = status.conflicts.iter().filter(|it| !cut_off.iter().any(|row| is_reason_of(it, row)));
+        problems.extend(conflicts.map(|it| describe_conflict(it, &remedies.for_conflict(it), disclosure)));
     }
-    let conflicts = status.conflicts.iter().filter(|it| !cut_off.iter().any(|row| is_reason_of(it, row)));
-    problems.extend(conflicts.map(|conflict| describe_conflict(conflict, disclosure)));
     problems.extend(describe_dangling_groups(status, disclosure));
     problems.extend(primary_disagreement(status));
     problems.extend(status.cache_problems.iter().map(|(name, problem)| describe_cache(name, *problem)));
@@ -180,13 +179,13 @@ fn is_reason_of(conflict: &NameConflict, datacenter: &DatacenterStatus) -> bool 
     datacenter.state == LinkState::Rejected && datacenter.conflict.as_ref().is_some_and(is_same)
 }
 
-fn describe_conflict(conflict: &NameConflict, disclosure: FederationDisclosure) -> Problem {
+fn describe_conflict(conflict: &NameConflict, next: &str, disclosure: FederationDisclosure) -> Problem {
     let name = conflict.datacenter.as_str();
     let summary = match disclosure {
         FederationDisclosure::Full => format!("Name conflict: {conflict}"),
         FederationDisclosure::Summary => format!("Name conflict: two datacenters are called '{name}'"),
     };
-    disclosure.explain(Kind::NameConflict, name, &summary, "", &format!("See {}.", manual_section("Name conflicts")))
+    disclosure.explain(Kind::NameConflict, name, &summary, "", next)
 }
 
 fn describe_not_added(

@@ -3,7 +3,7 @@
 //! Only the primary removes and invites, it cannot be removed itself, and only an invitation makes a CA trusted.
 
 use tribune_core::DatacenterName;
-use tribune_core::federation::{DatacenterStatus, DatacenterTrust, FederationStatus, LinkState};
+use tribune_core::federation::{DatacenterStatus, DatacenterTrust, FederationStatus, LinkState, NameConflict};
 
 use crate::manual::manual_section;
 
@@ -28,7 +28,7 @@ impl FederationRemedies<'_> {
     pub(super) fn for_cut_off(&self, other: &DatacenterStatus) -> String {
         if other.state == LinkState::Rejected {
             let general = "Fix the cause on either side; the servers then reconnect by themselves.";
-            return self.for_rejected_ca(other).unwrap_or_else(|| general.to_owned());
+            return self.for_rejected(other).unwrap_or_else(|| general.to_owned());
         }
         let steps = self.steps_after_loss(&other.entry.name);
         format!("Check its servers and the network to their port 8302; {steps}.")
@@ -40,7 +40,7 @@ impl FederationRemedies<'_> {
                      each reason";
         let primary = others.iter().find(|other| Some(&other.entry.name) == self.primary);
         if let Some(rejected) = primary.or(others.first()).filter(|other| other.state == LinkState::Rejected) {
-            return self.for_rejected_ca(rejected).unwrap_or_else(|| format!("{check}."));
+            return self.for_rejected(rejected).unwrap_or_else(|| format!("{check}."));
         }
         // A spoke loses all others with its hub.
         match primary.map(|primary| &primary.entry.name) {
@@ -67,9 +67,30 @@ impl FederationRemedies<'_> {
         }
     }
 
-    /// Returns `None` if no invitation would help. A removed datacenter sees only that its CA is rejected.
-    fn for_rejected_ca(&self, other: &DatacenterStatus) -> Option<String> {
-        let primary = self.inviting_primary().filter(|_| other.conflict.is_none())?;
+    /// Returns the remedy for two clusters with one name. It is the same on both sides and in third datacenters, because
+    /// only the operator knows which of the two has the data that counts.
+    pub(super) fn for_conflict(&self, conflict: &NameConflict) -> String {
+        if !conflict.owner.supersedes(&conflict.claimant) {
+            return format!("See {}.", manual_section("Name conflicts"));
+        }
+        let tribune = if self.status.has_builtin_ca { "sudo tribune" } else { "tribune" };
+        format!(
+            "Was that rebuild intended? If not, erase nothing: stop the new servers. Once the former servers have a \
+             leader, run `{tribune} snapshot save latest.snap` and then `{tribune} snapshot restore latest.snap` on \
+             one of them, which makes their data the latest. If they have no leader or stay rejected, see {}. If it \
+             was intended, stop the former servers and, unless you need their data, which may be newer, run `sudo \
+             tribune reset -force` on each, with its -config-dir unless that is the default.",
+            manual_section("Going back to the lost servers")
+        )
+    }
+
+    /// Returns `None` if there is no conflict and no invitation would help. A removed datacenter sees only that its CA
+    /// is rejected.
+    fn for_rejected(&self, other: &DatacenterStatus) -> Option<String> {
+        if let Some(conflict) = &other.conflict {
+            return Some(self.for_conflict(conflict));
+        }
+        let primary = self.inviting_primary()?;
         let own = &self.local.entry.name;
         let name = &other.entry.name;
         Some(if name == primary {

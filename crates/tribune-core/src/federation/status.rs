@@ -137,6 +137,19 @@ impl NameConflict {
     pub fn is_about_former_servers_of(&self, datacenter: &DatacenterName) -> bool {
         self.datacenter == *datacenter && self.owner.supersedes(&self.claimant)
     }
+
+    /// Returns the addresses of the rejected servers, without those that the owner has taken over. The rejected cluster
+    /// still lists the lost server at whose address it was rebuilt.
+    fn former_addresses(&self) -> Vec<SocketAddr> {
+        let mut former = self.claimant_addresses.clone();
+        former.retain(|address| !self.owner_addresses.contains(address));
+        let has_own_host = |address: &SocketAddr| self.owner_addresses.iter().all(|owner| owner.ip() != address.ip());
+        // Behind one NAT address, only the ports tell the servers apart.
+        if former.iter().any(has_own_host) {
+            former.retain(has_own_host);
+        }
+        former
+    }
 }
 
 impl LinkState {
@@ -163,13 +176,13 @@ impl fmt::Display for NameConflict {
         let list = |addresses: &[SocketAddr]| addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         let Self { datacenter, owner, claimant, .. } = self;
         if owner.supersedes(claimant) {
+            let former = self.former_addresses();
             return write!(
                 f,
-                "datacenter '{datacenter}' was rebuilt ({}), and its former servers ({}) are running again; they are \
-                 rejected, so stop them and, unless you need their data, which may be newer, run `tribune reset \
-                 -force` on each",
+                "datacenter '{datacenter}' was rebuilt on new servers ({}), so its former servers ({}) are rejected, \
+                 although they are running",
                 list(&self.owner_addresses),
-                list(&self.claimant_addresses),
+                if former.is_empty() { "behind the same addresses".to_owned() } else { list(&former) },
             );
         }
         write!(
@@ -180,5 +193,30 @@ impl fmt::Display for NameConflict {
             list(&self.owner_addresses),
             list(&self.claimant_addresses),
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_of_the_rebuild_is_not_listed_as_a_former_one() {
+        let parse = |text: &str| text.split(", ").map(|address| address.parse().unwrap()).collect::<Vec<_>>();
+        for (listed, expected) in [
+            ("10.0.0.1:8302, 10.0.0.2:8302", "10.0.0.2:8302"),
+            ("10.0.0.1:9302, 10.0.0.2:9302", "10.0.0.2:9302"),
+            ("10.0.0.1:8302, 10.0.0.1:9302", "10.0.0.1:9302"),
+            ("10.0.0.1:8302", "behind the same addresses"),
+        ] {
+            let conflict = NameConflict {
+                datacenter: DatacenterName::new("dc1").unwrap(),
+                owner: ClusterId("id.7".into()),
+                owner_addresses: parse("10.0.0.1:8302"),
+                claimant: ClusterId("id".into()),
+                claimant_addresses: parse(listed),
+            };
+            assert!(conflict.to_string().contains(&format!("former servers ({expected})")), "{conflict}");
+        }
     }
 }

@@ -11,7 +11,7 @@ use super::tables::PersistentMap;
 use super::topic::Topic;
 use crate::federation::{
     AclVersion, ClusterId, DATACENTERS_MAX, DatacenterEntry, DatacenterIdentity, FederationChange, InviterNames,
-    Promotion, Restrictions,
+    Promotion, Restrictions, WanServer, WanServerStatus,
 };
 use crate::ids::{DatacenterName, Index};
 
@@ -136,6 +136,14 @@ impl FederationTable {
         }
     }
 
+    /// Marks all servers of a datacenter as having left.
+    pub(super) fn mark_servers_left(&mut self, datacenter: &DatacenterName) {
+        let Some(entry) = self.datacenters.get_mut(datacenter) else { return };
+        for (name, server) in entry.servers.clone() {
+            entry.update_server(&name, WanServer { status: WanServerStatus::Left, ..server });
+        }
+    }
+
     pub(super) fn records(&self) -> impl Iterator<Item = SnapshotRecord> + '_ {
         let entries = self.datacenters().map(|entry| SnapshotRecord::Datacenter(Box::new(entry.clone())));
         let restrictions = Some(self.restrictions().clone()).filter(|it| *it != Restrictions::default());
@@ -190,9 +198,15 @@ impl State {
     }
 
     /// Returns the ID that the datacenter `own` presents to others. `log` is its Raft cluster, once it has one.
+    ///
+    /// The original cluster presents no number, as in earlier versions, until its own entry says that it needs one to
+    /// win its name back from a rebuild.
     pub fn presented_identity(&self, own: &DatacenterName, log: Option<ClusterId>) -> Option<ClusterId> {
+        let described = self.federation.datacenter(own).and_then(|entry| entry.cluster.as_ref());
         match (self.federation.identity(own), log) {
-            (Some(recorded), Some(log)) if *recorded != log => Some(recorded.with_rebuild(self.rebuild_number(&log))),
+            (Some(recorded), Some(log)) if *recorded != log || described.is_some_and(|id| id.supersedes(recorded)) => {
+                Some(recorded.with_rebuild(self.rebuild_number(&log)))
+            }
             (recorded, log) => recorded.cloned().or(log),
         }
     }
@@ -255,7 +269,7 @@ mod tests {
     use super::*;
     use crate::change::{Change, RecordChange};
     use crate::command::Command;
-    use crate::federation::{DatacenterTrust, WanServer, WanServerStatus};
+    use crate::federation::DatacenterTrust;
 
     fn restricting(pattern: &str) -> FederationTable {
         let mut restrictions = Restrictions::default();

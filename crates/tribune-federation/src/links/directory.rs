@@ -326,12 +326,14 @@ fn lost_servers(own: &DatacenterEntry, reported: &DatacenterEntry, address: Sock
 }
 
 fn conflict_between(owner: &DatacenterEntry, claimant: &DatacenterEntry) -> Option<NameConflict> {
+    // The address of a failed server may belong to any host by now, and operators are told to erase what is listed.
+    let running = claimant.gateways().filter(|(_, server)| server.status != WanServerStatus::Failed);
     Some(NameConflict {
         datacenter: owner.name.clone(),
         owner: owner.cluster.clone()?,
         owner_addresses: owner.addresses(),
         claimant: claimant.cluster.clone()?,
-        claimant_addresses: claimant.addresses(),
+        claimant_addresses: running.map(|(_, server)| server.address).collect(),
     })
 }
 

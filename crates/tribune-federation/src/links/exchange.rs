@@ -87,11 +87,16 @@ impl Links {
                 Err(LinkFailure { reason, is_withdrawn: true, ..LinkFailure::default() })
             }
             LinkResponse::Rejected(mut rejection) => {
-                let mut table = self.0.table.write();
-                let about_us = rejection.conflict.take().filter(|it| Some(&it.claimant) == table.directory.identity());
+                let identity = self.identity();
+                let about_us = rejection.conflict.take().filter(|it| Some(&it.claimant) == identity.as_ref());
                 let conflict = about_us.filter(|it| it.to_string().len() <= REASON_BYTES_MAX).map(Box::new);
                 if let Some(conflict) = &conflict {
-                    table.directory.note_conflict(conflict, Instant::now());
+                    self.0.table.write().directory.note_conflict(conflict, Instant::now());
+                    // An earlier version would advise erasing this cluster.
+                    rejection.reason = conflict.to_string();
+                    if self.trust(&to.datacenter) != DatacenterTrust::Restricted {
+                        Box::pin(self.reclaim_name(conflict)).await;
+                    }
                 }
                 rejection.reason.truncate(rejection.reason.floor_char_boundary(REASON_BYTES_MAX));
                 rejection.servers.truncate(ANNOUNCED_SERVERS_MAX);

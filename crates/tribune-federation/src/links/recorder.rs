@@ -6,7 +6,9 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use parking_lot::RwLockReadGuard;
 use tokio::time::{Instant, sleep, timeout_at};
-use tribune_core::federation::{ClusterId, DatacenterEntry, DatacenterIdentity, DatacenterTrust, FederationChange};
+use tribune_core::federation::{
+    ClusterId, DatacenterEntry, DatacenterIdentity, DatacenterTrust, FederationChange, NameConflict,
+};
 use tribune_core::{Authority, CallError, State, Topic};
 
 use super::Links;
@@ -86,6 +88,24 @@ impl Links {
             table.directory.load(recorded, &identity);
         });
         true
+    }
+
+    /// Makes this cluster [present its number](State::presented_identity), if it is rejected for a rebuild although an
+    /// operator has restored a snapshot here since. After a failure, the next rejection repeats this.
+    pub(super) async fn reclaim_name(&self, conflict: &NameConflict) {
+        let own = &self.0.config.datacenter;
+        let Some(number) = self.state().zip(self.0.log.cluster_id()).map(|(state, log)| state.rebuild_number(&log))
+        else {
+            return;
+        };
+        let restored = conflict.claimant.with_rebuild(number);
+        if !conflict.is_about_former_servers_of(own) || !restored.supersedes(&conflict.owner) {
+            return;
+        }
+        let Some(entry) = self.entry(own) else { return };
+        let change = FederationChange::Merge(vec![DatacenterEntry { cluster: Some(restored), ..entry }]);
+        let outcome = self.0.log.record(change).await;
+        tracing::debug!(rebuild = %conflict.owner, ?outcome, "reclaiming the name because the last restore was here");
     }
 
     /// Proposes what the log lacks.

@@ -186,7 +186,7 @@ fn hosts_and_sites_use_only_the_rebuild_when_a_lost_server_returns() {
     rebuilt.start();
     wait("both write to the rebuild again", write);
 
-    // "Going back to the lost servers" in the manual.
+    // A backup of the lost servers makes their data the latest rebuild too.
     rebuilt.kill();
     step("write newer data", || lost.operator().ok("PUT", "/v1/kv/newer", &json!(1)));
     save(&lost);
@@ -241,6 +241,14 @@ fn a_relayed_site_follows_a_quorum_recovery_and_a_host_does_not_go_back() {
         ensure!(client.with_token(&token).ok("PUT", "/v1/kv/local", &json!(1)).is_err(), "a write was acknowledged");
         Ok(())
     });
+
+    // "Going back to the lost servers" in the manual.
+    let file = lost[0].path("latest.snap").display().to_string();
+    step("save their data", || lost[0].run_as_root(&format!("snapshot save {file}")));
+    step("restore it", || lost[0].run_as_root(&format!("snapshot restore {file}")));
+    wait("the relayed site writes to them", remote_write);
+    wait("point the host at them", || client.run_as_root(&format!("join {}", lost[0].gossip())).map(drop));
+    wait("it writes to them", || client.with_token(&token).ok("PUT", "/v1/kv/local", &json!(1)).map(drop));
 }
 
 pub(super) fn destroy(server: &mut Machine) {

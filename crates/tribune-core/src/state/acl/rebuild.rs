@@ -59,6 +59,8 @@ impl DatacenterRebuild {
         }
         if !self.is_rehearsal {
             kept.federation = state.federation.clone();
+            // The lost servers may be running, and must not pass for those of the rebuild in its first announcement.
+            kept.federation.mark_servers_left(&self.datacenter);
         }
         let seconds = self.now.duration_since(Timestamp(0)).as_secs();
         state.take_over_from(&kept, RestoreMark { at, index_shift: at.0 - Self::LOG_POSITION, seconds });
