@@ -134,7 +134,8 @@ impl ClusterIdentity {
             "" => Ok(()),
             own if own == cluster => Ok(()),
             own => Err(format!(
-                "server {from} belongs to cluster {cluster}, this one to {own}; a server needs an empty data directory to join another cluster"
+                "server {from} belongs to cluster {cluster}, this one to {own}; first decide which cluster has the data \
+                 to keep, and then move the data directories of the other aside, so that its servers can join"
             )),
         }
     }

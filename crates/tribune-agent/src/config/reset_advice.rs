@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use tribune_api::manual::manual_section;
+
 use crate::config::settings::Settings;
 use crate::data_dir::ENROLLED_CONFIG_FILE;
 
@@ -25,6 +27,25 @@ pub(crate) fn reset_command_of(settings: &Settings) -> String {
     let ca_dir = settings.tls.files.as_ref().and_then(|files| files.ca_file.as_deref()?.parent());
     let config_dir = ca_dir.filter(|dir| dir.join(ENROLLED_CONFIG_FILE).exists());
     reset_command(config_dir.unwrap_or(Path::new("DIRECTORY")), settings.data_dir.as_deref())
+}
+
+/// Returns the remedy for a data directory that lacks a key. The key may only be out of reach, and the directory of a
+/// server may have the only copy of the data.
+pub(crate) fn lost_key_advice(settings: &Settings) -> String {
+    let check = "First check that the right disk is mounted there, and that the agent's user can read it.";
+    let rejoin = format!(
+        "run `{} -force`, and then `tribune join` with an invitation that has -replace={}",
+        reset_command_of(settings),
+        settings.identity.name
+    );
+    if !settings.cluster.is_server() {
+        return format!("{check} If the file is lost, {rejoin}");
+    }
+    format!(
+        "{check} If the file is lost and the other servers have a leader, {rejoin}. Otherwise keep a copy of the \
+         directory, and see {}",
+        manual_section("Backup and recovery")
+    )
 }
 
 #[cfg(test)]

@@ -30,8 +30,10 @@ pub(crate) const NOT_ENROLLED_STATUS: StatusCode = StatusCode::GONE;
 
 /// What operators are told about that refusal.
 pub(crate) const NOT_ENROLLED: &str = "this host is no longer enrolled, so it serves nobody: it was expelled or \
-                                       replaced, or its datacenter was rebuilt without it. Run `tribune reset -force`, \
-                                       and then `tribune join` with a new invitation";
+                                       replaced, or its datacenter was rebuilt without it. If a rebuild was not \
+                                       intended, erase nothing: stop the new servers, and see \"Going back to the lost \
+                                       servers\" in the manual. Otherwise run `tribune reset -force`, and then \
+                                       `tribune join` with a new invitation";
 
 /// Timeout for a request to one server.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);

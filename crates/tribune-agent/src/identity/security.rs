@@ -25,7 +25,7 @@ use super::credential_client::CredentialClient;
 use super::known_servers::KnownServers;
 use super::verified_servers::VerifiedServers;
 use crate::acl::agent_tokens::AgentTokenStore;
-use crate::config::reset_advice::reset_command_of;
+use crate::config::reset_advice::lost_key_advice;
 use crate::config::settings::{self, NodeTrust, Settings};
 use crate::data_dir::host_file::HostKeyFile;
 use crate::data_dir::{HOST_KEY_FILE, RejectedDataDir};
@@ -376,11 +376,9 @@ fn load_host_key(settings: &Settings) -> Result<Option<HostKey>, RejectedDataDir
         Err(error) => format!("{error:#}"),
     };
     Err(RejectedDataDir(format!(
-        "data_dir {}: {problem}, so this host cannot prove who it is. Run `{} -force`, and then `tribune join` with an \
-         invitation that has -replace={}",
+        "data_dir {}: {problem}, so this host cannot prove who it is. {}",
         data_dir.display(),
-        reset_command_of(settings),
-        settings.identity.name
+        lost_key_advice(settings)
     )))
 }
 

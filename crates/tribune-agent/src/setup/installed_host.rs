@@ -68,6 +68,15 @@ impl InstalledHost {
         !self.data_dir.join(DEPARTED_FILE).exists() && !tribune_raft::is_directory_unused(&self.data_dir.join(RAFT_DIR))
     }
 
+    /// Returns whether this host's Raft log names no other server. Its agent must have stopped.
+    pub fn is_only_server(&self) -> bool {
+        let Ok(id) = fs::read_to_string(self.data_dir.join(NODE_ID_FILE)) else { return false };
+        let id = id.trim();
+        self.may_be_needed()
+            && tribune_raft::recorded_servers(&self.data_dir.join(RAFT_DIR), id)
+                .is_ok_and(|servers| matches!(servers.as_slice(), [(server, _)] if server.id == id))
+    }
+
     /// Asks the servers to free this host's name. Its agent must have stopped.
     pub async fn retire(&self) -> anyhow::Result<()> {
         Box::pin(retire_own_host(&self.settings)).await

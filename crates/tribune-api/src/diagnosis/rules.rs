@@ -141,7 +141,7 @@ impl Diagnosis<'_> {
                 "Server {name} now runs another datacenter, with its own CA and data. Probably tribune init was run on \
                  {address} after a reinstallation."
             );
-            self.fault(Kind::ForeignServer, name, &what, &remedy_for_foreign_server(status, name));
+            self.fault(Kind::ForeignServer, name, &what, &remedy_for_foreign_server(status, name, address));
         }
     }
 
@@ -525,11 +525,15 @@ fn remedy_for_lost_leader(status: &ClusterStatus, voters: usize) -> String {
             manual_section("Rebuild a datacenter")
         )
     } else {
-        format!("{start} Only if they are permanently lost: tribune operator raft recover -h")
+        format!(
+            "{start} If they are running already, this host is cut off from them: check the network, and run tribune \
+             status there. Only if they are permanently lost: tribune operator raft recover -h"
+        )
     }
 }
 
-fn remedy_for_foreign_server(status: &ClusterStatus, name: &str) -> String {
+/// The other datacenter may be in use: it can have replaced this one, or have been given a free address.
+fn remedy_for_foreign_server(status: &ClusterStatus, name: &str, address: &str) -> String {
     let rejoin =
         format!("run `sudo tribune invite -server -replace={name}` on another server, and join {name} with it");
     let then = match status.servers.iter().any(|server| server.name != name) {
@@ -537,8 +541,12 @@ fn remedy_for_foreign_server(status: &ClusterStatus, name: &str) -> String {
         true => format!("Once there is a leader, {rejoin}"),
         false => "Then restore the backup there with `sudo tribune init -restore=FILE -secret-file=FILE`".to_owned(),
     };
-    let reset = format!("run `sudo tribune reset -force` on {name}, with its -config-dir unless that is the default");
-    format!("To delete that datacenter, {reset}. {then}.")
+    format!(
+        "First run `sudo tribune status` on {address}. If that datacenter is in use, keep it: treat {name} as a lost \
+         server, or stop this datacenter if that one has replaced it. Only if it is a mistake and has no data that you \
+         need, delete it with `sudo tribune reset -force` on {address}, with its -config-dir unless that is the \
+         default. {then}."
+    )
 }
 
 /// Describes the denied registrations of an agent, if there are any.

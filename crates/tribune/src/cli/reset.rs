@@ -86,15 +86,24 @@ pub(super) fn run(arguments: &ResetArguments) -> CommandResult {
 
     // Without the key, this host could no longer give up its name.
     let is_enrolled = host.settings.tls.files.is_some() && !host.is_configured_by_hand;
-    let retired = if is_enrolled && !host.is_running() { block_on(host.retire()) } else { Ok(()) };
+    // The last server has nobody to ask, and no advice about other servers applies to it.
+    let is_last = !host.is_running() && host.is_only_server();
+    let retired = if is_enrolled && !is_last && !host.is_running() { block_on(host.retire()) } else { Ok(()) };
     for kept in host.erase(arguments.force)? {
         print(format!("Kept {}\n", kept.display()))?;
+    }
+    if is_last {
+        print(format!(
+            "This was the only server of its cluster, whose data for {} is deleted.\n",
+            host.settings.datacenter
+        ))?;
     }
     if let Err(error) = retired {
         let node = &host.settings.identity.name;
         let role = if host.settings.cluster.is_server() { "server" } else { "client" };
         print(format!(
             "The name {node} may still be taken ({error:#}).\n\
+             If its datacenter is gone or was rebuilt, there is nothing more to do.\n\
              If this host is a copy of {node}, leave it at that, and join with another -node.\n\
              Otherwise run one of these on a server, to reuse the name or to give it up. Both lock out any other host \
              that runs as {node}:\n    sudo tribune invite -{role} -replace={node}\n    sudo tribune expel {node}\n"

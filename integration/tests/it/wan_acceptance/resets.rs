@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use regex::Regex;
 use serde_json::json;
 
-use crate::enrollment::machine::{AGENT_FILE, CA_KEY_FILE, Machine, OVERRIDES_FILE, succeeded, tribune};
+use crate::enrollment::machine::{AGENT_FILE, CA_KEY_FILE, HOST_KEY_FILE, Machine, OVERRIDES_FILE, succeeded, tribune};
 use crate::wan_acceptance::agent::contains;
 use crate::wan_acceptance::step::{step, wait};
 
@@ -41,7 +41,11 @@ fn a_reset_costs_neither_the_leader_nor_the_only_copy() {
     step("a read replica is no peer", || has_peers(&first, "0"));
     step("nor can it take over", || refuses(&first, "the only server"));
     step("reset the read replica", || resets(&mut replica, "reset"));
-    step("force the reset of the only server", || resets(&mut first, "reset -force"));
+    let output = step("force the reset of the only server", || resets(&mut first, "reset -force"));
+    assert!(
+        output.contains("was the only server") && !output.contains("invite") && !output.contains("expel"),
+        "{output}"
+    );
 }
 
 #[test]
@@ -64,6 +68,8 @@ fn a_datacenter_notices_a_second_init_and_its_advice_brings_the_server_back() {
         contains(&report, &["server-1 now runs another datacenter"])
     });
     assert!(!report.contains("Restart it"), "{report}");
+    // That datacenter could be the one in use.
+    step("the advice is to look first", || find(&report, "First run.*in use.*Only if.*reset"));
 
     step("reset as advised", || resets(&mut first, &find(&report, "reset -[a-z]+")?));
     let mut invitation = String::new();
@@ -74,6 +80,25 @@ fn a_datacenter_notices_a_second_init_and_its_advice_brings_the_server_back() {
     });
     let _first = first.joined(&invitation);
     wait("the datacenter is healthy", || operator.run("status").map(drop));
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite federation"]
+fn advice_for_a_missing_key_spares_the_only_copy() {
+    let mut server = Machine::new("server-1").initialized();
+    server.stop();
+    for file in [HOST_KEY_FILE, CA_KEY_FILE] {
+        fs::rename(server.path(file), server.path("elsewhere")).unwrap();
+        fs::write(server.path("log"), "").unwrap();
+        server.start();
+        wait("the agent exits", || server.exit_code().map(drop));
+        server.kill();
+        let advice = "right disk is mounted.*other servers have a leader.*reset.*Otherwise keep a copy";
+        step("the advice has its conditions", || find(&server.read("log"), advice));
+        fs::rename(server.path("elsewhere"), server.path(file)).unwrap();
+    }
+    server.start();
+    server.wait_for_management();
 }
 
 fn find(text: &str, pattern: &str) -> Result<String> {
@@ -91,13 +116,13 @@ fn run_on(machine: &Machine, arguments: &str) -> Result<Output> {
     Ok(tribune(arguments).arg(format!("-config-dir={}", machine.path("config").display())).output()?)
 }
 
-/// Checks that a command succeeds, and leaves only the operator's own file.
-fn resets(machine: &mut Machine, arguments: &str) -> Result<()> {
+/// Checks that a command succeeds, and leaves only the operator's own file. Returns its output.
+fn resets(machine: &mut Machine, arguments: &str) -> Result<String> {
     let output = succeeded(run_on(machine, arguments)?)?;
     machine.kill();
     let kept: Vec<_> = machine.files().into_keys().collect();
     ensure!(kept == [machine.path(OVERRIDES_FILE)], "{kept:?} remain after: {output}");
-    Ok(())
+    Ok(output)
 }
 
 fn refuses(machine: &Machine, reason: &str) -> Result<()> {

@@ -16,7 +16,7 @@ use tribune_net::ca::{CertificateHolder, CertificateRequest};
 use tribune_net::{AgentCa, AgentKey, TlsCredentials};
 
 use super::trusted_roots::TrustedRoots;
-use crate::config::reset_advice::reset_command_of;
+use crate::config::reset_advice::lost_key_advice;
 use crate::config::settings::{NodeTrust, Settings};
 use crate::data_dir::{CA_FILE, RejectedDataDir, read_ca_file, write_atomically};
 use crate::identity::certificates::renewal::{DUE_CHECK_INTERVAL, RenewalSchedule};
@@ -57,11 +57,7 @@ impl BuiltinCa {
     ) -> anyhow::Result<Option<Self>> {
         let NodeTrust::EnrolledServer { certificate_ttl: ttl, .. } = settings.tls.trust else { return Ok(None) };
         let (Some(rpc), Some(data_dir)) = (rpc, &settings.data_dir) else { return Ok(None) };
-        let advice = format!(
-            "If other servers have the data, run `{} -force`, and then `tribune join` with a new invitation for a \
-             server",
-            reset_command_of(settings)
-        );
+        let advice = lost_key_advice(settings);
         let rejected =
             |problem: String| RejectedDataDir(format!("data_dir {}: {problem}. {advice}", data_dir.display()));
         let Some(ca) = read_ca_file(data_dir).map_err(|error| rejected(format!("{error:#}")))? else {

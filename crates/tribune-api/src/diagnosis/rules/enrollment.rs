@@ -31,8 +31,8 @@ impl Diagnosis<'_> {
             let names = list_names(status.unenrolled_members.clone());
             let what =
                 format!("These members have the gossip key, but are not enrolled, and so are not used: {names}.");
-            let next = "Stop their agents. To add one, run `sudo tribune reset -force` on it, and join it with a new \
-                        invitation.";
+            let next = "Stop their agents. To add one, run `sudo tribune reset` on it, and join it with a new \
+                        invitation. It refuses on a server, whose data may be newer than that of this datacenter.";
             self.warn(Kind::HostsNotEnrolled, first, &what, next);
         }
         for name in &status.departed_servers {

@@ -61,8 +61,9 @@ pub(in crate::cli) fn run(arguments: &RaftRecoverArguments) -> CommandResult {
     succeed_with(format!(
         "Recovered: kept the log up to entry {}. Datacenter {datacenter} now has {} server(s).\n\
          The details are in {}. Start the servers once you have run this on all of them.\n\
-         A lost server needs an empty data directory before it can rejoin: run `sudo tribune reset -force` there,\n\
-         with its -config-dir unless that is the default.\n",
+         A lost server needs an empty data directory before it can rejoin. Once this cluster works, and unless you\n\
+         need the newer writes that it may have, run `sudo tribune reset -force` there, with its -config-dir unless\n\
+         that is the default.\n",
         done.last,
         servers.len(),
         done.note.display()
