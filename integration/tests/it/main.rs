@@ -57,6 +57,7 @@ mod slow_suites;
 mod soak;
 mod tidy;
 mod upgrade;
+mod validation;
 mod wan_acceptance;
 
 /// How long a test waits for something that takes a second or two on an idle machine.

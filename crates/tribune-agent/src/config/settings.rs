@@ -288,7 +288,11 @@ fn resolve_data_dir(config: &mut Config) -> Option<PathBuf> {
     if data_dir.is_empty() {
         config.refuse("data_dir", "must be set to the directory for persistent state (or start with -dev)");
     }
-    Some(PathBuf::from(data_dir))
+    let data_dir = PathBuf::from(data_dir);
+    if !config.text_only && data_dir.ancestors().any(|path| path.exists() && !path.is_dir()) {
+        config.fail_validation("data_dir", "must be a directory, but it or a part of its path is a file");
+    }
+    Some(data_dir)
 }
 
 /// Leaving removes the node's services. By default, servers and agents with Nacos clients keep them across a restart.

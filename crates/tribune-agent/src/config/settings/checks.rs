@@ -32,7 +32,12 @@ pub(super) fn resolve_checks(config: &mut Config, network: &NetworkSettings, htt
     let description = "maximum stored size of a check's output, in bytes";
     config.read_within("check_output_max_size", 1..=16 << 20, &mut checks.output_bytes_max, description);
     config.read("discard_check_output", &mut checks.discard_output, "do not store check output");
-    config.read("ae_interval", &mut checks.ae_interval, "interval between full syncs with the catalog");
+    super::http::read_timeout(
+        config,
+        "ae_interval",
+        &mut checks.ae_interval,
+        "interval between full syncs with the catalog",
+    );
     checks
 }
 

@@ -90,6 +90,10 @@ fn find_fault(
         check.status.clear();
     }
 
+    if check.failures_before_warning > check.failures_before_critical {
+        let reason = format!("{named}: failures_before_warning must not be higher than failures_before_critical");
+        report_invalid(config, node, &reason, "; the check turns critical without a warning");
+    }
     // Within a service a check needs neither a name nor an id.
     let alone = AgentCheckDefinition { name: "check".to_owned(), ..check.clone() };
     if check.fault.is_empty()

@@ -10,6 +10,7 @@ use tribune_core::dns::{DomainName, Zone};
 use tribune_core::{Authority, DatacenterName};
 use tribune_dns::{RecursorStrategy, private_networks};
 
+use super::http::read_timeout;
 use super::{address, naming};
 use crate::config::Config;
 use crate::host_port::{parse_literal_address, split_host_port};
@@ -24,7 +25,12 @@ pub(super) fn resolve_dns(
 ) -> (tribune_dns::Config, Vec<String>) {
     let mut dns = tribune_dns::Config::new(resolve_zone(config, datacenter), Authority::anonymous());
     dns.translate_wan_addrs = translate_wan_addrs;
-    config.read("dns_config.recursor_timeout", &mut dns.recursor_timeout, "timeout for a query to one recursor");
+    read_timeout(
+        config,
+        "dns_config.recursor_timeout",
+        &mut dns.recursor_timeout,
+        "timeout for a query to one recursor",
+    );
     let description = "maximum staleness of answers from a lagging server or from a cache; by default, only \
                        `federation.max_stale` applies";
     config.read("dns_config.max_stale", &mut dns.max_stale, description);
@@ -42,6 +48,10 @@ pub(super) fn resolve_dns(
     };
     dns.trusted_networks = read_trusted_networks(config);
     let named = parse_recursors(config, &mut dns.recursors);
+    // On port 53, the agent would forward every query to itself.
+    if let Some(address) = dns.recursors.iter().find(|it| it.ip().is_unspecified() || it.port() == 0) {
+        config.fail_validation("recursors", &format!("must contain the addresses of DNS servers, not {address}"));
+    }
     (dns, named)
 }
 
@@ -67,6 +77,12 @@ fn resolve_zone(config: &mut Config, datacenter: &DatacenterName) -> Zone {
     let alt_domain = config.get("alt_domain", String::new(), "alternate DNS domain");
     let mut zone = Zone::new(parse_domain(config, "domain", &domain), datacenter.clone());
     zone.alt_domain = (!alt_domain.is_empty()).then(|| parse_domain(config, "alt_domain", &alt_domain));
+    // The longer domain wins, so `web.service.consul` would be looked up as `web` in `service.consul`.
+    let within = zone.alt_domain.as_ref().and_then(|alt| alt.labels_within(&zone.domain)).unwrap_or_default();
+    let lookups = ["service", "connect", "node", "query", "addr", datacenter.as_str()];
+    if within.first().is_some_and(|label| lookups.iter().any(|it| label.eq_ignore_ascii_case(it.as_bytes()))) {
+        config.fail_validation("alt_domain", &format!("hides the names below {alt_domain}: choose another domain"));
+    }
 
     let description = "TTL of node records";
     zone.node_ttl = seconds(config.get("dns_config.node_ttl", Duration::ZERO, description));

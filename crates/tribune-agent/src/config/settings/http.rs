@@ -149,7 +149,7 @@ pub(super) fn resolve_connections(config: &mut Config) -> [AcceptorLimits; 2] {
 }
 
 /// Reads a timeout that cannot be turned off, so zero keeps the default.
-fn read_timeout(config: &mut Config, key: &str, timeout: &mut Duration, description: &'static str) {
+pub(super) fn read_timeout(config: &mut Config, key: &str, timeout: &mut Duration, description: &'static str) {
     let written = config.get(key, *timeout, description);
     if written.is_zero() {
         config.warn(key, &format!("cannot be turned off; using {}", GoDuration::from(*timeout)));

@@ -115,6 +115,42 @@ pub(super) fn refuse_tls_ports(config: &mut Config, network: &NetworkSettings) {
     }
 }
 
+/// Reports listeners that need the same port. Gossip and DNS use TCP too, so the protocol does not separate them.
+fn check_distinct_ports(config: &mut Config, network: &NetworkSettings, nacos_grpc: Vec<SocketAddr>, is_server: bool) {
+    let for_clients = [
+        ("http", network.http.clone()),
+        ("https", network.https.clone()),
+        ("dns", network.dns.clone()),
+        ("dns_tls", network.dns_tls.clone()),
+        ("dns_https", network.dns_https.clone()),
+        ("nacos", [network.nacos.clone(), nacos_grpc].concat()),
+        ("xds", if network.is_xds_optional { Vec::new() } else { network.xds.clone() }),
+        ("xds_tls", network.xds_tls.clone()),
+    ];
+    let mut listeners = for_clients.to_vec();
+    listeners.push(("serf_lan", vec![network.lan]));
+    if is_server {
+        listeners.extend([("server", vec![network.rpc]), ("serf_wan", Vec::from_iter(network.wan))]);
+    }
+
+    let covers = |a: &SocketAddr, b: &SocketAddr| a.ip().is_unspecified() && a.is_ipv4() == b.is_ipv4();
+    let overlap = |a: &SocketAddr, b: &SocketAddr| a.port() == b.port() && (a == b || covers(a, b) || covers(b, a));
+    for (at, (name, addresses)) in listeners.iter().enumerate() {
+        for (earlier, taken) in &listeners[..at] {
+            let clash = addresses.iter().find(|it| it.port() != 0 && taken.iter().any(|other| overlap(it, other)));
+            let Some(address) = clash else { continue };
+            let key = format!("ports.{name}");
+            let reason = format!("must differ from ports.{earlier}: both are {address}");
+            if at < for_clients.len() && taken.contains(address) {
+                config.refuse(&key, &reason);
+            } else {
+                // An agent may be running like this, because some ports open only with a certificate.
+                config.fail_validation(&key, &reason);
+            }
+        }
+    }
+}
+
 /// Returns the listen address of a port for other nodes. `0.0.0.0` is widened to `::` if they connect over IPv6.
 fn node_socket(bind: IpAddr, advertised: IpAddr, port: u16) -> SocketAddr {
     let is_widened = bind.is_unspecified() && advertised.is_ipv6();
@@ -175,16 +211,6 @@ impl NetworkResolver<'_> {
         let is_xds_optional = self.config.is_dev && !self.config.is_written("ports.xds");
         let xds = self.network_sockets("xds", if is_xds_optional { XDS_DEV_PORT } else { 0 }, &client);
         let (nacos, nacos_grpc) = self.nacos_sockets(&client);
-        self.refuse_equal_sockets(&[
-            ("http", &http),
-            ("https", &https),
-            ("dns", &dns),
-            ("dns_tls", &dns_tls),
-            ("dns_https", &dns_https),
-            ("nacos", &[nacos.clone(), nacos_grpc].concat()),
-            ("xds", if is_xds_optional { &[] } else { &xds }),
-            ("xds_tls", &xds_tls),
-        ]);
         if let Some(path) = https_sockets.iter().find(|path| http_sockets.contains(path)) {
             self.config.refuse("addresses.https", &format!("must differ from addresses.http: both are {path:?}"));
         }
@@ -194,7 +220,7 @@ impl NetworkResolver<'_> {
         let wan_port = self.port("ports.serf_wan", 8302, "port for traffic between datacenters; -1 or 0 disables it");
         let description = "HTTPS port for Prometheus, on `bind_addr`; if it is taken, a free one is announced instead";
         let metrics_port = self.port("ports.metrics", 0, description);
-        NetworkSettings {
+        let network = NetworkSettings {
             rpc: node_socket(bind, advertise, rpc_port),
             lan: node_socket(lan.unwrap_or(bind), advertise, lan_port),
             wan: wan_port.map(|port| node_socket(wan.unwrap_or(bind), advertise_wan, port)),
@@ -223,7 +249,9 @@ impl NetworkResolver<'_> {
             xds_tls,
             metrics: metrics_port.map(|port| node_socket(bind, advertise, port)),
             client,
-        }
+        };
+        check_distinct_ports(self.config, &network, nacos_grpc, self.is_server);
+        network
     }
 
     fn read_bind_address(&mut self) -> IpAddr {
@@ -430,18 +458,6 @@ impl NetworkResolver<'_> {
     fn allowed_networks(&mut self, key: &'static str) -> AllowedNetworks {
         let description = "networks from which members of this gossip pool are accepted; empty means all";
         AllowedNetworks::new(key, read_networks(self.config, key, description))
-    }
-
-    fn refuse_equal_sockets(&mut self, interfaces: &[(&str, &[SocketAddr])]) {
-        for (at, (name, addresses)) in interfaces.iter().enumerate() {
-            for (earlier, taken) in &interfaces[..at] {
-                let clash = addresses.iter().find(|address| address.port() != 0 && taken.contains(address));
-                if let Some(address) = clash {
-                    let reason = format!("must differ from ports.{earlier}: both are {address}");
-                    self.config.refuse(&format!("ports.{name}"), &reason);
-                }
-            }
-        }
     }
 
     /// Reads the address in a key, if it is set.
