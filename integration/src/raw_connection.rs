@@ -81,6 +81,19 @@ impl RawConnection {
         }
     }
 
+    /// Sends many copies of an HTTP/2 request whose header fits one frame. Unless it is a `GET`, its body never arrives.
+    pub fn open_streams(&mut self, request: &Request, count: u32) {
+        const STREAM_ID: std::ops::Range<usize> = 5..9;
+        let mut header = header_frames(0, request, request.method == "GET");
+        let mut bytes = Vec::new();
+        for _ in 0..count {
+            header[STREAM_ID].copy_from_slice(&self.next_stream.to_be_bytes());
+            self.next_stream += 2;
+            bytes.extend_from_slice(&header);
+        }
+        self.write(&bytes);
+    }
+
     /// Returns how many responses have begun to arrive, and whether the server has closed the connection. Does not wait.
     pub fn poll_responses(&mut self) -> (usize, bool) {
         let read = self.stream.set_nonblocking(true).and_then(|()| self.stream.read_to_end(&mut self.received));

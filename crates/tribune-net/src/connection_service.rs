@@ -23,6 +23,7 @@ use tribune_trace::{RequestId, in_request};
 
 use crate::client_connection::ClientConnection;
 use crate::connection_activity::{ConnectionActivity, OpenStream};
+use crate::limits::HTTP2_REQUEST_BYTES;
 use crate::memory::MemoryShare;
 use crate::outgoing_body::OutgoingBody;
 use crate::refusal_log::report_excess;
@@ -37,6 +38,10 @@ use crate::tls::identity::PeerIdentity;
 const REQUEST_BYTES: usize = 2048;
 /// Approximate memory cost of a header field, excluding its name and value.
 const FIELD_BYTES: usize = 64;
+/// The number of fields whose table is included in the cost of a request.
+const INCLUDED_FIELDS: usize = 12;
+/// What each further field adds. An empty one was measured at 200 bytes, and at 590 in a request that is forwarded.
+const TABLE_ENTRY_BYTES: usize = 512;
 /// Maximum number of unsent refusals with a text, per connection. Further ones have no body, so they do not wait for a
 /// flow-control window and hold nothing.
 const EXPLAINED_REFUSALS_MAX: usize = 16;
@@ -132,7 +137,8 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
         let in_flight = self.activity.start_request();
         // The headers are counted before any is removed, because they share one buffer.
-        let bytes = REQUEST_BYTES + header_bytes(request.headers()) + uri_bytes(request.uri());
+        let head_bytes = header_bytes(request.headers()) + uri_bytes(request.uri());
+        let mut bytes = REQUEST_BYTES + head_bytes;
         let id = self.request_ids.take_id(request.headers_mut());
         let returns_id = self.request_ids == RequestIdPolicy::Assign;
         let span = match id {
@@ -142,6 +148,7 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
 
         let mut stream = None;
         if request.version() == Version::HTTP_2 {
+            bytes += HTTP2_REQUEST_BYTES;
             stream = Some(self.activity.open_stream());
             copy_uri(request.uri_mut());
         }
@@ -177,7 +184,7 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
             None
         } else if let Some(stranger) = stranger {
             let reply;
-            (reply, turn) = Arc::clone(stranger).serve(request, bytes - REQUEST_BYTES, handle);
+            (reply, turn) = Arc::clone(stranger).serve(request, head_bytes, handle);
             Some(reply)
         } else {
             Some(handle(request))
@@ -264,8 +271,10 @@ pub(crate) fn copy_uri(uri: &mut Uri) {
     }
 }
 
-fn header_bytes(headers: &HeaderMap) -> usize {
-    headers.iter().map(|(name, value)| FIELD_BYTES + name.as_str().len() + value.len()).sum()
+/// Returns the memory that is charged for headers. Many short fields cost far more than their text.
+pub fn header_bytes(headers: &HeaderMap) -> usize {
+    let fields: usize = headers.iter().map(|(name, value)| FIELD_BYTES + name.as_str().len() + value.len()).sum();
+    fields + headers.len().saturating_sub(INCLUDED_FIELDS) * TABLE_ENTRY_BYTES
 }
 
 pub(crate) fn uri_bytes(uri: &Uri) -> usize {

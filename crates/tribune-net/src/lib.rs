@@ -56,7 +56,7 @@ pub use call::{
 pub use caller_policy::CallerPolicy;
 pub use client_connection::ClientConnection;
 pub use connection_limiter::ConnectionLimiter;
-pub use connection_service::{ClearText, ClientAddress, RequestHandler};
+pub use connection_service::{ClearText, ClientAddress, RequestHandler, header_bytes};
 pub use fair_share::{FairShare, ShareFull, SharePermit};
 pub use limits::AcceptorLimits;
 pub use listener::Listener;

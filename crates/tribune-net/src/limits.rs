@@ -35,9 +35,19 @@ const HTTP2_HEADER_BYTES_MAX: usize = 16 * 1024;
 pub(crate) const MEMORY_PER_CLIENT_BYTES_MAX: usize = 320 << 20;
 /// Memory budget for all clients together.
 const MEMORY_BYTES_MAX: usize = 640 << 20;
+/// What a request costs more over HTTP/2, where it has a task and a stream. In total, an unfinished upload was measured
+/// at 7 to 10 kB, and a blocking query at 12 kB.
+pub(crate) const HTTP2_REQUEST_BYTES: usize = 9 << 10;
+/// Memory budget per node, which also has a stream for each watch of its clients.
+const MEMORY_PER_NODE_BYTES_MAX: usize = MEMORY_PER_CLIENT_BYTES_MAX + NODE_STREAMS_MAX as usize * HTTP2_REQUEST_BYTES;
+/// Memory budget for all nodes together, which pass on as many watches as a server accepts from its own clients.
+const NODE_MEMORY_BYTES_MAX: usize = MEMORY_BYTES_MAX + CONNECTIONS_MAX * HTTP2_REQUEST_BYTES;
+/// The gateway's budget for the blocking queries of one datacenter.
+const DATACENTER_BLOCKING_BYTES_MAX: usize = 1536 << 20;
 /// Memory budget for all other datacenters together: the gateway's budget for blocking queries, on top of the usual
 /// one. Blocking queries thus cannot exhaust it.
-const DATACENTER_MEMORY_BYTES_MAX: usize = MEMORY_BYTES_MAX.saturating_add(4_usize.saturating_mul(1 << 30));
+const DATACENTER_MEMORY_BYTES_MAX: usize =
+    MEMORY_BYTES_MAX.saturating_add(DATACENTER_BLOCKING_BYTES_MAX.saturating_mul(4));
 /// Requests after which a caller without a certificate is asked to close its connection. An enrollment needs a few.
 pub(crate) const UNCERTIFIED_REQUESTS_MAX: u64 = 16;
 /// Time after which it is asked the same.
@@ -142,6 +152,8 @@ impl AcceptorLimits {
             http2_header_bytes_max: HEADER_BYTES_MAX,
             http2_streams_max: NODE_STREAMS_MAX,
             http2_window: NODE_WINDOW,
+            memory_per_client_bytes_max: MEMORY_PER_NODE_BYTES_MAX,
+            memory_bytes_max: NODE_MEMORY_BYTES_MAX,
             keep_alive_interval: NODE_PING_INTERVAL,
             node_silence_max: Some(Duration::from_secs(20)),
             // A node opens its flow-control window in large steps, which are far apart on a slow link.
@@ -176,7 +188,7 @@ impl AcceptorLimits {
             tcp_keep_alive: DATACENTER_TCP_KEEPALIVE,
             memory_bytes_max: DATACENTER_MEMORY_BYTES_MAX,
             // The gateway's limit for blocking queries must be reached first, because it spares other requests.
-            memory_per_client_bytes_max: self.memory_per_client_bytes_max.saturating_add(1 << 30),
+            memory_per_client_bytes_max: self.memory_per_client_bytes_max.saturating_add(DATACENTER_BLOCKING_BYTES_MAX),
             ..self
         }
     }

@@ -24,9 +24,9 @@ const ORDINARY_UNIT_BYTES: usize = 64 << 10;
 /// has six for each of them.
 const INTERNAL_REQUESTS_MAX: usize = 16 * 1024;
 /// Approximate memory cost of a blocking query in KiB, excluding its URL, headers and body.
-const BLOCKING_QUERY_KIB: usize = 8;
+const BLOCKING_QUERY_KIB: usize = 12;
 /// Memory budget for the blocking queries of one datacenter, in KiB. It holds 100,000 queries of 2 KiB each.
-const BLOCKING_KIB_MAX: usize = 1 << 20;
+const BLOCKING_KIB_MAX: usize = 1536 << 10;
 /// Memory budget for the blocking queries of all datacenters, in KiB. No single datacenter can exhaust it.
 const BLOCKING_TOTAL_KIB_MAX: usize = 4 * BLOCKING_KIB_MAX;
 

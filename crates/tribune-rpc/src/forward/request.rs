@@ -20,7 +20,7 @@ use tribune_core::acl::{Resource, TokenSecret};
 use tribune_core::prepared_query::NEAR_AGENT;
 use tribune_core::{Authority, DatacenterName};
 pub use tribune_net::RequestKind;
-use tribune_net::{BODY_STALL_MAX, BalancedRequest, CollectError, RepeatableWait, collect_body};
+use tribune_net::{BODY_STALL_MAX, BalancedRequest, CollectError, RepeatableWait, collect_body, header_bytes};
 
 use crate::calls::{NodeCall, body_with_wait};
 use crate::forward::error::ForwardError;
@@ -234,8 +234,7 @@ impl ForwardedRequest {
     /// Returns the size of the URL, headers and body if this is a blocking query, which holds them while it waits.
     pub fn blocking_bytes(&self) -> Option<usize> {
         self.is_blocking().then(|| {
-            let headers: usize = self.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
-            self.target.path().len() + self.query.as_str().len() + headers + self.body.len()
+            self.target.path().len() + self.query.as_str().len() + header_bytes(&self.headers) + self.body.len()
         })
     }
 
@@ -427,7 +426,7 @@ pub async fn collect_request(
 /// a larger one is either refused, or a snapshot whose sender is authorized before it is read.
 pub fn announced_bytes(request: &Request<impl Body>) -> usize {
     let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
-    let headers: usize = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+    let headers = header_bytes(request.headers());
     let body = request.body().size_hint().lower().min(REQUEST_BYTES_MAX as u64);
     target + headers + body as usize
 }

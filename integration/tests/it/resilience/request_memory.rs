@@ -370,3 +370,45 @@ fn a_connection_that_is_no_longer_read_is_closed() {
         eventually("it is closed", limit, || Ok(proxy.poll_responses().1))
     });
 }
+
+#[test]
+#[ignore = "slow; run .ci/suite resilience"]
+fn unfinished_requests_with_a_token_stay_within_the_budget() {
+    // The limits are the budget of all clients or of one, and the half that smaller holders can add.
+    for (method, fields, addresses, connections, mib_max) in
+        [("PUT", 400, 1, 40, 480), ("GET", 0, 1, 200, 480), ("PUT", 60, 3, 600, 960)]
+    {
+        let server = Machine::new("server-1").initialized();
+        let token = step("create a token without rules", || server.operator().create_token("empty", ""));
+        let mut attacker = Attacker::new(&server, &token.secret);
+        for _ in 0..addresses {
+            attacker.send(&[Attack::Whole(Request::new("GET", "/v1/kv/a"))], HttpVersion::Http1, addresses);
+            let first = attacker.held.back_mut().unwrap();
+            step("show the token", || eventually("it is answered", LIMIT, || Ok(first.poll_responses().1)));
+        }
+
+        let mut request = Request::new(method, "/v1/kv/a").header("X-Consul-Token", &token.secret);
+        if method == "GET" {
+            let index = attacker.index_of("/v1/health/service/web");
+            request.target = format!("/v1/health/service/web?index={index}&wait=10m");
+        }
+        for number in 0..fields {
+            request = request.header(&format!("x{number}"), "");
+        }
+        for number in 0..connections {
+            let from = Ipv4Addr::from_bits(Ipv4Addr::new(127, 250, 0, 1).to_bits() + number % addresses);
+            let mut connection = RawConnection::open(from, server.http(), HttpVersion::Http2).unwrap();
+            connection.open_streams(&request, 249);
+            connection.send(&Request::new("GET", "/v1/status/leader"));
+            attacker.held.push_back(connection);
+        }
+        for connection in &mut attacker.held {
+            let is_read = || Ok(connection.poll_responses() != (0, false));
+            step("the requests are read", || eventually("one is answered", LIMIT, is_read));
+        }
+        let growth = attacker.growth_mib();
+        let description = format!("{method} with {fields} fields");
+        report_measurement(&description, format!("{growth} MiB"), &format!("{mib_max} MiB"));
+        assert!(growth <= mib_max, "{growth} MiB for {description}");
+    }
+}
