@@ -63,20 +63,36 @@ async fn save_snapshot(read: DatacenterRead) -> Result<Response, Error> {
     Ok(response)
 }
 
-/// Refuses a local token if the state has the secrets of global ones.
+/// Refuses a local token of a secondary datacenter if the state has the secrets of global ones. Normally it has only
+/// their hashes, so the datacenter can back itself up without a global token.
 pub(super) fn require_snapshot_access(context: &Authorized<ServerContext>, state: &State) -> Result<(), ApiError> {
-    if context.may_see_shared_secrets() || is_open_to_local_tokens(state) {
+    if context.may_see_shared_secrets() {
         return Ok(());
     }
-    let text =
-        "Permission denied: a snapshot contains the secrets of global tokens, so a local token is not sufficient";
-    Err(ApiError::new(403, text))
+    if state.acl().objects().any(|object| object.value.has_global_secret()) {
+        let text =
+            "Permission denied: a snapshot contains the secrets of global tokens, so a local token is not sufficient";
+        return Err(ApiError::new(403, text));
+    }
+    // The backup job of an invited datacenter cannot be given another token, so a query must not stop it.
+    let is_invited = state.acl().admissions().any(|admission| !admission.authorities.is_empty());
+    if !is_invited && let Some(service) = query_with_global_token(state) {
+        let text = format!(
+            "Permission denied: a prepared query for the service {service:?} stores a token that is global, deleted or \
+             unknown here, which a snapshot would reveal; give that query a local token, or save the snapshot with a \
+             global one"
+        );
+        return Err(ApiError::new(403, text));
+    }
+    Ok(())
 }
 
-/// An invited datacenter must be able to back itself up without a global token, as long as it has only their hashes.
-fn is_open_to_local_tokens(state: &State) -> bool {
-    state.acl().admissions().any(|admission| !admission.authorities.is_empty())
-        && !state.acl().objects().any(|object| object.value.has_global_secret())
+/// Returns the service of a prepared query whose token may be global. An unknown one may not be replicated yet.
+fn query_with_global_token(state: &State) -> Option<&str> {
+    let is_local = |secret: &str| state.acl().token_by_secret(&TokenSecret::new(secret)).is_some_and(|it| it.is_local);
+    let mut queries = state.prepared_queries().map(|stored| &stored.value);
+    let found = queries.find(|query| !query.token.is_empty() && !is_local(query.token.as_str()))?;
+    Some(found.service.service.as_str())
 }
 
 async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body: Body) -> Result<(), Error> {

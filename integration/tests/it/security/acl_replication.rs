@@ -210,3 +210,42 @@ fn restore_in_secondary_hashes_secrets_and_erases_log_while_follower_is_down() {
     secondary.send_until_ok(followers[0], &Request::new("GET", "/v1/catalog/nodes?consistent")).unwrap();
     assert_eq!(stored_in(secondary, &[MANAGEMENT, READER]), [] as [PathBuf; 0]);
 }
+
+/// The backup job of a migrated secondary has a local token.
+#[test]
+#[ignore = "slow; run .ci/run"]
+fn a_local_token_saves_a_snapshot_of_a_secondary_unless_that_has_a_global_secret() {
+    if Program::under_test().is_consul() {
+        return skip("its snapshots have all secrets");
+    }
+    let mut federation = Federation::launch(settings(Member::new("edge", 1, 0))).unwrap();
+    federation.dc_mut(0).wait_formed().unwrap();
+    federation.dc_mut(1).node_mut(0).wait_ready().unwrap();
+    let primary = federation.dc(0);
+    let edge = federation.dc(1);
+    create_reader(primary);
+    let is_added = || Ok(tribune(primary, 0, &["federation", "add", "edge"]).contains("edge is added"));
+    eventually("the datacenter is added", LIMIT, is_added).unwrap();
+    wait_for_token(edge, READER, true);
+
+    let body = json!({"Local": true, "Policies": [{"Name": "global-management"}]});
+    let token = edge.node(0).put("/v1/acl/token", &body).unwrap().json().unwrap();
+    let local = token["SecretID"].as_str().unwrap();
+    let saved = read(edge, 0, "/v1/snapshot", local);
+    assert_eq!(saved.status, 200, "{}", saved.text());
+
+    let query = |token: &str| json!({"Name": "q", "Token": token, "Service": {"Service": "web"}});
+    let create = Request::new("POST", "/v1/query").body(query(READER).to_string());
+    let created = edge.send_until_ok(0, &create).unwrap().json().unwrap();
+    let refused = read(edge, 0, "/v1/snapshot", local);
+    assert!(refused.status == 403 && refused.text().contains("give that query a local token"), "{}", refused.text());
+    assert_eq!(read(edge, 0, "/v1/snapshot", MANAGEMENT).status, 200);
+
+    let path = format!("/v1/query/{}", created["ID"].as_str().unwrap());
+    edge.node(0).put(&path, &query("of-no-token")).unwrap();
+    let refused = read(edge, 0, "/v1/snapshot", local);
+    assert!(refused.status == 403 && refused.text().contains("deleted or unknown"), "{}", refused.text());
+
+    edge.node(0).put(&path, &query(local)).unwrap();
+    assert_eq!(read(edge, 0, "/v1/snapshot", local).status, 200);
+}
