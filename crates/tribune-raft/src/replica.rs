@@ -379,11 +379,20 @@ impl Replica {
         metrics.state == ServerState::Leader && metrics.current_term == term
     }
 
-    /// Returns the leader, if it is another server.
+    /// Returns the leader to which this server forwards requests, if it is another server.
     pub(crate) fn remote_leader(&self) -> Option<ServerInfo> {
         let metrics = self.0.metrics.borrow_watched();
         let leader = metrics.current_leader.filter(|leader| *leader != self.0.id)?;
-        metrics.membership_config.membership().get_node(&leader)?.server_info()
+        let membership = metrics.membership_config.membership();
+        // A server that its own log does not list at this address may be a copy of one that still runs, and would take
+        // the original's node or remove its vote. A leader sends to a new address only once the old one is silent.
+        if self.0.leader_contact.elapsed().is_none() {
+            let entry = membership.get_node(&self.0.id).and_then(ServerNode::server_info);
+            if entry.is_none_or(|entry| entry.address != self.0.config.server.address) {
+                return None;
+            }
+        }
+        membership.get_node(&leader)?.server_info()
     }
 
     /// Returns the leader if it is live. A leader without responses from a quorum cannot commit, and one that has been

@@ -98,6 +98,8 @@ fn the_copy_of_a_server_is_named_and_its_reset_spares_the_original() {
     }
     assert!(copy.run_as_root("leave").is_err());
     step("the original has kept its vote", || first.has_voters(3));
+    step("and its name", || is_alive(&operator, &original));
+    step("and its node", || first.agent().resolves("dc1-3.node", &[&original.address.to_string()]));
     copy.stop();
     step("reset the copy", || reset(&copy, "-force"));
     wait("the datacenter is healthy", || lacks(&operator.run("status")?, "Warning"));
@@ -110,6 +112,28 @@ fn the_copy_of_a_server_is_named_and_its_reset_spares_the_original() {
 
     wait("reset the original", || lacks(&reset(&original, "")?, "may still be taken"));
     step("its key is no longer accepted", || lacks(&operator.run("invite hosts")?, "dc1-3"));
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite federation"]
+fn a_server_returns_after_its_copy_has_taken_its_place() {
+    let [first, _second, mut original] = three_servers();
+    let operator = first.operator();
+    let token = first.management_token();
+    original.stop();
+    let mut copy = copy_of(&original);
+    copy.start();
+    wait("the copy has the name", || is_alive(&operator, &copy));
+    wait("it stores a write", || copy.with_token(&token).run("kv put missed 1").map(drop));
+
+    original.start();
+    wait("status names both", || operator.reports(&["Two agents run as dc1-3"]));
+    copy.stop();
+    wait("the original is listed", || is_alive(&operator, &original));
+    step("reset the copy", || reset(&copy, "-force"));
+    wait("the original has caught up", || original.with_token(&token).run("kv get -stale missed").map(drop));
+    wait("the datacenter is healthy", || lacks(&operator.run("status")?, "Warning"));
+    step("all servers vote", || first.has_voters(3));
 }
 
 #[test]
