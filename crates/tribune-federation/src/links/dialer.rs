@@ -308,7 +308,10 @@ impl Links {
 
         let is_isolated = table.links.values().all(|link| link.endpoint().is_none());
         match &link.state.0 {
-            Some(LinkState::Rejected) => spread(LinkState::Rejected).clamp(REJECTED_RETRY, RETRY_MAX),
+            // A name conflict is reported and settled only by direct calls, so a relay is no reason to back off.
+            state if *state == Some(LinkState::Rejected) || link.health.conflict().is_some() => {
+                spread(LinkState::Rejected).clamp(REJECTED_RETRY, RETRY_MAX)
+            }
             Some(LinkState::Relayed(_)) if link.was_up => Backoff::new(RETRY_MIN, DIRECT_RETRY).nth_delay(failures),
             Some(LinkState::Relayed(_)) if failures > 1 => DIRECT_RETRY,
             Some(LinkState::Relayed(_)) => RECHECK_INTERVAL,

@@ -287,6 +287,8 @@ impl DatacenterDirectory {
             let entry = self.get(&conflict.datacenter);
             let owner = entry.and_then(|entry| entry.cluster.as_ref());
             let is_restored = entry.is_some_and(|entry| match conflict.owner.supersedes(&conflict.claimant) {
+                // This server is one of the former ones, so its own entry always has their addresses.
+                true if owner == Some(&conflict.claimant) => false,
                 // The servers of one cluster apply a restore one after another, and present two IDs meanwhile.
                 true => conflict.claimant_addresses.iter().all(|address| entry.addresses().contains(address)),
                 false => entry.is_known_as(&conflict.owner) && entry.is_known_as(&conflict.claimant),

@@ -186,7 +186,8 @@ impl Links {
                 let primary = self.primary_in(&state);
                 table.believe(ReportingPeer { name: peer, trust, primary, via: &self.0.config.via }, update, now);
             }
-            if table.links.contains_key(peer) {
+            // A datacenter that has not met a rebuild still accepts its former servers.
+            if table.links.contains_key(peer) && !table.is_rejected_by_other_than(peer) {
                 table.directory.forget_own_rejection();
             }
             table.apply_reports(from, requested, update, now);

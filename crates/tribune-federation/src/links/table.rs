@@ -219,6 +219,12 @@ impl LinkTable {
         has_changed
     }
 
+    /// Returns whether any datacenter besides `peer` rejects this cluster because another owns its name.
+    pub(super) fn is_rejected_by_other_than(&self, peer: &DatacenterName) -> bool {
+        let mut others = self.links.iter().filter(|(name, _)| *name != peer);
+        others.any(|(_, link)| link.health.conflict().is_some_and(|it| Some(&it.claimant) == self.directory.identity()))
+    }
+
     pub(super) fn is_primary(&self) -> bool {
         self.primary.as_ref() == Some(&self.directory.own)
     }
