@@ -40,8 +40,11 @@ impl Links {
         let others = table.directory.entries_after(0).filter(|entry| entry.name != table.directory.own);
         let entries = own.into_iter().chain(others.filter(|entry| entry.exists() || entry.is_removed));
         let mut conflicts = table.directory.conflicts(Instant::now());
-        let mut working = table.links.values().filter(|link| link.endpoint().is_some());
-        conflicts.extend(working.find_map(|link| link.former_servers.clone()));
+        // Former servers that list this one's address call it too, and need no second report.
+        if !conflicts.iter().any(|conflict| conflict.is_about_former_servers_of(&table.directory.own)) {
+            let mut working = table.links.values().filter(|link| link.endpoint().is_some());
+            conflicts.extend(working.find_map(|link| link.former_servers.clone()));
+        }
         FederationStatus {
             datacenters: entries.filter_map(|it| table.entry(&it.name)).map(|it| self.status_of(&table, &it)).collect(),
             conflicts,

@@ -188,6 +188,38 @@ fn a_rebuild_at_a_lost_address_is_not_listed_among_the_former_servers() {
     wait("so has the client", || readers[0].0.get(readers[0].1).map(drop));
 }
 
+#[test]
+#[ignore = "slow; run .ci/suite resilience"]
+fn a_recovered_server_reports_returned_servers_once() {
+    let mut survivor = Machine::new("dc1-1").initialized();
+    let operator = survivor.operator();
+    let join = |name| Machine::new(name).joined(&survivor.invite("-server"));
+    let [mut second, mut third] = ["dc1-2", "dc1-3"].map(join);
+    let dc2 = Machine::new("dc2-1").federated(&survivor.invite("-datacenter=dc2"));
+    let observer = dc2.with_token(&survivor.management_token());
+    wait("all servers vote", || survivor.has_voters(3));
+    wait("the sites are linked", || operator.get("/v1/kv/ready?dc=dc2").map(drop));
+    for server in [&mut survivor, &mut second, &mut third] {
+        server.kill();
+    }
+
+    let own = format!("{}={}", survivor.read("data/node-id").trim(), survivor.rpc());
+    let recover = format!("operator raft recover -data-dir={} -server={own}", survivor.path("data").display());
+    step("recover", || succeeded(tribune(&recover).output()?));
+    survivor.start();
+    wait("the other site uses it", || observer.ok("PUT", "/v1/kv/newer?dc=dc1", &json!(1)).map(drop));
+    second.start();
+    third.start();
+    for agent in [&observer, &operator] {
+        wait("status asks", || contains(&status_of(agent)?, &["Was that rebuild intended?"]));
+    }
+    hold("only once", 15, || {
+        let report = status_of(&operator)?;
+        ensure!(report.matches("Was that rebuild intended?").count() == 1, "{report}");
+        Ok(())
+    });
+}
+
 fn status_of(agent: &Agent) -> Result<String> {
     Ok(agent.try_run("status")?.1)
 }
