@@ -5,6 +5,8 @@ use anyhow::Result;
 use serde_json::{Value, json};
 
 use crate::enrollment::machine::{Machine, succeeded, tribune};
+use crate::wan_acceptance::agent::contains;
+use crate::wan_acceptance::step::wait;
 
 fn validate(changes: &Value) -> Result<String> {
     let dir = tempfile::tempdir()?;
@@ -71,5 +73,5 @@ fn an_agent_that_ran_with_such_a_value_still_starts() {
     let mut server = Machine::unattended("server-1").configured(&changes);
     server.start();
     server.wait_for_dns();
-    assert!(server.read("log").contains("alt_domain hides"));
+    wait("the log has the warning", || contains(&server.read("log"), &["alt_domain hides"]));
 }
