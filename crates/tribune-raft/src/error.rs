@@ -67,7 +67,8 @@ pub enum Error {
 /// The remedy for an unusable data directory. Restoring an older copy of the directory is not advised, because the
 /// server would vote without entries that it has acknowledged since.
 const REPLACE_DATA: &str = "move the raft directory aside and start again, and the other servers will resend the log; \
-                            if no other server has the data, restore a backup with `tribune snapshot restore`";
+                            if no other server has the data, restore a backup with `tribune init -restore`, or a \
+                            snapshot with `tribune snapshot restore`";
 
 /// An error starting a replica. None of these errors modifies the data on disk.
 #[derive(Debug, thiserror::Error)]
