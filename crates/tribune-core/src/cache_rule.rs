@@ -35,8 +35,9 @@ const PARTS_MAX: usize = 128;
 /// Orders the answers of different servers to one query of one caller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataPosition {
-    /// A hash of what must be equal for indexes to be comparable: the datacenters, their logs or provisional catalogs,
-    /// and the caller's rights.
+    /// A hash of what must be equal for indexes to be comparable: the datacenters, their provisional catalogs, and the
+    /// caller's rights. It omits the lineage of a log, which an absent service lacks. [`Self::lags`] tells a replaced log
+    /// from an outdated copy by its age.
     history: u64,
     indexes: Vec<Index>,
 }
@@ -66,7 +67,7 @@ impl DataPosition {
             let index = topics.data_index(state.view(authority));
             let rights = if let Authority::Token(token) = authority { token.rights.digest() } else { 0 };
             let (provisional, _) = state.provisional_position(index.max(context));
-            (datacenter, state.source_lineage(), provisional, rights).hash(&mut history);
+            (datacenter, provisional, rights).hash(&mut history);
             indexes.push(index);
         }
         Some(Self { history: history.finish(), indexes })

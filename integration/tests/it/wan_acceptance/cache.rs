@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tribune_integration::Member;
 
 use crate::wan_acceptance::agent::{Agent, NO_SERVER, READ_ALL, contains, has_age};
-use crate::wan_acceptance::lab::{Lab, defaults, single};
+use crate::wan_acceptance::lab::{Lab, defaults, single, with_client};
 use crate::wan_acceptance::step::{hold, report_measurement, step, timing, wait};
 
 /// The addresses of the nodes that each run an instance of every service.
@@ -161,4 +161,41 @@ fn queried_services_are_marked_as_stale_until_max_stale() {
     timing("partition until cached answers expire", isolated.elapsed().unwrap(), &format!("{MAX_STALE:?}"));
     step("heal", || lab.heal());
     wait("the marks disappear", || agents.iter().try_for_each(|agent| agent.resolves("web.service.hub", WEB)));
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite federation"]
+fn a_client_agent_keeps_a_service_that_its_server_lost_in_a_crash() {
+    let mut lab = Lab::start([single("hub"), with_client("edge")], &defaults());
+    let [hub, edge] = lab.servers();
+    let client = lab.agents(1).remove(1);
+    let file = lab.dc(1).node(0).data_dir().join("federation/hub.cache");
+    wait("the list of services is saved", || Ok(fs::metadata(&file).map(drop)?));
+    let outdated = fs::read(&file).unwrap();
+
+    let targets = ["stale", "cached"].map(|mode| format!("/v1/health/service/web?dc=hub&{mode}"));
+    let finds_web = || targets.iter().try_for_each(|target| client.finds(target, &["10.1.0.1"]).map(drop));
+    step("register", || hub.register("web", "10.1.0.1"));
+    wait("the server has a copy", || edge.resolves("web.service.hub", &["10.1.0.1"]));
+    wait("the client agent has it", || finds_web().and_then(|()| client.resolves("web.service.hub", &["10.1.0.1"])));
+
+    step("isolate the edge", || lab.isolate(1));
+    step("the server crashes", || lab.dc_mut(1).kill(0));
+    step("before it has saved the service", || Ok(fs::write(&file, &outdated)?));
+    step("restart it", || lab.dc_mut(1).restart(0));
+    wait("the server has lost the service", || edge.finds(&targets[0], &[]).map(drop));
+    wait("the client agent reaches it", || client.get("/v1/catalog/nodes?consistent").map(drop));
+    hold("the client agent keeps the service", 8, || {
+        client.finds(&targets[0], &["10.1.0.1"])?;
+        // The others take no unconfirmed absence for an answer, so they may fail, but never deny the service.
+        client.resolves_or_fails("web.service.hub", &["10.1.0.1"])?;
+        let cached = client.send("GET", &targets[1], &Value::Null)?;
+        ensure!(cached.status == 500 || cached.text().contains("10.1.0.1"), "{}", cached.text());
+        Ok(())
+    });
+
+    step("deregister", || hub.deregister("web", "10.1.0.1"));
+    step("heal", || lab.heal());
+    wait("a real removal arrives", || targets.iter().try_for_each(|target| client.finds(target, &[]).map(drop)));
+    wait("also in DNS", || client.denies_name("web.service.hub"));
 }
