@@ -360,9 +360,10 @@ impl HostSetup {
         ensure!(
             !file.exists(),
             "this host was a server, but its data directory is empty. First check that its disk is mounted. If the \
-             data is lost and its datacenter has other servers, run `tribune join` with an invitation for a server. \
-             Otherwise save {MANAGEMENT_TOKEN_FILE}, run `{reset}`, and restore a backup with `tribune init \
-             -restore`. To start a new, empty datacenter instead, repeat this command after the reset"
+             data is lost and its datacenter has other servers, run `tribune join` with an invitation for a server \
+             that has -replace and this host's name. Otherwise save {MANAGEMENT_TOKEN_FILE}, run `{reset}`, and \
+             restore a backup with `tribune init -restore`. To start a new, empty datacenter instead, repeat this \
+             command after the reset"
         );
         let plan = self.plan(config)?;
         self.check_chosen_address(&plan.settings)?;
