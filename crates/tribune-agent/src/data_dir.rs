@@ -17,8 +17,8 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use tribune_core::DatacenterName;
-use tribune_fs::DEFAULT_MODE;
 use tribune_net::AgentCa;
+use tribune_os::DEFAULT_MODE;
 
 pub(crate) use consul::locate;
 
@@ -339,9 +339,9 @@ pub(crate) fn read_ca_file(data_dir: &Path) -> anyhow::Result<Option<AgentCa>> {
     file.exists().then(read).transpose().with_context(|| format!("{} cannot be read", file.display()))
 }
 
-/// Calls [`tribune_fs::replace_file`] and adds advice for the operator to its error.
+/// Calls [`tribune_os::replace_file`] and adds advice for the operator to its error.
 pub(crate) fn write_atomically(file: &Path, content: impl AsRef<[u8]>, mode: u32) -> anyhow::Result<()> {
-    tribune_fs::replace_file(file, content.as_ref(), mode)
+    tribune_os::replace_file(file, content.as_ref(), mode)
         .map_err(|source| io_error("write", file, source, "check that the disk has space and is not read-only"))
 }
 

@@ -230,7 +230,7 @@ pub fn generate_key() -> String {
 /// Atomically replaces a file that only its owner may read. Creates its directory if necessary.
 pub(crate) fn write_private_file(path: &Path, content: &[u8]) -> std::io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    tribune_fs::replace_file(path, content, tribune_fs::PRIVATE_MODE)
+    tribune_os::replace_file(path, content, tribune_os::PRIVATE_MODE)
 }
 
 #[cfg(test)]

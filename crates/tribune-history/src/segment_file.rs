@@ -112,7 +112,7 @@ fn split_record<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
 pub(crate) fn write_whole<T: Serialize>(path: &Path, record: &T) -> io::Result<()> {
     let mut bytes = MAGIC.to_vec();
     encode_record(record, &mut bytes)?;
-    tribune_fs::replace_file_unsynced(path, &bytes, tribune_fs::DEFAULT_MODE)
+    tribune_os::replace_file_unsynced(path, &bytes, tribune_os::DEFAULT_MODE)
 }
 
 /// Reads a single-record file, or returns `None` if it is missing or damaged.

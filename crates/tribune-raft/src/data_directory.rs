@@ -240,7 +240,7 @@ fn create_log(directory: &Path, log: &Path) -> Result<(), ReplicaStartError> {
         _ => {}
     }
     LogDatabase::create(&unfinished).map_err(|error| database_error(error, &unfinished, directory))?;
-    tribune_fs::rename_durably(&unfinished, log).map_err(|error| io_error("write", log, error))
+    tribune_os::rename_durably(&unfinished, log).map_err(|error| io_error("write", log, error))
 }
 
 impl DirectoryIdentity {
@@ -288,7 +288,7 @@ impl DirectoryIdentity {
     }
 
     fn write(&self, directory: &Path) -> Result<(), io::Error> {
-        tribune_fs::replace_file(&directory.join(IDENTITY), self.to_text().as_bytes(), tribune_fs::DEFAULT_MODE)
+        tribune_os::replace_file(&directory.join(IDENTITY), self.to_text().as_bytes(), tribune_os::DEFAULT_MODE)
     }
 }
 

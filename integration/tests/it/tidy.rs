@@ -17,10 +17,10 @@ const EDGES: &[(&str, &[&str])] = &[
     ("clock", &["core"]),
     ("net", &["core", "clock", "trace", "trust-store"]),
     ("auth", &["core", "clock", "trust-store"]),
-    ("history", &["core", "fs"]),
-    ("raft", &["core", "clock", "fs", "history"]),
-    ("gossip", &["core", "fs"]),
-    ("local", &["core", "fs", "trust-store"]),
+    ("history", &["core", "os"]),
+    ("raft", &["core", "clock", "os", "history"]),
+    ("gossip", &["core", "os"]),
+    ("local", &["core", "os", "trust-store"]),
     ("http", &["core", "clock", "trace", "api", "snapshot", "net", "auth", "history", "raft", "local"]),
     ("dns", &["core", "trace"]),
     ("nacos", &["core", "api", "net", "local"]),
@@ -37,7 +37,7 @@ const EDGES: &[(&str, &[&str])] = &[
         &[
             "core",
             "clock",
-            "fs",
+            "os",
             "api",
             "trace",
             "net",
@@ -59,7 +59,7 @@ const EDGES: &[(&str, &[&str])] = &[
         ],
     ),
     ("kubernetes", &["core", "api", "net", "client", "auto-join"]),
-    ("tribune", &["core", "fs", "api", "snapshot", "net", "raft", "gossip", "client", "agent"]),
+    ("tribune", &["core", "os", "api", "snapshot", "net", "raft", "gossip", "client", "agent"]),
 ];
 /// The top-level modules of `tribune-agent`. Each may use only those before it.
 const AGENT_MODULES: [&str; 29] = [
@@ -142,9 +142,9 @@ const SHARED_MECHANISMS: [(&[&str], &str, &[&str]); 3] = [
     (&["\"%{", "AsciiSet"], "PercentEncoded", &["probe/http/url.rs", "tribune-api/src/query_parameters.rs"]),
     (
         &["fs::rename("],
-        "tribune_fs",
+        "tribune_os",
         &[
-            "tribune-fs/src/replace.rs",
+            "tribune-os/src/replace.rs",
             // These two move a damaged file aside.
             "tribune-gossip/src/state_file.rs",
             "tribune-raft/src/data_directory.rs",

@@ -4,7 +4,7 @@ use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::Path;
 use std::{fs, io};
 
-use tribune_fs::{PRIVATE_MODE, rename_durably};
+use tribune_os::{PRIVATE_MODE, rename_durably};
 
 /// Writes a private file that belongs to the owner of the data directory, even if root calls this.
 pub(crate) fn write_for_agent(data_dir: &Path, name: &str, content: &[u8]) -> anyhow::Result<()> {
@@ -24,7 +24,7 @@ pub(crate) fn write_prepared(
     prepare: impl FnOnce(&Path) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let staged = file.with_added_extension("staged");
-    tribune_fs::replace_file(&staged, content, PRIVATE_MODE).map_err(|error| failed(file, error))?;
+    tribune_os::replace_file(&staged, content, PRIVATE_MODE).map_err(|error| failed(file, error))?;
     prepare(&staged)?;
     let renamed = fs::File::open(&staged).and_then(|it| it.sync_all()).and_then(|()| rename_durably(&staged, file));
     renamed.map_err(|error| failed(file, error))

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use tracing::warn;
 use tribune_core::DatacenterName;
 use tribune_federation::MirrorStore;
-use tribune_fs::TEMPORARY_EXTENSION;
+use tribune_os::TEMPORARY_EXTENSION;
 
 use crate::config::settings::naming::parse_datacenter;
 use crate::data_dir::write_atomically;

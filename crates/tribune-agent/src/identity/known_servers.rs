@@ -15,8 +15,8 @@ use tokio::task::spawn_blocking;
 use tracing::warn;
 use tribune_core::Timestamp;
 use tribune_core::federation::ClusterId;
-use tribune_fs::PRIVATE_MODE;
 use tribune_gossip::{CLUSTER_TAG, GossipMember};
+use tribune_os::PRIVATE_MODE;
 use tribune_raft::Replica;
 
 use crate::config::settings::Settings;

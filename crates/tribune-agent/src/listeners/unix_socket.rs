@@ -11,8 +11,8 @@ use nix::unistd::{Group, User};
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::UnixListener;
 use tracing::warn;
-use tribune_fs::PRIVATE_MODE;
 use tribune_net::Listener;
+use tribune_os::PRIVATE_MODE;
 
 use super::sockets::BACKLOG;
 use crate::config::settings::UnixSocketSettings;

@@ -64,7 +64,7 @@ impl RotatingLogFile {
             let nanos = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
             let (stem, extension) = self.rules.name_parts();
             self.file.sync_data()?;
-            tribune_fs::rename_durably(path, &self.rules.directory().join(format!("{stem}-{nanos}{extension}")))?;
+            tribune_os::rename_durably(path, &self.rules.directory().join(format!("{stem}-{nanos}{extension}")))?;
         }
         *self = Self::open(self.rules.clone())?;
         self.rules.remove_old_files()

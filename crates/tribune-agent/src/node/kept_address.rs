@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::warn;
-use tribune_fs::DEFAULT_MODE;
+use tribune_os::DEFAULT_MODE;
 
 use crate::config::settings::{KeptAddress, Settings};
 use crate::data_dir::{KEPT_ADDRESS_FILE, write_atomically};

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use anyhow::anyhow;
 use tracing::{info, warn};
-use tribune_fs::DEFAULT_MODE;
 use tribune_gossip::GossipPool;
 use tribune_local::{LocalAgent, StoreLocation};
+use tribune_os::DEFAULT_MODE;
 
 use super::RunningRole;
 use crate::acl::token_authority::TokenAuthorities;

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 use tribune_core::acl::TokenSecret;
-use tribune_fs::PRIVATE_MODE;
 use tribune_net::{AgentCa, HostKey, authorities_to_pem};
+use tribune_os::PRIVATE_MODE;
 
 use super::host_config::HostConfig;
 use super::setup_file::PendingSetup;
@@ -101,7 +101,7 @@ impl HostFiles {
         let created: Vec<_> = paths.into_iter().filter(|path| !path.exists()).cloned().collect();
         self.create_directories()?;
         drop(
-            tribune_fs::PendingFile::create(&self.config_file(), PRIVATE_MODE)
+            tribune_os::PendingFile::create(&self.config_file(), PRIVATE_MODE)
                 .map_err(|error| failed(&self.config_dir, error))?,
         );
 

@@ -125,7 +125,7 @@ fn remove_entries(dir: &Path, names: &[&str]) -> anyhow::Result<()> {
 /// Returns whether `path` is the file `name`, or what an interrupted write of it has left.
 fn is_version_of(path: &Path, name: &str) -> bool {
     let Some(suffix) = path.file_name().and_then(|own| own.to_str()?.strip_prefix(name)) else { return false };
-    let is_temporary = path.extension().is_some_and(|extension| extension == tribune_fs::TEMPORARY_EXTENSION);
+    let is_temporary = path.extension().is_some_and(|extension| extension == tribune_os::TEMPORARY_EXTENSION);
     matches!(suffix, "" | ".staged") || (suffix.starts_with('.') && is_temporary)
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tribune_api::invitation::InvitationCode;
 use tribune_core::DatacenterName;
 use tribune_core::acl::{HostCredential, SecretHash};
-use tribune_fs::PRIVATE_MODE;
+use tribune_os::PRIVATE_MODE;
 
 use crate::data_dir::{SETUP_FILE, write_atomically};
 

@@ -126,7 +126,7 @@ fn create_database(path: &Path) -> Result<(), Box<dyn Error>> {
     write.open_table(META)?.insert(FORMAT, mark.as_slice())?;
     write.commit()?;
     drop(database);
-    Ok(tribune_fs::rename_durably(&new, path)?)
+    Ok(tribune_os::rename_durably(&new, path)?)
 }
 
 /// Returns the registrations and the number of the last commit. Works on a copy in memory, because redb repairs a file

@@ -181,5 +181,5 @@ fn write_note(path: &Path, old: &str, new: &str, servers: &[ServerInfo], last: &
         // Writing into a string does not fail.
         let _ = writeln!(text, "  {} {} {}", server.id, server.name, server.address);
     }
-    tribune_fs::replace_file(path, text.as_bytes(), tribune_fs::DEFAULT_MODE)
+    tribune_os::replace_file(path, text.as_bytes(), tribune_os::DEFAULT_MODE)
 }

@@ -135,7 +135,7 @@ fn write_file(
 
 /// Renames a written snapshot to its final name and removes expired ones.
 fn finish_file(directory: &Path, name: &str, meta: &SnapshotMeta, is_abandoned: &AtomicBool) -> Result<(), io::Error> {
-    tribune_fs::rename_durably(&directory.join(name), &snapshot_path(directory, meta))?;
+    tribune_os::rename_durably(&directory.join(name), &snapshot_path(directory, meta))?;
     list_snapshots(directory)?.iter().skip(SNAPSHOTS_KEPT).try_for_each(|path| remove_snapshot(path, is_abandoned))
 }
 

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use tribune_client::acl::LoginRequest;
 use tribune_core::acl::POD_TOKEN_FILE;
-use tribune_fs::{PRIVATE_MODE, PendingFile};
+use tribune_os::{PRIVATE_MODE, PendingFile};
 
 use super::connection::ScopeArguments;
 use super::flag::parse_pair;

@@ -51,7 +51,7 @@ pub(super) fn publish_result(result: &anyhow::Result<BTreeMap<String, String>>) 
         Ok(unapplied) => describe_unapplied(unapplied),
         Err(error) => format!("{error:#}"),
     };
-    if let Err(error) = tribune_fs::replace_file_unsynced(&file, text.as_bytes(), 0o600) {
+    if let Err(error) = tribune_os::replace_file_unsynced(&file, text.as_bytes(), 0o600) {
         warn!(%error, file = %file.display(), "failed to write the result of the reload");
     }
 }

@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{debug, error, warn};
-use tribune_fs::PRIVATE_MODE;
 use tribune_net::ca::{CertificateHolder, CertificateRequest};
 use tribune_net::{AgentCa, AgentKey, TlsCredentials};
+use tribune_os::PRIVATE_MODE;
 
 use super::trusted_roots::TrustedRoots;
 use crate::config::reset_advice::lost_key_advice;

@@ -10,9 +10,9 @@ use anyhow::Context as _;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::{info, warn};
-use tribune_fs::DEFAULT_MODE;
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_net::{CaHistory, CaVersion, TlsCredentials, authorities_to_pem};
+use tribune_os::DEFAULT_MODE;
 
 use crate::data_dir::{CA_HISTORY_FILE, ROTATED_ROOTS_FILE, write_atomically};
 

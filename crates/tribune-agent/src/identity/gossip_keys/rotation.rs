@@ -28,8 +28,8 @@ use tracing::{debug, info, warn};
 use tribune_api::operator::GossipKeyStage;
 use tribune_core::acl::{HostPublicKey, TokenSecret};
 use tribune_core::{CallError, NodeName, Timestamp};
-use tribune_fs::PRIVATE_MODE;
 use tribune_gossip::{KeyError, Keyring, MemberStatus, generate_key};
+use tribune_os::PRIVATE_MODE;
 use tribune_rpc::NodeCall;
 
 use crate::config::settings::Settings;

@@ -85,7 +85,7 @@ impl LogDatabase {
             std::fs::remove_file(salvaged)?;
         }
 
-        tribune_fs::rename_durably(&path.with_extension(UNFINISHED), path)?;
+        tribune_os::rename_durably(&path.with_extension(UNFINISHED), path)?;
         if let Some(tables) = self.files.lock().first_mut() {
             copy.file.wait_for_space(tables.waits_for_space());
             // Closing the old database writes to its file, which must not wait.

@@ -18,7 +18,7 @@ use tribune_client::agent::{self, AgentSelf};
 use tribune_client::{Client, snapshot, takeover};
 use tribune_core::DatacenterName;
 use tribune_core::takeover::ActiveRegistry;
-use tribune_fs::{PRIVATE_MODE, PendingFile};
+use tribune_os::{PRIVATE_MODE, PendingFile};
 
 use super::retention::BackupSeries;
 use crate::cli::connection::{ConnectionArguments, block_on};
