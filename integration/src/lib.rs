@@ -2,7 +2,9 @@
 //!
 //! The harness treats the binary as a black box. A test node is a child process with a temporary directory, queried
 //! over its sockets and stopped by signals. The same tests can run against Consul to validate their expectations.
+//! Only [`machine`] uses the product's crates, to read and forge invitations, host keys and certificates.
 
+pub mod agent;
 pub mod attack;
 mod backend;
 mod battery;
@@ -17,6 +19,7 @@ mod host;
 mod http;
 pub mod linear;
 mod link;
+pub mod machine;
 pub mod nacos;
 mod namespace;
 mod node;
@@ -29,6 +32,7 @@ mod scenario;
 mod shifted_clock;
 mod slow_cluster;
 mod slow_disk;
+pub mod step;
 mod wait;
 mod xds;
 

@@ -6,10 +6,9 @@ use anyhow::{Context as _, Result, ensure};
 use regex::Regex;
 use serde_json::{Value, json};
 use tribune_integration::Request;
-
-use crate::enrollment::machine::Machine;
-use crate::wan_acceptance::agent::contains;
-use crate::wan_acceptance::step::wait;
+use tribune_integration::agent::contains;
+use tribune_integration::machine::Machine;
+use tribune_integration::step::wait;
 
 const ALERTS: &str = include_str!("../../../configs/monitoring/alerts.yml");
 

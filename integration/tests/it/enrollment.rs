@@ -8,7 +8,6 @@ mod host_keys;
 mod hosts;
 mod interceptor;
 mod interruptions;
-pub(crate) mod machine;
 mod next_steps;
 mod refusals;
 mod repetition;

@@ -21,11 +21,11 @@ use tribune_core::Command;
 use tribune_core::acl::InvitedRole;
 use tribune_core::state::SnapshotRecord;
 use tribune_core::takeover::{ActiveRegistry, TakeoverState};
+use tribune_integration::agent::Agent;
+use tribune_integration::machine::{AGENT_FILE, MANAGEMENT_FILE, Machine, OVERRIDES_FILE, succeeded, tribune};
+use tribune_integration::step::{step, wait};
 
-use crate::enrollment::machine::{AGENT_FILE, MANAGEMENT_FILE, Machine, OVERRIDES_FILE, succeeded, tribune};
 use crate::repository;
-use crate::wan_acceptance::agent::Agent;
-use crate::wan_acceptance::step::{step, wait};
 use contents::{BACKUP_READS, HOST_READS, NODE_READS, REMOTE_ADDRESS, STATE_READS};
 
 const HOST_FILE: &str = "server.tar.gz";

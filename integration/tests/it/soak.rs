@@ -19,9 +19,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use tribune_integration::SetOnDrop;
+use tribune_integration::agent::READ_ALL;
+use tribune_integration::step::{hold, step, wait};
 
-use crate::wan_acceptance::agent::READ_ALL;
-use crate::wan_acceptance::step::{hold, step, wait};
 use churn::ChurnWorker;
 use site::{SoakSite, WEB_ADDRESS};
 use usage::UsageMonitor;

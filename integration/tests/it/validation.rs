@@ -3,10 +3,9 @@
 
 use anyhow::Result;
 use serde_json::{Value, json};
-
-use crate::enrollment::machine::{Machine, succeeded, tribune};
-use crate::wan_acceptance::agent::contains;
-use crate::wan_acceptance::step::wait;
+use tribune_integration::agent::contains;
+use tribune_integration::machine::{Machine, succeeded, tribune};
+use tribune_integration::step::wait;
 
 fn validate(changes: &Value) -> Result<String> {
     let dir = tempfile::tempdir()?;

@@ -5,7 +5,6 @@
 //! asserted, because the tests run with a debug build on a busy machine.
 
 mod acl;
-pub(crate) mod agent;
 mod ca_rotation;
 mod cache;
 mod clocks;
@@ -38,5 +37,4 @@ pub(crate) mod site_copy;
 mod site_tokens;
 mod srv_targets;
 mod stale_clients;
-pub(crate) mod step;
 mod topology;

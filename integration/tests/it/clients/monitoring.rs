@@ -9,13 +9,12 @@ use std::time::Duration;
 use hickory_proto::rr::RecordType;
 use regex::Regex;
 use serde_json::{Map, Value, json};
+use tribune_integration::machine::{CA_FILE, Machine, succeeded};
+use tribune_integration::step::wait;
 use tribune_integration::{
     Client, DnsProbe, Federation, FederationSettings, Member, Program, Request, TestCluster, eventually, free_port,
     long_election_timeout,
 };
-
-use crate::enrollment::machine::{CA_FILE, Machine, succeeded};
-use crate::wan_acceptance::step::wait;
 
 const GUIDE: &str = concat!(
     include_str!("../../../../docs/operations/monitoring.md"),

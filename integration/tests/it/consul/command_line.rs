@@ -4,10 +4,11 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::process::Command;
 
+use tribune_integration::agent::contains;
+use tribune_integration::machine::{Machine, succeeded};
+use tribune_integration::step::wait;
+
 use super::lab::consul;
-use crate::enrollment::machine::{Machine, succeeded};
-use crate::wan_acceptance::agent::contains;
-use crate::wan_acceptance::step::wait;
 
 #[test]
 #[ignore = "needs Consul; run .ci/consul"]

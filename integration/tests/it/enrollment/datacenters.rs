@@ -3,13 +3,13 @@
 use anyhow::{Result, ensure};
 use serde_json::json;
 use tribune_api::invitation::InvitationCode;
+use tribune_integration::agent::{READ_ALL, contains};
+use tribune_integration::machine::{CA_FILE, Machine};
+use tribune_integration::step::{step, wait};
 use tribune_integration::{CertificateAuthority, Host, Program};
 use tribune_net::ca::CertificateHolder;
 
-use crate::enrollment::machine::{CA_FILE, Machine};
 use crate::enrollment::tls_client::{sign, wan_accepts};
-use crate::wan_acceptance::agent::{READ_ALL, contains};
-use crate::wan_acceptance::step::{step, wait};
 
 #[test]
 #[ignore = "slow; run .ci/run"]

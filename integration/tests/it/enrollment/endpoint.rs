@@ -1,11 +1,11 @@
 //! The requests that a caller without a certificate can make on the RPC and WAN ports.
 
 use anyhow::ensure;
+use tribune_integration::machine::Machine;
+use tribune_integration::step::{step, wait};
 use tribune_rpc::NodeCall;
 
-use crate::enrollment::machine::Machine;
 use crate::enrollment::tls_client::TlsClient;
-use crate::wan_acceptance::step::{step, wait};
 
 /// The calls of `join`, on both ports.
 const ENROLLMENT_CALLS: [NodeCall; 3] = [NodeCall::Authorities, NodeCall::Enroll, NodeCall::ConfirmEnrollment];

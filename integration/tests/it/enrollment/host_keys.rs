@@ -1,12 +1,12 @@
 //! A host proves itself with its key. What a server sees of it is worthless to that server's thief.
 
+use tribune_integration::machine::{AGENT_FILE, HOST_KEY_NAME, Machine};
 use tribune_integration::sign_for_itself;
+use tribune_integration::step::step;
 use tribune_net::ca::CertificateAndKey;
 use tribune_rpc::NodeCall;
 
-use crate::enrollment::machine::{AGENT_FILE, HOST_KEY_NAME, Machine};
 use crate::enrollment::tls_client::{TlsClient, rpc_accepts, wan_accepts};
-use crate::wan_acceptance::step::step;
 
 #[test]
 #[ignore = "slow; run .ci/run"]

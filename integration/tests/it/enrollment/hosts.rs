@@ -9,16 +9,16 @@ use anyhow::ensure;
 use flate2::read::GzDecoder;
 use serde_json::json;
 use tribune_api::invitation::InvitationCode;
-use tribune_integration::{Request, SetOnDrop, eventually};
-
-use crate::LIMIT;
-use crate::enrollment::machine::{
+use tribune_integration::agent::contains;
+use tribune_integration::machine::{
     AGENT_FILE, CA_FILE, CA_KEY_FILE, HOST_KEY_FILE, MANAGEMENT_FILE, Machine, PENDING_FILE, has_text, secret_of,
     succeeded, tribune,
 };
+use tribune_integration::step::{step, wait};
+use tribune_integration::{Request, SetOnDrop, eventually};
+
+use crate::LIMIT;
 use crate::enrollment::tls_client::TlsClient;
-use crate::wan_acceptance::agent::contains;
-use crate::wan_acceptance::step::{step, wait};
 
 /// The exit code for a configuration that a restart cannot fix.
 const EXIT_CONFIGURATION: i32 = 78;

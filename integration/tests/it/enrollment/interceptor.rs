@@ -9,9 +9,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::{ServerConfig, crypto};
+use tribune_integration::machine::has_text;
 use tribune_net::ca::CertificateAndKey;
 
-use crate::enrollment::machine::has_text;
 use crate::enrollment::tls_client::{TlsClient, chain, key};
 
 /// The size of one read.

@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 
 use serde_json::json;
 use tribune_integration::free_port;
+use tribune_integration::machine::{AGENT_FILE, CA_FILE, Machine, PENDING_FILE, altered, secret_of};
+use tribune_integration::step::{step, wait};
 use tribune_net::ca::CertificateHolder;
 
 use crate::enrollment::interceptor::{Interceptor, Upstream};
-use crate::enrollment::machine::{AGENT_FILE, CA_FILE, Machine, PENDING_FILE, altered, secret_of};
 use crate::enrollment::tls_client::{TlsClient, sign};
-use crate::wan_acceptance::step::{step, wait};
 
 const USED: &str = "the invitation has been used";
 

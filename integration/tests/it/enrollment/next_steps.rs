@@ -3,8 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 
 use serde_json::json;
-
-use crate::enrollment::machine::{AGENT_FILE, Machine, SOCKET_FILE, succeeded};
+use tribune_integration::machine::{AGENT_FILE, Machine, SOCKET_FILE, succeeded};
 
 fn init(server: &Machine) -> String {
     succeeded(server.host_command("init").output().unwrap()).unwrap()

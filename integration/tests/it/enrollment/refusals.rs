@@ -10,12 +10,12 @@ use tribune_api::invitation::InvitationCode;
 use tribune_core::DatacenterName;
 use tribune_core::acl::{AclId, InvitedRole, TokenSecret};
 use tribune_integration::free_port;
+use tribune_integration::machine::{CA_FILE, Machine, altered, has_text, secret_of};
+use tribune_integration::step::{step, wait};
 use tribune_net::ca::{CaRequest, CertificateHolder, create_ca};
 
 use crate::enrollment::interceptor::{Interceptor, Upstream};
-use crate::enrollment::machine::{CA_FILE, Machine, altered, has_text, secret_of};
 use crate::enrollment::tls_client::{TlsClient, sign};
-use crate::wan_acceptance::step::{step, wait};
 
 const ALTERED: &str = "the invitation was altered or truncated";
 const IN_USE: &str = "is in use";

@@ -4,10 +4,11 @@ use std::fs;
 use std::process::Output;
 
 use serde_json::{Value, json};
-
-use crate::enrollment::machine::{AGENT_FILE, MANAGEMENT_FILE, Machine, OVERRIDES_FILE, has_text, succeeded, tribune};
-use crate::wan_acceptance::agent::contains;
-use crate::wan_acceptance::step::step;
+use tribune_integration::agent::contains;
+use tribune_integration::machine::{
+    AGENT_FILE, MANAGEMENT_FILE, Machine, OVERRIDES_FILE, has_text, succeeded, tribune,
+};
+use tribune_integration::step::step;
 
 #[test]
 fn a_repeated_init_compares_values_and_not_their_spelling() {

@@ -2,11 +2,10 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
+use tribune_integration::agent::{READ_ALL, contains, has_age};
+use tribune_integration::machine::{Machine, secret_of};
+use tribune_integration::step::{step, wait};
 use tribune_integration::{Request, Response};
-
-use crate::enrollment::machine::{Machine, secret_of};
-use crate::wan_acceptance::agent::{READ_ALL, contains, has_age};
-use crate::wan_acceptance::step::{step, wait};
 
 const REMOTE_READ: &str = "/v1/health/service/web?dc=dc2";
 const CACHED_READ: &str = "/v1/health/service/web?dc=dc2&cached";

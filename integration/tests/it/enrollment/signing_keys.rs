@@ -5,13 +5,13 @@ use std::process::Command;
 
 use anyhow::ensure;
 use tribune_core::DatacenterName;
+use tribune_integration::machine::{CA_FILE, Machine, succeeded};
+use tribune_integration::step::{step, wait};
 use tribune_net::ca::CertificateHolder::{Client, Server};
 use tribune_net::ca::{CertificateRequest, issue_certificate};
 
 use crate::enrollment::interceptor::{Interceptor, Upstream};
-use crate::enrollment::machine::{CA_FILE, Machine, succeeded};
 use crate::enrollment::tls_client::{TlsClient, rpc_accepts, sign, wan_accepts};
-use crate::wan_acceptance::step::{step, wait};
 
 const NAMES: [&str; 3] = ["dc1", "dc2", "dc3"];
 

@@ -12,11 +12,11 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 use tribune_core::DatacenterName;
+use tribune_integration::machine::{CA_FILE, Machine};
 use tribune_net::ca::{CertificateAndKey, CertificateHolder, CertificateRequest, issue_certificate};
 use tribune_rpc::NodeCall;
 
 use crate::LIMIT;
-use crate::enrollment::machine::{CA_FILE, Machine};
 
 /// A client that verifies one machine by its address and its `ca.pem`.
 #[derive(Clone)]

@@ -2,8 +2,7 @@
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
-
-use crate::wan_acceptance::agent::{Agent, READ_ALL};
+use tribune_integration::agent::{Agent, READ_ALL};
 
 /// The address of a service in another datacenter.
 pub(super) const REMOTE_ADDRESS: &str = "10.2.0.1";

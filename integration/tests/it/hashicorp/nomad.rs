@@ -6,11 +6,11 @@ use std::fs;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use tribune_integration::agent::contains;
+use tribune_integration::machine::{Machine, succeeded};
+use tribune_integration::step::{step, wait};
 
 use super::{RunningTool, program};
-use crate::enrollment::machine::{Machine, succeeded};
-use crate::wan_acceptance::agent::contains;
-use crate::wan_acceptance::step::{step, wait};
 
 const NOMAD: &str = "TRIBUNE_TEST_NOMAD";
 

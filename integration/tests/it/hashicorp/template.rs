@@ -4,10 +4,10 @@ use std::fs;
 
 use anyhow::ensure;
 use serde_json::json;
+use tribune_integration::machine::Machine;
+use tribune_integration::step::{step, wait};
 
 use super::RunningTool;
-use crate::enrollment::machine::Machine;
-use crate::wan_acceptance::step::{step, wait};
 
 const TEMPLATE: &str = r#"{{ datacenters }} {{ with node }}{{ .Node.Node }}{{ end }} {{ keyOrDefault "limit" "none" }}
 {{- range service "web" }} {{ .Address }}{{ end }}"#;

@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use tribune_integration::Request;
+use tribune_integration::machine::Machine;
+use tribune_integration::step::{step, wait};
 
 use super::RunningTool;
-use crate::enrollment::machine::Machine;
-use crate::wan_acceptance::step::{step, wait};
 
 /// The policy in `docs/integrations/vault.md`.
 const RULES: &str = r#"key_prefix "vault/" { policy = "write" }

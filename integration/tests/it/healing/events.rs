@@ -8,12 +8,12 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use tribune_integration::ShiftedClock;
+use tribune_integration::machine::{MANAGEMENT_FILE, succeeded, tribune};
+use tribune_integration::step::{step, wait};
 
 use super::fleet::{Fleet, FleetHost, FleetShape, HOSTS_PER_ROLE};
 use super::outages::OUTAGES;
-use crate::enrollment::machine::{MANAGEMENT_FILE, succeeded, tribune};
 use crate::wan_acceptance::server_names::renumbered;
-use crate::wan_acceptance::step::{step, wait};
 
 const HOUR: i64 = 3600;
 /// A wrong time zone, an empty battery, and a date after the end of every certificate.
@@ -58,7 +58,7 @@ fn keep_client_off_for_days(fleet: &mut Fleet, number: usize, _: &mut StdRng) {
     fleet.tell(format!("client-{number} is off for days"));
     fleet.clients[number].power_off();
     // If most hosts are off, a leader that has never seen this one in gossip first waits a minute for it.
-    let limit = 2 * crate::wan_acceptance::step::LIMIT;
+    let limit = 2 * tribune_integration::step::LIMIT;
     let name = format!("client-{number}");
     tribune_integration::eventually("it is absent", limit, || Ok(fleet.is_absent(&name).unwrap_or(false))).unwrap();
 }

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tribune_integration::agent::{Agent, READ_ALL, has_header, node_addresses};
+use tribune_integration::machine::{MANAGEMENT_FILE, Machine};
+use tribune_integration::step::{LIMIT, step, wait};
 use tribune_integration::{BlockedPort, ShiftedClock, eventually};
 
 use super::readers::{LOCAL_LOOKUPS, time_of_day};
 use super::workload::{DB_CLIENT, LOCAL_DB, LOCAL_READERS, READER_POLICY, REMOTE_DB, Workload};
-use crate::enrollment::machine::{MANAGEMENT_FILE, Machine};
-use crate::wan_acceptance::agent::{Agent, READ_ALL, has_header, node_addresses};
-use crate::wan_acceptance::step::{LIMIT, step, wait};
 
 /// The number of servers, and of client hosts. A DNS answer has room for that many addresses.
 pub(super) const HOSTS_PER_ROLE: usize = 3;

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use serde_json::json;
 use tribune_integration::BlockedPort;
+use tribune_integration::agent::has_header;
+use tribune_integration::machine::Machine;
+use tribune_integration::step::{hold, step, wait};
 
 use super::fleet::{Fleet, FleetHost};
 use super::outages::serve_instances;
 use super::readers::{Lookup, Reader};
 use super::workload::{DB_CLIENT, LOCAL_DB, LOCAL_READERS, REMOTE_DB, REMOTE_READERS, create_reader_token};
-use crate::enrollment::machine::Machine;
-use crate::wan_acceptance::agent::has_header;
-use crate::wan_acceptance::step::{hold, step, wait};
 
 /// The time between the two reads of a rare reader, after which its agent must not take the first for current.
 const RARE_READ_INTERVAL: Duration = Duration::from_secs(6);

@@ -8,14 +8,14 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
 use tribune_integration::BlockedPort;
+use tribune_integration::agent::contains;
+use tribune_integration::machine::Machine;
+use tribune_integration::step::{hold, step, wait};
 
 use super::events::{FleetEvent, lose_power, rebuild};
 use super::fleet::{Fleet, FleetHost};
 use super::workload::DB_CLIENT;
-use crate::enrollment::machine::Machine;
-use crate::wan_acceptance::agent::contains;
 use crate::wan_acceptance::site_copy::widen_policy_between_requests;
-use crate::wan_acceptance::step::{hold, step, wait};
 
 pub(super) const OUTAGES: [FleetEvent; 12] = [
     lose_power_and_a_host,

@@ -8,8 +8,8 @@ use anyhow::{Context as _, Result, ensure};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::Value;
+use tribune_integration::agent::{Agent, UNREACHABLE, a_records, extended_error, index_of};
 
-use crate::wan_acceptance::agent::{Agent, UNREACHABLE, a_records, extended_error, index_of};
 use Lookup::{Dns, Poll, Watch};
 
 /// The lookups of `app` in its own datacenter.

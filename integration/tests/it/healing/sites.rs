@@ -4,13 +4,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Result, ensure};
 use serde_json::json;
+use tribune_integration::agent::{UNREACHABLE, contains, has_header, node_addresses};
+use tribune_integration::machine::Machine;
+use tribune_integration::step::step;
 
 use super::fleet::Fleet;
 use super::readers::{FAILOVER_LOOKUPS, REMOTE_LOOKUPS};
 use super::workload::{LOCAL_READERS, REMOTE_DB, REMOTE_READERS};
-use crate::enrollment::machine::Machine;
-use crate::wan_acceptance::agent::{UNREACHABLE, contains, has_header, node_addresses};
-use crate::wan_acceptance::step::step;
 
 /// The name of each, and the address of its instance.
 const SITES: [(&str, &str); 2] = [("dc2", "10.2.0.1"), ("dc3", "10.3.0.1")];

@@ -17,12 +17,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use serde_json::{Value, json};
+use tribune_integration::agent::{Agent, Token};
+use tribune_integration::machine::Machine;
+use tribune_integration::step::step;
 
 use super::oracle::{Deployment, Oracle, ReaderHistory};
 use super::readers::{Lookup, Reader, Reply};
-use crate::enrollment::machine::Machine;
-use crate::wan_acceptance::agent::{Agent, Token};
-use crate::wan_acceptance::step::step;
 
 pub(super) const LOCAL_READERS: &str = "client-0";
 pub(super) const REMOTE_READERS: &str = "dc2-client";

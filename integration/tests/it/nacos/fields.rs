@@ -2,10 +2,10 @@
 
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
+use tribune_integration::agent::Agent;
 
 use super::grpc_client::instance_request;
 use super::*;
-use crate::wan_acceptance::agent::Agent;
 
 const INSTANCE: &str = "ns/instance?serviceName=web&ip=10.0.0.9&port=80";
 const BATCH: &str = "ns/instance/metadata/batch?serviceName=web";

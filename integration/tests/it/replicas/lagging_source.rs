@@ -1,11 +1,11 @@
 //! A source that lacks a change of permissions applies it to a forwarded read, as the reader's mirror does.
 
 use serde_json::json;
+use tribune_integration::agent::{READ_ALL, index_of};
 use tribune_integration::{Member, Request, Response, eventually};
 
 use super::{create_token, get, put, register, send, start};
 use crate::LIMIT;
-use crate::wan_acceptance::agent::{READ_ALL, index_of};
 
 const READ_ONE_NODE: &str = r#"node "a" { policy = "read" } service "web" { policy = "read" }"#;
 

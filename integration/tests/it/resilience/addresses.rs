@@ -8,11 +8,10 @@ use hickory_proto::rr::RecordType;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
+use tribune_integration::agent::contains;
+use tribune_integration::machine::{Machine, succeeded, tribune};
+use tribune_integration::step::{step, wait};
 use tribune_integration::{Host, Network};
-
-use crate::enrollment::machine::{Machine, succeeded, tribune};
-use crate::wan_acceptance::agent::contains;
-use crate::wan_acceptance::step::{step, wait};
 
 #[test]
 #[ignore = "needs root; run .ci/suite resilience"]

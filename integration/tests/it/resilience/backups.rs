@@ -4,12 +4,12 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
+use tribune_integration::agent::{Agent, contains};
+use tribune_integration::machine::{AGENT_FILE, CA_FILE, Machine, succeeded, tribune};
+use tribune_integration::step::{hold, step, wait};
 use tribune_integration::{NodeSettings, TestNode};
 
-use crate::enrollment::machine::{AGENT_FILE, CA_FILE, Machine, succeeded, tribune};
-use crate::wan_acceptance::agent::{Agent, contains};
 use crate::wan_acceptance::server_names::{NAME, point_name_at, renumbered};
-use crate::wan_acceptance::step::{hold, step, wait};
 
 #[test]
 #[ignore = "slow; run .ci/suite resilience"]

@@ -5,12 +5,12 @@ use std::net::Ipv4Addr;
 use anyhow::{Context as _, Result, ensure};
 use regex::Regex;
 use serde_json::json;
+use tribune_integration::agent::{Agent, contains};
+use tribune_integration::machine::{Machine, succeeded, tribune};
+use tribune_integration::step::{hold, step, wait};
 use tribune_integration::{BlockedPort, ShiftedClock};
 
 use super::backups::{restore, save};
-use crate::enrollment::machine::{Machine, succeeded, tribune};
-use crate::wan_acceptance::agent::{Agent, contains};
-use crate::wan_acceptance::step::{hold, step, wait};
 
 #[test]
 #[ignore = "needs root; run .ci/suite resilience"]

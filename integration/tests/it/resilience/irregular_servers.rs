@@ -5,9 +5,8 @@ use std::net::TcpListener;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-
-use crate::enrollment::machine::Machine;
-use crate::wan_acceptance::step::wait;
+use tribune_integration::machine::Machine;
+use tribune_integration::step::wait;
 
 #[test]
 #[ignore = "slow; run .ci/suite resilience"]

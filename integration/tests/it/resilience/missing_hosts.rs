@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use serde_json::json;
+use tribune_integration::agent::contains;
 use tribune_integration::eventually;
+use tribune_integration::machine::Machine;
+use tribune_integration::step::{hold, step, wait};
 
 use super::backups::{destroy, restore, save};
-use crate::enrollment::machine::Machine;
-use crate::wan_acceptance::agent::contains;
-use crate::wan_acceptance::step::{hold, step, wait};
 
 /// Less than the minute after which a leader takes its member list for complete.
 const DETECTION_MAX: Duration = Duration::from_secs(50);

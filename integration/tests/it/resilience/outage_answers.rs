@@ -4,9 +4,9 @@
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use tribune_integration::BlockedPort;
+use tribune_integration::step::{hold, step, wait};
 
 use crate::healing::{DB_CLIENT, Fleet, FleetShape, LOCAL_DB, REMOTE_DB};
-use crate::wan_acceptance::step::{hold, step, wait};
 
 #[test]
 #[ignore = "slow; run .ci/suite resilience"]

@@ -10,11 +10,10 @@ use std::path::Path;
 
 use tribune_api::query_parameters::{PARAMETERS_MAX, PercentEncoded};
 use tribune_api::routes::ROUTES;
+use tribune_integration::agent::READ_ALL;
+use tribune_integration::machine::Machine;
+use tribune_integration::step::{LIMIT, report_measurement, step, wait};
 use tribune_integration::{HttpVersion, RawConnection, Request, Response, eventually};
-
-use crate::enrollment::machine::Machine;
-use crate::wan_acceptance::agent::READ_ALL;
-use crate::wan_acceptance::step::{LIMIT, report_measurement, step, wait};
 
 /// What all strangers together can make an agent hold.
 const STRANGERS_MIB_MAX: usize = 256;

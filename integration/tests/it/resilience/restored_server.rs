@@ -2,11 +2,11 @@
 
 use anyhow::{Result, ensure};
 use serde_json::json;
+use tribune_integration::agent::contains;
+use tribune_integration::machine::Machine;
+use tribune_integration::step::{hold, step, timing, wait};
 
 use super::backups::{destroy, restore, save};
-use crate::enrollment::machine::Machine;
-use crate::wan_acceptance::agent::contains;
-use crate::wan_acceptance::step::{hold, step, timing, wait};
 
 const KEYRING_FILE: &str = "data/serf/local.keyring";
 

@@ -5,12 +5,12 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
+use tribune_integration::agent::{Agent, contains};
+use tribune_integration::machine::{MANAGEMENT_FILE, Machine};
+use tribune_integration::step::{step, wait};
 use tribune_integration::{Host, Network};
 
 use super::backups::{destroy, restore, save};
-use crate::enrollment::machine::{MANAGEMENT_FILE, Machine};
-use crate::wan_acceptance::agent::{Agent, contains};
-use crate::wan_acceptance::step::{step, wait};
 
 /// A public address, which is not trusted by default.
 const RESOLVER: &str = "203.0.113.254";

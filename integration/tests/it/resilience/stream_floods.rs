@@ -9,12 +9,12 @@ use tokio::net::TcpStream;
 use tokio::runtime::Builder;
 use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
+use tribune_integration::agent::contains;
+use tribune_integration::machine::Machine;
+use tribune_integration::step::{LIMIT, wait};
 use tribune_net::ca::CertificateHolder;
 
-use crate::enrollment::machine::Machine;
 use crate::enrollment::tls_client::{TlsClient, sign, wan_accepts};
-use crate::wan_acceptance::agent::contains;
-use crate::wan_acceptance::step::{LIMIT, wait};
 
 /// The client preface, and a SETTINGS frame that sets the window of every stream to zero.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x06\x04\x00\x00\x00\x00\x00\x00\x04\x00\x00\x00\x00";

@@ -4,10 +4,9 @@ use std::net::Ipv4Addr;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
+use tribune_integration::machine::Machine;
+use tribune_integration::step::{hold, step, wait};
 use tribune_integration::{Backend, BlockedPort};
-
-use crate::enrollment::machine::Machine;
-use crate::wan_acceptance::step::{hold, step, wait};
 
 #[test]
 #[ignore = "slow; run .ci/suite resilience"]

@@ -1,14 +1,14 @@
 //! The secret of a host or its operator is worthless at every entrance that takes a token.
 
 use serde_json::json;
+use tribune_integration::agent::contains;
+use tribune_integration::machine::Machine;
+use tribune_integration::step::step;
 use tribune_integration::{Request, XDS_PORT, XdsSubscription, nacos};
 use tribune_net::ca::CertificateHolder;
 use tribune_rpc::NodeCall;
 
-use crate::enrollment::machine::Machine;
 use crate::enrollment::tls_client::{TlsClient, block_on, sign};
-use crate::wan_acceptance::agent::contains;
-use crate::wan_acceptance::step::step;
 
 fn secrets_of(host: &Machine) -> [String; 2] {
     [host.node_token(), format!("tribune-operator:{}", host.node_token())]

@@ -4,14 +4,14 @@ use std::net::TcpStream;
 use std::process::Command;
 
 use serde_json::{Value, json};
+use tribune_integration::agent::contains;
+use tribune_integration::step::wait;
 use tribune_integration::{
     CertificateAuthority, Client, Host, NodeSettings, Ports, Program, Ready, Request, TestNode, eventually, free_port,
     skip,
 };
 
 use crate::LIMIT;
-use crate::wan_acceptance::agent::contains;
-use crate::wan_acceptance::step::wait;
 
 /// An agent on a loopback address of its own.
 struct PoolAgent {

@@ -8,13 +8,13 @@ use anyhow::ensure;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::json;
 use tokio::net::TcpSocket;
+use tribune_integration::agent::{READ_ALL, contains, index_of};
+use tribune_integration::machine::Machine;
 use tribune_integration::nacos::{self, NacosConnection};
+use tribune_integration::step::{hold, step, wait};
 use tribune_integration::{HttpVersion, RawConnection, Request};
 
-use crate::enrollment::machine::Machine;
 use crate::enrollment::tls_client::block_on;
-use crate::wan_acceptance::agent::{READ_ALL, contains, index_of};
-use crate::wan_acceptance::step::{hold, step, wait};
 
 /// The documented number of open requests.
 const STRANGER_REQUESTS_MAX: usize = 32;

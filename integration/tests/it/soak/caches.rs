@@ -2,10 +2,10 @@
 
 use anyhow::{Result, ensure};
 use serde_json::{Map, Value, json};
+use tribune_integration::agent::Agent;
+use tribune_integration::step::{report_measurement, wait};
 
 use super::site::{SoakSite, metric};
-use crate::wan_acceptance::agent::Agent;
-use crate::wan_acceptance::step::{report_measurement, wait};
 
 const MIB: usize = 1 << 20;
 /// The largest metadata that an instance can have.

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tribune_integration::SetOnDrop;
+use tribune_integration::agent::{Agent, Token, index_of};
+use tribune_integration::step::wait;
 
 use super::site::SoakSite;
-use crate::wan_acceptance::agent::{Agent, Token, index_of};
-use crate::wan_acceptance::step::wait;
 
 /// Minimum time per name and worker, which keeps the load even and leaves CPU time for the faults.
 const NAME_INTERVAL: Duration = Duration::from_millis(1200);

@@ -2,11 +2,10 @@
 
 use anyhow::{Context, Result};
 use serde_json::json;
+use tribune_integration::agent::Agent;
+use tribune_integration::machine::Machine;
+use tribune_integration::step::{report_measurement, step, wait};
 use tribune_integration::{ForwardedPort, Host, Link};
-
-use crate::enrollment::machine::Machine;
-use crate::wan_acceptance::agent::Agent;
-use crate::wan_acceptance::step::{report_measurement, step, wait};
 
 /// The address of `web`, a service that never changes.
 pub(super) const WEB_ADDRESS: &str = "10.1.0.1";

@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use tribune_integration::SetOnDrop;
-
-use crate::enrollment::machine::Machine;
-use crate::wan_acceptance::step::step;
+use tribune_integration::machine::Machine;
+use tribune_integration::step::step;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const RESOURCES: [&str; 3] = ["memory in MiB", "open descriptors", "disk in MiB"];

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tribune_integration::Member;
+use tribune_integration::agent::{READ_ALL, Token, contains};
+use tribune_integration::step::{hold, report_measurement, step, wait};
 
-use crate::wan_acceptance::agent::{READ_ALL, Token, contains};
 use crate::wan_acceptance::lab::{Lab, acls, defaults, single};
-use crate::wan_acceptance::step::{hold, report_measurement, step, wait};
 
 #[test]
 #[ignore = "slow; run .ci/suite federation"]

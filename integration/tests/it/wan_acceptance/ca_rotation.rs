@@ -8,15 +8,15 @@ use std::thread;
 use anyhow::{Result, ensure};
 use serde_json::json;
 use tribune_integration::SetOnDrop;
+use tribune_integration::agent::contains;
+use tribune_integration::machine::{CA_FILE, HOST_KEY_FILE, Machine, has_text, succeeded};
+use tribune_integration::step::{step, wait};
 use tribune_net::HostKey;
 use tribune_net::ca::CertificateHolder::Server;
 use tribune_rpc::NodeCall;
 
-use crate::enrollment::machine::{CA_FILE, HOST_KEY_FILE, Machine, has_text, succeeded};
 use crate::enrollment::tls_client::{TlsClient, rpc_accepts, sign, wan_accepts};
-use crate::wan_acceptance::agent::contains;
 use crate::wan_acceptance::renewal::{Load, repeat, resolve, watch, write_and_read};
-use crate::wan_acceptance::step::{step, wait};
 
 #[test]
 #[ignore = "slow; run .ci/suite federation"]

@@ -6,10 +6,10 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use tribune_integration::Member;
+use tribune_integration::agent::{Agent, NO_SERVER, READ_ALL, contains, has_age};
+use tribune_integration::step::{hold, report_measurement, step, timing, wait};
 
-use crate::wan_acceptance::agent::{Agent, NO_SERVER, READ_ALL, contains, has_age};
 use crate::wan_acceptance::lab::{Lab, defaults, single, with_client};
-use crate::wan_acceptance::step::{hold, report_measurement, step, timing, wait};
 
 /// The addresses of the nodes that each run an instance of every service.
 const NODES: [&str; 10] = [

@@ -3,10 +3,9 @@
 
 use serde_json::{Value, json};
 use tribune_integration::ShiftedClock;
-
-use crate::enrollment::machine::{Machine, succeeded};
-use crate::wan_acceptance::agent::{Token, contains};
-use crate::wan_acceptance::step::{step, wait};
+use tribune_integration::agent::{Token, contains};
+use tribune_integration::machine::{Machine, succeeded};
+use tribune_integration::step::{step, wait};
 
 const MINUTE: i64 = 60;
 /// Longer than the lifetime of certificates, and than the retention of expired invitations.

@@ -5,11 +5,11 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
+use tribune_integration::agent::{Agent, contains};
+use tribune_integration::machine::{AGENT_FILE, CA_FILE, Machine, succeeded, tribune};
+use tribune_integration::step::{step, wait};
 
-use crate::enrollment::machine::{AGENT_FILE, CA_FILE, Machine, succeeded, tribune};
-use crate::wan_acceptance::agent::{Agent, contains};
 use crate::wan_acceptance::ca_rotation::three_servers;
-use crate::wan_acceptance::step::{step, wait};
 
 #[test]
 #[ignore = "slow; run .ci/suite federation"]

@@ -2,10 +2,10 @@
 
 use anyhow::{Result, ensure};
 use serde_json::json;
+use tribune_integration::agent::{Agent, contains, node_addresses};
+use tribune_integration::step::{step, wait};
 
-use crate::wan_acceptance::agent::{Agent, contains, node_addresses};
 use crate::wan_acceptance::lab::{Lab, single, with_client};
-use crate::wan_acceptance::step::{step, wait};
 
 const DRAINED: &str = "10.2.0.1";
 const OTHER: &str = "10.3.0.1";

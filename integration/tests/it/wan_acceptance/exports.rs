@@ -3,11 +3,11 @@
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use tribune_integration::Member;
+use tribune_integration::agent::{Agent, READ_ALL, contains};
+use tribune_integration::step::{hold, step, timing, wait};
 
-use crate::wan_acceptance::agent::{Agent, READ_ALL, contains};
 use crate::wan_acceptance::identity::restore;
 use crate::wan_acceptance::lab::{Lab, defaults, single};
-use crate::wan_acceptance::step::{hold, step, timing, wait};
 
 const BILLING: &[&str] = &["10.1.0.1"];
 const PAYROLL: &[&str] = &["10.1.0.2"];

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use serde_json::json;
 use tribune_integration::Member;
+use tribune_integration::agent::{Agent, UNREACHABLE, contains, has_age, has_header, index_of, node_addresses};
+use tribune_integration::step::{LIMIT, hold, step, timing, wait};
 
-use crate::wan_acceptance::agent::{Agent, UNREACHABLE, contains, has_age, has_header, index_of, node_addresses};
 use crate::wan_acceptance::lab::{Lab, defaults, single};
-use crate::wan_acceptance::step::{LIMIT, hold, step, timing, wait};
 
 const HOME: &str = "10.0.0.1";
 const FRA: &str = "10.1.0.1";

@@ -4,10 +4,9 @@ use std::net::{TcpListener, UdpSocket};
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-
-use super::agent::contains;
-use super::step::{hold, step, wait};
-use crate::enrollment::machine::Machine;
+use tribune_integration::agent::contains;
+use tribune_integration::machine::Machine;
+use tribune_integration::step::{hold, step, wait};
 
 fn saved_keys(machine: &Machine) -> Vec<String> {
     serde_json::from_str(&machine.read("data/serf/local.keyring")).unwrap()

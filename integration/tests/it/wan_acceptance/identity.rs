@@ -2,11 +2,11 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
+use tribune_integration::agent::{Agent, contains};
+use tribune_integration::step::{LIMIT, hold, step, wait};
 use tribune_integration::{Member, Request, eventually};
 
-use crate::wan_acceptance::agent::{Agent, contains};
 use crate::wan_acceptance::lab::{Lab, acls, defaults, single};
-use crate::wan_acceptance::step::{LIMIT, hold, step, wait};
 
 const WEB: &str = "/v1/health/service/web?dc=twin";
 

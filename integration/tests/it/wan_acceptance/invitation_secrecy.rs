@@ -4,9 +4,8 @@ use std::fs;
 
 use anyhow::ensure;
 use serde_json::{Value, json};
-
-use crate::enrollment::machine::{Machine, tribune};
-use crate::wan_acceptance::step::wait;
+use tribune_integration::machine::{Machine, tribune};
+use tribune_integration::step::wait;
 
 /// Checks for the end of the invitation in any letter case, because names are converted to lowercase.
 fn assert_hidden(invitation: &str, place: &str, text: &str) {

@@ -3,10 +3,9 @@
 use std::ops::{Deref, DerefMut};
 
 use serde_json::{Value, json};
+use tribune_integration::agent::Agent;
+use tribune_integration::step::step;
 use tribune_integration::{Federation, FederationSettings, Member, Program};
-
-use crate::wan_acceptance::agent::Agent;
-use crate::wan_acceptance::step::step;
 
 /// The management token with an external PKI. It is also the default token, because the harness and DNS send none.
 const MANAGEMENT: &str = "5a7a0c1e-8b0c-4f0e-9d2e-0d4c3b2a1f00";

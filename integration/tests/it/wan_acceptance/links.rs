@@ -8,11 +8,11 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::json;
+use tribune_integration::agent::{Agent, NO_SERVER, contains, index_of};
+use tribune_integration::step::{LIMIT, hold, report_measurement, step, timing, wait};
 use tribune_integration::{CertificateAuthority, LinkCondition, Program, Response};
 
-use crate::wan_acceptance::agent::{Agent, NO_SERVER, contains, index_of};
 use crate::wan_acceptance::lab::{Lab, defaults, single};
-use crate::wan_acceptance::step::{LIMIT, hold, report_measurement, step, timing, wait};
 
 const HISTORY: &str = "/v1/tribune/history?kind=datacenter";
 /// Attempts at riding out a disturbance. A busy machine can stretch one stall into a partition, but not all.

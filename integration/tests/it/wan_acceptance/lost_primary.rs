@@ -2,10 +2,10 @@
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
+use tribune_integration::agent::{Agent, NO_SERVER, READ_MODES, UNREACHABLE, has_header, node_addresses};
+use tribune_integration::step::{hold, step, wait};
 
-use crate::wan_acceptance::agent::{Agent, NO_SERVER, READ_MODES, UNREACHABLE, has_header, node_addresses};
 use crate::wan_acceptance::lab::{Lab, with_client};
-use crate::wan_acceptance::step::{hold, step, wait};
 
 /// The name of each datacenter, and the address of its instance of `web`.
 const SITES: [(&str, &str); 2] = [("dc1", "10.1.0.1"), ("dc2", "10.2.0.1")];

@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
+use tribune_integration::agent::Agent;
+use tribune_integration::step::{report_measurement, step, timing, wait};
 
-use crate::wan_acceptance::agent::Agent;
 use crate::wan_acceptance::lab::{Lab, acls, single};
-use crate::wan_acceptance::step::{report_measurement, step, timing, wait};
 
 const DATACENTERS: usize = 50;
 const SERVICES: usize = 2000;

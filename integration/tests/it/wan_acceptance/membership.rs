@@ -3,11 +3,11 @@
 use anyhow::ensure;
 use nix::sys::signal::Signal;
 use serde_json::json;
+use tribune_integration::agent::{Agent, NO_SERVER, UNREACHABLE, contains, has_header};
+use tribune_integration::step::{hold, step, timing, wait};
 use tribune_integration::{LinkCondition, Member, long_election_timeout};
 
-use crate::wan_acceptance::agent::{Agent, NO_SERVER, UNREACHABLE, contains, has_header};
 use crate::wan_acceptance::lab::{Lab, defaults, single};
-use crate::wan_acceptance::step::{hold, step, timing, wait};
 
 #[test]
 #[ignore = "slow; run .ci/suite federation"]

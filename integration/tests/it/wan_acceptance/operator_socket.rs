@@ -6,10 +6,9 @@ use std::os::unix::fs::MetadataExt as _;
 use anyhow::{Result, bail};
 use serde_json::{Value, json};
 use tribune_integration::Program;
-
-use super::agent::contains;
-use super::step::{step, wait};
-use crate::enrollment::machine::{Machine, SOCKET_FILE};
+use tribune_integration::agent::contains;
+use tribune_integration::machine::{Machine, SOCKET_FILE};
+use tribune_integration::step::{step, wait};
 
 fn shows(machine: &Machine, arguments: &str, text: &str) -> Result<()> {
     contains(&machine.run_as_root(arguments)?, &[text])

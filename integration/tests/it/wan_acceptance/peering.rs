@@ -3,10 +3,9 @@
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-
-use crate::enrollment::machine::Machine;
-use crate::wan_acceptance::agent::{Agent, contains, index_of};
-use crate::wan_acceptance::step::{step, wait};
+use tribune_integration::agent::{Agent, contains, index_of};
+use tribune_integration::machine::Machine;
+use tribune_integration::step::{step, wait};
 
 #[test]
 #[ignore = "slow; run .ci/suite federation"]

@@ -3,12 +3,12 @@
 use anyhow::{Result, ensure};
 use serde_json::json;
 use tribune_integration::Request;
+use tribune_integration::agent::READ_ALL;
+use tribune_integration::machine::{MANAGEMENT_FILE, Machine};
+use tribune_integration::step::{step, wait};
 use tribune_net::ca::CertificateHolder;
 
-use crate::enrollment::machine::{MANAGEMENT_FILE, Machine};
 use crate::enrollment::tls_client::{sign, wan_accepts};
-use crate::wan_acceptance::agent::READ_ALL;
-use crate::wan_acceptance::step::{step, wait};
 
 #[test]
 #[ignore = "slow; run .ci/suite federation"]

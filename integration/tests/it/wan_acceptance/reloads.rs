@@ -3,9 +3,8 @@
 use std::fs;
 
 use serde_json::Value;
-
-use super::agent::contains;
-use crate::enrollment::machine::{Machine, succeeded, tribune};
+use tribune_integration::agent::contains;
+use tribune_integration::machine::{Machine, succeeded, tribune};
 
 #[test]
 #[ignore = "slow; run .ci/suite federation"]

@@ -3,10 +3,9 @@
 use anyhow::{Context, Result, bail, ensure};
 use regex::Regex;
 use serde_json::json;
-
-use crate::enrollment::machine::Machine;
-use crate::wan_acceptance::agent::contains;
-use crate::wan_acceptance::step::{step, wait};
+use tribune_integration::agent::contains;
+use tribune_integration::machine::Machine;
+use tribune_integration::step::{step, wait};
 
 #[test]
 #[ignore = "slow; run .ci/suite federation"]

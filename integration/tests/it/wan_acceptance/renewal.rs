@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
+use tribune_integration::agent::{Agent, index_of};
+use tribune_integration::machine::Machine;
+use tribune_integration::step::{report_measurement, step, wait};
 use tribune_integration::{SetOnDrop, eventually};
 
-use crate::enrollment::machine::Machine;
 use crate::enrollment::tls_client::TlsClient;
-use crate::wan_acceptance::agent::{Agent, index_of};
-use crate::wan_acceptance::step::{report_measurement, step, wait};
 
 /// The lifetime of certificates under load.
 const LIFETIME: Duration = Duration::from_secs(60);

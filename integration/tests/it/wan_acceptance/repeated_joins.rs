@@ -5,10 +5,9 @@ use std::fs;
 use anyhow::{Context as _, Result, ensure};
 use regex::Regex;
 use serde_json::json;
-
-use crate::enrollment::machine::{AGENT_FILE, CA_FILE, HOST_KEY_FILE, Machine, succeeded, tribune};
-use crate::wan_acceptance::agent::contains;
-use crate::wan_acceptance::step::{step, wait};
+use tribune_integration::agent::contains;
+use tribune_integration::machine::{AGENT_FILE, CA_FILE, HOST_KEY_FILE, Machine, succeeded, tribune};
+use tribune_integration::step::{step, wait};
 
 #[test]
 #[ignore = "slow; run .ci/suite federation"]

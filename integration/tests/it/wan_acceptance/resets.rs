@@ -6,10 +6,11 @@ use std::process::Output;
 use anyhow::{Context as _, Result, ensure};
 use regex::Regex;
 use serde_json::json;
-
-use crate::enrollment::machine::{AGENT_FILE, CA_KEY_FILE, HOST_KEY_FILE, Machine, OVERRIDES_FILE, succeeded, tribune};
-use crate::wan_acceptance::agent::contains;
-use crate::wan_acceptance::step::{step, wait};
+use tribune_integration::agent::contains;
+use tribune_integration::machine::{
+    AGENT_FILE, CA_KEY_FILE, HOST_KEY_FILE, Machine, OVERRIDES_FILE, succeeded, tribune,
+};
+use tribune_integration::step::{step, wait};
 
 #[test]
 #[ignore = "slow; run .ci/suite federation"]

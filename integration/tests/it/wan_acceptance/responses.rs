@@ -3,10 +3,10 @@
 use anyhow::ensure;
 use serde_json::json;
 use tribune_integration::Member;
+use tribune_integration::agent::contains;
+use tribune_integration::step::{step, wait};
 
-use crate::wan_acceptance::agent::contains;
 use crate::wan_acceptance::lab::{Lab, defaults, single};
-use crate::wan_acceptance::step::{step, wait};
 
 const NEW_GOSSIP_KEY: &str = "ICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj8=";
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use serde_json::json;
 use tribune_integration::Member;
+use tribune_integration::agent::{Agent, UNREACHABLE};
+use tribune_integration::step::{step, wait};
 
-use crate::wan_acceptance::agent::{Agent, UNREACHABLE};
 use crate::wan_acceptance::lab::{Lab, defaults, single};
-use crate::wan_acceptance::step::{step, wait};
 
 const RESTARTS: usize = 10;
 const READ_INTERVAL: Duration = Duration::from_millis(10);

@@ -6,13 +6,13 @@ use std::time::Duration;
 use anyhow::ensure;
 use regex::Regex;
 use serde_json::json;
+use tribune_integration::agent::contains;
+use tribune_integration::machine::{MANAGEMENT_FILE, Machine, succeeded, tribune};
+use tribune_integration::step::{hold, step, wait};
 use tribune_integration::{ShiftedClock, eventually};
 
-use crate::enrollment::machine::{MANAGEMENT_FILE, Machine, succeeded, tribune};
 use crate::resilience::backups::{restore, save};
-use crate::wan_acceptance::agent::contains;
 use crate::wan_acceptance::ca_rotation::three_servers;
-use crate::wan_acceptance::step::{hold, step, wait};
 
 const HOUR: i64 = 3600;
 

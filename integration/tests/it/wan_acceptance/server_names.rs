@@ -4,9 +4,8 @@ use std::fs;
 
 use anyhow::ensure;
 use tribune_integration::Host;
-
-use crate::enrollment::machine::{HOSTS_FILE, Machine};
-use crate::wan_acceptance::step::wait;
+use tribune_integration::machine::{HOSTS_FILE, Machine};
+use tribune_integration::step::wait;
 
 pub(crate) const NAME: &str = "servers.example.test";
 

@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
+use tribune_integration::agent::{Agent, NO_SERVER, UNREACHABLE, contains, has_age, has_header, index_of};
+use tribune_integration::step::{hold, step, wait};
 use tribune_integration::{Member, Response, eventually};
 
 use crate::replicas::readers;
-use crate::wan_acceptance::agent::{Agent, NO_SERVER, UNREACHABLE, contains, has_age, has_header, index_of};
 use crate::wan_acceptance::lab::{Lab, single, with_client};
-use crate::wan_acceptance::step::{hold, step, wait};
 
 const WEB: &[&str] = &["10.1.0.1"];
 const FORWARDED: &str = "/v1/health/service/web?dc=dc1";

@@ -3,12 +3,12 @@
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use tribune_integration::Member;
+use tribune_integration::agent::{Agent, READ_ALL, READ_MODES, Token, contains, node_addresses};
+use tribune_integration::step::{hold, step, timing, wait};
 
 use crate::replicas::readers;
-use crate::wan_acceptance::agent::{Agent, READ_ALL, READ_MODES, Token, contains, node_addresses};
 use crate::wan_acceptance::exports::exports;
 use crate::wan_acceptance::lab::{Lab, single, with_client};
-use crate::wan_acceptance::step::{hold, step, timing, wait};
 
 const WEB: &str = "10.1.0.1";
 const PAYROLL: &str = "10.1.0.2";

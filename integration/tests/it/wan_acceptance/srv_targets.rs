@@ -2,10 +2,10 @@
 
 use anyhow::{Result, ensure};
 use serde_json::json;
+use tribune_integration::agent::Agent;
+use tribune_integration::step::{step, wait};
 
-use crate::wan_acceptance::agent::Agent;
 use crate::wan_acceptance::lab::{Lab, single, with_client};
-use crate::wan_acceptance::step::{step, wait};
 
 /// Each kind of name in dc2, with the address of its only instance. No two share a node.
 const NAMES: [(&str, &str); 8] = [

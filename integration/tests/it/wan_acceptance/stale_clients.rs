@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use anyhow::{Context, ensure};
 use serde_json::json;
 use tribune_integration::Client;
+use tribune_integration::agent::NO_SERVER;
+use tribune_integration::step::{step, wait};
 
 use crate::clients::prometheus::{Prometheus, find_prometheus};
-use crate::wan_acceptance::agent::NO_SERVER;
 use crate::wan_acceptance::lab::{Lab, single, with_client};
 use crate::wan_acceptance::site_copy::allow_copying;
-use crate::wan_acceptance::step::{step, wait};
 
 /// A loopback address, because Prometheus connects to it.
 const WEB: &str = "127.0.0.9";

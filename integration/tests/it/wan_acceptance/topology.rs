@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use serde_json::json;
+use tribune_integration::agent::{Agent, UNREACHABLE, contains, has_header};
+use tribune_integration::machine::Machine;
+use tribune_integration::step::{hold, report_measurement, step, timing, wait};
 use tribune_integration::{Federation, FederationSettings, Member, eventually};
 
-use crate::enrollment::machine::Machine;
-use crate::wan_acceptance::agent::{Agent, UNREACHABLE, contains, has_header};
 use crate::wan_acceptance::lab::{Lab, acls, defaults, single};
-use crate::wan_acceptance::step::{hold, report_measurement, step, timing, wait};
 
 /// The status code for `alive`.
 const ALIVE: u64 = 1;

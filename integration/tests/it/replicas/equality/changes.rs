@@ -4,10 +4,10 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use serde_json::json;
 use tribune_integration::Request;
+use tribune_integration::agent::{Agent, READ_ALL};
 
 use super::{Lab, POLICIES, RESTRICTED, ReaderToken, SERVICES};
 use crate::replicas::{put, register, send};
-use crate::wan_acceptance::agent::{Agent, READ_ALL};
 use crate::wan_acceptance::exports::exports;
 
 /// The rules that a policy can have.

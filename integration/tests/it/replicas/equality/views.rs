@@ -8,12 +8,12 @@ use anyhow::{Result, ensure};
 use hickory_proto::rr::RData;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
+use tribune_integration::agent::READ_MODES;
 use tribune_integration::{Federation, Request, Response};
 
 use super::{Lab, RESTRICTED, ReaderToken, SERVICES, next_site};
 use crate::replicas::readers::{self, Reader};
 use crate::replicas::{get, send};
-use crate::wan_acceptance::agent::READ_MODES;
 
 const RESOURCES: [Resource; 4] =
     [Resource::Health(SERVICES[0]), Resource::Health(SERVICES[1]), Resource::Catalog(SERVICES[0]), Resource::Services];

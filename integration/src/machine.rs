@@ -1,5 +1,7 @@
 //! A host with its own address, configuration directory and data directory, on which the real commands run.
 
+#![allow(clippy::unwrap_used, reason = "a host that cannot be set up fails the test, as a step does")]
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -12,55 +14,57 @@ use tempfile::TempDir;
 use tribune_api::invitation::InvitationCode;
 use tribune_core::DatacenterName;
 use tribune_core::acl::AclId;
-use tribune_integration::{
-    Host, Ports, Program, SmallDisk, end_program, free_port, long_election_timeout, merge_json, request_shutdown,
-    sign_for_itself,
-};
 use tribune_net::HostKey;
 use tribune_net::ca::{CertificateAndKey, CertificateHolder, CertificateRequest, issue_certificate};
 
-use crate::wan_acceptance::agent::{Agent, contains};
-use crate::wan_acceptance::step::{step, wait};
+use crate::agent::{Agent, contains};
+use crate::step::{step, wait};
+use crate::{
+    Host, Ports, Program, SmallDisk, end_program, free_port, long_election_timeout, merge_json, request_shutdown,
+    sign_for_itself,
+};
 
 /// The configuration that `init` and `join` write.
-pub(crate) const AGENT_FILE: &str = "config/00-agent.hcl";
+pub const AGENT_FILE: &str = "config/00-agent.hcl";
 /// The CA certificate that they write.
-pub(crate) const CA_FILE: &str = "config/ca.pem";
+pub const CA_FILE: &str = "config/ca.pem";
 /// The management token of a datacenter's first server.
-pub(crate) const MANAGEMENT_FILE: &str = "config/management.token";
+pub const MANAGEMENT_FILE: &str = "config/management.token";
 /// A server's copy of the CA, with its key.
-pub(crate) const CA_KEY_FILE: &str = "data/auto-encrypt-ca.json";
+pub const CA_KEY_FILE: &str = "data/auto-encrypt-ca.json";
 /// The host's own key.
-pub(crate) const HOST_KEY_FILE: &str = "data/host-key.json";
+pub const HOST_KEY_FILE: &str = "data/host-key.json";
 /// The common name of the certificate in which a host presents that key.
-pub(crate) const HOST_KEY_NAME: &str = "Tribune host key";
+pub const HOST_KEY_NAME: &str = "Tribune host key";
 /// The operator socket.
-pub(crate) const SOCKET_FILE: &str = "data/operator.sock";
+pub const SOCKET_FILE: &str = "data/operator.sock";
 /// The secrets of a join whose outcome is unknown.
-pub(crate) const PENDING_FILE: &str = "data/enrollment.json";
+pub const PENDING_FILE: &str = "data/enrollment.json";
 /// If this file exists, the agent, `init` and `join` see it as `/etc/hosts`.
-pub(crate) const HOSTS_FILE: &str = "hosts";
+pub const HOSTS_FILE: &str = "hosts";
 /// The test's own configuration, which overrides the generated one.
-pub(crate) const OVERRIDES_FILE: &str = "config/50-test.json";
+pub const OVERRIDES_FILE: &str = "config/50-test.json";
 
 /// A host. It kills its agent when it is dropped, and prints the log if the test has failed.
-pub(crate) struct Machine {
-    pub(crate) name: String,
-    pub(crate) address: Ipv4Addr,
+pub struct Machine {
+    /// The node name.
+    pub name: String,
+    /// The address at which other hosts reach it.
+    pub address: Ipv4Addr,
     /// The command that enters its network namespace, if it has one.
     wrapper: Vec<String>,
     ports: Ports,
     https_port: u16,
     overrides: Value,
     /// The disk of its data directory, if it has one of its own. It is unmounted before `dir` is removed.
-    pub(crate) disk: Option<SmallDisk>,
+    pub disk: Option<SmallDisk>,
     dir: TempDir,
     process: Option<Child>,
 }
 
 impl Machine {
     /// Returns a host whose configuration has only its address, its ports and timing for a busy machine.
-    pub(crate) fn new(name: &str) -> Self {
+    pub fn new(name: &str) -> Self {
         let host = Host::loopback();
         let address = host.address;
         let ports = Ports::choose(&host).unwrap();
@@ -88,14 +92,14 @@ impl Machine {
     }
 
     /// Returns a host on which neither `init` nor `join` will run.
-    pub(crate) fn unattended(name: &str) -> Self {
+    pub fn unattended(name: &str) -> Self {
         let machine = Self::new(name);
         let configuration = json!({"node_name": name, "data_dir": machine.path("data")});
         machine.configured(&configuration)
     }
 
     /// Returns a host in a network namespace, which has the default ports and detects its address.
-    pub(crate) fn on_host(name: &str, host: &Host) -> Self {
+    pub fn on_host(name: &str, host: &Host) -> Self {
         let mut machine = Self::new(name);
         machine.address = host.address;
         machine.wrapper.clone_from(&host.wrapper);
@@ -105,14 +109,14 @@ impl Machine {
     }
 
     /// Gives this host the same ports as another.
-    pub(crate) fn with_ports_of(mut self, other: &Self) -> Self {
+    pub fn with_ports_of(mut self, other: &Self) -> Self {
         self.ports = other.ports;
         self.https_port = other.https_port;
         self.configured(&json!({"ports": other.overrides["ports"]}))
     }
 
     /// Puts the data directory on a disk that a test can fill, which needs root.
-    pub(crate) fn with_small_disk(mut self) -> Self {
+    pub fn with_small_disk(mut self) -> Self {
         let disk = step("mount a disk", || SmallDisk::mount_in(self.dir.path(), "data"));
         step("enlarge it", || disk.enlarge());
         self.disk = Some(disk);
@@ -120,7 +124,7 @@ impl Machine {
     }
 
     /// Gives this host another address.
-    pub(crate) fn at_address(mut self, address: Ipv4Addr) -> Self {
+    pub fn at_address(mut self, address: Ipv4Addr) -> Self {
         self.address = address;
         self.configured(&json!({
             "bind_addr": address, "advertise_addr": address, "client_addr": address, "addresses": {"https": address},
@@ -128,14 +132,14 @@ impl Machine {
     }
 
     /// Merges `changes` into the test's configuration file.
-    pub(crate) fn configured(mut self, changes: &Value) -> Self {
+    pub fn configured(mut self, changes: &Value) -> Self {
         merge_json(&mut self.overrides, changes);
         fs::write(self.path(OVERRIDES_FILE), self.overrides.to_string()).unwrap();
         self
     }
 
     /// Runs `init`, starts the agent and waits until the management token works.
-    pub(crate) fn initialized(mut self) -> Self {
+    pub fn initialized(mut self) -> Self {
         step("init", || succeeded(self.host_command("init").output()?));
         self.start();
         self.wait_for_management();
@@ -143,7 +147,7 @@ impl Machine {
     }
 
     /// Joins the datacenter of an invitation, starts the agent and waits until it resolves its own name.
-    pub(crate) fn joined(mut self, invitation: &str) -> Self {
+    pub fn joined(mut self, invitation: &str) -> Self {
         step("join", || self.join("", invitation));
         self.start();
         self.wait_for_dns();
@@ -151,7 +155,7 @@ impl Machine {
     }
 
     /// Becomes the first server of an invited datacenter, and waits until its management token works.
-    pub(crate) fn federated(mut self, invitation: &str) -> Self {
+    pub fn federated(mut self, invitation: &str) -> Self {
         step("join the WAN", || self.join("-wan", invitation));
         self.start();
         self.wait_for_management();
@@ -159,7 +163,7 @@ impl Machine {
     }
 
     /// Returns `init` or `join` with these space-separated arguments and the flags that describe this host.
-    pub(crate) fn host_command(&self, arguments: &str) -> Command {
+    pub fn host_command(&self, arguments: &str) -> Command {
         let mut command = self.resolving_command(arguments);
         command.arg(format!("-config-dir={}", self.path("config").display()));
         command.arg(format!("-data-dir={}", self.path("data").display()));
@@ -169,19 +173,19 @@ impl Machine {
     }
 
     /// Runs `join`, which must succeed, and returns its output.
-    pub(crate) fn join(&self, flags: &str, invitation: &str) -> Result<String> {
+    pub fn join(&self, flags: &str, invitation: &str) -> Result<String> {
         succeeded(self.try_join(flags, invitation)?)
     }
 
     /// Checks that `join` fails with this text.
-    pub(crate) fn fails_to_join(&self, flags: &str, invitation: &str, reason: &str) -> Result<()> {
+    pub fn fails_to_join(&self, flags: &str, invitation: &str, reason: &str) -> Result<()> {
         let output = self.try_join(flags, invitation)?;
         ensure!(output.status.code() == Some(1), "{}: {output:?}", self.name);
         contains(&one_line(&output.stderr), &[reason])
     }
 
     /// Checks that `join` fails with this text and changes no file.
-    pub(crate) fn is_refused(&self, flags: &str, invitation: &str, reason: &str) -> Result<()> {
+    pub fn is_refused(&self, flags: &str, invitation: &str, reason: &str) -> Result<()> {
         let before = self.files();
         self.fails_to_join(flags, invitation, reason)?;
         let after = self.files();
@@ -190,25 +194,25 @@ impl Machine {
     }
 
     /// Runs `join`, whatever its result.
-    pub(crate) fn try_join(&self, flags: &str, invitation: &str) -> Result<Output> {
+    pub fn try_join(&self, flags: &str, invitation: &str) -> Result<Output> {
         let file = self.path("invitation");
         fs::write(&file, format!("{invitation}\n"))?;
         Ok(self.host_command(&format!("join {flags}")).arg(format!("-invite-file={}", file.display())).output()?)
     }
 
     /// Runs a command against this agent with the management token. It must succeed.
-    pub(crate) fn run(&self, arguments: &str) -> Result<String> {
+    pub fn run(&self, arguments: &str) -> Result<String> {
         succeeded(self.operator_command(arguments).output()?)
     }
 
     /// Runs a command through the operator socket, without a token. It must succeed.
-    pub(crate) fn run_as_root(&self, arguments: &str) -> Result<String> {
+    pub fn run_as_root(&self, arguments: &str) -> Result<String> {
         let address = format!("unix://{}", self.path(SOCKET_FILE).display());
         succeeded(tribune(arguments).env("CONSUL_HTTP_ADDR", address).output()?)
     }
 
     /// Runs `invite` with these flags and returns the invitation.
-    pub(crate) fn invite(&self, flags: &str) -> String {
+    pub fn invite(&self, flags: &str) -> String {
         let output = self.operator_command(&format!("invite {flags}")).output().unwrap();
         assert!(output.status.success(), "invite {flags}: {output:?}");
         let text = String::from_utf8(output.stdout).unwrap();
@@ -217,7 +221,7 @@ impl Machine {
     }
 
     /// Checks the status and the number of uses with which `invite list` shows an invitation.
-    pub(crate) fn lists(&self, invitation: &str, status: &str, uses: u32) -> Result<()> {
+    pub fn lists(&self, invitation: &str, status: &str, uses: u32) -> Result<()> {
         let id = InvitationCode::parse(invitation)?.id;
         let list: Value = serde_json::from_slice(&self.operator_command("invite list -format=json").output()?.stdout)?;
         let row = list.as_array().into_iter().flatten().find(|row| row["ID"] == id.as_str());
@@ -227,7 +231,7 @@ impl Machine {
     }
 
     /// Checks the number of voters in this server's datacenter.
-    pub(crate) fn has_voters(&self, expected: usize) -> Result<()> {
+    pub fn has_voters(&self, expected: usize) -> Result<()> {
         let configuration = self.operator().get("/v1/operator/raft/configuration")?.json()?;
         let servers = configuration["Servers"].as_array().into_iter().flatten();
         ensure!(servers.filter(|server| server["Voter"] == true).count() == expected, "{configuration}");
@@ -235,12 +239,12 @@ impl Machine {
     }
 
     /// Starts the agent without waiting for it.
-    pub(crate) fn start(&mut self) {
+    pub fn start(&mut self) {
         self.start_with_environment(&[]);
     }
 
     /// Like `start`, with these environment variables.
-    pub(crate) fn start_with_environment(&mut self, variables: &[(&str, &str)]) {
+    pub fn start_with_environment(&mut self, variables: &[(&str, &str)]) {
         assert!(self.process.is_none(), "{} is already running", self.name);
         let log = File::options().create(true).append(true).open(self.path("log")).unwrap();
         let mut command = self.resolving_command("agent");
@@ -249,74 +253,75 @@ impl Machine {
     }
 
     /// Stops the agent with SIGTERM, and waits for it to exit.
-    pub(crate) fn stop(&mut self) {
+    pub fn stop(&mut self) {
         let mut process = self.process.take().unwrap();
         step("stop the agent", || request_shutdown(&mut process).inspect_err(|_| end_program(&mut process)));
     }
 
     /// Returns the most memory that the agent has had resident.
-    pub(crate) fn peak_resident_mib(&self) -> usize {
+    pub fn peak_resident_mib(&self) -> usize {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
         let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
         peak.trim_end_matches("kB").trim().parse::<usize>().unwrap() / 1024
     }
 
     /// Returns the process ID of the running agent.
-    pub(crate) fn pid(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.process.as_ref().unwrap().id()
     }
 
     /// Kills the agent.
-    pub(crate) fn kill(&mut self) {
+    pub fn kill(&mut self) {
         if let Some(mut process) = self.process.take() {
             end_program(&mut process);
         }
     }
 
     /// Returns the exit code of the agent, or an error while it is running.
-    pub(crate) fn exit_code(&mut self) -> Result<Option<i32>> {
+    pub fn exit_code(&mut self) -> Result<Option<i32>> {
         let process = self.process.as_mut().context("the agent was not started")?;
         Ok(process.try_wait()?.context("the agent is running")?.code())
     }
 
     /// Waits until the management token can write.
-    pub(crate) fn wait_for_management(&self) {
+    pub fn wait_for_management(&self) {
         wait("the management token works", || self.operator().ok("PUT", "/v1/kv/ready", &json!(1)).map(drop));
     }
 
     /// Waits until the agent resolves its own node, which takes gossip, a certificate and a token.
-    pub(crate) fn wait_for_dns(&self) {
+    pub fn wait_for_dns(&self) {
         let name = format!("{}.node", self.name);
         wait("the agent resolves its node", || self.agent().resolves(&name, &[&self.address.to_string()]));
     }
 
     /// Returns a client that sends no token.
-    pub(crate) fn agent(&self) -> Agent {
+    pub fn agent(&self) -> Agent {
         Agent::at(&self.name, self.http(), self.socket(self.ports.dns), None)
     }
 
     /// Returns a client that sends this token.
-    pub(crate) fn with_token(&self, secret: &str) -> Agent {
+    pub fn with_token(&self, secret: &str) -> Agent {
         Agent::at(&self.name, self.http(), self.socket(self.ports.dns), Some(secret.to_owned()))
     }
 
     /// Returns a client that sends this host's management token.
-    pub(crate) fn operator(&self) -> Agent {
+    pub fn operator(&self) -> Agent {
         self.with_token(&self.management_token())
     }
 
-    pub(crate) fn management_token(&self) -> String {
+    /// Returns the secret in [`MANAGEMENT_FILE`].
+    pub fn management_token(&self) -> String {
         self.read(MANAGEMENT_FILE).trim().to_owned()
     }
 
     /// Returns the secret of the agent's own token.
-    pub(crate) fn node_token(&self) -> String {
+    pub fn node_token(&self) -> String {
         HostKey::try_from(self.host_identity().key).unwrap().token().expose_secret().to_owned()
     }
 
     /// Gives a host the key that its join will use, and returns that as it will be presented. A proxy that ends TLS must
     /// present it in the host's place.
-    pub(crate) fn prepare_key(&self) -> CertificateAndKey {
+    pub fn prepare_key(&self) -> CertificateAndKey {
         fs::create_dir_all(self.path("data")).unwrap();
         let stored = json!({"key": HostKey::generate().unwrap(), "node": self.name, "domain": "consul"});
         fs::write(self.path(HOST_KEY_FILE), stored.to_string()).unwrap();
@@ -324,14 +329,14 @@ impl Machine {
     }
 
     /// Returns the host's key, as it presents that to a server.
-    pub(crate) fn host_identity(&self) -> CertificateAndKey {
+    pub fn host_identity(&self) -> CertificateAndKey {
         let stored: Value = serde_json::from_str(&self.read(HOST_KEY_FILE)).unwrap();
         let key = stored["key"].as_str().unwrap().to_owned();
         CertificateAndKey { certificate: sign_for_itself(&key, HOST_KEY_NAME, &[]).unwrap(), key }
     }
 
     /// Returns the accessor ID of the token of the host with this name, if this server has its record.
-    pub(crate) fn host_id(&self, name: &str) -> Result<Option<String>> {
+    pub fn host_id(&self, name: &str) -> Result<Option<String>> {
         let tokens = self.operator().get("/v1/acl/tokens")?.json()?;
         let is_of_host = |token: &&Value| {
             token["Description"].as_str().and_then(|text| text.split(',').next()) == Some(&format!("Agent of {name}"))
@@ -341,7 +346,7 @@ impl Machine {
     }
 
     /// Returns a certificate like the one that this server issues to a client host.
-    pub(crate) fn certificate_for(&self, host: &Self) -> CertificateAndKey {
+    pub fn certificate_for(&self, host: &Self) -> CertificateAndKey {
         let datacenter = DatacenterName::new("dc1").unwrap();
         let mut request = CertificateRequest::new(CertificateHolder::Client, datacenter, "consul");
         request.host = Some(AclId::new(&self.host_id(&host.name).unwrap().unwrap()).unwrap());
@@ -349,52 +354,59 @@ impl Machine {
     }
 
     /// Returns the datacenter's CA, as a thief of this server's disk has it.
-    pub(crate) fn signing_key(&self) -> CertificateAndKey {
+    pub fn signing_key(&self) -> CertificateAndKey {
         let stored: Value = serde_json::from_str(&self.read(CA_KEY_FILE)).unwrap();
         let field = |name: &str| stored[name].as_str().unwrap().to_owned();
         CertificateAndKey { certificate: field("certificate"), key: field("key") }
     }
 
     /// Returns a line of the CA's key that encodes private bytes, for searches.
-    pub(crate) fn signing_key_line(&self) -> String {
+    pub fn signing_key_line(&self) -> String {
         self.signing_key().key.lines().nth(2).unwrap().to_owned()
     }
 
     /// Returns whether any file of the configuration or data directory contains this text.
-    pub(crate) fn stores(&self, text: &str) -> bool {
+    pub fn stores(&self, text: &str) -> bool {
         self.files().values().any(|content| has_text(content, text))
     }
 
     /// Returns the contents of all files in the configuration and data directories.
-    pub(crate) fn files(&self) -> BTreeMap<PathBuf, Vec<u8>> {
+    pub fn files(&self) -> BTreeMap<PathBuf, Vec<u8>> {
         ["config", "data"].iter().flat_map(|name| files_below(&self.path(name))).collect()
     }
 
-    pub(crate) fn read(&self, file: &str) -> String {
+    /// Returns the text of one of this host's files, which must exist.
+    pub fn read(&self, file: &str) -> String {
         step(file, || Ok(fs::read_to_string(self.path(file))?))
     }
 
-    pub(crate) fn path(&self, file: &str) -> PathBuf {
+    /// Returns the full path of one of this host's files, such as [`AGENT_FILE`].
+    pub fn path(&self, file: &str) -> PathBuf {
         self.dir.path().join(file)
     }
 
-    pub(crate) fn http(&self) -> SocketAddr {
+    /// Returns the address of the HTTP API.
+    pub fn http(&self) -> SocketAddr {
         self.socket(self.ports.http)
     }
 
-    pub(crate) fn https(&self) -> SocketAddr {
+    /// Returns the address of the HTTPS API.
+    pub fn https(&self) -> SocketAddr {
         self.socket(self.https_port)
     }
 
-    pub(crate) fn rpc(&self) -> SocketAddr {
+    /// Returns the address of the server port.
+    pub fn rpc(&self) -> SocketAddr {
         self.socket(self.ports.server)
     }
 
-    pub(crate) fn gossip(&self) -> SocketAddr {
+    /// Returns the address for gossip within the datacenter.
+    pub fn gossip(&self) -> SocketAddr {
         self.socket(self.ports.serf_lan)
     }
 
-    pub(crate) fn wan(&self) -> SocketAddr {
+    /// Returns the address of the WAN port.
+    pub fn wan(&self) -> SocketAddr {
         self.socket(self.ports.serf_wan)
     }
 
@@ -438,29 +450,31 @@ impl Drop for Machine {
 }
 
 /// Returns the output of a command that must have succeeded, without line breaks.
-pub(crate) fn succeeded(output: Output) -> Result<String> {
+pub fn succeeded(output: Output) -> Result<String> {
     let text = one_line(&[output.stdout, output.stderr].concat());
     ensure!(output.status.success(), "{}: {text}", output.status);
     Ok(text)
 }
 
 /// Returns an invitation with changed fields and a correct checksum.
-pub(crate) fn altered(invitation: &str, change: impl FnOnce(&mut InvitationCode)) -> String {
+pub fn altered(invitation: &str, change: impl FnOnce(&mut InvitationCode)) -> String {
     let mut code = InvitationCode::parse(invitation).unwrap();
     change(&mut code);
     code.encode()
 }
 
 /// Returns the secret of an invitation.
-pub(crate) fn secret_of(invitation: &str) -> String {
+pub fn secret_of(invitation: &str) -> String {
     InvitationCode::parse(invitation).unwrap().secret.expose_secret().to_owned()
 }
 
-pub(crate) fn has_text(bytes: &[u8], text: &str) -> bool {
+/// Returns whether the bytes contain this text.
+pub fn has_text(bytes: &[u8], text: &str) -> bool {
     regex::bytes::Regex::new(&regex::escape(text)).unwrap().is_match(bytes)
 }
 
-pub(crate) fn tribune(arguments: &str) -> Command {
+/// Returns a command that runs the binary with these space-separated arguments and no input.
+pub fn tribune(arguments: &str) -> Command {
     let mut command = Command::new(Program::Tribune.path().unwrap());
     command.args(arguments.split_whitespace()).stdin(Stdio::null());
     command
