@@ -14,6 +14,7 @@ use metrics::Counter;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::task::coop::unconstrained;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
@@ -242,7 +243,7 @@ impl Acceptor {
             tokio::select! {
                 () = &mut stop => break,
                 Some(_) = tasks.join_next(), if !tasks.is_empty() => {}
-                // Never await between accepts: a client that could stall this loop would block all others.
+                // Never await a client between accepts: one that could stall this loop would block all others.
                 (stream, client) = arrivals.accept_next() => {
                     self.accepted.increment(1);
                     if (self.admits_client)(client) {
@@ -486,7 +487,9 @@ impl ConnectionServer {
         // `FuturesUnordered` polls this only when a signal wakes it, not on every connection event. It is boxed because
         // the set allocates room for one extra future.
         let mut signals = FuturesUnordered::new();
-        signals.push(Box::pin(self.watch_signals(&permit, outdated, &closing)));
+        // A client that never stops sending uses up the task's budget in every poll. That must not hide its eviction,
+        // for which the accept loop waits, or its timeouts.
+        signals.push(Box::pin(unconstrained(self.watch_signals(&permit, outdated, &closing))));
 
         let serving = with_stall_detection(async {
             tokio::select! {

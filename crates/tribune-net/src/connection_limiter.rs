@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tribune_core::fair_share::{ShareHolder, ShareId, ShareTable};
 
 use crate::caller_policy::{CallerBudget, CallerPolicy};
@@ -34,6 +35,9 @@ const SEARCHED_CLIENTS_MAX: usize = 16;
 
 /// Maximum number of connections to search for an idle one. The next search resumes after them.
 const SEARCHED_CONNECTIONS_MAX: usize = 64;
+
+/// Maximum number of connections above the limits. An evicted one keeps its file descriptor until its task has run.
+const CLOSING_CONNECTIONS_MAX: usize = 16;
 
 /// Maximum number of connections without a certificate, on a port that requires one. Each is needed for milliseconds.
 const UNCERTIFIED_CONNECTIONS_MAX: usize = 512;
@@ -77,6 +81,8 @@ struct LimiterState {
     handshakes: AdmissionPool,
     uncertified: AdmissionPool,
     admitted: AdmissionPool,
+    /// The number of permits. Unlike the pools, it includes the evicted connections that have not closed yet.
+    permit_count: watch::Sender<usize>,
 }
 
 /// Connections that compete with each other.
@@ -133,7 +139,21 @@ impl ConnectionLimiter {
             handshakes: pool(handshakes_max, 0),
             uncertified: pool(uncertified_max, UNCERTIFIED_MEMORY_BYTES_MAX),
             admitted: pool(limits.connections_max, limits.memory_bytes_max),
+            permit_count: watch::Sender::new(0),
         }))
+    }
+
+    /// Waits while too many evicted connections are still open. Otherwise a burst could be accepted faster than they
+    /// close, and take the file descriptors of the log. A client cannot prolong the wait, because closing an evicted
+    /// connection sends and awaits nothing.
+    pub(crate) async fn wait_for_evictions(&self) {
+        let state = &self.0;
+        let mut permits_max = state.admitted.total_max.saturating_add(CLOSING_CONNECTIONS_MAX);
+        if !matches!(state.policy, CallerPolicy::Clients) {
+            permits_max = permits_max.saturating_add(state.handshakes.total_max + state.uncertified.total_max);
+        }
+        // This cannot fail, because `self` owns the sender.
+        let _is_below = state.permit_count.subscribe().wait_for(|count| *count < permits_max).await.is_ok();
     }
 
     /// Acquires a permit for a new connection from `client`, or returns the exceeded limit. Call
@@ -233,6 +253,7 @@ impl ConnectionLimiter {
             activity.protect_from_eviction();
         }
         let id = open.insert(budget.holder, 1, AdmittedConnection { activity: Arc::clone(&activity), client_memory });
+        self.0.permit_count.send_modify(|count| *count += 1);
         ConnectionPermit { limiter: self.clone(), stage, id, activity, memory, stranger: None }
     }
 
@@ -273,6 +294,7 @@ impl ConnectionPermit {
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.limiter.pool(self.stage).open.lock().remove(self.id);
+        self.limiter.0.permit_count.send_modify(|count| *count -= 1);
     }
 }
 
@@ -376,6 +398,22 @@ mod tests {
         assert!(!is_ended(&working.0));
         let open = admission.0.admitted.open.lock();
         assert_eq!([ALICE, LOOPBACK].map(|client| open.held_by(ShareHolder::anonymous(client))), [1, 3]);
+    }
+
+    #[test]
+    fn accepting_waits_until_evicted_connections_have_closed() {
+        let admission = admission(4, 1);
+        let mut context = Context::from_waker(Waker::noop());
+        let mut permits = Vec::new();
+        for _ in 0..4 + CLOSING_CONNECTIONS_MAX {
+            assert!(pin!(admission.wait_for_evictions()).poll(&mut context).is_ready());
+            permits.push(admission.try_acquire(LOOPBACK).unwrap());
+        }
+
+        let mut waiting = pin!(admission.wait_for_evictions());
+        assert!(waiting.as_mut().poll(&mut context).is_pending());
+        assert!(is_ended(&permits.remove(0)));
+        assert!(waiting.poll(&mut context).is_ready());
     }
 
     #[test]

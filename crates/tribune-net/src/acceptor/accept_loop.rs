@@ -46,6 +46,7 @@ impl AcceptLoop {
     /// Accepts the next connection. If file descriptors are exhausted, evicts an idle connection to free one.
     pub(super) async fn accept_next(&self) -> (AcceptedStream, IpAddr) {
         use std::io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset, Interrupted};
+        self.limiter.wait_for_evictions().await;
         loop {
             let error = match self.listener.accept(self.tcp_keep_alive).await {
                 Ok(accepted) => return accepted,

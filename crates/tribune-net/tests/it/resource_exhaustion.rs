@@ -63,6 +63,13 @@ async fn serve(change: impl FnOnce(&mut AcceptorLimits)) -> Server {
                     Bytes::from_owner(LongResponse(vec![7; LONG], held))
                 }
                 "/wait" => std::future::pending().await,
+                "/spin" => {
+                    held.fetch_add(1, Relaxed);
+                    let _counted = LongResponse(Vec::new(), held);
+                    loop {
+                        tokio::task::coop::consume_budget().await;
+                    }
+                }
                 "/read" => match request.into_body().collect().await {
                     Ok(body) => Bytes::from(format!("read {}", body.to_bytes().len())),
                     Err(error) => Bytes::from(error.to_string()),
@@ -154,6 +161,24 @@ async fn idle_connections_are_evicted_for_new_ones() {
         waiting.push(stream);
     }
     is_served(MODEST, server.address).await;
+}
+
+/// The handler uses up the budget of the connection's task in every poll, as a flood of HTTP/2 frames does.
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
+async fn evicted_connection_closes_although_it_always_has_work() {
+    let server = serve(|limits| limits.connections_max = 3).await;
+    let mut busy = Vec::new();
+    for _ in 0..3 {
+        let mut stream = connect(GREEDY, server.address).await;
+        stream.write_all(b"GET /spin HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+        busy.push(stream);
+    }
+    eventually("all connections are busy", || server.long_responses.load(Relaxed) == 3).await;
+
+    is_served(MODEST, server.address).await;
+
+    eventually("the evicted connection has closed", || server.long_responses.load(Relaxed) == 2).await;
 }
 
 #[tokio::test]
