@@ -34,6 +34,7 @@ const PRODUCTION: &[&str] = &[
     "operations/failed-checks.md",
     "operations/tls.md",
     "operations/backup.md",
+    "operations/recovery.md",
 ];
 const APPLICATIONS: &[&str] = &["operations/deployment.md", "operations/docker.md", "operations/weights.md"];
 const SERVER_LOSS: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/server-loss.md"];

@@ -44,7 +44,7 @@ pub(crate) fn lost_key_advice(settings: &Settings) -> String {
     format!(
         "{check} If the file is lost and the other servers have a leader, {rejoin}. Otherwise keep a copy of the \
          directory, and see {}",
-        manual_section("Backup and recovery")
+        manual_section("Disaster recovery")
     )
 }
 

@@ -1,7 +1,10 @@
-//! Checks the relative links in the manual and in the top-level Markdown files, and the book's table of contents.
+//! Checks the relative links in the manual and in the top-level Markdown files, the book's table of contents,
+//! and the sections that messages name.
 
 use std::fs;
 use std::path::{Path, PathBuf};
+
+use regex::Regex;
 
 #[test]
 fn relative_links_and_anchors_resolve() {
@@ -26,6 +29,22 @@ fn the_table_of_contents_lists_every_page() {
     let missing: Vec<_> =
         manual_pages().into_iter().filter(|page| *page != summary && !listed.contains(page)).collect();
     assert!(missing.is_empty(), "add these pages to docs/SUMMARY.md: {missing:#?}");
+}
+
+#[test]
+fn messages_name_sections_that_exist() {
+    let lines: Vec<_> = manual_pages().iter().flat_map(|page| prose_lines(page)).collect();
+    let headings: Vec<_> =
+        lines.iter().filter(|line| line.starts_with('#')).map(|line| line.trim_start_matches('#').trim()).collect();
+    let call = Regex::new(r#"manual_section\(\s*"([^"]+)""#).unwrap();
+    let mut count = 0;
+    for file in crate::tidy::sources() {
+        for found in call.captures_iter(&fs::read_to_string(&file).unwrap()) {
+            assert!(headings.contains(&&found[1]), "{}: the manual has no section {:?}", file.display(), &found[1]);
+            count += 1;
+        }
+    }
+    assert!(count > 5, "only {count} references were found");
 }
 
 fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> {
