@@ -53,6 +53,12 @@ impl CodecError {
     }
 }
 
+impl From<rmp_serde::decode::Error> for CodecError {
+    fn from(error: rmp_serde::decode::Error) -> Self {
+        Self::Content(error.to_string())
+    }
+}
+
 /// Encodes a value, prefixed with the version byte and checksum.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
     encode_within(value, usize::MAX)
@@ -130,7 +136,7 @@ impl<W: Write> Write for BoundedWriter<W> {
 
 /// Checks version and checksum, and decodes the value.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    rmp_serde::from_slice(verify(bytes)?).map_err(|error| CodecError::Content(error.to_string()))
+    Ok(rmp_serde::from_slice(verify(bytes)?)?)
 }
 
 /// Checks version and checksum, and returns the payload.

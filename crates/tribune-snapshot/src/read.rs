@@ -266,7 +266,7 @@ fn read_records(file: &mut dyn Read, take: &mut dyn FnMut(SnapshotRecord, usize)
         if bytes.len() < length {
             return Err(convert_read_error(ErrorKind::UnexpectedEof.into()));
         }
-        let record = rmp_serde::from_slice(&bytes).map_err(|error| {
+        let record = SnapshotRecord::decode(&bytes).map_err(|error| {
             invalid_archive(format!("a record is corrupt or was written by a newer version of Tribune: {error}"))
         })?;
         take(record, length);

@@ -142,6 +142,12 @@ pub enum SnapshotError {
 }
 
 impl SnapshotRecord {
+    /// Decodes a record from MessagePack. The decoder is large, and compiled only here because this is not generic.
+    /// Unoptimized builds also reuse it for the messages that contain records.
+    pub fn decode(bytes: &[u8]) -> Result<Self, rmp_serde::decode::Error> {
+        rmp_serde::from_slice(bytes)
+    }
+
     /// Rebases the record for a restore at log `index`. Everything counts as changed at `index` and nothing is newer,
     /// so no index that a client has seen decreases, even for absent records, and every server builds the same state.
     /// [`State::take_over_from`] handles the fields that no record holds.

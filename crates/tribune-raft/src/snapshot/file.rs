@@ -20,7 +20,6 @@ use std::thread;
 
 use bytes::{Buf, Bytes};
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tribune_core::state::SnapshotRecord;
 use tribune_core::{Index, State};
@@ -394,8 +393,10 @@ fn decode_snapshot(
         )));
     }
 
-    let meta: SnapshotMetaRecord = read_record(&mut input, &mut Vec::new())?
+    let mut buffer = Vec::new();
+    let first = read_record(&mut input, &mut buffer)?
         .ok_or_else(|| SnapshotReadError::Damaged("snapshot has no records".into()))?;
+    let meta: SnapshotMetaRecord = codec::decode(first)?;
     let (batches, decoded) = mpsc::sync_channel(BATCHES_AHEAD);
     let (state, decoding) = thread::scope(|scope| {
         let decoder = scope.spawn(|| decode_records(&mut input, batches));
@@ -417,8 +418,8 @@ fn decode_snapshot(
 fn decode_records(input: &mut impl Read, batches: SyncSender<Vec<SnapshotRecord>>) -> Result<(), SnapshotReadError> {
     let mut batch = Vec::with_capacity(BATCH_RECORDS);
     let mut buffer = Vec::new();
-    while let Some(record) = read_record(input, &mut buffer)? {
-        batch.push(record);
+    while let Some(bytes) = read_record(input, &mut buffer)? {
+        batch.push(SnapshotRecord::decode(codec::verify(bytes)?).map_err(CodecError::from)?);
         if batch.len() == BATCH_RECORDS {
             let full = std::mem::replace(&mut batch, Vec::with_capacity(BATCH_RECORDS));
             if batches.send(full).is_err() {
@@ -431,11 +432,8 @@ fn decode_records(input: &mut impl Read, batches: SyncSender<Vec<SnapshotRecord>
     Ok(())
 }
 
-/// Reads the next record, or returns `None` at the end marker.
-fn read_record<T: DeserializeOwned>(
-    input: &mut impl Read,
-    buffer: &mut Vec<u8>,
-) -> Result<Option<T>, SnapshotReadError> {
+/// Reads the bytes of the next record, or returns `None` at the end marker.
+fn read_record<'a>(input: &mut impl Read, buffer: &'a mut Vec<u8>) -> Result<Option<&'a [u8]>, SnapshotReadError> {
     let mut length = [0; 4];
     read_exact(input, &mut length)?;
     let length = u32::from_le_bytes(length);
@@ -447,7 +445,7 @@ fn read_record<T: DeserializeOwned>(
     }
     buffer.resize(length as usize, 0);
     read_exact(input, buffer)?;
-    Ok(Some(codec::decode(buffer)?))
+    Ok(Some(buffer.as_slice()))
 }
 
 fn verify_end(mut input: impl Read) -> Result<(), SnapshotReadError> {
