@@ -65,6 +65,7 @@ pub mod txn;
 pub mod address_translation;
 pub mod diagnosis;
 pub mod failure_cause;
+pub mod line_diff;
 pub mod render;
 
 pub mod filter_fields;

@@ -1,28 +1,27 @@
 //! Line diffs of values, policies and tokens.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use maud::{Markup, html};
-use similar::{ChangeTag, TextDiff};
+use tribune_api::line_diff::{DiffLine, diff_hunks};
 
-/// Number of context lines in a diff.
-const CONTEXT_LINES: usize = 3;
 /// Time limit for finding a minimal diff. After that, a larger diff is used. A page may show dozens.
 const DIFFERENCE_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// Renders a line diff with context.
 pub(crate) fn difference(old: &str, new: &str) -> Markup {
-    let diff = TextDiff::configure().timeout(DIFFERENCE_TIMEOUT).diff_lines(old, new);
-    let groups = diff.grouped_ops(CONTEXT_LINES);
+    let old: Vec<_> = old.split_inclusive('\n').collect();
+    let new: Vec<_> = new.split_inclusive('\n').collect();
+    let hunks = diff_hunks(&old, &new, Instant::now() + DIFFERENCE_TIMEOUT);
     html! {
-        @if groups.is_empty() { p.muted { "The text is unchanged." } }
-        @for group in &groups {
+        @if hunks.is_empty() { p.muted { "The text is unchanged." } }
+        @for hunk in hunks {
             pre.difference {
-                @for change in group.iter().flat_map(|operation| diff.iter_changes(operation)) {
-                    @match change.tag() {
-                        ChangeTag::Delete => del { "− " (change.value().trim_end_matches('\n')) "\n" },
-                        ChangeTag::Insert => ins { "+ " (change.value().trim_end_matches('\n')) "\n" },
-                        ChangeTag::Equal => span { "  " (change.value().trim_end_matches('\n')) "\n" },
+                @for line in hunk {
+                    @match line {
+                        DiffLine::Removed(text) => del { "− " (text.trim_end_matches('\n')) "\n" },
+                        DiffLine::Added(text) => ins { "+ " (text.trim_end_matches('\n')) "\n" },
+                        DiffLine::Unchanged(text) => span { "  " (text.trim_end_matches('\n')) "\n" },
                     }
                 }
             }

@@ -1,16 +1,13 @@
 //! Compares a key's value, or an ACL object's definition, with its previous version line by line.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use similar::TextDiff;
+use tribune_api::line_diff::{DiffLine, diff_hunks};
 use tribune_client::history::PastChangeBody;
 
 use crate::cli::output::replace_controls;
-
-/// Number of unchanged lines shown around a changed one.
-const CONTEXT_LINES: usize = 3;
 
 /// Time limit for finding a minimal diff. After that, a larger diff is used.
 const DIFF_TIMEOUT: Duration = Duration::from_millis(100);
@@ -55,12 +52,16 @@ fn compare(old: &str, new: &str) -> Vec<String> {
     if old != new && old_lines == new_lines {
         return vec!["  (only line endings changed)".to_owned()];
     }
-    let diff = TextDiff::configure().timeout(DIFF_TIMEOUT).diff_slices(&old_lines, &new_lines);
     let mut lines = Vec::new();
-    for group in diff.grouped_ops(CONTEXT_LINES) {
-        lines.extend((!lines.is_empty()).then(|| "  …".to_owned()));
-        let changes = group.iter().flat_map(|operation| diff.iter_changes(operation));
-        lines.extend(changes.map(|change| format!("{} {}", change.tag(), change.value())));
+    for hunk in diff_hunks(&old_lines, &new_lines, Instant::now() + DIFF_TIMEOUT) {
+        if !lines.is_empty() {
+            lines.push("  …".to_owned());
+        }
+        lines.extend(hunk.into_iter().map(|line| match line {
+            DiffLine::Removed(text) => format!("- {text}"),
+            DiffLine::Added(text) => format!("+ {text}"),
+            DiffLine::Unchanged(text) => format!("  {text}"),
+        }));
     }
     lines
 }
