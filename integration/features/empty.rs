@@ -1,0 +1,1 @@
+//! The target that Cargo requires of every package. It is never built. `Cargo.toml` explains this package.
