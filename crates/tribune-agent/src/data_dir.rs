@@ -153,7 +153,7 @@ impl DataDir {
         let node_id = load_node_id(path, configured_id, generated_id)?;
         let departed = path.join(DEPARTED_FILE);
         if departed.exists() {
-            let removed = fs::remove_file(&departed).and_then(|()| File::open(path)?.sync_all());
+            let removed = fs::remove_file(&departed).and_then(|()| tribune_os::sync_directory(path));
             removed.map_err(|source| io_error("remove", &departed, source, "check that the user has write access"))?;
         }
         Ok(Self { path: path.to_owned(), node_id, _lock: lock })
@@ -240,7 +240,7 @@ fn create_durably(path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let missing = path.ancestors().take_while(|directory| !directory.exists()).count();
     DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
-    path.ancestors().skip(1).take(missing).try_for_each(|parent| File::open(parent)?.sync_all())
+    path.ancestors().skip(1).take(missing).try_for_each(tribune_os::sync_directory)
 }
 
 /// Locks a directory in which an agent has run. It creates no file, which the agent's user might be unable to open.

@@ -23,7 +23,6 @@ use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, Share
 use tokio::sync::watch;
 use tracing::warn;
 
-pub use process::ProcessUsage;
 pub use render::{render_json, render_prometheus, render_text};
 pub use sink::{MetricsSender, MetricsSink, SinkProtocol};
 

@@ -41,7 +41,6 @@ mod recursors;
 
 mod proxy;
 
-mod datagram;
 mod query_metrics;
 mod udp;
 

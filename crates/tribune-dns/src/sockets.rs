@@ -4,14 +4,13 @@ use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 
 use socket2::{Domain, Protocol, Socket, Type};
-
-use crate::datagram;
+use tribune_os::{BALANCES_DATAGRAM_SOCKETS, prepare_datagram_socket};
 
 /// Sockets that all listen on one address.
 #[derive(Debug)]
 pub struct DnsSockets {
     /// One or more; with several (`SO_REUSEPORT`) the kernel spreads the clients over them, and each is served by
-    /// a thread of its own.
+    /// a thread of its own. Only Linux does that, so other systems have one.
     pub udp: Vec<UdpSocket>,
     /// For answers that do not fit into a datagram.
     pub tcp: TcpListener,
@@ -33,6 +32,7 @@ impl DnsSockets {
 
     /// Like [`DnsSockets::bind`]. If `only_v6` is set, `[::]` does not accept IPv4, which leaves it to other sockets.
     pub fn bind_families(address: SocketAddr, udp_sockets: usize, only_v6: bool) -> io::Result<Self> {
+        let udp_sockets = if BALANCES_DATAGRAM_SOCKETS { udp_sockets } else { 1 };
         let mut last = None;
         for _ in 0..PORT_PICKS_MAX {
             let first = bind_udp(address, only_v6)?;
@@ -57,12 +57,9 @@ impl DnsSockets {
 
 fn bind_udp(address: SocketAddr, only_v6: bool) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
-    socket.set_reuse_port(true)?;
+    prepare_datagram_socket(&socket, address)?;
     // The kernel caps the size at its own limit. A smaller buffer only drops a flood earlier.
     let _ = socket.set_recv_buffer_size(UDP_RECEIVE_BUFFER_BYTES);
-    if address.ip().is_unspecified() {
-        datagram::enable_packet_info(&socket, address.is_ipv4())?;
-    }
     if address.is_ipv6() {
         socket.set_only_v6(only_v6)?;
     }

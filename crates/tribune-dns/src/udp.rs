@@ -11,8 +11,8 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
+use tribune_os::{DatagramInbox, DatagramOutbox, DatagramPath};
 
-use crate::datagram::{DatagramInbox, DatagramOutbox, DatagramPath};
 use crate::handler::DnsHandler;
 use crate::query_metrics::QueryMetrics;
 
@@ -44,8 +44,8 @@ impl UdpWorker {
 
     /// Runs until `shutdown`; needs a thread of its own. Deferred queries that are still waiting then are dropped.
     pub(crate) fn run(mut self, shutdown: &CancellationToken) {
-        let mut inbox = DatagramInbox::new();
-        let mut outbox = DatagramOutbox::new();
+        let mut inbox = DatagramInbox::default();
+        let mut outbox = DatagramOutbox::default();
         while !shutdown.is_cancelled() {
             if let Err(error) = self.answer_batch(&mut inbox, &mut outbox) {
                 warn!(%error, "failed to read from DNS socket");

@@ -12,9 +12,7 @@ pub(crate) fn tune(stream: &TcpStream, keep_alive: Duration, unacknowledged_max:
     // The OS uses whole seconds and rejects zero.
     let keep_alive = keep_alive.max(Duration::from_secs(1));
     socket.set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(keep_alive))?;
-    #[cfg(target_os = "linux")]
-    socket.set_tcp_user_timeout(Some(unacknowledged_max))?;
-    Ok(())
+    tribune_os::set_unacknowledged_timeout(&socket, unacknowledged_max)
 }
 
 /// Connects to `to`, binding to `source` if it has the same address family.

@@ -1,10 +1,33 @@
-//! Atomic and durable replacement of files. All functions block.
+//! Everything that depends on the operating system. All functions block.
 //!
-//! [`replace_file`] writes a small file in a directory that the process owns, and [`PendingFile`] one in a directory
-//! that the user has chosen. Callers that build a large file themselves finish it with [`rename_durably`].
+//! Servers run on Linux, and macOS is for development. Most subjects therefore have two implementations: one for Linux,
+//! and a portable one. The portable one is compiled on Linux too, where the tests compare the two.
+//!
+//! What cannot be determined is an error or `None`, never a default, so that each caller chooses its own safe side.
 
-mod replace;
+mod datagram;
+mod disk;
+mod files;
+mod host;
+mod network;
+mod process;
+mod process_tree;
+mod service;
 
-pub use replace::{
+pub use datagram::{BALANCES_DATAGRAM_SOCKETS, DatagramInbox, DatagramOutbox, DatagramPath, prepare_datagram_socket};
+pub use disk::FileSystemSpace;
+pub use files::{
     DEFAULT_MODE, PRIVATE_MODE, PendingFile, TEMPORARY_EXTENSION, rename_durably, replace_file, replace_file_unsynced,
+    sync_directory,
 };
+pub use host::{HostMemory, boot_id, host_uptime, kernel_version, processor_models};
+pub use network::{
+    EstablishedConnection, Ipv6AddressState, default_interface, established_connections, ipv6_address_states,
+    set_unacknowledged_timeout,
+};
+pub use process::{ProcessUsage, is_signal_ignored, lower_thread_priority, raise_open_file_limit};
+pub use process_tree::{end_with_parent, is_or_descends_from, peer_process};
+pub use service::{is_systemd_service, notify_systemd};
+
+/// Chooses between two implementations that both compile everywhere.
+const IS_LINUX: bool = cfg!(target_os = "linux");

@@ -4,7 +4,7 @@ use std::io;
 
 use tokio::sync::oneshot;
 
-use crate::thread_priority::lower_thread_priority;
+use tribune_os::lower_thread_priority;
 
 /// Where blocking work runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

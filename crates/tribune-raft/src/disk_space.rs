@@ -14,9 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
+use tribune_os::FileSystemSpace;
 
 use crate::error::Error;
 use crate::log::LogGrowth;
@@ -137,11 +137,8 @@ pub(crate) fn has_room_to_spare(directory: &Path, bytes: u64) -> bool {
 
 /// If the free space cannot be read, the disk counts as empty: the write itself will fail if it is full.
 fn read_disk_usage(directory: &Path) -> DiskUsage {
-    let (available, total) = match statvfs(directory) {
-        Ok(disk) => {
-            let block = disk.fragment_size();
-            (disk.blocks_available() * block, disk.blocks() * block)
-        }
+    let (available, total) = match FileSystemSpace::read(directory) {
+        Ok(space) => (space.available_bytes, space.total_bytes),
         Err(error) => {
             tracing::warn!(directory = %directory.display(), %error, "failed to read free disk space");
             (u64::MAX, u64::MAX)

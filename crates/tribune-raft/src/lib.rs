@@ -42,7 +42,6 @@ mod random;
 mod snapshot;
 mod state_machine;
 mod telemetry;
-mod thread_priority;
 mod types;
 
 pub mod faults;
@@ -60,7 +59,6 @@ pub use leadership::LeadershipWatch;
 pub use recovery::quorum_recovery::{RecoveryReport, recorded_servers, recover_membership};
 pub use recovery::seeding::seed_cluster;
 pub use replica::{DiscoveryCatalog, LeaderService, Replica, ServeError};
-pub use thread_priority::lower_thread_priority;
 pub use transport::{BODY_BYTES_MAX, RaftMethod, RaftTransport};
 
 #[cfg(test)]

@@ -47,7 +47,6 @@ use anyhow::{Context, bail};
 use nix::sys::signal::Signal;
 
 pub(crate) use keys::KeyPresses;
-pub(crate) use process::end_with_parent;
 
 use crate::signals::HandledSignals;
 use running_demo::RunningDemo;

@@ -22,8 +22,14 @@ impl HandledSignals {
     /// Installs handlers for the signals that ask a command to end. SIGHUP and SIGQUIT stay ignored if they are, as
     /// under `nohup`.
     pub(crate) fn for_termination() -> anyhow::Result<Self> {
-        let optional = [Signal::SIGHUP, Signal::SIGQUIT].into_iter().filter(|&signal| !is_ignored(signal));
-        Self::listen(&optional.chain([Signal::SIGINT, Signal::SIGTERM]).collect::<Vec<_>>())
+        let mut signals = vec![Signal::SIGINT, Signal::SIGTERM];
+        for signal in [Signal::SIGHUP, Signal::SIGQUIT] {
+            // In doubt the signal is handled, because it could otherwise end the command without its cleanup.
+            if !matches!(tribune_os::is_signal_ignored(signal), Ok(true)) {
+                signals.push(signal);
+            }
+        }
+        Self::listen(&signals)
     }
 
     /// Waits for the next signal.
@@ -35,11 +41,4 @@ impl HandledSignals {
         })
         .await
     }
-}
-
-/// Returns whether this process ignores a signal. Reads `/proc`, because `sigaction` has no safe interface.
-fn is_ignored(signal: Signal) -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-    mask.is_some_and(|mask| mask & (1 << (signal as i32 - 1)) != 0)
 }

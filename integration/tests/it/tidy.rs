@@ -15,14 +15,14 @@ const EDGES: &[(&str, &[&str])] = &[
     ("snapshot", &["core", "api"]),
     ("trace", &["core"]),
     ("clock", &["core"]),
-    ("net", &["core", "clock", "trace", "trust-store"]),
+    ("net", &["core", "os", "clock", "trace", "trust-store"]),
     ("auth", &["core", "clock", "trust-store"]),
     ("history", &["core", "os"]),
     ("raft", &["core", "clock", "os", "history"]),
     ("gossip", &["core", "os"]),
     ("local", &["core", "os", "trust-store"]),
-    ("http", &["core", "clock", "trace", "api", "snapshot", "net", "auth", "history", "raft", "local"]),
-    ("dns", &["core", "trace"]),
+    ("http", &["core", "os", "clock", "trace", "api", "snapshot", "net", "auth", "history", "raft", "local"]),
+    ("dns", &["core", "os", "trace"]),
     ("nacos", &["core", "api", "net", "local"]),
     ("xds", &["core", "net"]),
     ("auto-join", &["auth", "trust-store", "local"]),
@@ -31,7 +31,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("federation", &["core", "clock", "trace", "api", "net", "rpc", "rpc-server"]),
     ("client", &["core", "api", "trust-store"]),
     ("ui", &["api"]),
-    ("takeover", &["core", "api", "snapshot", "clock", "net", "raft", "rpc", "local", "client"]),
+    ("takeover", &["core", "os", "api", "snapshot", "clock", "net", "raft", "rpc", "local", "client"]),
     (
         "agent",
         &[
@@ -136,21 +136,27 @@ const VAGUE_TEST_WORDS: [&str; 18] = [
 const LINES_MAX: usize = 600;
 /// Names that several types may have, because they are always written with their module.
 const SHARED_TYPE_NAMES: [&str; 2] = ["Config", "Error"];
-/// Code that suggests a copy of a shared mechanism, what to use instead, and the files in `crates` that may contain it.
-const SHARED_MECHANISMS: [(&[&str], &str, &[&str]); 3] = [
+/// Code that suggests a copy of a shared mechanism, what to use instead, and the paths in `crates` that may contain it.
+const SHARED_MECHANISMS: [(&[&str], &str, &[&str]); 4] = [
     (&["* 2).min(", "* 2).clamp("], "tribune_core::Backoff", &["tribune-core/src/backoff.rs"]),
     (&["\"%{", "AsciiSet"], "PercentEncoded", &["probe/http/url.rs", "tribune-api/src/query_parameters.rs"]),
     (
         &["fs::rename("],
         "tribune_os",
         &[
-            "tribune-os/src/replace.rs",
+            "tribune-os/src/files.rs",
             // These two move a damaged file aside.
             "tribune-gossip/src/state_file.rs",
             "tribune-raft/src/data_directory.rs",
             // Streams a download into a directory that may not allow fsync, and verifies it before the rename.
             "tribune/src/cli/snapshot/save.rs",
         ],
+    ),
+    (
+        &["\"/proc", "\"/sys/", "os::linux", "target_os", "target_vendor", "statvfs"],
+        "tribune_os, the only crate that knows the operating system",
+        // The paths in tribune-gossip are tests.
+        &["tribune-os", "tribune-gossip/src/attacks", "tribune-gossip/src/fleet.rs"],
     ),
 ];
 /// Endpoints that must have a scenario directory: all agent, catalog, health, status, KV, session and transaction
@@ -232,7 +238,7 @@ fn shared_mechanisms_are_not_reimplemented() {
         let text = fs::read_to_string(&file).unwrap();
         let product = text.split("\nmod tests {").next().unwrap();
         for (patterns, replacement, exempt) in SHARED_MECHANISMS {
-            let is_exempt = exempt.iter().any(|exempt| path.ends_with(exempt));
+            let is_exempt = exempt.iter().any(|exempt| path.ends_with(exempt) || path.starts_with(exempt));
             for &pattern in patterns {
                 assert!(
                     is_exempt || !product.contains(pattern),

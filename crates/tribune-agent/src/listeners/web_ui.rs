@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 use tower::ServiceExt;
 use tribune_api::in_process::InProcessAgent;
 use tribune_net::ClientAddress;
-use tribune_raft::lower_thread_priority;
+use tribune_os::lower_thread_priority;
 use tribune_ui::{LoginSessions, ReaderAddress};
 
 use crate::config::settings::Settings;

@@ -19,7 +19,6 @@ use super::debug_config::{debug_config, first_port, go_duration};
 use super::{RunningNode, RunningRole};
 use crate::config::settings::{AgentTokenPurpose, Settings};
 use crate::federation::Federation;
-use crate::telemetry::ProcessUsage;
 use crate::{membership, version};
 
 pub(super) fn describe_agent(node: &RunningNode) -> AgentSelf {
@@ -284,15 +283,16 @@ fn raft_section(cluster: &ClusterView, own_id: &str) -> (String, StatsSection) {
 }
 
 fn runtime_section() -> (String, StatsSection) {
-    let usage = ProcessUsage::now();
+    let usage = tribune_os::ProcessUsage::now();
+    let measured = |value: Option<u64>| value.map_or("unknown".to_owned(), |value| value.to_string());
     let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
     let entries = [
         ("arch", std::env::consts::ARCH.to_owned()),
         ("cpu_count", processors.to_string()),
-        ("open_files", usage.open_files.to_string()),
+        ("open_files", measured(usage.open_files)),
         ("os", std::env::consts::OS.to_owned()),
-        ("resident_bytes", usage.resident_bytes.to_string()),
-        ("threads", usage.threads.to_string()),
+        ("resident_bytes", measured(usage.resident_bytes)),
+        ("threads", measured(usage.threads)),
     ];
     named_section("runtime", entries)
 }

@@ -19,9 +19,6 @@ use crate::start_context::StartContext;
 /// The file that exists once Consul's registrations have been imported.
 const IMPORTED_FILE: &str = "consul-imported";
 
-/// The file in which Linux has an ID that changes with every boot.
-const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
-
 impl StartContext<'_> {
     /// Starts the local agent, which manages this node's services and checks.
     pub(crate) async fn start_local_agent(
@@ -44,7 +41,7 @@ impl StartContext<'_> {
             checks: settings.checks,
             alerts: settings.alerts.clone(),
             probe_credentials: self.probe_credentials.clone(),
-            boot_id: std::fs::read_to_string(BOOT_ID_FILE).ok(),
+            boot_id: Some(boot_id()),
             starts_suspended: imports || settings.takeover.agent.is_some(),
             ..tribune_local::Config::new(record, store)
         };
@@ -87,4 +84,13 @@ async fn import_consul_registrations(settings: &Settings, agent: &LocalAgent) ->
         );
     }
     Ok(())
+}
+
+/// Identifies the current boot of the host. If that is unknown, every start counts as a reboot, because a saved result
+/// could otherwise keep a service healthy that has not started again.
+fn boot_id() -> String {
+    tribune_os::boot_id().unwrap_or_else(|error| {
+        tracing::warn!(%error, "failed to read the boot ID, so check results will not survive a restart of the agent");
+        uuid::Uuid::new_v4().to_string()
+    })
 }

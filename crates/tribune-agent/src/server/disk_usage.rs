@@ -5,10 +5,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use nix::sys::statvfs::statvfs;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tribune_api::servers::DiskUsageBody;
+use tribune_os::FileSystemSpace;
 
 /// Timeout for a measurement. It is below the time for which another server waits for the result.
 const MEASURE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -28,11 +28,11 @@ pub(crate) async fn measure_disk_usage(data_dir: PathBuf) -> Option<DiskUsageBod
         let permit = MEASUREMENTS.acquire().await.ok()?;
         let measure = move || {
             let _permit = permit;
-            let space = statvfs(&data_dir).ok()?;
+            let space = FileSystemSpace::read(&data_dir).ok()?;
             Some(DiskUsageBody {
                 data_bytes: directory_bytes(&data_dir)?,
-                available_bytes: space.blocks_available() * space.fragment_size(),
-                total_bytes: space.blocks() * space.fragment_size(),
+                available_bytes: space.available_bytes,
+                total_bytes: space.total_bytes,
             })
         };
         tokio::task::spawn_blocking(measure).await.ok()?

@@ -117,7 +117,7 @@ fn remove_entries(dir: &Path, names: &[&str]) -> anyhow::Result<()> {
         }
     }
     if !paths.is_empty() {
-        fs::File::open(dir)?.sync_all()?;
+        tribune_os::sync_directory(dir)?;
     }
     Ok(())
 }

@@ -56,7 +56,7 @@ impl PendingSetup {
             return write_atomically(&file, serde_json::to_vec(self)?, PRIVATE_MODE);
         }
         crate::data_dir::owned_files::remove_if_present(&file)?;
-        Ok(std::fs::File::open(data_dir)?.sync_all()?)
+        Ok(tribune_os::sync_directory(data_dir)?)
     }
 }
 

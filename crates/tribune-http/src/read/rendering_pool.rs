@@ -17,7 +17,7 @@ use tokio::sync::{OnceCell, SetOnce};
 use tribune_api::ApiError;
 use tribune_core::client_network;
 use tribune_net::ClientConnection;
-use tribune_raft::lower_thread_priority;
+use tribune_os::lower_thread_priority;
 
 use crate::read::fair_queue::{FairQueue, QueuedWork};
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use sysinfo::{MINIMUM_CPU_UPDATE_INTERVAL, System};
 use tribune_core::HealthStatus;
 use tribune_core::check::{HostCheck, HostResource};
+use tribune_os::{FileSystemSpace, HostMemory};
 
 use super::ProbeResult;
 
@@ -14,7 +15,9 @@ const CPU_SAMPLE_TIME: Duration = Duration::from_secs(1);
 pub(super) async fn probe(check: &HostCheck) -> ProbeResult {
     let (name, used) = match &check.resource {
         HostResource::Cpu => ("cpu".to_owned(), Ok(cpu_percent().await)),
-        HostResource::Memory => ("memory".to_owned(), memory_percent()),
+        HostResource::Memory => {
+            ("memory".to_owned(), HostMemory::read().map(|it| it.used_percent()).map_err(|it| it.to_string()))
+        }
         HostResource::Disk(path) => (format!("disk {path}"), disk_percent(path.to_string()).await),
     };
     match used {
@@ -41,28 +44,16 @@ async fn cpu_percent() -> f64 {
     f64::from(system.global_cpu_usage())
 }
 
-fn memory_percent() -> Result<f64, String> {
-    let mut system = System::new();
-    system.refresh_memory();
-    let total = system.total_memory();
-    let available = system.available_memory();
-    if total == 0 {
-        return Err("the operating system reports no total memory".into());
-    }
-    Ok(total.saturating_sub(available) as f64 / total as f64 * 100.0)
-}
-
 /// Returns used space as a percentage of the space available to unprivileged processes, as `df` computes it. Runs on a
 /// blocking thread, because a file system can hang.
 async fn disk_percent(path: String) -> Result<f64, String> {
-    let result = tokio::task::spawn_blocking(move || nix::sys::statvfs::statvfs(path.as_str())).await;
+    let result = tokio::task::spawn_blocking(move || FileSystemSpace::read(path.as_ref())).await;
     let found = result.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-    let used = found.blocks().saturating_sub(found.blocks_free());
-    let usable = used + found.blocks_available();
+    let usable = found.used_bytes.saturating_add(found.available_bytes);
     if usable == 0 {
         return Err("the file system has zero capacity".into());
     }
-    Ok(used as f64 / usable as f64 * 100.0)
+    Ok(found.used_bytes as f64 / usable as f64 * 100.0)
 }
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ impl CommitWitness {
         file.write_all_at(&encoded, 0)?;
         file.set_len(encoded.len() as u64)?;
         file.sync_all()?;
-        File::open(directory)?.sync_all()?;
+        tribune_os::sync_directory(directory)?;
         Ok(Self(file))
     }
 

@@ -157,7 +157,7 @@ pub(crate) fn remove_snapshots_before(
             remove_snapshot(&path, is_abandoned)?;
         }
     }
-    File::open(directory)?.sync_all()
+    tribune_os::sync_directory(directory)
 }
 
 /// Removes a snapshot, and frees its space in steps where that is possible. Blocks.

@@ -2,14 +2,12 @@
 
 mod flags;
 mod init;
-mod notify;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
 use tracing::{error, info, warn};
 use tribune_agent::config::settings::Settings;
@@ -20,14 +18,13 @@ use tribune_agent::runtimes::Runtimes;
 use tribune_agent::setup::{MANAGEMENT_TOKEN_FILE, RedemptionError, awaited_enrollment};
 use tribune_agent::telemetry;
 use tribune_agent::{Daemon, DaemonExit, LEAVE_TIME_MAX};
+use tribune_os::is_systemd_service;
 
 use super::connection::block_on;
 use super::output::CommandResult;
 use crate::signals::HandledSignals;
 
 pub(super) use flags::AgentArguments;
-
-use notify::{is_systemd_service, notify_systemd};
 
 /// Timeout for a graceful shutdown without a leave, after which the process exits anyway. Kubernetes allows 30 s.
 const STOP_WAIT: Duration = Duration::from_secs(28);
@@ -128,7 +125,7 @@ fn prepare(sources: &ConfigSources) -> anyhow::Result<PreparedAgent> {
     }
 
     println!("==> Starting Tribune agent...");
-    let open_files = raise_open_files();
+    let open_files = tribune_os::raise_open_file_limit().context("failed to read the open file limit")?;
     let (log, thread) = LogHandle::start(&settings.logging).context("failed to open the log; check log_file")?;
     telemetry::metrics();
     // Only the first rustls crypto provider to be installed takes effect, and this precedes any use.
@@ -256,10 +253,11 @@ async fn stop_daemon(daemon: Daemon, reason: &str, leaves: bool, signals: &mut H
     false
 }
 
-/// Raises the open file limit to the hard limit and returns the resulting limit.
-fn raise_open_files() -> u64 {
-    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return 0 };
-    if setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_ok() { hard } else { soft }
+/// Sends a state such as `READY=1` to systemd. The agent works without it, so a failure is only logged.
+fn notify_systemd(state: &str) {
+    if let Err(error) = tribune_os::notify_systemd(state) {
+        warn!(%error, "failed to notify systemd");
+    }
 }
 
 /// A PID file, removed on drop.

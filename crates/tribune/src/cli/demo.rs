@@ -32,11 +32,13 @@ pub(super) struct DemoArguments {
 
 pub(super) fn run(arguments: &DemoArguments) -> CommandResult {
     if let (Some(file), Some(parent)) = (&arguments.agent, arguments.parent) {
-        demo::end_with_parent(parent)?;
+        tribune_os::end_with_parent(parent)?;
         let mut flag = OsString::from("-config-file=");
         flag.push(file);
         return Ok(super::run(["tribune".into(), "agent".into(), flag]));
     }
+    // The demo relays the connections between datacenters, and macOS allows only 256 open files by default.
+    tribune_os::raise_open_file_limit()?;
     let DemoArguments { script, keep_alive, servers, .. } = *arguments;
     demo::run(servers, script, keep_alive)
 }

@@ -1,7 +1,7 @@
 //! Runs an agent as a child process of this binary, with its own configuration and log file.
 //!
 //! Agents run in separate process groups, so that Ctrl-C reaches only the demo, which then stops them gracefully. If
-//! the demo is killed, the kernel signals them.
+//! the demo is killed, they end too.
 
 use std::fs::File;
 use std::io;
@@ -103,23 +103,6 @@ impl AgentProcess {
         let lines: Vec<String> = text.lines().map(str::to_owned).collect();
         Ok(lines[lines.len().saturating_sub(count)..].to_vec())
     }
-}
-
-/// Makes this process exit when its parent exits for any reason.
-#[cfg(target_os = "linux")]
-pub(crate) fn end_with_parent(parent: u32) -> io::Result<()> {
-    nix::sys::prctl::set_pdeathsig(Signal::SIGTERM)?;
-    // No signal is sent if the parent exited before the call above.
-    if nix::unistd::getppid().as_raw().unsigned_abs() != parent {
-        return Err(io::Error::other("the demo that started this agent has exited"));
-    }
-    Ok(())
-}
-
-/// Does nothing. Only Linux has a parent-death signal, so elsewhere agents outlive a killed demo.
-#[cfg(not(target_os = "linux"))]
-pub(crate) fn end_with_parent(_parent: u32) -> io::Result<()> {
-    Ok(())
 }
 
 #[cfg(test)]

@@ -4,8 +4,7 @@
 //! connection to Consul that has not come through Tribune. That finds missing translation rules and connections that
 //! are older than the rules alike, for any protocol.
 
-use std::fs;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
@@ -14,6 +13,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 use tribune_api::takeover::BYPASSED_TAG;
+use tribune_os::{EstablishedConnection, established_connections};
 
 use super::TakeoverParticipant;
 
@@ -28,9 +28,6 @@ const USUAL_PORTS: [u16; 3] = [8500, 8501, 8600];
 
 /// The source addresses that `configs/takeover/redirect.nft` gives to Tribune's own connections to Consul.
 const OWN_SOURCES: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 85, 0, 0), 16);
-
-/// The state of an established connection in `/proc/net/tcp`.
-const ESTABLISHED: &str = "01";
 
 impl TakeoverParticipant {
     /// Tells the leader whether clients bypass this agent, until the migration is finished.
@@ -73,13 +70,9 @@ impl TakeoverParticipant {
         if ports.is_empty() {
             return None;
         }
-        let search = tokio::task::spawn_blocking(move || {
-            // The second table is missing if IPv6 is disabled.
-            let ipv6 = fs::read_to_string("/proc/net/tcp6").unwrap_or_default();
-            match fs::read_to_string("/proc/net/tcp") {
-                Ok(ipv4) => ipv4.lines().chain(ipv6.lines()).find_map(|line| direct_connection(line, &ports)),
-                Err(error) => Some(format!("Consul may have clients, but /proc/net/tcp cannot be read: {error}")),
-            }
+        let search = tokio::task::spawn_blocking(move || match established_connections() {
+            Ok(connections) => connections.iter().find_map(|connection| direct_connection(connection, &ports)),
+            Err(error) => Some(format!("Consul may have clients, but its connections cannot be listed: {error}")),
         });
         search.await.ok().flatten()
     }
@@ -104,47 +97,29 @@ impl TakeoverParticipant {
     }
 }
 
-/// Describes a line of the socket table, if it is the connection of a client to one of `ports`.
-fn direct_connection(line: &str, ports: &[u16]) -> Option<String> {
-    let mut fields = line.split_whitespace().skip(1);
-    let local = parse_socket(fields.next()?)?;
-    let client = parse_socket(fields.next()?)?;
-    let is_own = matches!(client.ip(), IpAddr::V4(ip) if OWN_SOURCES.contains(&ip));
-    let is_direct = fields.next()? == ESTABLISHED && ports.contains(&local.port()) && !is_own;
-    is_direct.then(|| format!("a connection from {} to port {} has reached Consul", client.ip(), local.port()))
+/// Describes a connection, if it is that of a client to one of `ports`.
+fn direct_connection(connection: &EstablishedConnection, ports: &[u16]) -> Option<String> {
+    let client = connection.peer.ip();
+    let port = connection.local.port();
+    let is_own = matches!(client, IpAddr::V4(ip) if OWN_SOURCES.contains(&ip));
+    let is_direct = ports.contains(&port) && !is_own;
+    is_direct.then(|| format!("a connection from {client} to port {port} has reached Consul"))
 }
 
-/// Parses `ADDRESS:PORT` in hexadecimal. The address consists of 32-bit words in the host's byte order.
-fn parse_socket(text: &str) -> Option<SocketAddr> {
-    let (address, port) = text.split_once(':')?;
-    let mut octets = Vec::new();
-    for start in (0..address.len()).step_by(8) {
-        octets.extend(u32::from_str_radix(address.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
-    }
-    let ip = match <[u8; 4]>::try_from(octets.as_slice()) {
-        Ok(ipv4) => IpAddr::from(ipv4),
-        Err(_) => Ipv6Addr::from(<[u8; 16]>::try_from(octets).ok()?).to_canonical(),
-    };
-    Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
-}
-
-#[cfg(all(test, target_endian = "little"))]
+#[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn only_established_connections_of_others_are_direct() {
-        for (line, is_direct) in [
-            ("sl local_address rem_address st", false),
-            ("0: 0100007F:2134 00000000:0000 0A", false),
-            ("1: 0100007F:2134 0100007F:C350 01", true),
-            ("2: 0100007F:2134 0100007F:C350 06", false),
-            ("3: 0100007F:2134 0700557F:C350 01", false),
-            ("4: 0100007F:C350 0100007F:2134 01", false),
-            ("5: 0000000000000000FFFF00000100007F:2134 0000000000000000FFFF00000700557F:C350 01", false),
-            ("6: 00000000000000000000000001000000:2134 00000000000000000000000001000000:C350 01", true),
+    fn only_connections_of_others_to_consul_are_direct() {
+        for (local, peer, is_direct) in [
+            ("127.0.0.1:8500", "127.0.0.1:50000", true),
+            ("127.0.0.1:8500", "127.85.0.7:50000", false),
+            ("127.0.0.1:50000", "127.0.0.1:8500", false),
+            ("[::1]:8500", "[::1]:50000", true),
         ] {
-            assert_eq!(direct_connection(line, &[8500]).is_some(), is_direct, "{line}");
+            let connection = EstablishedConnection { local: local.parse().unwrap(), peer: peer.parse().unwrap() };
+            assert_eq!(direct_connection(&connection, &[8500]).is_some(), is_direct, "{connection:?}");
         }
     }
 }

@@ -59,7 +59,7 @@ impl LogDatabase {
         let journal = path.with_file_name(journal::FILE_NAME);
         let journal = File::options().read(true).write(true).create(true).truncate(false).open(journal)?;
         if let Some(directory) = path.parent() {
-            File::open(directory)?.sync_all()?;
+            tribune_os::sync_directory(directory)?;
         }
         let opened = Self::open_files(FileBackend::new(tables)?, FileBackend::new(journal)?, options)?;
         Ok(Self { path: Some(path.to_owned()), ..opened })

@@ -1,6 +1,6 @@
 //! The names of the backups in a directory, and the deletion of old ones.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ impl BackupSeries {
     /// Deletes the oldest backups until `keep` remain. `latest` stays even if the clock was set back.
     pub(super) fn prune(&self, latest: &Path, keep: NonZeroUsize) -> io::Result<()> {
         // The new backup must survive a power failure before any other is deleted.
-        File::open(&self.dir)?.sync_all()?;
+        tribune_os::sync_directory(&self.dir)?;
         let mut earlier = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let entry = entry?;

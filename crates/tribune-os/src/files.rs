@@ -1,4 +1,9 @@
 //! Replaces a file by renaming a temporary file over it, so that readers see either the old or the new content.
+//!
+//! [`replace_file`] writes a small file in a directory that the process owns, and [`PendingFile`] one in a directory
+//! that the user has chosen. Callers that build a large file themselves finish it with [`rename_durably`].
+//!
+//! On macOS, where fsync leaves data in the drive's cache, the standard library syncs with `F_FULLFSYNC`.
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher as _, RandomState};
@@ -92,9 +97,14 @@ pub fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
     sync_parent(to)
 }
 
+/// Makes the creation, renaming and removal of a directory's entries durable.
+pub fn sync_directory(directory: &Path) -> io::Result<()> {
+    File::open(directory)?.sync_all()
+}
+
 fn sync_parent(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
+    sync_directory(parent.unwrap_or(Path::new(".")))
 }
 
 #[cfg(test)]
