@@ -1,4 +1,5 @@
-//! The configuration of each agent. It uses only Consul's keys, so that it can serve as an example.
+//! The configuration of each agent. It uses only Consul's keys, but the port in `advertise_addr_wan` is an
+//! extension.
 
 use std::path::Path;
 
@@ -9,25 +10,24 @@ use super::plan::{DATACENTERS, DemoPlan, PlannedInstance, PlannedNode};
 /// Returns the configuration of `node`, with its data and certificate in `dir`.
 pub(super) fn for_node(plan: &DemoPlan, node: &PlannedNode, dir: &Path) -> Value {
     let peers = plan.servers(node.datacenter).filter(|peer| peer.name != node.name);
-    let peers: Vec<String> = peers.map(|peer| format!("{}:{}", peer.address, plan.serf_lan_port)).collect();
+    let peers: Vec<String> = peers.map(|peer| peer.gossip.to_string()).collect();
     let others = plan.nodes.iter().filter(|other| other.datacenter != node.datacenter);
-    let others: Vec<String> = others.map(|other| format!("{}:{}", other.wan_address, plan.serf_wan_port)).collect();
+    let others: Vec<String> = others.map(|other| other.link.to_string()).collect();
     json!({
         "node_name": node.name,
         "datacenter": node.datacenter,
         "server": true,
         "bootstrap_expect": plan.servers(node.datacenter).count(),
         "data_dir": dir.join(&node.name).join("data"),
-        "bind_addr": node.address.to_string(),
-        "serf_wan": node.address.to_string(),
-        "advertise_addr_wan": node.wan_address.to_string(),
+        "bind_addr": node.rpc.ip().to_string(),
+        "advertise_addr_wan": node.link.to_string(),
         "client_addr": node.http.ip().to_string(),
         "ports": {
             "http": node.http.port(),
             "dns": node.dns.port(),
-            "server": plan.server_port,
-            "serf_lan": plan.serf_lan_port,
-            "serf_wan": plan.serf_wan_port,
+            "server": node.rpc.port(),
+            "serf_lan": node.gossip.port(),
+            "serf_wan": node.wan.port(),
         },
         "retry_join": peers,
         "retry_interval": "1s",
@@ -60,11 +60,12 @@ fn failover_group(datacenter: &str) -> Value {
     })
 }
 
+/// Returns a definition without an address. Its SRV record then names the node and its datacenter, as in
+/// `dc2-1.node.dc2.consul`, which says more than an address that all instances share.
 fn service_definition(instance: &PlannedInstance) -> Value {
     json!({
         "name": instance.service,
         "id": instance.id,
-        "address": instance.address.ip().to_string(),
         "port": instance.address.port(),
         "tags": ["demo"],
         "check": {
@@ -95,13 +96,13 @@ mod tests {
     fn servers_name_their_peers_and_the_other_datacenter() {
         let first = configuration("dc1-1");
         assert_eq!(first["bootstrap_expect"], 3);
-        assert_eq!(first["retry_join"], json!(["127.0.1.2:8301", "127.0.1.3:8301"]));
-        assert_eq!(first["retry_join_wan"], json!(["127.0.12.1:8302"]));
+        assert_eq!(first["retry_join"], json!(["127.0.0.1:8360", "127.0.0.1:8370"]));
+        assert_eq!(first["retry_join_wan"], json!(["127.0.0.1:9450"]));
         assert_eq!(first["config_entries"]["bootstrap"][0]["Members"], json!([{"Peer": "dc2"}]));
         let alone = configuration("dc2-1");
         assert_eq!(alone["bootstrap_expect"], 1);
         assert_eq!(alone["retry_join"], json!([]));
-        assert_eq!(alone["retry_join_wan"], json!(["127.0.11.1:8302", "127.0.11.2:8302", "127.0.11.3:8302"]));
+        assert_eq!(alone["retry_join_wan"], json!(["127.0.0.1:8450", "127.0.0.1:8460", "127.0.0.1:8470"]));
         assert_eq!(alone["services"].as_array().unwrap().len(), 4);
     }
 
@@ -113,7 +114,7 @@ mod tests {
         let (settings, warnings) = Settings::read_keys_only(&sources).unwrap();
         assert_eq!(warnings, []);
         assert_eq!(settings.identity.name.as_str(), "dc2-1");
-        assert_eq!(settings.network.wan.unwrap().port(), 8302);
-        assert_eq!(settings.network.advertise_wan.to_string(), "127.0.12.1");
+        assert_eq!(settings.network.wan.unwrap().port(), 9400);
+        assert_eq!(settings.network.advertise_wan_port, Some(9450));
     }
 }

@@ -30,8 +30,8 @@ pub(super) fn server_table(plan: &DemoPlan) -> String {
             format!("  {}", node.name),
             node.http.to_string(),
             node.dns.to_string(),
-            format!("{}:{}", node.address, plan.server_port),
-            format!("{}:{}", node.wan_address, plan.serf_wan_port),
+            node.rpc.to_string(),
+            node.link.to_string(),
         ]);
     }
     format!("{}\n{}", align_columns(&rows), align_columns(&running))
@@ -132,7 +132,7 @@ mod tests {
         let lines = text.lines().filter(|line| line.starts_with("  dc2-1"));
         let cells = lines.map(|line| line.split("  ").map(str::trim).filter(|cell| !cell.is_empty()).collect());
         let expected: [Vec<&str>; 2] = [
-            vec!["dc2-1", "127.0.0.1:9500", "127.0.0.1:9600", "127.0.2.1:8300", "127.0.12.1:8302"],
+            vec!["dc2-1", "127.0.0.1:9500", "127.0.0.1:9600", "127.0.0.1:9300", "127.0.0.1:9450"],
             vec!["dc2-1", "web-4 :8084, web-5 :8085, billing-1 :9091, billing-2 :9092"],
         ];
         assert_eq!(cells.collect::<Vec<Vec<&str>>>(), expected);

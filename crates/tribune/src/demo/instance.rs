@@ -1,4 +1,4 @@
-//! The demo's service instances: minimal HTTP servers, each on its own address, that can be stopped and restarted.
+//! The demo's service instances: minimal HTTP servers, each on its own port, that can be stopped and restarted.
 
 use std::io;
 use std::net::SocketAddr;
@@ -43,7 +43,7 @@ impl DemoInstance {
         if !self.is_running() {
             let listener = TcpListener::bind(self.address).await?;
             let greeting = self.greeting.clone();
-            let serve = move |stream, _| timeout(CLIENT_WAIT, serve_request(stream, greeting.clone()));
+            let serve = move |stream| timeout(CLIENT_WAIT, serve_request(stream, greeting.clone()));
             self.running.spawn(accept_connections(listener, CONNECTIONS_MAX, serve));
         }
         Ok(())
@@ -56,18 +56,15 @@ impl DemoInstance {
 }
 
 /// Serves each connection in its own task, at most `connections_max` at a time. Dropping the future aborts them.
-pub(super) async fn accept_connections<F>(
-    listener: TcpListener,
-    connections_max: usize,
-    serve: impl Fn(TcpStream, SocketAddr) -> F,
-) where
+pub(super) async fn accept_connections<F>(listener: TcpListener, connections_max: usize, serve: impl Fn(TcpStream) -> F)
+where
     F: Future<Output: Send> + Send + 'static,
 {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < connections_max => match accepted {
-                Ok((stream, from)) => drop(connections.spawn(serve(stream, from))),
+                Ok((stream, _)) => drop(connections.spawn(serve(stream))),
                 // Accept errors indicate temporary resource exhaustion.
                 Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
             },
@@ -99,6 +96,11 @@ pub(super) mod tests {
     /// Response timeout on a busy machine.
     const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
+    /// Returns an address that no other test uses.
+    pub(in crate::demo) fn unused_address() -> SocketAddr {
+        ([127, 0, 0, 1], tribune_integration::free_port().unwrap()).into()
+    }
+
     /// Returns the whole response from an address, or an empty string if the connection fails or breaks.
     pub(in crate::demo) async fn fetch(address: SocketAddr) -> String {
         let mut response = String::new();
@@ -114,8 +116,7 @@ pub(super) mod tests {
 
     #[tokio::test]
     async fn instance_serves_until_stopped_and_can_restart() {
-        // No connection of another test takes a port at this address.
-        let address = TcpListener::bind("127.0.0.77:0").await.unwrap().local_addr().unwrap();
+        let address = unused_address();
         let mut instance = DemoInstance::new("web-1", "dc1", address);
         for _ in 0..2 {
             instance.start().await.unwrap();

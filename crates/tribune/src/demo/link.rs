@@ -2,10 +2,10 @@
 //! server. Cutting the link needs no cooperation from the servers: the proxies close all existing and new connections.
 //! Both directions are cut, because a datacenter that could still dial out would open a reverse tunnel.
 //!
-//! Connections from the server's own datacenter, identified by source address, are not affected.
+//! Servers of one datacenter use the proxies only to tell each other that they leave, so a cut does not divide them.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::io::copy_bidirectional;
@@ -34,18 +34,12 @@ pub(super) struct DemoLink {
 struct LinkProxy {
     listen_address: SocketAddr,
     target_address: SocketAddr,
-    exempt_sources: Vec<IpAddr>,
 }
 
 impl DemoLink {
     /// Starts a proxy for every server of the plan.
     pub(super) async fn open(plan: &DemoPlan) -> io::Result<Self> {
-        let port = plan.serf_wan_port;
-        let proxies = plan.nodes.iter().map(|node| LinkProxy {
-            listen_address: (node.wan_address, port).into(),
-            target_address: (node.address, port).into(),
-            exempt_sources: plan.servers(node.datacenter).map(|peer| peer.address.into()).collect(),
-        });
+        let proxies = plan.nodes.iter().map(|node| LinkProxy { listen_address: node.link, target_address: node.wan });
         Self::start_proxies(proxies.collect()).await
     }
 
@@ -55,9 +49,8 @@ impl DemoLink {
         for proxy in proxies {
             let listener = TcpListener::bind(proxy.listen_address).await?;
             let cut = cut.clone();
-            tasks.spawn(accept_connections(listener, CONNECTIONS_MAX, move |stream, from| {
-                let cut = (!proxy.exempt_sources.contains(&from.ip())).then(|| cut.clone());
-                forward_connection(stream, proxy.target_address, cut)
+            tasks.spawn(accept_connections(listener, CONNECTIONS_MAX, move |stream| {
+                forward_connection(stream, proxy.target_address, cut.clone())
             }));
         }
         Ok(Self { is_cut, _proxies: tasks })
@@ -79,14 +72,7 @@ impl DemoLink {
 }
 
 /// Copies bytes in both directions until one side closes or `cut` becomes true.
-async fn forward_connection(mut stream: TcpStream, to: SocketAddr, cut: Option<watch::Receiver<bool>>) {
-    let broken = async {
-        match cut {
-            // Dropping the link closes the channel, which also ends the connection.
-            Some(mut cut) => drop(cut.wait_for(|is_cut| *is_cut).await),
-            None => std::future::pending().await,
-        }
-    };
+async fn forward_connection(mut stream: TcpStream, to: SocketAddr, mut cut: watch::Receiver<bool>) {
     let carried = async {
         let mut server = timeout(CONNECT_WAIT, TcpStream::connect(to)).await??;
         // Disable Nagle's algorithm, which would delay small messages.
@@ -96,7 +82,8 @@ async fn forward_connection(mut stream: TcpStream, to: SocketAddr, cut: Option<w
     };
     tokio::select! {
         biased;
-        () = broken => {}
+        // Dropping the link closes the channel, which also ends the connection.
+        () = async { drop(cut.wait_for(|is_cut| *is_cut).await) } => {}
         // Whatever the outcome, both connections are closed.
         _ = carried => {}
     }
@@ -106,23 +93,15 @@ async fn forward_connection(mut stream: TcpStream, to: SocketAddr, cut: Option<w
 mod tests {
     use super::*;
     use crate::demo::instance::DemoInstance;
-    use crate::demo::instance::tests::fetch;
-
-    /// At an address where no connection of another test takes ports.
-    async fn free() -> SocketAddr {
-        TcpListener::bind("127.0.0.78:0").await.unwrap().local_addr().unwrap()
-    }
-
-    async fn link(neighbours: Vec<IpAddr>) -> (DemoLink, DemoInstance, SocketAddr) {
-        let gate = LinkProxy { listen_address: free().await, target_address: free().await, exempt_sources: neighbours };
-        let mut server = DemoInstance::new("web-1", "dc1", gate.target_address);
-        server.start().await.unwrap();
-        (DemoLink::start_proxies(vec![gate.clone()]).await.unwrap(), server, gate.listen_address)
-    }
+    use crate::demo::instance::tests::{fetch, unused_address};
 
     #[tokio::test]
     async fn cut_link_blocks_traffic() {
-        let (link, _server, gate) = link(Vec::new()).await;
+        let gate = unused_address();
+        let proxy = LinkProxy { listen_address: gate, target_address: unused_address() };
+        let mut server = DemoInstance::new("web-1", "dc1", proxy.target_address);
+        server.start().await.unwrap();
+        let link = DemoLink::start_proxies(vec![proxy]).await.unwrap();
         assert!(fetch(gate).await.starts_with("HTTP/1.1 200"));
         let open = TcpStream::connect(gate).await.unwrap();
         link.cut();
@@ -130,14 +109,6 @@ mod tests {
         open.readable().await.unwrap();
         assert!(!matches!(open.try_read(&mut [0]), Ok(1..)), "an open connection breaks");
         link.heal();
-        assert!(fetch(gate).await.starts_with("HTTP/1.1 200"));
-    }
-
-    #[tokio::test]
-    async fn cut_link_still_passes_local_traffic() {
-        let (link, _server, gate) = link(vec![[127, 0, 0, 1].into()]).await;
-        link.cut();
-        assert!(link.is_cut());
         assert!(fetch(gate).await.starts_with("HTTP/1.1 200"));
     }
 }

@@ -1,19 +1,19 @@
 //! The demo's topology: two datacenters, their servers' addresses and ports, and their service instances.
 //!
-//! Each server simulates a separate machine. It has one loopback address for traffic within its datacenter, and a
-//! second one that it advertises to other datacenters, on which the [link](super::link) listens.
+//! Everything is on 127.0.0.1. A server advertises to the other datacenter the port of its [link](super::link) proxy,
+//! as it would behind a NAT. These are the preferred ports:
 //!
 //! ```text
-//!   dc1  127.0.1.1  127.0.1.2  127.0.1.3        dc2  127.0.2.1         cluster, gossip, instances
-//!        127.0.11.1 127.0.11.2 127.0.11.3            127.0.12.1        advertised to the other datacenter
-//!        127.0.0.1, on distinct ports                                  HTTP and DNS
+//!           cluster  gossip  WAN   link  HTTP  DNS
+//!   dc1-1   8300     8350    8400  8450  8500  8600      and 10 more for each further server
+//!   dc2-1   9300     9350    9400  9450  9500  9600
 //! ```
 //!
-//! The second octet is the number of the demo, so that several can run at once. HTTP and DNS always use 127.0.0.1, so
-//! their ports are offset by that number instead.
+//! The number of the demo is added to them, so that several can run at once. The ports of instances are consecutive, so
+//! they get ten times that number.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 
 use tribune_client::circuit_breaker::BreakerThresholds;
 use tribune_client::retry::RetryPolicy;
@@ -30,10 +30,6 @@ pub(super) const BILLING: &str = "billing";
 #[derive(Debug, Clone)]
 pub(super) struct DemoPlan {
     pub(super) nodes: Vec<PlannedNode>,
-    /// The cluster ports are the same on all nodes.
-    pub(super) server_port: u16,
-    pub(super) serf_lan_port: u16,
-    pub(super) serf_wan_port: u16,
 }
 
 /// A server and its service instances.
@@ -41,10 +37,13 @@ pub(super) struct DemoPlan {
 pub(super) struct PlannedNode {
     pub(super) name: String,
     pub(super) datacenter: &'static str,
-    /// The address for traffic within its datacenter.
-    pub(super) address: Ipv4Addr,
-    /// The address advertised to other datacenters.
-    pub(super) wan_address: Ipv4Addr,
+    /// The address for Raft and other requests within its datacenter.
+    pub(super) rpc: SocketAddr,
+    pub(super) gossip: SocketAddr,
+    /// The address on which it listens for the other datacenter.
+    pub(super) wan: SocketAddr,
+    /// The address that it advertises instead of `wan`, on which the link listens.
+    pub(super) link: SocketAddr,
     pub(super) http: SocketAddr,
     /// A client for the agent at `http`.
     pub(super) client: Client,
@@ -64,44 +63,37 @@ pub(super) struct PlannedInstance {
 
 impl DemoPlan {
     /// Plans demo number `demo`, with `servers` servers in the first datacenter and one in the second. `choose` returns
-    /// a port that is free on all given addresses, preferably the requested one.
-    pub(super) fn new(
-        demo: u8,
-        servers: u8,
-        mut choose: impl FnMut(u16, &[Ipv4Addr]) -> io::Result<u16>,
-    ) -> io::Result<Self> {
+    /// a free address, preferably with the requested port.
+    pub(super) fn new(demo: u16, servers: u8, choose: impl Fn(u16) -> io::Result<SocketAddr>) -> io::Result<Self> {
         let mut nodes = Vec::new();
         for (number, datacenter) in (1..).zip(DATACENTERS) {
             let gossip_key = tribune_gossip::generate_key();
             for machine in 1..=if number == 1 { servers } else { 1 } {
-                let shift = if number == 1 { 0 } else { 1000 } + 10 * u16::from(machine - 1) + u16::from(demo);
-                let http = client_socket(&mut choose, 8500 + shift)?;
+                let shift = if number == 1 { 0 } else { 1000 } + 10 * u16::from(machine - 1) + demo;
+                let http = choose(8500 + shift)?;
                 nodes.push(PlannedNode {
                     name: format!("{datacenter}-{machine}"),
                     datacenter,
-                    address: Ipv4Addr::new(127, demo, number, machine),
-                    wan_address: Ipv4Addr::new(127, demo, 10 + number, machine),
+                    rpc: choose(8300 + shift)?,
+                    gossip: choose(8350 + shift)?,
+                    wan: choose(8400 + shift)?,
+                    link: choose(8450 + shift)?,
                     http,
                     client: agent_client(http).map_err(io::Error::other)?,
-                    dns: client_socket(&mut choose, 8600 + shift)?,
+                    dns: choose(8600 + shift)?,
                     gossip_key: gossip_key.clone(),
                     instances: Vec::new(),
                 });
             }
         }
 
-        let lan: Vec<_> = nodes.iter().map(|node| node.address).collect();
-        let both: Vec<_> = nodes.iter().flat_map(|node| [node.address, node.wan_address]).collect();
-        let server_port = choose(8300, &lan)?;
-        let serf_lan_port = choose(8301, &lan)?;
-        let serf_wan_port = choose(8302, &both)?;
-        let mut plan = Self { nodes, server_port, serf_lan_port, serf_wan_port };
-        plan.add_instances(&mut choose)?;
+        let mut plan = Self { nodes };
+        plan.add_instances(demo, choose)?;
         Ok(plan)
     }
 
     /// Adds one `web` instance to each server of the first datacenter, and two instances of each service to the second.
-    fn add_instances(&mut self, choose: &mut impl FnMut(u16, &[Ipv4Addr]) -> io::Result<u16>) -> io::Result<()> {
+    fn add_instances(&mut self, demo: u16, choose: impl Fn(u16) -> io::Result<SocketAddr>) -> io::Result<()> {
         let mut webs = 0;
         for node in &mut self.nodes {
             let services: &[&'static str] =
@@ -113,8 +105,7 @@ impl DemoPlan {
                 } else {
                     (position - 2, 9090)
                 };
-                let port = choose(base + number, &[node.address])?;
-                let address = SocketAddr::from((node.address, port));
+                let address = choose(base + 10 * demo + number)?;
                 node.instances.push(PlannedInstance { service, id: format!("{service}-{number}"), address });
             }
         }
@@ -137,15 +128,8 @@ impl DemoPlan {
 
     /// Returns the node with this cluster address.
     pub(super) fn node_at(&self, address: SocketAddr) -> Option<&PlannedNode> {
-        self.nodes.iter().find(|node| address.ip() == node.address)
+        self.nodes.iter().find(|node| address == node.rpc)
     }
-}
-
-fn client_socket(
-    choose: &mut impl FnMut(u16, &[Ipv4Addr]) -> io::Result<u16>,
-    favourite: u16,
-) -> io::Result<SocketAddr> {
-    Ok((Ipv4Addr::LOCALHOST, choose(favourite, &[Ipv4Addr::LOCALHOST])?).into())
 }
 
 /// Builds a client without retries, circuit breaker or fallback cache, so that failures are visible in the demo.
@@ -161,11 +145,18 @@ fn agent_client(http: SocketAddr) -> Result<Client, tribune_client::Error> {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
+    use crate::demo::ports::{ALTERNATIVE_STEP, CLAIMS_MAX};
 
     /// A plan on a machine where every port is free.
     pub(in super::super) fn plan(servers: u8) -> DemoPlan {
-        DemoPlan::new(0, servers, |favourite, _| Ok(favourite)).unwrap()
+        DemoPlan::new(0, servers, preferred_address).unwrap()
+    }
+
+    fn preferred_address(port: u16) -> io::Result<SocketAddr> {
+        Ok(([127, 0, 0, 1], port).into())
     }
 
     #[test]
@@ -176,8 +167,7 @@ pub(super) mod tests {
         assert_eq!(plan.nodes[0].http.to_string(), "127.0.0.1:8500");
         assert_eq!(plan.nodes[0].dns.to_string(), "127.0.0.1:8600");
         assert_eq!(plan.nodes[3].http.to_string(), "127.0.0.1:9500");
-        assert_eq!(plan.nodes[3].wan_address.to_string(), "127.0.12.1");
-        assert_eq!(plan.serf_wan_port, 8302);
+        assert_eq!(plan.nodes[3].link.to_string(), "127.0.0.1:9450");
     }
 
     #[test]
@@ -189,13 +179,17 @@ pub(super) mod tests {
 
     #[test]
     fn concurrent_demos_do_not_conflict() {
-        let first = plan(3);
-        let second = DemoPlan::new(1, 3, |favourite, _| Ok(favourite)).unwrap();
-        for (one, other) in first.nodes.iter().zip(&second.nodes) {
-            assert!(one.address != other.address && one.wan_address != other.wan_address);
+        let mut taken = BTreeSet::new();
+        for demo in 0..CLAIMS_MAX {
+            for node in DemoPlan::new(demo, 5, preferred_address).unwrap().nodes {
+                let mut addresses = vec![node.rpc, node.gossip, node.wan, node.link, node.http, node.dns];
+                addresses.extend(node.instances.iter().map(|instance| instance.address));
+                for address in addresses {
+                    // A port and its alternatives have the same remainder.
+                    assert!(taken.insert(address.port() % ALTERNATIVE_STEP), "{address} of demo {demo}");
+                }
+            }
         }
-        let sockets = |plan: &DemoPlan| plan.nodes.iter().flat_map(|node| [node.http, node.dns]).collect::<Vec<_>>();
-        assert!(sockets(&first).iter().all(|socket| !sockets(&second).contains(socket)));
     }
 
     #[test]
@@ -211,7 +205,7 @@ pub(super) mod tests {
     #[test]
     fn a_leader_is_found_by_its_address() {
         let plan = plan(3);
-        assert_eq!(plan.node_at("127.0.1.2:8300".parse().unwrap()).unwrap().name, "dc1-2");
-        assert!(plan.node_at("127.0.1.9:8300".parse().unwrap()).is_none());
+        assert_eq!(plan.node_at("127.0.0.1:8310".parse().unwrap()).unwrap().name, "dc1-2");
+        assert!(plan.node_at("127.0.0.1:8390".parse().unwrap()).is_none());
     }
 }

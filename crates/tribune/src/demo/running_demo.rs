@@ -1,6 +1,5 @@
 //! The running demo: its agents, instances and WAN link, and the latest view of them. They are all stopped together.
 
-use std::net::{Ipv4Addr, TcpListener};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
@@ -11,7 +10,7 @@ use super::dir::DemoDir;
 use super::instance::DemoInstance;
 use super::link::DemoLink;
 use super::plan::{DATACENTERS, DemoPlan, PlannedNode};
-use super::ports::{DemoClaim, PortAllocator};
+use super::ports::{DemoClaim, free_address};
 use super::process::AgentProcess;
 use super::screen::{Screen, format_list};
 use super::view::DemoView;
@@ -45,10 +44,8 @@ impl RunningDemo {
     /// Sets up and starts everything, without waiting for readiness.
     pub(super) async fn start(servers: u8, mut screen: Screen) -> anyhow::Result<Self> {
         let started_at = Instant::now();
-        has_loopback_network()?;
-        let claim = DemoClaim::take().context("failed to allocate addresses for the demo's agents")?;
-        let mut ports = PortAllocator::default();
-        let plan = DemoPlan::new(claim.number, servers, |favourite, addresses| ports.choose(favourite, addresses))
+        let claim = DemoClaim::take().context("failed to allocate ports for the demo's agents")?;
+        let plan = DemoPlan::new(claim.number, servers, free_address)
             .context("failed to allocate ports for the demo's agents")?;
         let names: Vec<&str> = plan.nodes.iter().map(|node| node.name.as_str()).collect();
         screen.done("starting", &format!("agents {}", format_list(&names)), None);
@@ -191,16 +188,4 @@ impl RunningDemo {
             process.wait_or_kill().await;
         }
     }
-}
-
-/// Checks that additional loopback addresses are available, because each simulated machine needs its own.
-fn has_loopback_network() -> anyhow::Result<()> {
-    let address = Ipv4Addr::new(127, 0, 1, 1);
-    TcpListener::bind((address, 0)).map(drop).with_context(|| {
-        format!(
-            "the demo needs all of 127.0.0.0/8 on the loopback interface, as on Linux, but {address} is unavailable \
-             (macOS: run `sudo ifconfig lo0 alias {address}`, and likewise for 127.0.1.2, 127.0.1.3, 127.0.2.1, \
-             127.0.11.1, 127.0.11.2, 127.0.11.3 and 127.0.12.1)"
-        )
-    })
 }

@@ -154,7 +154,7 @@ async fn query_datacenter(plan: &DemoPlan, datacenter: &'static str, running: Ve
     let runs = |leader: &PlannedNode| running.iter().any(|node| node.name == leader.name);
     if let Some(leader) = majority_leader(plan, datacenter, &leaders).filter(|leader| runs(leader)) {
         view.leaders.insert(datacenter, leader.name.clone());
-        let names_it = |named: &Option<SocketAddr>| named.is_some_and(|it| it.ip() == leader.address);
+        let names_it = |named: &Option<SocketAddr>| *named == Some(leader.rpc);
         let informed = running.iter().zip(&leaders).filter(|(_, named)| names_it(named));
         view.informed = informed.map(|(node, _)| node.name.clone()).collect();
     }
@@ -246,7 +246,7 @@ mod tests {
     fn leader_is_the_one_reported_by_most_servers() {
         let plan = plan(3);
         let named = |numbers: &[u8]| {
-            let address = |&number: &u8| (number > 0).then(|| SocketAddr::from(([127, 0, 1, number], 8300)));
+            let address = |&number: &u8| (number > 0).then(|| plan.nodes[usize::from(number) - 1].rpc);
             numbers.iter().map(address).collect::<Vec<_>>()
         };
         let leader =
@@ -255,7 +255,7 @@ mod tests {
         assert_eq!(leader("dc1", &named(&[0, 3, 3])).as_deref(), Some("dc1-3"));
         assert_eq!(leader("dc1", &named(&[1, 2, 3])), None);
         assert_eq!(leader("dc1", &named(&[2])), None, "one of three is not most of them");
-        let alone = [Some(([127, 0, 2, 1], 8300).into())];
+        let alone = [Some(plan.nodes[3].rpc)];
         assert_eq!(leader("dc2", &alone).as_deref(), Some("dc2-1"));
     }
 
