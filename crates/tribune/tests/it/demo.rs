@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System, UpdateKind};
 
 /// Timeout on a busy machine for operations that take seconds.
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -93,10 +94,11 @@ impl Drop for Demo {
 /// Returns the number of processes with this path in their command line.
 fn processes_matching(path: &Path) -> usize {
     let text = path.to_str().unwrap();
-    let processes = Path::new("/proc").read_dir().unwrap().flatten();
-    // One that ends meanwhile has no command line any more.
-    let lines = processes.filter_map(|process| std::fs::read(process.path().join("cmdline")).ok());
-    lines.filter(|line| String::from_utf8_lossy(line).contains(text)).count()
+    let mut system = System::new();
+    let details = ProcessRefreshKind::nothing().without_tasks().with_cmd(UpdateKind::Always);
+    system.refresh_processes_specifics(ProcessesToUpdate::All, true, details);
+    let lines = system.processes().values().map(sysinfo::Process::cmd);
+    lines.filter(|line| line.iter().any(|word| word.to_string_lossy().contains(text))).count()
 }
 
 fn until(description: &str, mut condition: impl FnMut() -> bool) {
@@ -166,6 +168,7 @@ fn the_first_screen_fits_80_by_24() {
 fn agents_do_not_outlive_the_demo() {
     let mut demo = Demo::start(&["-servers=1"]);
     demo.wait_for_output("dc2-1 is the leader");
+    assert_eq!(demo.agents(), 2);
     demo.signal(Signal::SIGKILL);
     demo.wait_for_exit();
     until("all agents end", || demo.agents() == 0);
