@@ -55,7 +55,7 @@ use screen::{Screen, format_duration};
 const COMMANDS_HEADING: &str = "Try these in another terminal";
 
 /// Timeout for the whole scripted tour.
-const SCRIPT_WAIT: Duration = Duration::from_secs(240);
+const SCRIPT_WAIT: Duration = Duration::from_secs(900);
 
 /// Runs the demo with `servers` servers in the first datacenter until a key or signal stops it. With `script`, runs the
 /// scripted tour and then exits unless `keep_alive` is set. Fails if a step does not have the expected result.

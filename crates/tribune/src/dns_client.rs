@@ -2,7 +2,7 @@
 //! the name exists, and the ports, which identify instances in the demo.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use hickory_proto::op::{Message, MessageType, Query, ResponseCode};
@@ -19,18 +19,10 @@ pub(crate) struct SrvAnswer {
     pub(crate) code: ResponseCode,
     /// Ports of the instances, in order.
     pub(crate) ports: Vec<u16>,
-    pub(crate) took: Duration,
 }
 
 /// Queries the SRV records of `name`.
 pub(crate) async fn query_srv(server: SocketAddr, name: &str, timeout_after: Duration) -> anyhow::Result<SrvAnswer> {
-    let started = Instant::now();
-    let (code, ports) = query(server, name, timeout_after).await?;
-    Ok(SrvAnswer { code, ports, took: started.elapsed() })
-}
-
-/// Returns the response code and the ports in the answer.
-async fn query(server: SocketAddr, name: &str, timeout_after: Duration) -> anyhow::Result<(ResponseCode, Vec<u16>)> {
     let mut query = Message::query();
     query.add_query(Query::query(Name::from_ascii(name)?, RecordType::SRV));
     let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -39,7 +31,8 @@ async fn query(server: SocketAddr, name: &str, timeout_after: Duration) -> anyho
     socket.send(&query.to_vec()?).await?;
     let mut bytes = [0; RESPONSE_BYTES_MAX];
     let length = timeout(timeout_after, socket.recv(&mut bytes)).await.context("timed out")??;
-    decode_answer(query.id, &bytes[..length])
+    let (code, ports) = decode_answer(query.id, &bytes[..length])?;
+    Ok(SrvAnswer { code, ports })
 }
 
 fn decode_answer(id: u16, bytes: &[u8]) -> anyhow::Result<(ResponseCode, Vec<u16>)> {

@@ -2,6 +2,7 @@
 
 mod addresses;
 pub(crate) mod backups;
+mod demo;
 mod displaced_sites;
 mod exhaustion;
 mod healing;

@@ -1,5 +1,8 @@
 //! The configuration of each agent. It uses only Consul's keys, but the port in `advertise_addr_wan` is an
 //! extension.
+//!
+//! The timeouts of elections and checks keep their defaults. With shorter ones, a busy machine deposes leaders and fails
+//! instances that are running.
 
 use std::path::Path;
 
@@ -40,7 +43,6 @@ pub(super) fn for_node(plan: &DemoPlan, node: &PlannedNode, dir: &Path) -> Value
         "verify_incoming": true,
         "verify_outgoing": true,
         "verify_server_hostname": true,
-        "performance": { "raft_multiplier": 1 },
         "ui_config": { "enabled": true },
         "config_entries": { "bootstrap": [failover_group(node.datacenter)] },
         "log_level": "info",
@@ -72,7 +74,6 @@ fn service_definition(instance: &PlannedInstance) -> Value {
             "name": "answers HTTP",
             "http": format!("http://{}/", instance.address),
             "interval": "1s",
-            "timeout": "1s",
         },
     })
 }

@@ -12,8 +12,8 @@ use tokio::time::timeout;
 
 /// Maximum number of concurrent connections. A check and a user with curl need two.
 const CONNECTIONS_MAX: usize = 64;
-/// Timeout for serving one connection.
-const CLIENT_WAIT: Duration = Duration::from_secs(2);
+/// Timeout for serving one connection. It is longer than that of a check, so that a slow agent does not fail one.
+const CLIENT_WAIT: Duration = Duration::from_secs(30);
 /// Maximum request size in bytes. The request is only scanned for the end of its headers.
 const REQUEST_BYTES_MAX: usize = 8 << 10;
 

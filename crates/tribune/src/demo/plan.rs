@@ -14,6 +14,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use tribune_client::circuit_breaker::BreakerThresholds;
 use tribune_client::retry::RetryPolicy;
@@ -25,6 +26,9 @@ pub(super) const DATACENTERS: [&str; 2] = ["dc1", "dc2"];
 pub(super) const WEB: &str = "web";
 /// The service that runs only in the second datacenter.
 pub(super) const BILLING: &str = "billing";
+
+/// Timeout for one HTTP request or DNS query. A busy machine can pause an agent for seconds, which is not a failure.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The complete topology.
 #[derive(Debug, Clone)]
@@ -136,6 +140,8 @@ impl DemoPlan {
 fn agent_client(http: SocketAddr) -> Result<Client, tribune_client::Error> {
     Client::new(Config {
         addresses: vec![http.to_string().parse()?],
+        connect_timeout: REQUEST_TIMEOUT,
+        request_timeout: REQUEST_TIMEOUT,
         retry: RetryPolicy::without_retries(),
         breaker: BreakerThresholds::disabled(),
         fallback_responses_max: 0,

@@ -2,12 +2,14 @@
 
 use std::time::Instant;
 
+use anyhow::Context;
+use tribune_client::Error;
 use tribune_client::agent::ServiceDefinition;
 
-use super::plan::{DemoPlan, PlannedNode, WEB};
+use super::plan::{DemoPlan, PlannedNode, REQUEST_TIMEOUT, WEB};
 use super::running_demo::RunningDemo;
 use super::screen::format_list;
-use super::tour::{FIRST, REQUEST_TIMEOUT, STEP_TIMEOUT, offered_webs, ports_on, report_wait, running_webs};
+use super::tour::{FIRST, STEP_TIMEOUT, offered_webs, ports_on, repeat_until, report_wait, running_webs};
 use super::view::{DemoView, dns_name, on_ports};
 use crate::dns_client;
 
@@ -38,8 +40,9 @@ pub(super) async fn kill_quorum(demo: &mut RunningDemo) -> anyhow::Result<()> {
     demo.screen.heading(&format!("Restarted {}", format_list(&killed)));
     let name = dns_name(WEB, None);
     let expected = offered_webs(demo);
-    let condition =
-        |_: &DemoPlan, view: &DemoView| view.leaders.contains_key(FIRST) && view.dns_ports(FIRST, &name) == expected;
+    let condition = |_: &DemoPlan, view: &DemoView| {
+        view.leaders.contains_key(FIRST) && view.dns_ports(FIRST, &name) == Some(&expected)
+    };
     let waited = demo.wait_until(&format!("waiting for {FIRST} to recover"), STEP_TIMEOUT, condition).await?;
     report_wait(
         demo,
@@ -48,7 +51,14 @@ pub(super) async fn kill_quorum(demo: &mut RunningDemo) -> anyhow::Result<()> {
         &format!("has a leader again, and {name} {}", on_ports(&expected)),
         "has not recovered",
     );
-    Ok(survivor.client.deregister_service(NEW_SERVICE).await?)
+
+    // An attempt that timed out may have removed the service, and the next one is then refused.
+    let is_gone = |result: &Result<(), Error>| matches!(result, Ok(()) | Err(Error::Refused { status: 404, .. }));
+    let (result, _) = repeat_until(|| survivor.client.deregister_service(NEW_SERVICE), is_gone).await;
+    if is_gone(&result) {
+        return Ok(());
+    }
+    result.with_context(|| format!("failed to deregister {NEW_SERVICE}"))
 }
 
 /// Waits until DNS returns only the instances on the surviving server.
@@ -60,7 +70,7 @@ async fn wait_for_removal(demo: &mut RunningDemo, survivor: &PlannedNode) -> any
         demo.screen.done("DNS", "no instance of web is reachable, so the last known ones stay", None);
         return Ok(());
     }
-    let condition = |_: &DemoPlan, view: &DemoView| view.dns_ports(FIRST, &name) == expected;
+    let condition = |_: &DemoPlan, view: &DemoView| view.dns_ports(FIRST, &name) == Some(&expected);
     let waited = demo.wait_until("waiting for gossip to detect the failures", STEP_TIMEOUT, condition).await?;
     let success = format!("their instances are gone: {name} {}", on_ports(&expected));
     report_wait(demo, "DNS", waited, &success, &format!("their instances are still in {name}"));
@@ -71,7 +81,8 @@ async fn register_without_leader(demo: &mut RunningDemo, survivor: &PlannedNode)
     let started_at = Instant::now();
     let name = dns_name(NEW_SERVICE, None);
     let service = ServiceDefinition { name: NEW_SERVICE.to_owned(), port: NEW_PORT, ..Default::default() };
-    survivor.client.register_service(&service).await?;
+    let (registered, _) = repeat_until(|| survivor.client.register_service(&service), Result::is_ok).await;
+    registered.with_context(|| format!("failed to register {NEW_SERVICE}"))?;
     let mut waited = None;
     while waited.is_none() && started_at.elapsed() < STEP_TIMEOUT {
         let found = dns_client::query_srv(survivor.dns, &name, REQUEST_TIMEOUT).await;

@@ -1,37 +1,34 @@
 //! The steps of the demo. Each changes one thing, waits for the effect, and prints how long it took. Keys run single
 //! steps, and the script runs all of them.
+//!
+//! On a busy machine, any request may time out, a check may fail for a moment, and the leader may change. A step
+//! therefore repeats its requests until they have the expected result, and fails only at its deadline.
 
 use std::cell::Cell;
-use std::future::ready;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
-use futures::TryStreamExt;
+use anyhow::{anyhow, bail};
+use futures::StreamExt;
 use hickory_proto::op::ResponseCode;
 use tribune_client::health::{self, HealthEntry};
 use tribune_client::{ApiQuery, ApiQueryResponse, Client, Error, Watch};
 
 use super::guide::STALE_MAX;
-use super::plan::{BILLING, DATACENTERS, DemoPlan, WEB};
+use super::plan::{BILLING, DATACENTERS, DemoPlan, REQUEST_TIMEOUT, WEB};
 use super::running_demo::RunningDemo;
 use super::screen::{format_count, format_duration, format_list};
 use super::view::{DemoView, dns_name, on_ports};
-use crate::dns_client;
+use crate::dns_client::{self, SrvAnswer};
 
 /// Timeout for startup, with room for a small, busy machine.
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for a step's effect.
-pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for one DNS query.
-pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const READY_TIMEOUT: Duration = Duration::from_secs(180);
+/// Timeout for a step's effect, with room for several requests that time out.
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 /// A request to a datacenter that is known to be unreachable must fail within this time.
 const FAILURE_MAX: Duration = Duration::from_secs(2);
-/// Number of attempts at meeting that limit. The first request may wait 3 s for the partition to be detected, and a
-/// busy machine is occasionally slower.
-const FAILURES: usize = 5;
 /// Delay after cutting the link, to show cached responses aging.
 const CUT_WAIT: Duration = Duration::from_secs(3);
-/// Interval between requests while the link recovers.
+/// Interval between the attempts at a request.
 const PAUSE: Duration = Duration::from_millis(50);
 
 pub(super) const FIRST: &str = DATACENTERS[0];
@@ -39,8 +36,10 @@ const SECOND: &str = DATACENTERS[1];
 
 /// A query for the instances of a service.
 type InstancesQuery = ApiQuery<Vec<HealthEntry>>;
+/// The result of such a query.
+type InstancesResult = Result<ApiQueryResponse<Vec<HealthEntry>>, Error>;
 /// A query's result and latency.
-type TimedResponse = (Result<ApiQueryResponse<Vec<HealthEntry>>, Error>, Duration);
+type TimedResponse = (InstancesResult, Duration);
 
 /// A readiness condition: its name, and a function that describes it once it is met.
 type Milestone = (&'static str, fn(&DemoPlan, &DemoView) -> Option<String>);
@@ -51,14 +50,14 @@ const MILESTONES: [Milestone; 4] = [
     ("services", |plan, view| {
         let seen = |datacenter| {
             let ports = plan.service_ports(WEB, datacenter);
-            (view.dns_ports(datacenter, &dns_name(WEB, None)) == ports)
+            (view.dns_ports(datacenter, &dns_name(WEB, None)) == Some(&ports))
                 .then(|| format!("{} in {datacenter}", format_count(ports.len(), "instance")))
         };
         Some(format!("web has {} and {}", seen(FIRST)?, seen(SECOND)?))
     }),
     ("federation", |plan, view| {
         let ports = plan.service_ports(BILLING, SECOND);
-        let is_found = view.dns_ports(FIRST, &dns_name(BILLING, Some(SECOND))) == ports;
+        let is_found = view.dns_ports(FIRST, &dns_name(BILLING, Some(SECOND))) == Some(&ports);
         (view.is_joined() && is_found).then(|| format!("billing in {SECOND} resolves from {FIRST}"))
     }),
 ];
@@ -145,23 +144,27 @@ fn healthy(service: &str) -> InstancesQuery {
     health::service(service).passing()
 }
 
-async fn query_timed(agent: &Client, query: &InstancesQuery) -> TimedResponse {
-    let started_at = Instant::now();
-    (agent.query(query).await, started_at.elapsed())
-}
-
-/// Repeats a query until it returns the expected number of instances, because a check that fails on a busy machine soon
-/// passes again. Returns the last result on timeout.
-async fn query_until_count(agent: &Client, query: &InstancesQuery, expected: usize) -> TimedResponse {
+/// Repeats a request until its result is the expected one, for at most [`STEP_TIMEOUT`]. Returns the last result and
+/// the latency of that attempt.
+pub(super) async fn repeat_until<F: Future>(
+    request: impl Fn() -> F,
+    is_expected: impl Fn(&F::Output) -> bool,
+) -> (F::Output, Duration) {
     let started_at = Instant::now();
     loop {
-        let (response, took) = query_timed(agent, query).await;
-        let is_found = response.as_ref().is_ok_and(|response| response.value.len() == expected);
-        if is_found || started_at.elapsed() > STEP_TIMEOUT {
-            return (response, took);
+        let sent_at = Instant::now();
+        let result = request().await;
+        if is_expected(&result) || started_at.elapsed() > STEP_TIMEOUT {
+            return (result, sent_at.elapsed());
         }
         tokio::time::sleep(PAUSE).await;
     }
+}
+
+/// Repeats a query until it returns the expected number of instances.
+async fn query_until_count(agent: &Client, query: &InstancesQuery, expected: usize) -> TimedResponse {
+    let is_found = |result: &InstancesResult| result.as_ref().is_ok_and(|response| response.value.len() == expected);
+    repeat_until(|| agent.query(query), is_found).await
 }
 
 fn expected_count(demo: &RunningDemo, service: &str, datacenter: &str) -> usize {
@@ -202,25 +205,30 @@ async fn check_dns(demo: &mut RunningDemo, service: &str, datacenter: &str) {
         expected.extend(demo.plan.service_ports(service, SECOND));
     }
     let name = dns_name(service, (datacenter != FIRST).then_some(datacenter));
-    match dns_client::query_srv(demo.first_running_node().dns, &name, REQUEST_TIMEOUT).await {
-        Ok(found) if found.code == ResponseCode::NoError => {
-            let text = format!("{name} {}", on_ports(&found.ports));
-            // The user may have stopped some instances.
-            demo.report_result(found.ports.iter().all(|port| expected.contains(port)), "DNS", &text, Some(found.took));
-        }
-        Ok(found) => demo.report_result(false, "DNS", &format!("{name}: code {}", u16::from(found.code)), None),
-        Err(error) => demo.report_result(false, "DNS", &format!("{name}: {error}"), None),
-    }
+    let server = demo.first_running_node().dns;
+    // The user may have stopped some instances.
+    let is_expected = |result: &anyhow::Result<SrvAnswer>| {
+        let Ok(found) = result else { return false };
+        found.code == ResponseCode::NoError && found.ports.iter().all(|port| expected.contains(port))
+    };
+    let (result, took) = repeat_until(|| dns_client::query_srv(server, &name, REQUEST_TIMEOUT), is_expected).await;
+    let text = match &result {
+        Ok(found) if found.code == ResponseCode::NoError => format!("{name} {}", on_ports(&found.ports)),
+        Ok(found) => format!("{name}: code {}", u16::from(found.code)),
+        Err(error) => format!("{name}: {error}"),
+    };
+    demo.report_result(is_expected(&result), "DNS", &text, Some(took));
 }
 
 /// Stops or restarts the first instance of web, and waits until DNS and a blocking query reflect that.
 pub(super) async fn toggle_instance(demo: &mut RunningDemo) -> anyhow::Result<()> {
     let mut changes = demo.first_running_node().client.watch(healthy(WEB));
-    let before = next_count(&mut changes, None).await;
     let Some(web) = demo.instances.first_mut() else { return Ok(()) };
     let id = web.id.clone();
     let address = web.address;
     let stops = web.is_running();
+    // Only the requests after the first response block.
+    let before = watch_until_listed(&mut changes, &id, stops).await;
     let (verb, seen) = if stops {
         web.stop().await;
         ("stopped", "gone from")
@@ -231,13 +239,17 @@ pub(super) async fn toggle_instance(demo: &mut RunningDemo) -> anyhow::Result<()
     demo.screen.heading(&format!("{id} at {address} {verb}"));
 
     let name = dns_name(WEB, None);
-    let condition = |_: &DemoPlan, view: &DemoView| view.dns_ports(FIRST, &name).contains(&address.port()) != stops;
+    let condition = |_: &DemoPlan, view: &DemoView| {
+        view.dns_ports(FIRST, &name).is_some_and(|ports| ports.contains(&address.port()) != stops)
+    };
     let description = format!("waiting for {id} to be {seen} DNS");
-    let (woken, waited) =
-        tokio::join!(next_change(changes, before), demo.wait_until(&description, STEP_TIMEOUT, condition));
+    let (woken, waited) = tokio::join!(
+        watch_until_listed(&mut changes, &id, !stops),
+        demo.wait_until(&description, STEP_TIMEOUT, condition)
+    );
     report_wait(demo, "DNS", waited?, &format!("{id} is {seen} {name}"), &format!("{id} is not {seen} {name}"));
 
-    let (is_right, message, took) = match woken {
+    let (is_right, message, took) = match before.and(woken) {
         Ok((count, took)) => (true, format!("returned {}", format_count(count, "instance")), Some(took)),
         Err(error) => (false, format!("failed: {error}"), None),
     };
@@ -262,7 +274,7 @@ pub(super) async fn toggle_failover(demo: &mut RunningDemo) -> anyhow::Result<()
     demo.screen.heading(&format!("All instances of web in {FIRST} {verb}"));
     let name = dns_name(WEB, None);
     let expected = offered_webs(demo);
-    let condition = |_: &DemoPlan, view: &DemoView| view.dns_ports(FIRST, &name) == expected;
+    let condition = |_: &DemoPlan, view: &DemoView| view.dns_ports(FIRST, &name) == Some(&expected);
     let waited = demo.wait_until(&format!("waiting for {name} to fail {direction}"), STEP_TIMEOUT, condition).await?;
     let success = format!("{name} failed {direction} to {target} and {}", on_ports(&expected));
     report_wait(demo, "DNS", waited, &success, &format!("{name} has not failed {direction} to {target}"));
@@ -289,21 +301,27 @@ pub(super) fn report_wait(
     }
 }
 
-/// Returns the first instance count that differs from `before`, and how long it took to arrive.
-async fn next_change(
-    mut changes: Watch<Vec<HealthEntry>>,
-    before: anyhow::Result<usize>,
+/// Follows a watch until it lists the instance `id`, or no longer does. Returns the number of instances then, and how
+/// long that took.
+async fn watch_until_listed(
+    changes: &mut Watch<Vec<HealthEntry>>,
+    id: &str,
+    is_listed: bool,
 ) -> anyhow::Result<(usize, Duration)> {
     let started_at = Instant::now();
-    let change = next_count(&mut changes, Some(before?));
-    let count = tokio::time::timeout(STEP_TIMEOUT, change).await.context("timed out")??;
-    Ok((count, started_at.elapsed()))
-}
-
-async fn next_count(changes: &mut Watch<Vec<HealthEntry>>, before: Option<usize>) -> anyhow::Result<usize> {
-    let counts = changes.map_ok(|response| response.value.len());
-    let mut others = counts.try_filter(|count| ready(Some(*count) != before));
-    others.try_next().await?.context("the watch stopped unexpectedly")
+    let deadline = tokio::time::Instant::now() + STEP_TIMEOUT;
+    let mut failure = anyhow!("timed out");
+    while let Ok(Some(change)) = tokio::time::timeout_at(deadline, changes.next()).await {
+        match change {
+            Ok(response) if response.value.iter().any(|entry| entry.service.id == id) == is_listed => {
+                return Ok((response.value.len(), started_at.elapsed()));
+            }
+            Ok(_) => {}
+            // The watch retries by itself, for example after an election.
+            Err(error) => failure = anyhow!("timed out; the last error was: {error}"),
+        }
+    }
+    Err(failure)
 }
 
 /// Cuts the link between the datacenters, or heals it.
@@ -319,35 +337,24 @@ async fn cut_link(demo: &mut RunningDemo) -> anyhow::Result<()> {
     demo.link.cut();
     demo.screen.heading(&format!("The link between {FIRST} and {SECOND} is cut"));
 
-    let (response, took) = query_until_failure(&agent, &healthy(BILLING).datacenter(SECOND)).await;
-    let (is_right, text) = match response {
-        Ok(_) => (false, format!("?dc={SECOND} still responds")),
-        Err(error) => {
-            let is_reported = error.error_response().is_some_and(|(status, _)| status >= 500);
-            (is_reported && took <= FAILURE_MAX, format!("?dc={SECOND} fails: {}", failure_text(&error)))
-        }
+    // The first request may wait 3 s for the partition to be detected.
+    let query = healthy(BILLING).datacenter(SECOND);
+    let fails_fast = || async {
+        let sent_at = Instant::now();
+        let Err(error) = agent.query(&query).await else { return (false, format!("?dc={SECOND} still responds")) };
+        let is_reported = error.error_response().is_some_and(|(status, _)| status >= 500);
+        (is_reported && sent_at.elapsed() <= FAILURE_MAX, format!("?dc={SECOND} fails: {}", failure_text(&error)))
     };
+    let ((is_right, text), took) = repeat_until(fails_fast, |(is_right, _)| *is_right).await;
     demo.report_result(is_right, "HTTP", &text, Some(took));
     check_dns(demo, BILLING, SECOND).await;
     check_dns(demo, WEB, FIRST).await;
     demo.wait_until("waiting for the cached response to age", CUT_WAIT, |_, _| false).await?;
 
     let query = healthy(BILLING).datacenter(SECOND).cached_if_error(STALE_MAX);
-    let response = query_timed(&agent, &query).await;
+    let response = query_until_count(&agent, &query, expected).await;
     report_response(demo, "HTTP cached", &format!("billing in {SECOND}"), response, expected);
     Ok(())
-}
-
-/// Repeats a query that is expected to fail until it completes within the limit. Returns the last result regardless.
-async fn query_until_failure(agent: &Client, query: &InstancesQuery) -> TimedResponse {
-    let mut last = query_timed(agent, query).await;
-    for _ in 1..FAILURES {
-        if last.1 <= FAILURE_MAX {
-            break;
-        }
-        last = query_timed(agent, query).await;
-    }
-    last
 }
 
 async fn heal_link(demo: &mut RunningDemo) -> anyhow::Result<()> {
@@ -396,7 +403,7 @@ pub(super) async fn kill_leader(demo: &mut RunningDemo) -> anyhow::Result<()> {
     let name = dns_name(WEB, None);
     let expected = offered_webs(demo);
     let condition = |plan: &DemoPlan, view: &DemoView| {
-        let is_offered = view.dns_ports(FIRST, &name) == expected;
+        let is_offered = view.dns_ports(FIRST, &name) == Some(&expected);
         describe_cluster(plan, view, FIRST).is_some() && view.informed.contains(&killed) && is_offered
     };
     let waited = demo.wait_until(&format!("waiting for {killed} to rejoin"), STEP_TIMEOUT, condition).await?;
@@ -434,7 +441,7 @@ async fn wait_for_successor(demo: &mut RunningDemo, killed: &str) -> anyhow::Res
     let name = dns_name(WEB, None);
     let condition = |_: &DemoPlan, view: &DemoView| {
         polls.set(polls.get() + 1);
-        responses.set(responses.get() + u32::from(!view.dns_ports(FIRST, &name).is_empty()));
+        responses.set(responses.get() + u32::from(view.dns_ports(FIRST, &name).is_some_and(|ports| !ports.is_empty())));
         view.leaders.get(FIRST).is_some_and(|leader| leader != killed)
     };
     let waited =
@@ -447,8 +454,9 @@ async fn wait_for_successor(demo: &mut RunningDemo, killed: &str) -> anyhow::Res
     let text = format!("{name} resolved in {responses} of {polls} lookups during the election");
     demo.report_result(responses == polls, "DNS", &text, None);
     let lost: Vec<u16> = ports_on(demo, killed);
-    let condition =
-        |_: &DemoPlan, view: &DemoView| !view.dns_ports(FIRST, &name).iter().any(|port| lost.contains(port));
+    let condition = |_: &DemoPlan, view: &DemoView| {
+        view.dns_ports(FIRST, &name).is_some_and(|ports| !ports.iter().any(|port| lost.contains(port)))
+    };
     let waited =
         demo.wait_until(&format!("waiting for {killed} to be marked as failed"), STEP_TIMEOUT, condition).await?;
     let success = format!("{killed} is marked as failed: its instance is gone from {name}");

@@ -3,21 +3,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use futures::future::join_all;
 use hickory_proto::op::ResponseCode;
-use tokio::time::timeout;
 use tribune_client::agent::{self, MemberBody};
 use tribune_client::{ApiQuery, Client, status};
 use tribune_gossip::MemberStatus;
 
-use super::plan::{BILLING, DATACENTERS, DemoPlan, PlannedNode, WEB};
+use super::plan::{BILLING, DATACENTERS, DemoPlan, PlannedNode, REQUEST_TIMEOUT, WEB};
 use super::screen::format_list;
 use crate::dns_client;
-
-/// Timeout for each request. A slower agent counts as unresponsive.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of both datacenters at one point in time.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -92,9 +87,9 @@ impl DemoView {
         plan.servers(datacenter).filter(alive).count()
     }
 
-    /// Returns the ports that DNS in `datacenter` returns for a name.
-    pub(super) fn dns_ports(&self, datacenter: &'static str, name: &str) -> &[u16] {
-        self.offered.get(&(datacenter, name.to_owned())).map_or(&[], Vec::as_slice)
+    /// Returns the ports that DNS in `datacenter` returns for a name, or `None` if it has not answered.
+    pub(super) fn dns_ports(&self, datacenter: &'static str, name: &str) -> Option<&Vec<u16>> {
+        self.offered.get(&(datacenter, name.to_owned()))
     }
 
     /// Describes the changes since `before`, one per line.
@@ -187,12 +182,12 @@ fn queried_names(datacenter: &str) -> Vec<String> {
 }
 
 async fn query_leader(agent: &Client) -> Option<SocketAddr> {
-    timeout(REQUEST_TIMEOUT, agent.query(&status::leader())).await.ok()?.ok()?.value.parse().ok()
+    agent.query(&status::leader()).await.ok()?.value.parse().ok()
 }
 
 /// Returns the name, datacenter and status of each member that an agent knows.
 async fn query_members(agent: &Client, query: ApiQuery<Vec<MemberBody>>) -> Vec<(String, String, MemberStatus)> {
-    let Ok(Ok(reply)) = timeout(REQUEST_TIMEOUT, agent.query(&query)).await else { return Vec::new() };
+    let Ok(reply) = agent.query(&query).await else { return Vec::new() };
     reply.value.into_iter().filter_map(convert_member).collect()
 }
 

@@ -11,10 +11,7 @@ use nix::unistd::Pid;
 use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System, UpdateKind};
 
 /// Timeout on a busy machine for operations that take seconds.
-const TEST_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Maximum number of attempts at the tour, because a machine that stalls for seconds occasionally fails one.
-const TOURS: usize = 3;
+const TEST_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A demo whose files are in the test's directory.
 struct Demo {
@@ -124,17 +121,12 @@ fn sigterm_stops_the_demo_and_cleans_up() {
 #[test]
 #[ignore = "slow; run .ci/run"]
 fn scripted_tour_completes() {
-    let saw_everything = (0..TOURS).any(|_| {
-        let mut demo = Demo::start(&["-script"]);
-        let output = demo.read_all_output();
-        let was_good = demo.wait_for_exit().success();
-        assert_eq!((demo.agents(), demo.files()), (0, 0));
-        assert_eq!(was_good, output.contains("Tour completed in"), "{output}");
-        assert!(!was_good || output.contains("web.service.consul failed over to dc2"), "{output}");
-        println!("{output}");
-        was_good
-    });
-    assert!(saw_everything, "every tour failed");
+    let mut demo = Demo::start(&["-script"]);
+    let output = demo.read_all_output();
+    assert!(demo.wait_for_exit().success(), "{output}");
+    assert_eq!((demo.agents(), demo.files()), (0, 0));
+    assert!(output.contains("Tour completed in"), "{output}");
+    assert!(output.contains("web.service.consul failed over to dc2"), "{output}");
 }
 
 #[test]
