@@ -42,6 +42,9 @@ jobs:
       options: --init --privileged --shm-size=1g
     steps:
       - uses: actions/checkout@v4
+        with:
+          # For .ci/commits.
+          fetch-depth: 0
       - uses: actions/setup-go@v5
         with:
           go-version: stable

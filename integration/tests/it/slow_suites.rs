@@ -56,7 +56,7 @@ fn interrupted_run_resumes_until_the_tree_changes() {
 fn every_script_outside_the_gate_is_a_slow_suite() {
     let script = fs::read_to_string(repository().join(".ci/slow")).unwrap();
     let suites = script.lines().find_map(|line| line.strip_prefix("all=(")?.strip_suffix(')')).unwrap();
-    let known: Vec<_> = suites.split(' ').chain(["helm", "quick", "run", "slow", "suite"]).collect();
+    let known: Vec<_> = suites.split(' ').chain(["commits", "helm", "quick", "run", "slow", "suite"]).collect();
 
     for entry in fs::read_dir(repository().join(".ci")).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
