@@ -1,5 +1,5 @@
-//! Nomad, Vault and consul-template as clients of an enrolled agent. `.ci/suite hashicorp` installs them and runs
-//! these tests.
+//! Nomad, Vault and consul-template as clients of an enrolled agent. `.ci/suite hashicorp` runs these tests. It
+//! installs only open-source programs, so the test of Vault needs its path in `TRIBUNE_TEST_VAULT`.
 
 mod nomad;
 mod template;
@@ -37,6 +37,6 @@ impl Drop for RunningTool {
 /// Returns the path in an environment variable.
 fn program(variable: &str) -> PathBuf {
     std::env::var_os(variable)
-        .unwrap_or_else(|| panic!("run .ci/suite hashicorp, or set {variable} to a binary"))
+        .unwrap_or_else(|| panic!("set {variable} to a binary; .ci/suite hashicorp installs all but Vault"))
         .into()
 }

@@ -20,7 +20,7 @@ session_prefix "" { policy = "write" }"#;
 const PORT: u16 = 8200;
 
 #[test]
-#[ignore = "needs Vault; run .ci/suite hashicorp"]
+#[ignore = "needs the path of Vault in TRIBUNE_TEST_VAULT; run .ci/suite hashicorp"]
 fn a_standby_takes_over_and_revokes_issued_tokens() {
     let server = Machine::new("server").initialized();
     let [first, second] = ["first", "second"].map(|name| Machine::new(name).joined(&server.invite("-client")));
