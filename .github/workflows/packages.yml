@@ -22,9 +22,10 @@ jobs:
         # packaging/build runs the binary and copies the host's glibc, so each architecture builds its own.
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
-    # Only the packages are tested on ARM64. If that fails, a release is published without them.
+    # If it fails on ARM64, a release is published without the files for ARM64.
     continue-on-error: ${{ endsWith(matrix.runner, '-arm') }}
-    timeout-minutes: 240
+    # Longer than the timeout of the step. A job that times out is canceled, which `continue-on-error` does not cover.
+    timeout-minutes: 260
     container:
       image: rust:1.95-bookworm
       # Podman cannot enable cgroup controllers below the container's own cgroup, because that has processes. Nor can it
@@ -37,6 +38,7 @@ jobs:
         run: apt-get update && apt-get install -y --no-install-recommends libc6
       # The address is the one at which manual.yml publishes the manual.
       - run: TRIBUNE_MANUAL="https://$GITHUB_REPOSITORY_OWNER.github.io/${GITHUB_REPOSITORY#*/}/" .ci/packages
+        timeout-minutes: 240
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.runner }}

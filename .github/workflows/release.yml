@@ -32,11 +32,12 @@ jobs:
           echo "IMAGE=ghcr.io/${GITHUB_REPOSITORY,,}" | tee -a "$GITHUB_ENV" "$GITHUB_OUTPUT"
           echo "VERSION=${GITHUB_REF_NAME#v}" | tee -a "$GITHUB_ENV" "$GITHUB_OUTPUT"
       - run: packaging/chart "$IMAGE" target/packages
-      - run: packaging/release-notes "$IMAGE" "$VERSION" "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" >target/packages/notes.md
+      - name: Check the version and the changelog
+        run: packaging/release-notes "$IMAGE" "$VERSION" "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" target/packages
       - run: .ci/helm "target/packages/tribune-$VERSION.tgz"
       - uses: actions/upload-artifact@v4
         with:
-          name: chart-and-notes
+          name: chart
           path: target/packages/*
           if-no-files-found: error
 
@@ -79,6 +80,17 @@ jobs:
         with:
           path: target/packages
           merge-multiple: true
+      - name: Leave out ARM64 unless it has passed the gate
+        working-directory: target/packages
+        run: |
+          if [ ! -e gate-passed-aarch64 ]; then
+            echo "::warning::the gate failed on ARM64, so this release has no files for it"
+            rm -f tribune*-aarch64* tribune_*_arm64.deb
+          fi
+      - name: Write the notes, which list the files that remain
+        run: |
+          packaging/release-notes "$IMAGE" "$VERSION" "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" target/packages \
+            >target/packages/notes.md
       - name: Run the image in Docker
         run: |
           docker load --input "target/packages/tribune-image-$VERSION-x86_64.tar"
