@@ -74,7 +74,27 @@ pub use serve::ServeError;
 /// One server's copy of its datacenter's state, replicated by Raft. Cheap to clone; all clones refer to the same
 /// replica.
 #[derive(Debug, Clone)]
-pub struct Replica(pub(crate) Arc<ReplicaInner>);
+pub struct Replica(pub(crate) Arc<dyn ErasedReplica>);
+
+/// Hides the fields of [`ReplicaInner`] from the compiler's proofs of `Send` and `Sync`. Such a proof visits every type
+/// that a field can reach, and is repeated many times for each HTTP handler and each future that holds a [`Replica`].
+pub(crate) trait ErasedReplica: std::fmt::Debug + Send + Sync {
+    fn inner(&self) -> &ReplicaInner;
+}
+
+impl ErasedReplica for ReplicaInner {
+    fn inner(&self) -> &ReplicaInner {
+        self
+    }
+}
+
+impl std::ops::Deref for dyn ErasedReplica {
+    type Target = ReplicaInner;
+
+    fn deref(&self) -> &ReplicaInner {
+        self.inner()
+    }
+}
 
 pub(crate) struct ReplicaInner {
     pub(crate) config: Config,

@@ -37,7 +37,7 @@ use crate::config::ServerInfo;
 use crate::faults::Fault;
 use crate::log::{LogStatus, LogStore};
 use crate::random::random_number;
-use crate::replica::{Replica, ReplicaInner};
+use crate::replica::{ErasedReplica, Replica};
 use crate::transport::RaftMethod;
 use crate::wire::{AppendEntriesReply, CurrentVoteCall, CurrentVoteReply, RefillMark};
 
@@ -88,7 +88,7 @@ impl LogRecovery {
 }
 
 /// Recovers the log whenever it is lost.
-pub(crate) async fn run_log_recovery(inner: Weak<ReplicaInner>, mut stage: watch::Receiver<LogRecoveryStage>) {
+pub(crate) async fn run_log_recovery(inner: Weak<dyn ErasedReplica>, mut stage: watch::Receiver<LogRecoveryStage>) {
     metrics::gauge!("raft.recovering").set(f64::from(*stage.borrow() != LogRecoveryStage::Complete));
     while stage.wait_for(|stage| *stage != LogRecoveryStage::Complete).await.is_ok() {
         tracing::info!("this server has no complete Raft log; it does not vote until a leader has sent it");

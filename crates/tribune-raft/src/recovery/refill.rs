@@ -16,7 +16,7 @@ use super::lost_logs::LostLogs;
 use crate::codec::EntryRecord;
 use crate::config::RESPONSE_TIME_MAX;
 use crate::network::NetworkClient;
-use crate::replica::{ENTRIES_PER_PAYLOAD, Replica, ReplicaInner};
+use crate::replica::{ENTRIES_PER_PAYLOAD, ErasedReplica, Replica};
 use crate::transport::RaftMethod;
 use crate::types::{Entry, LogId, Vote};
 use crate::wire::{AppendEntriesCall, AppendEntriesReply, RefillMark};
@@ -42,7 +42,7 @@ fn failed(error: impl ToString) -> RefillError {
 }
 
 /// Serves refill requests until the replica is dropped.
-pub(crate) async fn serve_refill_requests(inner: Weak<ReplicaInner>, lost_logs: Arc<LostLogs>) {
+pub(crate) async fn serve_refill_requests(inner: Weak<dyn ErasedReplica>, lost_logs: Arc<LostLogs>) {
     loop {
         let servers = lost_logs.take_refill_requests().await;
         let Some(replica) = inner.upgrade().map(Replica) else { return };

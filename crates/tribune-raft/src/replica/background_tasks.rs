@@ -17,7 +17,7 @@ use super::secret_erasure::run_secret_erasure;
 use super::startup_gate::open_startup_gate;
 use super::vitals::measure_vitals;
 use super::wait::fail_waits_without_leader;
-use super::{Replica, ReplicaInner};
+use super::{ErasedReplica, Replica};
 use crate::cluster::ClusterServer;
 use crate::config::ServerInfo;
 use crate::log::{EntrySizes, LogGrowth};
@@ -85,7 +85,7 @@ impl RaftBackgroundTasks {
 }
 
 /// Triggers a snapshot whenever the log has grown by too many bytes.
-async fn snapshot_on_growth(inner: Weak<ReplicaInner>, growth: LogGrowth) {
+async fn snapshot_on_growth(inner: Weak<dyn ErasedReplica>, growth: LogGrowth) {
     loop {
         growth.wait_exceeded().await;
         let Some(inner) = inner.upgrade() else { return };
@@ -98,7 +98,7 @@ async fn snapshot_on_growth(inner: Weak<ReplicaInner>, growth: LogGrowth) {
     }
 }
 
-async fn run_maintenance(inner: Weak<ReplicaInner>) {
+async fn run_maintenance(inner: Weak<dyn ErasedReplica>) {
     let mut rounds = tokio::time::interval(MAINTENANCE_INTERVAL);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut round: u32 = 0;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use openraft::Instant as _;
 use tokio::time::sleep;
 
-use super::{Replica, ReplicaInner};
+use super::{ErasedReplica, Replica};
 use crate::config::Config;
 use crate::random::random_fraction;
 use crate::types::Vote;
@@ -52,7 +52,7 @@ impl ElectionBackoff {
 }
 
 /// Starts elections until the replica stops.
-pub(super) async fn run_election_timer(inner: Weak<ReplicaInner>) {
+pub(super) async fn run_election_timer(inner: Weak<dyn ErasedReplica>) {
     let mut backoff = ElectionBackoff::default();
     while let Some(replica) = inner.upgrade().map(Replica).filter(|replica| !replica.has_stopped()) {
         let Some(pause) = replica.campaign_if_due(&mut backoff).await else { return };

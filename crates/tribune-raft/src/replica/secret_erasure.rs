@@ -14,7 +14,7 @@ use std::time::Duration;
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use super::{Replica, ReplicaInner};
+use super::{ErasedReplica, Replica, ReplicaInner};
 use crate::snapshot::SnapshotLocation;
 use crate::types::{LogId, TypeConfig};
 
@@ -24,7 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Erases secrets whenever the state requires it, until the replica is dropped.
-pub(super) async fn run_secret_erasure(inner: Weak<ReplicaInner>) {
+pub(super) async fn run_secret_erasure(inner: Weak<dyn ErasedReplica>) {
     let mut erased = 0;
     while let Some(replica) = inner.upgrade().map(Replica) {
         if !matches!(replica.0.snapshots.location(), SnapshotLocation::Directory(_)) {
@@ -56,7 +56,7 @@ impl Replica {
     }
 
     async fn erase_up_to(&self, position: u64) -> Result<(), io::Error> {
-        let ReplicaInner { raft, log, snapshots, metrics, .. } = &*self.0;
+        let ReplicaInner { raft, log, snapshots, metrics, .. } = self.0.inner();
         if log.erased_up_to().await? >= position {
             return Ok(());
         }

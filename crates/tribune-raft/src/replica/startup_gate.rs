@@ -21,7 +21,7 @@ use tracing::warn;
 use tribune_core::state::ProvisionalCatalog;
 use tribune_core::{Command, Index, ReadConsistency, Topic};
 
-use super::{Replica, ReplicaInner};
+use super::{ErasedReplica, Replica};
 use crate::error::Error;
 use crate::types::LogProposal;
 
@@ -136,7 +136,7 @@ impl Replica {
 }
 
 /// Opens the gate of a server that has just started.
-pub(super) async fn open_startup_gate(inner: Weak<ReplicaInner>) {
+pub(super) async fn open_startup_gate(inner: Weak<dyn ErasedReplica>) {
     tokio::select! {
         biased;
         () = catch_up(&inner) => {}
@@ -144,7 +144,7 @@ pub(super) async fn open_startup_gate(inner: Weak<ReplicaInner>) {
     }
 }
 
-async fn catch_up(inner: &Weak<ReplicaInner>) {
+async fn catch_up(inner: &Weak<dyn ErasedReplica>) {
     while let Some(replica) = inner.upgrade().map(Replica).filter(|replica| !replica.has_stopped()) {
         // A provisional catalog merges the log a moment later.
         let has_merged = || replica.provisional_state().is_none() || replica.discovery_leader_status().is_current();
@@ -159,7 +159,7 @@ async fn catch_up(inner: &Weak<ReplicaInner>) {
 }
 
 /// Returns `None` if only a leader can open the gate for discovery.
-async fn open_without_leader(inner: &Weak<ReplicaInner>) -> Option<()> {
+async fn open_without_leader(inner: &Weak<dyn ErasedReplica>) -> Option<()> {
     let mut replica = wait_without_leader(inner, LEADER_WAIT, |replica| replica.stale_state().is_some()).await?;
     open(&replica.0.gate.log);
     if replica.0.config.provisional_catalog {
@@ -176,7 +176,7 @@ async fn open_without_leader(inner: &Weak<ReplicaInner>) -> Option<()> {
 
 /// Waits until the server has met `condition` without a leader for `duration` in total. Returns `None` if it is gone.
 async fn wait_without_leader(
-    inner: &Weak<ReplicaInner>,
+    inner: &Weak<dyn ErasedReplica>,
     duration: Duration,
     condition: fn(&Replica) -> bool,
 ) -> Option<Replica> {

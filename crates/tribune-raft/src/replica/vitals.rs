@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tribune_core::autopilot::ServerVitals;
 
-use super::{Replica, ReplicaInner};
+use super::{ErasedReplica, Replica};
 use crate::config::ServerInfo;
 use crate::transport::RaftMethod;
 use crate::wire::VitalsCall;
@@ -52,7 +52,7 @@ impl SustainedLatency {
 }
 
 /// Measures until the replica is dropped.
-pub(super) async fn measure_vitals(inner: Weak<ReplicaInner>) {
+pub(super) async fn measure_vitals(inner: Weak<dyn ErasedReplica>) {
     let disk = async {
         while let Some(replica) = next_round(&inner).await {
             replica.measure_disk().await;
@@ -66,7 +66,7 @@ pub(super) async fn measure_vitals(inner: Weak<ReplicaInner>) {
     tokio::join!(disk, followers);
 }
 
-async fn next_round(inner: &Weak<ReplicaInner>) -> Option<Replica> {
+async fn next_round(inner: &Weak<dyn ErasedReplica>) -> Option<Replica> {
     sleep(INTERVAL).await;
     inner.upgrade().map(Replica)
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tribune_core::{ReadConsistency, State};
 
-use super::{Replica, ReplicaInner};
+use super::{ErasedReplica, Replica};
 use crate::error::Error;
 
 /// Time between two reads on behalf of the waiters. A wait outlives the hold timeout by about this much.
@@ -62,7 +62,7 @@ impl Replica {
 }
 
 /// Fails all non-stale waits whenever a default read fails.
-pub(super) async fn fail_waits_without_leader(inner: Weak<ReplicaInner>) {
+pub(super) async fn fail_waits_without_leader(inner: Weak<dyn ErasedReplica>) {
     loop {
         tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
         let Some(replica) = inner.upgrade().map(Replica) else { return };
