@@ -43,7 +43,7 @@ impl Host {
         Self { address: Ipv4Addr::LOCALHOST, wrapper: Vec::new() }
     }
 
-    /// Returns a loopback address that no other host of any running test has.
+    /// Returns a loopback address that no other host of any running test has. Only Linux has such addresses.
     pub fn loopback() -> Self {
         static RESERVED: Mutex<ReservedNumbers<'_>> = Mutex::new(ReservedNumbers::new("addresses", LOOPBACK_ADDRESSES));
         let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);

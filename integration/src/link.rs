@@ -274,6 +274,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
     fn open_link_forwards_and_counts_traffic() {
         let (_backend, link, entry) = linked();
         assert_eq!(fetch(entry, LIMIT).unwrap(), "behind");
@@ -283,6 +284,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
     fn a_refusing_link_refuses_and_heals() {
         let (_backend, link, entry) = linked();
         let mut open = TcpStream::connect(entry).unwrap();
@@ -295,6 +297,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
     fn a_silent_link_accepts_and_delivers_after_healing() {
         let (_backend, link, entry) = linked();
         link.set(LinkCondition::Silent).unwrap();
@@ -310,6 +313,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
     fn a_link_is_silent_only_for_the_silenced_sources() {
         let (_backend, link, entry) = linked();
         let own = [Ipv4Addr::LOCALHOST.into()];
@@ -324,6 +328,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
     fn one_way_link_delivers_no_response() {
         let (_backend, link, entry) = linked();
         for condition in [LinkCondition::OnlyToTarget, LinkCondition::OnlyFromTarget] {
@@ -335,6 +340,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
     fn link_delay_applies_in_both_directions() {
         let (_backend, link, entry) = linked();
         link.delay(Duration::from_millis(60)).unwrap();
@@ -344,6 +350,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
     fn lost_connections_are_closed_and_new_ones_pass() {
         let (_backend, link, entry) = linked();
         let mut stream = TcpStream::connect(entry).unwrap();
@@ -354,6 +361,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
     fn datagrams_pass_are_delayed_and_are_lost() {
         let behind = UdpSocket::bind((Host::loopback().address, 0)).unwrap();
         let SocketAddr::V4(target) = behind.local_addr().unwrap() else { panic!("not version 4") };

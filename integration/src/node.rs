@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::Signal;
-use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
+use rustix::process::{WaitId, WaitIdOptions, waitid};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -214,7 +214,9 @@ impl TestNode {
         let pid = Pid::from_raw(self.child.id().cast_signed());
         nix::sys::signal::kill(pid, signal)?;
         if signal == Signal::SIGSTOP {
-            waitid(Id::Pid(pid), WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT)?;
+            // nix has no `waitid` on macOS.
+            let child = WaitId::Pid(rustix::process::Pid::from_child(&self.child));
+            waitid(child, WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)?;
         }
         Ok(())
     }

@@ -3,12 +3,12 @@
 //! cargo-nextest runs each test in its own process, so a counter is not enough. Neither is a check that a port is free,
 //! because it also is while its node restarts. A process therefore reserves a block of numbers by binding an abstract
 //! Unix socket that is named after the block. The kernel releases the name when the process exits, even after a crash.
+//! Other systems than Linux have no such sockets, so a locked file takes their place.
 
 use std::collections::VecDeque;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::ops::Range;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::os::fd::OwnedFd;
 
 /// Numbers that are reserved together, because each reservation takes a file descriptor.
 const BLOCK_SIZE: u32 = 64;
@@ -21,7 +21,7 @@ pub(crate) struct ReservedNumbers<'a> {
     name: &'a str,
     range: Range<u32>,
     blocks_tried: u32,
-    reservations: VecDeque<UnixDatagram>,
+    reservations: VecDeque<OwnedFd>,
     /// The rest of the newest block.
     unused: Range<u32>,
 }
@@ -52,17 +52,39 @@ impl<'a> ReservedNumbers<'a> {
             let block = (std::process::id() + self.blocks_tried) % blocks;
             self.blocks_tried += 1;
             let first = self.range.start + block * BLOCK_SIZE;
-            let address = SocketAddr::from_abstract_name(format!("tribune-test-{}-{first}", self.name))?;
-            match UnixDatagram::bind_addr(&address) {
-                Ok(reservation) => {
-                    self.reservations.push_back(reservation);
-                    return Ok(first..first + BLOCK_SIZE);
-                }
-                Err(error) if error.kind() == ErrorKind::AddrInUse => {}
-                Err(error) => return Err(error),
+            if let Some(reservation) = reserve_name(&format!("tribune-test-{}-{first}", self.name))? {
+                self.reservations.push_back(reservation);
+                return Ok(first..first + BLOCK_SIZE);
             }
         }
         Err(io::Error::other(format!("tests have reserved all {}", self.name)))
+    }
+}
+
+/// Holds a name for as long as the result is open. Returns `None` if another holder has it.
+#[cfg(target_os = "linux")]
+fn reserve_name(name: &str) -> io::Result<Option<OwnedFd>> {
+    use std::os::linux::net::SocketAddrExt as _;
+    use std::os::unix::net::{SocketAddr, UnixDatagram};
+
+    match UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(name)?) {
+        Ok(socket) => Ok(Some(socket.into())),
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Holds a name for as long as the result is open. Returns `None` if another holder has it.
+#[cfg(not(target_os = "linux"))]
+fn reserve_name(name: &str) -> io::Result<Option<OwnedFd>> {
+    use std::fs::{File, TryLockError};
+
+    // The file stays, because a process that had opened it before its removal would hold a second lock.
+    let file = File::create(std::env::temp_dir().join(name))?;
+    match file.try_lock() {
+        Ok(()) => Ok(Some(file.into())),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(error),
     }
 }
 

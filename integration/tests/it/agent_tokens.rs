@@ -81,6 +81,7 @@ impl Datacenter {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn agents_enforce_acls_on_services_and_dns() {
     let dc = Datacenter::start();
     let own = "node_prefix \"\" { policy = \"read\" } ";
@@ -121,6 +122,7 @@ fn agents_enforce_acls_on_services_and_dns() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn agent_authorizes_cached_and_recovery_tokens_without_servers() {
     let mut dc = Datacenter::start();
     let server = dc.server;

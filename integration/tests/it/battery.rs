@@ -18,6 +18,7 @@ fn battery_passes_on_a_single_server() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn battery_passes_through_every_agent_of_a_cluster() {
     let cluster = TestCluster::start(3, 1).unwrap();
     let (leader, followers) = cluster.roles().unwrap();

@@ -90,6 +90,7 @@ fn children_of_lock_and_watch_exit_with_their_parent() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs GNU env")]
 fn a_lock_is_neither_suspended_nor_hung_up_under_nohup() {
     if Program::under_test().is_consul() {
         return skip("it can be suspended");
@@ -106,6 +107,7 @@ fn a_lock_is_neither_suspended_nor_hung_up_under_nohup() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 fn checks_and_watch_handlers_exit_with_the_agent() {
     if Program::under_test().is_consul() {
         return skip("its programs survive SIGKILL");

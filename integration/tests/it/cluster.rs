@@ -24,6 +24,7 @@ const REFUSALS: usize = 3;
 const ATTEMPTS: usize = 5;
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn three_servers_and_a_client_agent_are_one_datacenter() {
     let cluster = TestCluster::start(3, 1).unwrap();
     let (leader, followers) = cluster.roles().unwrap();
@@ -137,6 +138,7 @@ fn client_agent_serves_cached_data_without_servers() {
 
 /// Regression: the reported status alternated between a healthy node and a missing one.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn alias_check_on_a_client_agent_tracks_another_node() {
     let cluster = TestCluster::start(1, 1).unwrap();
     let client = cluster.node(cluster.clients().start);

@@ -14,6 +14,7 @@ fn entrypoint(arguments: &str) -> Command {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs the interface lo")]
 fn agent_starts_with_only_compose_file_settings() {
     if Program::under_test().is_consul() {
         return skip("its entry point is a script in the image");

@@ -99,6 +99,7 @@ fn damage_to_any_page_of_any_file_loses_nothing_or_stops_the_start() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn data_directory_of_older_format_is_rejected_and_left_untouched() {
     if Program::under_test() != Program::Tribune {
         return skip("another program has other files");

@@ -95,6 +95,7 @@ fn a_replaced_agent_takes_over_from_its_dead_address() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_failing_check_reaches_the_catalog_after_its_token_was_deleted() {
     let federation = start_secured(vec![Member::new("dc1", 1, 1)], &json!({}));
     let cluster = federation.dc(0);

@@ -28,6 +28,7 @@ const SERVICE: &str = "/v1/health/service/watched?passing";
 const CHANGES: u64 = 20;
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_killed_leader_is_replaced_and_no_acknowledged_write_is_lost() {
     let mut cluster = TestCluster::start(3, 0).unwrap();
     let mut written = 0;

@@ -138,6 +138,7 @@ fn assert_events_are_forwarded(from: &TestCluster, agent: usize, to: &TestCluste
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn two_datacenters_reach_each_other() {
     let federation = start(vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 0)]);
     register_marker_service(&federation);
@@ -212,6 +213,7 @@ fn remote_queries_work_without_a_local_leader() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn dial_only_datacenter_is_queried_over_a_reverse_tunnel() {
     if Program::under_test().is_consul() {
         return skip("Consul needs every server to reach every other one");

@@ -40,6 +40,7 @@ const ROOT: &str = "@ROOT@/";
 const ADDRESS: &str = "@ADDRESS@";
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn the_current_version_has_its_files() {
     let release = directory().join(env!("CARGO_PKG_VERSION"));
     if !release.exists() && std::env::var_os("UPDATE").is_some() {
@@ -49,6 +50,7 @@ fn the_current_version_has_its_files() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_server_starts_on_the_files_of_every_release() {
     for release in releases() {
         let mut server = host();
@@ -67,6 +69,7 @@ fn a_server_starts_on_the_files_of_every_release() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn the_snapshot_of_every_release_can_be_restored() {
     for release in releases() {
         let original = host();
@@ -81,6 +84,7 @@ fn the_snapshot_of_every_release_can_be_restored() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_datacenter_is_rebuilt_from_the_backup_of_every_release() {
     for release in releases() {
         let original = host();
@@ -112,6 +116,7 @@ fn the_invitation_of_every_release_is_parsed() {
 
 /// The files of a release lack these, because recording them would need a running Consul.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn the_takeover_state_of_the_first_release_is_decoded() {
     let registry = ActiveRegistry::Tribune;
     let state = TakeoverState { version: 3, registry, is_paused: true, is_idle: true, is_finished: true };

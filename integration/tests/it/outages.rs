@@ -212,6 +212,7 @@ fn watches_recover_promptly_after_the_server_was_down() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn no_thread_of_a_paused_agent_waits_for_requests() {
     let cluster = TestCluster::start(1, 0).unwrap();
     for _ in 0..100 {

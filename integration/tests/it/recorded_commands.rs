@@ -45,6 +45,7 @@ struct RecordedCommand {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn commands_have_the_results_recorded_from_consul() {
     let tokens = json!({"initial_management": MANAGEMENT, "default": MANAGEMENT});
     let configuration = json!({

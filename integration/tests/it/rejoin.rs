@@ -30,6 +30,7 @@ fn with_check(name: &str) -> Value {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_restarted_server_keeps_its_services_in_dns_all_the_time() {
     let settings = ClusterSettings { configuration: long_election_timeout(), ..ClusterSettings::default() };
     let locations = settings.locations().unwrap();
@@ -176,6 +177,7 @@ fn wiped_server_rejoins_under_its_name() {
 
 /// The server reuses its ID, but has lost the votes and acknowledgments that its peers remember.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn wiped_server_rejoins_with_its_configured_id() {
     let id = |number| json!({"node_id": format!("5b9a9c9e-0000-4000-8000-{number:012}")});
     assert_wiped_server_rejoins(&[id(1), id(2), id(3)]);
@@ -290,6 +292,7 @@ fn a_snapshot_carries_the_data_to_a_renamed_datacenter() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_server_with_the_data_of_another_cluster_is_refused_and_changes_nothing() {
     if Program::under_test().is_consul() {
         return skip("Consul mixes the catalogs");
@@ -327,6 +330,7 @@ fn a_server_with_the_data_of_another_cluster_is_refused_and_changes_nothing() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn agent_returning_to_its_former_cluster_logs_how_to_move_it() {
     if Program::under_test().is_consul() {
         return skip("Consul joins both");

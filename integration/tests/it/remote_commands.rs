@@ -21,6 +21,7 @@ fn wait_for_output(cluster: &TestCluster, line: &str, code: i32, parts: &[&str])
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_remote_datacenter_is_described_or_reported_as_unreachable() {
     let mut federation = Federation::start(vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 0)]).unwrap();
     let local = federation.dc(0);

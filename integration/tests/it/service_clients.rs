@@ -9,6 +9,7 @@ use tribune_integration::{DnsProbe, Federation, Member, Request, TestCluster, ev
 use crate::LIMIT;
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn every_server_reports_the_clients_of_a_service() {
     let cluster = TestCluster::start(3, 1).unwrap();
     let agent = cluster.clients().start;

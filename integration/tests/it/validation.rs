@@ -66,6 +66,7 @@ fn a_zero_timeout_or_interval_stands_for_the_default() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn an_agent_that_ran_with_such_a_value_still_starts() {
     let changes =
         json!({"server": true, "bootstrap": true, "recursors": ["10.0.0.53:0"], "alt_domain": "query.consul"});

@@ -259,6 +259,7 @@ async fn tcp_connection_is_reused_and_closed_when_idle() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 async fn idle_connections_do_not_block_new_ones() {
     let server = Server::start(tribune_dns::Config { tcp_connections_max: 32, ..config() });
     server

@@ -94,6 +94,7 @@ async fn restart_with_new_address_and_role_propagates() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 async fn agent_at_registered_address_reclaims_name() {
     for id in ["b", "other"] {
         let a = start("a", |_| {}).await;

@@ -401,6 +401,7 @@ async fn silent_connections(to: SocketAddr) -> Vec<TcpStream> {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 async fn silent_connections_do_not_block_joins() {
     for keys in [&[][..], &[KEY_32]] {
         let keyring = || Keyring::from_keys(keys.iter().copied()).ok();

@@ -492,6 +492,7 @@ async fn grpc_and_h2ping_probes_use_http2() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 async fn script_exit_code_sets_status_and_timeout_kills_children() {
     let (agent, running) = agent().await;
     let script = |args: &[&str]| CheckDefinition {

@@ -46,7 +46,9 @@ impl Node {
 
     /// Starts a node on an address that no other test uses, so that its port is not reused after it stops.
     pub(crate) async fn apart() -> Self {
-        Self::plain_at(SocketAddr::from(([127, 0, 0, 2], 0))).await
+        // macOS has no second loopback address, but it assigns ports in sequence.
+        let host = if cfg!(target_os = "linux") { 2 } else { 1 };
+        Self::plain_at(SocketAddr::from(([127, 0, 0, host], 0))).await
     }
 
     /// A node that listens there, perhaps where another one has listened.

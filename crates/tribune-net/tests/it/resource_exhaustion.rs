@@ -127,6 +127,7 @@ fn get(path: &str) -> Request<()> {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 async fn silent_connections_over_limit_do_not_block_others() {
     let server = serve(|limits| (limits.per_client_max, limits.loopback_limited) = (Some(1), true)).await;
     let mut silent = Vec::new();
@@ -140,6 +141,7 @@ async fn silent_connections_over_limit_do_not_block_others() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 async fn idle_connections_are_evicted_for_new_ones() {
     let server = serve(|limits| limits.connections_max = 40).await;
     let mut idle = Vec::new();
@@ -196,6 +198,7 @@ async fn http2_limits_streams_and_header_size() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 async fn unread_responses_are_bounded_and_time_out() {
     let server = serve(|limits| {
         limits.memory_per_client_bytes_max = 4 * LONG;
@@ -231,6 +234,7 @@ async fn unread_responses_are_bounded_and_time_out() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 async fn small_unread_responses_are_charged_and_refusals_hold_no_stream() {
     // With a window of one byte, hyper is done with the response while h2 still holds it.
     for window in [0, 1] {

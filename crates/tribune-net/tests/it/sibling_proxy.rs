@@ -52,6 +52,7 @@ impl FirewalledSite {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 async fn a_blocked_server_uses_its_sibling_until_the_firewall_opens() {
     let site = FirewalledSite::start(true).await;
     let (client, proxies) = site.client(pki::server(&site.ca, "dc1"));
@@ -66,6 +67,7 @@ async fn a_blocked_server_uses_its_sibling_until_the_firewall_opens() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 async fn a_proxy_serves_only_its_own_servers_and_known_targets() {
     let site = FirewalledSite::start(true).await;
     let client_agent = pki::tls(&site.ca, &pki::issued(&site.ca, CertificateHolder::Client, "dc1"));

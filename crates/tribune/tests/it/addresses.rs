@@ -71,6 +71,7 @@ async fn forward(listener: tokio::net::TcpListener, port: u16) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 async fn datacenters_federate_through_mapped_ports() {
     let ca = ca::create_ca(&CaRequest::default()).unwrap();
     let mut forwarders = tokio::task::JoinSet::new();

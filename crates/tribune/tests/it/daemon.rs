@@ -292,6 +292,7 @@ async fn a_unix_socket_serves_programs_of_this_host() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 async fn join_addresses_default_to_the_agents_own_port() {
     let dir = tempfile::tempdir().unwrap();
     let other = tempfile::tempdir().unwrap();

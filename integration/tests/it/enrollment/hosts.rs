@@ -25,6 +25,7 @@ const EXIT_CONFIGURATION: i32 = 78;
 const INVITATION_VARIABLE: &str = "TRIBUNE_INVITATION";
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn bootstrap_is_refused_from_the_first_response_of_an_initialized_server() {
     let mut server = Machine::new("server-1");
     step("init", || succeeded(server.host_command("init").output()?));

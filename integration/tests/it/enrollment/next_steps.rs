@@ -10,6 +10,7 @@ fn init(server: &Machine) -> String {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn next_steps_fit_the_user_and_the_directories() {
     let server = Machine::new("server-1");
     let printed = init(&server);
@@ -22,6 +23,7 @@ fn next_steps_fit_the_user_and_the_directories() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_socket_path_that_is_too_long_is_not_suggested() {
     let server = Machine::new("server-1").configured(&json!({"operator_socket": {"path": "s".repeat(108)}}));
     let printed = init(&server);

@@ -11,6 +11,7 @@ use tribune_integration::machine::{
 use tribune_integration::step::step;
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_repeated_init_compares_values_and_not_their_spelling() {
     let mut server = Machine::new("server-1");
     step("init", || succeeded(server.host_command("init").output()?));
@@ -32,6 +33,7 @@ fn a_repeated_init_compares_values_and_not_their_spelling() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn init_takes_a_prepared_management_token() {
     const SECRET: &str = "5f1d7c52-93b0-4c1e-8a44-0e6b2d9f7a13";
     let prepared = |name: &str, secret: &str| {
@@ -57,6 +59,7 @@ fn init_takes_a_prepared_management_token() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn json_output_reports_whether_anything_changed() {
     let parse = |output: Output| -> Value {
         assert!(output.status.success(), "{output:?}");

@@ -67,6 +67,7 @@ fn each_agent_gets_its_own_instance_first() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_client_cannot_forge_the_origin() {
     let cluster = TestCluster::start(1, 1).unwrap();
     for (agent, other) in [(0, 1), (1, 0)] {
@@ -79,6 +80,7 @@ fn a_client_cannot_forge_the_origin() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn an_event_stream_passes_through_a_client_agent() {
     let cluster = TestCluster::start(1, 1).unwrap();
     let mut stream = TcpStream::connect(cluster.http(1)).unwrap();

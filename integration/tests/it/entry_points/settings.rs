@@ -60,11 +60,13 @@ fn check(federation: &Federation, configured: usize, plain: usize) {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn the_settings_of_a_client_agent_apply_to_its_clients() {
     check(&federation(&[(0, CLIENT)]), CLIENT, SERVER);
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn the_settings_of_servers_do_not_apply_to_clients_of_other_agents() {
     check(&federation(&[(0, SERVER), (1, SERVER)]), SERVER, CLIENT);
 }

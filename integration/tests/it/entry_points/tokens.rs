@@ -26,6 +26,7 @@ fn send(to: SocketAddr, request: Request, token: &str) -> Response {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_logout_in_a_secondary_datacenter_ends_a_global_token() {
     let members = vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 0)];
     let settings = FederationSettings { configuration: configuration(), ..FederationSettings::linked(members) };
@@ -49,6 +50,7 @@ fn a_logout_in_a_secondary_datacenter_ends_a_global_token() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_follower_authorizes_a_write_by_the_acknowledged_state() {
     let settings = ClusterSettings { configuration: configuration(), ..ClusterSettings::default() };
     let cluster = TestCluster::start_with(settings).unwrap();

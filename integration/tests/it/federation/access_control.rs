@@ -46,6 +46,7 @@ fn secret(token: &Value) -> &str {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn primary_acls_apply_in_all_datacenters() {
     if Program::under_test().is_consul() {
         return skip("Consul copies tokens only when it is set up for it");

@@ -30,6 +30,7 @@ fn get(from: &TestCluster, agent: usize, target: &str) -> Value {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn wan_address_translation_applies_only_to_remote_datacenters() {
     let federation = federation();
     let local = federation.dc(0);

@@ -50,6 +50,7 @@ fn wait_found(federation: &Federation, name: &str, datacenter: usize, limit: Dur
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn prepared_query_over_dns_fails_over_to_a_reachable_datacenter() {
     let members = vec![Member::new("dc1", 1, 1), Member::new("dc2", 1, 0), Member::new("dc3", 1, 0)];
     let mut federation = start(members);

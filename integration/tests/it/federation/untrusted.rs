@@ -9,6 +9,7 @@ use super::{query_succeeds, register_marker_service};
 use crate::LIMIT;
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_certificate_of_another_authority_is_refused() {
     let mut one = Federation::start(vec![Member::new("dc1", 1, 0)]).unwrap();
     let mut other = Federation::start(vec![Member::new("dc2", 1, 0)]).unwrap();
@@ -34,6 +35,7 @@ fn a_certificate_of_another_authority_is_refused() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn two_datacenters_with_one_name_are_refused() {
     if Program::under_test().is_consul() {
         return skip("Consul mixes them up");
@@ -70,6 +72,7 @@ fn about_wan(log: &str) -> String {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_server_of_another_datacenter_does_not_join_the_lan() {
     let members = vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 0)];
     let federation = Federation::start(members).unwrap();

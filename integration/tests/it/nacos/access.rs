@@ -13,6 +13,7 @@ const USE_WEB: &str = r#"
     key_prefix "nacos/public/" { policy = "read" }"#;
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn requests_need_the_permissions_of_their_v1_equivalents() {
     let federation = start_datacenters(vec![Member::new("dc1", 1, 1)]);
     let server = federation.dc(0).node(0);
@@ -66,6 +67,7 @@ fn requests_need_the_permissions_of_their_v1_equivalents() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_subscriber_gets_pushes_only_while_it_may_read() {
     let federation = start_datacenters(vec![Member::new("dc1", 1, 1)]);
     let server = federation.dc(0).node(0);
@@ -101,6 +103,7 @@ fn a_subscriber_gets_pushes_only_while_it_may_read() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn the_http_configuration_also_restricts_nacos_clients() {
     let node = start_node(json!({"http_config": {"allow_write_http_from": ["192.0.2.0/24"]}}));
     let instance = "ns/instance?serviceName=web&ip=10.0.0.9&port=80";
@@ -146,6 +149,7 @@ fn one_client_cannot_use_up_the_watches_of_a_client_agent() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn an_agent_without_servers_reports_a_retryable_error_instead_of_a_denial() {
     let agent = TestNode::start_with(NodeSettings {
         host: Host::loopback(),

@@ -12,6 +12,7 @@ const MD5: &str = "3872c9ae3f427af0be0ead09d07ae2cf";
 const KEY: &str = "/v1/kv/nacos/public/DEFAULT_GROUP/app";
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_configuration_is_a_key_whose_changes_are_pushed() {
     let federation = start_datacenters(vec![Member::new("dc1", 3, 1)]);
     let server = federation.dc(0).node(0);
@@ -60,6 +61,7 @@ fn a_configuration_is_a_key_whose_changes_are_pushed() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn an_http_listener_waits_for_a_change() {
     let node = start_node(json!({}));
     let config = "cs/configs?tenant=dev&group=g&dataId=app%20%3F";
@@ -84,6 +86,7 @@ fn an_http_listener_waits_for_a_change() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn the_type_and_the_attributes_are_stored_with_the_content() {
     let federation = start_datacenters(vec![Member::new("dc1", 1, 1)]);
     let agent = federation.dc(0).node(1);
@@ -144,6 +147,7 @@ fn the_type_and_the_attributes_are_stored_with_the_content() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_search_selects_by_name_and_attributes() {
     let node = start_node(json!({}));
     for query in
@@ -176,6 +180,7 @@ fn a_search_selects_by_name_and_attributes() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn unsupported_parameters_are_rejected_without_effect() {
     let node = start_node(json!({}));
     let config = "cs/configs?dataId=app";
@@ -200,6 +205,7 @@ fn unsupported_parameters_are_rejected_without_effect() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn version_2_serves_the_same_configurations() {
     let node = start_node(json!({}));
     let call = |method: &str, query: &str| {

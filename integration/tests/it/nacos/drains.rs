@@ -108,6 +108,7 @@ fn wait_until_departed(node: &TestNode) {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_drain_outlasts_the_connection_and_can_end_without_one() {
     let node = start_node(json!({}));
     let application = register(&node, "");

@@ -47,6 +47,7 @@ fn assert_always_listed((subscriber, earlier): &(GrpcClient, usize), port: u64) 
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn any_server_accepts_the_requests_for_an_instance_that_one_holds() {
     let mut federation = start_datacenters(vec![Member::new("dc1", 3, 0)]);
     let cluster = federation.dc_mut(0);
@@ -126,6 +127,7 @@ fn a_client_agent_without_data_returns_an_error_instead_of_an_empty_list() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_remote_service_stays_listed_while_its_datacenter_is_down() {
     const NAME: &str = "billing.service.dc2.consul";
     let mut federation = start_datacenters(vec![Member::new("dc1", 1, 1), Member::new("dc2", 1, 0)]);
@@ -141,6 +143,7 @@ fn a_remote_service_stays_listed_while_its_datacenter_is_down() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_pending_call_fails_when_the_agent_stops() {
     let settings = ClusterSettings {
         servers: 1,

@@ -25,6 +25,7 @@ fn call(node: &TestNode, method: &str, target: &str) -> Response {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn an_operators_metadata_is_merged_with_the_applications() {
     let node = start_node(json!({}));
     for ephemeral in ["true", "false"] {
@@ -44,6 +45,7 @@ fn an_operators_metadata_is_merged_with_the_applications() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn concurrent_updates_of_a_persistent_instance_all_take_effect() {
     let node = &start_node(json!({}));
     assert_response(&send(node, "POST", INSTANCE, &[("ephemeral", "false")]), 200, "ok");
@@ -57,6 +59,7 @@ fn concurrent_updates_of_a_persistent_instance_all_take_effect() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn an_unhealthy_registration_stays_so_until_a_heartbeat() {
     let node = start_node(json!({}));
     let application = GrpcClient::connect(&node, "");
@@ -74,6 +77,7 @@ fn an_unhealthy_registration_stays_so_until_a_heartbeat() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn values_come_back_as_they_were_registered() {
     let node = start_node(json!({}));
     let application = GrpcClient::connect(&node, "");
@@ -99,6 +103,7 @@ fn values_come_back_as_they_were_registered() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_deregistration_without_a_cluster_removes_the_instance() {
     let node = start_node(json!({}));
     let application = GrpcClient::connect(&node, "");
@@ -114,6 +119,7 @@ fn a_deregistration_without_a_cluster_removes_the_instance() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn clusters_distinguish_instances_at_one_address() {
     let node = start_node(json!({}));
     assert_response(&send(&node, "POST", INSTANCE, &[("cluster", "east")]), 200, "ok");
@@ -130,6 +136,7 @@ fn clusters_distinguish_instances_at_one_address() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn the_v2_api_manages_instances() {
     let node = start_node(json!({}));
     let instance = format!("v2/{INSTANCE}&groupName=pay&clusterName=east");
@@ -151,6 +158,7 @@ fn the_v2_api_manages_instances() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_selector_is_rejected_unless_it_selects_everything() {
     let node = start_node(json!({}));
     let client = GrpcClient::connect(&node, "");
@@ -161,6 +169,7 @@ fn a_selector_is_rejected_unless_it_selects_everything() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn fractional_weights_keep_their_ratio_in_dns() {
     let node = start_node(json!({}));
     for (ip, weight) in [("10.0.0.1", "0.9"), ("10.0.0.2", "0.1")] {

@@ -71,6 +71,7 @@ fn instances_are_shared_with_dns_consul_clients_and_other_datacenters() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_connection_has_one_instance_or_batch_per_service() {
     let node = start_node(json!({}));
     let old = GrpcClient::connect(&node, "");
@@ -101,6 +102,7 @@ fn a_connection_has_one_instance_or_batch_per_service() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn heartbeats_keep_an_instance_alive_and_register_it_again() {
     let node = start_node(json!({}));
     let metadata = json!({"preserved.heart.beat.timeout": "1000", "preserved.ip.delete.timeout": "600000"});
@@ -128,6 +130,7 @@ fn heartbeats_keep_an_instance_alive_and_register_it_again() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn an_operator_can_disable_the_instance_of_a_connection() {
     let node = start_node(json!({}));
     assert_response(&send(&node, "PUT", INSTANCE, &[("enabled", "false")]), 404, "is not registered");
@@ -153,6 +156,7 @@ fn an_operator_can_disable_the_instance_of_a_connection() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_persistent_instance_is_probed_and_survives_a_restart() {
     let mut node = start_node(json!({}));
     let backend = Backend::start("web", Ipv4Addr::LOCALHOST).unwrap();
@@ -179,6 +183,7 @@ fn a_persistent_instance_is_probed_and_survives_a_restart() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn malformed_requests_get_an_error_and_change_nothing() {
     let node = start_node(json!({}));
     node.put("/v1/agent/service/register", &json!({"Name": "bank", "ID": "web-10.0.0.9-81-DEFAULT"})).unwrap();
@@ -232,6 +237,7 @@ fn malformed_requests_get_an_error_and_change_nothing() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn the_ports_are_closed_unless_configured() {
     let node = TestNode::start_with(NodeSettings { host: Host::loopback(), ..NodeSettings::default() }).unwrap();
     assert!(Request::new("GET", "/nacos/v1/ns/operator/metrics").send(address(&node)).is_err());

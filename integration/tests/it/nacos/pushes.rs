@@ -6,6 +6,7 @@ use super::grpc_client::RUNTIME;
 use super::*;
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_list_and_an_unanswered_notification_are_repeated() {
     let node = start_node(json!({}));
     let client = GrpcClient::connect(&node, "");

@@ -47,6 +47,7 @@ fn edge_receives_token_from(cluster: &TestCluster) -> bool {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn restoring_snapshot_without_acls_sends_no_token_to_a_datacenter_not_added() {
     if Program::under_test().is_consul() {
         return skip("Consul has no admissions");
@@ -70,6 +71,7 @@ fn restoring_snapshot_without_acls_sends_no_token_to_a_datacenter_not_added() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn secondary_without_replicated_acls_sends_no_token_to_a_datacenter_not_added() {
     if Program::under_test().is_consul() {
         return skip("Consul has no admissions");

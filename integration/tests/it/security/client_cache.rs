@@ -38,6 +38,7 @@ fn warm_token(cluster: &TestCluster, policy: &str) -> String {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_rejected_token_gets_no_cached_response() {
     let mut cluster = start("extend-cache", "1h");
     let valid = warm_token(&cluster, "valid");
@@ -62,6 +63,7 @@ fn a_rejected_token_gets_no_cached_response() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn down_policy_deny_closes_the_caches_after_token_ttl() {
     let mut cluster = start("deny", "1s");
     let token = warm_token(&cluster, "reader");

@@ -15,6 +15,7 @@ const OPEN_FILES: usize = 1024;
 const IDLE: usize = 1200;
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs prlimit")]
 fn idle_connections_leave_room_for_others_and_the_log() {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).unwrap();

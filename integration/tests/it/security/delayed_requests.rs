@@ -93,6 +93,7 @@ fn a_request_is_authorized_again_when_its_body_has_arrived() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_deleted_local_token_does_not_count_as_global() {
     let members = vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 0)];
     let configuration = configuration();
@@ -110,6 +111,7 @@ fn a_deleted_local_token_does_not_count_as_global() {
 
 /// The follower finds the requests and the deletion at the same time, and authorizes many requests first.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_lagging_follower_does_not_serve_a_deleted_token() {
     let settings = ClusterSettings { configuration: configuration(), ..ClusterSettings::default() };
     let cluster = TestCluster::start_with(settings).unwrap();

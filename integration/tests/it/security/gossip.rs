@@ -157,6 +157,7 @@ fn impostors_brought_by_a_joiner_displace_no_living_member() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn client_agent_keeps_its_verified_server_despite_an_earlier_impostor() {
     let mut dc = GuardedDatacenter::start(1, 1);
     let gossip_dir = dc.cluster.node(1).data_dir().join("serf");
@@ -250,6 +251,7 @@ fn a_member_with_the_name_or_id_of_an_external_node_does_not_change_it() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_server_without_a_certificate_neither_changes_nor_reads_the_keyring() {
     let dc = GuardedDatacenter::start(1, 1);
     assert_eq!(change_keyring(dc.cluster.node(1), "POST", NEW_KEY).status, 200);

@@ -27,6 +27,7 @@ fn register(cluster: &TestCluster, node: &str, service: &str, tag: &str) {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn prepared_query_returns_only_selected_data() {
     let (cluster, server) = start();
     register(&cluster, "selected-node", "db", "public");
@@ -59,6 +60,7 @@ fn prepared_query_returns_only_selected_data() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn only_a_reader_of_a_query_without_a_token_receives_its_criteria() {
     let (cluster, server) = start();
     register(&cluster, "selected-node", "db", "public");
@@ -85,6 +87,7 @@ fn only_a_reader_of_a_query_without_a_token_receives_its_criteria() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_slice_does_not_reveal_when_a_hidden_name_changed() {
     let (cluster, server) = start();
     let slice = |kind: &str, name: &str| {

@@ -15,6 +15,7 @@ fn secrets_of(host: &Machine) -> [String; 2] {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn the_token_of_a_host_is_rejected_by_xds_and_nacos() {
     let ports = json!({"ports": {"xds": XDS_PORT, "nacos": nacos::PORT}});
     let server = Machine::new("server-1").configured(&ports).initialized();
@@ -36,6 +37,7 @@ fn the_token_of_a_host_is_rejected_by_xds_and_nacos() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn the_token_of_a_host_is_rejected_in_the_url_of_a_call_on_the_wan_port() {
     let server = Machine::new("server-1").initialized();
     let peer = TlsClient::new(&server, Some(&sign(&server.signing_key(), CertificateHolder::Server, &["dc1"])));
@@ -48,6 +50,7 @@ fn the_token_of_a_host_is_rejected_in_the_url_of_a_call_on_the_wan_port() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn the_token_of_a_host_cannot_hide_behind_one_that_its_agent_removes() {
     let server = Machine::new("server-1").initialized();
     let client = Machine::new("web1").joined(&server.invite("-client"));

@@ -16,6 +16,7 @@ use super::wan_port::connector;
 use crate::LIMIT;
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_client_certificate_cannot_choose_its_origin_in_the_audit_trail() {
     let Some((cluster, authority)) = start_server() else { return };
     let origin = json!({"node": "bastion", "datacenter": "dc9", "settings": {}, "writer": "192.0.2.1"});
@@ -29,6 +30,7 @@ fn a_client_certificate_cannot_choose_its_origin_in_the_audit_trail() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_client_certificate_cannot_send_the_takeover_report_of_a_server() {
     let Some((cluster, authority)) = start_server() else { return };
     let is_refused = |identity: CertificateFiles| {
@@ -42,6 +44,7 @@ fn a_client_certificate_cannot_send_the_takeover_report_of_a_server() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn an_export_is_recorded_with_its_author() {
     let Some((cluster, _authority)) = start_server() else { return };
     let services = json!([{"Name": "billing", "Consumers": [{"Peer": "edge"}]}]);

@@ -75,11 +75,13 @@ fn check_pool_is_confined(setting: &str, authority: Option<&CertificateAuthority
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn lan_members_must_be_in_the_allowed_networks() {
     check_pool_is_confined("serf_lan_allowed_cidrs", None);
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn wan_members_must_be_in_the_allowed_networks() {
     let authority = CertificateAuthority::create(&Program::under_test()).unwrap();
     check_pool_is_confined("serf_wan_allowed_cidrs", Some(&authority));

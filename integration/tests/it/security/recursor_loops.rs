@@ -155,27 +155,32 @@ fn check_loop_terminates(kind: ForwarderKind, edges: &[&[usize]]) {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn recursor_ring_terminates() {
     check_loop_terminates(ForwarderKind::Rewriting, &[&[1], &[2], &[3]]);
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn recursor_mesh_terminates() {
     check_loop_terminates(ForwarderKind::Rewriting, &[&[3, 1, 2], &[3, 2], &[1, 3]]);
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn loop_through_a_retrying_forwarder_terminates() {
     check_loop_terminates(ForwarderKind::Retrying, &[&[1]]);
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn loop_through_a_rewriting_forwarder_terminates() {
     check_loop_terminates(ForwarderKind::Varying(Duration::ZERO), &[&[1, 1]]);
     check_loop_terminates(ForwarderKind::Varying(Duration::from_millis(20)), &[&[1]]);
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn coalesced_queries_survive_a_lost_datagram() {
     let recursor = UdpSocket::bind(free_address()).unwrap();
     let dns = free_address();

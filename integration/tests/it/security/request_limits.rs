@@ -6,6 +6,7 @@ use tribune_integration::{Federation, FederationSettings, Member, Program, Reque
 use crate::LIMIT;
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn rate_limits_apply_after_a_reload() {
     if Program::under_test().is_consul() {
         return skip("the test depends on how Tribune counts requests");
@@ -38,6 +39,7 @@ fn rate_limits_apply_after_a_reload() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_restore_with_an_unknown_token_is_neither_inflated_nor_forwarded() {
     if Program::under_test().is_consul() {
         return skip("Consul has no admissions");

@@ -87,6 +87,7 @@ fn internal_rpcs_are_unreachable_over_the_http_api() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn clients_are_not_served_on_the_port_between_nodes() {
     if Program::under_test().is_consul() {
         return skip("its ports speak another protocol");
@@ -120,6 +121,7 @@ fn clients_are_not_served_on_the_port_between_nodes() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn uncertified_gossip_member_does_not_become_a_server() {
     if Program::under_test().is_consul() {
         return skip("it trusts gossip");

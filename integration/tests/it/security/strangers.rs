@@ -135,6 +135,7 @@ fn only_unauthenticated_addresses_are_limited_to_few_requests() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn watches_without_a_token_yield_to_logins_and_probes() {
     let server = Machine::new("server-1").initialized();
     let login = Request::new("POST", "/v1/acl/login").body(r#"{"AuthMethod": "missing", "BearerToken": "x"}"#);
@@ -182,6 +183,7 @@ fn watches_without_a_token_yield_to_logins_and_probes() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn the_first_nacos_request_may_be_large_wherever_its_token_is() {
     let server = Machine::new("server-1").configured(&json!({"ports": {"nacos": nacos::PORT}})).initialized();
     let port = SocketAddr::new(server.http().ip(), nacos::PORT);
@@ -219,6 +221,7 @@ fn the_first_nacos_request_may_be_large_wherever_its_token_is() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_large_body_needs_a_token_and_gets_a_response_without_one() {
     let server = Machine::new("server-1").initialized();
     let put = Request::new("PUT", "/v1/kv/large").body(vec![b'x'; 400_000]);
@@ -242,6 +245,7 @@ fn a_large_body_needs_a_token_and_gets_a_response_without_one() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_long_url_needs_a_token_but_the_headers_of_a_proxy_do_not() {
     let server = Machine::new("server-1").initialized();
     let mut proxied = Request::new("GET", "/v1/status/leader").header("Cookie", &"c".repeat(8000));
@@ -284,6 +288,7 @@ fn a_client_may_open_all_its_connections_before_it_sends_its_token() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn unauthenticated_connections_displace_no_client_with_a_token() {
     allow_many_files();
     let server = Machine::new("server-1").initialized();

@@ -82,6 +82,7 @@ fn the_cookie_is_no_token_and_no_page_shows_one() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_copied_cookie_does_not_work_from_another_address() {
     let Some(node) = start() else { return };
     let cookie = log_in(&node);

@@ -16,6 +16,7 @@ use tribune_integration::{
 };
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn gossip_from_an_unjoined_datacenter_is_rejected_and_starts_no_pool() {
     if Program::under_test().is_consul() {
         return skip("its ports speak another protocol");
