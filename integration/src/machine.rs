@@ -238,6 +238,15 @@ impl Machine {
         Ok(())
     }
 
+    /// Restarts the agent in a mount namespace whose `/proc` is empty, and waits until its management token works.
+    pub fn restart_without_proc(&mut self) {
+        let script = r#"mount -t tmpfs none /proc && exec "$@""#;
+        self.wrapper = ["unshare", "--map-root-user", "--mount", "sh", "-c", script, "sh"].map(str::to_owned).into();
+        self.stop();
+        self.start();
+        self.wait_for_management();
+    }
+
     /// Starts the agent without waiting for it.
     pub fn start(&mut self) {
         self.start_with_environment(&[]);

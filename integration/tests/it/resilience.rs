@@ -22,3 +22,4 @@ mod staleness;
 mod stream_floods;
 mod undelivered_results;
 mod watch_floods;
+mod without_proc;
