@@ -15,6 +15,7 @@
 mod error;
 mod limits;
 mod response;
+mod routing;
 
 mod agent_operations;
 mod extract;

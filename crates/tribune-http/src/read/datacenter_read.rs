@@ -94,7 +94,11 @@ impl DatacenterRead {
         render: impl RenderJson,
     ) -> BoxFuture<'_, Result<Response, Error>> {
         let (query, render) = self.complete(query, render);
-        Box::pin(async move { self.respond_at(self.read_state().await?, query, render).await })
+        Box::pin(self.read_and_respond(query, render))
+    }
+
+    async fn read_and_respond(&self, query: CacheableQuery, render: Renderer) -> Result<Response, Error> {
+        self.respond_at(self.read_state().await?, query, render).await
     }
 
     /// Responds to a query, starting from a state that the handler has already read.
@@ -130,19 +134,26 @@ impl DatacenterRead {
         finish: fn(&mut Response),
     ) -> BoxFuture<'_, Result<Response, Error>> {
         let (query, render) = self.complete(query, render);
-        Box::pin(async move {
-            // The cache entry has the key.
-            let without_key = || Box::new(CacheableQuery { key: String::new(), ..query.clone() });
-            let planned = self.is_repeatable().then(|| (without_key(), Arc::clone(&render)));
-            let shared = self.execute(self.read_state().await?, query, render).await?;
-            let mut response = self.dc.to_response(&shared, &self.options, self.takes_gzip).await;
-            finish(&mut response);
-            if let Some((query, render)) = planned {
-                let plan = ReadPlan::new(self, PlanSource::Local { query, render, finish }, &shared.entry);
-                response.extensions_mut().insert(plan);
-            }
-            Ok(response)
-        })
+        Box::pin(self.respond_and_plan(query, render, finish))
+    }
+
+    async fn respond_and_plan(
+        &self,
+        query: CacheableQuery,
+        render: Renderer,
+        finish: fn(&mut Response),
+    ) -> Result<Response, Error> {
+        // The cache entry has the key.
+        let without_key = || Box::new(CacheableQuery { key: String::new(), ..query.clone() });
+        let planned = self.is_repeatable().then(|| (without_key(), Arc::clone(&render)));
+        let shared = self.execute(self.read_state().await?, query, render).await?;
+        let mut response = self.dc.to_response(&shared, &self.options, self.takes_gzip).await;
+        finish(&mut response);
+        if let Some((query, render)) = planned {
+            let plan = ReadPlan::new(self, PlanSource::Local { query, render, finish }, &shared.entry);
+            response.extensions_mut().insert(plan);
+        }
+        Ok(response)
     }
 
     /// Like `respond_with_plan`, for this server's copy of another datacenter.

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, put};
 use bytes::Bytes;
 use futures::StreamExt;
 use http::header::{ACCEPT, CONTENT_TYPE};
@@ -32,6 +31,7 @@ use crate::read::options::WaitJitter;
 use crate::read::rendering_pool::RenderingClient;
 use crate::read::selection::{CompiledFilter, has_regex};
 use crate::response::JsonBody;
+use crate::routing::{get, put};
 use registration_access::RegistrationAccess;
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
@@ -62,7 +62,7 @@ pub(crate) struct AgentContext {
 
 pub(crate) fn routes() -> Router<Guarded<AgentContext>> {
     Router::new()
-        .route("/", get("Tribune Agent"))
+        .route("/", get(async || "Tribune Agent"))
         .route("/v1/agent/self", get(get_self))
         .route("/v1/agent/version", get(get_version))
         .route("/v1/agent/host", get(get_host))

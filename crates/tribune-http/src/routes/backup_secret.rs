@@ -1,7 +1,6 @@
 //! Handlers for `/v1/tribune/backup-secret`, through which all servers of a datacenter change their secret at once.
 
 use axum::Router;
-use axum::routing::get;
 use bytes::Bytes;
 use tribune_api::backup_secret::BackupSecret;
 use tribune_api::{ApiError, json};
@@ -12,10 +11,11 @@ use crate::extract::{Authorized, Guarded};
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
 use crate::routes::snapshot::require_snapshot_access;
+use crate::routing::{get, put};
 use crate::server_context::ServerContext;
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
-    Router::new().route("/v1/tribune/backup-secret", get(get_secret).put(set_secret))
+    Router::new().route("/v1/tribune/backup-secret", get(get_secret).merge(put(set_secret)))
 }
 
 async fn get_secret(read: DatacenterRead) -> Result<JsonBody, Error> {

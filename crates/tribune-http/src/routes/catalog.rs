@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Router;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, put};
 use tribune_api::catalog::{DeregistrationBody, RegistrationBody};
 use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_api::render::{self, CatalogServiceJson, NodeJson, NodeServiceListJson, NodeServicesJson, ServiceJson};
@@ -24,6 +23,7 @@ use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::FederatedScope;
 use crate::read::selection::{CompiledFilter, ListSelection};
 use crate::response::JsonBody;
+use crate::routing::{get, put};
 use crate::server_context::ServerContext;
 
 /// Minimum length of a node ID prefix that identifies a node.

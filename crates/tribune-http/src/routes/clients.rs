@@ -5,7 +5,6 @@ use std::time::SystemTime;
 
 use axum::Router;
 use axum::response::Response;
-use axum::routing::get;
 use tribune_api::clients::{ClientsBody, RequestedServiceBody, ServiceClientBody};
 use tribune_api::json;
 use tribune_api::timestamp::format_rfc3339;
@@ -18,6 +17,7 @@ use crate::forwarded_call::ForwardedCall;
 use crate::forwarding::INTERACTIVE_QUERY_TIMEOUT;
 use crate::read::list_filter::ListFilter;
 use crate::response::JsonBody;
+use crate::routing::get;
 use crate::server_context::ServerContext;
 use crate::service_clients::ServiceClient;
 

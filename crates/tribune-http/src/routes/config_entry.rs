@@ -3,7 +3,6 @@
 
 use axum::Router;
 use axum::response::Response;
-use axum::routing::{get, put};
 use bytes::Bytes;
 use serde_json::json;
 use tribune_api::config_entry::{
@@ -21,12 +20,13 @@ use crate::read::cacheable_query::{CacheableQuery, WakeCondition};
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
 use crate::routes::mesh::list_nothing;
+use crate::routing::{delete, get, put};
 use crate::server_context::ServerContext;
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new()
         .route("/v1/config", put(put_entry))
-        .route("/v1/config/{*rest}", get(read_entries).delete(delete_entry))
+        .route("/v1/config/{*rest}", get(read_entries).merge(delete(delete_entry)))
         .route("/v1/exported-services", get(list_exports))
 }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use axum::Router;
 use axum::response::Response;
-use axum::routing::{get, put};
 use tribune_api::coordinate::{CoordinateEntry, CoordinateUpdate, DatacenterCoordinates};
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, Resource};
@@ -19,6 +18,7 @@ use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::selection::ListSelection;
 use crate::response::JsonBody;
+use crate::routing::{get, put};
 use crate::server_context::ServerContext;
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {

@@ -5,7 +5,6 @@ use std::time::SystemTime;
 
 use axum::Router;
 use axum::response::Response;
-use axum::routing::get;
 use futures::future::join_all;
 use http::HeaderValue;
 use serde::Serialize;
@@ -20,6 +19,7 @@ use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::read::blocking::mark_provisional;
 use crate::read::list_filter::ListFilter;
 use crate::response::JsonBody;
+use crate::routing::get;
 use crate::server_context::ServerContext;
 
 /// The instances of a service in one datacenter.

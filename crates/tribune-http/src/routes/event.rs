@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::response::Response;
-use axum::routing::{get, put};
 use axum::{Extension, Router};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -25,6 +24,7 @@ use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::read::blocking::INDEX;
 use crate::read::list_filter::ListFilter;
 use crate::response::JsonBody;
+use crate::routing::{get, put};
 use crate::service_context::ServiceContext;
 
 /// Wait time of a blocking list: Consul's ten minutes, regardless of the limits configured for other queries.

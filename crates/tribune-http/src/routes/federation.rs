@@ -8,7 +8,6 @@ mod restrictions;
 use std::time::Duration;
 
 use axum::Router;
-use axum::routing::{delete, put};
 use http::Method;
 use tribune_api::federation::{AddDatacenterOutcomeBody, invitation_steps};
 use tribune_api::{ApiError, json};
@@ -20,6 +19,7 @@ use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::forwarded_call::ForwardedCall;
 use crate::response::JsonBody;
+use crate::routing::{delete, put};
 use crate::server_context::ServerContext;
 
 /// Time for which another cluster may take over an admitted name: enough to start its servers.
@@ -41,7 +41,7 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new()
         .route("/v1/tribune/datacenters/{name}", delete(remove_datacenter))
         .route("/v1/tribune/datacenters/{name}/add", put(add_datacenter))
-        .route("/v1/tribune/datacenters/{name}/drain", put(change_drain).delete(change_drain))
+        .route("/v1/tribune/datacenters/{name}/drain", put(change_drain).merge(delete(change_drain)))
         .route("/v1/tribune/datacenters/{name}/primary", put(primary::set_primary))
         .merge(restrictions::routes())
 }

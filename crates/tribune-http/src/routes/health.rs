@@ -2,7 +2,6 @@
 
 use axum::Router;
 use axum::response::Response;
-use axum::routing::get;
 use futures::future::BoxFuture;
 use tribune_api::json;
 use tribune_api::render::{CheckJson, HealthEntryJson};
@@ -15,6 +14,7 @@ use crate::extract::{Guarded, PathTail};
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::FederatedScope;
 use crate::read::selection::ListSelection;
+use crate::routing::get;
 use crate::server_context::ServerContext;
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {

@@ -7,7 +7,6 @@ use std::time::{Duration, SystemTime};
 use axum::Router;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
 use futures::stream;
 use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, StatusCode};
@@ -26,6 +25,7 @@ use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::read::list_filter::ListFilter;
 use crate::response::JsonBody;
+use crate::routing::get;
 use crate::server_context::ServerContext;
 
 const EVENT_STREAM: HeaderValue = HeaderValue::from_static("text/event-stream");

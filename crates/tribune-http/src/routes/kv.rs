@@ -3,7 +3,6 @@
 use axum::Router;
 use axum::body::HttpBody;
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
 use bytes::Bytes;
 use http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, StatusCode};
@@ -20,6 +19,7 @@ use crate::read::blocking::EFFECTIVE_CONSISTENCY;
 use crate::read::cacheable_query::{CacheableQuery, WakeCondition};
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
+use crate::routing::{delete, get, put};
 use crate::server_context::ServerContext;
 
 const RAW_VALUE_TYPE: HeaderValue = HeaderValue::from_static("text/plain");
@@ -30,7 +30,7 @@ const VALUE_PRESENT: u8 = 1;
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new()
         .route("/v1/tribune/locks", get(list_locks))
-        .route("/v1/kv/{*key}", get(get_key).put(put_key).delete(delete_key))
+        .route("/v1/kv/{*key}", get(get_key).merge(put(put_key)).merge(delete(delete_key)))
 }
 
 async fn get_key(PathTail(path): PathTail, read: DatacenterRead) -> Result<Response, Error> {

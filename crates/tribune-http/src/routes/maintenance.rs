@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use axum::Router;
-use axum::routing::put;
 use tokio::time::{Instant, timeout_at};
 use tribune_api::maintenance::{MaintenanceBody, MaintenanceParameters};
 use tribune_api::{ApiError, json};
@@ -22,6 +21,7 @@ use tribune_core::{
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::response::JsonBody;
+use crate::routing::put;
 use crate::server_context::ServerContext;
 
 /// How long a request waits for the agent. A reachable one needs a read, an fsync and a write.

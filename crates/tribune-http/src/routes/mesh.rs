@@ -3,7 +3,6 @@
 
 use axum::Router;
 use axum::response::Response;
-use axum::routing::get;
 use serde_json::{Value, json};
 use tribune_api::{ApiError, json};
 use tribune_core::Topic;
@@ -16,6 +15,7 @@ use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
 use crate::routes::agent::AgentContext;
 use crate::routes::ca_roots::{get_agent_roots, get_roots};
+use crate::routing::get;
 use crate::server_context::ServerContext;
 
 /// Returns the routes under `/v1/agent/`.

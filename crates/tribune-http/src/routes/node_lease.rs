@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::response::Response;
-use axum::routing::{get, put};
 use tribune_api::node_lease::{NodeLeaseBody, NodeLeaseRequest};
 use tribune_api::{ApiError, GoDuration, Layout, json};
 use tribune_core::acl::{Access, Resource};
@@ -16,11 +15,12 @@ use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::read::list_filter::ListFilter;
 use crate::response::JsonBody;
+use crate::routing::{delete, get, put};
 use crate::server_context::ServerContext;
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new()
-        .route("/v1/tribune/lease/{*node}", put(renew_lease).delete(release_lease))
+        .route("/v1/tribune/lease/{*node}", put(renew_lease).merge(delete(release_lease)))
         .route("/v1/tribune/leases", get(list_leases))
 }
 

@@ -5,7 +5,6 @@ use std::sync::atomic::AtomicBool;
 
 use axum::Router;
 use axum::response::Response;
-use axum::routing::get;
 use futures::future::join_all;
 use tribune_api::peering::{PEERING_IS_READ_ONLY, PeeringBody, PeeringRemote, PeeringStreamStatus};
 use tribune_api::{ApiError, Layout, json};
@@ -22,6 +21,7 @@ use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::{FederatedResponse, stable_hash};
 use crate::read::federated_wait::{FederatedEvaluation, LocalDependency, wait_for_content};
+use crate::routing::{delete, get, post, put};
 use crate::server_context::ServerContext;
 
 /// What the description of a peer takes from outside the local state.
@@ -38,9 +38,10 @@ struct PeerObservation {
 }
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
-    Router::new()
-        .route("/v1/peerings", get(list_peerings))
-        .route("/v1/peering/{*rest}", get(get_peering).put(refuse_change).post(refuse_change).delete(refuse_change))
+    Router::new().route("/v1/peerings", get(list_peerings)).route(
+        "/v1/peering/{*rest}",
+        get(get_peering).merge(put(refuse_change)).merge(post(refuse_change)).merge(delete(refuse_change)),
+    )
 }
 
 async fn list_peerings(read: DatacenterRead) -> Result<Response, Error> {

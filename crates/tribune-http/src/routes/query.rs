@@ -7,7 +7,6 @@ use std::time::Instant;
 
 use axum::Router;
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
 use bytes::Bytes;
 use tribune_api::prepared_query::{
     PreparedQueryJson, QueryExplainResponse, QueryMeta, REDACTED, decode_prepared_query,
@@ -25,6 +24,7 @@ use crate::limits::SESSION_QUERIES_MAX;
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
+use crate::routing::{delete, get, post, put};
 use crate::server_context::ServerContext;
 
 /// Length of a UUID.
@@ -32,8 +32,8 @@ const ID_BYTES: usize = 36;
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new()
-        .route("/v1/query", get(list_queries).post(create_query))
-        .route("/v1/query/{*id}", get(get_or_run_query).put(update_query).delete(delete_query))
+        .route("/v1/query", get(list_queries).merge(post(create_query)))
+        .route("/v1/query/{*id}", get(get_or_run_query).merge(put(update_query)).merge(delete(delete_query)))
 }
 
 async fn list_queries(read: DatacenterRead) -> Result<Response, Error> {

@@ -2,7 +2,6 @@
 
 use axum::Router;
 use axum::response::Response;
-use axum::routing::get;
 use tribune_api::json;
 use tribune_api::servers::ServersBody;
 use tribune_core::Authority;
@@ -14,6 +13,7 @@ use crate::forwarded_call::ForwardedCall;
 use crate::forwarding::INTERACTIVE_QUERY_TIMEOUT;
 use crate::read::list_filter::ListFilter;
 use crate::response::JsonBody;
+use crate::routing::get;
 use crate::server_context::ServerContext;
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {

@@ -2,7 +2,6 @@
 
 use axum::Router;
 use axum::response::Response;
-use axum::routing::{get, put};
 use bytes::Bytes;
 use tribune_api::kv::parse_session_or_unused;
 use tribune_api::session::{SessionCreateRequest, SessionCreateResponse, SessionJson};
@@ -18,6 +17,7 @@ use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
+use crate::routing::{get, put};
 use crate::server_context::ServerContext;
 
 const MISSING_SESSION: &str = "Missing session";

@@ -6,7 +6,6 @@ use std::time::UNIX_EPOCH;
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use tribune_api::ApiError;
@@ -23,10 +22,11 @@ use crate::extract::{Authorized, Guarded, Query};
 use crate::middleware::body_limit::{BodyLimit, drain_refused_body, read_body};
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::ARCHIVE;
+use crate::routing::{get, put};
 use crate::server_context::ServerContext;
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
-    Router::new().route("/v1/snapshot", get(save_snapshot).put(restore_snapshot))
+    Router::new().route("/v1/snapshot", get(save_snapshot).merge(put(restore_snapshot)))
 }
 
 async fn save_snapshot(read: DatacenterRead) -> Result<Response, Error> {

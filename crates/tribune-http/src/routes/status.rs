@@ -1,12 +1,12 @@
 //! Handlers for `/v1/status/…`: the leader and the voters.
 
 use axum::Router;
-use axum::routing::get;
 use tribune_api::json;
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::response::JsonBody;
+use crate::routing::get;
 use crate::server_context::ServerContext;
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {

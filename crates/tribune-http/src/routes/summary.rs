@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 
 use axum::Router;
 use axum::response::Response;
-use axum::routing::get;
 use tribune_api::error::REMOTE_DC_UNREACHABLE;
 use tribune_api::summary::{BriefService, InstanceSummary, MAINTENANCE, NodeSummary, SearchBody};
 use tribune_api::timestamp::format_rfc3339;
@@ -24,6 +23,7 @@ use crate::read::federated::{FederatedScope, remote_read_error};
 use crate::read::list_filter::ListFilter;
 use crate::read::service_summary::{failing_since, is_maintenance, summarize_service};
 use crate::response::JsonBody;
+use crate::routing::get;
 use crate::server_context::ServerContext;
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {

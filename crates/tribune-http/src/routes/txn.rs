@@ -5,7 +5,6 @@ use std::time::Instant;
 
 use axum::Router;
 use axum::response::{IntoResponse, Response};
-use axum::routing::put;
 use bytes::Bytes;
 use http::StatusCode;
 use tribune_api::prepared_query::QueryMeta;
@@ -19,6 +18,7 @@ use crate::read::blocking::INDEX;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::list_filter::ListFilter;
 use crate::response::JsonBody;
+use crate::routing::put;
 use crate::server_context::ServerContext;
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {

@@ -1,10 +1,11 @@
 //! Unsupported Consul endpoints, each of which responds with an explanatory error.
 
 use axum::Router;
-use axum::routing::{MethodFilter, on};
+use axum::routing::MethodFilter;
 use tribune_api::ApiError;
 
 use crate::error::Error;
+use crate::routing::on;
 
 /// The reason an endpoint is unsupported, which determines its response.
 #[derive(Debug)]

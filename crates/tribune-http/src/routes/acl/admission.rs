@@ -2,7 +2,6 @@
 //! `routes::federation`.
 
 use axum::Router;
-use axum::routing::{delete, get};
 use tribune_api::acl::AdmissionBody;
 use tribune_api::{ApiError, json};
 use tribune_core::Command;
@@ -13,6 +12,7 @@ use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::forwarded_call::ForwardedCall;
 use crate::response::JsonBody;
 use crate::routes::federation::parse_datacenter;
+use crate::routing::{delete, get};
 use crate::server_context::ServerContext;
 
 pub(super) fn routes() -> Router<Guarded<ServerContext>> {

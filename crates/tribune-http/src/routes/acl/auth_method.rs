@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use axum::response::Response;
-use axum::routing::{get, put};
 use axum::{Extension, Router};
 use bytes::Bytes;
 use tribune_api::acl::{ACL_NOT_FOUND, AuthMethodBody, AuthMethodConfig, AuthMethodEntry};
@@ -19,6 +18,7 @@ use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
+use crate::routing::{delete, get, put};
 use crate::server_context::ServerContext;
 
 const MISSING_NAME: &str = "Missing auth method name";
@@ -27,7 +27,7 @@ pub(super) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new()
         .route("/v1/acl/auth-methods", get(list_methods))
         .route("/v1/acl/auth-method", put(create_method))
-        .route("/v1/acl/auth-method/{*name}", get(get_method).put(put_method).delete(delete_method))
+        .route("/v1/acl/auth-method/{*name}", get(get_method).merge(put(put_method)).merge(delete(delete_method)))
 }
 
 async fn list_methods(read: DatacenterRead) -> Result<Response, Error> {

@@ -1,7 +1,6 @@
 //! Handler for `/v1/internal/acl/authorize`, which other programs call to check the permissions of their users' tokens.
 
 use axum::Router;
-use axum::routing::post;
 use bytes::Bytes;
 use tribune_api::acl::{AuthorizedJson, decode_authorizations};
 use tribune_api::json;
@@ -9,6 +8,7 @@ use tribune_api::json;
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::response::JsonBody;
+use crate::routing::post;
 use crate::server_context::ServerContext;
 
 pub(super) fn routes() -> Router<Guarded<ServerContext>> {

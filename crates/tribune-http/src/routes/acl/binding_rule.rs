@@ -2,7 +2,6 @@
 
 use axum::Router;
 use axum::response::Response;
-use axum::routing::{get, put};
 use bytes::Bytes;
 use tribune_api::acl::{ACL_NOT_FOUND, BindingRuleBody, BindingRuleEntry, parse_acl_id};
 use tribune_api::{ApiError, json};
@@ -14,6 +13,7 @@ use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
+use crate::routing::{delete, get, put};
 use crate::server_context::ServerContext;
 
 const MISSING_ID: &str = "Missing binding rule ID";
@@ -22,7 +22,7 @@ pub(super) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new()
         .route("/v1/acl/binding-rules", get(list_rules))
         .route("/v1/acl/binding-rule", put(create_rule))
-        .route("/v1/acl/binding-rule/{*id}", get(get_rule).put(put_rule).delete(delete_rule))
+        .route("/v1/acl/binding-rule/{*id}", get(get_rule).merge(put(put_rule)).merge(delete(delete_rule)))
 }
 
 async fn list_rules(read: DatacenterRead) -> Result<Response, Error> {

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use axum::Router;
-use axum::routing::{get, put};
 use tribune_api::acl::{
     BootstrapJson, BootstrapRequest, TokenJson, anonymous_token, bootstrap_token, builtin_policies,
 };
@@ -21,6 +20,7 @@ use crate::extract::{Authorized, Guarded, Query};
 use crate::forwarded_call::ForwardedCall;
 use crate::forwarding::SYNC_REPLICA;
 use crate::response::JsonBody;
+use crate::routing::{get, put};
 use crate::server_context::ServerContext;
 
 /// Maximum wait for a comparison with the primary. It is below the timeout of a call to the leader.

@@ -1,7 +1,6 @@
 //! Handlers for `/v1/tribune/ca`, which start and describe the rotation of the built-in CA on the leader.
 
 use axum::Router;
-use axum::routing::{get, post};
 use tribune_api::json;
 
 use crate::agent_operations::OperationError;
@@ -9,6 +8,7 @@ use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::forwarded_call::ForwardedCall;
 use crate::response::JsonBody;
+use crate::routing::{get, post};
 use crate::server_context::ServerContext;
 
 pub(super) fn routes() -> Router<Guarded<ServerContext>> {

@@ -1,7 +1,6 @@
 //! Handler for `/v1/tribune/acl/explain`, which explains why a token is allowed or denied a permission.
 
 use axum::Router;
-use axum::routing::post;
 use bytes::Bytes;
 use tribune_api::acl::{ACL_NOT_FOUND, AclExplanation, ExplainRequest};
 use tribune_api::{ApiError, json};
@@ -12,6 +11,7 @@ use super::{access_scope, now};
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::response::JsonBody;
+use crate::routing::post;
 use crate::server_context::ServerContext;
 
 pub(super) fn routes() -> Router<Guarded<ServerContext>> {

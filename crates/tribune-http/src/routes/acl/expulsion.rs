@@ -1,7 +1,6 @@
 //! Handlers for `/v1/tribune/hosts`, which list and expel enrolled hosts.
 
 use axum::Router;
-use axum::routing::{delete, get};
 use tracing::info;
 use tribune_api::invitation::{EnrolledHostBody, ExpulsionBody};
 use tribune_api::{ApiError, json};
@@ -13,6 +12,7 @@ use super::now;
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::response::JsonBody;
+use crate::routing::{delete, get};
 use crate::server_context::ServerContext;
 
 pub(super) fn routes() -> Router<Guarded<ServerContext>> {

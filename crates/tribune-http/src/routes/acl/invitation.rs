@@ -4,7 +4,6 @@
 
 use axum::Router;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{delete, get};
 use http::header::CACHE_CONTROL;
 use tribune_api::acl::{ACL_DISABLED, parse_acl_id};
 use tribune_api::invitation::{INVITATION_ADDRESSES_MAX, InvitationBody, InvitationCode, InvitationRequest};
@@ -17,11 +16,12 @@ use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::forwarded_call::{ForwardedCall, VIA};
 use crate::response::JsonBody;
+use crate::routing::{delete, get, post};
 use crate::server_context::ServerContext;
 
 pub(super) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new()
-        .route("/v1/tribune/invitations", get(list_invitations).post(create_invitation))
+        .route("/v1/tribune/invitations", get(list_invitations).merge(post(create_invitation)))
         .route("/v1/tribune/invitations/{*id}", delete(revoke_invitation))
 }
 

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use axum::routing::post;
 use axum::{Extension, Router};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -25,6 +24,7 @@ use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::forwarded_call::ForwardedCall;
 use crate::response::JsonBody;
+use crate::routing::post;
 use crate::server_context::ServerContext;
 
 /// Maximum number of concurrent logins per client. Logins are open to anyone, and each costs a signature verification,

@@ -2,7 +2,6 @@
 
 use axum::Router;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, put};
 use http::{HeaderName, HeaderValue};
 use tracing::warn;
 use tribune_api::acl::{
@@ -19,6 +18,7 @@ use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::forwarded_call::ForwardedCall;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
+use crate::routing::{delete, get, put};
 use crate::server_context::ServerContext;
 
 /// Response header with lint warnings about a policy.
@@ -31,7 +31,7 @@ pub(super) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new()
         .route("/v1/acl/policies", get(list_policies))
         .route("/v1/acl/policy", put(create_policy))
-        .route("/v1/acl/policy/{*id}", get(get_policy).put(update_policy).delete(delete_policy))
+        .route("/v1/acl/policy/{*id}", get(get_policy).merge(put(update_policy)).merge(delete(delete_policy)))
         .route("/v1/acl/policy/name/{*name}", get(get_policy_by_name))
 }
 

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use axum::Router;
-use axum::routing::get;
 use tribune_api::acl::{RefusalBody, RefusalsBody};
 use tribune_api::json;
 
@@ -13,6 +12,7 @@ use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::forwarded_call::ForwardedCall;
 use crate::response::JsonBody;
+use crate::routing::get;
 use crate::server_context::ServerContext;
 
 /// Timeout for each of the other servers. A complete list matters more here than a prompt one.

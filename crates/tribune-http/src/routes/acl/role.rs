@@ -2,7 +2,6 @@
 
 use axum::Router;
 use axum::response::Response;
-use axum::routing::{get, put};
 use tribune_api::acl::{ACL_NOT_FOUND, RoleBody, RoleJson, parse_acl_id};
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{AclKey, AclObject};
@@ -14,13 +13,14 @@ use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::forwarded_call::ForwardedCall;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
+use crate::routing::{delete, get, put};
 use crate::server_context::ServerContext;
 
 pub(super) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new()
         .route("/v1/acl/roles", get(list_roles))
         .route("/v1/acl/role", put(create_role))
-        .route("/v1/acl/role/{*id}", get(get_role).put(update_role).delete(delete_role))
+        .route("/v1/acl/role/{*id}", get(get_role).merge(put(update_role)).merge(delete(delete_role)))
         .route("/v1/acl/role/name/{*name}", get(get_role_by_name))
 }
 

@@ -2,7 +2,6 @@
 //! name.
 
 use axum::Router;
-use axum::routing::{get, post};
 use bytes::Bytes;
 use tribune_api::acl::{PolicyJson, PolicyTemplateBody, preview_template};
 use tribune_api::{ApiError, json};
@@ -11,6 +10,7 @@ use tribune_core::acl::PolicyTemplate;
 use crate::error::Error;
 use crate::extract::{Guarded, PathTail, Query};
 use crate::response::JsonBody;
+use crate::routing::{get, post};
 use crate::server_context::ServerContext;
 
 pub(super) fn routes() -> Router<Guarded<ServerContext>> {

@@ -2,7 +2,6 @@
 
 use axum::Router;
 use axum::response::Response;
-use axum::routing::{get, put};
 use tribune_api::acl::{
     ACL_NOT_FOUND, ExpandedTokenJson, NewTokenIds, TokenBody, TokenFilter, TokenJson, parse_acl_id, refuse_token_delete,
 };
@@ -20,6 +19,7 @@ use crate::forwarded_call::ForwardedCall;
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
+use crate::routing::{delete, get, put};
 use crate::server_context::ServerContext;
 
 const MISSING_ID: &str = "Missing token ID";
@@ -28,7 +28,7 @@ pub(super) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new()
         .route("/v1/acl/tokens", get(list_tokens))
         .route("/v1/acl/token", put(create_token))
-        .route("/v1/acl/token/{*id}", get(get_token).put(update_or_clone_token).delete(delete_token))
+        .route("/v1/acl/token/{*id}", get(get_token).merge(put(update_or_clone_token)).merge(delete(delete_token)))
         .route("/v1/acl/token/self", get(get_own_token))
 }
 

@@ -2,7 +2,6 @@
 
 use axum::Router;
 use axum::response::Response;
-use axum::routing::{get, put};
 use bytes::Bytes;
 use tribune_api::agent::{AgentCheckDefinition, CheckUpdate};
 use tribune_api::convert::parse_check_status;
@@ -16,6 +15,7 @@ use crate::error::{Error, unknown_check};
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::read::list_filter::ListFilter;
 use crate::read::selection::CompiledFilter;
+use crate::routing::{get, put};
 
 pub(super) fn routes() -> Router<Guarded<AgentContext>> {
     let set = |status: HealthStatus| {

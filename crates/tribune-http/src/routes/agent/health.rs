@@ -3,7 +3,6 @@
 
 use axum::Router;
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
 use http::header::ACCEPT;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use tribune_api::render::{AgentServiceJson, CheckJson, ServiceHealthJson, aggregate_status};
@@ -17,6 +16,7 @@ use super::checks::CheckWithService;
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::response::JsonBody;
+use crate::routing::get;
 
 const REASON: HeaderName = HeaderName::from_static(headers::REASON);
 

@@ -2,7 +2,6 @@
 
 use axum::Router;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, put};
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue};
 use tokio::time::Instant;
@@ -19,6 +18,7 @@ use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::read::list_filter::ListFilter;
 use crate::read::selection::CompiledFilter;
 use crate::response::JsonBody;
+use crate::routing::{get, put};
 
 const CONTENT_HASH: HeaderName = HeaderName::from_static(headers::CONTENT_HASH);
 

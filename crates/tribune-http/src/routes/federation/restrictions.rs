@@ -1,7 +1,6 @@
 //! Handlers for `/v1/tribune/restrictions`: the name patterns of the restricted datacenters.
 
 use axum::Router;
-use axum::routing::{get, put};
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, Resource};
 use tribune_core::federation::{DatacenterTrust, FederationChange, RESTRICTIONS_MAX, Restrictions, matches_pattern};
@@ -12,12 +11,13 @@ use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::forwarded_call::ForwardedCall;
 use crate::response::JsonBody;
+use crate::routing::{delete, get, put};
 use crate::server_context::ServerContext;
 
 pub(super) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new()
         .route("/v1/tribune/restrictions", get(list_restrictions))
-        .route("/v1/tribune/restrictions/{pattern}", put(restrict).delete(unrestrict))
+        .route("/v1/tribune/restrictions/{pattern}", put(restrict).merge(delete(unrestrict)))
 }
 
 async fn list_restrictions(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {

@@ -1,7 +1,6 @@
 //! Handlers for `/v1/operator/autopilot/…`: the autopilot configuration and server health.
 
 use axum::Router;
-use axum::routing::get;
 use bytes::Bytes;
 use http::StatusCode;
 use tribune_api::operator::{AutopilotConfiguration, AutopilotHealth, AutopilotState, decode_autopilot_configuration};
@@ -13,11 +12,12 @@ use crate::extract::{Authorized, Guarded, Query};
 use crate::forwarded_call::ForwardedCall;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
+use crate::routing::{get, put};
 use crate::server_context::ServerContext;
 
 pub(super) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new()
-        .route("/v1/operator/autopilot/configuration", get(get_configuration).put(set_configuration))
+        .route("/v1/operator/autopilot/configuration", get(get_configuration).merge(put(set_configuration)))
         .route("/v1/operator/autopilot/health", get(get_health))
         .route("/v1/operator/autopilot/state", get(get_state))
 }

@@ -1,7 +1,6 @@
 //! Handlers for `/v1/operator/keyring`: the gossip encryption keys.
 
 use axum::Router;
-use axum::routing::get;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue};
 use tribune_api::headers::SKIPPED_DATACENTERS;
@@ -12,6 +11,7 @@ use tribune_core::{DatacenterName, parse_bool};
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::response::JsonBody;
+use crate::routing::{delete, get, post, put};
 use crate::server_context::ServerContext;
 use crate::server_operations::KeyringCommand;
 
@@ -20,9 +20,9 @@ pub(super) fn routes() -> Router<Guarded<ServerContext>> {
         move |context, query, body| change_keyring(context, query, body, operation)
     };
     let methods = get(list_keys)
-        .post(change(KeyringCommand::Install))
-        .put(change(KeyringCommand::Use))
-        .delete(change(KeyringCommand::Remove));
+        .merge(post(change(KeyringCommand::Install)))
+        .merge(put(change(KeyringCommand::Use)))
+        .merge(delete(change(KeyringCommand::Remove)));
     Router::new().route("/v1/operator/keyring", methods)
 }
 

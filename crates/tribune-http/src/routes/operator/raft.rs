@@ -1,7 +1,6 @@
 //! Handlers for `/v1/operator/raft/…`: Raft membership and leadership transfer.
 
 use axum::Router;
-use axum::routing::{delete, get, post};
 use tribune_api::operator::{RaftServerBody, TransferLeaderResponse};
 use tribune_api::{ApiError, json};
 
@@ -9,13 +8,14 @@ use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::forwarded_call::ForwardedCall;
 use crate::response::JsonBody;
+use crate::routing::{delete, get, post, put};
 use crate::server_context::ServerContext;
 
 pub(super) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new()
         .route("/v1/operator/raft/configuration", get(get_configuration))
         .route("/v1/operator/raft/peer", delete(remove_peer))
-        .route("/v1/operator/raft/transfer-leader", post(transfer_leader).put(transfer_leader))
+        .route("/v1/operator/raft/transfer-leader", post(transfer_leader).merge(put(transfer_leader)))
 }
 
 async fn get_configuration(

@@ -2,7 +2,6 @@
 
 use axum::Router;
 use axum::response::Response;
-use axum::routing::get;
 use tribune_api::operator::CatalogUsageBody;
 use tribune_api::{ApiError, json};
 use tribune_core::Topic;
@@ -12,6 +11,7 @@ use crate::error::Error;
 use crate::extract::Guarded;
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
+use crate::routing::get;
 use crate::server_context::ServerContext;
 
 pub(super) fn routes() -> Router<Guarded<ServerContext>> {
