@@ -1,5 +1,6 @@
 //! Body of `/v1/tribune/datacenters`: the state of each datacenter, and the problems of the federation.
 
+mod datacenter_state;
 mod problems;
 mod remedies;
 
@@ -15,6 +16,7 @@ use crate::agent::CERTIFICATE_END_TAG;
 use crate::diagnosis::Problem;
 use crate::timestamp::format_rfc3339;
 
+pub use datacenter_state::DatacenterState;
 pub use problems::primary_disagreement;
 pub use remedies::invitation_steps;
 
@@ -50,8 +52,8 @@ pub struct AddDatacenterOutcomeBody {
 pub struct DatacenterBody {
     /// The datacenter name.
     pub name: String,
-    /// `local`, `direct`, `relayed via NAME`, `inbound only`, `unreachable` or `removed`.
-    pub state: String,
+    /// How the server reaches it.
+    pub state: DatacenterState,
     /// The datacenter through which it is reached, if the link is relayed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub relay: Option<String>,
@@ -129,7 +131,7 @@ impl FederationBody {
 impl DatacenterBody {
     /// Returns whether this is the datacenter of the server that responded.
     pub fn is_local(&self) -> bool {
-        self.state == LinkState::Local.to_string()
+        self.state == DatacenterState::Local
     }
 
     /// Returns its trust level if it is restricted or not added.
@@ -139,7 +141,7 @@ impl DatacenterBody {
 
     /// Returns whether it is unreachable. A removed datacenter does not count.
     pub fn is_cut_off(&self) -> bool {
-        !self.removed && self.state == LinkState::Unreachable.to_string()
+        !self.removed && self.state == DatacenterState::Unreachable
     }
 }
 
@@ -148,7 +150,7 @@ fn summarize(datacenter: &DatacenterStatus) -> DatacenterBody {
     let alive = entry.current_servers().filter(|(_, server)| server.status == WanServerStatus::Alive);
     DatacenterBody {
         name: entry.name.to_string(),
-        state: if entry.is_removed { "removed".to_owned() } else { state.to_string() },
+        state: if entry.is_removed { DatacenterState::Removed } else { state.into() },
         relay: match state {
             LinkState::Relayed(relay) if !entry.is_removed => Some(relay.to_string()),
             _ => None,

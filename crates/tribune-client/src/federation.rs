@@ -1,7 +1,9 @@
 //! The datacenters of the federation: `/v1/tribune/datacenters` and `/v1/tribune/restrictions`.
 
 use http::Method;
-pub use tribune_api::federation::{AddDatacenterOutcomeBody, DatacenterBody, DatacenterDetails, FederationBody};
+pub use tribune_api::federation::{
+    AddDatacenterOutcomeBody, DatacenterBody, DatacenterDetails, DatacenterState, FederationBody,
+};
 pub use tribune_api::peering::PeeringBody;
 
 use crate::api_query::ApiQuery;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use http::StatusCode;
 use jiff::{SignedDuration, Timestamp};
-use tribune_api::federation::{DatacenterBody, FederationBody};
+use tribune_api::federation::{DatacenterBody, DatacenterState, FederationBody};
 use tribune_api::summary::BriefService;
 
 use crate::api::{ApiFailure, ApiSession, ApiTarget, CURRENT_AGE_MAX, DecodedResponse, decode};
@@ -19,8 +19,6 @@ use crate::page_request::PageRequest;
 
 /// Interval at which a live page that shows problems or other datacenters is rendered again.
 const REFRESH_SECONDS: i64 = 10;
-/// The state of every link if the servers have not reported it.
-const UNKNOWN_STATE: &str = "unknown";
 /// Certificates that expire sooner than this are highlighted.
 pub(crate) const CERTIFICATE_VALIDITY_MIN: SignedDuration = SignedDuration::from_hours(14 * 24);
 
@@ -69,7 +67,7 @@ impl FederationState {
     }
 
     fn without_links(names: Vec<String>, failure: ApiFailure, own_freshness: DataFreshness) -> Self {
-        let named = |name| DatacenterBody { name, state: UNKNOWN_STATE.to_owned(), ..DatacenterBody::default() };
+        let named = |name| DatacenterBody { name, state: DatacenterState::Unknown, ..DatacenterBody::default() };
         let body = FederationBody { datacenters: names.into_iter().map(named).collect(), problems: Vec::new() };
         Self { body, failure: Some(failure), own_freshness }
     }
@@ -134,7 +132,7 @@ impl DatacenterHealth<'_> {
     /// Returns the failure that keeps the present health of the services from being known, in a word or two.
     pub(crate) fn outage(&self) -> Option<&str> {
         match &self.services {
-            _ if self.link.is_cut_off() => Some(self.link.state.as_str()),
+            _ if self.link.is_cut_off() => Some("unreachable"),
             _ if self.own_freshness == DataFreshness::NoServers => Some("no connection"),
             _ if self.own_freshness == DataFreshness::NoLeader && self.is_own => Some("no leader"),
             Err(failure) if !failure.is_late() && failure.status != StatusCode::FORBIDDEN => Some("unavailable"),

@@ -61,7 +61,7 @@ impl ChangeSignals {
         let (federation, newest) = tokio::join!(FederationState::load(request), history::read(&request.api, 1, &[]));
         let cursor =
             newest.ok().and_then(|mut page| page.changes.pop()).map(|change| change.cursor).unwrap_or_default();
-        let state = |it: &DatacenterBody| format!("{}{}", it.state.replace(' ', "-"), it.servers_alive);
+        let state = |it: &DatacenterBody| format!("{}{}", it.state.to_string().replace(' ', "-"), it.servers_alive);
         let links: Vec<_> = federation.members().map(state).collect();
         // Most problems, such as a full disk, leave no trace in the history.
         let period = federation::refresh_period();

@@ -12,7 +12,7 @@ use tribune_core::federation::{
 use tribune_core::{DatacenterName, Timestamp};
 
 use super::remedies::FederationRemedies;
-use super::{FederationDisclosure, first_certificate_end, list_distinct};
+use super::{DatacenterState, FederationDisclosure, first_certificate_end, list_distinct};
 use crate::diagnosis::{Problem, ProblemKind as Kind, ProblemSeverity};
 use crate::timestamp::format_rfc3339;
 
@@ -164,12 +164,14 @@ fn has_common_cause(cut_off: &[&DatacenterStatus]) -> bool {
 /// Describes the loss of all other datacenters. The subject and the reason are those of the one that was lost last.
 fn describe_isolation(cut_off: &[&DatacenterStatus], next: &str, disclosure: FederationDisclosure) -> Option<Problem> {
     let DatacenterStatus { entry, state, since, reason, .. } = cut_off.iter().max_by_key(|it| it.since)?;
+    let state = DatacenterState::from(state);
     let summary = format!("All {} other datacenters have been {state} since {}", cut_off.len(), format_rfc3339(*since));
     Some(disclosure.explain(Kind::DatacenterUnreachable, entry.name.as_str(), &summary, reason, next))
 }
 
 fn describe_cut_off(datacenter: &DatacenterStatus, next: &str, disclosure: FederationDisclosure) -> Problem {
     let DatacenterStatus { entry, state, since, reason, .. } = datacenter;
+    let state = DatacenterState::from(state);
     let summary = format!("Datacenter {} has been {state} since {}", entry.name, format_rfc3339(*since));
     disclosure.explain(Kind::DatacenterUnreachable, entry.name.as_str(), &summary, reason, next)
 }

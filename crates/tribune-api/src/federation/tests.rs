@@ -114,8 +114,11 @@ fn a_rejected_link_is_shown_as_unreachable_unless_the_datacenter_was_removed() {
     removed.entry.remove();
     let status = federation([datacenter("edge", LinkState::Rejected, "unknown CA"), removed]);
     let body = describe(&status, FederationDisclosure::Summary);
-    let states: Vec<_> = body.datacenters.iter().map(|it| (it.state.as_str(), it.is_cut_off())).collect();
-    assert_eq!(states, [("local", false), ("unreachable", true), ("removed", false)]);
+    let states: Vec<_> = body.datacenters.iter().map(|it| (it.state.clone(), it.is_cut_off())).collect();
+    assert_eq!(
+        states,
+        [(DatacenterState::Local, false), (DatacenterState::Unreachable, true), (DatacenterState::Removed, false)]
+    );
     assert!(json!(body.datacenters[2]).get("Since").is_none());
     check(&status, &["unknown CA. Fix the cause"]);
 }

@@ -159,18 +159,6 @@ impl LinkState {
     }
 }
 
-impl fmt::Display for LinkState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Local => f.write_str("local"),
-            Self::Direct => f.write_str("direct"),
-            Self::Relayed(relay) => write!(f, "relayed via {relay}"),
-            Self::InboundOnly => f.write_str("inbound only"),
-            Self::Unreachable | Self::Rejected => f.write_str("unreachable"),
-        }
-    }
-}
-
 impl fmt::Display for NameConflict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let list = |addresses: &[SocketAddr]| addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");

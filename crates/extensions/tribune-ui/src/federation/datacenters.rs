@@ -3,11 +3,10 @@
 use axum::response::Response;
 use jiff::Timestamp;
 use maud::{Markup, html};
-use tribune_api::federation::DatacenterBody;
+use tribune_api::federation::{DatacenterBody, DatacenterState};
 
 use super::{
-    CERTIFICATE_VALIDITY_MIN, DatacenterHealth, FederationState, UNKNOWN_STATE, certificate_end, is_primary, map,
-    round_trip_text,
+    CERTIFICATE_VALIDITY_MIN, DatacenterHealth, FederationState, certificate_end, is_primary, map, round_trip_text,
 };
 use crate::components::{Condition, counted, lasting, panel};
 use crate::duration_text::{duration_text, elapsed};
@@ -81,7 +80,7 @@ fn line(request: &PageRequest, datacenter: &DatacenterHealth<'_>) -> Markup {
             td.wide.number { (round_trip_text(link)) }
             td.wide.number {
                 @if link.servers_alive < link.servers { (link.servers_alive) " of " }
-                @if link.state == UNKNOWN_STATE { "?" } @else { (link.servers) }
+                @if link.state == DatacenterState::Unknown { "?" } @else { (link.servers) }
             }
             td.wide { @if let Some(details) = details { (details.version) } }
             td.wide.one-piece { @if let Some(end) = certificate_end(link) { (expiry(end, request.now)) } }

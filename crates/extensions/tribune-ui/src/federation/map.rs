@@ -6,9 +6,9 @@
 use std::f64::consts::TAU;
 
 use maud::{Markup, html};
-use tribune_api::federation::DatacenterBody;
+use tribune_api::federation::{DatacenterBody, DatacenterState};
 
-use super::{CERTIFICATE_VALIDITY_MIN, DatacenterHealth, UNKNOWN_STATE, certificate_end, is_primary, round_trip_text};
+use super::{CERTIFICATE_VALIDITY_MIN, DatacenterHealth, certificate_end, is_primary, round_trip_text};
 use crate::components::Condition;
 use crate::duration_text::{duration_text, elapsed};
 use crate::page_request::PageRequest;
@@ -81,12 +81,12 @@ fn percent(value: f64) -> String {
 }
 
 fn edge(link: &DatacenterBody, from: MapPoint, to: MapPoint, is_labeled: bool) -> Markup {
-    let class = match link.state.as_str() {
-        _ if link.is_cut_off() => "cut",
-        _ if link.relay.is_some() => "relayed",
-        "inbound only" => "inbound",
-        UNKNOWN_STATE => "unknown",
-        _ => "direct",
+    let class = match link.state {
+        DatacenterState::Local | DatacenterState::Direct => "direct",
+        DatacenterState::Relayed(_) => "relayed",
+        DatacenterState::InboundOnly => "inbound",
+        DatacenterState::Unreachable => "cut",
+        DatacenterState::Removed | DatacenterState::Unknown | DatacenterState::Other(_) => "unknown",
     };
     let along = |from: f64, to: f64| percent(from + (to - from) * 0.58);
     html! {
@@ -138,7 +138,7 @@ mod tests {
 
     fn link(name: &str, state: &str, millis: f64) -> DatacenterBody {
         let name = name.to_owned();
-        let state = state.to_owned();
+        let state = state.to_owned().into();
         DatacenterBody { name, state, round_trip: Some(millis / 1000.0), ..DatacenterBody::default() }
     }
 

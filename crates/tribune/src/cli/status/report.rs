@@ -329,7 +329,7 @@ mod tests {
 
     fn datacenter(name: &str, state: &str, servers_alive: usize, round_trip: Option<f64>) -> DatacenterBody {
         let name = name.into();
-        let state = state.into();
+        let state = state.to_owned().into();
         let since = at(300).to_string();
         let details = Some(DatacenterDetails { version: "0.1.0".into(), ..DatacenterDetails::default() });
         DatacenterBody {
