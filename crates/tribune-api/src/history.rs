@@ -1,6 +1,8 @@
 //! Bodies of `/v1/tribune/history` and `/v1/tribune/since`: past changes, and the time at which each check entered its
 //! status. These are separate routes so that Consul's bodies stay unchanged.
 
+mod vocabulary;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
@@ -9,6 +11,8 @@ use tribune_core::{Change, ChangeAuthor, ChangeKind, ChangedValue, Check, Health
 use crate::error::ApiError;
 use crate::query_parameters::QueryParameters;
 use crate::timestamp::{format_rfc3339_millis, parse_rfc3339};
+
+pub use vocabulary::{ChangeAction, PastChangeKind};
 
 /// Default number of changes per response.
 const LIMIT_DEFAULT: u64 = 100;
@@ -52,10 +56,10 @@ pub struct PastChangeBody {
     pub index: u64,
     /// Time at which the responding server learned of the change, in RFC 3339 format.
     pub time: String,
-    /// The kind of object: `check`, `key`, …
-    pub kind: String,
-    /// The action: `added`, `written`, …
-    pub what: String,
+    /// The kind of object.
+    pub kind: PastChangeKind,
+    /// The action.
+    pub what: ChangeAction,
     /// The node on which it happened, or the server that was elected.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
@@ -192,25 +196,23 @@ impl PastChangeBody {
             cursor,
             index: index.0,
             time: format_rfc3339_millis(time),
-            kind: change.kind().as_str().to_owned(),
+            kind: change.kind().into(),
             node,
             service,
             key,
             ..Self::default()
         };
         match change {
-            Change::Node { what, address, .. } => {
-                Self { what: what.as_str().to_owned(), address: non_empty(address), ..base }
-            }
+            Change::Node { what, address, .. } => Self { what: (*what).into(), address: non_empty(address), ..base },
             Change::Instance { instance, what, address, port, .. } => Self {
-                what: what.as_str().to_owned(),
+                what: (*what).into(),
                 service_id: Some(instance.to_string()),
                 address: non_empty(address),
                 port: Some(*port).filter(|port| *port != 0),
                 ..base
             },
             Change::Check { check, name, owner, from, to, output, .. } => Self {
-                what: check_word(*from, *to).to_owned(),
+                what: check_action(*from, *to),
                 service_id: owner.as_ref().map(|(instance, _)| instance.to_string()),
                 check_id: Some(check.to_string()),
                 check_name: non_empty(name),
@@ -220,34 +222,34 @@ impl PastChangeBody {
                 ..base
             },
             Change::Key { what, session, flags, value, previous, .. } => Self {
-                what: what.as_str().to_owned(),
+                what: (*what).into(),
                 session: session.as_ref().map(ToString::to_string),
                 flags: Some(*flags),
                 ..base.with_values(value.as_ref(), previous.as_ref())
             },
             Change::Acl { object, id, name, what, value, previous } => Self {
-                what: what.as_str().to_owned(),
+                what: (*what).into(),
                 object: Some(object.to_string()),
                 object_id: Some(id.to_string()),
                 object_name: non_empty(name),
                 ..base.with_values(value.as_ref(), previous.as_ref())
             },
             Change::Config { object, name, what, value, previous } => Self {
-                what: what.as_str().to_owned(),
+                what: (*what).into(),
                 object: Some(object.to_string()),
                 object_name: non_empty(name),
                 ..base.with_values(value.as_ref(), previous.as_ref())
             },
             Change::Session { session, name, ended, .. } => Self {
-                what: if ended.is_some() { "ended" } else { "began" }.to_owned(),
+                what: if ended.is_some() { ChangeAction::Ended } else { ChangeAction::Began },
                 session: Some(session.to_string()),
                 session_name: non_empty(name),
                 reason: ended.as_ref().map(ToString::to_string),
                 ..base
             },
-            Change::Leader { term, .. } => Self { what: "elected".to_owned(), term: Some(*term), ..base },
+            Change::Leader { term, .. } => Self { what: ChangeAction::Elected, term: Some(*term), ..base },
             Change::DatacenterLink { datacenter, is_cut } => Self {
-                what: if *is_cut { "unreachable" } else { "reachable" }.to_owned(),
+                what: if *is_cut { ChangeAction::Unreachable } else { ChangeAction::Reachable },
                 datacenter: Some(datacenter.to_string()),
                 ..base
             },
@@ -266,8 +268,8 @@ impl PastChangeBody {
 
     /// Builds the marker for a gap in the history.
     pub fn gap(cursor: String, time: Timestamp) -> Self {
-        let kind = "gap".to_owned();
-        let what = "incomplete".to_owned();
+        let kind = PastChangeKind::Gap;
+        let what = ChangeAction::Incomplete;
         Self { cursor, time: format_rfc3339_millis(time), kind, what, ..Self::default() }
     }
 }
@@ -276,11 +278,11 @@ fn non_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
-fn check_word(from: Option<HealthStatus>, to: Option<HealthStatus>) -> &'static str {
+fn check_action(from: Option<HealthStatus>, to: Option<HealthStatus>) -> ChangeAction {
     match (from, to) {
-        (None, _) => "added",
-        (_, None) => "removed",
-        _ => "changed",
+        (None, _) => ChangeAction::Added,
+        (_, None) => ChangeAction::Removed,
+        _ => ChangeAction::Changed,
     }
 }
 

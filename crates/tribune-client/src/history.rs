@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-pub use tribune_api::history::{AuthorBody, HistoryBody, HistoryGoneBody, PastChangeBody, StatusSinceBody};
+pub use tribune_api::history::{
+    AuthorBody, ChangeAction, HistoryBody, HistoryGoneBody, PastChangeBody, PastChangeKind, StatusSinceBody,
+};
 
 use crate::api_query::ApiQuery;
 use crate::request::ApiRequest;

@@ -182,15 +182,6 @@ impl RecordChange {
             _ => Self::Changed,
         }
     }
-
-    /// Returns the name used in the API.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Added => "added",
-            Self::Changed => "changed",
-            Self::Removed => "removed",
-        }
-    }
 }
 
 /// The kind of change to a key.
@@ -204,18 +195,6 @@ pub enum KeyChange {
     Locked,
     /// The lock was released.
     Freed,
-}
-
-impl KeyChange {
-    /// Returns the name used in the API.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Written => "written",
-            Self::Removed => "removed",
-            Self::Locked => "locked",
-            Self::Freed => "freed",
-        }
-    }
 }
 
 /// The value of a key, or the definition of an ACL object, before or after a change.

@@ -4,6 +4,7 @@ pub(crate) mod edit;
 
 use http::StatusCode;
 use maud::{Markup, html};
+use tribune_api::history::{ChangeAction, PastChangeKind};
 use tribune_api::kv::KvPair;
 use tribune_api::session::SessionEntry;
 
@@ -141,7 +142,7 @@ async fn holder(request: &PageRequest, entry: &KvPair, changes: &[ChangeEntry]) 
 
     let path = ApiTarget::new("/v1/session/info").segment(session);
     let holder = request.api.get_or_default::<Vec<SessionEntry>>(path).await.into_iter().next().unwrap_or_default();
-    let since = changes.iter().find(|change| change.what == "locked").and_then(|change| change.time);
+    let since = changes.iter().find(|change| change.what == ChangeAction::Locked).and_then(|change| change.time);
     html! {
         p.notice role="note" {
             strong { "Locked" }
@@ -182,7 +183,7 @@ fn change_list(request: &PageRequest, changes: &[ChangeEntry], may_write: bool) 
             li data-key={ "change " (change.cursor) } {
                 header {
                     div {
-                        strong { @if change.kind == "gap" { "Earlier changes are missing" } @else { (change.action()) } }
+                        strong { @if change.kind == PastChangeKind::Gap { "Earlier changes are missing" } @else { (change.action()) } }
                         @if let Some(time) = change.time { " " (lasting(time, request.now)) " ago" }
                         @if let Some(author) = &change.author { " " (history::author(request, author)) }
                     }

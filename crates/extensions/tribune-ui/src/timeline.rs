@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
 use tribune_api::health::HealthEntry;
+use tribune_api::history::PastChangeKind;
 
 use self::replay::{InstanceState, StateRow};
 use crate::api::ApiFailure;
@@ -84,7 +85,9 @@ impl StateTimeline {
     /// Drops the changes that matter only for drawing the timeline of a service.
     pub(crate) fn into_service_history(self) -> Result<PastChanges, ApiFailure> {
         let mut page = self.page?;
-        page.changes.retain(|change| !change.service.is_empty() || change.kind == "gap" || change.affects_whole_node());
+        page.changes.retain(|change| {
+            !change.service.is_empty() || change.kind == PastChangeKind::Gap || change.affects_whole_node()
+        });
         Ok(page)
     }
 
@@ -146,7 +149,10 @@ impl StateTimeline {
 
     /// Renders the states of an instance, with a mark for each change of its registration.
     fn instance_row(&self, request: &PageRequest, page: &PastChanges, node: &str, id: &str, row: &StateRow) -> Markup {
-        let own = page.changes.iter().filter(|it| it.kind == "instance" && it.node == node && it.service_id == id);
+        let own = page
+            .changes
+            .iter()
+            .filter(|it| it.kind == PastChangeKind::Instance && it.node == node && it.service_id == id);
         let marks = self.marks(request, own);
         html! {
             div.row title={ (id) " on " (node) } { span { (id) " " small.muted { "on " (node) } } (self.bar(request, row, marks)) }
@@ -205,7 +211,7 @@ impl StateTimeline {
 
 /// Returns the time since which a page has every change, or `None` if it has all that ever happened.
 fn complete_since(page: &PastChanges) -> Option<Timestamp> {
-    let gap = page.changes.iter().find(|change| change.kind == "gap").and_then(|gap| gap.time);
+    let gap = page.changes.iter().find(|change| change.kind == PastChangeKind::Gap).and_then(|gap| gap.time);
     let oldest =
         page.older.as_ref().map(|_| page.changes.last().and_then(|last| last.time).unwrap_or_else(Timestamp::now));
     gap.max(oldest).max(page.retained_since)

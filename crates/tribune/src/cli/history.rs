@@ -8,9 +8,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::bail;
-use tribune_client::history::{HistoryBody, HistoryGoneBody, HistorySelection, PastChangeBody};
+use tribune_client::history::{HistoryBody, HistoryGoneBody, HistorySelection, PastChangeBody, PastChangeKind};
 use tribune_client::{Client, Error, catalog};
-use tribune_core::FoldedName;
+use tribune_core::{ChangeKind, FoldedName};
 
 use self::change_line::ChangePrinter;
 use super::connection::{ScopeArguments, block_on};
@@ -122,8 +122,9 @@ impl HistoryArguments {
     }
 
     fn shows_diffs(&self) -> bool {
-        self.key.is_some()
-            || self.kind.as_ref().is_some_and(|kinds| kinds.split(',').any(|kind| ["acl", "config"].contains(&kind)))
+        let with_definitions = [ChangeKind::Acl, ChangeKind::Config].map(ChangeKind::as_str);
+        let mut selected = self.kind.as_deref().unwrap_or_default().split(',');
+        self.key.is_some() || selected.any(|kind| with_definitions.contains(&kind))
     }
 
     /// Returns the number of past changes to show.
@@ -161,7 +162,7 @@ async fn read_past(
 
 /// Returns whether an entry marks missing history. Such entries match every filter.
 fn is_gap(change: &PastChangeBody) -> bool {
-    change.kind == "gap"
+    change.kind == PastChangeKind::Gap
 }
 
 /// Returns an error if `-service` or `-node` names something that is neither in the catalog nor in the history. A name

@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 
 use maud::{Markup, html};
+use tribune_api::history::PastChangeKind;
 
 use super::{ChangeEntry, PAGE_CHANGES, RECENT_LINES, REPEATS_MIN, change_list, read, repeated_list};
 use crate::api::{ApiFailure, ApiSession};
@@ -58,7 +59,9 @@ impl HistoryDigest {
             let total = totals[&change.subject_id()];
             let position = seen.entry(change.subject_id()).or_default();
             *position += 1;
-            let is_routine = change.kind == "key" || change.kind == "session" || change.object == "token";
+            let is_routine = change.kind == PastChangeKind::Key
+                || change.kind == PastChangeKind::Session
+                || change.object == "token";
             if is_routine && total >= REPEATS_MIN {
                 if *position == 1 {
                     digest.repeated.push((change.clone(), total));
@@ -95,24 +98,24 @@ mod tests {
     fn no_kind_of_churn_displaces_a_rare_change() {
         // The kind, its number of distinct subjects, and the expected numbers of listed and repeated lines.
         for (kind, subjects, expected) in [
-            ("key", 1, (1, 1)),
-            ("key", 20, (1, 3)),
-            ("key", 200, (4, 0)),
-            ("session", 1, (1, 1)),
-            ("check", 1, (4, 0)),
+            (PastChangeKind::Key, 1, (1, 1)),
+            (PastChangeKind::Key, 20, (1, 3)),
+            (PastChangeKind::Key, 200, (4, 0)),
+            (PastChangeKind::Session, 1, (1, 1)),
+            (PastChangeKind::Check, 1, (4, 0)),
         ] {
             let churn = |number: usize| ChangeEntry {
-                kind: kind.to_owned(),
+                kind: kind.clone(),
                 key: (number % subjects).to_string(),
                 session: number.to_string(),
                 ..ChangeEntry::default()
             };
             let mut changes: Vec<_> = (0..200).map(churn).collect();
-            changes.push(ChangeEntry { kind: "leader".to_owned(), ..ChangeEntry::default() });
+            changes.push(ChangeEntry { kind: PastChangeKind::Leader, ..ChangeEntry::default() });
 
             let digest = HistoryDigest::select(&changes);
             assert_eq!((digest.listed.len(), digest.repeated.len()), expected, "{kind}, {subjects}");
-            assert_eq!(digest.listed.last().unwrap().kind, "leader");
+            assert_eq!(digest.listed.last().unwrap().kind, PastChangeKind::Leader);
         }
     }
 }

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use maud::{Markup, html};
 use serde::Deserialize;
 use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
-use tribune_api::history::{AuthorBody, PastChangeBody};
+use tribune_api::history::{AuthorBody, ChangeAction, PastChangeBody, PastChangeKind};
 use tribune_api::invitation::describe_invitation_change;
 
 use crate::components::{Condition, shortened};
@@ -21,8 +21,8 @@ pub(crate) struct ChangeEntry {
     pub(crate) cursor: String,
     pub(crate) index: u64,
     pub(crate) time: Option<Timestamp>,
-    pub(crate) kind: String,
-    pub(crate) what: String,
+    pub(crate) kind: PastChangeKind,
+    pub(crate) what: ChangeAction,
     pub(crate) node: String,
     pub(crate) service: String,
     pub(crate) service_id: String,
@@ -88,25 +88,25 @@ impl From<PastChangeBody> for ChangeEntry {
 
 impl ChangeEntry {
     /// Returns the fields that identify the key, check, instance, node or object that the change applies to.
-    pub(crate) fn subject_id(&self) -> [&str; 8] {
-        let name = match self.kind.as_str() {
+    pub(crate) fn subject_id(&self) -> [String; 8] {
+        let name = match self.kind {
             // A program that takes a lock again does so with a new session of the same name.
-            "session" => &self.session_name,
+            PastChangeKind::Session => &self.session_name,
             // Configuration entries have only a name.
             _ if self.object_id.is_empty() => &self.object_name,
             _ => &self.object_id,
         };
         let Self { kind, key, node, service_id, check_id, object, datacenter, .. } = self;
-        [kind, key, node, service_id, check_id, object, name, datacenter].map(String::as_str)
+        [&kind.to_string(), key, node, service_id, check_id, object, name, datacenter].map(String::clone)
     }
 
     /// Returns whether the change is worth a line on the page of a service that runs on its node.
     pub(crate) fn affects_whole_node(&self) -> bool {
-        match (self.kind.as_str(), self.what.as_str()) {
-            ("node", action) => action == "removed",
-            ("check", "added") => self.to != "passing",
-            ("check", "removed") => self.is_maintenance(),
-            (kind, _) => kind == "check",
+        match (&self.kind, &self.what) {
+            (PastChangeKind::Node, action) => *action == ChangeAction::Removed,
+            (PastChangeKind::Check, ChangeAction::Added) => self.to != "passing",
+            (PastChangeKind::Check, ChangeAction::Removed) => self.is_maintenance(),
+            (kind, _) => *kind == PastChangeKind::Check,
         }
     }
 
@@ -121,12 +121,12 @@ impl ChangeEntry {
 
     /// Returns the state that the change led to, if it is an improvement or a degradation.
     pub(super) fn condition(&self) -> Option<Condition> {
-        match (self.kind.as_str(), self.what.as_str()) {
-            ("check", "removed") => self.is_maintenance().then_some(Condition::Passing),
-            ("check", _) => Some(check_condition(&self.check_id, &self.to)),
-            ("gap", _) => Some(Condition::Warning),
-            ("datacenter", "unreachable") => Some(Condition::Critical),
-            ("datacenter", _) => Some(Condition::Passing),
+        match (&self.kind, &self.what) {
+            (PastChangeKind::Check, ChangeAction::Removed) => self.is_maintenance().then_some(Condition::Passing),
+            (PastChangeKind::Check, _) => Some(check_condition(&self.check_id, &self.to)),
+            (PastChangeKind::Gap, _) => Some(Condition::Warning),
+            (PastChangeKind::Datacenter, ChangeAction::Unreachable) => Some(Condition::Critical),
+            (PastChangeKind::Datacenter, _) => Some(Condition::Passing),
             _ => None,
         }
     }
@@ -135,7 +135,7 @@ impl ChangeEntry {
     pub(crate) fn has_difference(&self) -> bool {
         self.value != self.previous
             || self.value_bytes != self.previous_bytes
-            || self.what == "written" && self.value.is_none()
+            || self.what == ChangeAction::Written && self.value.is_none()
     }
 
     /// Renders the diff of the value, or why there is none.
@@ -155,62 +155,69 @@ impl ChangeEntry {
 
     pub(super) fn sentence(&self, request: &PageRequest) -> Markup {
         let node = || html! { a href=(request.link(&["nodes", &self.node])) { (self.node) } };
-        match self.kind.as_str() {
-            "check" => self.check_sentence(request),
-            "instance" => html! {
+        match self.kind {
+            PastChangeKind::Check => self.check_sentence(request),
+            PastChangeKind::Instance => html! {
                 (self.subject(request)) " " (verb(&self.what)) " on " (node())
-                @if self.what != "removed" && !self.address.is_empty() { " " code.muted { (host_and_port(&self.address, self.port)) } }
+                @if self.what != ChangeAction::Removed && !self.address.is_empty() { " " code.muted { (host_and_port(&self.address, self.port)) } }
             },
-            "node" => html! { "Node " (node()) " " (verb(&self.what)) },
-            "key" => {
+            PastChangeKind::Node => html! { "Node " (node()) " " (verb(&self.what)) },
+            PastChangeKind::Key => {
                 html! { "Key " a href=(request.link_below("kv", &self.key)) { (self.key) } " was " (self.action()) }
             }
-            "session" => html! {
+            PastChangeKind::Session => html! {
                 "Session " @if self.session_name.is_empty() { code { (self.session) } } @else { (self.session_name) }
                 " " (self.what) " on " (node())
                 @if !self.reason.is_empty() { ": " (self.reason) }
             },
-            "acl" if self.object == "invitation" => self.invitation_sentence(),
-            "acl" | "config" => self.object_sentence(request),
-            "leader" if self.node.is_empty() => html! { "A leader was elected" },
-            "leader" => html! { (node()) " became leader" },
-            "datacenter" => html! {
+            PastChangeKind::Acl if self.object == "invitation" => self.invitation_sentence(),
+            PastChangeKind::Acl | PastChangeKind::Config => self.object_sentence(request),
+            PastChangeKind::Leader if self.node.is_empty() => html! { "A leader was elected" },
+            PastChangeKind::Leader => html! { (node()) " became leader" },
+            PastChangeKind::Datacenter => html! {
                 "Datacenter " a href=(request.link_in(&self.datacenter, &[])) { (self.datacenter) } " became " (self.what)
             },
-            "gap" => html! { "Gap in the history: this server missed earlier changes" },
-            other => html! { "A change of kind " code { (other) } ", which this agent's version cannot describe" },
+            PastChangeKind::Gap => html! { "Gap in the history: this server missed earlier changes" },
+            PastChangeKind::Unknown | PastChangeKind::Other(_) => {
+                html! { "A change of kind " code { (self.kind) } ", which this agent's version cannot describe" }
+            }
         }
     }
 
     /// Returns what happened to a key or an ACL object, as a participle.
-    pub(crate) fn action(&self) -> &str {
-        match self.what.as_str() {
-            "added" => "created",
-            "written" if self.previous_bytes.is_none() => "created",
-            "written" => "changed",
-            "removed" => "deleted",
-            "freed" => "unlocked",
-            other => other,
-        }
+    pub(crate) fn action(&self) -> String {
+        let participle = match self.what {
+            ChangeAction::Added => "created",
+            ChangeAction::Written if self.previous_bytes.is_none() => "created",
+            ChangeAction::Written => "changed",
+            ChangeAction::Removed => "deleted",
+            ChangeAction::Freed => "unlocked",
+            _ => return self.what.to_string(),
+        };
+        participle.to_owned()
     }
 
     /// Describes a change other than that of a check in a few words, without markup.
     pub(crate) fn label(&self) -> String {
-        match self.kind.as_str() {
-            "instance" => format!("{} {}", self.service_id, verb(&self.what)),
-            "node" => format!("Node {} {}", self.node, verb(&self.what)),
-            "key" => format!("Key {} was {}", self.key, self.action()),
-            "acl" | "config" => format!("The {} {} was {}", self.object, self.object_name, self.action()),
-            "datacenter" => format!("Datacenter {} became {}", self.datacenter, self.what),
-            "leader" => "A leader was elected".to_owned(),
-            "gap" => "Gap in the history".to_owned(),
-            other => format!("A change of kind {other}"),
+        match self.kind {
+            PastChangeKind::Instance => format!("{} {}", self.service_id, verb(&self.what)),
+            PastChangeKind::Node => format!("Node {} {}", self.node, verb(&self.what)),
+            PastChangeKind::Key => format!("Key {} was {}", self.key, self.action()),
+            PastChangeKind::Acl | PastChangeKind::Config => {
+                format!("The {} {} was {}", self.object, self.object_name, self.action())
+            }
+            PastChangeKind::Datacenter => format!("Datacenter {} became {}", self.datacenter, self.what),
+            PastChangeKind::Leader => "A leader was elected".to_owned(),
+            PastChangeKind::Gap => "Gap in the history".to_owned(),
+            PastChangeKind::Session | PastChangeKind::Check | PastChangeKind::Unknown | PastChangeKind::Other(_) => {
+                format!("A change of kind {}", self.kind)
+            }
         }
     }
 
     fn invitation_sentence(&self) -> Markup {
         let described = self.value.as_deref().and_then(describe_invitation_change);
-        let action = described.as_deref().unwrap_or(self.action());
+        let action = described.unwrap_or_else(|| self.action());
         let short_id = self.object_id.get(..8).unwrap_or(&self.object_id);
         html! { "Invitation " strong title=(self.object_id) { (short_id) } " was " (action) }
     }
@@ -233,7 +240,7 @@ impl ChangeEntry {
 
         html! {
             (label) " "
-            @match section.filter(|_| self.what != "removed") {
+            @match section.filter(|_| self.what != ChangeAction::Removed) {
                 Some(section) => a href=(request.link(&["access", section, &self.object_id])) { (name) },
                 None => strong { (name) },
             }
@@ -301,10 +308,10 @@ pub(crate) fn author(request: &PageRequest, author: &AuthorBody) -> Markup {
     }
 }
 
-fn verb(action: &str) -> &'static str {
+fn verb(action: &ChangeAction) -> &'static str {
     match action {
-        "added" => "was registered",
-        "removed" => "was deregistered",
+        ChangeAction::Added => "was registered",
+        ChangeAction::Removed => "was deregistered",
         // The catalog records that a registration changed, but not which fields.
         _ => "was updated",
     }

@@ -5,6 +5,7 @@ use std::collections::{HashMap, HashSet};
 
 use jiff::SignedDuration;
 use maud::{Markup, html};
+use tribune_api::history::{ChangeAction, PastChangeKind};
 
 use super::entry::{ChangeEntry, author};
 use crate::components::counted;
@@ -29,7 +30,7 @@ pub(super) fn fold(changes: &[ChangeEntry]) -> Vec<HistoryLine<'_>> {
     let mut lines: Vec<(usize, HistoryLine<'_>)> = Vec::new();
     let mut open: HashMap<&str, OpenRollout<'_>> = HashMap::new();
     for (position, change) in changes.iter().enumerate().rev().filter(|(_, change)| !change.is_redundant()) {
-        let is_step = change.kind == "instance";
+        let is_step = change.kind == PastChangeKind::Instance;
         let instance = (change.node.as_str(), change.service_id.as_str());
         let continued = open.get(change.service.as_str()).filter(|rollout| {
             let pause =
@@ -67,22 +68,25 @@ pub(super) fn fold(changes: &[ChangeEntry]) -> Vec<HistoryLine<'_>> {
 
 /// Returns whether a check change is a normal part of an instance's start.
 fn is_startup(change: &ChangeEntry) -> bool {
-    let has_failed = change.to != "passing" && (change.what != "added" || !change.output.is_empty());
-    change.kind == "check" && !change.is_maintenance() && !has_failed
+    let has_failed = change.to != "passing" && (change.what != ChangeAction::Added || !change.output.is_empty());
+    change.kind == PastChangeKind::Check && !change.is_maintenance() && !has_failed
 }
 
 impl HistoryLine<'_> {
     /// Returns the change that gives the line its time: the only one, or the last step of a deployment.
     pub(super) fn newest(&self) -> &ChangeEntry {
-        self.0.iter().rfind(|change| change.kind == "instance").unwrap_or(&self.0[0])
+        self.0.iter().rfind(|change| change.kind == PastChangeKind::Instance).unwrap_or(&self.0[0])
     }
 
     pub(super) fn render(&self, request: &PageRequest) -> Markup {
         let first = self.0[0];
-        let steps = self.0.iter().filter(|change| change.kind == "instance");
-        let count = |action: &str| steps.clone().filter(|change| change.what == action).count();
-        let counts =
-            [("registered", count("added")), ("updated", count("changed")), ("deregistered", count("removed"))];
+        let steps = self.0.iter().filter(|change| change.kind == PastChangeKind::Instance);
+        let count = |action: ChangeAction| steps.clone().filter(|change| change.what == action).count();
+        let counts = [
+            ("registered", count(ChangeAction::Added)),
+            ("updated", count(ChangeAction::Changed)),
+            ("deregistered", count(ChangeAction::Removed)),
+        ];
         let counts = counts.iter().filter(|(_, count)| *count > 0).enumerate().map(|(at, (action, count))| match at {
             0 => format!("{} {action}", counted(*count, "instance", "instances")),
             _ => format!("{count} {action}"),
@@ -136,8 +140,8 @@ mod tests {
             let words: Vec<_> = step.split(' ').map(str::to_owned).collect();
             ChangeEntry {
                 time: Timestamp::from_second(words[0].parse().unwrap()).ok(),
-                kind: words[1].clone(),
-                what: words[2].clone(),
+                kind: serde_json::from_value(words[1].clone().into()).unwrap(),
+                what: serde_json::from_value(words[2].clone().into()).unwrap(),
                 service: words[3].split('-').next().unwrap().to_owned(),
                 service_id: words[3].clone(),
                 to: words.get(4).cloned().unwrap_or_default(),

@@ -98,7 +98,7 @@ impl FoldedChanges {
 impl ChangeTally {
     /// Adds a change that is older than all previous ones.
     fn add(&mut self, change: ChangeEntry) {
-        let count = self.counts.entry(change.subject_id().map(str::to_owned)).or_default();
+        let count = self.counts.entry(change.subject_id()).or_default();
         *count += 1;
         if *count < REPEATS_MIN {
             self.kept.push(change);
@@ -109,7 +109,7 @@ impl ChangeTally {
         let mut occasional = Vec::new();
         let mut repeated = Vec::new();
         for change in self.kept {
-            let subject = change.subject_id().map(str::to_owned);
+            let subject = change.subject_id();
             match self.counts.get(&subject).copied() {
                 Some(count) if count < REPEATS_MIN => occasional.push(change),
                 Some(count) => {

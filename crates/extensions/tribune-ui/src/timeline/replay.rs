@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use tribune_api::health::HealthEntry;
+use tribune_api::history::{ChangeAction, PastChangeKind};
 
 use crate::components::Condition;
 use crate::health::{HealthCheckExt, check_condition, combined_condition};
@@ -108,7 +109,7 @@ fn has_provisional_check(current: Option<&HealthEntry>, page: &PastChanges) -> b
 }
 
 fn is_removal(change: &ChangeEntry) -> bool {
-    change.what == "removed" && ["instance", "node"].contains(&change.kind.as_str())
+    change.what == ChangeAction::Removed && matches!(change.kind, PastChangeKind::Instance | PastChangeKind::Node)
 }
 
 impl<'a> ReplayedInstance<'a> {
@@ -124,12 +125,16 @@ impl<'a> ReplayedInstance<'a> {
             current.map(|it| (it.check_id.as_str(), (it.condition(), !it.service_id.is_empty()))).collect();
         let is_earlier =
             |at: usize, change: &ChangeEntry| change.service_id.is_empty() || removal.is_none_or(|it| at < it);
-        for (_, change) in changes.iter().enumerate().rev().filter(|(at, it)| it.kind == "check" && is_earlier(*at, it))
+        for (_, change) in
+            changes.iter().enumerate().rev().filter(|(at, it)| it.kind == PastChangeKind::Check && is_earlier(*at, it))
         {
             Self::set_check(&mut checks, change, &change.from);
         }
 
-        let exists = changes.iter().find(|change| change.kind == "instance").is_none_or(|first| first.what != "added");
+        let exists = changes
+            .iter()
+            .find(|change| change.kind == PastChangeKind::Instance)
+            .is_none_or(|first| first.what != ChangeAction::Added);
         Self { exists, is_known: has_all_checks || checks.values().any(|(_, is_own)| *is_own), checks }
     }
 
@@ -142,12 +147,12 @@ impl<'a> ReplayedInstance<'a> {
     }
 
     fn apply(&mut self, change: &'a ChangeEntry) {
-        if change.kind == "check" {
+        if change.kind == PastChangeKind::Check {
             Self::set_check(&mut self.checks, change, &change.to);
         } else if is_removal(change) {
             self.exists = false;
-            self.checks.retain(|_, (_, is_own)| !*is_own && change.kind == "instance");
-        } else if change.kind == "instance" && change.what == "added" {
+            self.checks.retain(|_, (_, is_own)| !*is_own && change.kind == PastChangeKind::Instance);
+        } else if change.kind == PastChangeKind::Instance && change.what == ChangeAction::Added {
             self.exists = true;
             self.is_known = true;
         }
@@ -180,8 +185,8 @@ mod tests {
             let is_own = word(1) == "instance" || word(3) == "http";
             ChangeEntry {
                 time: Some(at(word(0).parse().unwrap())),
-                kind: word(1),
-                what: word(2),
+                kind: serde_json::from_value(word(1).into()).unwrap(),
+                what: serde_json::from_value(word(2).into()).unwrap(),
                 service_id: if is_own { "web" } else { "" }.to_owned(),
                 check_id: word(3),
                 from: word(4),

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
 use tribune_api::invitation::describe_invitation_change;
-use tribune_client::history::{AuthorBody, PastChangeBody};
+use tribune_client::history::{AuthorBody, PastChangeBody, PastChangeKind};
 
 use super::value_diff::diff_lines;
 use crate::cli::output::{printable, replace_controls};
@@ -85,12 +85,13 @@ impl ChangePrinter {
             "warning" => colored(YELLOW, status),
             _ => colored(RED, status),
         };
-        match change.kind.as_str() {
-            "check" if is_maintenance(change) => match change.to.as_deref() {
+        let action = change.what.to_string();
+        match change.kind {
+            PastChangeKind::Check if is_maintenance(change) => match change.to.as_deref() {
                 None | Some("passing") => "left maintenance".to_owned(),
                 Some(_) => join_details("entered maintenance", &[maintenance_reason(&text(&change.output)).to_owned()]),
             },
-            "check" => {
+            PastChangeKind::Check => {
                 let turned = match (&change.from, &change.to) {
                     (Some(from), Some(to)) => format!("{from} → {}", status(to)),
                     (None, Some(to)) => format!("new, {}", status(to)),
@@ -99,7 +100,7 @@ impl ChangePrinter {
                 let name = change.check_name.as_ref().or(change.check_id.as_ref()).cloned().unwrap_or_default();
                 join_details(&turned, &[name, FailureCause::of(&text(&change.output)).to_string()])
             }
-            "key" => {
+            PastChangeKind::Key => {
                 let value = match (&change.value, change.value_bytes) {
                     _ if self.shows_diffs => String::new(),
                     (Some(value), _) => show_value(value),
@@ -109,20 +110,24 @@ impl ChangePrinter {
                     }
                 };
                 let session = change.session.as_ref().map(|session| format!("session {session}")).unwrap_or_default();
-                join_details(&change.what, &[session, value])
+                join_details(&action, &[session, value])
             }
-            "instance" | "node" => {
+            PastChangeKind::Instance | PastChangeKind::Node => {
                 let port = change.port.map(|port| format!("port {port}")).unwrap_or_default();
-                join_details(&change.what, &[text(&change.address), port])
+                join_details(&action, &[text(&change.address), port])
             }
-            "session" => join_details(&change.what, &[text(&change.session_name), text(&change.reason)]),
-            "leader" => format!("elected leader of term {}", change.term.unwrap_or_default()),
-            "gap" => "earlier changes are unavailable on this server".to_owned(),
-            "acl" if change.object.as_deref() == Some("invitation") => {
+            PastChangeKind::Session => join_details(&action, &[text(&change.session_name), text(&change.reason)]),
+            PastChangeKind::Leader => format!("elected leader of term {}", change.term.unwrap_or_default()),
+            PastChangeKind::Gap => "earlier changes are unavailable on this server".to_owned(),
+            PastChangeKind::Acl if change.object.as_deref() == Some("invitation") => {
                 let described = change.value.as_deref().and_then(describe_invitation_change);
-                printable(described.as_deref().unwrap_or(&change.what))
+                printable(described.as_deref().unwrap_or(&action))
             }
-            _ => change.what.clone(),
+            PastChangeKind::Acl
+            | PastChangeKind::Config
+            | PastChangeKind::Datacenter
+            | PastChangeKind::Unknown
+            | PastChangeKind::Other(_) => action,
         }
     }
 }
@@ -165,8 +170,10 @@ fn subject(change: &PastChangeBody) -> String {
         (None, Some(instance), _) => format!("{instance} on {node}"),
         (None, None, Some(session)) => format!("session {} on {node}", short_id(session)),
         (None, None, None) if change.object.is_some() => object_subject(change),
-        (None, None, None) if change.kind == "gap" => "-".to_owned(),
-        (None, None, None) if change.kind == "datacenter" => change.datacenter.clone().unwrap_or_default(),
+        (None, None, None) if change.kind == PastChangeKind::Gap => "-".to_owned(),
+        (None, None, None) if change.kind == PastChangeKind::Datacenter => {
+            change.datacenter.clone().unwrap_or_default()
+        }
         (None, None, None) => node.to_owned(),
     };
     printable(&subject)
@@ -212,8 +219,8 @@ mod tests {
     fn change(kind: &str, action: &str) -> PastChangeBody {
         PastChangeBody {
             time: "2026-12-20T08:31:07.12Z".to_owned(),
-            kind: kind.to_owned(),
-            what: action.to_owned(),
+            kind: serde_json::from_value(json!(kind)).unwrap(),
+            what: serde_json::from_value(json!(action)).unwrap(),
             ..PastChangeBody::default()
         }
     }
@@ -257,6 +264,11 @@ mod tests {
     fn render(changes: Value) -> String {
         let changes: Vec<PastChangeBody> = serde_json::from_value(changes).unwrap();
         ChangePrinter::new(false, false).render(&changes).lines().map(|line| format!("{}\n", line.trim())).collect()
+    }
+
+    #[test]
+    fn a_change_of_a_later_version_is_shown_in_its_own_words() {
+        assert_eq!(render(json!([{"Kind": "lease", "What": "renewed", "Node": "n1"}])), "n1  renewed\n");
     }
 
     #[test]
