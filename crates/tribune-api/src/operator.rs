@@ -13,8 +13,8 @@ use crate::error::ApiError;
 
 pub use acl_replication::AclReplicationBody;
 pub use autopilot::{
-    AutopilotConfiguration, AutopilotHealth, AutopilotServer, AutopilotState, GossipKeyStage, ServerHealthBody,
-    VitalsBody, decode_autopilot_configuration,
+    AutopilotConfiguration, AutopilotHealth, AutopilotRole, AutopilotServer, AutopilotState, GossipKeyStage,
+    ServerHealthBody, VitalsBody, decode_autopilot_configuration,
 };
 pub use usage::{CatalogUsage, CatalogUsageBody};
 

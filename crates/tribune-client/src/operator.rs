@@ -4,8 +4,8 @@ use http::Method;
 
 pub use tribune_api::history::StatusSinceBody;
 pub use tribune_api::operator::{
-    AclReplicationBody, AutopilotConfiguration, AutopilotServer, AutopilotState, CatalogUsage, CatalogUsageBody,
-    GossipKeyStage, KeyringPool, RaftConfigurationBody, RaftServerBody,
+    AclReplicationBody, AutopilotConfiguration, AutopilotRole, AutopilotServer, AutopilotState, CatalogUsage,
+    CatalogUsageBody, GossipKeyStage, KeyringPool, RaftConfigurationBody, RaftServerBody,
 };
 pub use tribune_api::servers::{ServerBody, ServersBody};
 

@@ -7,7 +7,7 @@ use axum::response::Response;
 use maud::{Markup, html};
 use serde::Deserialize;
 use tribune_api::health::HealthCheck;
-use tribune_api::operator::{AutopilotState, KeyringPool};
+use tribune_api::operator::{AutopilotRole, AutopilotState, KeyringPool};
 use tribune_api::servers::{DiskUsageBody, ServerBody, ServersBody};
 
 use crate::api::{ApiFailure, ApiTarget};
@@ -117,7 +117,7 @@ fn line(request: &PageRequest, server: &ServerBody, state: Option<&AutopilotStat
     let reports = || state.into_iter().flat_map(|state| state.servers.values());
     let report = reports().find(|it| it.name == server.name);
     let lag = report
-        .filter(|it| it.status != "leader")
+        .filter(|it| it.status != AutopilotRole::Leader)
         .map(|it| reports().map(|it| it.last_index).max().unwrap_or_default() - it.last_index);
 
     let condition = match (server.alive, report.is_none_or(|report| report.healthy)) {
@@ -134,12 +134,13 @@ fn line(request: &PageRequest, server: &ServerBody, state: Option<&AutopilotStat
             td.name { (condition.sign()) a.row-link href=(request.link(&["nodes", &server.name])) { (server.name) } }
             td.one-piece { code.muted { (server.address) } }
             td.one-piece {
-                @match report.map(|report| report.status.as_str()) {
+                @match report.map(|report| &report.status) {
                     _ if !server.alive => (condition.since("Down", since.of(&liveness), request.now)),
-                    Some("leader") => strong { "Leader" },
-                    Some("voter") => "Follower",
-                    Some(_) => "Non-voter",
-                    None => span.muted { "unknown" },
+                    Some(AutopilotRole::Leader) => strong { "Leader" },
+                    Some(AutopilotRole::Voter) => "Follower",
+                    Some(AutopilotRole::NonVoter) => "Non-voter",
+                    Some(AutopilotRole::Other(role)) => (role),
+                    Some(AutopilotRole::Unknown) | None => span.muted { "unknown" },
                 }
             }
             td.wide { @if let Some(lag) = lag { (counted(usize::try_from(lag).unwrap_or(usize::MAX), "entry", "entries")) } }

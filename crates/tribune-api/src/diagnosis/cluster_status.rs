@@ -12,7 +12,7 @@ use crate::ca::CaStatusBody;
 use crate::federation::DatacenterBody;
 use crate::invitation::InvitationBody;
 use crate::node_lease::NodeLeaseBody;
-use crate::operator::{GossipKeyStage, VitalsBody};
+use crate::operator::{AutopilotRole, GossipKeyStage, VitalsBody};
 use crate::takeover::TakeoverRoute;
 
 /// The status of a datacenter, its view of the other datacenters, and its critical checks.
@@ -126,8 +126,8 @@ pub struct ServerStatus {
     pub name: String,
     /// The IP address.
     pub address: String,
-    /// `leader`, `voter`, `non-voter`, or empty if unknown.
-    pub role: String,
+    /// Its role in Raft.
+    pub role: AutopilotRole,
     /// Whether gossip reports it as alive.
     pub is_alive: bool,
     /// Whether Autopilot considers it healthy. Without a leader, whether it is alive.

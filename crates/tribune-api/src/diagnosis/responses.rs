@@ -24,7 +24,7 @@ use crate::health::HealthCheck;
 use crate::history::StatusSinceBody;
 use crate::invitation::{EnrolledHostBody, InvitationBody};
 use crate::node_lease::NodeLeaseBody;
-use crate::operator::{AclReplicationBody, AutopilotServer, AutopilotState};
+use crate::operator::{AclReplicationBody, AutopilotRole, AutopilotServer, AutopilotState};
 use crate::servers::ServerBody;
 
 /// The smallest number of servers that survives the loss of one.
@@ -286,7 +286,7 @@ fn is_forgotten<'a>(
 /// failed while the datacenter has fewer voters than its servers expect.
 fn removed_servers(members: &[MemberBody], autopilot: &AutopilotState) -> BTreeSet<String> {
     let expected = expected_servers(members);
-    let voters = autopilot.servers.values().filter(|it| matches!(it.status.as_str(), "leader" | "voter")).count();
+    let voters = autopilot.servers.values().filter(|it| it.status.is_voter()).count();
     let is_removed = |server: &&MemberBody| {
         voters >= expected && !is_alive(server) && autopilot.servers.values().all(|it| it.name != server.name)
     };
@@ -295,7 +295,7 @@ fn removed_servers(members: &[MemberBody], autopilot: &AutopilotState) -> BTreeS
 
 fn server_statuses(members: &[MemberBody], autopilot: Option<&AutopilotState>) -> Vec<ServerStatus> {
     let reports = || autopilot.into_iter().flat_map(|report| report.servers.values());
-    let furthest = reports().find(|it| it.status == "leader").map(|leader| leader.last_index);
+    let furthest = reports().find(|it| it.status == AutopilotRole::Leader).map(|leader| leader.last_index);
     let of_member = |member: &MemberBody| {
         let report = reports().find(|it| it.name == member.name);
         let time_in = |name: &str| Timestamp::from_second(tag(member, name)?.parse().ok()?).ok();
@@ -345,7 +345,7 @@ fn add_report(server: &mut ServerStatus, report: &AutopilotServer, furthest: Opt
     server.is_read_replica = report.read_replica;
     server.vitals = report.vitals;
     server.since = report.stable_since.parse().ok();
-    if report.status != "leader" && server.is_alive {
+    if report.status != AutopilotRole::Leader && server.is_alive {
         server.lag = furthest.map(|furthest| furthest.saturating_sub(report.last_index));
         server.last_contact_ms = last_contact.and_then(|it| u64::try_from(it.0).ok()).map(|nanos| nanos / 1_000_000);
     }

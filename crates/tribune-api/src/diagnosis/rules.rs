@@ -16,6 +16,7 @@ use super::{ClusterStatus, CriticalCheck, FailedQuery, Problem, ProblemKind as K
 use crate::agent::AWAITS_LOG;
 use crate::manual::manual_section;
 use crate::node_lease::NodeLeaseBody;
+use crate::operator::AutopilotRole;
 
 /// An fsync that takes longer than this means a hung disk. It is the time after which Raft gives up on a write.
 pub const DISK_HUNG_MS: u64 = 10_000;
@@ -148,7 +149,7 @@ impl Diagnosis<'_> {
     /// Reports the worst fault of a server, because it explains the others.
     fn check_server(&mut self, server: &ServerStatus) {
         let ServerStatus { name, address, vitals, .. } = server;
-        let is_voter = matches!(server.role.as_str(), "leader" | "voter");
+        let is_voter = server.role.is_voter();
         if !server.is_alive {
             self.check_failed_server(server);
         } else if vitals.diverged {
@@ -242,7 +243,7 @@ impl Diagnosis<'_> {
             self.warn(Kind::ClockSkew, name, &what, &next);
         }
         // Only the leader counts: a follower adopts its time within a moment.
-        if role == "leader" && vitals.clock_unconfirmed && self.status.servers.len() > 1 {
+        if *role == AutopilotRole::Leader && vitals.clock_unconfirmed && self.status.servers.len() > 1 {
             let what =
                 "The servers have not agreed on the time, so logins, invitations and tokens with an expiry fail.";
             self.warn(Kind::ClockSkew, name, what, "Check NTP on all servers, and start those that are down.");

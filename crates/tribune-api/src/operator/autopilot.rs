@@ -1,6 +1,7 @@
 //! Bodies of `/v1/operator/autopilot/…`.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use tribune_core::autopilot::{AutopilotReport, Config, ServerHealth};
@@ -252,8 +253,8 @@ pub struct AutopilotServer {
     pub stable_since: String,
     /// Whether the server is a read replica.
     pub read_replica: bool,
-    /// `leader`, `voter` or `non-voter`.
-    pub status: String,
+    /// Its role in Raft.
+    pub status: AutopilotRole,
     /// The server's metadata.
     #[serde(deserialize_with = "or_default")]
     pub meta: BTreeMap<String, String>,
@@ -261,6 +262,38 @@ pub struct AutopilotServer {
     pub node_type: String,
     /// Tribune's measurements, which Consul does not have.
     pub vitals: VitalsBody,
+}
+
+/// A server's role in Raft, as Autopilot reports it. It is displayed as in JSON.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum AutopilotRole {
+    /// The leader, which also votes.
+    Leader,
+    /// A follower that votes.
+    Voter,
+    /// A read replica, or a server that has not been promoted yet.
+    NonVoter,
+    /// Autopilot has not reported the role.
+    #[default]
+    #[serde(rename = "")]
+    Unknown,
+    /// A role of a later version or of Consul, such as `staging`.
+    #[serde(untagged)]
+    Other(String),
+}
+
+impl AutopilotRole {
+    /// Returns whether the server is known to count toward the quorum.
+    pub fn is_voter(&self) -> bool {
+        matches!(self, Self::Leader | Self::Voter)
+    }
+}
+
+impl fmt::Display for AutopilotRole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
 }
 
 /// The state of a server's disk, data, clock and link to the leader. A time is zero until it has been measured.
@@ -312,9 +345,9 @@ impl AutopilotServer {
     fn new(server: &ServerHealth, meta: BTreeMap<String, String>) -> Self {
         let health = ServerHealthBody::from(server);
         let status = match (server.leader, server.voter) {
-            (true, _) => "leader",
-            (false, true) => "voter",
-            (false, false) => "non-voter",
+            (true, _) => AutopilotRole::Leader,
+            (false, true) => AutopilotRole::Voter,
+            (false, false) => AutopilotRole::NonVoter,
         };
 
         Self {
@@ -329,7 +362,7 @@ impl AutopilotServer {
             healthy: health.healthy,
             stable_since: health.stable_since,
             read_replica: server.read_replica,
-            status: status.to_owned(),
+            status,
             meta,
             node_type: if server.read_replica { "read-replica" } else { "voter" }.to_owned(),
             vitals: VitalsBody {
@@ -346,11 +379,28 @@ impl AutopilotServer {
 
 #[cfg(test)]
 mod tests {
+    use super::AutopilotRole;
     use super::GossipKeyStage;
 
     #[test]
     fn an_unknown_stage_is_a_rotation_in_progress() {
         let stage: GossipKeyStage = serde_json::from_str(r#""verifying""#).unwrap();
         assert!(stage.progress().is_some());
+    }
+
+    #[test]
+    fn roles_keep_their_released_words_and_unknown_ones() {
+        for (role, word, is_voter) in [
+            (AutopilotRole::Leader, "leader", true),
+            (AutopilotRole::Voter, "voter", true),
+            (AutopilotRole::NonVoter, "non-voter", false),
+            (AutopilotRole::Unknown, "", false),
+            (AutopilotRole::Other("staging".to_owned()), "staging", false),
+        ] {
+            assert_eq!(serde_json::to_value(&role).unwrap(), word);
+            assert_eq!(serde_json::from_value::<AutopilotRole>(word.into()).unwrap(), role);
+            assert_eq!(role.to_string(), word);
+            assert_eq!(role.is_voter(), is_voter);
+        }
     }
 }

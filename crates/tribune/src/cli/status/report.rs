@@ -9,6 +9,7 @@ use tribune_api::diagnosis::{
     ServerStatus, XdsStatus, format_age,
 };
 use tribune_client::federation::DatacenterBody;
+use tribune_client::operator::AutopilotRole;
 
 use crate::cli::federation::{STATUS_UNSUPPORTED, table};
 use crate::cli::host_setup::sudo_prefix;
@@ -179,13 +180,13 @@ fn marked(is_wrong: bool, name: &str) -> String {
 
 fn server_rows(servers: &[ServerStatus], now: Timestamp) -> Vec<Vec<String>> {
     let mut sorted: Vec<&ServerStatus> = servers.iter().collect();
-    sorted.sort_by_key(|server| (server.is_healthy, server.role != "leader", &server.name));
+    sorted.sort_by_key(|server| (server.is_healthy, server.role != AutopilotRole::Leader, &server.name));
     let heading = ["  Servers", "State", "Lag", "Last contact", "Version", "TLS until"].map(str::to_owned);
     let rows = sorted.into_iter().map(|server| {
-        let state = match (server.is_alive, server.role.as_str()) {
-            (false, _) => "failed",
-            (true, "") => "alive",
-            (true, role) => role,
+        let state = match (server.is_alive, &server.role) {
+            (false, _) => "failed".to_owned(),
+            (true, AutopilotRole::Unknown) => "alive".to_owned(),
+            (true, role) => role.to_string(),
         };
         let contact = match (server.last_contact_ms, server.since) {
             (Some(last_contact), _) => format!("{last_contact} ms"),
@@ -197,7 +198,7 @@ fn server_rows(servers: &[ServerStatus], now: Timestamp) -> Vec<Vec<String>> {
             .map(|expires_at| expires_at.to_zoned(TimeZone::UTC).strftime("%Y-%m-%d").to_string());
         vec![
             marked(!server.is_healthy, &server.name),
-            state.to_owned(),
+            state,
             server.lag.map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
             contact,
             fit(&server.version, 10),
@@ -315,7 +316,7 @@ mod tests {
             vitals: Default::default(),
             name: name.into(),
             address: "10.0.0.3".into(),
-            role: role.into(),
+            role: serde_json::from_value(role.into()).unwrap(),
             is_alive: true,
             is_healthy: true,
             since: Some(at(day)),
@@ -554,7 +555,7 @@ mod tests {
         expect(|it| it.servers[0].vitals.fsync_ms = 12_000, "1 problem", "alpha hangs: fsync takes 12 s");
         expect(|it| it.servers[1].vitals.disk_full = true, "1 problem", "beta is nearly full");
         expect(|it| it.servers[1].vitals.diverged = true, "1 problem", "beta differs");
-        expect(|it| it.servers[1].role = "non-voter".into(), "1 problem", "beta is not a voter yet");
+        expect(|it| it.servers[1].role = AutopilotRole::NonVoter, "1 problem", "beta is not a voter yet");
         expect(|it| it.servers.truncate(2), "1 problem", "only 2 of 3 servers");
         expect(|it| it.acl_copy = Some(AclCopy::default()), "1 problem", "has not replicated ACLs");
     }

@@ -56,7 +56,7 @@ fn write_server(text: &mut String, server: &AutopilotServer) {
         ("Name", server.name.clone()),
         ("Address", server.address.clone()),
         ("Version", server.version.clone()),
-        ("Status", server.status.clone()),
+        ("Status", server.status.to_string()),
         ("Node Type", server.node_type.clone()),
         ("Node Status", server.node_status.clone()),
         ("Healthy", server.healthy.to_string()),
@@ -88,7 +88,7 @@ mod tests {
     fn each_server_has_its_block() {
         let server = AutopilotServer {
             name: "n1".into(),
-            status: "leader".into(),
+            status: tribune_client::operator::AutopilotRole::Leader,
             healthy: true,
             meta: [("version".to_owned(), "1.8.7".to_owned())].into(),
             ..AutopilotServer::default()
