@@ -1,6 +1,7 @@
 //! Bodies of `/v1/agent/…`: service and check definitions, and information about the agent.
 
 mod definition;
+mod facts;
 
 use std::collections::BTreeMap;
 
@@ -9,6 +10,7 @@ use serde_json::Value;
 use tribune_core::state::ProvisionalStatus;
 
 pub use definition::{AgentCheckDefinition, DefinitionOrigin, ServiceDefinition};
+pub use facts::{AgentFacts, StatsSection};
 
 use crate::decode::{DecodeError, ObjectDecoder, parse_body};
 use crate::diagnosis::{AgentFinding, BackupStatus};
@@ -130,8 +132,8 @@ pub struct AgentSelf {
     pub coord: Option<CoordinateBody>,
     /// The agent's own member entry.
     pub member: MemberBody,
-    /// Statistics by section, as printed by `info`.
-    pub stats: BTreeMap<String, BTreeMap<String, String>>,
+    /// Statistics by section, as printed by `info`. [`AgentFacts`] reads those that programs act on.
+    pub stats: BTreeMap<String, StatsSection>,
     /// Metadata of the node.
     pub meta: BTreeMap<String, String>,
     /// The backups of an enrolled server, which Consul does not have.

@@ -10,7 +10,9 @@ use bytes::Bytes;
 use futures::Stream;
 use serde_json::{Value, json};
 
-pub use tribune_api::agent::{AgentCheckDefinition, AgentMetrics, AgentSelf, MemberBody, ServiceDefinition};
+pub use tribune_api::agent::{
+    AgentCheckDefinition, AgentFacts, AgentMetrics, AgentSelf, MemberBody, ServiceDefinition,
+};
 pub use tribune_api::catalog::{NodeService, TaggedAddress, WeightsBody};
 pub use tribune_api::health::HealthCheck;
 pub use tribune_core::HealthStatus;

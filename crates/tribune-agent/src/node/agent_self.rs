@@ -6,8 +6,8 @@ use std::num::NonZero;
 use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
-use tribune_api::agent::{AgentSelf, AgentSelfConfig, CoordinateBody};
-use tribune_api::diagnosis::AgentFinding;
+use tribune_api::agent::{AgentFacts, AgentSelf, AgentSelfConfig, CoordinateBody, StatsSection};
+use tribune_api::diagnosis::{AgentFinding, NacosStatus, XdsStatus};
 use tribune_core::Node as Record;
 use tribune_core::acl::TokenSecret;
 use tribune_core::coordinate::Coordinate;
@@ -15,10 +15,11 @@ use tribune_gossip::{GossipMember, MemberStatus};
 use tribune_local::{SyncToken, node_subject};
 use tribune_raft::ClusterView;
 
-use super::debug_config::{debug_config, first_port, go_duration};
+use super::debug_config::{debug_config, go_duration};
 use super::{RunningNode, RunningRole};
 use crate::config::settings::{AgentTokenPurpose, Settings};
 use crate::federation::Federation;
+use crate::identity::credential_client::NOT_ENROLLED;
 use crate::{membership, version};
 
 pub(super) fn describe_agent(node: &RunningNode) -> AgentSelf {
@@ -78,13 +79,10 @@ fn node_coordinate(node: &RunningNode, record: &Record) -> Coordinate {
     known.or_else(|| node.parts.lan_pool.coordinate()).unwrap_or_else(Coordinate::unknown)
 }
 
-type StatsSection = BTreeMap<String, String>;
-
 fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, StatsSection> {
     let build = [
         ("prerelease", String::new()),
         ("revision", version::REVISION.to_owned()),
-        ("tribune", version::TRIBUNE.to_owned()),
         ("version", version::CONSUL.to_owned()),
     ];
     let mut stats = BTreeMap::from([
@@ -94,39 +92,7 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
         pool_section("serf_lan", node.parts.lan_pool.members().iter(), node.parts.lan_pool.is_encrypted()),
     ]);
     stats.extend(node.parts.security.certificate_expiry().map(certificate_section));
-    stats.extend(nacos_section(node).into_iter().chain(xds_section(node)));
-
-    if node.host_name().has_lost_name() {
-        stats.extend([named_section(
-            "enrollment",
-            [("lost", crate::identity::credential_client::NOT_ENROLLED.to_owned())],
-        )]);
-    }
-
-    if node.has_reload_failed.load(Ordering::Relaxed) {
-        stats.extend([named_section("reload", [("failed", "true".to_owned())])]);
-    }
-
-    let refusals = node.parts.security.refusals.current();
-    if !refusals.is_empty() {
-        let reasons = refusals.into_iter().map(|(address, reason)| (address.to_string(), reason)).collect();
-        stats.insert("refused_connections".to_owned(), reasons);
-    }
-
-    let foreign_servers = node.foreign_servers.lock().clone();
-    let mut blocked = node.parts.local_agent.denied_registrations();
-    let blocked_node = blocked.remove_entry(&node_subject(&node.record.name));
-    let named = [
-        ("foreign_servers", foreign_servers),
-        ("node_blocked_by_acls", blocked_node.into_iter().collect()),
-        ("blocked_by_acls", blocked),
-        ("left_out", left_out_definitions(node, settings)),
-        ("takeover_routes", node.parts.takeover.datacenters.as_ref().map(|it| it.routes()).unwrap_or_default()),
-        ("unapplied_keys", settings.unapplied.clone()),
-        ("without_token", services_without_token(node, settings)),
-    ];
-    let named = named.into_iter().filter(|(_, entries)| !entries.is_empty());
-    stats.extend(named.map(|(name, entries)| (name.to_owned(), entries)));
+    agent_facts(node, settings).add_to(&mut stats);
     match &node.parts.role {
         RunningRole::Server(server, federation) => {
             let cluster = server.replica.cluster();
@@ -145,6 +111,28 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
         }
     }
     stats
+}
+
+fn agent_facts(node: &RunningNode, settings: &Settings) -> AgentFacts {
+    let refusals = node.parts.security.refusals.current();
+    let foreign_servers = node.foreign_servers.lock().clone();
+    let mut blocked = node.parts.local_agent.denied_registrations();
+    let blocked_node = blocked.remove_entry(&node_subject(&node.record.name));
+    AgentFacts {
+        version: version::TRIBUNE.to_owned(),
+        nacos: nacos_status(node),
+        xds: xds_status(node),
+        lost_enrollment: node.host_name().has_lost_name().then(|| NOT_ENROLLED.to_owned()),
+        reload_failed: node.has_reload_failed.load(Ordering::Relaxed),
+        refused_connections: refusals.into_iter().map(|(address, reason)| (address.to_string(), reason)).collect(),
+        foreign_servers,
+        blocked_node: blocked_node.into_iter().collect(),
+        blocked_by_acls: blocked,
+        left_out: left_out_definitions(node, settings),
+        takeover_routes: node.parts.takeover.datacenters.as_ref().map(|it| it.routes()).unwrap_or_default(),
+        unapplied_keys: settings.unapplied.clone(),
+        without_token: services_without_token(node, settings),
+    }
 }
 
 fn pool_section<'a>(
@@ -211,25 +199,20 @@ fn certificate_section(expires_at: SystemTime) -> (String, StatsSection) {
     named_section("tls", entries)
 }
 
-fn nacos_section(node: &RunningNode) -> Option<(String, StatsSection)> {
+fn nacos_status(node: &RunningNode) -> Option<NacosStatus> {
     let stats = node.parts.nacos.as_ref()?.server.stats();
-    let entries = [
-        ("connections", stats.connections.to_string()),
-        ("ephemeral_instances", stats.ephemeral_instances.to_string()),
-        ("port", first_port(&node.parts.served.nacos).to_string()),
-        ("watches", stats.watches.to_string()),
-    ];
-    Some(named_section("nacos", entries))
+    Some(NacosStatus {
+        port: node.parts.served.nacos.first().map_or(0, |address| address.port().into()),
+        connections: stats.connections as u64,
+        ephemeral_instances: stats.ephemeral_instances as u64,
+        watches: stats.watches as u64,
+    })
 }
 
-fn xds_section(node: &RunningNode) -> Option<(String, StatsSection)> {
+fn xds_status(node: &RunningNode) -> Option<XdsStatus> {
     let stats = node.xds_stats()?;
-    let entries = [
-        ("port", first_port(&node.parts.served.xds).to_string()),
-        ("streams", stats.streams.to_string()),
-        ("watches", stats.watches.to_string()),
-    ];
-    Some(named_section("xds", entries))
+    let port = node.parts.served.xds.first().map_or(0, |address| address.port().into());
+    Some(XdsStatus { port, streams: stats.streams as u64, watches: stats.watches as u64 })
 }
 
 fn agent_section(node: &RunningNode) -> (String, StatsSection) {

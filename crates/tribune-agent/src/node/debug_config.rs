@@ -305,6 +305,6 @@ fn http_urls(addresses: &[SocketAddr], sockets: &[PathBuf]) -> Vec<String> {
 }
 
 /// Returns the port shared by all addresses, or -1 if the interface is disabled.
-pub(super) fn first_port(addresses: &[SocketAddr]) -> i32 {
+fn first_port(addresses: &[SocketAddr]) -> i32 {
     addresses.first().map_or(-1, |address| i32::from(address.port()))
 }

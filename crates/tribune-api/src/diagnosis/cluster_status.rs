@@ -72,9 +72,9 @@ pub struct ClusterStatus {
     /// The failed servers at whose address another datacenter responds, with that address.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub foreign_servers: BTreeMap<String, String>,
-    /// This agent's Nacos server, or `None` if it is disabled.
+    /// This agent's Nacos server, or `None` if it is disabled or not known.
     pub nacos: Option<NacosStatus>,
-    /// This agent's xDS server, or `None` if it is disabled.
+    /// This agent's xDS server, or `None` if it is disabled or not known.
     pub xds: Option<XdsStatus>,
     /// The leases of nodes without an agent.
     pub leases: Vec<NodeLeaseBody>,
@@ -174,25 +174,31 @@ pub struct AclCopy {
 }
 
 /// The load of an agent's Nacos server.
-#[derive(Debug, Clone, Default, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct NacosStatus {
-    /// The HTTP port.
+    /// The HTTP port, or zero without a listener.
     pub port: u64,
     /// Number of gRPC clients.
     pub connections: u64,
     /// Number of instances that its clients keep alive.
     pub ephemeral_instances: u64,
+    /// Number of services and configurations that its clients follow. Only `info` shows it.
+    #[serde(skip)]
+    pub watches: u64,
 }
 
 /// The load of an agent's xDS server.
-#[derive(Debug, Clone, Default, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct XdsStatus {
-    /// The port.
+    /// The port, or zero without a listener.
     pub port: u64,
     /// Number of open streams.
     pub streams: u64,
+    /// Number of subscriptions that they share. Only `info` shows it.
+    #[serde(skip)]
+    pub watches: u64,
 }
 
 /// A critical check.

@@ -8,14 +8,11 @@ use tribune_core::membership::{MISSING_NOTES, SyncLag};
 use tribune_core::state::LIVENESS_CHECK;
 
 use super::idle_consul::{IdleConsulStatus, failing_handbacks};
-use super::{
-    AclCopy, AgentFinding, ClusterStatus, CriticalCheck, FailedQuery, MaintenanceStatus, NacosStatus, ServerStatus,
-    XdsStatus,
-};
+use super::{AclCopy, AgentFinding, ClusterStatus, CriticalCheck, FailedQuery, MaintenanceStatus, ServerStatus};
 use crate::GoDuration;
 use crate::agent::{
-    AgentSelf, CERTIFICATE_END_TAG, DISK_FULL_TAG, IMPORTED_CA_END_TAG, MemberBody, RECOVERY_TAG, RELOAD_FAILED_TAG,
-    WAN_BLOCKED_TAG,
+    AgentFacts, AgentSelf, CERTIFICATE_END_TAG, DISK_FULL_TAG, IMPORTED_CA_END_TAG, MemberBody, RECOVERY_TAG,
+    RELOAD_FAILED_TAG, WAN_BLOCKED_TAG,
 };
 use crate::ca::CaStatusBody;
 use crate::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
@@ -151,27 +148,20 @@ impl AclCopy {
 }
 
 /// Returns the facts that concern only the queried agent.
-fn agent_status(AgentSelf { mut stats, backup, .. }: AgentSelf) -> ClusterStatus {
-    let number = |section: &str, name: &str| {
-        stats.get(section).and_then(|entries| entries.get(name)?.parse().ok()).unwrap_or_default()
-    };
-    let nacos = NacosStatus {
-        port: number("nacos", "port"),
-        connections: number("nacos", "connections"),
-        ephemeral_instances: number("nacos", "ephemeral_instances"),
-    };
-    let xds = XdsStatus { port: number("xds", "port"), streams: number("xds", "streams") };
+fn agent_status(AgentSelf { stats, backup, .. }: AgentSelf) -> ClusterStatus {
+    // Consul reports none of them.
+    let Some(facts) = AgentFacts::from_stats(&stats) else { return ClusterStatus::default() };
     ClusterStatus {
         backup,
-        nacos: stats.contains_key("nacos").then_some(nacos),
-        xds: stats.contains_key("xds").then_some(xds),
-        blocked_node: stats.remove("node_blocked_by_acls").unwrap_or_default(),
-        blocked_by_acls: stats.remove("blocked_by_acls").unwrap_or_default(),
-        foreign_servers: stats.remove("foreign_servers").unwrap_or_default(),
-        unapplied_keys: stats.remove("unapplied_keys").unwrap_or_default(),
-        reload_failed: stats.contains_key("reload"),
-        left_out: stats.remove("left_out").unwrap_or_default(),
-        takeover_routes: stats.remove("takeover_routes").unwrap_or_default(),
+        nacos: facts.nacos,
+        xds: facts.xds,
+        blocked_node: facts.blocked_node,
+        blocked_by_acls: facts.blocked_by_acls,
+        foreign_servers: facts.foreign_servers,
+        unapplied_keys: facts.unapplied_keys,
+        reload_failed: facts.reload_failed,
+        left_out: facts.left_out,
+        takeover_routes: facts.takeover_routes,
         ..ClusterStatus::default()
     }
 }

@@ -6,7 +6,7 @@ mod replication;
 use anyhow::bail;
 use serde_json::Value;
 use tribune_client::acl::TokenEntry;
-use tribune_client::agent::{self, AgentSelf};
+use tribune_client::agent::{self, AgentFacts, AgentSelf};
 use tribune_client::{Client, Config, Error, SecretString};
 
 use super::object_text::PrintableObject;
@@ -60,7 +60,9 @@ fn describe_remaining_steps(info: &AgentSelf) -> String {
              tribune acl token create -service-identity={name}\n"
         )
     };
-    text.extend(info.stats.get("without_token").into_iter().flatten().map(describe));
+    if let Some(facts) = AgentFacts::from_stats(&info.stats) {
+        text.extend(facts.without_token.iter().map(describe));
+    }
     text
 }
 

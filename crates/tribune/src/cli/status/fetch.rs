@@ -7,6 +7,7 @@ use futures::future::join_all;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 use tokio::time::timeout;
+use tribune_api::agent::AgentFacts;
 use tribune_api::diagnosis::{AclCopy, ClusterStatus, QueryFailure, StatusQuery, StatusResponses, StatusSource};
 use tribune_client::{ApiQuery, Client, Error, agent, operator, status, takeover};
 
@@ -42,7 +43,7 @@ pub(super) async fn query_status(client: &Client, datacenter: Option<&str>) -> a
         Ok(own) => own.value,
         Err(error) => return Err(explain_failure(client, &error).await),
     };
-    if let Some(reason) = own.stats.get("enrollment").and_then(|stats| stats.get("lost")) {
+    if let Some(reason) = AgentFacts::from_stats(&own.stats).and_then(|facts| facts.lost_enrollment) {
         anyhow::bail!("Error: {reason}.");
     }
     // The agent's own knowledge is a few seconds old, and would miss a backup that the user has just saved.

@@ -136,10 +136,10 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
     for (datacenter, route) in &status.takeover_routes {
         text.push_str(&format!("\n  Takeover: {datacenter} is reached through {route}\n"));
     }
-    if let Some(XdsStatus { port, streams }) = status.xds {
+    if let Some(XdsStatus { port, streams, .. }) = status.xds {
         text.push_str(&format!("\n  xDS on port {port}: streams {streams}\n"));
     }
-    if let Some(NacosStatus { port, connections, ephemeral_instances }) = status.nacos {
+    if let Some(NacosStatus { port, connections, ephemeral_instances, .. }) = status.nacos {
         let line =
             format!("  Nacos on port {port}: gRPC clients {connections}, ephemeral instances {ephemeral_instances}");
         text.push_str(&format!("\n{line}\n"));
