@@ -4,12 +4,14 @@
 //! them. Authorizing the holder of a valid certificate, for example by its datacenter, is out of scope.
 
 mod any_server_verifier;
+mod chain_error;
 mod p521;
 mod server_verifier;
 mod trusted_authority;
 mod trusted_certificates;
 
 pub use any_server_verifier::AnyServerVerifier;
+pub use chain_error::{is_ca_used_as_leaf, is_leaf_used_as_ca};
 pub use p521::{P521_UNSUPPORTED, uses_p521};
 pub use server_verifier::ServerVerifier;
 pub use trusted_authority::{CertificateUse, is_trusted_authority};

@@ -1,14 +1,13 @@
 //! Support for server and client certificates that are marked as CA certificates. Many tools, such as `openssl req
 //! -x509`, mark every certificate that way.
 
+use rustls::Error;
 use rustls::pki_types::CertificateDer;
-use rustls::{CertificateError, Error};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::oid_registry::{OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA};
 use x509_parser::parse_x509_certificate;
 
-/// webpki's error for such certificates. At that point it has checked only their validity period.
-const REFUSED_AS_AUTHORITY: &str = "CaUsedAsEndEntity";
+use crate::chain_error::is_ca_used_as_leaf;
 
 /// The role of the peer that presents a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,8 +27,7 @@ pub fn is_trusted_authority<'a>(
     shown_by: CertificateUse,
     trusted: impl IntoIterator<Item = &'a CertificateDer<'static>>,
 ) -> bool {
-    let Error::InvalidCertificate(CertificateError::Other(reason)) = refused else { return false };
-    if reason.to_string() != REFUSED_AS_AUTHORITY {
+    if !matches!(refused, Error::InvalidCertificate(reason) if is_ca_used_as_leaf(reason)) {
         return false;
     }
     let Ok((_, parsed)) = parse_x509_certificate(certificate) else { return false };

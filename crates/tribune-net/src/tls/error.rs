@@ -4,7 +4,7 @@ use std::io;
 
 use rustls::AlertDescription;
 use tribune_core::CallError;
-use tribune_trust_store::P521_UNSUPPORTED;
+use tribune_trust_store::{P521_UNSUPPORTED, is_ca_used_as_leaf};
 
 use crate::call::ConnectError;
 
@@ -92,7 +92,7 @@ pub(crate) fn describe_certificate_error(error: &rustls::CertificateError) -> St
              agent requests a new one automatically, which a host that was expelled does not get"
                 .to_owned()
         }
-        Other(other) if other.to_string() == "CaUsedAsEndEntity" => {
+        Other(_) if is_ca_used_as_leaf(error) => {
             "it is a CA certificate that is not in ca_file; create a certificate for each node with `tribune tls \
              cert create`"
                 .to_owned()

@@ -14,7 +14,7 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tribune_core::DatacenterName;
-use tribune_trust_store::{CertificateUse, is_trusted_authority};
+use tribune_trust_store::{CertificateUse, is_leaf_used_as_ca, is_trusted_authority};
 
 use crate::tls::certificates::{CertificateMaterial, TlsCredentials};
 use crate::tls::host_key::presented_host_key;
@@ -332,7 +332,7 @@ impl CertificateVerifier<ClientAuth> {
         }
 
         // This alert makes the client agent request a new certificate from a server, without operator action.
-        let is_of_agent = error.to_string().contains("EndEntityUsedAsCa");
+        let is_of_agent = matches!(&error, Error::InvalidCertificate(reason) if is_leaf_used_as_ca(reason));
         Err(if is_of_agent { CertificateError::ApplicationVerificationFailure.into() } else { error })
     }
 
