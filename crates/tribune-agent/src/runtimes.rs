@@ -3,7 +3,7 @@
 //! | runtime | workload |
 //! |---|---|
 //! | consensus | Raft, its log and its connections; gossip; the leader's tasks |
-//! | requests | HTTP, DNS, the local agent, session leases, and all other connections and calls from nodes |
+//! | requests | HTTP, DNS, the local agent, session leases, the diagnosis, and all other connections and calls from nodes |
 //!
 //! The web UI has an additional thread of its own (`listeners/web_ui.rs`).
 //!

@@ -21,6 +21,7 @@ impl Daemon {
         self.join_pools();
         self.start_identity_tasks();
         self.start_node_tasks();
+        self.start_diagnosis();
         self.start_metrics();
         self.start_lookup_reports();
         self.start_coordinate_updates();
@@ -74,7 +75,6 @@ impl Daemon {
         self.spawn("the token task", async |node| may_complete(node.follow_tokens()).await);
         self.spawn("the login task", async |node| may_complete(Box::pin(node.stay_logged_in())).await);
         self.spawn("the readiness task", async |node| may_complete(Box::pin(node.become_ready())).await);
-        self.spawn("the diagnosis task", async |node| may_complete(Box::pin(node.export_problems())).await);
         self.spawn("the backup status task", async |node| may_complete(node.follow_backups()).await);
         if self.node.settings.load().acl.enabled {
             self.spawn("the DNS token task", async |node| may_complete(node.follow_dns_authority()).await);
@@ -111,6 +111,18 @@ impl Daemon {
             "the takeover task"
         };
         self.tasks.spawn_on(following, &self.request_runtime);
+    }
+
+    /// Exports a server's problems. The diagnosis scans every check and node without yielding, which must not delay a
+    /// heartbeat.
+    fn start_diagnosis(&mut self) {
+        let node = self.node.clone();
+        let stop = self.stop_serving.clone();
+        let exporting = async move {
+            stop.run_until_cancelled(may_complete(Box::pin(node.export_problems()))).await;
+            "the diagnosis task"
+        };
+        self.tasks.spawn_on(exporting, &self.request_runtime);
     }
 
     fn start_lookup_reports(&mut self) {
