@@ -3,10 +3,9 @@
 //! Everything is read from `/proc/PID`, so the measured binary needs no instrumentation.
 
 use std::fs;
-use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 
 /// Returns the CPU time that the process and its threads have used since it started.
 pub(crate) fn processor_time(pid: u32) -> Result<Duration> {
@@ -52,14 +51,6 @@ pub(crate) fn peak_bytes(pid: u32) -> Result<u64> {
 pub(crate) fn forget_peak(pid: u32) -> Result<()> {
     const PEAK: &str = "5";
     fs::write(format!("/proc/{pid}/clear_refs"), PEAK).context("failed to reset peak memory")
-}
-
-/// Lowers the priority of this thread and of those it spawns, because a real attacker would run on a separate machine.
-pub(crate) fn yield_to_others() -> Result<()> {
-    let thread = nix::unistd::gettid().to_string();
-    let reniced = Command::new("renice").args(["-n", "10", "-p", &thread]).output();
-    ensure!(reniced.context("failed to run renice")?.status.success(), "renice failed");
-    Ok(())
 }
 
 /// Bytes that the process caused to be written to disk.

@@ -55,7 +55,8 @@ fn measure(attack: &'static Attack, cluster: &mut TestCluster, duration: Duratio
     target.until = Instant::now() + duration;
     let (tries, attacked) = thread::scope(|scope| {
         let hostile = scope.spawn(|| {
-            process::yield_to_others()?;
+            // A real attacker would run on a separate machine. The threads of the attack inherit this priority.
+            tribune_os::lower_thread_priority();
             attack.run(&target)
         });
         let attacked = LegitimateClient::new(&target, attack.availability).run_until(target.until);
