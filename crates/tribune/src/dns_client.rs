@@ -5,13 +5,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use hickory_proto::op::{Message, MessageType, Query, ResponseCode};
+use hickory_proto::op::{Edns, Message, MessageType, Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-/// Maximum size of an answer without EDNS, in bytes.
-const RESPONSE_BYTES_MAX: usize = 512;
+/// Maximum size of an answer, in bytes. It is the size that `dig` offers.
+const RESPONSE_BYTES_MAX: u16 = 1232;
 
 /// The answer to an SRV query.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,11 +25,16 @@ pub(crate) struct SrvAnswer {
 pub(crate) async fn query_srv(server: SocketAddr, name: &str, timeout_after: Duration) -> anyhow::Result<SrvAnswer> {
     let mut query = Message::query();
     query.add_query(Query::query(Name::from_ascii(name)?, RecordType::SRV));
+    // Without EDNS, an agent returns only three of the instances.
+    let mut edns = Edns::new();
+    edns.set_max_payload(RESPONSE_BYTES_MAX);
+    query.edns = Some(edns);
+
     let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
     socket.send(&query.to_vec()?).await?;
-    let mut bytes = [0; RESPONSE_BYTES_MAX];
+    let mut bytes = [0; RESPONSE_BYTES_MAX as usize];
     let length = timeout(timeout_after, socket.recv(&mut bytes)).await.context("timed out")??;
     let (code, ports) = decode_answer(query.id, &bytes[..length])?;
     Ok(SrvAnswer { code, ports })
