@@ -1,5 +1,6 @@
-//! `tribune catalog`: lists datacenters, nodes and services.
+//! `tribune catalog`: lists datacenters, nodes and services, and registers services that have no agent.
 
+mod external;
 mod nodes;
 mod services;
 
@@ -8,13 +9,15 @@ use tribune_client::catalog;
 use super::connection::ListingArguments;
 use super::output::CommandResult;
 
-/// Shows datacenters, nodes and services.
+/// Shows datacenters, nodes and services, and registers services that have no agent.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum CatalogCommand {
     /// Lists all known datacenters, nearest first.
     Datacenters(ListingArguments),
     Nodes(nodes::CatalogNodesArguments),
     Services(services::CatalogServicesArguments),
+    Register(external::CatalogRegisterArguments),
+    Deregister(external::CatalogDeregisterArguments),
 }
 
 pub(super) fn run(command: &CatalogCommand) -> CommandResult {
@@ -25,5 +28,7 @@ pub(super) fn run(command: &CatalogCommand) -> CommandResult {
         }
         CatalogCommand::Nodes(arguments) => nodes::run(arguments),
         CatalogCommand::Services(arguments) => services::run(arguments),
+        CatalogCommand::Register(arguments) => external::register(arguments),
+        CatalogCommand::Deregister(arguments) => external::deregister(arguments),
     }
 }

@@ -21,6 +21,7 @@ const EXAMPLES: &[&str] = &[
     "backup save -dir=/mnt/backups -keep=30",
     "backup verify -secret-file=dc1.secret dc1.backup",
     "catalog nodes -service=web",
+    "catalog register -node=rds-1 -name=db -address=10.20.0.5 -port=5432",
     "catalog services -tags -datacenter=dc2",
     "config list -kind=sameness-group",
     "config write failover.hcl",
