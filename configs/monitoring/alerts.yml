@@ -24,7 +24,7 @@ groups:
       - alert: TribuneWarning
         expr: |
           max by (dc, kind) (consul_tribune_problems{job="tribune", severity="warning",
-            kind!~"checks-critical|nodes-unreachable|backup-failed|backup-outdated"}) > 0
+            kind!~"checks-critical|services-down|nodes-unreachable|backup-failed|backup-outdated"}) > 0
         for: 30m
         labels:
           severity: warning
@@ -44,6 +44,37 @@ groups:
           description: >-
             The server's last backup failed, is over two days old, or has a CA that was replaced. Read
             `journalctl -u tribune-backup` there, and save a backup.
+
+  # Only the leader exports these series, so the rules look back one minute to keep firing through an election.
+  - name: tribune-services
+    rules:
+      - alert: TribuneHostDown
+        expr: max by (dc) (max_over_time(consul_tribune_problems{job="tribune", kind="nodes-unreachable"}[1m])) > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A host in {{ $labels.dc }} is unreachable"
+          description: >-
+            A host or its agent has failed without leaving. Run `sudo tribune status` on a server to see which one.
+
+      # A service whose instances are all in maintenance raises no alert.
+      - alert: TribuneServiceDown
+        expr: |
+          max by (dc, service) (
+            max_over_time(consul_tribune_service_instances{job="tribune", status=~"passing|warning"}[1m])
+          ) == 0
+          and max by (dc, service) (
+            max_over_time(consul_tribune_service_instances{job="tribune", status="critical"}[1m])
+          ) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Service {{ $labels.service }} has no healthy instance in {{ $labels.dc }}"
+          description: >-
+            Every instance of the service that is not in maintenance is critical. Run `tribune health SERVICE` to see
+            the failing checks.
 
   - name: tribune-availability
     rules:

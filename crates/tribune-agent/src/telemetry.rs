@@ -10,6 +10,7 @@ mod distribution;
 mod process;
 mod render;
 mod series;
+mod service_counts;
 mod sink;
 
 use std::collections::HashMap;
@@ -22,6 +23,7 @@ use futures::stream::{self, Stream};
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use tokio::sync::watch;
 use tracing::warn;
+use tribune_core::state::ServiceOutline;
 
 pub use render::{render_json, render_prometheus, render_text};
 pub use sink::{MetricsSender, MetricsSink, SinkProtocol};
@@ -89,6 +91,7 @@ type Table = HashMap<Key, Arc<MetricSeries>>;
 #[derive(Debug, Default)]
 pub struct MetricsRegistry {
     series: ArcSwap<Table>,
+    service_counts: ArcSwap<Vec<ServiceOutline>>,
     last: ArcSwap<Option<ClosedInterval>>,
     interval_closed: watch::Sender<()>,
     is_full: AtomicBool,

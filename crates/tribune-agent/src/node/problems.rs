@@ -21,21 +21,22 @@ use tribune_api::operator::{AclReplicationBody, AutopilotState};
 use tribune_core::membership::{AGENT_META_KEY, KEPT_KIND};
 use tribune_core::node_lease::lease_ttl;
 use tribune_core::state::{CheckView, LIVENESS_CHECK, NodeView};
-use tribune_core::{Authority, HealthStatus};
+use tribune_core::{Authority, HealthStatus, Index};
 use tribune_http::{AgentOperations as _, ServerOperations as _};
 use tribune_raft::{DISK_STALL_MAX, Replica};
 
 use super::RunningNode;
 use crate::backup::BackupSource;
-use crate::telemetry::INTERVAL;
+use crate::telemetry::{self, INTERVAL};
 
 const _: () = assert!(DISK_STALL_MAX.as_millis() == DISK_HUNG_MS as u128);
 
 /// The series that exist from the start, one for each shipped alert, so that health differs from missing data.
-const INITIAL_SERIES: [(ProblemKind, ProblemSeverity); 3] = [
+const INITIAL_SERIES: [(ProblemKind, ProblemSeverity); 4] = [
     (ProblemKind::DiskFull, ProblemSeverity::Critical),
     (ProblemKind::SlowDisk, ProblemSeverity::Warning),
     (ProblemKind::BackupFailed, ProblemSeverity::Warning),
+    (ProblemKind::NodesUnreachable, ProblemSeverity::Warning),
 ];
 
 impl RunningNode {
@@ -45,6 +46,7 @@ impl RunningNode {
         let mut counts = BTreeMap::from(INITIAL_SERIES.map(|series| (series, 0_u32)));
         loop {
             sleep(INTERVAL).await;
+            self.export_service_counts(&server.replica);
             // A series would keep its last value until it expires.
             counts.values_mut().for_each(|count| *count = 0);
             let mut tag = None;
@@ -64,6 +66,17 @@ impl RunningNode {
             }
             server.local.announce_tag(AgentFinding::TAG, tag).await;
         }
+    }
+
+    /// Exports the instances by service and status on the leader, and withdraws them on any other server.
+    fn export_service_counts(&self, replica: &Replica) {
+        // A leader that has lost its quorum knows no leader.
+        let is_leading = replica.cluster().is_leader && replica.leader_status().known_leader;
+        let mut services = Vec::new();
+        if is_leading && !self.parts.takeover.is_idle() {
+            services = replica.state().summaries_after(Index(0), |_| true).unwrap_or_default().changed;
+        }
+        telemetry::metrics().replace_service_counts(services);
     }
 
     /// Keeps the status of this server's backups in memory, so that a hung disk stalls neither the gauge nor

@@ -11,6 +11,7 @@ use tribune_api::agent::{AgentMetrics as Body, GaugeValue, SampledValue};
 use super::distribution::quantile;
 use super::process::render_process_metrics;
 use super::series::{MetricKind, MetricSeries, SeriesSummary};
+use super::service_counts::{SERVICE_INSTANCES, counts_by_status};
 use super::{INTERVAL, MetricsRegistry, TelemetrySettings};
 
 /// The quantiles exported to Prometheus, the same as in Consul.
@@ -80,9 +81,11 @@ pub fn render_prometheus(metrics: &MetricsRegistry, settings: &TelemetrySettings
         Some(summary)
     };
 
+    let mut all = select_series(metrics, settings, summary);
+    all.extend(service_series(metrics, settings));
     let mut text = String::new();
     let mut last_name = String::new();
-    for visible in select_series(metrics, settings, summary).iter().filter(|visible| visible.summary.idle <= idle_max) {
+    for visible in all.iter().filter(|visible| visible.summary.idle <= idle_max) {
         let name = prometheus_name(&visible.name);
         if name != last_name {
             let kind = match visible.kind {
@@ -97,6 +100,23 @@ pub fn render_prometheus(metrics: &MetricsRegistry, settings: &TelemetrySettings
     }
     render_process_metrics(&mut text);
     Some(text)
+}
+
+fn service_series(metrics: &MetricsRegistry, settings: &TelemetrySettings) -> Vec<VisibleSeries> {
+    let name = full_name(SERVICE_INSTANCES, MetricKind::Gauge, settings);
+    let mut series = Vec::new();
+    if !passes_filter(&name, settings) {
+        return series;
+    }
+    let services = metrics.service_counts.load_full();
+    for service in services.iter() {
+        for (status, count) in counts_by_status(service.counts) {
+            let labels = [("service".into(), service.name.to_string()), ("status".into(), status.into())].into();
+            let summary = SeriesSummary { total: count.into(), ..SeriesSummary::default() };
+            series.push(VisibleSeries { name: name.clone(), labels, kind: MetricKind::Gauge, summary });
+        }
+    }
+    series
 }
 
 fn write_series(text: &mut String, name: &str, visible: &VisibleSeries) {

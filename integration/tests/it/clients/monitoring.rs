@@ -9,6 +9,7 @@ use std::time::Duration;
 use hickory_proto::rr::RecordType;
 use regex::Regex;
 use serde_json::{Map, Value, json};
+use tribune_integration::agent::Agent;
 use tribune_integration::machine::{CA_FILE, Machine, succeeded};
 use tribune_integration::step::wait;
 use tribune_integration::{
@@ -130,6 +131,51 @@ fn one_token_scrapes_all_enrolled_hosts_and_reads_nothing_else() {
         let output = run(&format!("{curl} -H 'X-Consul-Token: {token}' https://10.0.1.11:8303/{path}")).unwrap();
         assert!(output.ends_with(status), "{path} with {token:?}: {output}");
     }
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite docs"]
+fn dead_hosts_and_empty_services_raise_alerts_and_no_series_lingers() {
+    let https = free_port().unwrap();
+    let mut federation = start_federation(https);
+    let directory = create_credentials(&federation);
+    let configuration = prometheus_configuration(&federation, https);
+    let prometheus = Prometheus::start(&Client::find("prometheus").unwrap(), &directory, &configuration);
+    let expect = |query: &str| prometheus.wait_for_data(&[query.to_owned()], || ());
+    let instances = |labels: &str| format!("consul_tribune_service_instances{{{labels}}}");
+
+    let primary = federation.dc_mut(0);
+    let (leader, followers) = primary.roles().unwrap();
+    let operator = Agent::new(primary, followers[0]).with_secret(MANAGEMENT_TOKEN);
+    operator.set_health("web", "10.0.0.1", "warning").unwrap();
+    operator.set_health("web", "10.0.0.2", "critical").unwrap();
+    operator.set_health("db", "10.0.0.3", "critical").unwrap();
+    let check = json!({"CheckID": "_node_maintenance", "Name": "maintenance", "Status": "critical"});
+    let planned = json!({"Node": "n", "Address": "10.0.0.4", "Service": {"Service": "planned"}, "Check": check});
+    operator.ok("PUT", "/v1/catalog/register", &planned).unwrap();
+    expect(&format!("sum({}) == 2", instances(r#"service="web", status=~"warning|critical""#)));
+    expect(&format!("{} == 1", instances(r#"service="planned", status="maintenance""#)));
+    expect(r#"absent(ALERTS{alertname="TribuneHostDown"})"#);
+
+    primary.kill(primary.clients().start).unwrap();
+    expect(r#"ALERTS{alertname="TribuneServiceDown", alertstate="firing", dc="dc1", service="db"}"#);
+    expect(r#"absent(ALERTS{alertname="TribuneServiceDown", service!="db"})"#);
+    expect(r#"ALERTS{alertname="TribuneHostDown", alertstate="firing", dc="dc1"}"#);
+
+    // The former leader keeps running, so Prometheus would keep whatever it still exported.
+    operator.run("operator raft transfer-leader").unwrap();
+    let former = format!(r#"instance="{}:{https}""#, primary.http(leader).ip());
+    expect(&format!("absent({}) and on () {}", instances(&former), instances(r#"service="db""#)));
+    // An alert that had resolved during the election would be pending again.
+    assert!(prometheus.has_data(r#"count(ALERTS{alertname=~"Tribune(Host|Service)Down", alertstate="firing"}) == 2"#));
+
+    operator.deregister("web", "10.0.0.1").unwrap();
+    operator.deregister("web", "10.0.0.2").unwrap();
+    expect(&format!("absent({}) and on () {}", instances(r#"service="web""#), instances(r#"service="db""#)));
+
+    operator.set_health("db", "10.0.0.3", "passing").unwrap();
+    primary.restart(primary.clients().start).unwrap();
+    expect(r#"absent(ALERTS{alertname=~"Tribune(Host|Service)Down"})"#);
 }
 
 /// Starts two datacenters with mTLS, default-deny ACLs and the telemetry settings of the guide.

@@ -10,9 +10,14 @@ use crate::reference::page::{Page, cells};
 /// The macros of the `metrics` crate, and the Prometheus type of what they record.
 const MACROS: [(&str, &str); 3] = [("counter!(", "counter"), ("gauge!(", "gauge"), ("histogram!(", "summary")];
 
-/// Names that reach a macro through a variable: the prefix of their literals, and their type.
-const INDIRECT_NAMES: [(&str, &str); 4] =
-    [("fsm.", "summary"), ("raft.state.", "counter"), ("dns.tcp_refused", "counter"), ("dns.overloaded", "counter")];
+/// Names that reach a macro through a variable, or bypass the recorder: the prefix of their literals, and their type.
+const INDIRECT_NAMES: [(&str, &str); 5] = [
+    ("tribune.service.instances", "gauge"),
+    ("fsm.", "summary"),
+    ("raft.state.", "counter"),
+    ("dns.tcp_refused", "counter"),
+    ("dns.overloaded", "counter"),
+];
 
 /// The number of macro calls that [`INDIRECT_NAMES`] accounts for.
 const INDIRECT_CALLS: usize = 4;
