@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::acl::{AclChange, AclRefusal, TokenSecret};
+use crate::alert::AlertChanges;
 use crate::autopilot;
 use crate::config_entry::{ConfigChange, ConfigRefusal};
 use crate::coordinate::NodeCoordinate;
@@ -73,6 +74,8 @@ pub enum Command {
     SetTakeover(TakeoverState),
     /// Replaces the secret with which all servers encrypt their backups.
     SetBackupSecret(TokenSecret),
+    /// Writes and removes open alerts.
+    ChangeAlerts(AlertChanges),
 }
 
 impl Command {

@@ -23,8 +23,11 @@ impl FeatureLevel {
     /// The commands of the first release, which every server supports.
     pub const FIRST: Self = Self(1);
 
+    /// The open alerts.
+    pub const ALERTS: Self = Self(2);
+
     /// The level of this build.
-    pub const CURRENT: Self = Self::FIRST;
+    pub const CURRENT: Self = Self::ALERTS;
 
     /// A level for tests, in place of that of a later version. This build neither advertises nor decodes it.
     #[doc(hidden)]
@@ -106,6 +109,7 @@ impl Command {
             | Self::SetBackupSecret(_)
             | Self::Acl(_)
             | Self::SetDatacenterLink { .. } => FeatureLevel::FIRST,
+            Self::ChangeAlerts(_) => FeatureLevel::ALERTS,
             Self::RaiseFeatureLevel(level) => *level,
         }
     }
@@ -161,6 +165,6 @@ mod tests {
     #[test]
     fn newer_level_is_rejected_with_a_reason() {
         let error = FeatureLevel::try_from(FeatureLevel::UNRELEASED.0).unwrap_err().to_string();
-        assert_eq!(error, "feature level 2 is in use, but this version supports only up to level 1");
+        assert_eq!(error, "feature level 3 is in use, but this version supports only up to level 2");
     }
 }

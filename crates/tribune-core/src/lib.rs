@@ -26,6 +26,7 @@ mod session;
 mod txn;
 
 mod agent_command;
+pub mod alert;
 mod command;
 mod feature_level;
 

@@ -40,6 +40,7 @@ mod view;
 use std::sync::Arc;
 
 use crate::acl::TokenSecret;
+use crate::alert::{AlertChanges, OpenAlerts, change_alerts};
 use crate::authority::Authority;
 use crate::change::Change;
 use crate::command::{Command, CommandOutcome};
@@ -101,6 +102,7 @@ pub struct State {
     config: config_entries::ConfigTable,
     takeover: TakeoverState,
     backup_secret: Option<TokenSecret>,
+    alerts: Arc<OpenAlerts>,
     /// Set in the state of a [`ProvisionalCatalog`], which is never stored or replicated, and in its slices.
     provisional: Option<ProvisionalOrigin>,
 }
@@ -163,6 +165,7 @@ impl State {
             Command::ShiftIndex(target) => return self.shift_index(*target),
             Command::SetTakeover(next) => return self.set_takeover(*next),
             Command::SetBackupSecret(secret) => return self.set_backup_secret(secret),
+            Command::ChangeAlerts(changes) => return self.change_alerts(changes),
             Command::SetDatacenterLink { datacenter, is_cut } => return self.set_datacenter_link(datacenter, *is_cut),
         };
 
@@ -208,6 +211,17 @@ impl State {
     /// Returns the secret for backups, if an operator has replaced the one that the servers were set up with.
     pub fn backup_secret(&self) -> Option<&TokenSecret> {
         self.backup_secret.as_ref()
+    }
+
+    /// Only the leader reads the alerts, and it polls them, so no topic is touched.
+    fn change_alerts(&mut self, changes: &AlertChanges) -> CommandEffect {
+        change_alerts(Arc::make_mut(&mut self.alerts), changes);
+        CommandEffect { outcome: CommandOutcome::Applied, touched: Vec::new(), changes: Vec::new() }
+    }
+
+    /// Returns the open alerts.
+    pub fn alerts(&self) -> &OpenAlerts {
+        &self.alerts
     }
 
     /// Records a link change. It appears only in the history, so no topic is touched.

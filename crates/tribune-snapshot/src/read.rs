@@ -128,6 +128,7 @@ fn record_kind(record: &SnapshotRecord) -> &'static str {
         SnapshotRecord::Host(_) => "Host",
         SnapshotRecord::CutLink(_) => "CutLink",
         SnapshotRecord::BackupSecret(_) => "BackupSecret",
+        SnapshotRecord::Alert(..) => "Alert",
         SnapshotRecord::Takeover(_) => "Takeover",
         SnapshotRecord::Identity(_)
         | SnapshotRecord::Datacenter(_)

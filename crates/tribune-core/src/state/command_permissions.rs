@@ -43,6 +43,7 @@ impl Command {
             | Self::ShiftIndex(_)
             | Self::SetTakeover(_)
             | Self::SetBackupSecret(_)
+            | Self::ChangeAlerts(_)
             | Self::Acl(_) => false,
         }
     }
@@ -78,6 +79,7 @@ impl State {
             Command::SetAutopilot { .. }
             | Command::RaiseFeatureLevel(_)
             | Command::SetDatacenterLink { .. }
+            | Command::ChangeAlerts(_)
             | Command::Federation(_)
             | Command::ShiftIndex(_)
             | Command::Config(_) => checker.write(Resource::Operator, ""),

@@ -14,6 +14,7 @@ use super::session::SessionTable;
 use super::tables::{InstanceRow, NodeRow, ServiceRow};
 use super::topic::Topic;
 use crate::acl::{AclJournalEntry, AclObject, TokenSecret};
+use crate::alert::OpenAlert;
 use crate::autopilot;
 use crate::config_entry::ConfigEntry;
 use crate::coordinate::NodeCoordinate;
@@ -112,6 +113,8 @@ pub enum SnapshotRecord {
     Inviter(Box<InviterNames>),
     /// The secret for backups. Only the servers' own snapshots have it.
     BackupSecret(TokenSecret),
+    /// An open alert, with its key.
+    Alert(String, Box<OpenAlert>),
 }
 
 /// The record of a restore, which lets clients and agents of the restored datacenter resynchronize.
@@ -176,6 +179,7 @@ impl SnapshotRecord {
             | Self::CutLink(_)
             | Self::Takeover(_)
             | Self::BackupSecret(_)
+            | Self::Alert(..)
             | Self::Identity(_)
             | Self::Datacenter(_)
             | Self::Promotion(_)
@@ -214,6 +218,8 @@ impl State {
         self.restored = mark;
         self.cut_links = old.cut_links.clone();
         self.backup_secret.clone_from(&old.backup_secret);
+        // A restore does not change what the receiver of alerts was told.
+        self.alerts = old.alerts.clone();
         if old.takeover.version > 0 {
             self.takeover = old.takeover;
         }
@@ -259,6 +265,7 @@ impl State {
             .chain(restored)
             .chain((self.takeover.version > 0).then_some(SnapshotRecord::Takeover(self.takeover)))
             .chain(self.backup_secret.clone().map(SnapshotRecord::BackupSecret))
+            .chain(self.alerts.iter().map(|(key, alert)| SnapshotRecord::Alert(key.clone(), alert.clone().into())))
             .chain(nodes)
             .chain(self.settings_records())
             .chain(
@@ -404,6 +411,7 @@ impl State {
                 SnapshotRecord::Restored(mark) => state.restored = mark,
                 SnapshotRecord::Takeover(takeover) => state.takeover = takeover,
                 SnapshotRecord::BackupSecret(secret) => state.backup_secret = Some(secret),
+                SnapshotRecord::Alert(key, alert) => drop(Arc::make_mut(&mut state.alerts).insert(key, *alert)),
                 SnapshotRecord::Node(node) => {
                     state.insert_node(current.replace(NodeRow::new(*node)));
                 }

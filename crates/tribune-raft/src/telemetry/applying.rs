@@ -64,6 +64,7 @@ fn operation(command: &Command) -> Option<Operation> {
         Command::Acl(_) => ("fsm.acl", None),
         Command::RaiseFeatureLevel(_)
         | Command::SetBackupSecret(_)
+        | Command::ChangeAlerts(_)
         | Command::SetDatacenterLink { .. }
         | Command::Federation(_)
         | Command::ShiftIndex(_)

@@ -57,6 +57,7 @@ impl WriteMetrics {
             | Command::PutCoordinates(_)
             | Command::RaiseFeatureLevel(_)
             | Command::SetBackupSecret(_)
+            | Command::ChangeAlerts(_)
             | Command::SetDatacenterLink { .. }
             | Command::Federation(_)
             | Command::ShiftIndex(_)
