@@ -3,6 +3,7 @@
 mod access_control;
 mod agent_authorizer;
 mod agent_self;
+mod alerts;
 mod auto_reload;
 mod debug_config;
 mod enrollment;
@@ -432,6 +433,10 @@ impl AgentOperations for RunningNode {
 
     fn reload_config(&self) -> BoxFuture<'_, Result<BTreeMap<String, String>, OperationError>> {
         Box::pin(async move { RunningNode::reload(self).await.map_err(host_error) })
+    }
+
+    fn test_alerts(&self) -> BoxFuture<'_, Result<(), OperationError>> {
+        Box::pin(self.post_test_message())
     }
 
     fn default_token(&self) -> Option<TokenSecret> {

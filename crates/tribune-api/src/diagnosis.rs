@@ -1,4 +1,4 @@
-//! The one diagnosis of a datacenter, which `tribune status`, the web UI and the problems gauge all show.
+//! The one diagnosis of a datacenter, which `tribune status`, the web UI, the problems gauge and the alerts all show.
 //!
 //! ```text
 //!   collect (any StatusSource) ─╮
@@ -21,13 +21,12 @@ mod wording;
 
 pub use agent_finding::AgentFinding;
 pub use cluster_status::{
-    AclCopy, BackupStatus, ClusterStatus, CriticalCheck, FailedQuery, MaintenanceStatus, NacosStatus, ServerStatus,
-    XdsStatus,
+    AclCopy, AlertStatus, BackupStatus, ClusterStatus, CriticalCheck, FailedQuery, MaintenanceStatus, NacosStatus,
+    ServerStatus, XdsStatus,
 };
 pub use collect::{QueryFailure, StatusQuery, StatusSource};
 pub use idle_consul::IdleConsulStatus;
 pub use problem::{Problem, ProblemKind, ProblemSeverity};
 pub use responses::StatusResponses;
-pub use rules::{DISK_HUNG_MS, RUN_BACKUP_JOB, diagnose};
-pub(crate) use wording::list_names;
-pub use wording::{format_age, format_seconds};
+pub use rules::{DISK_HUNG_MS, LEASE_IDLE_SECONDS_MAX, RUN_BACKUP_JOB, diagnose, diagnose_each_subject};
+pub use wording::{format_age, format_seconds, list_names};

@@ -160,6 +160,11 @@ impl Client {
         self.send_change(&with_maintenance(request, reason)).await
     }
 
+    /// Has the agent post a test message to its `alerts.webhook`. Fails unless the receiver accepts it.
+    pub async fn test_alerts(&self) -> Result<(), Error> {
+        self.send_with_retries(&ApiRequest::put(&["tribune", "alerts", "test"])).await.map(drop)
+    }
+
     /// Reloads the agent's configuration files. Returns the keys and definitions that were not applied, each with the
     /// remedy or the reason.
     pub async fn reload_agent(&self) -> Result<BTreeMap<String, String>, Error> {

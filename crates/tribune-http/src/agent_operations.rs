@@ -52,6 +52,9 @@ pub trait AgentOperations: Send + Sync + 'static {
     /// Returns the keys and definitions that were not applied, each with the remedy or the reason.
     fn reload_config(&self) -> BoxFuture<'_, Result<BTreeMap<String, String>, OperationError>>;
 
+    /// Posts a test message to `alerts.webhook`, and waits until the receiver has accepted it.
+    fn test_alerts(&self) -> BoxFuture<'_, Result<(), OperationError>>;
+
     /// Returns the token used for requests that carry none.
     fn default_token(&self) -> Option<TokenSecret>;
 

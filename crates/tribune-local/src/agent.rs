@@ -15,7 +15,7 @@ use tribune_core::{
 };
 
 use crate::agent_state::{AgentState, AgentStats};
-use crate::alert::{AlertQueue, AlertSender};
+use crate::alert::{AlertQueue, AlertSender, AlertWebhook};
 use crate::config::{Config, FileDefinitions};
 use crate::error::Error;
 use crate::import::FIRST_RESULT_WAIT;
@@ -99,6 +99,11 @@ impl LocalAgent {
         });
         self.state.provisional_targets.send_replace(targets);
         self.state.sync_wanted.notify_one();
+    }
+
+    /// Returns the receiver of alerts, if one is configured.
+    pub fn alert_webhook(&self) -> Option<&AlertWebhook> {
+        self.state.alerts.webhook.as_deref()
     }
 
     /// Returns a handle whose registrations are written to the catalog with `token`.

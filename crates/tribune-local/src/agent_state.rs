@@ -74,7 +74,7 @@ pub(crate) struct AgentState {
     pub(crate) restart_grace: RestartGrace,
     pub(crate) sync_progress: Mutex<SyncProgress>,
     pub(crate) write_order: WriteOrder,
-    alerts: AlertQueue,
+    pub(crate) alerts: AlertQueue,
     registry: Mutex<LocalRegistry>,
     published: ArcSwap<AgentSnapshot>,
 }

@@ -50,7 +50,7 @@ mod import;
 
 pub use agent::{LocalAgent, LocalAgentTasks, SyncPause};
 pub use agent_state::AgentStats;
-pub use alert::AlertConfig;
+pub use alert::{AlertConfig, AlertWebhook, escape_chat_markup};
 pub use child_environment::{GOSSIP_KEY_VARIABLE, LOCAL_CONFIG_VARIABLE, withhold_secrets};
 pub use config::{CheckSettings, Config, FileDefinitions, ScriptPolicy, StoreLocation};
 pub use denied_registrations::node_subject;

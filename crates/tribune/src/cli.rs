@@ -14,6 +14,7 @@ mod unknown;
 
 mod acl;
 mod agent;
+mod alerts;
 mod backup;
 mod catalog;
 mod completion;
@@ -85,6 +86,8 @@ enum TribuneCommand {
     Acl(acl::AclCommand),
     Agent(agent::AgentArguments),
     #[command(subcommand)]
+    Alerts(alerts::AlertsCommand),
+    #[command(subcommand)]
     Backup(backup::BackupCommand),
     #[command(subcommand)]
     Catalog(catalog::CatalogCommand),
@@ -152,6 +155,7 @@ impl TribuneCommand {
         match self {
             Self::Acl(command) => acl::run(&command),
             Self::Agent(arguments) => agent::run(arguments),
+            Self::Alerts(command) => alerts::run(&command),
             Self::Backup(command) => backup::run(&command),
             Self::Catalog(command) => catalog::run(&command),
             Self::Completion(arguments) => completion::run(&arguments, build_command_tree()),

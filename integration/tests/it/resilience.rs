@@ -1,6 +1,7 @@
 //! Slow or full disks, slow links and restarts, with real processes. `.ci/suite resilience` runs these tests.
 
 mod addresses;
+mod alerts;
 pub(crate) mod backups;
 mod demo;
 mod displaced_sites;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use futures::future::{OptionFuture, join};
+use futures::future::{FutureExt as _, OptionFuture, join};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -113,13 +113,14 @@ impl Daemon {
         self.tasks.spawn_on(following, &self.request_runtime);
     }
 
-    /// Exports a server's problems. The diagnosis scans every check and node without yielding, which must not delay a
-    /// heartbeat.
+    /// Exports and posts a server's problems. The diagnosis scans every check and node without yielding, which must not
+    /// delay a heartbeat.
     fn start_diagnosis(&mut self) {
         let node = self.node.clone();
         let stop = self.stop_serving.clone();
         let exporting = async move {
-            stop.run_until_cancelled(may_complete(Box::pin(node.export_problems()))).await;
+            let reporting = join(Box::pin(node.export_problems()), Box::pin(node.post_alerts()));
+            stop.run_until_cancelled(may_complete(reporting.map(drop))).await;
             "the diagnosis task"
         };
         self.tasks.spawn_on(exporting, &self.request_runtime);

@@ -122,6 +122,7 @@ fn agent_facts(node: &RunningNode, settings: &Settings) -> AgentFacts {
         version: version::TRIBUNE.to_owned(),
         nacos: nacos_status(node),
         xds: xds_status(node),
+        alerts: node.alert_status(),
         lost_enrollment: node.host_name().has_lost_name().then(|| NOT_ENROLLED.to_owned()),
         reload_failed: node.has_reload_failed.load(Ordering::Relaxed),
         refused_connections: refusals.into_iter().map(|(address, reason)| (address.to_string(), reason)).collect(),

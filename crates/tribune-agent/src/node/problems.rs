@@ -18,9 +18,10 @@ use tribune_api::health::HealthCheck;
 use tribune_api::invitation::{EnrolledHostBody, InvitationBody};
 use tribune_api::node_lease::{NodeLeaseBody, NodeLeaseRequest};
 use tribune_api::operator::{AclReplicationBody, AutopilotState};
+use tribune_api::summary::ServiceSummary;
 use tribune_core::membership::{AGENT_META_KEY, KEPT_KIND};
 use tribune_core::node_lease::lease_ttl;
-use tribune_core::state::{CheckView, LIVENESS_CHECK, NodeView};
+use tribune_core::state::{CheckView, LIVENESS_CHECK, NodeView, ServiceOutline};
 use tribune_core::{Authority, HealthStatus, Index};
 use tribune_http::{AgentOperations as _, ServerOperations as _};
 use tribune_raft::{DISK_STALL_MAX, Replica};
@@ -93,7 +94,7 @@ impl RunningNode {
         }
     }
 
-    async fn read_facts(&self, replica: &Replica) -> StatusResponses {
+    pub(super) async fn read_facts(&self, replica: &Replica) -> StatusResponses {
         let own = self.settings.load().datacenter.clone();
         // The request of the API would probe quiet links.
         let mut links = match self.federation() {
@@ -125,6 +126,8 @@ impl RunningNode {
         responses.members = self.list_members(false);
         responses.critical = Some(critical.map(describe_check).collect());
         responses.kept = Some(kept.map(describe_check).collect());
+        let services = state.summaries_after(Index(0), |_| true).unwrap_or_default().changed;
+        responses.services = services.iter().map(describe_service).collect();
         let Some(report) = report else { return responses };
 
         let gossip_key = self.gossip_key_stage();
@@ -142,14 +145,22 @@ impl RunningNode {
     }
 }
 
-fn describe_check(CheckView { node, check, .. }: CheckView<'_>) -> HealthCheck {
+fn describe_check(CheckView { node, check, service, .. }: CheckView<'_>) -> HealthCheck {
     HealthCheck {
         node: node.value.name.to_string(),
         check_id: check.value.id.to_string(),
+        name: check.value.name.to_string(),
+        service_name: service.map(|service| service.name.to_string()).unwrap_or_default(),
         service_id: check.value.service_id.as_ref().map(ToString::to_string).unwrap_or_default(),
         notes: check.value.notes.to_string(),
         ..HealthCheck::default()
     }
+}
+
+fn describe_service(service: &ServiceOutline) -> ServiceSummary {
+    let [passing, warning, critical, maintenance] = <[u32; 4]>::from(service.counts).map(|count| count as usize);
+    let name = service.name.to_string();
+    ServiceSummary { name, passing, warning, critical, maintenance, ..ServiceSummary::default() }
 }
 
 fn is_unmonitored(node: &NodeView<'_>) -> bool {
@@ -163,6 +174,6 @@ async fn list_leases(replica: &Replica) -> Option<Vec<NodeLeaseBody>> {
 }
 
 /// Returns the name that a kind or a severity has in JSON.
-fn label(value: impl Serialize) -> String {
+pub(super) fn label(value: impl Serialize) -> String {
     serde_json::json!(value).as_str().unwrap_or_default().to_owned()
 }

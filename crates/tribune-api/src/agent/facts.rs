@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::diagnosis::{NacosStatus, XdsStatus};
+use crate::diagnosis::{AlertStatus, NacosStatus, XdsStatus};
 
 /// One section of `Stats`.
 pub type StatsSection = BTreeMap<String, String>;
@@ -22,6 +22,8 @@ pub struct AgentFacts {
     pub nacos: Option<NacosStatus>,
     /// Its xDS server.
     pub xds: Option<XdsStatus>,
+    /// Its alerts, if it has a webhook.
+    pub alerts: Option<AlertStatus>,
     /// Why its host is no longer enrolled.
     pub lost_enrollment: Option<String>,
     /// Whether its last reload has failed.
@@ -53,6 +55,7 @@ impl AgentFacts {
             version: entry("build", "tribune")?,
             nacos: stats.get("nacos").and_then(read_nacos),
             xds: stats.get("xds").and_then(read_xds),
+            alerts: stats.get("alerts").map(read_alerts),
             lost_enrollment: entry("enrollment", "lost"),
             reload_failed: stats.contains_key("reload"),
             ..Self::default()
@@ -84,6 +87,10 @@ impl AgentFacts {
             put("xds", "port", format_port(xds.port));
             put("xds", "streams", xds.streams.to_string());
             put("xds", "watches", xds.watches.to_string());
+        }
+        if let Some(alerts) = self.alerts {
+            put("alerts", "open", alerts.open.map_or("unknown".to_owned(), |count| count.to_string()));
+            put("alerts", "error", alerts.error.unwrap_or_default());
         }
         if let Some(reason) = self.lost_enrollment {
             put("enrollment", "lost", reason);
@@ -126,6 +133,11 @@ fn read_xds(section: &StatsSection) -> Option<XdsStatus> {
     })
 }
 
+fn read_alerts(section: &StatsSection) -> AlertStatus {
+    let error = section.get("error").filter(|error| !error.is_empty()).cloned();
+    AlertStatus { open: read_number(section, "open"), error }
+}
+
 fn read_number(section: &StatsSection, name: &str) -> Option<u64> {
     section.get(name)?.parse().ok()
 }
@@ -163,6 +175,7 @@ mod tests {
             version: "0.1.0".to_owned(),
             nacos: Some(NacosStatus { port: 8848, connections: 1, ephemeral_instances: 2, watches: 3 }),
             xds: Some(XdsStatus { port: 0, streams: 4, watches: 5 }),
+            alerts: Some(AlertStatus { open: Some(6), error: Some("timeout".to_owned()) }),
             lost_enrollment: Some("expelled".to_owned()),
             reload_failed: true,
             refused_connections: list("a"),
@@ -178,6 +191,7 @@ mod tests {
             "build": {"tribune": "0.1.0"},
             "nacos": {"port": "8848", "connections": "1", "ephemeral_instances": "2", "watches": "3"},
             "xds": {"port": "-1", "streams": "4", "watches": "5"},
+            "alerts": {"open": "6", "error": "timeout"},
             "enrollment": {"lost": "expelled"},
             "reload": {"failed": "true"},
             "refused_connections": {"a": "x"},

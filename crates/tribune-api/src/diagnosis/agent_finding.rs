@@ -117,6 +117,7 @@ pub(super) fn summarize_local_problem(kind: ProblemKind) -> Option<&'static str>
         ProblemKind::DatacenterCache => Some("has a problem with the cached services of another datacenter"),
         ProblemKind::BackupFailed => Some("has failed to save a backup"),
         ProblemKind::BackupOutdated => Some("has no current backup"),
+        ProblemKind::WebhookFailing => Some("has failed to post to alerts.webhook"),
         ProblemKind::RegistrationBlocked => Some("cannot register its node, or some of its services or checks"),
         ProblemKind::ConfigIgnored => Some("ignores a part of its configuration"),
         _ => None,

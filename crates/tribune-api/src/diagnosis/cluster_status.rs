@@ -40,6 +40,9 @@ pub struct ClusterStatus {
     pub federation_problems: Vec<Problem>,
     /// The critical checks, except those of nodes and instances in maintenance.
     pub critical_checks: Vec<CriticalCheck>,
+    /// The services that have a critical instance and no usable one. Instances in maintenance count as neither.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub down_services: Vec<String>,
     /// The nodes and instances in maintenance.
     pub maintenance: Vec<MaintenanceStatus>,
     /// Failed nodes that the mass-failure guard keeps in service.
@@ -76,6 +79,9 @@ pub struct ClusterStatus {
     pub nacos: Option<NacosStatus>,
     /// This agent's xDS server, or `None` if it is disabled or not known.
     pub xds: Option<XdsStatus>,
+    /// This agent's alerts, or `None` if it has no webhook or that is not known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub alerts: Option<AlertStatus>,
     /// The leases of nodes without an agent.
     pub leases: Vec<NodeLeaseBody>,
     /// Number of invitations that can still be redeemed, or `None` if it is not known.
@@ -199,6 +205,16 @@ pub struct XdsStatus {
     /// Number of subscriptions that they share. Only `info` shows it.
     #[serde(skip)]
     pub watches: u64,
+}
+
+/// The alerts of an agent that has a webhook.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct AlertStatus {
+    /// Number of open alerts in the datacenter. A client agent does not know it.
+    pub open: Option<u64>,
+    /// Why the last request to the webhook has failed, if it has.
+    pub error: Option<String>,
 }
 
 /// A critical check.

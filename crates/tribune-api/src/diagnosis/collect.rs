@@ -68,6 +68,7 @@ const SERVERS: StatusQuery = StatusQuery::new("tribune/servers", "the servers");
 const CRITICAL: StatusQuery = StatusQuery::new("health/state/critical", "the critical checks").stale();
 const KEPT: StatusQuery =
     StatusQuery::checks("health/state/passing", "the nodes kept after a mass failure", ("Type", KEPT_KIND));
+const SERVICES: StatusQuery = StatusQuery::new("tribune/services", "the services").stale();
 const SINCE: StatusQuery = StatusQuery::new("tribune/since", "the times of failures");
 const ACL_REPLICATION: StatusQuery = StatusQuery::new("acl/replication", "ACL replication");
 const LEASES: StatusQuery = StatusQuery::new("tribune/leases", "the leases");
@@ -123,6 +124,8 @@ impl StatusResponses {
         if !fetched.has_status(ACL_REPLICATION, 401) {
             self.acl_replication = fetched.required(ACL_REPLICATION);
         }
+        // Consul has no such endpoint. Any other failure is reported for the critical checks.
+        self.services = fetched.optional(SERVICES).unwrap_or_default();
         self.since = fetched.optional(SINCE).unwrap_or_default();
         self.leases = fetched.optional(LEASES).unwrap_or_default();
         self.invitations = fetched.optional(INVITATIONS);
@@ -158,7 +161,7 @@ impl StatusResponses {
     }
 
     async fn choose_queries(&self, source: &impl StatusSource) -> Vec<StatusQuery> {
-        let mut queries = vec![StatusQuery::FEDERATION, CRITICAL, KEPT, SINCE];
+        let mut queries = vec![StatusQuery::FEDERATION, CRITICAL, KEPT, SERVICES, SINCE];
         if self.has_leader {
             queries.extend([ACL_REPLICATION, LEASES, NODES, LIVENESS]);
         }

@@ -118,6 +118,8 @@ pub enum ProblemKind {
     BackupFailed,
     /// A server's last backup is overdue, or has a CA that was replaced.
     BackupOutdated,
+    /// An agent's last request to `alerts.webhook` has failed.
+    WebhookFailing,
     /// The lease of a node is overdue.
     LeaseOverdue,
     /// ACLs keep an agent's node, services or checks out of the catalog.
@@ -130,6 +132,8 @@ pub enum ProblemKind {
     DnsClientLimited,
     /// An agent refuses recursion to a client outside the trusted networks.
     RecursionRefused,
+    /// Services have instances, but none that is healthy.
+    ServicesDown,
     /// Checks of services or nodes are critical.
     ChecksCritical,
     /// The agents or machines of some nodes are down.
@@ -145,7 +149,7 @@ pub enum ProblemKind {
 
 impl Problem {
     /// Creates a fault of the registry. Replaces control characters, because the texts quote other hosts.
-    pub(crate) fn critical(kind: ProblemKind, subject: &str, what: &str, next: &str) -> Self {
+    pub fn critical(kind: ProblemKind, subject: &str, what: &str, next: &str) -> Self {
         let [subject, what, next] = [subject, what, next].map(|text| text.replace(char::is_control, " "));
         Self { kind, severity: ProblemSeverity::Critical, subject, what, next }
     }

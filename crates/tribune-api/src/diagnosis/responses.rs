@@ -23,6 +23,7 @@ use crate::invitation::{EnrolledHostBody, InvitationBody};
 use crate::node_lease::NodeLeaseBody;
 use crate::operator::{AclReplicationBody, AutopilotRole, AutopilotServer, AutopilotState};
 use crate::servers::ServerBody;
+use crate::summary::ServiceSummary;
 
 /// The smallest number of servers that survives the loss of one.
 const FAULT_TOLERANT_SERVERS: usize = 3;
@@ -54,6 +55,8 @@ pub struct StatusResponses {
     pub federation: Option<FederationBody>,
     /// The critical checks.
     pub critical: Option<Vec<HealthCheck>>,
+    /// The numbers of instances of each service.
+    pub services: Vec<ServiceSummary>,
     /// The liveness checks that the mass-failure guard keeps passing.
     pub kept: Option<Vec<HealthCheck>>,
     /// The times at which checks entered their status.
@@ -113,6 +116,7 @@ impl From<StatusResponses> for ClusterStatus {
             federation_problems: federation_problems.unwrap_or_default(),
             maintenance: maintenance(&checks, &since),
             critical_checks: critical_checks(checks, &since),
+            down_services: responses.services.into_iter().filter(is_down).map(|service| service.name).collect(),
             kept_nodes: kept.into_iter().flatten().map(|check| check.node).collect(),
             stalled_nodes: members.iter().filter(|member| is_stalled(member)).map(|it| it.name.clone()).collect(),
             failing_handbacks: failing_handbacks(members.iter().filter(|member| is_alive(member))),
@@ -155,6 +159,7 @@ fn agent_status(AgentSelf { stats, backup, .. }: AgentSelf) -> ClusterStatus {
         backup,
         nacos: facts.nacos,
         xds: facts.xds,
+        alerts: facts.alerts,
         blocked_node: facts.blocked_node,
         blocked_by_acls: facts.blocked_by_acls,
         foreign_servers: facts.foreign_servers,
@@ -203,6 +208,10 @@ fn tag<'a>(member: &'a MemberBody, name: &str) -> Option<&'a str> {
 
 fn is_alive(member: &MemberBody) -> bool {
     member.status == MEMBER_ALIVE
+}
+
+fn is_down(service: &ServiceSummary) -> bool {
+    service.critical > 0 && service.passing + service.warning == 0
 }
 
 fn is_stalled(member: &MemberBody) -> bool {

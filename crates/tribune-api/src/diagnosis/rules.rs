@@ -3,16 +3,17 @@
 mod enrollment;
 mod federation;
 mod findings;
+mod health;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::slice::Chunks;
 
 use jiff::{SignedDuration, Timestamp};
-use tribune_core::state::LIVENESS_CHECK;
 
 use super::wording::{and_more, format_age, format_seconds, list_names};
-use super::{ClusterStatus, CriticalCheck, FailedQuery, Problem, ProblemKind as Kind, ProblemSeverity, ServerStatus};
+use super::{ClusterStatus, FailedQuery, Problem, ProblemKind as Kind, ProblemSeverity, ServerStatus};
 use crate::agent::AWAITS_LOG;
 use crate::manual::manual_section;
 use crate::node_lease::NodeLeaseBody;
@@ -30,7 +31,7 @@ const CERTIFICATE_DAYS_MIN: i64 = 14;
 /// The replacement of an imported CA is reported while it is this many days ahead.
 const IMPORTED_CA_DAYS: Range<i64> = -7..60;
 /// A node lease that has not been renewed for this long is reported.
-const LEASE_IDLE_SECONDS_MAX: i64 = 60;
+pub const LEASE_IDLE_SECONDS_MAX: i64 = 60;
 /// An fsync or a round trip between servers that takes this long is reported, well before it causes elections.
 const SLOW_MS: u64 = 100;
 /// A server's clock that is this far from the agreed time is reported. NTP keeps it far closer.
@@ -42,12 +43,26 @@ const BACKUP_AGE_MAX: SignedDuration = SignedDuration::from_hours(48);
 struct Diagnosis<'a> {
     status: &'a ClusterStatus,
     now: Timestamp,
+    /// Whether each subject gets a problem of its own.
+    is_itemized: bool,
     problems: Vec<Problem>,
 }
 
 /// Returns the problems of a datacenter, most severe first. It is healthy if none of them is critical.
 pub fn diagnose(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
-    let mut diagnosis = Diagnosis { status, now, problems: Vec::new() };
+    group(apply_rules(Diagnosis { status, now, is_itemized: false, problems: Vec::new() }))
+}
+
+/// Like [`diagnose`], but omits nothing, and has a problem for each node, service or datacenter where that names
+/// several at once. Alerts need this to tell which of them have changed.
+pub fn diagnose_each_subject(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
+    let mut problems = apply_rules(Diagnosis { status, now, is_itemized: true, problems: Vec::new() });
+    problems.sort_by_key(|problem| (Reverse(problem.severity), problem.kind));
+    problems
+}
+
+fn apply_rules(mut diagnosis: Diagnosis<'_>) -> Vec<Problem> {
+    let status = diagnosis.status;
     if status.is_proxied() {
         diagnosis.check_proxy();
         return diagnosis.problems;
@@ -74,9 +89,11 @@ pub fn diagnose(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
     diagnosis.check_findings();
     diagnosis.check_reloads();
     diagnosis.check_leases();
-    diagnosis.check_health();
+    diagnosis.check_services();
+    diagnosis.check_critical_checks();
+    diagnosis.check_unreachable_nodes();
     diagnosis.check_queries();
-    group(diagnosis.problems)
+    diagnosis.problems
 }
 
 /// Sorts the problems, and shortens each long run of one kind, so that it cannot hide the others.
@@ -104,6 +121,11 @@ impl Diagnosis<'_> {
     fn warn(&mut self, kind: Kind, subject: &str, what: &str, next: &str) {
         self.problems
             .push(Problem { severity: ProblemSeverity::Warning, ..Problem::critical(kind, subject, what, next) });
+    }
+
+    /// Splits subjects into the lists that get one problem each. No list is empty.
+    fn split<'s, T>(&self, subjects: &'s [T]) -> Chunks<'s, T> {
+        subjects.chunks(if self.is_itemized { 1 } else { usize::MAX })
     }
 
     fn days_until(&self, end: Timestamp) -> i64 {
@@ -290,7 +312,7 @@ impl Diagnosis<'_> {
 
     fn check_members(&mut self) {
         let status = self.status;
-        if let Some((first, nodes)) = first_and_more(&status.kept_nodes) {
+        for (first, nodes) in self.split(&status.kept_nodes).filter_map(first_and_more) {
             let what = format!(
                 "More than half of the members failed. The mass-failure guard keeps {nodes} in DNS for services that \
                  have no other instance."
@@ -299,7 +321,7 @@ impl Diagnosis<'_> {
                         back or mass_failure_timeout has passed.";
             self.fault(Kind::MassFailure, first, &what, next);
         }
-        if let Some((first, nodes)) = first_and_more(&status.stalled_nodes) {
+        for (first, nodes) in self.split(&status.stalled_nodes).filter_map(first_and_more) {
             let what = format!(
                 "The agent of {nodes} cannot deliver check results to the servers. Its instances are removed from DNS \
                  because their health is unknown, except for services that have no other."
@@ -308,7 +330,7 @@ impl Diagnosis<'_> {
                 format!("On {first}, check the clock, the agent's log, and the connection to the servers' RPC port.");
             self.fault(Kind::AgentsStalled, first, &what, &next);
         }
-        if let Some((first, nodes)) = first_and_more(&status.unmonitored_nodes) {
+        for (first, nodes) in self.split(&status.unmonitored_nodes).filter_map(first_and_more) {
             let what = format!("Gossip does not monitor the agent of {nodes}: its services stay healthy if it fails.");
             let next = "Run tribune members on the leader. If the node is missing there, look for gossip errors in the \
                         logs of both hosts. If the host no longer exists, deregister the node.";
@@ -318,7 +340,7 @@ impl Diagnosis<'_> {
 
     fn check_idle_consul(&mut self) {
         let status = self.status;
-        if let Some((first, nodes)) = first_and_more(&status.failing_handbacks) {
+        for (first, nodes) in self.split(&status.failing_handbacks).filter_map(first_and_more) {
             let what = format!(
                 "Consul's agent on {nodes} cannot be updated with the services that are registered in Tribune. Any \
                  datacenter or peer that runs Consul gets outdated services."
@@ -420,6 +442,12 @@ impl Diagnosis<'_> {
             self.warn(Kind::RegistrationBlocked, node, &what, next);
         }
 
+        if let Some(error) = status.alerts.as_ref().and_then(|alerts| alerts.error.as_ref()) {
+            let what = format!("{node} has failed to post to alerts.webhook: {error}.");
+            let next = format!("Check the receiver and the URL, and then run `tribune alerts test` on {node}.");
+            self.warn(Kind::WebhookFailing, node, &what, &next);
+        }
+
         let remedies: BTreeSet<&String> = status.unapplied_keys.values().collect();
         for remedy in remedies {
             let affected = status.unapplied_keys.iter().filter(|(_, other)| *other == remedy);
@@ -458,37 +486,6 @@ impl Diagnosis<'_> {
                  without a renewal."
             );
             self.warn(Kind::LeaseOverdue, node, &what, &next);
-        }
-    }
-
-    /// Reports unreachable nodes apart from other failures, so that terminated hosts do not hide a failing application.
-    fn check_health(&mut self) {
-        let (liveness, checks): (Vec<_>, Vec<_>) =
-            self.status.critical_checks.iter().partition(|check| check.check_id == LIVENESS_CHECK);
-        if let Some(CriticalCheck { node, name, service, .. }) = checks.first() {
-            let what = match checks.len() {
-                1 => "1 check is critical, see below.".to_owned(),
-                count => format!("{count} checks are critical, see below."),
-            };
-            let next = format!("Start with the most recent failure: {name} on {node}.");
-            self.warn(Kind::ChecksCritical, if service.is_empty() { node } else { service }, &what, &next);
-        }
-        if let Some(CriticalCheck { node, .. }) = liveness.first() {
-            let names = list_names(liveness.iter().map(|check| check.node.clone()).collect());
-            let what = match liveness.len() {
-                1 => format!("Node {node} is unreachable."),
-                count => format!("{count} nodes are unreachable: {names}."),
-            };
-            let mut next = format!("Start with {node}: its agent or the whole machine is unreachable.");
-            // These services will still be critical when the node is back.
-            let own = checks.iter().filter(|check| check.node == *node && !check.service.is_empty());
-            let services: BTreeSet<&String> = own.map(|check| &check.service).collect();
-            if let Some(first) = services.first() {
-                let more = and_more(services.len());
-                next +=
-                    &format!(" Also check {first}{more}, which had failed on that node before it became unreachable.");
-            }
-            self.warn(Kind::NodesUnreachable, node, &what, &next);
         }
     }
 
@@ -566,7 +563,7 @@ fn first_and_more(names: &[String]) -> Option<(&str, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::diagnosis::BackupStatus;
+    use crate::diagnosis::{BackupStatus, CriticalCheck};
 
     fn healthy() -> ClusterStatus {
         ClusterStatus { has_leader: true, ..ClusterStatus::default() }

@@ -21,7 +21,7 @@ pub fn format_seconds(seconds: i64) -> String {
 }
 
 /// Lists the first names, and counts the others. Replaces control characters, because names are untrusted.
-pub(crate) fn list_names(mut names: Vec<String>) -> String {
+pub fn list_names(mut names: Vec<String>) -> String {
     if names.len() > NAMES_MAX {
         let more = names.split_off(NAMES_MAX).len();
         names.push(format!("and {more} more"));

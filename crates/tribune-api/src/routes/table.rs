@@ -90,6 +90,7 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/agent/host"                            AGENT   [OPERATOR_READ];
     "/v1/agent/members"                         AGENT   [ByName];
     "/v1/agent/reload"                          AGENT   [AGENT_WRITE];
+    "/v1/tribune/alerts/test"                   AGENT   [AGENT_WRITE];
     "/v1/agent/leave"                           AGENT   [AGENT_WRITE] kind: Leave;
     "/v1/agent/join/{*address}"                 AGENT   [AGENT_WRITE];
     "/v1/agent/token/{*kind}"                   AGENT   [AGENT_WRITE];

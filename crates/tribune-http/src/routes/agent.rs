@@ -71,6 +71,7 @@ pub(crate) fn routes() -> Router<Guarded<AgentContext>> {
         .route("/v1/agent/metrics/stream", get(stream_metrics))
         .route("/v1/agent/monitor", get(stream_logs))
         .route("/v1/agent/reload", put(reload_config))
+        .route("/v1/tribune/alerts/test", put(test_alerts))
         .route("/v1/agent/leave", put(leave_pool))
         .route("/v1/agent/join/{*address}", put(join_pool))
         .route("/v1/agent/force-leave/{*node}", put(force_leave))
@@ -162,6 +163,10 @@ async fn reload_config(context: Authorized<AgentContext>, query: Query) -> Resul
         return Ok(().into_response());
     }
     Ok(JsonBody::from(json::to_vec(&serde_json::json!({"NotApplied": unapplied}), query.layout)?).into_response())
+}
+
+async fn test_alerts(context: Authorized<AgentContext>) -> Result<(), Error> {
+    Ok(context.operations.test_alerts().await?)
 }
 
 async fn leave_pool(context: Authorized<AgentContext>) -> Result<(), Error> {

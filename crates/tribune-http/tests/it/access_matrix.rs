@@ -47,6 +47,7 @@ const AGENT: &[Row] = &[
     ("GET /v1/agent/host", "", "operator: r", Refused),
     ("GET /v1/agent/members", "", "node:n1 r", Hidden("n1")),
     ("PUT /v1/agent/reload", "", "agent:n1 w", Refused),
+    ("PUT /v1/tribune/alerts/test", "", "agent:n1 w", Refused),
     ("PUT /v1/agent/leave", "", "agent:n1 w", Refused),
     ("PUT /v1/agent/join/10.0.0.1", "", "agent:n1 w", Refused),
     ("PUT /v1/agent/token/x", r#"{"Token":""}"#, "agent:n1 w", Refused),

@@ -112,6 +112,10 @@ impl AgentOperations for Process {
         Box::pin(async move { Ok(BTreeMap::new()) })
     }
 
+    fn test_alerts(&self) -> BoxFuture<'_, Result<(), OperationError>> {
+        Box::pin(async move { Ok(()) })
+    }
+
     fn default_token(&self) -> Option<TokenSecret> {
         None
     }

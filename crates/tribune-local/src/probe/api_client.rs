@@ -1,7 +1,7 @@
 //! The HTTP client for the Docker daemon and for alert webhooks. HTTP checks do not use it.
 
 use reqwest::header::{HeaderMap, HeaderValue};
-use reqwest::{Client, ClientBuilder, redirect};
+use reqwest::{Client, ClientBuilder, StatusCode, redirect};
 use tribune_core::check::PROBE_HEADER;
 
 use super::error_chain;
@@ -31,7 +31,9 @@ pub(super) fn build_client(builder: ClientBuilder) -> Result<Client, String> {
 fn same_host_redirects() -> redirect::Policy {
     redirect::Policy::custom(|attempt| {
         let first = attempt.previous().first().and_then(|url| url.host_str());
-        if attempt.previous().len() > REDIRECTS_MAX || attempt.url().host_str() != first {
+        // Any other redirect turns a POST into a GET, whose success would pass for a delivery.
+        let keeps_body = matches!(attempt.status(), StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT);
+        if !keeps_body || attempt.previous().len() > REDIRECTS_MAX || attempt.url().host_str() != first {
             return attempt.stop();
         }
         attempt.follow()

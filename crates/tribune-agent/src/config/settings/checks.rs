@@ -42,7 +42,8 @@ pub(super) fn resolve_checks(config: &mut Config, network: &NetworkSettings, htt
 }
 
 pub(super) fn resolve_alerts(config: &mut Config) -> AlertConfig {
-    let description = "URL that receives a POST when a check becomes critical and when it recovers";
+    let description = "URL that receives a POST when a check of this agent becomes critical or recovers, and from \
+         servers when a problem of the datacenter appears or ends";
     let SecretText(webhook) = config.get("alerts.webhook", SecretText::default(), description);
     let url = webhook.parse::<Uri>().ok();
     let is_url = url.is_some_and(|url| matches!(url.scheme_str(), Some("http" | "https")) && url.host().is_some());

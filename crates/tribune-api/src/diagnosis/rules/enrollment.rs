@@ -18,8 +18,9 @@ const EXPIRY_NOTICE_MAX: SignedDuration = SignedDuration::from_hours(7 * 24);
 impl Diagnosis<'_> {
     pub(super) fn check_hosts(&mut self) {
         let status = self.status;
-        if let Some(first) = status.missing_hosts.first() {
-            let names = list_names(status.missing_hosts.clone());
+        for hosts in self.split(&status.missing_hosts) {
+            let first = &hosts[0];
+            let names = list_names(hosts.to_vec());
             let what = format!("The servers have no contact with these enrolled hosts: {names}.");
             let next = format!(
                 "Start their agents. If the servers have moved, point retry_join or its DNS name at one, or run `sudo \
@@ -27,13 +28,13 @@ impl Diagnosis<'_> {
             );
             self.fault(Kind::HostsMissing, first, &what, &next);
         }
-        if let Some(first) = status.unenrolled_members.first() {
-            let names = list_names(status.unenrolled_members.clone());
+        for members in self.split(&status.unenrolled_members) {
+            let names = list_names(members.to_vec());
             let what =
                 format!("These members have the gossip key, but are not enrolled, and so are not used: {names}.");
             let next = "Stop their agents. To add one, run `sudo tribune reset` on it, and join it with a new \
                         invitation. It refuses on a server, whose data may be newer than that of this datacenter.";
-            self.warn(Kind::HostsNotEnrolled, first, &what, next);
+            self.warn(Kind::HostsNotEnrolled, &members[0], &what, next);
         }
         for name in &status.departed_servers {
             let what = format!(

@@ -11,6 +11,9 @@ impl Diagnosis<'_> {
         let is_own_expiry = |it: &Problem| it.kind == Kind::CertificateExpiring && it.subject == status.datacenter;
         let reported = status.federation_problems.iter().filter(|it| !(has_old_certificate && is_own_expiry(it)));
         self.problems.extend(reported.cloned());
+        if self.is_itemized {
+            self.itemize_unreachable_datacenters();
+        }
 
         let Some(copy) = &status.acl_copy else { return };
         let source = &copy.source;
@@ -29,6 +32,18 @@ impl Diagnosis<'_> {
                 &what,
                 "If this persists, check the link with tribune federation.",
             );
+        }
+    }
+
+    /// The federation reports the loss of all other datacenters as one problem, whose subject is one of them.
+    fn itemize_unreachable_datacenters(&mut self) {
+        let status = self.status;
+        let reported = || status.federation_problems.iter().filter(|it| it.kind == Kind::DatacenterUnreachable);
+        let Some(summary) = reported().next() else { return };
+        for datacenter in status.datacenters.iter().flatten().filter(|it| it.is_cut_off()) {
+            if reported().all(|problem| problem.subject != datacenter.name) {
+                self.problems.push(Problem { subject: datacenter.name.clone(), ..summary.clone() });
+            }
         }
     }
 

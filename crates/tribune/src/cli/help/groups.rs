@@ -9,7 +9,7 @@ use crate::columns::wrap_text;
 const GROUPS: [(&str, &[&str]); 7] = [
     (
         "Diagnostic commands",
-        &["status", "health", "history", "members", "monitor", "info", "rtt", "debug", "troubleshoot"],
+        &["status", "health", "history", "alerts", "members", "monitor", "info", "rtt", "debug", "troubleshoot"],
     ),
     ("Service commands", &["catalog", "services", "maint", "query", "config", "xds"]),
     ("Key/value and coordination commands", &["kv", "lock", "session", "watch", "event"]),

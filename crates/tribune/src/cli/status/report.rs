@@ -136,6 +136,10 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
     for (datacenter, route) in &status.takeover_routes {
         text.push_str(&format!("\n  Takeover: {datacenter} is reached through {route}\n"));
     }
+    if let Some(alerts) = &status.alerts {
+        let open = alerts.open.map_or("this agent's checks".to_owned(), |count| format!("{count} open"));
+        text.push_str(&format!("\n  Alerts: {open}. To test the webhook: {sudo}tribune alerts test\n"));
+    }
     if let Some(XdsStatus { port, streams, .. }) = status.xds {
         text.push_str(&format!("\n  xDS on port {port}: streams {streams}\n"));
     }
@@ -364,6 +368,8 @@ mod tests {
 
     fn healthy_status() -> ClusterStatus {
         ClusterStatus {
+            alerts: None,
+            down_services: Vec::new(),
             reload_failed: false,
             foreign_servers: Default::default(),
             enrolled_hosts: None,

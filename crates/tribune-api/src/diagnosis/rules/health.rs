@@ -1,0 +1,125 @@
+//! The rules about the health of services and nodes.
+//!
+//! All are warnings, because the registry itself works. A failing application must not change the exit code of
+//! `tribune status`, on which a rolling restart waits.
+
+use std::collections::BTreeSet;
+
+use tribune_core::state::LIVENESS_CHECK;
+
+use super::Diagnosis;
+use crate::diagnosis::wording::{and_more, list_names};
+use crate::diagnosis::{CriticalCheck, ProblemKind as Kind};
+
+impl Diagnosis<'_> {
+    pub(super) fn check_services(&mut self) {
+        for services in self.split(&self.status.down_services) {
+            let first = &services[0];
+            let what = match services.len() {
+                1 => format!("Service {first} has no healthy instance."),
+                count => format!("{count} services have no healthy instance: {}.", list_names(services.to_vec())),
+            };
+            self.warn(Kind::ServicesDown, first, &what, &format!("To see why, run: tribune health {first}"));
+        }
+    }
+
+    pub(super) fn check_critical_checks(&mut self) {
+        let checks: Vec<_> = self.status.critical_checks.iter().filter(|it| it.check_id != LIVENESS_CHECK).collect();
+        let mut subjects = BTreeSet::new();
+        for checks in self.split(&checks) {
+            let CriticalCheck { node, name, service, .. } = checks[0];
+            let subject = if service.is_empty() { node } else { service };
+            if !subjects.insert(subject) {
+                continue;
+            }
+            let what = match checks.len() {
+                // No list of checks follows an itemized problem.
+                _ if self.is_itemized => format!("A check of {subject} is critical."),
+                1 => "1 check is critical, see below.".to_owned(),
+                count => format!("{count} checks are critical, see below."),
+            };
+            let start = if self.is_itemized { "Start with" } else { "Start with the most recent failure:" };
+            self.warn(Kind::ChecksCritical, subject, &what, &format!("{start} {name} on {node}."));
+        }
+    }
+
+    /// Reports unreachable nodes apart from other failures, so that terminated hosts do not hide a failing application.
+    pub(super) fn check_unreachable_nodes(&mut self) {
+        let checks = &self.status.critical_checks;
+        let liveness = checks.iter().filter(|check| check.check_id == LIVENESS_CHECK);
+        let unreachable: Vec<String> = liveness.map(|check| check.node.clone()).collect();
+        let failures = checks.iter().filter(|check| !check.service.is_empty());
+        let failures: BTreeSet<(&str, &str)> = failures.map(|it| (it.node.as_str(), it.service.as_str())).collect();
+        for nodes in self.split(&unreachable) {
+            let node = nodes[0].as_str();
+            let what = match nodes.len() {
+                1 => format!("Node {node} is unreachable."),
+                count => format!("{count} nodes are unreachable: {}.", list_names(nodes.to_vec())),
+            };
+            let mut next = format!("Start with {node}: its agent or the whole machine is unreachable.");
+            // These services will still be critical when the node is back.
+            let own: Vec<_> = failures.range((node, "")..).take_while(|(other, _)| *other == node).collect();
+            if let Some((_, first)) = own.first() {
+                let more = and_more(own.len());
+                next +=
+                    &format!(" Also check {first}{more}, which had failed on that node before it became unreachable.");
+            }
+            self.warn(Kind::NodesUnreachable, node, &what, &next);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::Timestamp;
+
+    use super::*;
+    use crate::diagnosis::{ClusterStatus, Problem, StatusResponses, diagnose, diagnose_each_subject};
+    use crate::summary::ServiceSummary;
+
+    fn subjects(problems: &[Problem]) -> Vec<&str> {
+        problems.iter().map(|problem| problem.subject.as_str()).collect()
+    }
+
+    #[test]
+    fn services_without_a_usable_instance_are_one_warning() {
+        let service = |(name, [passing, warning, critical, maintenance]): (&str, [usize; 4])| ServiceSummary {
+            name: name.into(),
+            passing,
+            warning,
+            critical,
+            maintenance,
+            ..ServiceSummary::default()
+        };
+        let services = [
+            ("down", [0, 0, 2, 0]),
+            ("partly", [1, 0, 2, 0]),
+            ("slow", [0, 1, 2, 0]),
+            ("planned", [0, 0, 0, 2]),
+            ("rest", [0, 0, 1, 1]),
+        ];
+        let services = services.map(service).into();
+        let status = StatusResponses { has_leader: true, services, ..StatusResponses::default() }.into();
+        let [problem] = &diagnose(&status, Timestamp::UNIX_EPOCH)[..] else { panic!("{status:?}") };
+        assert_eq!(problem.what, "2 services have no healthy instance: down, rest.");
+        assert!(!problem.is_critical());
+        assert_eq!(subjects(&diagnose_each_subject(&status, Timestamp::UNIX_EPOCH)), ["down", "rest"]);
+    }
+
+    #[test]
+    fn an_itemized_diagnosis_omits_no_subject() {
+        let check = |node: &str, check_id: &str, service: &str| CriticalCheck {
+            node: node.into(),
+            check_id: check_id.into(),
+            service: service.into(),
+            ..CriticalCheck::default()
+        };
+        let mut critical_checks = vec![check("n0", "a", "web"), check("n1", "a", "web"), check("n1", "b", "db")];
+        critical_checks.extend((0..7).map(|number| check(&format!("n{number}"), LIVENESS_CHECK, "")));
+        let status = ClusterStatus { has_leader: true, critical_checks, ..ClusterStatus::default() };
+        assert_eq!(subjects(&diagnose(&status, Timestamp::UNIX_EPOCH)), ["web", "n0"]);
+        let problems = diagnose_each_subject(&status, Timestamp::UNIX_EPOCH);
+        assert_eq!(subjects(&problems), ["web", "db", "n0", "n1", "n2", "n3", "n4", "n5", "n6"]);
+        assert!(problems[3].next.contains("Also check db and 1 more") && !problems[4].next.contains("Also"));
+    }
+}
