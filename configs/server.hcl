@@ -71,7 +71,8 @@ telemetry {
 }
 
 # Send one alert when a check on this host turns critical and one when it recovers: a JSON POST to the webhook, a log
-# line, or both. This is a Tribune extension. The webhook URL is treated as a secret and never logged.
+# line, or both. Servers also post the problems of the datacenter, such as a dead host, so give all of them the same
+# webhook. This is a Tribune extension. The webhook URL is treated as a secret and never logged.
 #
 # alerts {
 #   webhook = "https://hooks.example.com/services/T0/B0/token"

@@ -931,6 +931,19 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
 
+  /v1/tribune/alerts/test:
+    put:
+      tags: [Operations]
+      operationId: testAlerts
+      summary: Post a test message to the agent's webhook
+      description: Never forwarded. Requires `agent:write` on the agent.
+      responses:
+        "200":
+          description: The receiver has accepted the message.
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
   /v1/tribune/ca/rotate:
     post:
       tags: [ACL]

@@ -37,6 +37,7 @@ const PRODUCTION: &[&str] = &[
     "operations/recovery.md",
 ];
 const APPLICATIONS: &[&str] = &["operations/deployment.md", "operations/docker.md", "operations/weights.md"];
+const ALERTS: &[&str] = &["operations/deployment.md", "operations/alerts.md"];
 const SERVER_LOSS: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/server-loss.md"];
 const ENROLLMENT: &[&str] = &["operations/deployment.md", "operations/everyday-tasks.md", "operations/enrollment.md"];
 const PRIMARY_LOSS: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/primary-loss.md"];
@@ -78,7 +79,7 @@ fn an_assertion_cannot_change_the_cluster() {
 #[test]
 fn every_shell_block_is_run_or_has_a_skip_reason() {
     let guides = [README, TUTORIAL, HTTP_API, PRODUCTION, SERVER_LOSS, ENROLLMENT, PRIMARY_LOSS, EXTERNAL_PKI, UPGRADE];
-    for page in guides.concat().iter().chain(APPLICATIONS) {
+    for page in guides.concat().iter().chain(APPLICATIONS).chain(ALERTS) {
         assert!(!page::read(page).is_empty(), "{page} has no steps");
     }
 }
@@ -111,6 +112,12 @@ fn two_datacenters_are_deployed_secured_and_restored() {
 #[ignore = "needs root and network namespaces; run .ci/suite docs"]
 fn containers_find_services_and_weights_steer_them() {
     follow("applications", &format!("{DC1} {NEW_HOST}"), BINARY, APPLICATIONS);
+}
+
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/suite docs"]
+fn a_dead_host_is_posted_to_a_webhook() {
+    follow("alerts", DC1, BINARY, ALERTS);
 }
 
 #[test]
