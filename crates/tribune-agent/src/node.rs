@@ -8,6 +8,7 @@ mod auto_reload;
 mod debug_config;
 mod enrollment;
 mod events;
+mod external_checks;
 mod foreign_servers;
 mod host_info;
 mod identity_tasks;
@@ -46,6 +47,7 @@ use tracing::Level;
 use tribune_api::agent::{AgentMetrics, AgentSelf, AgentVersion, MemberBody};
 use tribune_api::diagnosis::BackupStatus;
 use tribune_core::acl::TokenSecret;
+use tribune_core::check::ExternalSummary;
 use tribune_core::lookup::Resolver;
 use tribune_core::{Authority, Authorizer, NodeName};
 use tribune_dns::LiveDnsConfig;
@@ -148,6 +150,8 @@ pub(crate) struct RunningNode {
     refused_hosts: Arc<RefusedHosts>,
     /// The backups of an enrolled server, as of a few seconds ago.
     backup: Mutex<Option<BackupStatus>>,
+    /// The external checks, while this server leads.
+    external_summary: Mutex<ExternalSummary>,
     /// User events that have arrived and concern this node.
     received_events: ReceivedEvents,
     /// Ids of the pool's events that were already checked, whether they concern this node or not.
@@ -175,6 +179,7 @@ impl RunningNode {
             foreign_servers: Mutex::default(),
             refused_hosts: Arc::default(),
             backup: Mutex::default(),
+            external_summary: Mutex::default(),
             received_events: ReceivedEvents::default(),
             seen_event_ids: Mutex::default(),
             ui_sessions: tribune_ui::LoginSessions::default(),

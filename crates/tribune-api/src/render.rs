@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde::ser::{SerializeMap, SerializeStruct};
 use serde::{Serialize, Serializer};
+use tribune_core::check::is_external_node;
 use tribune_core::check::is_maintenance_check;
 use tribune_core::state::{CheckView, InstanceView, NodeView, ServiceView};
 use tribune_core::{
@@ -205,15 +206,12 @@ pub struct CheckJson<'a> {
     pub secrets: SecretVisibility,
 }
 
-/// Metadata key that marks nodes without an agent. The tool that runs their checks (consul-esm) reads the definitions
-/// from the catalog, including passwords.
-const EXTERNAL_NODE: &str = "external-node";
-
 impl<'a> From<CheckView<'a>> for CheckJson<'a> {
     fn from(view: CheckView<'a>) -> Self {
         let Versioned { value: check, created, modified } = view.check;
         let node = &view.node.value;
-        let is_read = check.definition.is_some() && node.meta.get(EXTERNAL_NODE).is_some_and(|it| it == "true");
+        // consul-esm reads the definitions on external nodes from the catalog, including their passwords.
+        let is_read = check.definition.is_some() && is_external_node(node);
         let secrets = if is_read { SecretVisibility::Exposed } else { SecretVisibility::Masked };
         let indexes = (created.0, modified.0);
         Self { node: node.name.as_str(), check, service: view.service, indexes, secrets }

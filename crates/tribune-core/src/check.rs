@@ -9,6 +9,7 @@
 //!
 //! This module runs no probes and reads no clock: results and the time are passed in.
 
+mod external;
 mod maintenance;
 mod output;
 mod reserved;
@@ -19,11 +20,15 @@ mod state_machine;
 /// inter-node ports reject such requests regardless of the agent's certificate.
 pub const PROBE_HEADER: &str = "x-tribune-health-check";
 
+pub use external::{
+    EXTERNAL_NODE_KEY, ExternalCheckRules, ExternalMonitor, ExternalProbe, ExternalRound, ExternalSummary,
+    ProbeContact, UncheckedReason, is_external_node,
+};
 pub use maintenance::{MaintenanceProgress, MaintenanceRequest};
 pub use output::{OUTPUT_BYTES_DEFAULT, truncate_output};
 pub use reserved::{ReservedCheck, is_maintenance_check};
 pub use spec::{
-    CheckKind, CheckSpec, HostCheck, HostResource, INTERVAL_MIN, InvalidCheck, NODE_MAINTENANCE,
+    CheckKind, CheckSpec, HostCheck, HostResource, INTERVAL_MIN, InvalidCheck, NODE_MAINTENANCE, REMOVAL_MIN,
     SERVICE_MAINTENANCE_PREFIX,
 };
 pub use state_machine::{CheckChange, CheckEvent, CheckMachine, ProbeObservation};

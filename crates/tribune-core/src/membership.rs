@@ -29,7 +29,7 @@ pub(crate) use ownership::is_agent_record;
 pub use ownership::{AGENT_META_KEY, VERSION_META_KEY};
 use ownership::{has_liveness_check, is_node_of_agent};
 pub use reachability::REACHABLE_PREFIX;
-pub(crate) use unknown_health::{UNREACHABLE_PREFIX, shows_unknown_health};
+pub(crate) use unknown_health::{UNREACHABLE_KIND, UNREACHABLE_PREFIX, new_mark, shows_unknown_health};
 pub use unsynced::{SyncLag, UnsyncedAgents};
 
 /// The human-readable name of the liveness check.

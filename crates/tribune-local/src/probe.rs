@@ -1,10 +1,12 @@
 //! Health check probes. Each check kind has its own module; this file holds the dispatch and the shared limits.
 
 pub(crate) mod alias;
+mod allowed_networks;
 mod api_client;
 mod credentials;
 mod dial;
 pub(crate) mod docker;
+mod external;
 mod grpc;
 mod h2ping;
 mod host;
@@ -26,9 +28,11 @@ use tribune_core::{Catalog, CheckDefinition, CheckKind, CheckSpec, HealthStatus}
 use crate::error::Error;
 use crate::snapshot::RegisteredCheck;
 use crate::sync_authorizer::SyncAuthorizer;
+use dial::Dialer;
 use tls::ProbeTls;
 
 pub use credentials::{ProbeCertificate, ProbeCredentials, TrustedAuthorities};
+pub use external::ExternalProber;
 
 /// Maximum number of concurrent network probes. Each uses a file descriptor. Even if all hang for the ten-second
 /// timeout, about a hundred probes per second still complete.
@@ -129,11 +133,8 @@ impl Prober {
         let start = Instant::now();
         let probing = self.run_probe(spec, check.kind, time);
 
-        // The HTTP probe enforces its own timeout: a status received in time counts even if the body is incomplete.
-        let result = match check.kind {
-            CheckKind::Http => Ok(probing.await),
-            _ => timeout(time, probing).await,
-        };
+        // Network probes enforce their own timeout.
+        let result = if check.kind.uses_network() { Ok(probing.await) } else { timeout(time, probing).await };
         let result = match result {
             Ok(result) => result,
             Err(_) if program => ProbeResult::critical(format!("Timed out ({time:?}) running check")),
@@ -146,11 +147,9 @@ impl Prober {
         let definition: &CheckDefinition = &spec.definition;
         let bytes_max = spec.output_bytes_max(self.output_bytes_max);
         match kind {
-            CheckKind::Http => http::probe(definition, &self.tls, bytes_max, time).await,
-            CheckKind::Tcp => tcp::probe(definition, &self.tls).await,
-            CheckKind::Udp => udp::probe(definition, time).await,
-            CheckKind::Grpc => grpc::probe(definition, &self.tls).await,
-            CheckKind::H2ping => h2ping::probe(definition, &self.tls).await,
+            CheckKind::Http | CheckKind::Tcp | CheckKind::Udp | CheckKind::Grpc | CheckKind::H2ping => {
+                probe_network(definition, kind, &Dialer::default(), &self.tls, bytes_max, time).await
+            }
             CheckKind::Script => script::probe(&definition.script_args, bytes_max).await,
             CheckKind::Docker => self.docker.probe(definition, bytes_max).await,
             CheckKind::OsService => os_service::probe(&definition.os_service).await,
@@ -169,6 +168,27 @@ impl Prober {
         let output = truncate_output(&result.output, bytes_max);
         ProbeObservation { status: result.status, output: Arc::from(&*output), took: elapsed }
     }
+}
+
+/// Runs a network probe within `time`, and quotes up to `bytes_max` of the response.
+async fn probe_network(
+    definition: &CheckDefinition,
+    kind: CheckKind,
+    dialer: &Dialer,
+    tls: &ProbeTls,
+    bytes_max: usize,
+    time: Duration,
+) -> ProbeResult {
+    let ended = match kind {
+        // A status that is received in time counts even if the body is incomplete, so this one keeps the time itself.
+        CheckKind::Http => Ok(http::probe(definition, dialer, tls, bytes_max, time).await),
+        CheckKind::Tcp => timeout(time, tcp::probe(definition, dialer, tls)).await,
+        CheckKind::Udp => timeout(time, udp::probe(definition, dialer, time)).await,
+        CheckKind::Grpc => timeout(time, Box::pin(grpc::probe(definition, dialer, tls, bytes_max > 0))).await,
+        CheckKind::H2ping => timeout(time, Box::pin(h2ping::probe(definition, dialer, tls))).await,
+        _ => Ok(ProbeResult::critical(format!("a check of kind {} has no network address", kind.as_str()))),
+    };
+    ended.unwrap_or_else(|_| ProbeResult::silent(time))
 }
 
 /// Formats an error and its sources on one line.

@@ -6,6 +6,8 @@ pub(crate) mod backups;
 mod demo;
 mod displaced_sites;
 mod exhaustion;
+mod external_check_load;
+mod external_checks;
 mod healing;
 mod hostile_datacenter;
 mod irregular_servers;

@@ -11,6 +11,7 @@ mod config_entries;
 mod definitions;
 mod dns;
 mod enrolled_host;
+mod external_checks;
 mod federation;
 mod http;
 mod identity;
@@ -54,6 +55,7 @@ pub use acl::{AclSettings, KubernetesAclSettings, LoginSettings};
 pub(crate) use address::{HostAddresses, KeptAddress};
 pub use cluster::{BootstrapMode, ClusterSettings, JoinSettings, NodeRole};
 pub use definitions::read_services;
+pub(crate) use external_checks::ExternalCheckSettings;
 pub use federation::WanSettings;
 pub use http::HttpSettings;
 pub use identity::IdentitySettings;
@@ -120,6 +122,8 @@ pub struct Settings {
     pub named_recursors: Vec<String>,
     /// Settings for running and syncing checks.
     pub checks: CheckSettings,
+    /// The checks that the leader runs for nodes without an agent.
+    pub(crate) external_checks: ExternalCheckSettings,
     /// Destinations of alerts about checks that become critical.
     pub alerts: AlertConfig,
     /// Raft settings.
@@ -226,6 +230,7 @@ impl Settings {
             network::refuse_tls_ports(config, &network);
         }
 
+        let checks = checks::resolve_checks(config, &network, &http);
         let takeover = takeover::resolve_takeover(config, &datacenter, &network, is_server);
         let takeover_dir = takeover.agent.as_ref().map(|agent| agent.data_dir.clone());
         let (data_dir, consul_data_dir) = crate::data_dir::locate(resolve_data_dir(config), takeover_dir);
@@ -245,7 +250,8 @@ impl Settings {
             entry: http::resolve_entry(config),
             federation: federation::resolve_federation(config, &datacenter, is_server),
             invitation: invitation::resolve_invitation(config),
-            checks: checks::resolve_checks(config, &network, &http),
+            external_checks: external_checks::resolve_external_checks(config, &cluster, &checks),
+            checks,
             alerts: checks::resolve_alerts(config),
             raft: raft::resolve_raft(config),
             restored_node_timeout: raft::resolve_restored_node_timeout(config),

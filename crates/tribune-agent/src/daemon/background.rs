@@ -22,6 +22,7 @@ impl Daemon {
         self.start_identity_tasks();
         self.start_node_tasks();
         self.start_diagnosis();
+        self.start_external_checks();
         self.start_metrics();
         self.start_lookup_reports();
         self.start_coordinate_updates();
@@ -124,6 +125,17 @@ impl Daemon {
             "the diagnosis task"
         };
         self.tasks.spawn_on(exporting, &self.request_runtime);
+    }
+
+    /// Runs the checks of nodes without an agent. Thousands of probes must not delay a heartbeat either.
+    fn start_external_checks(&mut self) {
+        let node = self.node.clone();
+        let stop = self.stop_leading.clone();
+        let checking = async move {
+            stop.run_until_cancelled(may_complete(Box::pin(node.run_external_checks()))).await;
+            "the external check task"
+        };
+        self.tasks.spawn_on(checking, &self.request_runtime);
     }
 
     fn start_lookup_reports(&mut self) {

@@ -81,7 +81,8 @@ impl RunningNode {
             let reason = "this agent has no alerts.webhook: set it, and restart the agent";
             return Err(OperationError::BadRequest(reason.to_owned()));
         };
-        webhook.post(&self.message_origin().describe_test()).await.map_err(OperationError::Failed)
+        let result = webhook.post(&self.message_origin().describe_test()).await;
+        result.map_err(|reason| OperationError::Failed(format!("the agent failed to post to alerts.webhook: {reason}")))
     }
 
     pub(super) fn alert_status(&self) -> Option<AlertStatus> {

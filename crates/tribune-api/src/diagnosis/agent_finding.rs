@@ -10,6 +10,7 @@
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use tribune_core::check::UncheckedReason;
 
 use super::{Problem, ProblemKind};
 
@@ -56,6 +57,20 @@ pub enum AgentFinding {
         /// The name of that datacenter.
         datacenter: String,
     },
+    /// As the leader, it does not keep the status of some check definitions in the catalog current.
+    ChecksNotRun {
+        /// Why not.
+        reason: UncheckedReason,
+        /// The number of checks.
+        count: usize,
+        /// The node of the first, or empty if its name is not plain.
+        node: String,
+    },
+    /// As the leader, it runs external checks. This is no problem.
+    ExternalChecksRun {
+        /// The number of checks.
+        count: usize,
+    },
     /// It has a problem whose details are only for its own callers.
     LocalProblem {
         /// The kind of that problem.
@@ -69,6 +84,13 @@ pub enum AgentFinding {
 impl AgentFinding {
     /// The gossip tag of a server that has findings. The value is their list in JSON.
     pub const TAG: &'static str = "findings";
+
+    /// Creates the finding for checks that are not run. Whoever registers a node chooses its name, which must not be able
+    /// to hide the finding.
+    pub fn checks_not_run(reason: UncheckedReason, count: usize, node: &str) -> Self {
+        let node = if is_plain_name(node) { node.to_owned() } else { String::new() };
+        Self::ChecksNotRun { reason, count, node }
+    }
 
     /// Returns the value of the tag for a server with these findings and this diagnosis of itself. What does not fit is
     /// omitted, beginning with the last of `findings`.
@@ -97,8 +119,12 @@ impl AgentFinding {
     /// Returns whether the name in this finding, if it has one, could be that of an enrolled host. Any other may be a
     /// command that an attacker wants to appear in a remedy.
     pub fn has_plain_name(&self) -> bool {
-        let (Self::HostRefused { node, .. } | Self::HostCloned { node, .. }) = self else { return true };
-        node.len() <= NAME_BYTES_MAX && node.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'))
+        match self {
+            Self::HostRefused { node, .. } | Self::HostCloned { node, .. } | Self::ChecksNotRun { node, .. } => {
+                is_plain_name(node)
+            }
+            _ => true,
+        }
     }
 
     fn of_problem(problem: &Problem) -> Option<Self> {
@@ -107,6 +133,10 @@ impl AgentFinding {
         }
         summarize_local_problem(problem.kind).map(|_| Self::LocalProblem { problem: problem.kind })
     }
+}
+
+pub(super) fn is_plain_name(name: &str) -> bool {
+    name.len() <= NAME_BYTES_MAX && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'))
 }
 
 /// Says what a server with a problem of this kind does. Returns `None` if other hosts find such problems by themselves.

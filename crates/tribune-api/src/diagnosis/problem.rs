@@ -134,6 +134,10 @@ pub enum ProblemKind {
     RecursionRefused,
     /// Services have instances, but none that is healthy.
     ServicesDown,
+    /// The catalog has check definitions that nobody runs.
+    ChecksNotRun,
+    /// The leader reaches few of the targets of external checks, and keeps the last instances in service.
+    ChecksUnanswered,
     /// Checks of services or nodes are critical.
     ChecksCritical,
     /// The agents or machines of some nodes are down.

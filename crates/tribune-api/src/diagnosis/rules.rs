@@ -1,6 +1,7 @@
 //! The rules that turn the facts about a datacenter into problems, each with its remedy.
 
 mod enrollment;
+mod external_checks;
 mod federation;
 mod findings;
 mod health;

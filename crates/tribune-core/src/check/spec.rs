@@ -23,7 +23,7 @@ pub const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Minimum time before a critical service is deregistered. Shorter values are raised to this so that a brief restart
 /// does not remove the service.
-const REMOVAL_MIN: Duration = Duration::from_secs(60);
+pub const REMOVAL_MIN: Duration = Duration::from_secs(60);
 
 /// The definition of a check.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -173,6 +173,11 @@ impl CheckKind {
     pub fn is_probed(self) -> bool {
         !matches!(self, Self::Ttl | Self::Alias | Self::Maintenance | Self::Invalid)
     }
+
+    /// Returns whether checks of this kind only talk to a network address, so that another host can run them.
+    pub fn uses_network(self) -> bool {
+        matches!(self, Self::Http | Self::Tcp | Self::Udp | Self::Grpc | Self::H2ping)
+    }
 }
 
 impl CheckDefinition {
@@ -182,7 +187,7 @@ impl CheckDefinition {
     }
 
     /// Returns the kinds that the fields select, in the order of [`CheckKind`]. The first takes precedence.
-    fn kinds(&self) -> impl Iterator<Item = CheckKind> {
+    pub(super) fn kinds(&self) -> impl Iterator<Item = CheckKind> {
         let script = !self.script_args.is_empty();
         let kinds = [
             (CheckKind::Grpc, !self.grpc.is_empty()),

@@ -247,7 +247,8 @@ impl CheckMachine {
         (previous_output != self.output).then_some(CheckChange::Output)
     }
 
-    fn schedule_removal(&mut self, now: Timestamp) {
+    /// Starts the time after which a critical check deregisters its service, or starts it again.
+    pub(super) fn schedule_removal(&mut self, now: Timestamp) {
         let critical = self.status == HealthStatus::Critical;
         if let Some(removal) = &mut self.removal {
             removal.at = critical.then(|| next_removal_check(now.saturating_add(removal.after)));

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::ownership::has_liveness_check;
-use super::unknown_health::{UNREACHABLE_PREFIX, UnknownHealth, new_mark, remove_marks};
+use super::unknown_health::{UNREACHABLE_KIND, UNREACHABLE_PREFIX, UnknownHealth, new_mark, remove_marks};
 use super::{ALIVE_OUTPUT, Liveness, Member, NOT_ALIVE_OUTPUT, is_marked_alive, is_same_node, liveness_check};
 use crate::command::{Command, Deregistration, DeregistrationTarget, Registration};
 use crate::ids::FoldedName;
@@ -16,9 +16,6 @@ use crate::state::{InstanceView, LIVENESS_CHECK, NodeView, View};
 /// The prefix of the ID of the check that an instance on an unreachable host gets. The instance's ID follows. The check
 /// is critical, unless the instance is among the last of its service.
 pub const REACHABLE_PREFIX: &str = "tribune-reachable:";
-
-/// The type of that check while it passes. It differs from that of the mass-failure guard, which `status` reports.
-const UNREACHABLE_KIND: &str = "unreachable";
 
 /// Returns the nodes of agents that are not live members. After a restart, gossip does not list those that stayed off.
 pub(crate) fn unreachable_hosts(members: &[Member], view: View<'_>) -> BTreeSet<FoldedName> {

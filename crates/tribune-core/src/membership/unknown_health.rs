@@ -15,6 +15,8 @@
 //! An instance that stays in service has a passing check with a type instead, so that a failover can prefer another
 //! datacenter (see `lookup/plan.rs`). In the log that is the liveness check, and in a provisional catalog its mark.
 //! Hosts that a leader still expects after a power loss or a restore have one too (see `missing_nodes.rs`).
+//!
+//! `check/external/silence.rs` applies the same rule to instances without an agent that the leader cannot reach.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,6 +30,9 @@ use crate::state::{InstanceView, LIVENESS_CHECK, NodeView, View};
 
 /// The prefix of the ID of a mark in the log. The instance's ID follows.
 pub(crate) const UNREACHABLE_PREFIX: &str = "tribune-unreachable:";
+
+/// The type of a mark that passes. It differs from that of the mass-failure guard, which `status` reports.
+pub(crate) const UNREACHABLE_KIND: &str = "unreachable";
 
 /// The hosts whose health is unknown, and what follows for the services of one state.
 pub(super) struct UnknownHealth<'a> {
@@ -105,7 +110,7 @@ fn own_status(instance: &InstanceView<'_>, prefix: &str) -> HealthStatus {
 }
 
 /// Returns a mark for an instance. One whose ID leaves no room for the prefix gets none, and stays in service.
-pub(super) fn new_mark(instance: &InstanceView<'_>, prefix: &str, output: &str) -> Option<Check> {
+pub(crate) fn new_mark(instance: &InstanceView<'_>, prefix: &str, output: &str) -> Option<Check> {
     let id = &instance.service.value.id;
     let check = Check::new(CheckId::new(format!("{prefix}{id}")).ok()?, "Node Unreachable", HealthStatus::Critical);
     Some(Check { service_id: Some(id.clone()), output: output.into(), ..check })

@@ -6,13 +6,21 @@
 //! Every network probe must resolve and connect here, and a check's credentials go only to its own host.
 
 use std::io::{Error, ErrorKind, Result};
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::spawn_blocking;
 use tokio::time::sleep;
+use tribune_core::check::ProbeContact;
+
+use super::allowed_networks::ProbeNetworks;
 
 /// Head start of each connection attempt over the next one, as in Happy Eyeballs (RFC 8305).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
@@ -24,31 +32,124 @@ const ATTEMPTS_MAX: usize = 8;
 pub(super) trait ProbeStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ProbeStream for T {}
 
-/// Connects to the first address of `host:port` that accepts.
-pub(super) async fn connect(address: &str) -> Result<TcpStream> {
-    let stream = race_attempts(resolve(address, "tcp").await?, TcpStream::connect).await?;
-    // This can fail if the server has already closed the connection, which still passes a TCP check.
-    let _ = stream.set_nodelay(true);
-    Ok(stream)
+/// Makes the connections of one probe. By default it connects to any address.
+#[derive(Default)]
+pub(super) struct Dialer {
+    restriction: Option<DialRestriction>,
+    contact: Mutex<ProbeContact>,
+    /// The permit for the first lookup, if the probe has had to wait for one.
+    reserved_lookup: Mutex<Option<OwnedSemaphorePermit>>,
+    is_postponed: AtomicBool,
 }
 
-/// Returns the addresses of `host:port` in the system's order of preference. The port may be the name of a service that
-/// uses `protocol`. Errors do not quote the address, which may be part of a password in a malformed URL.
-pub(super) async fn resolve(address: &str, protocol: &str) -> Result<Vec<SocketAddr>> {
-    let (host, port) = split_host_port(address);
-    let port: u16 = match port.parse() {
-        Ok(number) => number,
-        Err(_) => {
-            let services = tokio::fs::read_to_string("/etc/services").await.unwrap_or_default();
-            find_port(&services, port, protocol).ok_or_else(|| Error::other("the port is missing or invalid"))?
-        }
-    };
+/// The limits on a probe whose target was chosen on another host.
+#[derive(Clone)]
+pub(super) struct DialRestriction {
+    pub(super) networks: Arc<ProbeNetworks>,
+    /// Limits the threads that wait for the system's resolver, which go on after their probe has timed out.
+    pub(super) lookups: Arc<Semaphore>,
+}
 
-    // Applications register the wildcard address that they listen on, even on a host without IPv6.
-    if host.parse::<Ipv6Addr>().is_ok_and(|ip| ip.is_unspecified()) {
-        return Ok(vec![(Ipv6Addr::LOCALHOST, port).into(), (Ipv4Addr::LOCALHOST, port).into()]);
+impl Dialer {
+    pub(super) fn restricted(restriction: DialRestriction, reserved_lookup: Option<OwnedSemaphorePermit>) -> Self {
+        Self { restriction: Some(restriction), reserved_lookup: Mutex::new(reserved_lookup), ..Self::default() }
     }
-    Ok(lookup_host((host, port)).await?.collect())
+
+    /// Returns whether the probe has ended before sending anything, because there was no room for its lookup.
+    pub(super) fn is_postponed(&self) -> bool {
+        self.is_postponed.load(Ordering::Relaxed)
+    }
+
+    /// Connects to the first address of `host:port` that accepts.
+    pub(super) async fn connect(&self, address: &str) -> Result<TcpStream> {
+        let addresses = self.resolve(address, "tcp").await?;
+        let stream = self.note_outcome(race_attempts(addresses, TcpStream::connect).await)?;
+        // This can fail if the server has already closed the connection, which still passes a TCP check.
+        let _ = stream.set_nodelay(true);
+        Ok(stream)
+    }
+
+    /// Returns the allowed addresses of `host:port` in the system's order of preference. The port may be the name of a
+    /// service that uses `protocol`. Errors do not quote the address, which may be part of a password in a malformed URL.
+    pub(super) async fn resolve(&self, address: &str, protocol: &str) -> Result<Vec<SocketAddr>> {
+        let (host, port) = split_host_port(address);
+        let port: u16 = match port.parse() {
+            Ok(number) => number,
+            Err(_) => {
+                let services = tokio::fs::read_to_string("/etc/services").await.unwrap_or_default();
+                find_port(&services, port, protocol).ok_or_else(|| Error::other("the port is missing or invalid"))?
+            }
+        };
+
+        self.note_contact(ProbeContact::Silent);
+        let mut addresses = self.look_up(host, port).await?;
+        if let Some(restriction) = &self.restriction {
+            // The caller connects to these very addresses, so a second lookup cannot change the target.
+            addresses.retain(|address| restriction.networks.allows(address.ip()));
+            if addresses.is_empty() {
+                self.note_contact(ProbeContact::Forbidden);
+                return Err(Error::new(ErrorKind::PermissionDenied, "the address is not in external_checks.networks"));
+            }
+        }
+        Ok(addresses)
+    }
+
+    /// Returns how far the probe has got.
+    pub(super) fn contact(&self) -> ProbeContact {
+        *self.contact.lock()
+    }
+
+    /// Records progress. Once the target has answered, what happens after a redirect does not count.
+    pub(super) fn note_contact(&self, contact: ProbeContact) {
+        let mut noted = self.contact.lock();
+        if *noted != ProbeContact::Answered {
+            *noted = contact;
+        }
+    }
+
+    /// Records whether the outcome of a network operation is an answer, as a refusal is, and passes it on.
+    pub(super) fn note_outcome<T>(&self, outcome: Result<T>) -> Result<T> {
+        let is_answer =
+            |error: &Error| matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset);
+        if outcome.as_ref().err().is_none_or(is_answer) {
+            self.note_contact(ProbeContact::Answered);
+        }
+        outcome
+    }
+
+    async fn look_up(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>> {
+        match host.parse::<IpAddr>() {
+            // Applications register the wildcard address that they listen on, even on a host without IPv6.
+            Ok(IpAddr::V6(Ipv6Addr::UNSPECIFIED)) => {
+                return Ok(vec![(Ipv6Addr::LOCALHOST, port).into(), (Ipv4Addr::LOCALHOST, port).into()]);
+            }
+            Ok(ip) => return Ok(vec![(ip, port).into()]),
+            Err(_) => {}
+        }
+        let permit = self.lookup_permit().await?;
+        let target = (host.to_owned(), port);
+        let lookup = spawn_blocking(move || {
+            let _permit = permit;
+            target.to_socket_addrs().map(Iterator::collect)
+        });
+        lookup.await?
+    }
+
+    /// Fails instead of waiting, or names that hang in the resolver would use up the timeouts of healthy targets.
+    async fn lookup_permit(&self) -> Result<Option<OwnedSemaphorePermit>> {
+        let Some(restriction) = &self.restriction else { return Ok(None) };
+        let lookups = restriction.lookups.clone();
+        if self.contact() == ProbeContact::Answered {
+            // This is a redirect, and starting again would repeat a request.
+            return Ok(lookups.acquire_owned().await.ok());
+        }
+        let permit = self.reserved_lookup.lock().take().or_else(|| lookups.try_acquire_owned().ok());
+        if permit.is_none() {
+            self.is_postponed.store(true, Ordering::Relaxed);
+            return Err(Error::other("too many names are being resolved"));
+        }
+        Ok(permit)
+    }
 }
 
 /// Returns the host, without brackets, and the port, which may be empty. An empty host means this host.
@@ -142,7 +243,7 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         for host in ["", "0.0.0.0", "[::]", "[127.0.0.1]", "[localhost]"] {
-            connect(&format!("{host}:{port}")).await.expect(host);
+            Dialer::default().connect(&format!("{host}:{port}")).await.expect(host);
         }
     }
 

@@ -13,15 +13,21 @@ use tribune_core::CheckDefinition;
 use tribune_core::check::PROBE_HEADER;
 
 use super::ProbeResult;
+use super::dial::Dialer;
 use super::h2ping::connect_stream;
 use super::tls::ProbeTls;
 
 /// Maximum response size. The message is two bytes, so anything over this limit is not a health response.
 const RESPONSE_BYTES_MAX: usize = 4096;
 
-pub(super) async fn probe(definition: &CheckDefinition, tls: &ProbeTls) -> ProbeResult {
+pub(super) async fn probe(
+    definition: &CheckDefinition,
+    dialer: &Dialer,
+    tls: &ProbeTls,
+    quotes_response: bool,
+) -> ProbeResult {
     let target = definition.grpc.as_str();
-    match request_health(definition, tls).await.map(ServingStatus::try_from) {
+    match request_health(definition, dialer, tls, quotes_response).await.map(ServingStatus::try_from) {
         Ok(Ok(ServingStatus::Serving)) => ProbeResult::passing(format!("gRPC check {target}: success")),
         Ok(status) => {
             let name = status.map_or("unrecognized", |status| status.as_str_name());
@@ -31,10 +37,16 @@ pub(super) async fn probe(definition: &CheckDefinition, tls: &ProbeTls) -> Probe
     }
 }
 
-async fn request_health(definition: &CheckDefinition, tls: &ProbeTls) -> Result<i32, String> {
+async fn request_health(
+    definition: &CheckDefinition,
+    dialer: &Dialer,
+    tls: &ProbeTls,
+    quotes_response: bool,
+) -> Result<i32, String> {
     let (address, service) = split_target(&definition.grpc);
     let origin = request_origin(definition, &address)?;
-    let stream = TokioIo::new(connect_stream(&address, definition, definition.grpc_use_tls.then_some(tls)).await?);
+    let tls = definition.grpc_use_tls.then_some(tls);
+    let stream = TokioIo::new(connect_stream(&address, definition, dialer, tls).await?);
 
     // hyper's tasks end when the client is dropped.
     let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await.map_err(|it| it.to_string())?;
@@ -54,7 +66,10 @@ async fn request_health(definition: &CheckDefinition, tls: &ProbeTls) -> Result<
     tokio::select! {
         response = client.check(HealthCheckRequest { service: service.to_owned() }) => match response {
             Ok(response) => Ok(response.into_inner().status),
-            Err(status) => Err(format!("rpc error: code {}: {}", i32::from(status.code()), status.message())),
+            Err(status) => {
+                let message = if quotes_response { status.message() } else { status.code().description() };
+                Err(format!("rpc error: code {}: {message}", i32::from(status.code())))
+            }
         },
         Err(error) = connection => Err(error.to_string()),
     }

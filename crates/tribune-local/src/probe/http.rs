@@ -16,8 +16,9 @@ use tokio::time::timeout;
 use tracing::debug;
 use tribune_core::CheckDefinition;
 
+use super::dial::{self, Dialer};
 use super::tls::ProbeTls;
-use super::{ProbeResult, dial, error_chain};
+use super::{ProbeResult, error_chain};
 use exchange::{ProbeRequest, ProbeResponse, exchange_http1, exchange_http2};
 use url::ProbeUrl;
 
@@ -36,6 +37,7 @@ const LOGIN_HEADERS: &[&str] = &["authorization", "cookie", "proxy-authorization
 /// One run of an HTTP check. What a redirect removes from the request stays removed, even if another one leads back.
 struct HttpProbe<'a> {
     definition: &'a CheckDefinition,
+    dialer: &'a Dialer,
     tls: ProbeTls,
     /// The URL of the check itself.
     origin: ProbeUrl,
@@ -46,6 +48,7 @@ struct HttpProbe<'a> {
 
 pub(super) async fn probe(
     definition: &CheckDefinition,
+    dialer: &Dialer,
     tls: &ProbeTls,
     bytes_max: usize,
     time: Duration,
@@ -59,6 +62,7 @@ pub(super) async fn probe(
     let origin = request.url.clone();
     let mut probe = HttpProbe {
         definition,
+        dialer,
         tls: tls.clone(),
         origin,
         has_left_host: false,
@@ -95,7 +99,7 @@ impl HttpProbe<'_> {
     }
 
     async fn send_request(&mut self) -> Result<(), String> {
-        let stream = dial::connect(&self.request.url.address).await.map_err(|error| error.to_string())?;
+        let stream = self.dialer.connect(&self.request.url.address).await.map_err(|error| error.to_string())?;
         self.withhold_credentials(stream.peer_addr().ok());
 
         let url = &self.request.url;

@@ -2,12 +2,13 @@
 
 use tribune_core::CheckDefinition;
 
+use super::ProbeResult;
+use super::dial::Dialer;
 use super::tls::ProbeTls;
-use super::{ProbeResult, dial};
 
-pub(super) async fn probe(definition: &CheckDefinition, tls: &ProbeTls) -> ProbeResult {
+pub(super) async fn probe(definition: &CheckDefinition, dialer: &Dialer, tls: &ProbeTls) -> ProbeResult {
     let address = definition.tcp.as_str();
-    let stream = match dial::connect(address).await {
+    let stream = match dialer.connect(address).await {
         Ok(stream) => stream,
         Err(error) => return ProbeResult::critical(format!("TCP connect {address}: {error}")),
     };

@@ -5,6 +5,7 @@
 mod alerts;
 mod datacenter;
 mod ephemeral;
+mod external_probes;
 mod maintenance;
 mod probes;
 mod registrations;

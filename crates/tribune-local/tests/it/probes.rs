@@ -48,7 +48,7 @@ async fn probe_once(agent: &LocalAgent, spec: CheckSpec) -> (HealthStatus, Strin
     (status, output)
 }
 
-async fn serve(router: Router) -> (SocketAddr, JoinSet<()>) {
+pub(crate) async fn serve(router: Router) -> (SocketAddr, JoinSet<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let mut server = JoinSet::new();
@@ -107,7 +107,7 @@ async fn http_status_code_sets_check_status() {
 }
 
 /// Redirects to the query of the request, keeping the method and the body.
-async fn redirect_to_query(uri: Uri) -> Redirect {
+pub(crate) async fn redirect_to_query(uri: Uri) -> Redirect {
     Redirect::temporary(uri.query().unwrap())
 }
 
@@ -307,7 +307,7 @@ async fn tcp_and_udp_probes_detect_closed_port() {
 }
 
 /// A certificate for this name that is its own CA.
-fn certificate_for(name: &str) -> (CertificateDer<'static>, Arc<CertifiedKey>) {
+pub(crate) fn certificate_for(name: &str) -> (CertificateDer<'static>, Arc<CertifiedKey>) {
     let made = rcgen::generate_simple_self_signed(vec![name.into()]).unwrap();
     let certificate = made.cert.der().clone();
     let key = rustls::pki_types::PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
@@ -315,12 +315,15 @@ fn certificate_for(name: &str) -> (CertificateDer<'static>, Arc<CertifiedKey>) {
     (certificate.clone(), Arc::new(CertifiedKey::new(vec![certificate], key)))
 }
 
-fn trusted(ca: &CertificateDer<'static>) -> TrustedAuthorities {
+pub(crate) fn trusted(ca: &CertificateDer<'static>) -> TrustedAuthorities {
     TrustedAuthorities { configured: vec![ca.clone()], ..TrustedAuthorities::default() }
 }
 
 /// Responds with `fine` over TLS. With a CA, requires a client certificate issued by it.
-async fn serve_tls(own: Arc<CertifiedKey>, client_ca: Option<CertificateDer<'static>>) -> (SocketAddr, JoinSet<()>) {
+pub(crate) async fn serve_tls(
+    own: Arc<CertifiedKey>,
+    client_ca: Option<CertificateDer<'static>>,
+) -> (SocketAddr, JoinSet<()>) {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let versions = rustls::ServerConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions();
     let builder = match client_ca {
@@ -422,7 +425,7 @@ async fn probe_presents_agent_certificate() {
 }
 
 /// Speaks the gRPC health protocol: `up` serves, `down` does not, others are unknown.
-async fn health<T: AsyncRead + AsyncWrite + Unpin>(stream: T) {
+pub(crate) async fn health<T: AsyncRead + AsyncWrite + Unpin>(stream: T) {
     let mut connection = h2::server::handshake(stream).await.unwrap();
     while let Some(Ok((request, mut respond))) = connection.accept().await {
         assert_eq!(request.uri().path(), "/grpc.health.v1.Health/Check");

@@ -300,7 +300,7 @@ fn a_hundred_hosts_are_one_message_and_wait_for_a_receiver_that_hangs() {
 
     let mut outputs = Vec::new();
     for (response, reason) in
-        [("404 Not Found", "with 404"), ("302 Found\r\nlocation: /login", "with 302"), ("?", "error")]
+        [("404 Not Found", "with 404"), ("302 Found\r\nlocation: /login", "with 302"), ("?", "error sending request")]
     {
         receiver.respond_with(Some(response));
         let error = server.run("alerts test").unwrap_err().to_string();

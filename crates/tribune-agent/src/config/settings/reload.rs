@@ -7,7 +7,7 @@ use crate::config::Config;
 
 /// The keys that [`Settings::apply_reloadable`] applies, besides tokens and TLS files. A trailing dot means a section.
 const RELOADABLE_KEYS: &str = "alt_domain check checks default_query_time discovery_max_stale dns_config. \
-    enable_agent_tls_for_checks http_config.allow_write_http_from http_config.allowed_hosts \
+    enable_agent_tls_for_checks external_checks. http_config.allow_write_http_from http_config.allowed_hosts \
     http_config.block_endpoints http_config.response_headers http_config.use_cache limits.kv_max_value_size \
     limits.request_limits. limits.rpc_max_burst limits.rpc_rate limits.txn_max_req_len locality. log_level \
     max_query_time node_meta recursors server_name service services session_ttl_min telemetry. \
@@ -45,12 +45,14 @@ impl Settings {
         self.entry = new.entry;
         self.rates = new.rates;
         self.dns = new.dns;
+        self.external_checks = new.external_checks;
         self.named_recursors = new.named_recursors;
 
         // Restore the fields derived from settings that need a restart.
         self.api.name.clone_from(&self.datacenter);
         self.api.requires_key_list = self.acl.enabled && self.acl.requires_key_list;
         self.api.acl_down_policy = self.acl.down_policy.as_str().to_owned();
+        self.external_checks.rules.discard_output = self.checks.discard_output;
         self.dns.translate_wan_addrs = self.cluster.translate_wan_addrs;
         self.dns.zone.domain = domain;
         self.dns.zone.datacenter.clone_from(&self.datacenter);

@@ -177,6 +177,8 @@ impl AlertTracker {
             Kind::HostsRefused
             | Kind::DatacenterNotAdded
             | Kind::DanglingGroup
+            | Kind::ChecksNotRun
+            | Kind::ChecksUnanswered
             | Kind::PrimaryDisagreement
             | Kind::WritesLost => format!("{}/{kind}", self.datacenter),
             _ => format!("{}/{kind}/{subject}", self.datacenter),

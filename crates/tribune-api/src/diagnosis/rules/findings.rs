@@ -34,6 +34,10 @@ impl Diagnosis<'_> {
                         self.check_cloned_host(node, [*first, *second], *are_both_running);
                     }
                     AgentFinding::DatacenterUnreachable { datacenter } => self.check_route(agent, datacenter),
+                    AgentFinding::ChecksNotRun { reason, count, node } => {
+                        self.check_unchecked(agent, *reason, *count, node)
+                    }
+                    AgentFinding::ExternalChecksRun { .. } => {}
                     AgentFinding::LocalProblem { problem } => self.check_local_problem(agent, *problem),
                     AgentFinding::Unknown => self.check_local_problem(agent, Kind::Unknown),
                 }

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use tribune_core::state::LIVENESS_CHECK;
 
 use super::Diagnosis;
+use crate::diagnosis::agent_finding::is_plain_name;
 use crate::diagnosis::wording::{and_more, list_names};
 use crate::diagnosis::{CriticalCheck, ProblemKind as Kind};
 
@@ -19,7 +20,9 @@ impl Diagnosis<'_> {
                 1 => format!("Service {first} has no healthy instance."),
                 count => format!("{count} services have no healthy instance: {}.", list_names(services.to_vec())),
             };
-            self.warn(Kind::ServicesDown, first, &what, &format!("To see why, run: tribune health {first}"));
+            // Whoever registers a service chooses its name, which must not add to a command.
+            let name = if is_plain_name(first) { first } else { "SERVICE" };
+            self.warn(Kind::ServicesDown, first, &what, &format!("To see why, run: tribune health {name}"));
         }
     }
 
@@ -104,6 +107,12 @@ mod tests {
         assert_eq!(problem.what, "2 services have no healthy instance: down, rest.");
         assert!(!problem.is_critical());
         assert_eq!(subjects(&diagnose_each_subject(&status, Timestamp::UNIX_EPOCH)), ["down", "rest"]);
+    }
+
+    #[test]
+    fn the_name_of_a_service_cannot_dictate_a_command() {
+        let status = ClusterStatus { has_leader: true, down_services: vec!["a; reboot".into()], ..Default::default() };
+        assert_eq!(diagnose(&status, Timestamp::UNIX_EPOCH)[0].next, "To see why, run: tribune health SERVICE");
     }
 
     #[test]

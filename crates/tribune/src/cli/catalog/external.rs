@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{bail, ensure};
 use tribune_client::catalog::{self, DeregistrationBody, NodeService, RegistrationBody};
 use tribune_client::health::{self, HealthCheck};
+use tribune_core::check::{INTERVAL_MIN, REMOVAL_MIN};
 use tribune_core::membership::AGENT_META_KEY;
 use tribune_core::{CheckDefinition, FoldedName};
 
@@ -144,6 +145,10 @@ impl CatalogRegisterArguments {
         let (kind, target) = self.check.split_once("://").unwrap_or((&self.check, &own_target));
         let uses_tls = matches!(kind, "tls" | "https" | "grpcs" | "h2");
         ensure!(!target.is_empty(), "Error: -check has no target after {kind}://");
+        // The leader would raise a lower value without telling anyone.
+        ensure!(self.interval >= INTERVAL_MIN, "Error: -interval must be at least {INTERVAL_MIN:?}");
+        let is_removal_too_soon = self.deregister_after.is_some_and(|after| after < REMOVAL_MIN);
+        ensure!(!is_removal_too_soon, "Error: -deregister-after must be at least {REMOVAL_MIN:?}");
         let base = CheckDefinition {
             interval: Some(self.interval),
             timeout: Some(self.timeout),
@@ -221,7 +226,7 @@ mod tests {
 
     #[test]
     fn flags_without_an_effect_are_rejected() {
-        for flag in ["--check=icmp", "--check=/health", "--check=tcp://", "--interval=0s"] {
+        for flag in ["--check=icmp", "--check=/health", "--check=tcp://", "--interval=1ms", "--deregister-after=1s"] {
             assert!(definition(&format!("--address=a {flag}")).is_err(), "{flag}");
         }
         assert!(definition("--address=").is_err());

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use tribune_api::diagnosis::{
-    AclCopy, ClusterStatus, CriticalCheck, MaintenanceStatus, NacosStatus, Problem, ProblemKind, RUN_BACKUP_JOB,
-    ServerStatus, XdsStatus, format_age,
+    AclCopy, AgentFinding, ClusterStatus, CriticalCheck, MaintenanceStatus, NacosStatus, Problem, ProblemKind,
+    RUN_BACKUP_JOB, ServerStatus, XdsStatus, format_age,
 };
 use tribune_client::federation::DatacenterBody;
 use tribune_client::operator::AutopilotRole;
@@ -147,6 +147,13 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
         let line =
             format!("  Nacos on port {port}: gRPC clients {connections}, ephemeral instances {ephemeral_instances}");
         text.push_str(&format!("\n{line}\n"));
+    }
+    for (leader, findings) in &status.findings {
+        for finding in findings {
+            if let AgentFinding::ExternalChecksRun { count } = finding {
+                text.push_str(&format!("\n  External checks: {count}, run by {leader}\n"));
+            }
+        }
     }
     let checks = select_checks(&status.critical_checks);
     if !checks.is_empty() {

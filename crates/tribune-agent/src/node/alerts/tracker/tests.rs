@@ -88,7 +88,7 @@ fn failures_that_are_noticed_one_by_one_are_one_message() {
 }
 
 #[test]
-fn a_new_leader_repeats_only_what_was_not_acknowledged() {
+fn a_new_leader_repeats_only_unacknowledged_alerts() {
     let mut site = Site::new();
     site.run(12, &[WEB1]);
     site.is_receiver_up = false;

@@ -1,0 +1,278 @@
+//! The leader's monitor of external checks: the definitions in the catalog on nodes that have no agent.
+//!
+//! ```text
+//!   catalog ──▶ ExternalMonitor::plan ──▶ probes ──▶ ExternalMonitor::record
+//!      ▲                 │
+//!      └── conditional writes
+//! ```
+//!
+//! A monitor lasts for one term, and starts from the stored statuses. Each round compares its verdicts with the catalog,
+//! so a failed write is repeated, and a status that a registration has reset is corrected. Every write depends on the
+//! index that the check had, so it neither revives a check nor replaces a newer definition.
+//!
+//! `silence.rs` decides what a probe without any answer means. This module runs no probes and reads no clock.
+
+mod monitored;
+mod silence;
+#[cfg(test)]
+mod tests;
+
+use std::cell::LazyCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{CheckEvent, CheckKind, CheckSpec, ProbeObservation};
+use crate::authority::Authority;
+use crate::command::Command;
+use crate::ids::{FoldedName, Index, NodeName};
+use crate::model::{HealthStatus, Node};
+use crate::split_mix::SplitMix64;
+use crate::state::{CheckView, InstanceView, State, Topic, View};
+use crate::time::Timestamp;
+use monitored::MonitoredCheck;
+
+/// The metadata key that marks a node without an agent, if its value is `true`. This is consul-esm's convention.
+pub const EXTERNAL_NODE_KEY: &str = "external-node";
+
+/// The name under which consul-esm registers itself by default, and the value of its `external-source` metadata.
+const CONSUL_ESM: &str = "consul-esm";
+
+/// A new leader spreads its first probes over their interval, but over no more than this.
+const FIRST_PROBE_DELAY_MAX: Duration = Duration::from_secs(10);
+
+/// The folded names of a node and of one of its checks.
+type ExternalCheckKey = (FoldedName, FoldedName);
+
+/// Decides when the external checks are probed, and what is written about them.
+#[derive(Debug, Default)]
+pub struct ExternalMonitor {
+    rules: ExternalCheckRules,
+    checks: BTreeMap<ExternalCheckKey, MonitoredCheck>,
+    /// The index of the catalog's checks when they were last read.
+    synced_index: Option<Index>,
+    /// The definitions that were left out then.
+    skipped: ExternalSummary,
+    /// Whether the catalog had marks of unknown health from a monitor then.
+    has_marks: bool,
+}
+
+/// The settings of an [`ExternalMonitor`]. A definition in the catalog has no thresholds of its own.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ExternalCheckRules {
+    /// Whether checks are probed. Otherwise they are only counted, for the warning that nobody runs them.
+    pub is_enabled: bool,
+    /// Consecutive failures required for critical. 0 is treated as 1.
+    pub failures_before_critical: u32,
+    /// Consecutive successes required for passing or warning. 0 is treated as 1.
+    pub success_before_passing: u32,
+    /// Whether statuses are written without their output.
+    pub discard_output: bool,
+}
+
+/// What the leader has to do now.
+#[derive(Debug, Default)]
+pub struct ExternalRound {
+    /// The probes to start. Each result goes to [`ExternalMonitor::record`].
+    pub probes: Vec<ExternalProbe>,
+    /// Independent commands. A refused one needs no handling, because the next round sees the reason.
+    pub commands: Vec<Command>,
+}
+
+/// One probe of an external check.
+#[derive(Debug, Clone)]
+pub struct ExternalProbe {
+    /// The check's definition.
+    pub spec: Arc<CheckSpec>,
+    /// One of the network kinds.
+    pub kind: CheckKind,
+    /// Whether its last probe ended quickly. Such probes must not queue behind those that hang.
+    pub is_prompt: bool,
+    key: ExternalCheckKey,
+    requested_at: Timestamp,
+}
+
+/// How far a probe got with the first address that it was given, whatever its status.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum ProbeContact {
+    /// It says nothing about the network: the target is malformed, or is a UDP port that need not respond.
+    #[default]
+    Inconclusive,
+    /// The target is outside the allowed networks, so nothing was sent.
+    Forbidden,
+    /// The name did not resolve, there was no route, or nothing came back.
+    Silent,
+    /// The target accepted or refused the connection.
+    Answered,
+}
+
+/// The number of external checks that run, and those whose stored status may be outdated.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ExternalSummary {
+    /// The number of checks that are probed.
+    pub running: usize,
+    /// For each reason, the number of checks and the node of the first.
+    pub unchecked: BTreeMap<UncheckedReason, (usize, NodeName)>,
+}
+
+/// Why the stored status of a check with a definition is not kept current.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum UncheckedReason {
+    /// The leader has no `external_checks.networks`.
+    Disabled,
+    /// Its node is not marked as external.
+    NotExternal,
+    /// It is not a network check.
+    Unsupported,
+    /// Its target is outside the allowed networks.
+    Forbidden,
+    /// The leader leaves all checks to a running consul-esm.
+    ConsulEsm,
+    /// The leader gets no answer from it or from most other targets, and keeps its instance in service.
+    Unanswered,
+    /// A reason that a later version has added.
+    #[serde(other)]
+    Unknown,
+}
+
+/// Returns whether a node is marked as one whose checks are run from elsewhere.
+pub fn is_external_node(node: &Node) -> bool {
+    node.meta.get(EXTERNAL_NODE_KEY).is_some_and(|value| value == "true")
+}
+
+impl ExternalMonitor {
+    /// Creates a monitor that knows no results yet.
+    pub fn new(rules: ExternalCheckRules) -> Self {
+        Self { rules, ..Self::default() }
+    }
+
+    /// Returns the probes that are due, and the commands that make the catalog agree with the results so far.
+    pub fn plan(&mut self, state: &State, now: Timestamp) -> ExternalRound {
+        let view = state.view(&Authority::Unrestricted);
+        let index = Some(state.index_of(&Topic::Checks));
+        if self.synced_index != index {
+            self.read_catalog(view, now);
+            self.synced_index = index;
+        }
+
+        let mut round = ExternalRound { commands: self.judge_silence(view, now), probes: Vec::new() };
+        for (key, check) in &mut self.checks {
+            round.commands.extend(check.status_update(self.rules));
+            while let Some(event) = check.machine.tick(now) {
+                match event {
+                    CheckEvent::Probe => round.probes.push(check.probe(key, now)),
+                    CheckEvent::RemoveService => round.commands.extend(check.removal(view)),
+                    // Only a TTL changes with time.
+                    CheckEvent::Changed(_) => {}
+                }
+            }
+        }
+        round
+    }
+
+    /// Records the result of a probe, unless its check has been replaced or removed since.
+    pub fn record(&mut self, probe: &ExternalProbe, seen: ProbeObservation, contact: ProbeContact, now: Timestamp) {
+        if self.awaits(probe)
+            && let Some(check) = self.checks.get_mut(&probe.key)
+        {
+            check.record(probe.requested_at, seen, contact, now);
+        }
+    }
+
+    /// Returns whether the result of a probe would still be used.
+    pub fn awaits(&self, probe: &ExternalProbe) -> bool {
+        self.checks.get(&probe.key).is_some_and(|check| Arc::ptr_eq(&check.spec, &probe.spec))
+    }
+
+    /// Counts the checks as of the last round.
+    pub fn summary(&self) -> ExternalSummary {
+        let mut summary = self.skipped.clone();
+        for check in self.checks.values() {
+            if check.is_forbidden {
+                summary.add_unchecked(UncheckedReason::Forbidden, &check.node);
+                continue;
+            }
+            summary.running += 1;
+            if check.is_in_doubt() {
+                summary.add_unchecked(UncheckedReason::Unanswered, &check.node);
+            }
+        }
+        summary
+    }
+
+    fn read_catalog(&mut self, view: View<'_>, now: Timestamp) {
+        let mut previous = std::mem::take(&mut self.checks);
+        self.skipped = ExternalSummary::default();
+        self.has_marks = false;
+        let rules = self.rules;
+        let has_esm = LazyCell::new(|| runs_consul_esm(view, rules));
+        let mut random = SplitMix64(now.0);
+
+        for CheckView { node, check, .. } in view.checks() {
+            let node = &node.value;
+            self.has_marks |= silence::is_mark(&check.value);
+            if !check.value.definition.as_ref().is_some_and(|it| it.kinds().any(CheckKind::is_probed)) {
+                continue;
+            }
+            if *has_esm {
+                // With the feature off, consul-esm is simply how this datacenter runs its checks.
+                if rules.is_enabled {
+                    self.skipped.add_unchecked(UncheckedReason::ConsulEsm, &node.name);
+                }
+                continue;
+            }
+            if !is_external_node(node) {
+                self.skipped.add_unchecked(UncheckedReason::NotExternal, &node.name);
+                continue;
+            }
+
+            let key = (node.name.folded(), check.value.id.folded());
+            let monitored = match previous.remove(&key) {
+                Some(old) => old.update(check, rules, now),
+                None => MonitoredCheck::new(&node.name, check, rules, now),
+            };
+            let Some(mut monitored) = monitored else {
+                self.skipped.add_unchecked(UncheckedReason::Unsupported, &node.name);
+                continue;
+            };
+            if !rules.is_enabled {
+                self.skipped.add_unchecked(UncheckedReason::Disabled, &node.name);
+                continue;
+            }
+            if self.synced_index.is_none() {
+                let window_ms = monitored.interval().min(FIRST_PROBE_DELAY_MAX).as_millis() as usize;
+                monitored.restart(now, Duration::from_millis(random.next_below(window_ms) as u64));
+            }
+            self.checks.insert(key, monitored);
+        }
+    }
+}
+
+impl ExternalProbe {
+    /// Returns the name of the check's node.
+    pub fn node(&self) -> &FoldedName {
+        &self.key.0
+    }
+}
+
+impl ExternalSummary {
+    fn add_unchecked(&mut self, reason: UncheckedReason, node: &NodeName) {
+        let (count, _) = self.unchecked.entry(reason).or_insert_with(|| (0, node.clone()));
+        *count += 1;
+    }
+}
+
+/// Returns whether a healthy consul-esm is registered. Only its default name stops the probes, because ACLs protect a
+/// name, whereas any service may have the metadata of a renamed one.
+fn runs_consul_esm(view: View<'_>, rules: ExternalCheckRules) -> bool {
+    let is_running = |instance: InstanceView<'_>| instance.status() != HealthStatus::Critical;
+    if view.instances(CONSUL_ESM).any(is_running) {
+        return true;
+    }
+    let is_renamed =
+        |it: &InstanceView<'_>| it.service.value.meta.get("external-source").is_some_and(|it| it == CONSUL_ESM);
+    !rules.is_enabled && view.nodes().flat_map(|node| node.instances()).filter(is_renamed).any(is_running)
+}
