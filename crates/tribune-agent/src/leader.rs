@@ -23,6 +23,7 @@ mod node_batches;
 mod node_expiry;
 mod restored_nodes;
 pub(crate) mod session_expiry;
+mod while_leading;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,6 +55,7 @@ pub(crate) use acl_replication::{
 pub(crate) use announcements::announce_leaders;
 pub(crate) use autopilot::{SharedHealthReport, current_timestamp};
 pub(crate) use datacenter_links::watch_datacenter_links;
+pub(crate) use while_leading::repeat_while_leading;
 
 use autopilot::AutopilotLoop;
 use certified_servers::CertifiedServers;

@@ -13,6 +13,7 @@ mod foreign_servers;
 mod host_info;
 mod identity_tasks;
 mod kept_address;
+mod kv_replication;
 mod local_agent;
 mod login;
 mod metrics_port;
@@ -152,6 +153,8 @@ pub(crate) struct RunningNode {
     backup: Mutex<Option<BackupStatus>>,
     /// The external checks, while this server leads.
     external_summary: Mutex<ExternalSummary>,
+    /// The replicated prefixes of keys, while this server leads.
+    kv_copies: Mutex<kv_replication::KvCopiesProgress>,
     /// User events that have arrived and concern this node.
     received_events: ReceivedEvents,
     /// Ids of the pool's events that were already checked, whether they concern this node or not.
@@ -180,6 +183,7 @@ impl RunningNode {
             refused_hosts: Arc::default(),
             backup: Mutex::default(),
             external_summary: Mutex::default(),
+            kv_copies: Mutex::default(),
             received_events: ReceivedEvents::default(),
             seen_event_ids: Mutex::default(),
             ui_sessions: tribune_ui::LoginSessions::default(),

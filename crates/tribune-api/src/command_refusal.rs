@@ -1,6 +1,6 @@
 //! Converts a command that the state machine rejected into Consul's error response.
 
-use tribune_core::CommandRefusal;
+use tribune_core::{CommandRefusal, KvRefusal};
 
 use crate::error::ApiError;
 
@@ -8,6 +8,11 @@ impl From<CommandRefusal> for ApiError {
     /// Maps a command that the state rejected. Consul raises these errors on its servers, hence 500.
     fn from(refusal: CommandRefusal) -> Self {
         Self::server_error(match refusal {
+            // Clients retry a 500, which cannot help here.
+            CommandRefusal::Kv { key, why: why @ KvRefusal::Replicated { .. } } => {
+                return Self::bad_request(crate::txn::refused_key_text(key.as_str(), &why));
+            }
+            CommandRefusal::KvReplication(refusal) => return Self::bad_request(refusal.to_string()),
             CommandRefusal::Kv { key, why } => crate::txn::refused_key_text(key.as_str(), &why),
             CommandRefusal::Session(refusal) => crate::convert::refused_session(&refusal),
             CommandRefusal::Transaction(errors) => return crate::txn::refused_transaction(&errors),

@@ -137,7 +137,7 @@ fn item_text(item: &CatalogItem) -> String {
     }
 }
 
-/// Returns the error text for a rejected KV write. Outside transactions, all but the last case respond with `false`.
+/// Returns the error text for a rejected KV write. Outside transactions, all but the last two cases respond with `false`.
 pub(crate) fn refused_key_text(key: &str, reason: &KvRefusal) -> String {
     match reason {
         KvRefusal::StaleIndex => format!("failed to set key \"{key}\", index is stale"),
@@ -147,6 +147,10 @@ pub(crate) fn refused_key_text(key: &str, reason: &KvRefusal) -> String {
             format!("failed to unlock key \"{key}\", lock isn't held, or is held by another session")
         }
         KvRefusal::NoSession(id) => format!("invalid session \"{id}\""),
+        KvRefusal::Replicated { prefix, source } => format!(
+            "failed to change \"{key}\": the prefix \"{prefix}\" is a read-only copy of datacenter {source}; write \
+             it there (?dc={source})"
+        ),
     }
 }
 

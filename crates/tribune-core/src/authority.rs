@@ -239,6 +239,20 @@ impl Authority {
         }
     }
 
+    /// Fails unless the caller may write all keys that begin with `prefix`.
+    pub fn require_write_below(&self, prefix: &str) -> Result<(), PermissionDenied> {
+        if self.may_write_below(prefix) { Ok(()) } else { Err(self.denial(Resource::Key, prefix, Access::Write)) }
+    }
+
+    /// Fails unless the caller may read all keys that begin with `prefix`.
+    pub fn require_read_below(&self, prefix: &str) -> Result<(), PermissionDenied> {
+        let Self::Token(token) = self else { return Ok(()) };
+        if token.note(Resource::Key, prefix, Access::Read, token.rights.reads_all_below(Resource::Key, prefix)) {
+            return Ok(());
+        }
+        Err(self.denial(Resource::Key, prefix, Access::Read))
+    }
+
     /// Whether the caller may see this node.
     pub fn may_read_node(&self, node: &NodeName) -> bool {
         self.allows(Resource::Node, node.as_str(), Access::Read)

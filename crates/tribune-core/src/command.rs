@@ -14,6 +14,7 @@ use crate::feature_level::FeatureLevel;
 use crate::federation::FederationChange;
 use crate::ids::{CheckId, DatacenterName, Index, InstanceId, NodeName};
 use crate::kv::{KvChange, KvKey, KvRefusal};
+use crate::kv_replication::{KvReplicationChange, KvReplicationRefusal};
 use crate::model::{Check, Node, ServiceInstance};
 use crate::prepared_query::{PreparedQueryDefinition, QueryRefusal};
 use crate::session::{SessionChange, SessionRefusal};
@@ -76,6 +77,8 @@ pub enum Command {
     SetBackupSecret(TokenSecret),
     /// Writes and removes open alerts.
     ChangeAlerts(AlertChanges),
+    /// Changes which keys are replicated between datacenters, or writes those of another one.
+    KvReplication(Box<KvReplicationChange>),
 }
 
 impl Command {
@@ -207,4 +210,6 @@ pub enum CommandRefusal {
     Acl(AclRefusal),
     /// A change to the configuration entries was rejected.
     Config(ConfigRefusal),
+    /// A change to the replication of keys was rejected.
+    KvReplication(KvReplicationRefusal),
 }

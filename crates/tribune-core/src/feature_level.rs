@@ -26,8 +26,11 @@ impl FeatureLevel {
     /// The open alerts.
     pub const ALERTS: Self = Self(2);
 
+    /// Keys and locks that are shared with other datacenters.
+    pub const SHARED_KEYS: Self = Self(3);
+
     /// The level of this build.
-    pub const CURRENT: Self = Self::ALERTS;
+    pub const CURRENT: Self = Self::SHARED_KEYS;
 
     /// A level for tests, in place of that of a later version. This build neither advertises nor decodes it.
     #[doc(hidden)]
@@ -110,6 +113,7 @@ impl Command {
             | Self::Acl(_)
             | Self::SetDatacenterLink { .. } => FeatureLevel::FIRST,
             Self::ChangeAlerts(_) => FeatureLevel::ALERTS,
+            Self::KvReplication(_) => FeatureLevel::SHARED_KEYS,
             Self::RaiseFeatureLevel(level) => *level,
         }
     }
@@ -165,6 +169,6 @@ mod tests {
     #[test]
     fn newer_level_is_rejected_with_a_reason() {
         let error = FeatureLevel::try_from(FeatureLevel::UNRELEASED.0).unwrap_err().to_string();
-        assert_eq!(error, "feature level 3 is in use, but this version supports only up to level 2");
+        assert_eq!(error, "feature level 4 is in use, but this version supports only up to level 3");
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use crate::ids::Index;
+use crate::ids::{DatacenterName, Index};
 use crate::session::SessionId;
 
 /// Maximum key length in bytes. Real keys are far shorter; the limit bounds the cost of one key in the prefix index.
@@ -176,6 +176,13 @@ pub enum KvRefusal {
     NotHeld,
     /// The session does not exist.
     NoSession(SessionId),
+    /// The key is in a prefix that is copied from another datacenter, or a deleted tree could have such a key.
+    Replicated {
+        /// That prefix.
+        prefix: KvKey,
+        /// The datacenter that writes it.
+        source: DatacenterName,
+    },
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ mod wan_address;
 pub mod weight_scale;
 
 mod kv;
+pub mod kv_replication;
 mod session;
 mod txn;
 

@@ -21,6 +21,7 @@ mod federation;
 mod import;
 mod index_shift;
 mod kv;
+mod kv_replication;
 mod prepared_query;
 mod preview;
 mod provisional;
@@ -92,6 +93,7 @@ pub struct State {
     journal: ChangeJournal,
     autopilot: Option<Versioned<crate::autopilot::Config>>,
     keys: KvTable,
+    kv_replication: Arc<kv_replication::KvReplicationTable>,
     sessions: SessionTable,
     queries: prepared_query::PreparedQueryTable,
     coordinates: PersistentMap<FoldedName, crate::coordinate::Coordinate>,
@@ -130,6 +132,8 @@ impl State {
         self.index = index;
         let record_index = self.record_index();
         let mut change = StateChange::new(self, record_index, recorder);
+        // Whether the command has changed something for which no topic stands.
+        let mut is_changed = false;
         let refused = match command {
             Command::Register(registration) => change.register(registration).err(),
             Command::Degrade(registration) => change.degrade(registration).err(),
@@ -150,6 +154,11 @@ impl State {
             }
             Command::SetAutopilot { config, expected } => change.set_autopilot(config, *expected).err(),
             Command::Kv(kv) => change.change_keys(kv).err(),
+            Command::KvReplication(replication) => {
+                let result = change.change_kv_replication(replication);
+                is_changed = result == Ok(true);
+                result.err().map(crate::command::CommandRefusal::KvReplication)
+            }
             Command::Session(session) => change.change_session(session).err(),
             Command::Transaction(transaction) => {
                 let recorder = change.recorder;
@@ -174,7 +183,7 @@ impl State {
         let (touched, changes) = change.finish();
         let outcome = match refused {
             Some(refusal) => CommandOutcome::Refused(refusal),
-            None if touched.is_empty() => CommandOutcome::Unchanged,
+            None if touched.is_empty() && !is_changed => CommandOutcome::Unchanged,
             None => CommandOutcome::Applied,
         };
         CommandEffect { outcome, touched, changes }

@@ -126,7 +126,7 @@ impl WanExit {
         request.headers.remove(header::COOKIE);
         request.headers.remove(header::AUTHORIZATION);
         let is_open = request.target.route().access(&request.method) == RouteAccess::Open;
-        if is_open || request.target.node_call() == Some(NodeCall::Feed) {
+        if is_open || matches!(request.target.node_call(), Some(NodeCall::Feed | NodeCall::KvCopy)) {
             request.headers.remove(TOKEN_HEADER);
         }
 
@@ -152,7 +152,7 @@ impl WanExit {
     /// Refuses a request that a datacenter that is not trusted may not receive.
     fn check_untrusted(&self, to: &DatacenterName, request: &ForwardedRequest) -> Result<(), ForwardError> {
         let is_allowed = match request.target.node_call() {
-            Some(call) => matches!(call, NodeCall::Ping | NodeCall::Lookup | NodeCall::Feed),
+            Some(call) => matches!(call, NodeCall::Ping | NodeCall::Lookup | NodeCall::Feed | NodeCall::KvCopy),
             None => request.body.is_empty() && request.target.route().may_reach_untrusted(&request.method),
         };
         let has_token = request.token() != TokenSecret::ANONYMOUS;

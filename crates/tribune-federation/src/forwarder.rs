@@ -124,8 +124,8 @@ impl Forwarder {
             return Err(ForwardError::Unreachable);
         }
         metrics::counter!("tribune.wan.relayed").increment(1);
-        if forwarded.target.node_call() == Some(NodeCall::Feed) {
-            // A feed call shares the connection of the link, whose heartbeats show that it is alive.
+        if matches!(forwarded.target.node_call(), Some(NodeCall::Feed | NodeCall::KvCopy)) {
+            // Such a call shares the connection of the link, whose heartbeats show that it is alive.
             let endpoint = transport.topology.stream_endpoint(datacenter, false).await;
             let endpoint = endpoint.map_err(|_| ForwardError::Unreachable)?;
             return Box::pin(transport.send_pinned(datacenter, &endpoint, forwarded)).await;
@@ -173,7 +173,7 @@ impl DatacenterTransport for FederationTransport {
         forwarded: ForwardedRequest,
     ) -> BoxFuture<'a, Result<Response<RemoteBody>, ForwardError>> {
         Box::pin(async move {
-            if matches!(forwarded.target.node_call(), Some(NodeCall::Feed | NodeCall::AclCopy)) {
+            if matches!(forwarded.target.node_call(), Some(NodeCall::Feed | NodeCall::AclCopy | NodeCall::KvCopy)) {
                 return Box::pin(self.send_stream_call(datacenter, forwarded)).await;
             }
             if forwarded.is_blocking() || forwarded.is_discovery_read() {
@@ -332,15 +332,15 @@ impl FederationTransport {
         }
     }
 
-    /// Sends a feed or ACL replication call to the server that the link is connected to.
+    /// Sends a feed or replication call to the server that the link is connected to.
     async fn send_stream_call(
         &self,
         datacenter: &DatacenterName,
         forwarded: ForwardedRequest,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         // ACL replication is authenticated by the certificates of both ends, so it takes no relay.
-        let is_feed = forwarded.target.node_call() == Some(NodeCall::Feed);
-        let endpoint = self.topology.stream_endpoint(datacenter, is_feed).await?;
+        let may_relay = forwarded.target.node_call().is_some_and(|call| call.spec().is_relayed);
+        let endpoint = self.topology.stream_endpoint(datacenter, may_relay).await?;
         self.send_pinned(datacenter, &endpoint, forwarded.with_datacenter(datacenter)).await
     }
 

@@ -48,6 +48,7 @@ use crate::forwarder::Forwarder;
 use crate::gateway::request_limits::GatewayLimits;
 use crate::gateway::restriction::{ExportFilter, RestrictedAccess};
 use crate::gateway::standing::RequestSender;
+use crate::kv_replication::KvCopyRequest;
 use crate::remote_caller::{RESTRICTED_HEADER, RemoteCaller};
 use crate::withheld_token::{WITHHELD_HEADER, WithheldToken};
 
@@ -167,7 +168,7 @@ impl Gateway {
         }
         let response = match call {
             // These report the missing state themselves.
-            Some(NodeCall::Ping | NodeCall::Feed | NodeCall::AclCopy) => return Ok(None),
+            Some(NodeCall::Ping | NodeCall::Feed | NodeCall::AclCopy | NodeCall::KvCopy) => return Ok(None),
             Some(NodeCall::Lookup) => result_response(Err::<(), _>(leaderless_error()))?,
             _ => mark_leaderless(ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, NO_CLUSTER_LEADER).to_peer()),
         };
@@ -481,6 +482,7 @@ impl Gateway {
             NodeCall::AclCopy => self.acls.handle_acl_copy(forwarded, &caller.via).await?,
             NodeCall::AclVersion => self.acls.handle_acl_version().await?,
             NodeCall::RootReport => self.acls.handle_root_report(caller.origin(), &forwarded.body).await?,
+            NodeCall::KvCopy => self.forwarder.handle_kv_copy(&forwarded.body, caller).await?,
             NodeCall::Feed => {
                 let feed = FeedSource { rpc: &self.rpc, acls: &self.acls, topology: &**self.forwarder.topology() };
                 feed.handle_feed(&forwarded.body, caller, client).await?
@@ -531,6 +533,7 @@ async fn handle_request(State(gateway): State<Arc<Gateway>>, request: Request) -
 fn wan_call_kind(call: NodeCall, body: &[u8]) -> RequestKind {
     match call {
         NodeCall::Feed => call.kind(decode_message::<FeedRequest>(body).ok().and_then(|request| request.wait())),
+        NodeCall::KvCopy => call.kind(decode_message::<KvCopyRequest>(body).ok().and_then(|request| request.wait())),
         _ => call_kind(call, body),
     }
 }

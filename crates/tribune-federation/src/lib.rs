@@ -22,6 +22,7 @@ mod exit;
 mod feed;
 mod forwarder;
 mod gateway;
+mod kv_replication;
 mod links;
 mod mirror;
 mod recheck;

@@ -278,6 +278,7 @@ impl RpcService {
                 | NodeCall::TakeoverCommand
                 | NodeCall::Link
                 | NodeCall::Feed
+                | NodeCall::KvCopy
                 | NodeCall::Prefetch
                 | NodeCall::SliceCopy
                 | NodeCall::AclCopy

@@ -129,6 +129,7 @@ fn record_kind(record: &SnapshotRecord) -> &'static str {
         SnapshotRecord::CutLink(_) => "CutLink",
         SnapshotRecord::BackupSecret(_) => "BackupSecret",
         SnapshotRecord::Alert(..) => "Alert",
+        SnapshotRecord::KvReplication(_) => "KVReplication",
         SnapshotRecord::Takeover(_) => "Takeover",
         SnapshotRecord::Identity(_)
         | SnapshotRecord::Datacenter(_)

@@ -94,7 +94,7 @@ const AGENT_MODULES: [&str; 29] = [
     "banner",
 ];
 /// The top-level modules of `tribune-federation`. Each may use only those before it.
-const FEDERATION_MODULES: [&str; 12] = [
+const FEDERATION_MODULES: [&str; 13] = [
     "topology",
     "recheck",
     "remote_caller",
@@ -102,6 +102,7 @@ const FEDERATION_MODULES: [&str; 12] = [
     "exit",
     "forwarder",
     "acl_replication",
+    "kv_replication",
     "feed",
     "links",
     "mirror",

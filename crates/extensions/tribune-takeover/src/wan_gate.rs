@@ -75,7 +75,10 @@ impl WanGate {
             return self.refusal(call);
         }
         // The proxy moves API requests to Consul, and a write must not be reported as unprocessed.
-        if !matches!(call, Some(NodeCall::Link | NodeCall::Feed | NodeCall::AclCopy | NodeCall::Lookup)) {
+        if !matches!(
+            call,
+            Some(NodeCall::Link | NodeCall::Feed | NodeCall::AclCopy | NodeCall::KvCopy | NodeCall::Lookup)
+        ) {
             return serving.await;
         }
         let closed = async {

@@ -22,7 +22,7 @@ impl Daemon {
         self.start_identity_tasks();
         self.start_node_tasks();
         self.start_diagnosis();
-        self.start_external_checks();
+        self.start_leader_tasks();
         self.start_metrics();
         self.start_lookup_reports();
         self.start_coordinate_updates();
@@ -127,8 +127,9 @@ impl Daemon {
         self.tasks.spawn_on(exporting, &self.request_runtime);
     }
 
-    /// Runs the checks of nodes without an agent. Thousands of probes must not delay a heartbeat either.
-    fn start_external_checks(&mut self) {
+    /// Runs the checks of nodes without an agent, and copies the keys of other datacenters. Thousands of probes or keys
+    /// must not delay a heartbeat either.
+    fn start_leader_tasks(&mut self) {
         let node = self.node.clone();
         let stop = self.stop_leading.clone();
         let checking = async move {
@@ -136,6 +137,14 @@ impl Daemon {
             "the external check task"
         };
         self.tasks.spawn_on(checking, &self.request_runtime);
+
+        let node = self.node.clone();
+        let stop = self.stop_leading.clone();
+        let replicating = async move {
+            stop.run_until_cancelled(may_complete(Box::pin(node.replicate_keys()))).await;
+            "the key replication task"
+        };
+        self.tasks.spawn_on(replicating, &self.request_runtime);
     }
 
     fn start_lookup_reports(&mut self) {

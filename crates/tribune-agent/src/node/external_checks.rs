@@ -10,9 +10,10 @@ use tribune_api::diagnosis::AgentFinding;
 use tribune_core::check::{ExternalMonitor, ExternalProbe, ExternalSummary};
 use tribune_core::{Authority, Command, Timestamp};
 use tribune_local::ExternalProber;
-use tribune_raft::{RaftRole, Replica};
+use tribune_raft::Replica;
 
 use super::RunningNode;
+use crate::leader::repeat_while_leading;
 
 /// The time between two rounds, by which a probe or a write can be late. It is well below the shortest interval.
 const ROUND_INTERVAL: Duration = Duration::from_millis(250);
@@ -27,21 +28,9 @@ impl RunningNode {
     /// Monitors the external checks in each term that this server leads. Returns on a client agent, and when Raft stops.
     pub(crate) async fn run_external_checks(&self) {
         let Ok(server) = self.require_server() else { return };
-        let mut leadership = server.replica.watch_leadership();
-        let mut role = leadership.next_role().await;
-        while let Some(current) = role {
-            let leading = async {
-                let RaftRole::Leader { term } = current else { return std::future::pending().await };
-                loop {
-                    self.monitor_until_reconfigured(&server.replica, term).await;
-                }
-            };
-            role = tokio::select! {
-                next = leadership.next_role() => next,
-                never = leading => never,
-            };
-            self.publish_external_summary(ExternalSummary::default());
-        }
+        let monitor = |term| self.monitor_until_reconfigured(&server.replica, term);
+        repeat_while_leading(&server.replica, monitor, || self.publish_external_summary(ExternalSummary::default()))
+            .await;
     }
 
     /// Returns what the leader tells the rest of its datacenter about external checks.

@@ -211,6 +211,7 @@ impl RpcServer {
             | NodeCall::Slice
             | NodeCall::Link
             | NodeCall::Feed
+            | NodeCall::KvCopy
             | NodeCall::RootReport
             | NodeCall::AclCopy
             | NodeCall::AclVersion => return Ok(self.rpc_service.handle_call(request).await.into_response()),

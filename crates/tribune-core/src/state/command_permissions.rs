@@ -14,6 +14,7 @@ use crate::check::ReservedCheck;
 use crate::command::{Command, CommandOutcome, CommandRefusal, Deregistration, DeregistrationTarget, Registration};
 use crate::ids::{FoldedName, NodeName};
 use crate::kv::{KvChange, KvKey};
+use crate::kv_replication::{KvGrant, KvReplicationChange, KvSubscription};
 use crate::model::{CONNECT_PROXY, Check, Node, ServiceInstance};
 use crate::prepared_query::PreparedQueryDefinition;
 use crate::reconcile::SERVER_INSTANCE;
@@ -34,6 +35,7 @@ impl Command {
             | Self::PutQuery { .. }
             | Self::DeleteQuery(_) => true,
             Self::Kv(_)
+            | Self::KvReplication(_)
             | Self::SetAutopilot { .. }
             | Self::PutCoordinates(_)
             | Self::RaiseFeatureLevel(_)
@@ -65,6 +67,7 @@ impl State {
                 checker.deregister(&node.folded(), target, node.as_str())
             }
             Command::Kv(change) => checker.change_key(change),
+            Command::KvReplication(change) => checker.change_kv_replication(change),
             Command::Session(change) => checker.change_session(change),
             Command::Transaction(transaction) => {
                 checker.transaction(transaction).into_iter().next().map_or(Ok(()), |(_, denied)| Err(denied))
@@ -279,8 +282,19 @@ impl CommandAuthorizer<'_> {
         match change {
             KvChange::Put(put) => self.write(Resource::Key, put.key.as_str()),
             KvChange::Delete { key, .. } => self.write(Resource::Key, key.as_str()),
-            KvChange::DeleteTree(prefix) if self.authority.may_write_below(prefix) => Ok(()),
-            KvChange::DeleteTree(prefix) => Err(self.authority.denial(Resource::Key, prefix, Access::Write)),
+            KvChange::DeleteTree(prefix) => self.authority.require_write_below(prefix),
+        }
+    }
+
+    /// Sharing a prefix discloses it, and copying one replaces it. Revoking freezes another datacenter's copy, which a
+    /// mere reader must not be able to do.
+    fn change_kv_replication(&self, change: &KvReplicationChange) -> PermissionResult {
+        match change {
+            KvReplicationChange::Allow(grant, _) => self.authority.require_read_below(grant.prefix.as_str()),
+            KvReplicationChange::Revoke(KvGrant { prefix, .. })
+            | KvReplicationChange::Add { subscription: KvSubscription { prefix, .. }, .. }
+            | KvReplicationChange::Remove(prefix)
+            | KvReplicationChange::Copy { prefix, .. } => self.authority.require_write_below(prefix.as_str()),
         }
     }
 

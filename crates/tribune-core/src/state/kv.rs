@@ -59,6 +59,17 @@ impl KvTable {
         self.entries.insert(entry.value.key.clone(), Arc::new(entry));
     }
 
+    /// The keys and tombstones under `prefix` that follow `after` and have changed after `since`, in ascending order.
+    pub(super) fn changed_keys<'a>(
+        &'a self,
+        prefix: &'a KvKey,
+        after: Option<&'a KvKey>,
+        since: Index,
+    ) -> impl Iterator<Item = KvKey> {
+        let names = self.prefix_indexes.changed_after(prefix.as_str(), after.map_or("", KvKey::as_str), since);
+        names.filter_map(|name| KvKey::new(name).ok())
+    }
+
     /// The entries whose keys start with `prefix`, in the order of the keys.
     pub(super) fn entries_under<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Arc<Versioned<KvEntry>>> {
         let entries = self.entries.range(KvKey::range_start(prefix)..);
@@ -69,6 +80,7 @@ impl KvTable {
 impl StateChange<'_> {
     /// Applies a change, or rejects it without modifying the state.
     pub(super) fn change_keys(&mut self, change: &KvChange) -> Result<(), CommandRefusal> {
+        self.state.require_writable(change)?;
         match change {
             KvChange::Put(put) => self.put_key(put).map_err(|why| CommandRefusal::Kv { key: put.key.clone(), why }),
             KvChange::Delete { key, only_at } => {
@@ -174,6 +186,16 @@ impl StateChange<'_> {
 }
 
 impl super::State {
+    /// Rejects a change that could modify the copy of another datacenter's keys.
+    pub(super) fn require_writable(&self, change: &KvChange) -> Result<(), CommandRefusal> {
+        match change {
+            KvChange::Put(KvPut { key, .. }) | KvChange::Delete { key, .. } => {
+                self.kv_replication.require_writable(key.as_str(), false)
+            }
+            KvChange::DeleteTree(prefix) => self.kv_replication.require_writable(prefix, true),
+        }
+    }
+
     /// The number of keys.
     pub fn key_count(&self) -> usize {
         self.keys.entries.len()

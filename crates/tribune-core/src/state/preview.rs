@@ -6,6 +6,7 @@ use super::txn;
 use crate::command::{Command, CommandOutcome, Registration};
 use crate::ids::{Index, InstanceId};
 use crate::kv::{KvChange, KvPutMode};
+use crate::kv_replication::KvReplicationChange;
 
 impl State {
     /// The outcome if the command were applied now.
@@ -24,9 +25,14 @@ impl State {
                 KvChange::Put(put) if put.mode == KvPutMode::Always => {
                     let old = self.keys.entries.get(&put.key).map(|old| &old.value);
                     old.is_none_or(|old| old.value != put.value || old.flags != put.flags)
+                        && self.require_writable(change).is_ok()
                 }
                 _ => false,
             },
+            // A page always moves the position, and its preview would publish a whole prefix.
+            Command::KvReplication(change) if matches!(**change, KvReplicationChange::Copy { .. }) => {
+                self.plan_kv_replication(change).is_ok()
+            }
             _ => false,
         }
     }

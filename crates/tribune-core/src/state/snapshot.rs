@@ -10,6 +10,7 @@ use super::acl::HostTableRecord;
 use super::change_journal::ChangeJournal;
 use super::departed_nodes::DepartedNode;
 use super::kv::KvTable;
+use super::kv_replication::rebase_record;
 use super::session::SessionTable;
 use super::tables::{InstanceRow, NodeRow, ServiceRow};
 use super::topic::Topic;
@@ -24,6 +25,7 @@ use crate::federation::{
 };
 use crate::ids::{DatacenterName, FoldedName, Index};
 use crate::kv::{KvEntry, KvKey};
+use crate::kv_replication::KvReplicationRecord;
 use crate::lease::{Lease, LeaseSpan};
 use crate::model::{Check, Node, ServiceInstance, Versioned};
 use crate::prepared_query::PreparedQueryDefinition;
@@ -115,6 +117,8 @@ pub enum SnapshotRecord {
     BackupSecret(TokenSecret),
     /// An open alert, with its key.
     Alert(String, Box<OpenAlert>),
+    /// A part of the replication of keys between datacenters.
+    KvReplication(Box<KvReplicationRecord>),
 }
 
 /// The record of a restore, which lets clients and agents of the restored datacenter resynchronize.
@@ -173,6 +177,7 @@ impl SnapshotRecord {
             }
             Self::Topic(topic, _) => Self::Topic(topic, index),
             Self::Kv(entry) => Self::Kv(mark_modified(entry, index)),
+            Self::KvReplication(record) => Self::KvReplication(rebase_record(*record, index).into()),
             Self::Session(session) => Self::Session(mark_modified(*session, index).into()),
             Self::FeatureLevel(_)
             | Self::Restored(_)
@@ -272,6 +277,7 @@ impl State {
                 self.departed_nodes.iter().map(|(key, node)| SnapshotRecord::DepartedNode(key.clone(), node.clone())),
             )
             .chain(self.leasing_records())
+            .chain(self.kv_replication.records().map(|record| SnapshotRecord::KvReplication(record.into())))
             .chain(self.acl_records())
             .chain(self.federation.records())
             .chain(self.config.entries.values().map(|entry| SnapshotRecord::ConfigEntry(Box::new(entry.clone()))))
@@ -441,6 +447,9 @@ impl State {
                 SnapshotRecord::Kv(entry) => {
                     state.sessions.set_key_holder(&entry.value.key, None, entry.value.session.as_ref());
                     state.keys.insert_entry(entry);
+                }
+                SnapshotRecord::KvReplication(record) => {
+                    Arc::make_mut(&mut state.kv_replication).insert_record(*record)
                 }
                 SnapshotRecord::Session(session) => state.sessions.insert_session(*session),
                 SnapshotRecord::Acl(object) => state.acl.insert_object(*object),

@@ -63,7 +63,12 @@ impl RestrictedAccess {
 
         match &forwarded.target {
             RequestTarget::Call(
-                NodeCall::Ping | NodeCall::Link | NodeCall::Feed | NodeCall::AclCopy | NodeCall::RootReport,
+                NodeCall::Ping
+                | NodeCall::Link
+                | NodeCall::Feed
+                | NodeCall::AclCopy
+                | NodeCall::KvCopy
+                | NodeCall::RootReport,
             ) => Self::Unfiltered,
             RequestTarget::Call(NodeCall::Lookup) => {
                 match decode_message::<LookupRequest>(&forwarded.body).map(|request| request.lookup.subject) {
@@ -398,7 +403,7 @@ mod tests {
         let unfiltered: Vec<_> = NodeCall::ALL.into_iter().filter(|it| call(*it, Bytes::new()) != Denied).collect();
         assert_eq!(
             unfiltered,
-            [NodeCall::Ping, NodeCall::Link, NodeCall::Feed, NodeCall::AclCopy, NodeCall::RootReport]
+            [NodeCall::Ping, NodeCall::Link, NodeCall::Feed, NodeCall::AclCopy, NodeCall::KvCopy, NodeCall::RootReport]
         );
         assert_eq!(call(NodeCall::Feed, Bytes::new()), Unfiltered);
     }

@@ -400,19 +400,19 @@ fn endless_body() -> Body {
 #[tokio::test(start_paused = true)]
 async fn every_call_refuses_other_callers_before_reading_its_body() {
     use DatacenterTrust::{NotAdded, Restricted, Trusted};
-    use NodeCall::{AclCopy, AclVersion, Feed, Lookup, Ping, RootReport};
+    use NodeCall::{AclCopy, AclVersion, Feed, KvCopy, Lookup, Ping, RootReport};
 
     let world = World::default();
     let gateway = slow_gateway(&world);
     for (via, trust, allowed) in [
         ("dc9", Trusted, vec![]),
         ("dc2", Trusted, vec![]),
-        ("dc1", Restricted, vec![Ping, Feed, AclCopy, RootReport, Lookup]),
-        ("dc1,dc3", Restricted, vec![Ping, Feed, AclCopy, RootReport, Lookup]),
+        ("dc1", Restricted, vec![Ping, Feed, AclCopy, KvCopy, RootReport, Lookup]),
+        ("dc1,dc3", Restricted, vec![Ping, Feed, AclCopy, KvCopy, RootReport, Lookup]),
         ("dc3,dc1", Restricted, vec![]),
-        ("dc1", NotAdded, vec![Ping, Feed, AclCopy, RootReport, Lookup]),
-        ("dc3,dc1", NotAdded, vec![Ping, Feed, AclCopy, RootReport, Lookup]),
-        ("dc1", Trusted, vec![Ping, Feed, AclCopy, RootReport, Lookup, AclVersion]),
+        ("dc1", NotAdded, vec![Ping, Feed, AclCopy, KvCopy, RootReport, Lookup]),
+        ("dc3,dc1", NotAdded, vec![Ping, Feed, AclCopy, KvCopy, RootReport, Lookup]),
+        ("dc1", Trusted, vec![Ping, Feed, AclCopy, KvCopy, RootReport, Lookup, AclVersion]),
     ] {
         world.topology("dc2").set_trust("dc1", trust);
         for call in NodeCall::ALL {

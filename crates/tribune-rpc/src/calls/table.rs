@@ -177,6 +177,8 @@ node_calls! {
     Feed: "/rpc/feed", DATACENTERS, Watch, 8 * MIB, relayed, internal;
     /// Fetches the differences between the primary's ACL objects and a replica. A relay could forge them.
     AclCopy: "/rpc/acl-copy", DATACENTERS, Watch, 8 * MIB, internal;
+    /// Waits for changes to a prefix of keys that another datacenter copies. The longest prefix and position fit.
+    KvCopy: "/rpc/kv-copy", DATACENTERS, Watch, 16 * KIB, relayed, internal;
     /// Reads the version of another datacenter's ACL objects, before a promotion.
     AclVersion: "/rpc/acl-version", &[Datacenter(Trusted)], Read, KIB, relayed, internal;
     /// Reports the new root of the caller's datacenter. The longest history of the largest roots fits.

@@ -78,6 +78,39 @@ impl PrefixTrie {
             rest = &rest[common..];
         }
     }
+
+    /// The keys under `prefix` that follow `after` and have changed after `since`, in ascending order. Subtrees without
+    /// such a key are skipped.
+    pub(in crate::state) fn changed_after<'a>(
+        &'a self,
+        prefix: &'a str,
+        after: &'a str,
+        since: Index,
+    ) -> impl Iterator<Item = String> {
+        let prefix = prefix.as_bytes();
+        let after = after.as_bytes();
+        let mut path: Vec<u8> = Vec::new();
+        // The nodes to visit, each with the length of its parent's path.
+        let mut pending = vec![(&self.root, 0)];
+        std::iter::from_fn(move || {
+            while let Some((node, depth)) = pending.pop() {
+                path.truncate(depth);
+                path.extend_from_slice(&node.label);
+                let is_under = path.starts_with(prefix);
+                let is_after = path.as_slice() > after;
+                let leads_on = (is_under || prefix.starts_with(&path)) && (is_after || after.starts_with(&path));
+                if node.newest <= since || !leads_on {
+                    continue;
+                }
+                pending.extend(node.children.iter().rev().map(|child| (&**child, path.len())));
+                if is_under && is_after && node.own > Some(since) {
+                    // A whole key was a string, so nothing is lost.
+                    return Some(String::from_utf8_lossy(&path).into_owned());
+                }
+            }
+            None
+        })
+    }
 }
 
 impl PrefixTrieNode {
