@@ -703,6 +703,86 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
 
+  /v1/tribune/kv-replication:
+    get:
+      tags: [Federation]
+      operationId: listKeyReplication
+      summary: List the replicated prefixes of keys
+      description: >-
+        Filtered by `key:read` on each prefix, unless the token has `operator:read`. Without a leader, a server responds
+        with what it has stored, and with `null` for `LagSeconds` and `Failure`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+      responses:
+        "200":
+          description: What other datacenters may copy, and what this one copies.
+          content: {application/json: {schema: {$ref: "#/components/schemas/KeyReplication"}}}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/kv-replication/allowed:
+    parameters:
+      - $ref: "#/components/parameters/Datacenter"
+      - {name: prefix, in: query, required: true, schema: {type: string, minLength: 1}}
+      - {name: to, in: query, required: true, description: The datacenter that copies., schema: {type: string}}
+    put:
+      tags: [Federation]
+      operationId: allowKeyReplication
+      summary: Let another datacenter copy a prefix, or any part of it
+      description: Requires `key:read` on the whole prefix. The datacenter must be in the federation.
+      responses:
+        "200": {$ref: "#/components/responses/Done"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+    delete:
+      tags: [Federation]
+      operationId: revokeKeyReplication
+      summary: Revoke exactly this permission
+      description: Requires `key:write` on the whole prefix. The other datacenter keeps the keys that it has.
+      responses:
+        "200": {$ref: "#/components/responses/Done"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/kv-replication/copies:
+    parameters:
+      - $ref: "#/components/parameters/Datacenter"
+      - {name: prefix, in: query, required: true, schema: {type: string, minLength: 1}}
+    put:
+      tags: [Federation]
+      operationId: addKeyReplication
+      summary: Copy a prefix from another datacenter, or change the limit of a copy
+      description: >-
+        Requires `key:write` on the whole prefix. Changes nothing unless the source responds and allows the copy. Does
+        not wait for the first copy.
+      parameters:
+        - {name: from, in: query, required: true, description: The source., schema: {type: string}}
+        - name: replace
+          in: query
+          description: Discard the keys that the prefix has, or its copy from another source.
+          allowEmptyValue: true
+          schema: {type: boolean}
+        - name: max-bytes
+          in: query
+          description: The size limit. The default is the present one, or 256 MiB for a new copy.
+          schema: {type: integer, minimum: 1}
+      responses:
+        "200": {$ref: "#/components/responses/Done"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+    delete:
+      tags: [Federation]
+      operationId: removeKeyReplication
+      summary: Stop copying a prefix, keep its keys and make them writable
+      description: Requires `key:write` on the whole prefix. Works without the source.
+      responses:
+        "200": {$ref: "#/components/responses/Done"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
   /v1/tribune/acl/explain:
     post:
       tags: [ACL]
@@ -1357,6 +1437,33 @@ components:
         CertificateExpires: {type: string, format: date-time, nullable: true, description: The earliest of its servers.}
         CacheAge: {type: number, nullable: true, description: Seconds since its cached services were confirmed.}
         ClusterID: {type: string, description: The cluster that owns the name.}
+    KeyReplication:
+      type: object
+      properties:
+        Allowed:
+          type: array
+          items: {type: object, properties: {Prefix: {type: string}, To: {type: string}}}
+        Copies:
+          type: array
+          items:
+            type: object
+            properties:
+              Prefix: {type: string}
+              From: {type: string}
+              Bytes: {type: integer, description: "The names, the values, and 256 bytes for each key."}
+              BytesMax: {type: integer}
+              IsComplete: {type: boolean, description: Whether the first copy is complete.}
+              LagSeconds:
+                type: integer
+                nullable: true
+                description: The longest that the keys can be behind the source. Zero if current, `null` if unknown.
+              Failure:
+                type: string
+                nullable: true
+                description: >-
+                  Why the copy is frozen: `unreachable`, `no-leader`, `not-federated`, `unsupported`, `not-allowed`,
+                  `source-is-copy`, `other-origin`, `too-large`, `invalid-page` or `not-committed`. Later versions may
+                  add others.
     AddDatacenterOutcome:
       type: object
       required: [TakeoverAllowed, ACLsShared, Primary]

@@ -13,6 +13,7 @@ mod foreign_servers;
 mod host_info;
 mod identity_tasks;
 mod kept_address;
+mod kv_copy_status;
 mod kv_replication;
 mod local_agent;
 mod login;

@@ -116,6 +116,7 @@ pub fn datacenter_router(
         .merge(mesh::datacenter_routes())
         .merge(unsupported::datacenter_routes())
         .merge(kv::routes())
+        .merge(routes::kv_replication::routes())
         .merge(txn::routes())
         .merge(snapshot::routes());
     guard_routes(routes).with_state(Guarded::new(Arc::new(context)))

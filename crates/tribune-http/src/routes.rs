@@ -17,6 +17,7 @@ pub(crate) mod federation;
 pub(crate) mod health;
 pub(crate) mod history;
 pub(crate) mod kv;
+pub(crate) mod kv_replication;
 pub(crate) mod maintenance;
 pub(crate) mod mesh;
 pub(crate) mod node_lease;

@@ -8,12 +8,14 @@ use futures::future::BoxFuture;
 use http::Response;
 use tribune_api::ca::CaStatusBody;
 use tribune_api::coordinate::CoordinateEntry;
+use tribune_api::kv_replication::KvCopyBody;
 use tribune_api::operator::{GossipKeyStage, KeyringPool, RaftConfigurationBody};
 use tribune_api::servers::{DiskUsageBody, ServersBody};
 use tribune_core::acl::{AclReplicationStatus, InvitedRole};
 use tribune_core::autopilot::AutopilotReport;
 use tribune_core::federation::{FederationStatus, RemoteCatalogs};
-use tribune_core::{Authority, DatacenterName, Index, NodeName};
+use tribune_core::kv_replication::{KvCopyFailure, KvOrigin};
+use tribune_core::{Authority, DatacenterName, Index, KvKey, NodeName};
 
 use crate::agent_operations::{AgentCaWatch, OperationError};
 use crate::forwarded_call::ForwardedCall;
@@ -103,6 +105,16 @@ pub trait ServerOperations: Send + Sync + 'static {
         &'a self,
         chosen: &'a DatacenterName,
     ) -> BoxFuture<'a, Result<Vec<String>, OperationError>>;
+
+    /// Describes the prefixes that this datacenter copies. Only the leader knows their lag and their failures.
+    fn list_kv_copies(&self) -> Vec<KvCopyBody>;
+
+    /// Returns the origin of another datacenter's keys, if it would let this one copy the prefix now.
+    fn fetch_kv_origin<'a>(
+        &'a self,
+        source: &'a DatacenterName,
+        prefix: &'a KvKey,
+    ) -> BoxFuture<'a, Result<KvOrigin, KvCopyFailure>>;
 
     /// Returns the Raft membership as known to this server.
     fn raft_membership(&self) -> RaftConfigurationBody;

@@ -14,13 +14,15 @@ use tokio::time::Instant;
 use tribune_api::ca::CaStatusBody;
 use tribune_api::coordinate::CoordinateEntry;
 use tribune_api::error::NO_PATH_TO_DATACENTER;
+use tribune_api::kv_replication::KvCopyBody;
 use tribune_api::operator::{GossipKeyStage, KeyringPool, RaftConfigurationBody, RaftServerBody};
 use tribune_api::servers::{DiskUsageBody, ServersBody};
 use tribune_core::acl::{Access, AclReplicationStatus, InvitedRole, Resource};
 use tribune_core::autopilot::AutopilotReport;
 use tribune_core::coordinate::Coordinate;
 use tribune_core::federation::{FederationStatus, RemoteCatalogs};
-use tribune_core::{Authority, CallError, DatacenterName, ForeignCatalogs as _, Index, NodeName, Timestamp};
+use tribune_core::kv_replication::{KvCopyFailure, KvOrigin};
+use tribune_core::{Authority, CallError, DatacenterName, ForeignCatalogs as _, Index, KvKey, NodeName, Timestamp};
 use tribune_federation::forward_to_consul;
 use tribune_gossip::{GossipPool, KeyringError, KeyringReport, MemberStatus};
 use tribune_http::{ForwardedCall, InvitationEndpoint, KeyringCommand, OperationError, ServerOperations};
@@ -249,6 +251,20 @@ impl ServerOperations for RunningNode {
             let replica = &self.require_server()?.replica;
             let own = &federation.own_datacenter;
             federation.forwarder.find_objections_to_primary(chosen, own, replica).await.map_err(host_error)
+        })
+    }
+
+    fn list_kv_copies(&self) -> Vec<KvCopyBody> {
+        self.describe_kv_copies()
+    }
+
+    fn fetch_kv_origin<'a>(
+        &'a self,
+        source: &'a DatacenterName,
+        prefix: &'a KvKey,
+    ) -> BoxFuture<'a, Result<KvOrigin, KvCopyFailure>> {
+        Box::pin(async move {
+            self.federation().ok_or(KvCopyFailure::NotFederated)?.forwarder.fetch_kv_origin(source, prefix).await
         })
     }
 

@@ -157,6 +157,9 @@ pub static ROUTES: &[ApiRoute] = rows! {
     // Keys, sessions, events, queries.
     "/v1/kv/{*key}"                             SERVER  [ByName] body: KvValue, filter: KeyPrefix;
     "/v1/txn"                                   SERVER  [ByName] body: Transaction;
+    "/v1/tribune/kv-replication"                SERVER  [ByName] reuse: Never, filter: ByResource(Key);
+    "/v1/tribune/kv-replication/allowed"        SERVER  [ByName];
+    "/v1/tribune/kv-replication/copies"         SERVER  [ByName];
     "/v1/session/create"                        SERVER  [ByName] kind: SessionCreate;
     "/v1/session/destroy/{*id}"                 SERVER  [ByName];
     "/v1/session/renew/{*id}"                   SERVER  [ByName];

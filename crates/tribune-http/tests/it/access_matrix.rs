@@ -10,7 +10,8 @@ use http::Request;
 use tribune_core::acl::{
     AccessLevel, AclChange, AclId, AclObject, AclPolicy, AclToken, Grants, Resource, Rule, TokenSecret,
 };
-use tribune_core::{Authority, Command, Timestamp};
+use tribune_core::kv_replication::{KvGrant, KvOrigin, KvReplicationChange};
+use tribune_core::{Authority, Command, CommonFeatureLevel, DatacenterName, FeatureLevel, KvKey, Timestamp};
 
 use crate::node::{TestNode, TestResponse};
 
@@ -164,6 +165,12 @@ const KEYS: &[Row] = &[
     ("DELETE /v1/kv/a/?recurse", "", "key_prefix:a/ w", Refused),
     ("PUT /v1/txn", r#"[{"KV":{"Verb":"set","Key":"a/1","Value":""}}]"#, "key:a/1 w", Refused),
     ("PUT /v1/txn?reads", r#"[{"KV":{"Verb":"get","Key":"a/1"}}]"#, "key:a/1 r", Hidden("a/1")),
+    ("GET /v1/tribune/kv-replication", "", "key_prefix:shared/ r", Hidden("shared/")),
+    ("GET /v1/tribune/kv-replication?as-operator", "", "operator: r", Hidden("shared/")),
+    ("PUT /v1/tribune/kv-replication/allowed?prefix=shared/&to=dc9", "", "key_prefix:shared/ r", Refused),
+    ("DELETE /v1/tribune/kv-replication/allowed?prefix=shared/&to=dc9", "", "key_prefix:shared/ w", Refused),
+    ("PUT /v1/tribune/kv-replication/copies?prefix=b/&from=dc9", "", "key_prefix:b/ w", Refused),
+    ("DELETE /v1/tribune/kv-replication/copies?prefix=b/", "", "key_prefix:b/ w", Refused),
     ("PUT /v1/session/create", "{}", "session:n1 w", Refused),
     ("PUT /v1/session/renew/11111111-2222-4333-8444-555555555555", "", "session:n1 w", Refused),
     ("PUT /v1/session/destroy/11111111-2222-4333-8444-555555555555", "", "session:n1 w", Refused),
@@ -369,6 +376,12 @@ impl Matrix {
         put("/v1/kv/a/1", "v").await;
         put("/v1/event/fire/deploy", "").await;
         self.restore_session().await;
+        // The node leads by now, but has none of the tasks that would announce its level.
+        let common = CommonFeatureLevel::of([("n1".into(), FeatureLevel::CURRENT)]);
+        self.node.replica.set_common_features(self.node.replica.cluster().term, common);
+        let grant = KvGrant { prefix: KvKey::new("shared/").unwrap(), to: DatacenterName::new("dc9").unwrap() };
+        let allow = Command::KvReplication(Box::new(KvReplicationChange::Allow(grant, KvOrigin(1))));
+        self.node.replica.propose(&Authority::unrestricted(), allow).await.unwrap();
 
         let named = r#"{"Name":"named","Service":{"Service":"db"}}"#;
         // It already exists after the first call.

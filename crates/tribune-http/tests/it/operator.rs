@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use http::{Request, Response, StatusCode};
 use serde_json::{Value, json};
 use tribune_api::coordinate::CoordinateEntry;
+use tribune_api::kv_replication::KvCopyBody;
 use tribune_api::operator::{KeyringPool, RaftConfigurationBody, RaftServerBody};
 use tribune_api::servers::{DiskUsageBody, ServerBody, ServersBody};
 use tribune_core::acl::{AclReplicationStatus, InvitedRole};
@@ -18,8 +19,9 @@ use tribune_core::coordinate::Coordinate;
 use tribune_core::federation::{
     DatacenterEntry, DatacenterStatus, DatacenterTrust, FederationStatus, LinkState, RemoteCatalogs,
 };
+use tribune_core::kv_replication::{KvCopyFailure, KvOrigin};
 use tribune_core::membership::Liveness;
-use tribune_core::{Authority, DatacenterName, Index, NodeName, Timestamp};
+use tribune_core::{Authority, DatacenterName, Index, KvKey, NodeName, Timestamp};
 use tribune_http::{ForwardedCall, InvitationEndpoint, KeyringCommand, OperationError, ServerOperations};
 
 use crate::node::TestNode;
@@ -178,6 +180,18 @@ impl ServerOperations for Others {
         _: &'a DatacenterName,
     ) -> BoxFuture<'a, Result<Vec<String>, OperationError>> {
         Box::pin(async move { Ok(self.newer_acls.lock().unwrap().clone()) })
+    }
+
+    fn list_kv_copies(&self) -> Vec<KvCopyBody> {
+        Vec::new()
+    }
+
+    fn fetch_kv_origin<'a>(
+        &'a self,
+        _: &'a DatacenterName,
+        _: &'a KvKey,
+    ) -> BoxFuture<'a, Result<KvOrigin, KvCopyFailure>> {
+        Box::pin(async { Err(KvCopyFailure::NotFederated) })
     }
 
     fn raft_membership(&self) -> RaftConfigurationBody {
