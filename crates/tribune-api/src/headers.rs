@@ -56,6 +56,16 @@ pub const DELTA: &str = "x-tribune-delta";
 /// Between nodes: the [`DataPosition`] of a response that involves other datacenters. Its [`INDEX`] does not tell which
 /// of two servers has the newer data.
 pub const POSITION: &str = "x-tribune-position";
+/// Between datacenters: the server that has forwarded a read inflates a compressed response for its client.
+pub const INFLATES: &str = "x-tribune-inflates";
+/// Between datacenters: marks a body as compressed with gzip in response to [`INFLATES`], and states its plain length.
+pub const INFLATED_LENGTH: &str = "x-tribune-inflated-length";
+
+/// Returns the [`INFLATED_LENGTH`] of a response. An invalid one exceeds every limit.
+pub fn read_inflated_length(headers: &HeaderMap) -> Option<u64> {
+    let length = headers.get(INFLATED_LENGTH)?.to_str().unwrap_or_default();
+    Some(length.parse().unwrap_or(u64::MAX))
+}
 
 /// Returns the position of a response's data. That of a provisional catalog has none, because each counts by itself.
 pub fn read_position(headers: &HeaderMap) -> Option<DataPosition> {

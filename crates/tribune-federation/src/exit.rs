@@ -30,7 +30,7 @@ use tribune_net::{
 };
 use tribune_rpc::forward::foreign_response::sanitize_response;
 use tribune_rpc::forward::request::{
-    CLUSTER_HEADER, ForwardedRequest, TO_CLUSTER_HEADER, TOKEN_HEADER, VIA_HEADER, ping_request,
+    CLUSTER_HEADER, ForwardedRequest, INFLATES_HEADER, TO_CLUSTER_HEADER, TOKEN_HEADER, VIA_HEADER, ping_request,
 };
 use tribune_rpc::{ForwardError, NodeCall};
 
@@ -46,8 +46,15 @@ pub(crate) use link_channel::{LinkChannel, LinkChannels};
 const ANONYMOUS_NODE: &str = "unknown";
 /// The request headers that are passed on to a datacenter that is not trusted. The connection adds the request
 /// ID, which grants nothing and lets the operators of both sites find the same request.
-static UNTRUSTED_HEADERS: [HeaderName; 6] =
-    [header::ACCEPT, header::CACHE_CONTROL, VIA_HEADER, TO_CLUSTER_HEADER, RESTRICTED_HEADER, WITHHELD_HEADER];
+static UNTRUSTED_HEADERS: [HeaderName; 7] = [
+    header::ACCEPT,
+    header::CACHE_CONTROL,
+    VIA_HEADER,
+    TO_CLUSTER_HEADER,
+    RESTRICTED_HEADER,
+    WITHHELD_HEADER,
+    INFLATES_HEADER,
+];
 
 /// Applies the trust in each datacenter to what is sent there and to what comes back.
 pub(crate) struct WanExit {

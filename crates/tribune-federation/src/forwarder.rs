@@ -1,6 +1,7 @@
 //! Forwards requests to other datacenters: directly to a gateway there or, when none can be reached, by relay through
 //! one third datacenter.
 
+mod compression;
 mod read;
 
 use std::collections::HashMap;
@@ -29,6 +30,7 @@ use tribune_rpc::forward::request::{self, ForwardedRequest, RequestKind};
 use tribune_rpc::{CatalogCache, CatalogCacheConfig, NodeCall};
 
 use crate::exit::{ClearedRequest, WanExit};
+use crate::forwarder::compression::{inflate_response, offer_compression};
 use crate::topology::{WanRoute, WanTopology};
 
 /// Time after which an unanswered read has the link checked, so that the route is up to date soon after the read fails.
@@ -170,16 +172,19 @@ impl DatacenterTransport for FederationTransport {
     fn send<'a>(
         &'a self,
         datacenter: &'a DatacenterName,
-        forwarded: ForwardedRequest,
+        mut forwarded: ForwardedRequest,
     ) -> BoxFuture<'a, Result<Response<RemoteBody>, ForwardError>> {
         Box::pin(async move {
             if matches!(forwarded.target.node_call(), Some(NodeCall::Feed | NodeCall::AclCopy | NodeCall::KvCopy)) {
                 return Box::pin(self.send_stream_call(datacenter, forwarded)).await;
             }
-            if forwarded.is_blocking() || forwarded.is_discovery_read() {
-                return self.send_read(datacenter, forwarded).await;
-            }
-            Box::pin(self.send_once(datacenter, forwarded)).await
+            let may_be_compressed = offer_compression(&mut forwarded);
+            let response = if forwarded.is_blocking() || forwarded.is_discovery_read() {
+                self.send_read(datacenter, forwarded).await?
+            } else {
+                Box::pin(self.send_once(datacenter, forwarded)).await?
+            };
+            Ok(if may_be_compressed { inflate_response(response) } else { response })
         })
     }
 

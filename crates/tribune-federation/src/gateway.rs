@@ -36,13 +36,15 @@ use tribune_rpc::calls::{CallRequest, decode_message, leaderless_error};
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::origin_header::accept_reported_origin;
 use tribune_rpc::forward::request::{
-    self, CLUSTER_HEADER, DEFAULT_TOKEN_HEADER, FROM_HEADER, ForwardedRequest, RequestKind, TO_CLUSTER_HEADER,
+    self, CLUSTER_HEADER, DEFAULT_TOKEN_HEADER, FROM_HEADER, ForwardedRequest, INFLATES_HEADER, RequestKind,
+    TO_CLUSTER_HEADER,
 };
 use tribune_rpc::forward::target::RequestTarget;
 use tribune_rpc::{NodeCall, NodeCaller};
 use tribune_rpc_server::{RpcService, call_kind, relay_refusal, result_response};
 
 use crate::acl_replication::{AclSource, AdmissionWriter};
+use crate::exit::copy_headers;
 use crate::feed::{FeedRequest, FeedSource};
 use crate::forwarder::Forwarder;
 use crate::gateway::request_limits::GatewayLimits;
@@ -324,16 +326,14 @@ impl Gateway {
             self.authorize_restore(request.headers()).await?;
         }
 
-        let withheld = request.headers_mut().remove(WITHHELD_HEADER);
+        let kept = copy_headers(request.headers(), &[WITHHELD_HEADER, INFLATES_HEADER]);
         let mut forwarded = tokio::select! {
             biased;
             collected = request::collect_request(target, request) => collected?.restore_via(&claims.via),
             refusal = permit.evicted(&payer) => return Err(refusal),
         };
-        // Collecting strips the internal headers, but a relay passes this one on, and it counts against the budget.
-        if let Some(withheld) = withheld {
-            forwarded.headers.insert(WITHHELD_HEADER, withheld);
-        }
+        // Collecting strips the internal headers, but a relay passes these on, and they count against the budget.
+        forwarded.headers.extend(kept);
         if let Some(call) = call {
             forwarded.kind = wan_call_kind(call, &forwarded.body);
         }

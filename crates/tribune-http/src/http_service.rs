@@ -24,7 +24,7 @@ use tribune_core::Authorizer;
 use tribune_core::acl::TokenSecret;
 
 use crate::error::{Error, error_response};
-use crate::limits::{GZIP_BYTES_MIN, GZIP_INLINE_BYTES_MAX};
+use crate::limits::{GZIP_BYTES_MIN, GZIP_INLINE_BYTES_MAX, WAN_GZIP_BYTES_MIN};
 use crate::middleware::authorize::{authorize_forwarded_restore, request_token};
 use crate::middleware::body_limit::{BodyLimit, drain_refused_body};
 use crate::middleware::path::{NormalizedPath, encode_path, normalize_path};
@@ -87,11 +87,11 @@ impl HttpService {
         let route = ApiRoute::classify(request);
         let entered_here = has_entered_here(request);
         // The router consumes the request, so whatever is needed afterwards is read first.
-        let gzip_for = if takes_gzip(request.headers()) {
-            Some(self.context.rendering_client(request.extensions()))
-        } else {
-            None
-        };
+        let takes_gzip = takes_gzip(request.headers());
+        // The offer is removed, because a plan is kept only for requests with known headers.
+        let is_inflated = !entered_here && request.headers_mut().remove(headers::INFLATES).is_some() && !takes_gzip;
+        let gzip_for =
+            if takes_gzip || is_inflated { Some(self.context.rendering_client(request.extensions())) } else { None };
 
         let mut response = match self.plans.handle(&self.context, request) {
             Some(planned) => {
@@ -117,8 +117,9 @@ impl HttpService {
 
         if let Some(client) = &gzip_for
             && is_worth_compressing(&response)
+            && (takes_gzip || saves_round_trip(&response))
         {
-            response = Box::pin(compress_response(response, client)).await;
+            response = Box::pin(compress_response(response, client, is_inflated)).await;
         }
         self.insert_common_headers(response.headers_mut(), entered_here);
         response
@@ -356,7 +357,13 @@ fn is_worth_compressing(response: &Response) -> bool {
     is_long && !is_compressed && !headers.contains_key(DELTA)
 }
 
-async fn compress_response(response: Response, client: &RenderingClient) -> Response {
+/// Returns whether a response to another datacenter gains from compression that its client has not asked for.
+fn saves_round_trip(response: &Response) -> bool {
+    response.status() == StatusCode::OK && response.body().size_hint().lower() >= WAN_GZIP_BYTES_MIN
+}
+
+/// Compresses a response for its client, or for the server that forwards it if it `is_inflated` there.
+async fn compress_response(response: Response, client: &RenderingClient, is_inflated: bool) -> Response {
     let (mut head, body) = response.into_parts();
     // A body of known length is already in memory, so this cannot block or fail.
     let plain = to_bytes(body, usize::MAX).await.unwrap_or_default();
@@ -367,8 +374,14 @@ async fn compress_response(response: Response, client: &RenderingClient) -> Resp
     } else {
         compress_gzip(&plain)
     };
+    let compressed = compressed.filter(|gzip| !is_inflated || gzip.len() < plain.len());
     if compressed.is_some() {
-        head.headers.insert(CONTENT_ENCODING, GZIP);
+        if is_inflated {
+            debug!(bytes = plain.len(), "compressing a response for the way to another datacenter");
+            head.headers.insert(headers::INFLATED_LENGTH, HeaderValue::from(plain.len()));
+        } else {
+            head.headers.insert(CONTENT_ENCODING, GZIP);
+        }
         head.headers.remove(CONTENT_LENGTH);
     }
     Response::from_parts(head, Body::from(compressed.unwrap_or(plain)))

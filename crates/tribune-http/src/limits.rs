@@ -19,6 +19,10 @@ pub const RENDERED_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// Responses shorter than this are not compressed, because they fit in one packet anyway.
 pub(crate) const GZIP_BYTES_MIN: usize = 1400;
 
+/// Shorter responses are not compressed for a server that has to inflate them again. They fit in TCP's initial window
+/// of ten segments, so compression would cost both servers time and save no round trip.
+pub(crate) const WAN_GZIP_BYTES_MIN: u64 = 12 * 1024;
+
 /// Responses longer than this are compressed in the rendering pool, because a list of tens of megabytes would block a
 /// runtime thread and all requests on it. Shorter ones finish faster than a handoff to another thread.
 pub(crate) const GZIP_INLINE_BYTES_MAX: usize = 64 * 1024;

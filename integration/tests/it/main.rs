@@ -61,6 +61,7 @@ mod tidy;
 mod upgrade;
 mod validation;
 mod wan_acceptance;
+mod wan_compression;
 
 /// How long a test waits for something that takes a second or two on an idle machine.
 const LIMIT: Duration = Duration::from_secs(60);

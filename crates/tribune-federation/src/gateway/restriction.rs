@@ -27,7 +27,7 @@ use tribune_rpc::calls::{
     CallErrorMessage, LookupRequest, LookupResponse, RESPONSE_BYTES_MAX, decode_message, encode_message,
 };
 use tribune_rpc::forward::error::ForwardError;
-use tribune_rpc::forward::request::{ForwardedRequest, TOKEN_HEADER, VIA_HEADER};
+use tribune_rpc::forward::request::{ForwardedRequest, INFLATES_HEADER, TOKEN_HEADER, VIA_HEADER};
 use tribune_rpc::forward::target::{ApiPath, RequestTarget};
 
 use crate::exit::copy_headers;
@@ -272,7 +272,8 @@ impl ExportFilter {
             };
             let path = ApiPath::new(&format!("{route}{}", PercentEncoded(name)));
             forwarded.target = RequestTarget::Api(path.ok_or_else(|| RestrictedAccess::denial(exports.consumer))?);
-            kept.push(header::ACCEPT_ENCODING);
+            // Only this response is passed on unread, so only it may be compressed.
+            kept.extend([header::ACCEPT_ENCODING, INFLATES_HEADER]);
         }
 
         forwarded.headers = copy_headers(&forwarded.headers, &kept);

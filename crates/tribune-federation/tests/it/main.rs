@@ -6,6 +6,7 @@ mod authorizer;
 mod cache_rule;
 mod cached;
 mod change_stream;
+mod compression;
 mod deltas;
 mod exit;
 mod gateway;

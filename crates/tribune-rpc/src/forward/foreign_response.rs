@@ -15,6 +15,7 @@ use tribune_net::{BodyError, FAILURE_HEADER, NOT_FEDERATED, RemoteBody};
 
 use crate::forward::error::{DENIAL_HEADER, MISSING_PERMISSION, UNREACHABLE, text_response};
 use crate::forward::request::FROM_HEADER;
+use crate::forward::response_body::STREAMED_BYTES_MAX;
 
 /// Maximum size of a response from a datacenter that is not trusted, in bytes. The transport limits its duration.
 const UNTRUSTED_BYTES_MAX: u64 = 32 << 20;
@@ -33,14 +34,19 @@ pub fn sanitize_response(response: Response<RemoteBody>, uri: &Uri, trust: Datac
     let is_trusted = trust == DatacenterTrust::Trusted;
     let bytes_left = if is_trusted { u64::MAX } else { UNTRUSTED_BYTES_MAX };
     let (head, body) = response.into_parts();
+    let inflated_length = headers::read_inflated_length(&head.headers);
     let mut response = if head.status.is_redirection() || head.status.is_informational() {
         redirect_to_slash(uri, head.status, &head.headers).unwrap_or_else(|| bad_gateway("a redirect"))
     } else if body.size_hint().lower() > bytes_left {
         bad_gateway(&format!("more than {bytes_left} bytes"))
+    } else if inflated_length.is_some_and(|length| length > bytes_left.min(STREAMED_BYTES_MAX)) {
+        bad_gateway("a body that is too large to inflate")
     } else if !is_trusted && head.headers.contains_key(CONTENT_ENCODING) {
-        // It is never asked to compress, because clients would inflate the body far beyond the size limit.
+        // It never gets `Accept-Encoding`, because clients would inflate the body far beyond the size limit.
         bad_gateway("a compressed body")
     } else {
+        // A body is compressed only if that makes it shorter.
+        let bytes_left = inflated_length.unwrap_or(bytes_left);
         let mut response = Response::new(ForeignBody { body, bytes_left }.boxed_unsync());
         *response.status_mut() = head.status;
         response.headers_mut().reserve(head.headers.len() + 2);
@@ -74,6 +80,7 @@ fn allowed_value(name: &HeaderName, value: &HeaderValue, is_trusted: bool) -> Op
         | headers::DEFAULT_ACL_POLICY
         | headers::EFFECTIVE_CONSISTENCY
         | headers::INDEX
+        | headers::INFLATED_LENGTH
         | headers::KNOWN_LEADER
         | headers::LAST_CONTACT
         | headers::POLICY_WARNINGS

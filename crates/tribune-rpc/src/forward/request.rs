@@ -36,6 +36,8 @@ pub const FROM_HEADER: HeaderName = HeaderName::from_static("x-tribune-from");
 pub const CLUSTER_HEADER: HeaderName = HeaderName::from_static("x-tribune-cluster");
 /// The cluster ID of the only datacenter that may process a request.
 pub const TO_CLUSTER_HEADER: HeaderName = HeaderName::from_static("x-tribune-to-cluster");
+/// Offers another datacenter to inflate a compressed response.
+pub const INFLATES_HEADER: HeaderName = HeaderName::from_static(headers::INFLATES);
 /// The caller's token.
 pub const TOKEN_HEADER: HeaderName = HeaderName::from_static(headers::TOKEN);
 /// Marks a request whose token is an agent's `default` token, so that limits treat it as anonymous. It is accepted

@@ -1,0 +1,52 @@
+//! Counts the bytes of a forwarded read on the WAN, and compares its response with the one at the source.
+
+use serde_json::json;
+use tribune_integration::{Federation, Member, Request};
+
+const INSTANCES: usize = 100;
+
+#[test]
+#[ignore = "slow; run .ci/run"]
+fn a_forwarded_read_crosses_the_wan_compressed_for_every_client() {
+    let federation = Federation::start(vec![Member::new("dc1", 1, 1), Member::new("dc2", 1, 0)]).unwrap();
+    let source = federation.dc(1);
+    let put = |path: &str, body: String| source.send_until_ok(0, &Request::new("PUT", path).body(body)).unwrap();
+    for number in 0..INSTANCES {
+        let service = json!({"ID": format!("web-{number}"), "Service": "web", "Port": 1000 + number});
+        put("/v1/catalog/register", json!({"Node": "host", "Address": "10.0.0.1", "Service": service}).to_string());
+    }
+    put("/v1/kv/large/a", "setting = 1\n".repeat(20_000));
+    put("/v1/kv/small/a", "setting = 1\n".repeat(600));
+
+    let wan_bytes =
+        || -> u64 { [0, 1].map(|dc| federation.traffic(dc)).iter().map(|it| it.from_target + it.to_target).sum() };
+    let reads = [
+        ("/v1/health/service/web?dc=dc2", true),
+        ("/v1/kv/large?recurse&dc=dc2", true),
+        ("/v1/kv/small?recurse&dc=dc2", false),
+    ];
+    for (target, is_large) in reads {
+        let plain_bytes = Request::new("GET", target).send(source.http(0)).unwrap().body.len() as u64;
+        for (agent, encoding) in [(0, None), (1, None), (0, Some("identity")), (0, Some("gzip")), (1, Some("gzip"))] {
+            let mut request = Request::new("GET", target);
+            if let Some(encoding) = encoding {
+                request = request.header("Accept-Encoding", encoding);
+            }
+            let expected = request.send(source.http(0)).unwrap();
+            // The datacenters also talk to each other, so the quietest read counts.
+            let mut least = u64::MAX;
+            for _ in 0..3 {
+                let before = wan_bytes();
+                let response = request.send(federation.dc(0).http(agent)).unwrap();
+                least = least.min(wan_bytes() - before);
+                assert!(response.status == 200 && response.body == expected.body, "{target} with {encoding:?}");
+                for name in ["content-length", "content-encoding", "content-type", "x-tribune-inflated-length"] {
+                    assert_eq!(response.header(name), expected.header(name), "{name}");
+                }
+            }
+            let is_expected =
+                if is_large || encoding == Some("gzip") { least < plain_bytes / 4 } else { least > plain_bytes };
+            assert!(is_expected, "{target} at agent {agent} with {encoding:?}: {least} of {plain_bytes} bytes");
+        }
+    }
+}
