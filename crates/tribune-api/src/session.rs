@@ -19,6 +19,13 @@ pub const TTL_MIN: Duration = Duration::from_secs(10);
 /// Maximum TTL.
 pub const TTL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// The query parameter with which an agent tells another datacenter that it has filled in `Node`, and not the client.
+/// Consul and older versions ignore it.
+pub const DEFAULT_NODE_PARAMETER: &str = "default-node";
+
+/// Separates the datacenter from the agent in the `Node` of a session that belongs to no catalog node.
+pub const LABEL_SEPARATOR: char = '/';
+
 /// Body of `/v1/session/create`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionCreateRequest {

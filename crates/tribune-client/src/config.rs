@@ -46,6 +46,8 @@ pub struct Config {
     pub retry: retry::RetryPolicy,
     /// Thresholds and cool-down of each agent's circuit breaker.
     pub breaker: circuit_breaker::BreakerThresholds,
+    /// The datacenter for requests that name none. `None` means the agent's.
+    pub datacenter: Option<String>,
     /// Maximum number of responses cached as a fallback for when no agent is reachable. 0 disables the cache.
     pub fallback_responses_max: usize,
     /// Maximum response size in bytes. Larger responses are rejected.
@@ -73,6 +75,7 @@ impl Default for Config {
             watch_wait: Duration::from_secs(60),
             retry: retry::RetryPolicy::default(),
             breaker: circuit_breaker::BreakerThresholds::default(),
+            datacenter: None,
             fallback_responses_max: Self::FALLBACK_RESPONSES_MAX,
             response_bytes_max: Self::RESPONSE_BYTES_MAX,
         }

@@ -66,7 +66,10 @@ pub(crate) enum AttemptError {
 
 impl AgentEndpoint {
     pub(crate) fn new(address: AgentAddress, config: &Config) -> Result<Self, Error> {
-        let (base, builder) = client_builder(&address, &config.tls)?;
+        let (mut base, builder) = client_builder(&address, &config.tls)?;
+        if let Some(name) = &config.datacenter {
+            base.query_pairs_mut().append_pair("dc", name);
+        }
         let http = builder
             .connect_timeout(config.connect_timeout)
             .redirect(reqwest::redirect::Policy::none())

@@ -62,6 +62,8 @@ pub struct LockSettings {
     pub name: String,
     /// Session TTL. A holder that disappears blocks the other contenders for this long.
     pub ttl: Duration,
+    /// How long a mutex cannot be acquired after its holder's session has ended. `None` means 15 s.
+    pub lock_delay: Option<Duration>,
     /// Number of consecutive watch failures, one second apart, that are tolerated before a held lock counts as lost.
     pub monitor_retries: u32,
     /// The node of the session, which then depends on none of its checks and has no lock delay. For holders that fence
@@ -77,6 +79,7 @@ impl LockSettings {
             holders_max: 1,
             name: "Consul API Lock".to_owned(),
             ttl: Duration::from_secs(15),
+            lock_delay: None,
             monitor_retries: 3,
             fenced_on_node: None,
         }
@@ -161,7 +164,7 @@ impl DistributedLock {
             // Each semaphore contender has its own key, which must not outlive the session.
             deletes_keys: settings.holders_max > 1,
             node_checks: settings.fenced_on_node.is_some().then(Vec::new),
-            lock_delay: settings.fenced_on_node.is_some().then_some(Duration::ZERO),
+            lock_delay: settings.fenced_on_node.is_some().then_some(Duration::ZERO).or(settings.lock_delay),
             node: settings.fenced_on_node.unwrap_or_default(),
         };
         let lease = SessionLease::create(&client, &session, settings.ttl).await?;

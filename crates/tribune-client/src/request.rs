@@ -126,6 +126,10 @@ impl ApiRequest {
             .pop_if_empty()
             .push("v1")
             .extend(&self.segments);
+        if self.parameters.iter().any(|(name, _)| *name == "dc") {
+            // The query of `base` names the client's default datacenter.
+            url.set_query(None);
+        }
         if !self.parameters.is_empty() {
             url.query_pairs_mut().extend_pairs(&self.parameters);
         }

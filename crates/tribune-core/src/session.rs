@@ -71,14 +71,14 @@ pub enum SessionBehavior {
 }
 
 /// A session can hold locks. It lasts while its node is registered and its checks are not critical and, if it has a
-/// TTL, while it is renewed.
+/// TTL, while it is renewed. A [remote](Self::is_remote) session depends only on its TTL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
     /// The session ID.
     pub id: SessionId,
     /// The human-readable name.
     pub name: SmolStr,
-    /// The node that the session belongs to.
+    /// The node that the session belongs to, and the name that `session` rules are matched against.
     pub node: NodeName,
     /// How long the session's keys cannot be locked after it ends. At most [`LOCK_DELAY_MAX`].
     pub lock_delay: Duration,
@@ -92,6 +92,10 @@ pub struct Session {
     pub node_checks: Option<Box<[CheckId]>>,
     /// Checks of instances on its node that must not turn critical; `None` when none were named.
     pub service_checks: Option<Box<[CheckId]>>,
+    /// Whether the session came from another datacenter and belongs to no catalog node. Its `node` is then only a label,
+    /// `DATACENTER/AGENT`, even if a node of that name is registered.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_remote: bool,
 }
 
 impl Session {
@@ -107,7 +111,13 @@ impl Session {
             ttl_text: SmolStr::default(),
             node_checks: None,
             service_checks: None,
+            is_remote: false,
         }
+    }
+
+    /// Returns whether the session can do without a node: a TTL ends it, and it depends on no check.
+    pub fn can_be_remote(&self) -> bool {
+        self.ttl.is_some() && self.checks().next().is_none()
     }
 
     /// Returns all checks that the session depends on, possibly with duplicates.

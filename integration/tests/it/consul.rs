@@ -20,6 +20,7 @@ mod links;
 mod live;
 pub(crate) mod logins;
 mod peers;
+mod remote_locks;
 mod service_files;
 mod wakeups;
 mod workload;

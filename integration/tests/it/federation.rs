@@ -7,6 +7,7 @@ mod faults;
 mod join_advice;
 mod machines;
 mod queries;
+mod sessions;
 mod untrusted;
 
 use std::thread;

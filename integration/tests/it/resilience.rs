@@ -13,6 +13,7 @@ mod hostile_datacenter;
 mod irregular_servers;
 mod missing_hosts;
 mod outage_answers;
+pub(crate) mod remote_locks;
 mod replaced_state;
 mod request_memory;
 mod restarts;

@@ -12,6 +12,7 @@ use crate::api::{ApiFailure, ApiTarget, FOLLOW_WAIT};
 use crate::components::{cancel_button, choice, counted, dialog, lasting, panel, unavailable};
 use crate::history::{self, ChangeEntry};
 use crate::layout::{Content, Tab};
+use crate::locks::session_node;
 use crate::page_request::PageRequest;
 
 /// Maximum number of changes shown with their diffs.
@@ -147,7 +148,7 @@ async fn holder(request: &PageRequest, entry: &KvPair, changes: &[ChangeEntry]) 
         p.notice role="note" {
             strong { "Locked" }
             @if let Some(since) = since { " for " (lasting(since, request.now)) }
-            @if !holder.node.is_empty() { " by " a href=(request.link(&["nodes", &holder.node])) { (holder.node) } }
+            @if !holder.node.is_empty() { " by " (session_node(request, &holder.node)) }
             @if !holder.name.is_empty() { " as " (holder.name) }
             ", session " code { (session) }
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::response::Response;
 use maud::{Markup, html};
-use tribune_api::session::SessionEntry;
+use tribune_api::session::{LABEL_SEPARATOR, SessionEntry};
 use tribune_api::summary::LockSummary;
 
 use crate::api::{ApiFailure, ApiTarget};
@@ -54,11 +54,18 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     Ok(Content::new(Tab::Sessions, "Sessions", body).polled())
 }
 
+/// Links to the node of a session. The label of a session from another datacenter has no page.
+pub(crate) fn session_node(request: &PageRequest, node: &str) -> Markup {
+    html! {
+        @if node.contains(LABEL_SEPARATOR) { (node) } @else { a href=(request.link(&["nodes", node])) { (node) } }
+    }
+}
+
 fn line(request: &PageRequest, session: &SessionEntry, keys: &[&str]) -> Markup {
     html! {
         tr data-key={ "session " (session.id) } {
             td { strong { (session.name) } div { code.muted { (session.id) } } }
-            td.one-piece { a href=(request.link(&["nodes", &session.node])) { (session.node) } }
+            td.one-piece { (session_node(request, &session.node)) }
             td.fill {
                 @for key in keys.iter().take(LOCKS_MAX) { div { a.row-link href=(request.link_below("kv", key)) { (key) } } }
                 @if keys.len() > LOCKS_MAX { span.muted { (keys.len() - LOCKS_MAX) " more" } }

@@ -8,7 +8,8 @@ use tribune_core::{CheckId, NodeName, Session, SessionBehavior, SessionId, Sessi
 use super::invalid_name;
 use crate::duration::GoDuration;
 use crate::error::ApiError;
-use crate::session::{SessionCreateRequest, TTL_MAX};
+use crate::origin::OriginAgent;
+use crate::session::{LABEL_SEPARATOR, SessionCreateRequest, TTL_MAX};
 
 impl SessionCreateRequest {
     /// Builds a session with this ID, on `node` unless the request names another node.
@@ -35,7 +36,29 @@ impl SessionCreateRequest {
             ttl_text: self.ttl.into(),
             node_checks: Some(parse_check_ids(node_checks)?),
             service_checks: service_checks.map(parse_check_ids).transpose()?,
+            is_remote: false,
         })
+    }
+
+    /// Builds a session for a client in another datacenter that has named no node. With a TTL and no checks, it belongs
+    /// to no node. Any other could not end as its client expects, so it needs a node with the name of the agent.
+    pub fn into_remote_session(
+        self,
+        id: SessionId,
+        origin: &OriginAgent,
+        ttl_min: Duration,
+    ) -> Result<Session, ApiError> {
+        // The liveness check is only a default, which a session without a node does not get.
+        let lists = [&self.node_checks, &self.service_checks, &self.checks];
+        let names_checks = lists.into_iter().flatten().any(|ids| !ids.is_empty());
+        let session = self.into_session(id, &origin.node, ttl_min)?;
+        if session.ttl.is_none() || names_checks {
+            return Ok(session);
+        }
+
+        let label = format!("{}{LABEL_SEPARATOR}{}", origin.datacenter, origin.node);
+        let node = NodeName::new(label.as_str()).map_err(|reason| invalid_name("node name", &label, reason))?;
+        Ok(Session { node, node_checks: Some(Box::default()), is_remote: true, ..session })
     }
 }
 

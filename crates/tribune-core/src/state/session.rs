@@ -3,6 +3,8 @@
 //! A session ends in the same command that invalidates it: when its node is removed, or one of its checks is removed or
 //! turns critical. Its keys are released or deleted and cannot be locked until the lock delay has passed. This module
 //! runs no timers: the leader follows [`State::leases`] and proposes the expirations.
+//!
+//! A remote session is listed under its label like any other, but it neither affects nor depends on a node of that name.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -191,11 +193,16 @@ impl StateChange<'_> {
         self.recorder.record_session(session, None);
         let stored = Versioned { value: session.clone(), created: self.index, modified: self.index };
         self.state.sessions.insert_session(stored);
-        self.pass_session_checks(session);
+        if !session.is_remote {
+            self.pass_session_checks(session);
+        }
         Ok(())
     }
 
     fn validate_session(&self, session: &Session) -> Result<(), SessionRefusal> {
+        if session.is_remote {
+            return if session.can_be_remote() { Ok(()) } else { Err(SessionRefusal::NoNode(session.node.clone())) };
+        }
         let Some(node) = self.state.nodes.get(&session.node.folded()) else {
             return Err(SessionRefusal::NoNode(session.node.clone()));
         };
@@ -215,7 +222,9 @@ impl StateChange<'_> {
 
     pub(super) fn end_session(&mut self, id: &SessionId, reason: SessionEnd) {
         let Some(session) = self.state.sessions.remove_session(id) else { return };
-        self.ended_sessions.push(Arc::clone(&session));
+        if !session.value.is_remote {
+            self.ended_sessions.push(Arc::clone(&session));
+        }
         let session = &session.value;
         self.touch_session(session);
         self.recorder.record_session(session, Some(reason));
@@ -283,7 +292,8 @@ impl StateChange<'_> {
         let sessions = &self.state.sessions;
         let Some(entry) = self.state.nodes.get(node) else {
             let ids = sessions.by_node.get(node).into_iter().flat_map(|on| on.ids.iter().cloned());
-            return ids.map(|id| (id, SessionEnd::NodeRemoved)).collect();
+            let owned = ids.filter(|id| sessions.by_id.get(id).is_some_and(|session| !session.value.is_remote));
+            return owned.map(|id| (id, SessionEnd::NodeRemoved)).collect();
         };
 
         let is_valid_check = |check: &FoldedName| {

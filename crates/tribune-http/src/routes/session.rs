@@ -3,13 +3,16 @@
 use axum::Router;
 use axum::response::Response;
 use bytes::Bytes;
+use tracing::debug;
 use tribune_api::kv::parse_session_or_unused;
-use tribune_api::session::{SessionCreateRequest, SessionCreateResponse, SessionJson};
+use tribune_api::session::{DEFAULT_NODE_PARAMETER, SessionCreateRequest, SessionCreateResponse, SessionJson};
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, Resource};
 use tribune_core::lease::SessionRenewal;
 use tribune_core::state::View;
-use tribune_core::{Authority, Command, FoldedName, SessionChange, SessionId, Topic};
+use tribune_core::{
+    Authority, Command, CommandOutcome, CommandRefusal, FoldedName, SessionChange, SessionId, SessionRefusal, Topic,
+};
 use uuid::Uuid;
 
 use crate::error::Error;
@@ -22,6 +25,9 @@ use crate::server_context::ServerContext;
 
 const MISSING_SESSION: &str = "Missing session";
 const MISSING_NODE: &str = "Missing node name";
+/// Starts with Consul's text, which clients may look for.
+const NEEDS_NODE_HERE: &str = "Missing node registration: a session from another datacenter needs a TTL, and must name \
+    no node and no checks. If it does so already, upgrade the agent that the client uses and the servers";
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new()
@@ -38,9 +44,24 @@ async fn create_session(context: Authorized<ServerContext>, query: Query, body: 
     let id = Uuid::new_v4().to_string();
     let id = SessionId::new(&id).map_err(|reason| ApiError::server_error(reason.to_string()))?;
     let created = SessionCreateResponse { id: id.as_str().to_owned() };
-    let session = request.into_session(id, &context.origin.node, context.dc.config.session_ttl_min)?;
-    context.apply(Command::Session(Box::new(SessionChange::Create(session)))).await?;
-    Ok(json::to_vec(&created, query.layout)?.into())
+    let origin = &context.origin;
+    let ttl_min = context.dc.config.session_ttl_min;
+    let is_for_remote_agent = origin.node_in(&context.dc.config.name).is_none()
+        && (request.node.is_empty() || request.node == origin.node.as_str());
+    let session = if is_for_remote_agent && (request.node.is_empty() || query.has_flag(DEFAULT_NODE_PARAMETER)) {
+        request.into_remote_session(id, origin, ttl_min)?
+    } else {
+        request.into_session(id, &origin.node, ttl_min)?
+    };
+    debug!(node = %session.node, is_remote = session.is_remote, "creating a session");
+
+    match context.propose(Command::Session(Box::new(SessionChange::Create(session)))).await? {
+        CommandOutcome::Refused(CommandRefusal::Session(SessionRefusal::NoNode(_))) if is_for_remote_agent => {
+            Err(ApiError::server_error(NEEDS_NODE_HERE).into())
+        }
+        CommandOutcome::Refused(refusal) => Err(ApiError::from(refusal).into()),
+        _ => Ok(json::to_vec(&created, query.layout)?.into()),
+    }
 }
 
 async fn destroy_session(context: Authorized<ServerContext>, id: PathTail, query: Query) -> Result<JsonBody, Error> {

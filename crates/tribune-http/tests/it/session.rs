@@ -1,8 +1,13 @@
 //! Sessions, and the keys that they hold.
 
-use serde_json::{Value, json};
+use std::sync::Arc;
 
-use crate::node::TestNode;
+use http::Request;
+use serde_json::{Value, json};
+use tribune_api::OriginAgent;
+use tribune_core::{CommonFeatureLevel, DatacenterName, FeatureLevel, NodeName};
+
+use crate::node::{TestNode, TestResponse};
 
 const UUID: &str = "11111111-1111-1111-1111-111111111111";
 
@@ -113,4 +118,90 @@ async fn lock_has_one_holder() {
     let three = create(&node, "").await;
     let early = node.put(&format!("/v1/kv/lock?acquire={three}"), "3").await;
     assert_eq!(early.status_and_text(), (200, "false"), "the lock delay applies");
+}
+
+/// Sends a request that has entered at the agent `n1` of dc2, which is the namesake of this datacenter's node.
+async fn put_from_dc2(node: &TestNode, token: &str, uri: &str, body: &str) -> TestResponse {
+    let agent = NodeName::new("n1").unwrap();
+    let datacenter = DatacenterName::new("dc2").unwrap();
+    let origin = OriginAgent { node: agent, datacenter, settings: Default::default(), writer: None };
+    node.request(Request::put(uri).header("X-Consul-Token", token).extension(Arc::new(origin)), body.to_owned()).await
+}
+
+/// Does what the leader's tasks would do. The node must be the leader already.
+fn announce_current_level(node: &TestNode) {
+    let common = CommonFeatureLevel::of([("n1".into(), FeatureLevel::CURRENT)]);
+    node.replica.set_common_features(node.replica.cluster().term, common);
+}
+
+#[tokio::test]
+async fn a_remote_session_is_independent_of_every_node() {
+    let node = alive().await;
+    announce_current_level(&node);
+    let check = json!({"CheckID": "c", "Name": "c", "Type": "session", "Definition": {"SessionName": "s"}});
+    let impostor = json!({"Node": "dc2/n1", "Address": "10.0.0.1", "Check": check});
+    node.put_ok("/v1/catalog/register", &impostor.to_string()).await;
+    let checks = node.get("/v1/health/state/any").await.json();
+
+    let body = r#"{"Name":"s","Node":"n1","TTL":"90s"}"#;
+    let create = async || put_from_dc2(&node, "", "/v1/session/create?default-node=true", body).await.json();
+    let id = create().await["ID"].as_str().unwrap().to_owned();
+    let other = create().await["ID"].as_str().unwrap().to_owned();
+    assert_eq!(node.get("/v1/health/state/any").await.json(), checks);
+    node.put_ok(&format!("/v1/session/destroy/{other}"), "").await;
+    assert_eq!(node.get("/v1/health/state/any").await.json(), checks);
+    assert_eq!(node.get("/v1/session/node/n1").await.text(), "[]");
+    assert_eq!(node.put(&format!("/v1/kv/k?acquire={id}"), "").await.text(), "true");
+
+    health(&node, "critical").await;
+    for name in ["n1", "dc2/n1"] {
+        node.put_ok("/v1/catalog/deregister", &json!({"Node": name}).to_string()).await;
+    }
+    let session = &node.get("/v1/session/node/dc2/n1").await.json()[0];
+    assert_eq!((&session["ID"], &session["Node"], &session["NodeChecks"]), (&json!(id), &json!("dc2/n1"), &json!([])));
+    assert_eq!(node.get("/v1/kv/k").await.json()[0]["Session"], id);
+}
+
+#[tokio::test]
+async fn other_sessions_from_another_datacenter_need_a_node() {
+    let node = alive().await;
+    let requests = [
+        ("/v1/session/create", r#"{"Node":"n1","TTL":"90s"}"#),
+        ("/v1/session/create?default-node=true", r#"{"Node":"n1"}"#),
+        ("/v1/session/create?default-node=true", r#"{"Node":"n1","TTL":"0s"}"#),
+        ("/v1/session/create?default-node=true", r#"{"Node":"n1","TTL":"90s","Checks":["serfHealth"]}"#),
+    ];
+    for (uri, body) in requests {
+        assert_eq!(put_from_dc2(&node, "", uri, body).await.status, 200, "{body}");
+    }
+    // The parameter means nothing in a local request.
+    node.put("/v1/session/create?default-node=true", r#"{"TTL":"90s"}"#).await;
+    assert_eq!(node.get("/v1/session/node/n1").await.json().as_array().unwrap().len(), requests.len() + 1);
+
+    node.put_ok("/v1/catalog/deregister", r#"{"Node":"n1"}"#).await;
+    assert_eq!(node.get("/v1/session/list").await.text(), "[]");
+    for (uri, body) in requests {
+        let refused = put_from_dc2(&node, "", uri, body).await;
+        assert!(refused.status == 500 && refused.text().contains("needs a TTL"), "{body}: {}", refused.text());
+    }
+}
+
+#[tokio::test]
+async fn a_remote_session_needs_a_rule_for_its_label() {
+    let node = crate::acl::start().await;
+    let manager = crate::acl::bootstrap(&node).await;
+    announce_current_level(&node);
+    let owner = manager.with_rules("owner", r#"session_prefix "dc2/" { policy = "write" }"#).await;
+    let rules = r#"session "n1" { policy = "write" } session_prefix "dc3/" { policy = "write" }"#;
+    let stranger = manager.with_rules("stranger", rules).await;
+
+    let body = r#"{"TTL":"90s"}"#;
+    assert_eq!(put_from_dc2(&node, &stranger.token, "/v1/session/create", body).await.status, 403);
+    let created = put_from_dc2(&node, &owner.token, "/v1/session/create", body).await.json();
+    assert_eq!(stranger.get("session/list").await.json(), json!([]));
+    let destroy = format!("/v1/session/destroy/{}", created["ID"].as_str().unwrap());
+    for uri in [destroy.replace("destroy", "renew"), destroy.clone()] {
+        assert_eq!(put_from_dc2(&node, &stranger.token, &uri, "").await.status, 403, "{uri}");
+    }
+    assert_eq!(put_from_dc2(&node, &owner.token, &destroy, "").await.status_and_text(), (200, "true"));
 }

@@ -14,7 +14,7 @@ use tribune_api::request_token::{
     TOKEN_PARAMETER, WITHHOLD_TOKEN_PARAMETER, bearer_token, find_token, token_header_value,
 };
 use tribune_api::routes::{ApiRoute, ResponseFilter, RouteKind};
-use tribune_api::session::SessionCreateRequest;
+use tribune_api::session::{DEFAULT_NODE_PARAMETER, SessionCreateRequest};
 use tribune_api::{ApiError, EntrySettings, OriginAgent, QueryParameters, headers};
 use tribune_core::acl::{Resource, TokenSecret};
 use tribune_core::prepared_query::NEAR_AGENT;
@@ -286,7 +286,7 @@ impl ForwardedRequest {
     }
 
     /// Names the origin in the body of a new session that has no node, because a server may pass the request on to a
-    /// datacenter that runs Consul, which ignores the origin.
+    /// datacenter that runs Consul, which ignores the origin. Another datacenter is told that the client named none.
     #[must_use]
     fn with_session_node(mut self) -> Self {
         if self.method == Method::PUT
@@ -295,6 +295,9 @@ impl ForwardedRequest {
             && let Some(body) = SessionCreateRequest::with_default_node(&self.body, &origin.node)
         {
             self.body = body.into();
+            if self.names_other_datacenter() {
+                self.query.set(DEFAULT_NODE_PARAMETER, "true");
+            }
         }
         self
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use serde_json::Value;
 use tribune_api::conversion_report::ConversionOutcome::{Converted, Rejected, Skipped};
 use tribune_api::conversion_report::{CONSUL_SERVERS, ConversionReport, NO_MESH, NO_PEERING};
+use tribune_api::session::LABEL_SEPARATOR;
 use tribune_core::acl::{AclId, AclKey, AclObject, AclToken, Grants};
 use tribune_core::coordinate::NodeCoordinate;
 use tribune_core::prepared_query::PreparedQueryDefinition;
@@ -15,8 +16,8 @@ use tribune_core::reconcile::SERVER_INSTANCE;
 use tribune_core::state::{LIVENESS_CHECK, SnapshotRecord};
 use tribune_core::takeover::MARKER_QUERY;
 use tribune_core::{
-    Check, FoldedName, Index, KvEntry, KvKey, Node, NodeName, ServiceInstance, Session, SessionId, State, Topic,
-    Versioned, autopilot,
+    Check, FeatureLevel, FoldedName, Index, KvEntry, KvKey, Node, NodeName, ServiceInstance, Session, SessionId, State,
+    Topic, Versioned, autopilot,
 };
 
 use super::stream::{ConsulRecord, read_records};
@@ -342,7 +343,13 @@ impl ConsulImport {
             });
         }
 
-        sessions.retain(|_, it| keep("Sessions", nodes.contains_key(&it.value.node.folded()), &it.value.name));
+        sessions.retain(|_, Versioned { value: session, .. }| {
+            let has_node = nodes.contains_key(&session.node.folded());
+            // Consul keeps the remote sessions of an export. Dropping one would free a lock that is still held.
+            let has_label = session.node.as_str().contains(LABEL_SEPARATOR);
+            session.is_remote = !has_node && has_label && session.can_be_remote();
+            keep("Sessions", has_node || session.is_remote, &session.name)
+        });
         let has_session = |id: &str| SessionId::new(id).is_ok_and(|id| sessions.contains_key(&id));
         queries.retain(|_, Versioned { value: query, .. }| {
             keep("Prepared queries", query.session.is_empty() || has_session(&query.session), &query.name)
@@ -437,6 +444,9 @@ impl ConsulImport {
         let mut topics =
             BTreeSet::from([Catalog, Nodes, Services, Checks, Autopilot, Coordinates, Queries, Acl, Sessions, Leases]);
         let mut records = vec![SnapshotRecord::Header { index, node_floor: index, service_floor: index }];
+        if self.sessions.values().any(|session| session.value.is_remote) {
+            records.push(SnapshotRecord::FeatureLevel(FeatureLevel::SHARED_KEYS));
+        }
         for (key, ImportedNode { node, instances, checks, .. }) in self.nodes {
             topics.insert(Topic::Node(key));
             topics.extend(instances.values().map(|instance| Topic::Service(instance.value.name.folded())));

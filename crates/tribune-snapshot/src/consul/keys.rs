@@ -51,6 +51,7 @@ pub(super) fn read_session(fields: RecordFields<'_>) -> Result<Session, RecordEr
         ttl_text: fields.string("TTL")?,
         node_checks: Some(check_ids(node_checks)?),
         service_checks: Some(check_ids(service_checks)?).filter(|ids| !ids.is_empty()),
+        is_remote: false,
     })
 }
 

@@ -222,6 +222,28 @@ fn records_of_later_versions_are_imported_in_any_order() {
 }
 
 #[test]
+fn a_remote_session_keeps_its_lock_through_export_and_import() {
+    let id = SessionId::new("00000000-0000-4000-8000-00000000000a").unwrap();
+    let held_from = |node: &str, ttl: &str| {
+        let session = json!({"ID": id.as_str(), "Node": node, "TTL": ttl});
+        from_json(&[(record_type::SESSION, session), (record_type::KEY, json!({"Key": "k", "Session": id.as_str()}))])
+    };
+    let archive = held_from("dc2/n", "15s");
+    let (state, _) = import(&archive).unwrap();
+    let foreign = ForeignRecords::read(archive.as_slice(), &state).unwrap();
+    let (state, _) = import(&export_archive(&state, "dc1", &foreign, Timestamp(0)).unwrap().archive).unwrap();
+    assert!(state.view(&Authority::unrestricted()).session(&id).unwrap().value.is_remote);
+    assert_eq!(entry(&state, "k").session, Some(id.clone()));
+    assert_eq!(state.feature_level(), tribune_core::FeatureLevel::SHARED_KEYS);
+
+    for orphan in [held_from("n", "15s"), held_from("dc2/n", "")] {
+        let (state, _) = import(&orphan).unwrap();
+        assert_eq!(entry(&state, "k").session, None);
+        assert_eq!(state.feature_level(), tribune_core::FeatureLevel::FIRST);
+    }
+}
+
+#[test]
 fn localities_and_session_checks_survive_import_and_export() {
     let service = json!({"ID": "web", "Service": "web", "Locality": {"Region": "r", "Zone": "b"}});
     let check = json!({"CheckID": "c", "Type": "session", "Interval": "5s", "Definition": {"SessionName": "s"}});

@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::{anyhow, bail};
 use futures::future::pending;
 use nix::sys::signal::Signal;
-use tribune_client::agent;
-use tribune_client::lock::{DistributedLock, LockSettings};
+use tribune_client::lock::{DistributedLock, LockError, LockSettings};
+use tribune_client::{Client, Config};
 
 use self::child::{reads_terminal, start_child};
 use super::connection::{ScopeArguments, block_on};
@@ -19,6 +19,10 @@ use crate::signals::HandledSignals;
 
 /// Exit code with -child-exit-code if the child failed. Matches Consul.
 const CHILD_FAILED: u8 = 2;
+
+/// Time allowed for stopping the child: five seconds from SIGTERM to SIGKILL, and as much again for a busy machine. It
+/// must not exceed the TTL, which is how long a session outlasts the moment at which its holder gives up.
+const CHILD_STOP_MAX: Duration = Duration::from_secs(10);
 
 /// Acquires a lock, runs a program while holding it, and then releases it. Stops the program if the lock is lost.
 #[derive(Debug, clap::Args)]
@@ -66,7 +70,7 @@ pub(super) fn run(arguments: &LockArguments) -> CommandResult {
     };
     let timeout = parse_timeout(arguments.timeout.as_deref())?;
     let prefix = prefix.strip_prefix('/').unwrap_or(prefix);
-    let settings = LockSettings {
+    let mut settings = LockSettings {
         holders_max,
         name: match arguments.name.as_str() {
             "" => format!("Consul lock for '{}' at '{prefix}'", words.join(" ")),
@@ -76,19 +80,18 @@ pub(super) fn run(arguments: &LockArguments) -> CommandResult {
         ..LockSettings::new(prefix)
     };
 
-    let client = arguments.scope.connection.build_client()?;
-    if let Some(name) = arguments.scope.datacenter() {
-        let own = arguments.scope.connection.query("Error querying Consul agent", agent::info())?.config.datacenter;
-        if own != name {
-            bail!("Locks are local to the agent's datacenter ({own}): use -http-addr to select an agent in {name}");
-        }
+    let datacenter = arguments.scope.datacenter().map(str::to_owned);
+    if datacenter.is_some() {
+        // A holder that is cut off does not learn that its session was destroyed, and runs until its TTL has passed.
+        settings.lock_delay = Some(settings.ttl + CHILD_STOP_MAX);
     }
+    let client = Client::new(Config { datacenter, ..arguments.scope.connection.build_config()? })?;
 
     block_on(async {
         let mut stop = HandledSignals::for_termination()?;
         arguments.print_verbose(&format!("Setting up lock at path: {prefix}/.lock"));
         let lock = DistributedLock::prepare(client, settings);
-        let mut lock = lock.await.map_err(|error| anyhow!("Lock setup failed: {error}"))?;
+        let mut lock = lock.await.map_err(|error| arguments.setup_failed(&error))?;
         arguments.print_verbose("Attempting lock acquisition");
         if let Err(error) = acquire_lock(&mut lock, timeout, &mut stop).await {
             // Anything that cannot be cleaned up now expires later.
@@ -109,6 +112,18 @@ pub(super) fn run(arguments: &LockArguments) -> CommandResult {
 }
 
 impl LockArguments {
+    fn setup_failed(&self, error: &LockError) -> anyhow::Error {
+        let text = format!("Lock setup failed: {error}");
+        // A datacenter that supports sessions without a node adds its own advice to this text.
+        if let Some(name) = self.scope.datacenter()
+            && text.contains("Missing node registration")
+            && !text.contains("Missing node registration:")
+        {
+            return anyhow!("{text}\nIf {name} is another datacenter, upgrade it to take its locks from here.");
+        }
+        anyhow!(text)
+    }
+
     fn print_verbose(&self, text: &str) {
         if self.verbose {
             report(text);

@@ -12,6 +12,7 @@ use tribune_api::invitation::describe_invitation_change;
 use crate::components::{Condition, shortened};
 use crate::difference::difference;
 use crate::health::{LIVENESS_CHECK, cause_line, check_condition, host_and_port};
+use crate::locks::session_node;
 use crate::page_request::{PageRequest, with_parameters};
 
 /// One change. Fields that do not apply are empty.
@@ -167,7 +168,7 @@ impl ChangeEntry {
             }
             PastChangeKind::Session => html! {
                 "Session " @if self.session_name.is_empty() { code { (self.session) } } @else { (self.session_name) }
-                " " (self.what) " on " (node())
+                " " (self.what) " on " (session_node(request, &self.node))
                 @if !self.reason.is_empty() { ": " (self.reason) }
             },
             PastChangeKind::Acl if self.object == "invitation" => self.invitation_sentence(),

@@ -81,6 +81,7 @@ fn session() -> impl Strategy<Value = Session> {
         ttl_text: ttl.map(|ttl| format!("{ttl}s")).unwrap_or_default().into(),
         node_checks: Some(node_checks.into()),
         service_checks: service_checks.map(Into::into),
+        is_remote: false,
     })
 }
 

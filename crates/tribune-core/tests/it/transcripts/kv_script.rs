@@ -234,6 +234,7 @@ fn session(words: &str) -> Session {
         },
         ttl: seconds("ttl"),
         node_checks: checks,
+        is_remote: words.split(' ').any(|word| word == "remote"),
         ..Session::new(
             id(words.split(' ').next().expect(WELL_FORMED)),
             node_name(word(words, "node").expect(WELL_FORMED)),
