@@ -57,6 +57,7 @@ pub mod health;
 pub mod history;
 pub mod invitation;
 pub mod kv;
+pub mod kv_replication;
 pub mod lock;
 pub mod maintenance;
 pub mod operator;

@@ -1,10 +1,11 @@
-//! `tribune kv`: reads, writes and deletes keys, and exports and imports them as JSON.
+//! `tribune kv`: reads, writes and deletes keys, exports and imports them as JSON, and replicates them.
 
 mod delete;
 mod export;
 mod get;
 mod import;
 mod put;
+mod replication;
 
 use anyhow::anyhow;
 
@@ -18,6 +19,8 @@ pub(super) enum KvCommand {
     Get(get::KvGetArguments),
     Import(import::KvImportArguments),
     Put(put::KvPutArguments),
+    #[command(subcommand)]
+    Replication(replication::KvReplicationCommand),
 }
 
 pub(super) fn run(command: &KvCommand) -> CommandResult {
@@ -27,6 +30,7 @@ pub(super) fn run(command: &KvCommand) -> CommandResult {
         KvCommand::Get(arguments) => get::run(arguments),
         KvCommand::Import(arguments) => import::run(arguments),
         KvCommand::Put(arguments) => put::run(arguments),
+        KvCommand::Replication(command) => replication::run(command),
     }
 }
 
