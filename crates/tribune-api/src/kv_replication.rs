@@ -96,10 +96,9 @@ impl KvFreezeReason {
                  relays keys must be one that {source} trusts."
             ),
             KvCopyFailure::NoLeader => format!("If this outlasts an election, run `tribune status` in {source}."),
-            KvCopyFailure::NotFederated => format!(
-                "Check that `tribune federation` lists {source} in {own}, and {own} in {source}. If {source} is gone \
-                 for good, `tribune kv replication remove {prefix}` in {own} keeps the keys and makes them writable."
-            ),
+            KvCopyFailure::NotFederated => {
+                format!("Check that `tribune federation` lists {source} in {own}, and {own} in {source}.")
+            }
             KvCopyFailure::Unsupported => {
                 format!("Upgrade the servers of {source}, and of any datacenter that relays between it and {own}.")
             }

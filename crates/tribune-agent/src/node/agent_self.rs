@@ -65,6 +65,7 @@ fn agent_findings(node: &RunningNode, settings: &Settings) -> Vec<AgentFinding> 
     findings.extend(settings.dns.limited_client.address().map(|client| AgentFinding::DnsClientLimited { client }));
     findings.extend(settings.dns.refused_client.address().map(|client| AgentFinding::RecursionRefused { client }));
     findings.extend(node.external_findings());
+    findings.extend(node.describe_kv_copies().iter().filter_map(AgentFinding::of_kv_copy));
     if let RunningRole::Server(server, _) = &node.parts.role {
         findings.extend(node.refused_hosts.findings(server.replica.state().acl()));
     }

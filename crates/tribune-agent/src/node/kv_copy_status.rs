@@ -1,5 +1,7 @@
 //! What a server reports about the prefixes that its datacenter copies. `kv_replication` does the copying.
 
+use std::collections::BTreeMap;
+
 use tribune_api::kv_replication::{KvCopyBody, KvFreezeReason};
 use tribune_core::kv_replication::KvCopy;
 
@@ -28,5 +30,21 @@ impl RunningNode {
             }
         };
         state.kv_copies().map(describe).collect()
+    }
+
+    /// Sets the gauges. `lags` keeps the series by source and prefix from one call to the next.
+    pub(super) fn export_kv_copies(&self, lags: &mut BTreeMap<(String, String), u64>) {
+        let copies = self.describe_kv_copies();
+        let frozen = copies.iter().filter(|copy| copy.failure.is_some()).count();
+        metrics::gauge!("tribune.kv_replication.frozen").set(frozen as f64);
+
+        // After an election or a removal, a series would keep its last value until it expires.
+        lags.values_mut().for_each(|lag| *lag = 0);
+        lags.extend(copies.into_iter().filter_map(|copy| Some(((copy.from, copy.prefix), copy.lag_seconds?))));
+        for ((source, prefix), lag) in lags.iter() {
+            metrics::gauge!("tribune.kv_replication.lag", "source" => source.clone(), "prefix" => prefix.clone())
+                .set(*lag as f64);
+        }
+        lags.retain(|_, lag| *lag > 0);
     }
 }

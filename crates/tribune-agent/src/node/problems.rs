@@ -45,9 +45,11 @@ impl RunningNode {
     pub(crate) async fn export_problems(&self) {
         let Ok(server) = self.require_server() else { return };
         let mut counts = BTreeMap::from(INITIAL_SERIES.map(|series| (series, 0_u32)));
+        let mut lags = BTreeMap::new();
         loop {
             sleep(INTERVAL).await;
             self.export_service_counts(&server.replica);
+            self.export_kv_copies(&mut lags);
             // A series would keep its last value until it expires.
             counts.values_mut().for_each(|count| *count = 0);
             let mut tag = None;

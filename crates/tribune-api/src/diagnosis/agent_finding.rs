@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use tribune_core::check::UncheckedReason;
 
 use super::{Problem, ProblemKind};
+use crate::kv_replication::{KvCopyBody, KvFreezeReason};
 
 /// Maximum size of the tag, which every host stores. It is a quarter of what gossip allows for all tags of a member.
 const TAG_BYTES_MAX: usize = 1024;
@@ -71,6 +72,13 @@ pub enum AgentFinding {
         /// The number of checks.
         count: usize,
     },
+    /// As the leader, it cannot update keys that its datacenter copies. Their prefixes are not for every member to read.
+    KvCopyFrozen {
+        /// The datacenter that writes them.
+        source: String,
+        /// Why not.
+        reason: KvFreezeReason,
+    },
     /// It has a problem whose details are only for its own callers.
     LocalProblem {
         /// The kind of that problem.
@@ -90,6 +98,11 @@ impl AgentFinding {
     pub fn checks_not_run(reason: UncheckedReason, count: usize, node: &str) -> Self {
         let node = if is_plain_name(node) { node.to_owned() } else { String::new() };
         Self::ChecksNotRun { reason, count, node }
+    }
+
+    /// Returns the finding for a copy of another datacenter's keys, if it is frozen.
+    pub fn of_kv_copy(copy: &KvCopyBody) -> Option<Self> {
+        Some(Self::KvCopyFrozen { source: copy.from.clone(), reason: copy.failure.clone()? })
     }
 
     /// Returns the value of the tag for a server with these findings and this diagnosis of itself. What does not fit is

@@ -11,6 +11,7 @@ use crate::agent::ProvisionalSummary;
 use crate::ca::CaStatusBody;
 use crate::federation::DatacenterBody;
 use crate::invitation::InvitationBody;
+use crate::kv_replication::KvCopyBody;
 use crate::node_lease::NodeLeaseBody;
 use crate::operator::{AutopilotRole, GossipKeyStage, VitalsBody};
 use crate::takeover::TakeoverRoute;
@@ -57,6 +58,9 @@ pub struct ClusterStatus {
     pub unmonitored_nodes: Vec<String>,
     /// The status of ACL replication from the primary datacenter, or `None` if this datacenter does not replicate.
     pub acl_copy: Option<AclCopy>,
+    /// The prefixes of keys that are copied from other datacenters, as far as the token may read them.
+    #[serde(rename = "KVCopies", skip_serializing_if = "Vec::is_empty")]
+    pub kv_copies: Vec<KvCopyBody>,
     /// This agent's node, with the reason, if ACLs deny its registration.
     #[serde(rename = "NodeBlockedByACLs")]
     pub blocked_node: BTreeMap<String, String>,

@@ -71,6 +71,7 @@ const KEPT: StatusQuery =
 const SERVICES: StatusQuery = StatusQuery::new("tribune/services", "the services").stale();
 const SINCE: StatusQuery = StatusQuery::new("tribune/since", "the times of failures");
 const ACL_REPLICATION: StatusQuery = StatusQuery::new("acl/replication", "ACL replication");
+const KV_REPLICATION: StatusQuery = StatusQuery::new("tribune/kv-replication", "the replicated keys");
 const LEASES: StatusQuery = StatusQuery::new("tribune/leases", "the leases");
 const NODES: StatusQuery = StatusQuery::new("catalog/nodes", "the nodes").stale();
 const LIVENESS: StatusQuery =
@@ -128,6 +129,8 @@ impl StatusResponses {
         self.services = fetched.optional(SERVICES).unwrap_or_default();
         self.since = fetched.optional(SINCE).unwrap_or_default();
         self.leases = fetched.optional(LEASES).unwrap_or_default();
+        // A frozen copy is also among the findings.
+        self.kv_replication = fetched.optional(KV_REPLICATION).unwrap_or_default();
         self.invitations = fetched.optional(INVITATIONS);
         self.hosts = fetched.optional(HOSTS);
         self.ca = fetched.optional(CA);
@@ -161,7 +164,7 @@ impl StatusResponses {
     }
 
     async fn choose_queries(&self, source: &impl StatusSource) -> Vec<StatusQuery> {
-        let mut queries = vec![StatusQuery::FEDERATION, CRITICAL, KEPT, SERVICES, SINCE];
+        let mut queries = vec![StatusQuery::FEDERATION, CRITICAL, KEPT, SERVICES, SINCE, KV_REPLICATION];
         if self.has_leader {
             queries.extend([ACL_REPLICATION, LEASES, NODES, LIVENESS]);
         }

@@ -104,6 +104,8 @@ pub enum ProblemKind {
     DatacenterDrained,
     /// ACL replication fails, or has not succeeded yet.
     AclReplication,
+    /// Keys that are copied from another datacenter no longer follow it.
+    KvCopyFrozen,
     /// A server's certificate, or a CA that was imported from Consul, is near its end.
     CertificateExpiring,
     /// During a migration, the idle Consul is not kept current.

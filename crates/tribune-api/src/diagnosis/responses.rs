@@ -20,6 +20,7 @@ use crate::federation::FederationBody;
 use crate::health::HealthCheck;
 use crate::history::StatusSinceBody;
 use crate::invitation::{EnrolledHostBody, InvitationBody};
+use crate::kv_replication::KvReplicationBody;
 use crate::node_lease::NodeLeaseBody;
 use crate::operator::{AclReplicationBody, AutopilotRole, AutopilotServer, AutopilotState};
 use crate::servers::ServerBody;
@@ -65,6 +66,8 @@ pub struct StatusResponses {
     pub unmonitored: BTreeSet<String>,
     /// The leader's status of ACL replication.
     pub acl_replication: Option<AclReplicationBody>,
+    /// The replicated prefixes of keys.
+    pub kv_replication: KvReplicationBody,
     /// The leases of nodes without an agent.
     pub leases: Vec<NodeLeaseBody>,
     /// The invitations.
@@ -122,6 +125,7 @@ impl From<StatusResponses> for ClusterStatus {
             failing_handbacks: failing_handbacks(members.iter().filter(|member| is_alive(member))),
             unmonitored_nodes: responses.unmonitored.into_iter().collect(),
             acl_copy: responses.acl_replication.and_then(AclCopy::of),
+            kv_copies: responses.kv_replication.copies,
             findings: findings(&members, responses.agent.as_ref()),
             idle_consul: IdleConsulStatus::of(servers(&members).filter(|server| is_alive(server))),
             leases: responses.leases,

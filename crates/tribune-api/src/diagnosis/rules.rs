@@ -5,6 +5,7 @@ mod external_checks;
 mod federation;
 mod findings;
 mod health;
+mod kv_replication;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,6 +84,7 @@ fn apply_rules(mut diagnosis: Diagnosis<'_>) -> Vec<Problem> {
         diagnosis.check_invitation(invitation);
     }
     diagnosis.check_federation();
+    diagnosis.check_kv_copies();
     diagnosis.check_idle_consul();
     diagnosis.check_keys();
     diagnosis.check_backup();

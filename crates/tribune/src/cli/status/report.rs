@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use tribune_api::diagnosis::{
-    AclCopy, AgentFinding, ClusterStatus, CriticalCheck, MaintenanceStatus, NacosStatus, Problem, ProblemKind,
-    RUN_BACKUP_JOB, ServerStatus, XdsStatus, format_age,
+    AclCopy, AgentFinding, BackupStatus, ClusterStatus, CriticalCheck, MaintenanceStatus, NacosStatus, Problem,
+    ProblemKind, RUN_BACKUP_JOB, ServerStatus, XdsStatus, format_age,
 };
 use tribune_client::federation::DatacenterBody;
 use tribune_client::operator::AutopilotRole;
@@ -119,10 +119,8 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
     }
 
     text.extend(status.acl_copy.as_ref().map(|copy| acl_copy_line(copy, now, style)));
-    text.extend(status.backup.as_ref().map(|backup| match backup.saved {
-        Some(saved) => format!("\n  Last backup on this server: {saved:.0}\n"),
-        None => format!("\n  No backup on this server yet.\n  {RUN_BACKUP_JOB}.\n"),
-    }));
+    text.push_str(&kv_copy_lines(status, style));
+    text.extend(status.backup.as_ref().map(backup_line));
     let sudo = sudo_prefix();
     if let Some(count @ 1..) = status.enrolled_hosts {
         text.push_str(&format!("\n  Enrolled hosts: {count}. To see them: {sudo}tribune invite hosts\n"));
@@ -241,6 +239,23 @@ fn datacenter_rows(datacenters: &[DatacenterBody], now: Timestamp, columns: usiz
         }
         shown.pop();
     }
+}
+
+fn backup_line(backup: &BackupStatus) -> String {
+    match backup.saved {
+        Some(saved) => format!("\n  Last backup on this server: {saved:.0}\n"),
+        None => format!("\n  No backup on this server yet.\n  {RUN_BACKUP_JOB}.\n"),
+    }
+}
+
+fn kv_copy_lines(status: &ClusterStatus, style: ReportStyle) -> String {
+    let mut text = String::new();
+    for copy in &status.kv_copies {
+        let line =
+            replace_controls(&format!("Keys under {} from {}: {}", copy.prefix, copy.from, copy.describe_state()));
+        text.push_str(&format!("\n{}", paragraph("  ", &line, style)));
+    }
+    if text.is_empty() { text } else { text + "\n" }
 }
 
 fn acl_copy_line(copy: &AclCopy, now: Timestamp, style: ReportStyle) -> String {
@@ -401,6 +416,7 @@ mod tests {
             unapplied_keys: Default::default(),
             left_out: Default::default(),
             findings: Default::default(),
+            kv_copies: Vec::new(),
             acl_copy: None,
             nacos: None,
             xds: None,
