@@ -1,6 +1,7 @@
 //! The key page: the value, its lock holder, and its changes with their authors.
 
 pub(crate) mod edit;
+pub(crate) mod replication;
 
 use http::StatusCode;
 use maud::{Markup, html};
@@ -24,7 +25,7 @@ const LINES_BYTES_MAX: usize = 1 << 20;
 
 /// Renders the page for a key, which may not exist yet.
 pub(crate) async fn content(request: &PageRequest, name: &str) -> Result<Content, ApiFailure> {
-    if request.query.has_flag("edit") {
+    if request.query.has_flag("edit") && replication::find_copy(request, name).await.is_none() {
         return edit::content(request, name).await;
     }
     let about = [("key", name)];
@@ -36,6 +37,8 @@ pub(crate) async fn content(request: &PageRequest, name: &str) -> Result<Content
     let (page, may_write) =
         tokio::join!(history::read(&request.api, CHANGES_MAX, &about), request.api.may_write("key", name));
     let found = find(request, name).await?;
+    let copy = replication::find_copy(request, name).await;
+    let may_write = may_write && copy.is_none();
     let changes = page.as_ref().map_or(&[][..], |page| &page.changes);
 
     let body = html! {
@@ -46,6 +49,7 @@ pub(crate) async fn content(request: &PageRequest, name: &str) -> Result<Content
                 @if let Some(entry) = &found { (actions(request, entry)) } @else { a.button.primary href="?edit" { "Create key" } }
             } }
         }
+        @if let Some(copy) = &copy { (replication::copy_notice(request, copy, name)) }
         @match &found {
             Some(entry) => { (holder(request, entry, changes).await) (value_view(request, entry)) },
             None => section.panel { p.note { "This key does not exist." } },
@@ -57,8 +61,9 @@ pub(crate) async fn content(request: &PageRequest, name: &str) -> Result<Content
     };
     let content = Content::new(Tab::Keys, name, body);
     Ok(match &page {
-        Ok(page) => content.following(&page.cursor, None),
-        Err(_) => content.polled(),
+        // The lag of a copy changes without a write.
+        Ok(page) if copy.is_none() => content.following(&page.cursor, None),
+        _ => content.polled(),
     })
 }
 

@@ -12,6 +12,7 @@ use tribune_api::query_parameters::PercentEncoded;
 use crate::api::{ApiFailure, ApiTarget, FOLLOW_WAIT};
 use crate::components::{Pages, cancel_button, copyable, counted, dialog, shell_word};
 use crate::key;
+use crate::key::replication::{copy_notice, find_copy};
 use crate::layout::{Content, Tab};
 use crate::page_request::{PageRequest, see_other};
 use crate::session::Reader;
@@ -51,16 +52,18 @@ async fn prefix_listing(request: &PageRequest, prefix: &str) -> Result<Content, 
         None => names,
     };
     let pages = Pages::of(request, names.len(), PAGE_LINES);
+    let copy = find_copy(request, prefix).await;
 
     let body = html! {
         (key::path(request, prefix))
         div.heading {
             h1 { @if prefix.is_empty() { "Keys" } @else { (key::last_part(prefix)) } }
             p.muted { (counted(names.len(), "entry", "entries")) @if searched.is_some() { " found" } }
-            div.buttons { (actions(request, prefix, &names).await) }
+            div.buttons { (actions(request, prefix, &names, copy.is_some()).await) }
         }
+        @if let Some(copy) = &copy { (copy_notice(request, copy, prefix)) }
         (search_form(request))
-        @if names.is_empty() { (nothing(request, prefix, searched).await) }
+        @if names.is_empty() { (nothing(request, prefix, searched, copy.is_some()).await) }
         @else {
             section.panel { table.list {
                 thead { tr { th { "Name" } } }
@@ -71,13 +74,15 @@ async fn prefix_listing(request: &PageRequest, prefix: &str) -> Result<Content, 
     };
     let content = Content::new(Tab::Keys, if prefix.is_empty() { "Keys" } else { prefix }, body);
     Ok(match version {
+        // The lag of a copy changes without a write.
+        _ if copy.is_some() && searched.is_none() => content.polled(),
         Some((index, age)) if searched.is_none() => content.following(index, age),
         _ => content,
     })
 }
 
 /// Renders the empty state: no search results, no keys, or no permission to read them.
-async fn nothing(request: &PageRequest, prefix: &str, searched: Option<&str>) -> Markup {
+async fn nothing(request: &PageRequest, prefix: &str, searched: Option<&str>, is_copy: bool) -> Markup {
     let is_open = matches!(Reader::find(&request.own_api()).await, Reader::Everybody);
     html! {
         section.empty {
@@ -89,8 +94,10 @@ async fn nothing(request: &PageRequest, prefix: &str, searched: Option<&str>) ->
                 }
             } @else {
                 h2 { "No keys yet" }
-                p { "Create one with:" }
-                (copyable(&format!("tribune kv put {} value", shell_word(&format!("{prefix}name")))))
+                @if !is_copy {
+                    p { "Create one with:" }
+                    (copyable(&format!("tribune kv put {} value", shell_word(&format!("{prefix}name")))))
+                }
             }
             @if !is_open { p.muted { "Keys that your token cannot read are not shown." } }
         }
@@ -139,10 +146,10 @@ fn line(request: &PageRequest, prefix: &str, name: &str) -> Markup {
 }
 
 /// Renders the export link, and the dialogs that write if the user may write the folder or one of its first entries.
-async fn actions(request: &PageRequest, prefix: &str, names: &[String]) -> Markup {
+async fn actions(request: &PageRequest, prefix: &str, names: &[String], is_copy: bool) -> Markup {
     const ENTRIES_CHECKED: usize = 32;
     let checked: Vec<_> = [prefix].into_iter().chain(names.iter().take(ENTRIES_CHECKED).map(String::as_str)).collect();
-    let may_write = !request.api.may_write_each("key", &checked).await.is_empty();
+    let may_write = !is_copy && !request.api.may_write_each("key", &checked).await.is_empty();
 
     let create = html! {
         form method="post" action=(request.link(&["kv-open"])) {

@@ -167,6 +167,23 @@ async fn a_replica_is_never_the_base_of_an_edit() {
 }
 
 #[tokio::test]
+async fn a_replicated_prefix_shows_its_source_and_offers_no_edit() {
+    let site = Site::over(&[
+        ("/v1/internal/acl/authorize", || json!([{"Allow": true}])),
+        (
+            "/v1/tribune/kv-replication",
+            || json!({"Copies": [{"Prefix": "config/", "From": "hub", "IsComplete": true, "LagSeconds": 120}]}),
+        ),
+    ]);
+    for path in ["config/", "config/limit", "config/limit?edit"] {
+        let page = site.get(&format!("/ui/dc1/kv/{path}")).await.text;
+        assert!(page.contains("href=\"/ui/hub/kv/config/") && page.contains("up to 2 min behind"), "{page}");
+        assert!(!["Create", "New key", "<textarea"].iter().any(|offer| page.contains(offer)), "{page}");
+    }
+    assert!(site.get("/ui/dc1/kv/other").await.text.contains("Create key"));
+}
+
+#[tokio::test]
 async fn unknown_state_is_not_healthy_and_does_not_hide_known_state() {
     let site = Site::over(&[("/v1/tribune/services", || json!([{"Name": "db", "Critical": 1}, {"Name": "hidden"}]))]);
     let page = site.get("/ui/dc1/federation").await;
