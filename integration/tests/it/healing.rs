@@ -8,6 +8,8 @@
 //!    instance was always healthy. `oracle.rs` has the exceptions.
 //! 4. Readers see deployments and failovers within a deadline, during an outage and after each event that the next one
 //!    does not overlap.
+//! 5. With three datacenters, a replicated prefix never loses a key that its source has, and a lock that two sites
+//!    contend for never has two holders.
 //!
 //! A failure prints the seed and the story so far. The seed fixes the story but not the timing of the processes. To play
 //! it again: `TRIBUNE_TEST_SEED=N TRIBUNE_TEST_SEEDS=1 .ci/suite resilience new_stories`.
@@ -18,6 +20,7 @@ mod lost_contact;
 mod oracle;
 mod outages;
 mod readers;
+mod shared_keys;
 mod sites;
 mod workload;
 

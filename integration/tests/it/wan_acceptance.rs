@@ -16,6 +16,7 @@ mod gossip_keys;
 mod host_names;
 mod identity;
 mod invitation_secrecy;
+pub(crate) mod key_replication;
 mod lab;
 mod links;
 mod lost_primary;

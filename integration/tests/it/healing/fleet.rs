@@ -148,6 +148,10 @@ impl Fleet {
         for machine in fleet.clients.iter().map(|client| &client.machine).chain(&fleet.site_client) {
             fleet.workload.host_starts(machine);
         }
+        if let [second, third] = &fleet.sites[..] {
+            let sites = [second, third].map(|site| site.with_token(&fleet.management_token));
+            fleet.workload.add_shared_keys(&fleet.operator(), sites);
+        }
         fleet.require_current_readers();
         fleet
     }
@@ -240,6 +244,7 @@ impl Fleet {
         self.firewall.clear();
         self.settle();
         self.wait_for_servers();
+        self.workload.require_shared_keys();
         wait("status says healthy", || self.says_healthy().map(drop));
         // A host that was off during a restore may have found these, which cannot know that it was cast out later.
         self.abandoned.iter_mut().for_each(FleetHost::power_off);

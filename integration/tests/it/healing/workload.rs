@@ -7,7 +7,7 @@
 //! | `client-2` | The only `db` in dc1. Its agent is idle, because constant changes could hide a failure to heal. |
 //! | `dc2-client` | Readers of `app` in dc1 |
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,6 +23,7 @@ use tribune_integration::step::step;
 
 use super::oracle::{Deployment, Oracle, ReaderHistory};
 use super::readers::{Lookup, Reader, Reply};
+use super::shared_keys::SharedKeys;
 
 pub(super) const LOCAL_READERS: &str = "client-0";
 pub(super) const REMOTE_READERS: &str = "dc2-client";
@@ -51,6 +52,7 @@ pub(crate) struct Workload {
     /// The token of each task. Readers share none, so that one cannot refresh the cached responses of another.
     tokens: RefCell<BTreeMap<Task, String>>,
     workers: RefCell<Vec<Worker>>,
+    shared_keys: OnceCell<SharedKeys>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,6 +82,16 @@ impl Workload {
             let token = step("create a token", || create_reader_token(operator));
             self.tokens.borrow_mut().insert(Task::Read(Reader { host, lookup }), token.secret);
         }
+    }
+
+    /// Starts the applications that share keys and a lock, at the servers of dc2 and dc3.
+    pub(super) fn add_shared_keys(&self, operator: &Agent, sites: [Agent; 2]) {
+        self.shared_keys.get_or_init(|| SharedKeys::start(operator, sites, self.oracle.clone()));
+    }
+
+    /// Requires that those applications get on.
+    pub(super) fn require_shared_keys(&self) {
+        self.shared_keys.get().inspect(|shared| shared.require_progress());
     }
 
     pub(super) fn oracle(&self) -> MutexGuard<'_, Oracle> {
@@ -170,6 +182,7 @@ impl Workload {
     pub(crate) fn require_no_violations(&self) {
         let violations: Vec<String> = std::mem::take(&mut self.oracle().violations).into_values().collect();
         assert!(violations.is_empty(), "wrong answers:\n  {}", violations.join("\n  "));
+        self.shared_keys.get().inspect(|shared| shared.require_no_violations());
     }
 
     /// Waits until the last reply of every reader is accepted, and panics with the others after the deadline.
@@ -211,6 +224,7 @@ impl Workload {
     /// Stops all applications. Their pending requests end when the agents do.
     pub(super) fn stop(&self) {
         self.workers.borrow().iter().for_each(Worker::stop);
+        self.shared_keys.get().inspect(|shared| shared.stop());
     }
 }
 
@@ -285,6 +299,6 @@ fn keep_reading(reader: Reader, agent: &Agent, oracle: &Mutex<Oracle>, is_stoppe
 }
 
 /// Ignores poisoning, because a second panic would hide the first.
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
