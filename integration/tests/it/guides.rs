@@ -40,6 +40,8 @@ const APPLICATIONS: &[&str] = &["operations/deployment.md", "operations/docker.m
 const ALERTS: &[&str] = &["operations/deployment.md", "operations/alerts.md"];
 const EXTERNAL_SERVICES: &[&str] =
     &["operations/deployment.md", "operations/federation.md", "operations/external-services.md"];
+const KEY_REPLICATION: &[&str] =
+    &["operations/deployment.md", "operations/federation.md", "operations/key-replication.md"];
 const SERVER_LOSS: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/server-loss.md"];
 const ENROLLMENT: &[&str] = &["operations/deployment.md", "operations/everyday-tasks.md", "operations/enrollment.md"];
 const PRIMARY_LOSS: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/primary-loss.md"];
@@ -81,7 +83,8 @@ fn an_assertion_cannot_change_the_cluster() {
 #[test]
 fn every_shell_block_is_run_or_has_a_skip_reason() {
     let guides = [README, TUTORIAL, HTTP_API, PRODUCTION, SERVER_LOSS, ENROLLMENT, PRIMARY_LOSS, EXTERNAL_PKI, UPGRADE];
-    for page in guides.concat().iter().chain(APPLICATIONS).chain(EXTERNAL_SERVICES).chain(ALERTS) {
+    for page in guides.concat().iter().chain(APPLICATIONS).chain(EXTERNAL_SERVICES).chain(KEY_REPLICATION).chain(ALERTS)
+    {
         assert!(!page::read(page).is_empty(), "{page} has no steps");
     }
 }
@@ -126,6 +129,12 @@ fn a_dead_host_is_posted_to_a_webhook() {
 #[ignore = "needs root and network namespaces; run .ci/suite docs"]
 fn a_database_without_an_agent_is_checked_and_removed() {
     follow_required("external-services", &format!("{DC1} {DC2} db1=10.0.3.5"), EXTERNAL_SERVICES);
+}
+
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/suite docs"]
+fn a_datacenter_keeps_its_configuration_in_a_partition() {
+    follow_required("key-replication", &format!("{DC1} {DC2}"), KEY_REPLICATION);
 }
 
 #[test]
