@@ -66,7 +66,7 @@ impl Network {
         for at in 0..count {
             let name = namespace(self.number, at);
             let last = u8::try_from(at + 1)?;
-            let near = format!("tv{}x{at}", self.number);
+            let near = self.bridge_port(at);
             let address = address(self.number, last);
             run("ip", &["netns", "add", &name], "")?;
 
@@ -90,6 +90,11 @@ impl Network {
     /// The machines.
     pub fn hosts(&self) -> &[Host] {
         &self.hosts
+    }
+
+    /// Returns the name of the interface that connects a machine to the bridge.
+    pub fn bridge_port(&self, host: usize) -> String {
+        format!("tv{}x{host}", self.number)
     }
 
     /// Drops all packets from `from` to `to`, leaving the reverse direction unchanged.

@@ -15,6 +15,7 @@ mod renew;
 mod restart;
 mod wan;
 mod wan_idle;
+mod wan_read;
 mod watch;
 
 use std::time::Duration;
@@ -32,6 +33,7 @@ pub(crate) use register::{CATALOG_MANY, LOAD_BYTES, LOAD_RATE};
 pub(crate) use restart::{LIMIT as RESTART_LIMIT, SERVING, once as restart};
 pub(crate) use wan::{Distance, INSTANCES as WAN_INSTANCES, round as wan};
 pub(crate) use wan_idle::{IdleArguments, once as wan_idle};
+pub(crate) use wan_read::LossyFederation;
 pub(crate) use watch::parked;
 
 use crate::record::Measure;
@@ -72,6 +74,8 @@ pub(crate) enum Figure {
     Production,
     /// Many idle datacenters: WAN traffic, connections and CPU time per server. Needs root.
     WanIdle,
+    /// Two datacenters at 100 ms and 1% loss: the round trips and bytes of a `?dc=` read. Needs root.
+    WanRead,
     /// TLS, ACLs and client agents: the bytes and CPU time that a change costs. See `--figures`.
     Fleet,
 }
@@ -115,6 +119,7 @@ impl Figure {
             | Self::Wan
             | Self::Production
             | Self::WanIdle
+            | Self::WanRead
             | Self::Fleet => Ok(Readings::new()),
         }
     }
@@ -124,8 +129,10 @@ impl Figure {
 
     /// Returns whether this benchmark runs on the single servers.
     pub(crate) fn is_single(self) -> bool {
-        !matches!(self, Self::Parked | Self::Nacos | Self::Wan | Self::Production | Self::WanIdle | Self::Fleet)
-            && !Self::CLUSTERED.contains(&self)
+        !matches!(
+            self,
+            Self::Parked | Self::Nacos | Self::Wan | Self::Production | Self::WanIdle | Self::WanRead | Self::Fleet
+        ) && !Self::CLUSTERED.contains(&self)
     }
 
     /// Runs one round of this benchmark on three servers. `instances` is the size of the data set that a wiped server

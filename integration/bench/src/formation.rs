@@ -4,7 +4,9 @@ use serde_json::json;
 use tribune_integration::{ClusterSettings, TestCluster};
 
 use crate::Bench;
-use crate::figure::{self, Distance, Figure, FleetFigure, ProductionLoad, ProductionShape, ReadRates, WAN_INSTANCES};
+use crate::figure::{
+    self, Distance, Figure, FleetFigure, LossyFederation, ProductionLoad, ProductionShape, ReadRates, WAN_INSTANCES,
+};
 use crate::server::Program;
 
 impl Bench {
@@ -130,6 +132,30 @@ impl Bench {
                 self.progress.set_status(format!("{}: measuring {size} idle datacenters", program.label));
                 let readings = tokio::task::block_in_place(|| figure::wan_idle(program, size, &self.arguments.idle));
                 self.note(&format!("wan-idle, {size} datacenters"), size, &program.label, readings);
+            }
+        }
+    }
+
+    /// Measures forwarded reads on a line with packet loss, for one binary at a time. Blocks.
+    pub(crate) fn lossy(&mut self, programs: &[Program]) {
+        if !self.arguments.only.contains(&Figure::WanRead) {
+            return;
+        }
+        for program in programs {
+            self.progress.set_status(format!("{}: starting two datacenters on a lossy line", program.label));
+            let federation = match LossyFederation::start(program) {
+                Ok(federation) => federation,
+                Err(error) => {
+                    self.fail(&format!("wan-read of {}", program.label), &error);
+                    continue;
+                }
+            };
+            let rounds = self.arguments.rounds;
+            for round in 1..=rounds {
+                self.progress.set_status(format!("{}: wan-read, round {round} of {rounds}", program.label));
+                for size in LossyFederation::SIZES {
+                    self.note(&format!("wan-read at {size} instances"), size, &program.label, federation.round(size));
+                }
             }
         }
     }

@@ -57,7 +57,7 @@ struct Arguments {
     access_control: bool,
     /// Benchmarks to run; also available: parked, nacos (fresh server), cluster, renew, failover, install (three
     /// servers), wan (two datacenters), production (a client agent, three servers, TLS and ACLs), wan-idle (many
-    /// datacenters) and fleet (many client agents and watchers)
+    /// datacenters), wan-read (a line with packet loss) and fleet (many client agents and watchers)
     #[arg(long, value_delimiter = ',', default_value = "dns,http,register,kv,watch,memory,restart")]
     only: Vec<Figure>,
     /// Numbers of registered instances to measure at, in ascending order
@@ -215,6 +215,7 @@ impl Bench {
         self.federated(programs).await;
         tokio::task::block_in_place(|| self.production(programs));
         self.idle(programs);
+        tokio::task::block_in_place(|| self.lossy(programs));
         tokio::task::block_in_place(|| self.fleet(programs));
         self.progress.end();
     }
