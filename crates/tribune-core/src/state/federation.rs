@@ -261,6 +261,7 @@ impl StateChange<'_> {
             self.touched.insert(Topic::Federation);
         }
         self.revoke_invitations_of_removed(&old);
+        self.revoke_kv_grants_of_removed();
     }
 }
 

@@ -254,6 +254,15 @@ impl StateChange<'_> {
         Ok(is_changed)
     }
 
+    /// Ends the grants of removed datacenters, so that a later one of the same name does not inherit them.
+    pub(super) fn revoke_kv_grants_of_removed(&mut self) {
+        for grant in self.state.kv_replication.grants.clone() {
+            if self.state.federation.datacenter(&grant.to).is_some_and(|entry| entry.is_removed) {
+                Arc::make_mut(&mut self.state.kv_replication).grants.remove(&grant);
+            }
+        }
+    }
+
     fn publish(&mut self, changes: Vec<(KvKey, Option<KvCopiedValue>)>) {
         for (key, change) in changes {
             match change {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::federation::FederationChange;
 use crate::kv::{KvChange, KvKey, KvPut, KvPutMode, KvRefusal};
 use crate::kv_replication::{
     KvCopiedValue, KvCopyFailure, KvCopyPage, KvGrant, KvOrigin, KvReplicationChange, KvReplicationRefusal,
@@ -215,6 +216,15 @@ fn a_grant_covers_its_prefix_for_its_datacenter_until_it_is_revoked() {
     change(&mut source, allow(PREFIX, 2));
     assert_eq!(source.kv_origin_for(&site("dc2"), &key(PREFIX)), Ok(KvOrigin(1)));
     assert_eq!(change(&mut source, allow(PREFIX, 3)), CommandOutcome::Unchanged);
+}
+
+#[test]
+fn a_removed_datacenter_loses_its_grants() {
+    let mut source = Sites::new().source;
+    run(&mut source, FederationChange::Remove(site("dc3")).into());
+    assert_eq!(source.kv_grants().count(), 1);
+    run(&mut source, FederationChange::Remove(site("dc2")).into());
+    assert_eq!(source.kv_grants().count(), 0);
 }
 
 #[test]
