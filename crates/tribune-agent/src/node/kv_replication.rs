@@ -99,6 +99,10 @@ impl RunningNode {
             () = following => {}
             () = reconfigured => debug!("restarting the replication of keys because the prefixes have changed"),
         }
+        if replica.state().restored() != followed.1 {
+            // The keys are those of the backup now, so an earlier confirmation says nothing about their lag.
+            self.kv_copies.lock().clear();
+        }
     }
 }
 

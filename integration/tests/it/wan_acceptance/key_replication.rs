@@ -154,6 +154,31 @@ fn only_the_original_source_or_its_backup_deletes_keys() {
 
 #[test]
 #[ignore = "slow; run .ci/suite federation"]
+fn a_frozen_copy_that_is_restored_lags_by_the_age_of_the_backup() {
+    let lab = Lab::start_with_pki([single("copy"), single("source")], &defaults());
+    let [copy, source] = lab.servers();
+    step("set up", || allow(&source, "config/", "copy").and_then(|()| add(&copy, "config/", "source")));
+    step("write", || put(&source, "config/a", 1));
+    wait("it arrives", || has(&copy, &["a=1"]));
+    let backup = step("save a snapshot", || copy.get("/v1/snapshot")).body;
+    let saved = Instant::now();
+    hold("the backup ages", 3, || has(&copy, &["a=1"]));
+    step("write again", || put(&source, "config/a", 2));
+    wait("that arrives", || has(&copy, &["a=2"]));
+
+    step("stop the link", || lab.cut(0, 1));
+    wait("the copy is frozen", || is_frozen(&copy, "unreachable"));
+    step("restore the copy", || restore(&copy, "/v1/snapshot", backup));
+    wait("the lag covers the age of the keys", || {
+        let age = saved.elapsed().as_secs();
+        let status = copy.get(REPLICATION)?.json()?;
+        ensure!(status["Copies"][0]["LagSeconds"].as_u64() >= Some(age), "{status} after {age} s");
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite federation"]
 fn keys_pass_a_hub_and_reach_restricted_and_outbound_only_sites() {
     let spoke = |name| single(name).configured(&json!({"federation": {"via": ["hub"]}}));
     let lab = Lab::invite([single("hub"), spoke("a"), spoke("b"), Member { is_restricted: true, ..spoke("shop") }]);
