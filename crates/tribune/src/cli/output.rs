@@ -193,6 +193,9 @@ pub(super) fn request_failed(failure: &str, error: &Error) -> anyhow::Error {
     let text = format!("{failure}: {}", error_text(error));
     match error.error_response() {
         Some((403, _)) => anyhow::Error::msg(RequestDenied(text)),
+        Some((404, message)) if message.contains("not a recognized HTTP API endpoint") => {
+            anyhow!("{text}\nThe agent or its servers run Consul, or a version of Tribune without this feature.")
+        }
         _ => anyhow!(text),
     }
 }
@@ -288,6 +291,13 @@ mod tests {
             message_for("invalid peer certificate: UnknownIssuer")
                 .ends_with("UnknownIssuer; specify the agent's CA with -ca-file or CONSUL_CACERT")
         );
+    }
+
+    #[test]
+    fn an_unknown_route_is_explained_by_the_version() {
+        let message = "Invalid URL path: not a recognized HTTP API endpoint".into();
+        let text = request_failed("Error", &Error::Refused { status: 404, message }).to_string();
+        assert!(text.ends_with("a version of Tribune without this feature."), "{text}");
     }
 
     #[test]
