@@ -44,6 +44,9 @@ pub(crate) struct ConfirmedServer {
 pub(crate) struct KnownServers {
     /// Empty unless they have the built-in CA.
     confirmed: ArcSwap<Vec<ConfirmedServer>>,
+    /// The IDs of the servers that a rebuild has replaced while this host was running. It knows both sets in gossip if
+    /// it has met the lost ones first. After a restart it no longer has their gossip key.
+    lost: ArcSwap<Vec<String>>,
     /// RPC addresses, the latest first.
     guesses: Mutex<Vec<SocketAddr>>,
     /// What this host's own configuration adds to its gossip port to get the RPC port.
@@ -71,6 +74,7 @@ impl KnownServers {
         let content = file.as_ref().and_then(|file| std::fs::read(file).ok()).unwrap_or_default();
         let known = Self {
             confirmed: ArcSwap::from_pointee(serde_json::from_slice(&content).unwrap_or_default()),
+            lost: ArcSwap::default(),
             guesses: Mutex::default(),
             port_offset: settings.network.rpc.port().wrapping_sub(settings.network.lan.port()),
             file: tokio::sync::Mutex::new(file),
@@ -105,8 +109,11 @@ impl KnownServers {
         is_plausible && servers.iter().any(|server| server.rebuild < known)
     }
 
-    /// Returns whether a member was left out of a quorum recovery. Unlike a restore, that keeps the gossip key.
+    /// Returns whether a member was left out of a rebuild or a quorum recovery.
     pub(crate) fn was_left_out(&self, member: &GossipMember) -> bool {
+        if self.lost.load().contains(&member.id) && !self.has_confirmed(member) {
+            return true;
+        }
         let confirmed = self.confirmed.load().first().map_or(0, |server| server.recoveries);
         confirmed > 0 && recoveries_of(member).is_some_and(|recoveries| recoveries < confirmed)
     }
@@ -138,6 +145,11 @@ impl KnownServers {
         if servers.is_empty() || servers == **self.confirmed.load() {
             return;
         }
+        let before = self.confirmed.load_full();
+        if before.iter().any(|server| server.rebuild != servers[0].rebuild) {
+            let lost = before.iter().filter(|old| servers.iter().all(|server| server.id != old.id));
+            self.lost.store(Arc::new(lost.map(|server| server.id.clone()).collect()));
+        }
         let content = serde_json::to_vec(&servers).unwrap_or_default();
         self.confirmed.store(Arc::new(servers));
 
@@ -151,4 +163,43 @@ impl KnownServers {
 /// Returns the number of quorum recoveries that a member announces, or `None` if it has no cluster yet.
 fn recoveries_of(member: &GossipMember) -> Option<u64> {
     member.tags.get(CLUSTER_TAG).map(|id| ClusterId(id.into()).rebuild())
+}
+
+#[cfg(test)]
+mod tests {
+    use tribune_core::DatacenterName;
+    use tribune_gossip::MemberStatus;
+
+    use super::*;
+
+    fn member(id: &str) -> GossipMember {
+        GossipMember {
+            id: id.to_owned(),
+            name: "server".to_owned(),
+            datacenter: DatacenterName::new("dc1").unwrap(),
+            address: ([10, 0, 0, 1], 8301).into(),
+            tags: Arc::default(),
+            status: MemberStatus::Alive,
+            since: tokio::time::Instant::now(),
+            round_trip: None,
+        }
+    }
+
+    #[tokio::test]
+    async fn the_servers_before_the_latest_rebuild_are_left_out() {
+        let known = KnownServers {
+            confirmed: ArcSwap::default(),
+            lost: ArcSwap::default(),
+            guesses: Mutex::default(),
+            port_offset: 0,
+            file: tokio::sync::Mutex::default(),
+        };
+        // A replacement, a rebuild, a replacement there, and the way back to the lost server.
+        for (id, rebuild, left_out) in [("a", 0, ""), ("b", 0, ""), ("c", 1, "b"), ("d", 1, "b"), ("b", 2, "d")] {
+            let address = ([10, 0, 0, 1], 8300).into();
+            known.confirm(vec![ConfirmedServer { id: id.to_owned(), address, rebuild, recoveries: 0 }]).await;
+            let found: String = ["a", "b", "c", "d"].into_iter().filter(|id| known.was_left_out(&member(id))).collect();
+            assert_eq!(found, left_out, "after confirming {id}");
+        }
+    }
 }
