@@ -186,7 +186,14 @@ pub(super) fn rebuild(fleet: &mut Fleet, keeps_address: bool, random: &mut StdRn
     lost.iter_mut().for_each(FleetHost::power_off);
     fleet.workload.oracle().is_restoring = true;
     let arguments = format!("init -restore={} -secret-file={}", backup.display(), secret.display());
-    step("restore", || succeeded(machine.host_command(&arguments).output()?));
+    let has_replaced_server = fleet.outcasts.iter().any(|outcast| outcast.name.starts_with("server"));
+    step("restore", || match succeeded(machine.host_command(&arguments).output()?) {
+        // Nothing tells such a server from a surviving one. The story keeps it running, which it must not harm.
+        Err(refusal) if has_replaced_server && refusal.to_string().contains("was replaced or expelled") => {
+            succeeded(machine.host_command(&format!("{arguments} -force")).output()?)
+        }
+        outcome => outcome,
+    });
     fs::write(machine.path(MANAGEMENT_FILE), token).unwrap();
     machine.start();
     fleet.servers.push(FleetHost::running(machine, &fleet.workload));

@@ -56,8 +56,9 @@ pub(super) async fn require_lost_servers(
     };
     bail!(
         "a server of {datacenter} still responds {evidence}, so nothing was changed. To test the backup, add \
-         -rehearse. The running server has newer data than the backup: to repair {datacenter}, add hosts with `tribune \
-         join`, after `tribune operator raft recover` if its other servers are lost. {exception}, add -force"
+         -rehearse. If that server was replaced or expelled earlier, stop it. Any other has newer data than the backup: \
+         to repair {datacenter}, add hosts with `tribune join`, after `tribune operator raft recover` if its other \
+         servers are lost. {exception}, add -force"
     )
 }
 
