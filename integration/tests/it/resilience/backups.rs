@@ -1,8 +1,10 @@
 //! Datacenters that lose all their servers, and are rebuilt from one backup and its secret.
 
 use std::fs;
+use std::io::Read as _;
 
 use anyhow::{Result, ensure};
+use flate2::read::GzDecoder;
 use serde_json::json;
 use tribune_integration::agent::{Agent, contains};
 use tribune_integration::machine::{AGENT_FILE, CA_FILE, Machine, succeeded, tribune};
@@ -154,6 +156,13 @@ fn hosts_and_sites_use_only_the_rebuild_when_a_lost_server_returns() {
     let writers = [(client.with_token(&token), "/v1/kv/local"), (dc2.with_token(&token), "/v1/kv/remote?dc=dc1")];
     let write = || writers.iter().try_for_each(|(agent, target)| agent.ok("PUT", target, &json!(1)).map(drop));
     wait("both write", write);
+    // A link works a moment before the log has its server, and a backup has only the log.
+    wait("the log has the server of dc2", || {
+        let mut state = Vec::new();
+        GzDecoder::new(&lost.with_token(&token).get("/v1/snapshot")?.body[..]).read_to_end(&mut state)?;
+        ensure!(String::from_utf8_lossy(&state).contains("dc2-1"), "the snapshot lacks it");
+        Ok(())
+    });
     save(&lost);
     lost.kill();
     late.kill();
