@@ -35,8 +35,10 @@ async fn watches_ignore_a_leading_slash() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs IPv6; run .ci/run"]
 async fn wildcards_cover_both_ip_versions() {
-    let free = TcpListener::bind("[::1]:0").expect("enable IPv6 on the loopback interface").local_addr().unwrap();
-    for (written, ports) in [("0.0.0.0", ""), ("::", ""), ("0.0.0.0 ::", &*format!("http = {}", free.port()))] {
+    TcpListener::bind("[::1]:0").expect("enable IPv6 on the loopback interface");
+    // A port that the kernel has chosen for IPv6 may belong to a connection of another test on IPv4.
+    let free = tribune_integration::free_port().unwrap();
+    for (written, ports) in [("0.0.0.0", ""), ("::", ""), ("0.0.0.0 ::", &*format!("http = {free}"))] {
         let dir = tempfile::tempdir().unwrap();
         let more =
             format!("client_addr = {written:?} ports {{ {ports} }} serf_lan = \"0.0.0.0\" advertise_addr = \"::1\"");
