@@ -147,9 +147,21 @@ fn only_the_original_source_or_its_backup_deletes_keys() {
     wait("the copy is frozen", || is_frozen(&copy, "other-origin"));
     hold("the keys stay", 2, || has(&copy, &["a=1", "b=3"]));
 
+    step("status has the remedy", || copy.reports(&["tribune kv export config/", "add -from=source -replace config/"]));
+    let exported = tempfile::NamedTempFile::new().unwrap();
+    step("export the keys", || Ok(std::fs::write(&exported, copy.run("kv export config/")?)?));
+    step("import them", || source.run(&format!("kv import @{}", exported.path().display())));
+    step("a new source needs the flag", || {
+        contains(&add(&copy, "config/", "source").unwrap_err().to_string(), &["-replace"])
+    });
+    step("follow the new source", || copy.run("kv replication add -from=source -replace config/"));
+    step("the keys are the same", || has(&copy, &["a=1", "b=3"]));
+    step("write", || put(&source, "config/b", 4));
+    wait("it arrives", || has(&copy, &["a=1", "b=4"]));
+
     step("remove the source", || copy.run("federation remove source"));
     wait("the copy is frozen", || is_frozen(&copy, "not-federated"));
-    step("the keys stay", || has(&copy, &["a=1", "b=3"]));
+    step("the keys stay", || has(&copy, &["a=1", "b=4"]));
 }
 
 #[test]
