@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use smol_str::SmolStr;
-use tribune_api::agent::MemberBody as Listed;
+use tribune_api::agent::{MemberBody as Listed, ZONE_TAG};
 use tribune_api::servers::ServerBody;
 use tribune_api::timestamp::format_rfc3339;
+use tribune_core::autopilot::TIE_BREAKER_TAG;
 use tribune_core::membership::{AGENT_META_KEY, Liveness, Member, ServerRegistration, SyncLag, VERSION_META_KEY};
 use tribune_core::state::ProvisionalStatus;
 use tribune_core::{FeatureLevel, InvalidName, Node, NodeName, SmallMap, Timestamp};
@@ -46,7 +47,8 @@ const RELEASE: &str = "tribune";
 const FEATURE_LEVEL: &str = "feature_level";
 
 /// The tags that determine whether and where a member is called as a server, and its role in Raft.
-pub(crate) const ROLE_TAGS: &[&str] = &[ROLE_TAG, "port", "read_replica", CLUSTER_TAG, FEATURE_LEVEL, WAN_ADDRESS_TAG];
+pub(crate) const ROLE_TAGS: &[&str] =
+    &[ROLE_TAG, "port", "read_replica", TIE_BREAKER_TAG, CLUSTER_TAG, FEATURE_LEVEL, WAN_ADDRESS_TAG];
 
 /// The tags for which the leader takes a member's instances out of service.
 pub(crate) const HARMFUL_TAGS: &[(&str, &str)] = &[(SyncLag::TAG, SyncLag::Stalled.as_str())];
@@ -131,6 +133,12 @@ pub(crate) fn gossip_tags(
         put("read_replica", "1".to_owned());
         put("nonvoter", "1".to_owned());
     }
+    if settings.cluster.is_tie_breaker {
+        put(TIE_BREAKER_TAG, "1".to_owned());
+    }
+    if let Some(zone) = settings.identity.zone() {
+        put(ZONE_TAG, zone.to_owned());
+    }
     match bootstrap {
         BootstrapMode::Single if !settings.is_dev => put("bootstrap", "1".to_owned()),
         BootstrapMode::Expect(count) => put("expect", count.to_string()),
@@ -156,6 +164,11 @@ pub(crate) fn role_of_host(members: &MemberSnapshot, names: &[String]) -> Option
 /// Returns whether a server should be a voter.
 pub(crate) fn is_voter(member: &Gossiped) -> bool {
     !member.tags.contains_key("read_replica")
+}
+
+/// Returns whether a server is a tie-breaker.
+pub(crate) fn is_tie_breaker(member: &Gossiped) -> bool {
+    member.tags.contains_key(TIE_BREAKER_TAG)
 }
 
 /// Returns a member's Tribune version.

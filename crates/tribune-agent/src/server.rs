@@ -126,6 +126,7 @@ impl ServerAgent {
         let config = tribune_raft::Config {
             datacenter: settings.datacenter.clone(),
             bootstrap: settings.cluster.bootstraps_alone() || setup.first_tokens.is_some(),
+            is_tie_breaker: settings.cluster.is_tie_breaker,
             transport: Arc::new(transport),
             provisional_catalog: settings.provisional_catalog,
             ..tribune_raft::Config::with_settings(storage, own_info.clone(), settings.raft)
@@ -310,7 +311,13 @@ impl ServerAgent {
         let list = move || {
             let to_endpoint = |server: &ServerInfo| {
                 let endpoint = agent.local.current_endpoint(server);
-                DiscoveredEndpoint { name: server.id.clone(), endpoint, round_trip: None, responded_at: None }
+                DiscoveredEndpoint {
+                    name: server.id.clone(),
+                    endpoint,
+                    round_trip: None,
+                    responded_at: None,
+                    is_last_resort: false,
+                }
             };
             agent.replica.cluster().servers.iter().map(|it| to_endpoint(&it.server)).collect()
         };

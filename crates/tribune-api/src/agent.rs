@@ -31,6 +31,9 @@ pub const DISK_FULL_TAG: &str = "disk_full";
 /// faulty deployment would otherwise make every host send a message to all others.
 pub const RELOAD_FAILED_TAG: &str = "reload_failed";
 
+/// The tag with the zone of a server that has one. Unlike the catalog, it needs no leader.
+pub const ZONE_TAG: &str = "zone";
+
 /// The tag with the expiry of a server's certificate, in seconds since the Unix epoch.
 pub const CERTIFICATE_END_TAG: &str = "tls_ends";
 

@@ -15,6 +15,7 @@
 //! A dead voter is removed before its replacement votes, unless `min_quorum` forbids it. With four voters, two healthy
 //! servers would lose quorum if the new one failed too.
 
+mod fitness;
 mod health;
 mod planner;
 
@@ -29,6 +30,7 @@ use crate::ids::Index;
 use crate::membership::Liveness;
 use crate::time::Timestamp;
 
+pub use fitness::{LeaderFitness, TIE_BREAKER_TAG};
 pub use health::{AutopilotReport, ServerHealth, ServerVitals};
 
 /// The autopilot configuration, set by operators and replicated to all servers through the log.
@@ -88,6 +90,8 @@ pub struct AutopilotMember {
     pub liveness: Liveness,
     /// Whether the server only replicates and never votes.
     pub read_replica: bool,
+    /// Whether the server is a tie-breaker.
+    pub tie_breaker: bool,
 }
 
 /// A server of the Raft cluster, as the leader sees it.
@@ -192,6 +196,8 @@ struct ServerHistory {
     since: Timestamp,
     /// When the server's status became failed or unknown.
     dead_since: Option<Timestamp>,
+    /// Whether this leader has ever seen it in gossip. One that restarted may not know the servers that failed earlier.
+    was_member: bool,
 }
 
 impl Autopilot {
@@ -211,7 +217,8 @@ impl Autopilot {
             let old = before.get(&peer.id);
             let since = old.filter(|old| old.healthy == healthy).map_or(now, |old| old.since);
             let dead_since = dead.then(|| old.and_then(|old| old.dead_since).unwrap_or(now));
-            self.histories.insert(peer.id.clone(), ServerHistory { healthy, since, dead_since });
+            let was_member = input.find_member(&peer.id).is_some() || old.is_some_and(|old| old.was_member);
+            self.histories.insert(peer.id.clone(), ServerHistory { healthy, since, dead_since, was_member });
         }
     }
 }

@@ -41,6 +41,7 @@ use smol_str::SmolStr;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
+use tribune_core::autopilot::TIE_BREAKER_TAG;
 use tribune_core::federation::{ClusterId, DatacenterEntry, DatacenterTrust, LinkState, Restrictions, WanServer};
 use tribune_core::{Authority, CallError, Catalog, DatacenterName, State, Topic};
 use tribune_net::{DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint};
@@ -289,6 +290,7 @@ impl EndpointDiscovery for Links {
             endpoint: NodeEndpoint { address: server.address, datacenter: datacenter.clone() },
             round_trip,
             responded_at: if linked_address == Some(server.address) { last_contact } else { None },
+            is_last_resort: server.tags.contains_key(TIE_BREAKER_TAG),
         };
         entry.gateways().map(to_gateway).collect()
     }

@@ -170,7 +170,7 @@ impl ClusterAdmin {
         self.run_on_leader(AdminCall::Remove(id.to_owned())).await.map(drop)
     }
 
-    /// Transfers leadership to this voter, or to the one with the most up-to-date log. Returns once it is the leader.
+    /// Transfers leadership to this voter, or else to the best suited one. Returns once it is the leader.
     pub async fn transfer_leader(&self, to: Option<&str>) -> Result<(), ClusterAdminError> {
         self.run_on_leader(AdminCall::Transfer(to.map(str::to_owned))).await.map(drop)
     }

@@ -48,6 +48,8 @@ pub struct Config {
     /// Whether an empty replica makes itself the only voter of a new datacenter. Otherwise it waits to be added to an
     /// existing one, or for [`crate::ClusterAdmin::bootstrap`]. Ignored if the replica has data.
     pub bootstrap: bool,
+    /// Whether this server leads only while no other voter can.
+    pub is_tie_breaker: bool,
     /// Time between two heartbeats of a leader. Must be well below `election_timeout_min`.
     pub heartbeat_interval: Duration,
     /// Minimum time without a heartbeat before a server starts an election or votes in one. At least 300 ms.
@@ -123,6 +125,7 @@ impl Config {
             datacenter: default_datacenter(),
             transport: Arc::new(NoTransport),
             bootstrap: false,
+            is_tie_breaker: false,
             heartbeat_interval,
             election_timeout_min,
             election_timeout_max,

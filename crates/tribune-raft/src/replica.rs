@@ -14,6 +14,7 @@ mod secret_erasure;
 mod serve;
 mod start;
 mod startup_gate;
+mod succession;
 mod timekeeping;
 mod vitals;
 mod wait;

@@ -411,6 +411,17 @@ mod tests {
     }
 
     #[test]
+    fn only_a_voting_server_can_be_a_tie_breaker() {
+        let read = |text: &str| resolve(&format!("data_dir = \"/x\" bind_addr = \"10.1.2.3\" {text}"), false);
+        assert!(read("server = true tie_breaker = true").unwrap().0.cluster.is_tie_breaker);
+        assert!(!read("tie_breaker = false").unwrap().0.cluster.is_tie_breaker);
+        for (text, reason) in [("", "is for servers only"), ("server = true read_replica = true", "needs a vote")] {
+            let error = read(&format!("tie_breaker = true {text}")).unwrap_err().to_string();
+            assert!(error.contains(reason), "{error}");
+        }
+    }
+
+    #[test]
     fn gossip_keys_are_checked_and_never_shown() {
         let (settings, _) = resolve("encrypt = \"cg8StVXbQJ0gPvMd9o7yrg==\"", true).unwrap();
         assert!(!format!("{settings:?}").contains("cg8StV"));

@@ -170,6 +170,7 @@ fn autopilot_member(member: &Gossiped, liveness: Liveness) -> AutopilotMember {
         feature_level: membership::feature_level(member),
         liveness,
         read_replica: !membership::is_voter(member),
+        tie_breaker: membership::is_tie_breaker(member),
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use anyhow::{Context as _, anyhow};
 use tracing::{info, warn};
-use tribune_api::agent::RELOAD_FAILED_TAG;
+use tribune_api::agent::{RELOAD_FAILED_TAG, ZONE_TAG};
 
 use super::RunningNode;
 use super::agent_self::left_out_definitions;
@@ -28,6 +28,8 @@ impl RunningNode {
         self.has_reload_failed.store(result.is_err(), Ordering::Relaxed);
         if let RunningRole::Server(server, _) = &self.parts.role {
             server.local.announce_tag(RELOAD_FAILED_TAG, result.is_err().then(|| "1".to_owned())).await;
+            let zone = self.settings.load().identity.zone().map(str::to_owned);
+            server.local.announce_tag(ZONE_TAG, zone).await;
         }
         result
     }

@@ -9,7 +9,6 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tribune_core::acl::TokenSecret;
 use tribune_core::endpoints::{EndpointRequest, EndpointSubject};
-use tribune_core::locality::node_zone;
 use tribune_core::{Authorizer, FoldedName};
 use tribune_dns::ServiceQueryObserver;
 use tribune_net::{Acceptor, StrangerLimiter};
@@ -74,8 +73,7 @@ impl XdsHost for XdsAgent {
     }
 
     fn zone(&self) -> Option<String> {
-        let identity = &self.node.settings.load().identity;
-        node_zone(identity.locality.as_ref(), |key| identity.meta.get(key).map(String::as_str)).map(str::to_owned)
+        self.node.settings.load().identity.zone().map(str::to_owned)
     }
 
     fn default_token(&self) -> Option<TokenSecret> {

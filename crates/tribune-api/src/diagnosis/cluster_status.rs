@@ -160,6 +160,11 @@ pub struct ServerStatus {
     pub provisional: Option<ProvisionalSummary>,
     /// Whether it never votes.
     pub is_read_replica: bool,
+    /// Whether it leads only while no other voter can.
+    pub is_tie_breaker: bool,
+    /// Its zone, if it announces one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
     /// The state of its disk, data, clock and link to the leader.
     pub vitals: VitalsBody,
     /// The version that it runs.

@@ -62,6 +62,8 @@ pub enum ProblemKind {
     ServerUnhealthy,
     /// The datacenter has fewer servers than expected.
     ServersMissing,
+    /// The servers are in several zones, but would have no quorum without one of them.
+    ZoneHoldsQuorum,
     /// Enrolled hosts have not reached the servers, as after a restore at a new address.
     HostsMissing,
     /// Members have the gossip key, but are not enrolled.

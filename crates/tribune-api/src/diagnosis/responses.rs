@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use jiff::Timestamp;
+use tribune_core::autopilot::TIE_BREAKER_TAG;
 use tribune_core::membership::{MISSING_NOTES, SyncLag};
 use tribune_core::state::LIVENESS_CHECK;
 
@@ -12,7 +13,7 @@ use super::{AclCopy, AgentFinding, ClusterStatus, CriticalCheck, FailedQuery, Ma
 use crate::GoDuration;
 use crate::agent::{
     AgentFacts, AgentSelf, CERTIFICATE_END_TAG, DISK_FULL_TAG, IMPORTED_CA_END_TAG, MemberBody, RECOVERY_TAG,
-    RELOAD_FAILED_TAG, WAN_BLOCKED_TAG,
+    RELOAD_FAILED_TAG, WAN_BLOCKED_TAG, ZONE_TAG,
 };
 use crate::ca::CaStatusBody;
 use crate::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
@@ -312,6 +313,8 @@ fn server_statuses(members: &[MemberBody], autopilot: Option<&AutopilotState>) -
             reload_failed: tag(member, RELOAD_FAILED_TAG).is_some(),
             provisional: member.provisional_catalog(),
             is_read_replica: tag(member, "read_replica").is_some(),
+            is_tie_breaker: tag(member, TIE_BREAKER_TAG).is_some(),
+            zone: tag(member, ZONE_TAG).map(str::to_owned),
             version: tag(member, "tribune").or_else(|| tag(member, "build")).unwrap_or_default().to_owned(),
             certificate_ends: time_in(CERTIFICATE_END_TAG),
             imported_ca_ends: time_in(IMPORTED_CA_END_TAG),

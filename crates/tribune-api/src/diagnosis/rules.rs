@@ -6,6 +6,7 @@ mod federation;
 mod findings;
 mod health;
 mod kv_replication;
+mod zones;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,6 +72,7 @@ fn apply_rules(mut diagnosis: Diagnosis<'_>) -> Vec<Problem> {
     }
 
     diagnosis.check_quorum();
+    diagnosis.check_zones();
     for server in &status.servers {
         diagnosis.check_server(server);
         diagnosis.check_vitals(server);
@@ -220,9 +222,10 @@ impl Diagnosis<'_> {
         // Raft knows only IDs, so a server has no name once its successor has taken that in gossip.
         if name.is_empty() {
             let what = format!("Raft still lists a former server at {address}.");
-            let next = "The leader removes it once its replacement is stable. If this persists, find its ID with \
-                        tribune operator raft list-peers, and run on a server: tribune operator raft remove-peer \
-                        -id=ID";
+            // A leader that has restarted also has no name for a server that is merely down.
+            let next = "If it is only down, start it. Otherwise the leader removes it once its replacement is stable. \
+                        To remove it without one, find its ID with tribune operator raft list-peers, and run on a \
+                        server: tribune operator raft remove-peer -id=ID";
             return self.fault(Kind::ServerFailed, address, &what, next);
         }
         let ago = since.map(|since| format!(" {} ago", format_age(since, self.now))).unwrap_or_default();

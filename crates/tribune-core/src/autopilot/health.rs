@@ -72,6 +72,9 @@ pub struct ServerVitals {
     pub has_diverged: bool,
     /// Its clocks when it last responded.
     pub clock: Option<ClockReading>,
+    /// Whether it leads only while no other voter can.
+    #[serde(default)]
+    pub is_tie_breaker: bool,
 }
 
 /// Returns whether a server is alive, responds to the leader, keeps up with the log and has lost no entries.

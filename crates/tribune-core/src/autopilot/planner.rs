@@ -128,12 +128,24 @@ impl<'a> StepPlanner<'a> {
         }
 
         let voters: Vec<&AutopilotPeer> = self.other_peers().filter(|peer| peer.voter).filter(dead).collect();
-        let first = *voters.first()?;
+        let first = *voters.iter().find(|peer| !self.keeps_vote(peer))?;
         let after = self.votes.without_voter(is_healthy(self.histories, first));
         let enough = after.all as u64 >= self.input.config.min_quorum;
         let minority = voters.len() < (self.votes.all + usize::from(self.promote_learner().is_some())) / 2;
         let surplus = self.votes.all - voters.len() >= self.input.bootstrap_expect.max(VOTERS_KEPT);
         ((minority || surplus) && enough && self.votes.keeps_quorum_with(after)).then(|| self.removal_step(first))
+    }
+
+    /// Returns whether a failed voter stays until a replacement is ready. A tie-breaker means that the votes are
+    /// balanced between rooms. A room that had lost its votes in an outage could not take over on its return.
+    fn keeps_vote(&self, peer: &AutopilotPeer) -> bool {
+        let is_tie_breaker = |peer: &AutopilotPeer| self.input.find_member(&peer.id).is_some_and(|it| it.tie_breaker);
+        // With an even number of voters, the new server fills a vacancy. It thus never displaces two failed ones.
+        let is_replaced = self.promote_learner().is_some() && !self.votes.all.is_multiple_of(2);
+        // A server that has vanished from gossip was pruned or expelled, but one that was never there is only unknown.
+        let is_unknown = self.histories.get(&peer.id).is_some_and(|seen| !seen.was_member);
+        let may_return = is_unknown || self.input.removal_reason(&peer.id) == Some(RemovalReason::Failed);
+        self.peers().any(is_tie_breaker) && may_return && !is_replaced
     }
 
     /// Returns whether a voter died too recently to be removed.

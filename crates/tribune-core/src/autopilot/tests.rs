@@ -53,6 +53,7 @@ impl Dc {
             feature_level: FeatureLevel::CURRENT,
             liveness: Liveness::Alive,
             read_replica: false,
+            tie_breaker: false,
         });
     }
 
@@ -198,6 +199,51 @@ fn stabilization_is_skipped_while_voters_are_missing() {
     // The fourth waits until it has been seen for the stabilisation time.
     assert_eq!(all.len(), 6);
     assert_eq!(all[5], "Promote(\"s4\")");
+}
+
+#[test]
+fn with_a_tie_breaker_failed_voters_stay_until_they_are_replaced() {
+    // A whole room, one server of a room, and the tie-breaker itself.
+    for failed in [&["s3", "s4"][..], &["s3"], &["s5"]] {
+        let mut dc = Dc::of(5);
+        dc.expected = 0;
+        dc.members[4].tie_breaker = true;
+        for id in failed {
+            dc.live(id, Liveness::Failed);
+        }
+        assert_eq!([dc.after(1), dc.after(3600)], [None, None], "{failed:?}");
+
+        dc.join("s6");
+        assert_eq!([dc.after(1), dc.after(1)], [Some(AutopilotStep::AddLearner("s6".into())), None]);
+        assert_eq!(dc.after(10), Some(AutopilotStep::Remove(failed[0].into(), RemovalReason::Failed)));
+        assert_eq!([dc.after(1), dc.after(3600)], [Some(AutopilotStep::Promote("s6".into())), None], "{failed:?}");
+    }
+}
+
+#[test]
+fn with_a_tie_breaker_a_restarted_leader_keeps_the_voters_that_it_has_not_heard_of() {
+    let mut dc = Dc::of(5);
+    dc.expected = 0;
+    dc.members[4].tie_breaker = true;
+    dc.autopilot = Autopilot::default();
+    dc.forget("s3");
+    dc.forget("s4");
+    assert_eq!([dc.after(1), dc.after(3600)], [None, None]);
+
+    dc.join("s6");
+    assert_eq!([dc.after(1), dc.after(1)], [Some(AutopilotStep::AddLearner("s6".into())), None]);
+    assert_eq!(dc.after(10), removed("s3", RemovalReason::NotAMember));
+}
+
+#[test]
+fn with_a_tie_breaker_an_expelled_voter_is_removed() {
+    let mut dc = Dc::of(5);
+    dc.members[4].tie_breaker = true;
+    dc.forget("s3");
+    assert_eq!(
+        [dc.after(1), dc.after(10)],
+        [None, Some(AutopilotStep::Remove("s3".into(), RemovalReason::NotAMember))]
+    );
 }
 
 #[test]

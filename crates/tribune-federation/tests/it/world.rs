@@ -311,6 +311,7 @@ impl EndpointDiscovery for Everybody {
             endpoint: NodeEndpoint { address: *address, datacenter: datacenter.clone() },
             round_trip: None,
             responded_at: None,
+            is_last_resort: false,
         };
         matching.map(candidate).collect()
     }

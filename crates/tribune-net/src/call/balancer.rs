@@ -250,7 +250,7 @@ impl Balancer {
                 }
 
                 if request.kind == RequestKind::Write {
-                    self.transport.health.lock().prefer_leader(&mut order);
+                    self.transport.health.lock().prefer_leader(&mut order, candidates);
                 }
                 if request.is_stale_discovery {
                     self.transport.affinity.lock().reorder(&mut order);

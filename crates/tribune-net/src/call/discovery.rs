@@ -34,6 +34,8 @@ pub struct DiscoveredEndpoint {
     /// When the node last responded to a call of the discovery itself, if that uses the same connection as requests.
     /// A response after the node's last failure ends its ejection.
     pub responded_at: Option<Instant>,
+    /// Whether it ranks behind all other usable nodes, whatever their latency.
+    pub is_last_resort: bool,
 }
 
 /// A view of the current membership. It is queried for every request, so it must be fast and non-blocking.

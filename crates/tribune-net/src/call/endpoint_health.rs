@@ -167,12 +167,13 @@ impl EndpointHealth {
             }
         }
 
-        let mut ready: Vec<(bool, f64, &NodeEndpoint)> = candidates
+        let mut ready: Vec<((bool, bool), f64, &NodeEndpoint)> = candidates
             .iter()
             .filter(|candidate| !self.is_ejected(&candidate.endpoint, now))
             .map(|candidate| {
                 let endpoint = &candidate.endpoint;
-                (self.lacks_leader(endpoint, now), self.cost(candidate, now, salt), endpoint)
+                let tier = (self.lacks_leader(endpoint, now), candidate.is_last_resort);
+                (tier, self.cost(candidate, now, salt), endpoint)
             })
             .collect();
 
@@ -188,12 +189,15 @@ impl EndpointHealth {
 
     /// Reorders a ranking for a write, which costs a follower and the leader another call. Servers that are known as
     /// followers go last, the most recent one at the end, so that a few writes find a new leader.
-    pub(crate) fn prefer_leader(&self, order: &mut [NodeEndpoint]) {
+    pub(crate) fn prefer_leader(&self, order: &mut [NodeEndpoint], candidates: &[DiscoveredEndpoint]) {
         // Nothing moves ahead of or behind a server that is failing, because its rank has a better reason.
         let is_suspect = |score: &EndpointScore| score.failing_since.is_some() || score.leaderless_at.is_some();
         let first_suspect = order.iter().position(|endpoint| self.scores.get(endpoint).is_some_and(is_suspect));
         let healthy = first_suspect.unwrap_or(order.len());
-        order[..healthy].sort_by_key(|endpoint| self.scores.get(endpoint).and_then(|score| score.follower_at));
+        order[..healthy].sort_by_key(|endpoint| {
+            let is_last_resort = candidates.iter().any(|it| it.is_last_resort && it.endpoint == *endpoint);
+            (is_last_resort, self.scores.get(endpoint).and_then(|score| score.follower_at))
+        });
     }
 
     /// Records whether a server has responded as a follower.
@@ -415,6 +419,7 @@ mod tests {
             endpoint,
             round_trip: round_trip_ms.map(Duration::from_millis),
             responded_at: None,
+            is_last_resort: false,
         }
     }
 
@@ -441,7 +446,7 @@ mod tests {
         let mut write = |peers: &mut EndpointHealth, leader: u16| {
             now += secs(1);
             let mut order = peers.rank(&candidates, now, 0);
-            peers.prefer_leader(&mut order);
+            peers.prefer_leader(&mut order, &candidates);
             let port = order[0].address.port();
             peers.note_follower(&order[0], port != leader, now);
             port
@@ -452,6 +457,22 @@ mod tests {
         let lost_at = Instant::now();
         peers.note_failure(&candidates[1].endpoint, EndpointFailure::ResponseLost(lost_at), lost_at, 0);
         assert_eq!(write(&mut peers, 2), 1);
+    }
+
+    #[test]
+    fn a_last_resort_is_used_only_when_the_others_have_failed() {
+        let mut peers = EndpointHealth::default();
+        let nearest = DiscoveredEndpoint { is_last_resort: true, ..candidate(1, Some(1)) };
+        let candidates = [nearest, candidate(2, Some(100))];
+        let now = Instant::now();
+        peers.note_follower(&candidates[1].endpoint, true, now);
+        let mut order = peers.rank(&candidates, now, 0);
+        assert_eq!(order[0].address.port(), 2);
+        peers.prefer_leader(&mut order, &candidates);
+        assert_eq!(order[0].address.port(), 2, "writes do not search for the leader there");
+
+        peers.note_failure(&candidates[1].endpoint, EndpointFailure::Unreachable, now, 0);
+        assert_eq!(peers.rank(&candidates, now, 0)[0].address.port(), 1);
     }
 
     #[test]

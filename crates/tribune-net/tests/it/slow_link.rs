@@ -90,7 +90,13 @@ async fn check_transfers(balancer: Balancer) {
     let node = Node::plain().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = NodeEndpoint { address: listener.local_addr().unwrap(), datacenter: dc("dc1") };
-    let server = [DiscoveredEndpoint { name: "server".to_owned(), endpoint, round_trip: None, responded_at: None }];
+    let server = [DiscoveredEndpoint {
+        name: "server".to_owned(),
+        endpoint,
+        round_trip: None,
+        responded_at: None,
+        is_last_resort: false,
+    }];
     let large = join_all([BODY_BYTES; 2].map(|bytes| echo(&balancer, &server, RequestKind::Write, bytes)));
     let small = async {
         for kind in [RequestKind::Read, RequestKind::Write].into_iter().cycle() {

@@ -108,6 +108,7 @@ impl RemoteServers {
             endpoint: NodeEndpoint { address: SocketAddr::from(([10, 0, 0, 1], port)), datacenter: dc("dc2") },
             round_trip: Some(ms(10 + 100 * u64::from(port))),
             responded_at: None,
+            is_last_resort: false,
         };
         let balancer = Arc::new(Balancer::for_wan(links.clone(), request("/ping"), 1));
         let servers = Self { links, balancer, candidates: (0..count).map(candidate).collect() };

@@ -1,14 +1,17 @@
 //! Membership changes and leadership transfer, executed on the leader. A step is rejected if it would lose the quorum.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::metrics::WaitError;
 use openraft::{ChangeMembers, Instant as _, RaftMetrics, ServerState};
 use tokio::time::Instant;
 use tribune_core::Index;
+use tribune_core::autopilot::LeaderFitness;
 
 use super::{ClusterAdminError, ReplicationProgress, STEP_TIMEOUT_MARGIN};
 use crate::config::ServerInfo;
@@ -41,7 +44,7 @@ impl Replica {
             AdminCall::Demote(id) => self.remove_vote(id, true).await,
             AdminCall::Remove(id) => self.remove_vote(id, false).await,
             AdminCall::PrepareRemoval(id) => self.prepare_removal(id).await,
-            AdminCall::Transfer(to) => self.transfer_leadership(to.as_deref()).await,
+            AdminCall::Transfer(to) => self.transfer_on_request(to.as_deref()).await,
         };
         done.map_or_else(AdminReply::Failed, |()| AdminReply::Done)
     }
@@ -85,7 +88,7 @@ impl Replica {
     }
 
     /// Returns whether a server still reports an incomplete log after a short wait.
-    async fn is_still_recovering(&self, id: &str) -> bool {
+    pub(crate) async fn is_still_recovering(&self, id: &str) -> bool {
         let Some(member) = self.cluster().servers.into_iter().find(|member| member.server.id == id) else {
             return false;
         };
@@ -153,13 +156,58 @@ impl Replica {
         }
     }
 
+    /// Executes an operator's transfer, unless its target would hand leadership straight back.
+    async fn transfer_on_request(&self, to: Option<&str>) -> Result<(), ClusterAdminError> {
+        let is_fit = LeaderFitness::of(&self.own_vitals()) == LeaderFitness::Fit;
+        if is_fit && to.is_some_and(|id| self.vitals_of(id).is_tie_breaker) {
+            let reason = "the transfer target is a tie-breaker, which leads only while no other server can";
+            return Err(ClusterAdminError::Invalid(reason.to_owned()));
+        }
+        self.transfer_leadership(to).await
+    }
+
+    /// Returns the other reachable voters, the best suited first. Among equals, that is the most up-to-date one,
+    /// because a transfer waits until its target has caught up. Each has `wait` to respond and to catch up.
+    pub(crate) async fn rank_successors(
+        &self,
+        wait: Duration,
+    ) -> Result<Vec<(LeaderFitness, ServerInfo)>, ClusterAdminError> {
+        let status = self.replication_status()?;
+        let wanted = status.last_log;
+        let deadline = Instant::now() + wait;
+        let assess = |server: ServerInfo| async move {
+            let vitals = tokio::time::timeout_at(deadline, self.fetch_vitals(&server)).await.ok().flatten();
+            let has_caught_up = self.wait_caught_up(consensus_id(&server.id), wanted, deadline).await.is_ok();
+            match vitals {
+                Some(vitals) if has_caught_up => (LeaderFitness::of(&vitals), server),
+                _ => (LeaderFitness::Unknown, server),
+            }
+        };
+        let mut ranked = join_all(status.other_reachable_voters().into_iter().map(assess)).await;
+        let status = self.replication_status()?;
+        ranked.sort_by_key(|(fitness, server)| (*fitness, Reverse(status.matched_position(consensus_id(&server.id)))));
+        Ok(ranked)
+    }
+
+    async fn best_successor(&self) -> Result<u64, ClusterAdminError> {
+        // A frozen voter must not hold up a shutdown. If the wait is too short for the best one, the chosen server
+        // hands leadership on.
+        let ranked = self.rank_successors(self.0.config.retry_interval()).await?;
+        let Some((fitness, server)) = ranked.into_iter().next() else {
+            let reason = "no other voter is reachable to take over leadership";
+            return Err(ClusterAdminError::BreaksQuorum(reason.to_owned()));
+        };
+        tracing::debug!(server = %server.name, ?fitness, "chose the target of a leadership transfer");
+        Ok(consensus_id(&server.id))
+    }
+
     /// Transfers leadership to another server and waits until it is the leader.
     pub(crate) async fn transfer_leadership(&self, to: Option<&str>) -> Result<(), ClusterAdminError> {
-        let status = self.replication_status()?;
         let to = match to {
-            Some(id) => status.find_server(id)?,
-            None => status.most_advanced_voter(self.0.id)?,
+            Some(id) => self.replication_status()?.find_server(id)?,
+            None => self.best_successor().await?,
         };
+        let status = self.replication_status()?;
         if to == self.0.id {
             return Ok(());
         }
@@ -216,10 +264,9 @@ impl Replica {
         }
     }
 
-    /// Transfers leadership to the most up-to-date voter, if this server is the leader and another voter is reachable.
+    /// Transfers leadership to the best suited voter, if this server is the leader and another voter is reachable.
     pub async fn transfer_before_shutdown(&self) {
-        let Ok(status) = self.replication_status() else { return };
-        let Ok(to) = status.most_advanced_voter(self.0.id) else { return };
+        let Ok(to) = self.best_successor().await else { return };
         if let Err(error) = self.trigger_transfer(to, self.0.config.contact_timeout()).await {
             tracing::info!(%error, "failed to transfer leadership before shutdown");
         }
@@ -301,11 +348,9 @@ impl ReplicationStatus {
         Ok(())
     }
 
-    fn most_advanced_voter(&self, own: u64) -> Result<u64, ClusterAdminError> {
-        let others = self.voters.iter().copied().filter(|id| *id != own && self.is_reachable(*id));
-        others.max_by_key(|id| self.matched_position(*id)).ok_or_else(|| {
-            ClusterAdminError::BreaksQuorum("no other voter is reachable to take over leadership".to_owned())
-        })
+    fn other_reachable_voters(&self) -> Vec<ServerInfo> {
+        let others = self.voters.iter().filter(|id| **id != self.own && self.is_reachable(**id));
+        others.filter_map(|id| self.membership.get_node(id)?.server_info()).collect()
     }
 
     fn list_progress(&self, replica: &Replica) -> Vec<ReplicationProgress> {

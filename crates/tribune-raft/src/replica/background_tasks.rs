@@ -1,8 +1,7 @@
 //! A replica's background tasks: purging the log, taking snapshots as the log grows, dropping stalled incoming
 //! snapshots, and detecting when a new process has caught up. The leader also compares the servers' states, refills
-//! lost logs, and transfers leadership when its disk is full.
+//! lost logs, and transfers leadership to a server that is better suited.
 
-use std::cmp::Reverse;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -15,10 +14,10 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::election_timer::run_election_timer;
 use super::secret_erasure::run_secret_erasure;
 use super::startup_gate::open_startup_gate;
+use super::succession::FailedTransfers;
 use super::vitals::measure_vitals;
 use super::wait::fail_waits_without_leader;
 use super::{ErasedReplica, Replica};
-use crate::cluster::ClusterServer;
 use crate::config::ServerInfo;
 use crate::log::{EntrySizes, LogGrowth};
 use crate::recovery::log_recovery::run_log_recovery;
@@ -105,6 +104,7 @@ async fn run_maintenance(inner: Weak<dyn ErasedReplica>) {
     // The last purged entry when the log's file was last compacted.
     let mut compacted = None;
     let mut commit_hint = None;
+    let mut failed_transfers = FailedTransfers::default();
     loop {
         rounds.tick().await;
         let Some(inner) = inner.upgrade() else { return };
@@ -115,7 +115,7 @@ async fn run_maintenance(inner: Weak<dyn ErasedReplica>) {
         replica.0.log.save_idle_hint(&mut commit_hint);
         replica.purge_log().await;
         replica.compact_log(&mut compacted, round.is_multiple_of(ROUNDS_PER_COMPACTION));
-        replica.transfer_when_disk_full().await;
+        replica.yield_leadership(&mut failed_transfers).await;
         round = round.wrapping_add(1);
         if round.is_multiple_of(ROUNDS_PER_COMPARISON) {
             replica.compare_states().await;
@@ -199,35 +199,6 @@ impl Replica {
         if (purged > *compacted || is_turn) && self.check_disk_space().is_err() && space.check_for_log(moved).is_ok() {
             self.0.log.queue_compaction();
             *compacted = purged;
-        }
-    }
-
-    /// Transfers leadership to a server with free disk space, if any, because a leader with a nearly full disk rejects
-    /// all client writes.
-    async fn transfer_when_disk_full(&self) {
-        let Err(full) = self.check_disk_space() else { return };
-        let cluster = self.cluster();
-        let is_other = |one: &ClusterServer| one.voter && one.server != self.0.config.server;
-        let mut others: Vec<_> = cluster.servers.into_iter().filter(is_other).collect();
-
-        // The most up-to-date first: a transfer waits until the other server has caught up.
-        others.sort_by_key(|one| Reverse(one.last_log));
-        for ClusterServer { server, .. } in others {
-            if !self.is_leader_now() {
-                return;
-            }
-            if self.fetch_vitals(&server).await.is_none_or(|vitals| vitals.is_disk_full) {
-                continue;
-            }
-
-            match self.transfer_leadership(Some(&server.id)).await {
-                Ok(()) => {
-                    return tracing::warn!(%full, next = %server.name, "transferred leadership because the disk is nearly full");
-                }
-                Err(error) => {
-                    tracing::warn!(%full, %error, next = %server.name, "failed to transfer leadership")
-                }
-            }
         }
     }
 

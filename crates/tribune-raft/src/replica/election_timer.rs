@@ -43,7 +43,10 @@ impl ElectionBackoff {
     /// Returns the range of the time from the last heartbeat or vote to the next election.
     fn timeout_range(&self, config: &Config, fsync: Duration) -> Range<Duration> {
         let Some(failures) = self.elections.checked_sub(1) else {
-            return config.election_timeout_min..config.election_timeout_max;
+            let start = config.election_timeout_min;
+            let end = config.election_timeout_max;
+            // A tie-breaker lets the others campaign first, which usually saves a second change of leader.
+            return if config.is_tie_breaker { end..end + end.saturating_sub(start) } else { start..end };
         };
         let first = config.retry_interval() + fsync * FSYNCS_PER_ELECTION;
         let backoff = first.saturating_mul(2u32.saturating_pow(failures)).min(BACKOFF_MAX);
@@ -107,5 +110,9 @@ mod tests {
         assert_eq!(timeouts, [1400, 1400, 2800, 5600, 8000, 8000]);
         assert_eq!(timeout_after(Vote::new_committed(5, 1)), 1500);
         assert_eq!(timeout_after(Vote::new(6, 1)), 1400);
+
+        let tie_breaker = Config { is_tie_breaker: true, ..config.clone() };
+        let first = ElectionBackoff::default().timeout_range(&tie_breaker, Duration::ZERO);
+        assert_eq!(first.start, config.election_timeout_max);
     }
 }

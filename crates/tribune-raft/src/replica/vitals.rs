@@ -1,5 +1,5 @@
 //! Measures the disks of the servers and the links between them, so that an operator hears of a slow one before it
-//! causes an election. No decision of Raft depends on these measurements.
+//! causes an election. No decision of Raft depends on these latencies.
 //!
 //! Each server times an fsync of a small file, because an idle log writes nothing. The leader collects the results, and
 //! times that call.
@@ -78,10 +78,11 @@ impl Replica {
     }
 
     /// Returns what this server knows about its own disk and clock.
-    pub(super) fn own_vitals(&self) -> ServerVitals {
+    pub(crate) fn own_vitals(&self) -> ServerVitals {
         let fsync = self.0.vitals.fsync.lock().minimum();
         let clock = tribune_clock::own_reading();
-        ServerVitals { fsync, clock, is_disk_full: self.is_disk_full(), ..ServerVitals::default() }
+        let is_tie_breaker = self.0.config.is_tie_breaker;
+        ServerVitals { fsync, clock, is_tie_breaker, is_disk_full: self.is_disk_full(), ..ServerVitals::default() }
     }
 
     /// Returns what the leader knows about a server.
@@ -95,7 +96,7 @@ impl Replica {
     }
 
     /// Returns a server's own report, or `None` if it does not respond.
-    pub(super) async fn fetch_vitals(&self, server: &ServerInfo) -> Option<ServerVitals> {
+    pub(crate) async fn fetch_vitals(&self, server: &ServerInfo) -> Option<ServerVitals> {
         self.0.client.call(server, RaftMethod::Vitals, VitalsCall, Instant::now() + INTERVAL).await.ok()
     }
 

@@ -22,4 +22,5 @@ mod sim;
 mod slowness;
 mod staleness;
 mod storage;
+mod tie_breaker;
 mod waits;

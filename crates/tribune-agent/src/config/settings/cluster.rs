@@ -21,6 +21,8 @@ const MASS_FAILURE_TIMEOUT: Duration = Duration::from_secs(180);
 pub struct ClusterSettings {
     /// Server or client agent.
     pub role: NodeRole,
+    /// Whether this voter leads, and receives the requests of agents, only when no other server can.
+    pub is_tie_breaker: bool,
     /// Join settings for the LAN pool.
     pub lan: JoinSettings,
     /// Join settings for other datacenters.
@@ -103,8 +105,10 @@ pub(super) fn resolve_cluster(config: &mut Config) -> ClusterSettings {
     let rejoin = config.get("rejoin_after_leave", false, description);
     let keeps_keyring = !config.get("disable_keyring_file", false, "keep the gossip keys in memory only");
     let description = "do not measure round-trip times for network coordinates";
+    let role = resolve_role(config);
     ClusterSettings {
-        role: resolve_role(config),
+        role,
+        is_tie_breaker: resolve_tie_breaker(config, role),
         lan: resolve_joining(config, "", rejoin),
         reconnect_timeout: resolve_reconnect_timeout(config),
         wan: resolve_joining(config, "_wan", rejoin),
@@ -174,6 +178,18 @@ fn resolve_role(config: &mut Config) -> NodeRole {
         // The expected count refers to the other, voting servers.
         _ => NodeRole::Server { bootstrap: BootstrapMode::JoinExisting, votes: false },
     }
+}
+
+fn resolve_tie_breaker(config: &mut Config, role: NodeRole) -> bool {
+    let description = "vote and keep the data, but lead and serve agents only when no other server can";
+    let is_tie_breaker = config.get("tie_breaker", false, description);
+    if is_tie_breaker && role == NodeRole::Client {
+        let reason = "is for servers only: join with a server's invitation or set server = true, or remove it";
+        config.refuse("tie_breaker", reason);
+    } else if is_tie_breaker && matches!(role, NodeRole::Server { votes: false, .. }) {
+        config.refuse("tie_breaker", "needs a vote: remove it, or remove read_replica and non_voting_server");
+    }
+    is_tie_breaker
 }
 
 /// `suffix` is `_wan` for the federation's keys and empty for the LAN pool's.

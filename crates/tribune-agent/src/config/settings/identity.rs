@@ -1,7 +1,7 @@
 //! A node's identity: its name, ID, metadata and datacenter.
 
 use tribune_api::convert::{META_PAIRS_MAX, META_VALUE_BYTES_MAX, validate_meta_pair};
-use tribune_core::locality::Locality;
+use tribune_core::locality::{Locality, node_zone};
 use tribune_core::{DatacenterName, NodeName};
 
 use super::naming;
@@ -20,6 +20,13 @@ pub struct IdentitySettings {
     pub locality: Option<Locality>,
     /// The OS hostname.
     pub host_name: String,
+}
+
+impl IdentitySettings {
+    /// Returns the zone of this node, if it has one.
+    pub fn zone(&self) -> Option<&str> {
+        node_zone(self.locality.as_ref(), |key| self.meta.get(key).map(String::as_str))
+    }
 }
 
 pub(super) fn resolve_identity(config: &mut Config) -> IdentitySettings {

@@ -105,6 +105,7 @@ impl EndpointDiscovery for BothKnown {
             endpoint,
             round_trip: None,
             responded_at: None,
+            is_last_resort: false,
         }]
     }
 

@@ -195,6 +195,8 @@ fn server_rows(servers: &[ServerStatus], now: Timestamp) -> Vec<Vec<String>> {
         let state = match (server.is_alive, &server.role) {
             (false, _) => "failed".to_owned(),
             (true, AutopilotRole::Unknown) => "alive".to_owned(),
+            (true, AutopilotRole::Voter) if server.is_tie_breaker => "tie-breaker".to_owned(),
+            (true, AutopilotRole::Leader) if server.is_tie_breaker => "leader (tie-breaker)".to_owned(),
             (true, role) => role.to_string(),
         };
         let contact = match (server.last_contact_ms, server.since) {
@@ -339,6 +341,8 @@ mod tests {
             blocked_from: None,
             provisional: None,
             is_read_replica: false,
+            is_tie_breaker: false,
+            zone: None,
             vitals: Default::default(),
             name: name.into(),
             address: "10.0.0.3".into(),
