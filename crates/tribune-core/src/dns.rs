@@ -14,6 +14,7 @@ mod extended_error;
 mod failover;
 mod lookup;
 mod node_metadata;
+mod ranking;
 mod record;
 mod remote_draft;
 mod selection;

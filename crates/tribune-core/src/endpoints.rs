@@ -12,7 +12,6 @@ use smol_str::SmolStr;
 use crate::catalog::FoundRecords;
 use crate::dns::{DnsSubject, DomainName, RecordType, Zone, parse_subject};
 use crate::ids::{DatacenterName, FoldedName};
-use crate::locality::{instance_zone, node_zone};
 use crate::lookup::{Lookup, LookupScope, LookupSubject, LookupUpdate};
 use crate::model::{HealthStatus, SmallMap};
 use crate::prepared_query::{QueryOrigin, ServiceQuery, matching_instances};
@@ -168,7 +167,6 @@ impl EndpointRequest {
         let instances: Vec<_> = matching_instances(found.state.view(&found.authority), criteria).collect();
         let weight_scale = WeightScale::of(instances.iter().map(|instance| &instance.service.value));
         for instance in instances {
-            let node = &instance.node.value;
             let service = &instance.service.value;
             let (host, port) = self.host_and_port(&instance, self.translates_wan && !is_local);
             let has_warning = counted_status(&instance, criteria) == HealthStatus::Warning;
@@ -182,9 +180,7 @@ impl EndpointRequest {
                 selected.omitted_host.get_or_insert_with(|| host.into());
                 continue;
             };
-            let zone = instance_zone(service.locality.as_deref(), |key| text(&service.meta, key))
-                .or_else(|| node_zone(node.locality.as_deref(), |key| text(&node.meta, key)))
-                .unwrap_or_default();
+            let zone = instance.zone().unwrap_or_default();
             let address = SocketAddr::new(ip.to_canonical(), port);
             selected.endpoints.push(ServiceEndpoint { address, zone: zone.into(), weight });
         }

@@ -17,6 +17,7 @@ mod log_throttle;
 mod maybe_known;
 mod secret;
 
+pub mod instance_rank;
 mod model;
 mod wan_address;
 pub mod weight_scale;

@@ -5,8 +5,12 @@ use std::sync::Arc;
 use hickory_proto::ProtoError;
 use hickory_proto::rr::{Name, RData, Record};
 use tribune_core::dns::{AnswerDraft, AnswerLayout, DraftDependencies, ExtendedDnsError, RecordOwner, ResponseCode};
+use tribune_core::instance_rank::{InstanceRank, RankedInstance};
 
 use crate::convert::{to_hickory_record, uncompressed_bytes};
+
+/// Maximum number of omitted instances that the debug log names for one query.
+const OUTRANKED_LOGGED_MAX: usize = 16;
 
 /// All candidate records for the answer to one question.
 #[derive(Debug)]
@@ -15,6 +19,10 @@ pub(crate) struct PreparedAnswer {
     pub(crate) extended_error: Option<ExtendedDnsError>,
     pub(crate) is_client_specific: bool,
     pub(crate) has_unusable_registrations: bool,
+    /// The best rank in the answer, if it is about instances.
+    pub(crate) best_rank: Option<InstanceRank>,
+    /// The first of the instances that were omitted in favor of that rank.
+    pub(crate) outranked: Vec<RankedInstance>,
     pub(crate) layout: AnswerLayout,
     /// The table that the layout refers to.
     pub(crate) records: Vec<PreparedRecord>,
@@ -58,6 +66,8 @@ impl PreparedAnswer {
             extended_error: draft.extended_error,
             is_client_specific: draft.is_client_specific,
             has_unusable_registrations: !draft.unusable.is_empty(),
+            best_rank: draft.best_rank(),
+            outranked: draft.outranked.iter().take(OUTRANKED_LOGGED_MAX).cloned().collect(),
             layout,
             uncompressed_bytes: records.iter().map(|it| it.uncompressed_bytes).sum(),
             has_soa: records.iter().any(|it| matches!(it.record.data, RData::SOA(_))),
@@ -67,7 +77,8 @@ impl PreparedAnswer {
 
     /// Returns the approximate memory usage in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.layout.memory_bytes() + size_of_val(self.records.as_slice()) + self.uncompressed_bytes
+        let tables = size_of_val(self.records.as_slice()) + size_of_val(self.outranked.as_slice());
+        self.layout.memory_bytes() + tables + self.uncompressed_bytes
     }
 }
 

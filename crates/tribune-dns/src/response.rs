@@ -13,7 +13,9 @@ use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsOption};
 use hickory_proto::serialize::binary::{BinEncoder, NameEncoding};
 use hickory_server::server::Request;
 use hickory_server::zone_handler::{MessageResponse, MessageResponseBuilder};
+use tracing::debug;
 use tribune_core::dns::{ResponseCode, SelectedRecords};
+use tribune_core::instance_rank::{DEFAULT_PRIORITY, RankedInstance};
 
 use crate::convert::{HEADER_BYTES, to_hickory_code};
 use crate::prepared_answer::PreparedAnswer;
@@ -58,7 +60,23 @@ impl<'a> DnsResponse<'a> {
         if self.answer.has_unusable_registrations {
             metrics::counter!("tribune.dns.unusable_registrations").increment(1);
         }
+        self.report_ranks();
         selected
+    }
+
+    /// Counts an answer that could not follow a preference, and logs the instances that a preference has omitted.
+    fn report_ranks(&self) {
+        let Some(best) = self.answer.best_rank else { return };
+        if best.priority > DEFAULT_PRIORITY {
+            metrics::counter!("tribune.dns.standby_answers").increment(1);
+        }
+        if best.is_elsewhere && self.context.config.zone.preference.is_some() {
+            debug!("not preferring this agent's zone: too few of the best instances for this name and type are in it");
+            metrics::counter!("tribune.dns.other_zone_answers").increment(1);
+        }
+        for RankedInstance { rank, node, id } in &self.answer.outranked {
+            debug!(%node, instance = %id, reason = rank.reason_behind(best), "leaving an instance out of the DNS answer");
+        }
     }
 
     /// Returns copies of the selected records if the prepared ones cannot be sent as they are.

@@ -216,6 +216,7 @@ impl Settings {
         let mut network = network::resolve_network(config, is_server);
         let (mut dns, named_recursors) = dns::resolve_dns(config, &datacenter, cluster.translate_wan_addrs);
         dns.zone.node = Some(identity.name.folded());
+        dns.zone.preference = dns::resolve_zone_preference(config, identity.zone());
 
         let http = http::resolve_http(config);
         let [client_limits, node_limits] = http::resolve_connections(config);
@@ -450,6 +451,21 @@ mod tests {
         assert_eq!((settings.network.dns, settings.network.wan), (Vec::new(), None));
         refuse("ports { server = 0 }", "ports.server cannot be disabled");
         refuse("ports { serf_lan = -1 }", "ports.serf_lan cannot be disabled");
+    }
+
+    #[test]
+    fn a_zone_preference_needs_a_zone_and_its_minimum_needs_the_preference() {
+        let preference = |text: &str| {
+            let (settings, _) = resolve(text, true).unwrap();
+            settings.dns.zone.preference.map(|it| format!("{} {}", it.zone, it.instances_min))
+        };
+        assert_eq!(preference("locality { zone = \"a\" }"), None);
+        assert_eq!(preference("node_meta { zone = \"b\" } dns_config { prefer_zone = true }").unwrap(), "b 1");
+        let both = "locality { zone = \"a\" } dns_config { prefer_zone = true prefer_zone_min_instances = 2 }";
+        assert_eq!(preference(both).unwrap(), "a 2");
+
+        refuse("dns_config { prefer_zone = true }", "set locality.zone or node_meta.zone");
+        refuse("dns_config { prefer_zone_min_instances = 2 }", "has no effect without dns_config.prefer_zone");
     }
 
     #[test]

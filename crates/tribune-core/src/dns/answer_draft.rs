@@ -8,6 +8,7 @@ use super::extended_error::ExtendedDnsError;
 use super::record::{DnsRecord, RecordData, RecordType, ResponseCode};
 use super::weights::choose_by_weight;
 use crate::ids::{DatacenterName, FoldedName, InstanceId, NodeName};
+use crate::instance_rank::RankedInstance;
 use crate::split_mix::SplitMix64;
 use crate::state::{State, Topic};
 use crate::weight_scale::WeightScale;
@@ -54,6 +55,8 @@ pub struct AnswerDraft {
     pub is_empty_non_terminal: bool,
     /// The registrations that were omitted or renamed, for reporting to the operator.
     pub unusable: Vec<UnusableRegistration>,
+    /// The healthy instances that were omitted in favor of a better rank, for the debug log.
+    pub outranked: Vec<RankedInstance>,
 }
 
 /// A node or instance with a value that resolvers would reject, often together with the whole answer.
@@ -81,6 +84,10 @@ pub struct RecordBundle {
     pub external_name: Option<DomainName>,
     /// Its chance to come first in a shuffled set, relative to the others. That of an alias applies to its whole set.
     pub weight: u16,
+    /// The instance that it stands for, in a lookup of a service. Of several with the same address, the best.
+    pub instance: Option<RankedInstance>,
+    /// 0, except in an answer for all datacenters, where the other ones count from 1 in their order.
+    pub remoteness: usize,
 }
 
 /// The section that the records of a set belong to.
@@ -149,7 +156,7 @@ impl DraftDependencies {
 impl RecordBundle {
     /// A record without additional ones.
     pub fn from_record(answer: DnsRecord) -> Self {
-        Self { answer, additional: Vec::new(), external_name: None, weight: 1 }
+        Self { answer, additional: Vec::new(), external_name: None, weight: 1, instance: None, remoteness: 0 }
     }
 }
 
@@ -173,6 +180,7 @@ impl AnswerDraft {
             dependencies: depends,
             is_empty_non_terminal: false,
             unusable: Vec::new(),
+            outranked: Vec::new(),
         }
     }
 

@@ -1,9 +1,10 @@
 //! Catalog lookups that produce answer drafts.
 
 mod address;
+mod instances;
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use smol_str::SmolStr;
@@ -22,7 +23,6 @@ use crate::ids::FoldedName;
 use crate::model::{HealthStatus, Node};
 use crate::prepared_query::{NEAR_CLIENT, NearNode, PreparedQueryDefinition, QueryOrigin, select_instances};
 use crate::state::{InstanceView, Topic, View};
-use crate::weight_scale::WeightScale;
 
 /// Maximum number of aliases followed inside the zone.
 pub const ALIAS_DEPTH_MAX: usize = 3;
@@ -66,17 +66,6 @@ impl AliasBudget {
         self.0.set(left.unwrap_or_default());
         left.is_some()
     }
-}
-
-/// The target of an SRV record, with its address records.
-struct SrvTarget {
-    name: DomainName,
-    records: Vec<DnsRecord>,
-    /// The name at which this view can no longer follow aliases.
-    external_name: Option<DomainName>,
-    depends: DraftDependencies,
-    /// Whether the name replaces that of a node, which is not a valid host name.
-    is_renamed: bool,
 }
 
 impl<'a> DnsLookup<'a> {
@@ -134,7 +123,7 @@ impl<'a> DnsLookup<'a> {
                 tag.is_some_and(|tag| self.healthy_instances(name).any(|it| has_tag_below(&it, &tag)));
             return if has_names_below { self.empty_non_terminal(depends) } else { self.not_found(depends) };
         }
-        self.answer_instances(&healthy, port, self.zone.service_ttl.ttl_of(name), depends)
+        self.answer_instances(&healthy, &[], port, self.zone.service_ttl.ttl_of(name), depends)
     }
 
     /// Answers a prepared query from the local state.
@@ -193,28 +182,9 @@ impl<'a> DnsLookup<'a> {
             _ => u32::try_from(query.dns_ttl_span.as_secs()).unwrap_or(u32::MAX),
         };
         let is_ordered = near.zip(instances.first()).is_some_and(|(near, first)| near.has_distance(self.view, first));
-        let draft = self.answer_instances(&instances, None, ttl, depends);
+        let draft = self.answer_instances(&instances, &query.service.ignore_check_ids, None, ttl, depends);
         let is_client_specific = query.service.near == NEAR_CLIENT;
         AnswerDraft { shuffled: draft.shuffled && !is_ordered, is_client_specific, ..draft }
-    }
-
-    /// The records of these instances. SRV records have the port with the name `port`, or else the default one.
-    fn answer_instances(
-        self,
-        instances: &[InstanceView<'a>],
-        port: Option<&str>,
-        ttl: u32,
-        depends: DraftDependencies,
-    ) -> AnswerDraft {
-        let draft = match self.question.record_type {
-            RecordType::SRV => self.answer_srv(instances, port, ttl, depends),
-            // An alias answers a question of any type (RFC 1034).
-            _ => self.answer_addresses(instances, ttl, depends),
-        };
-        if draft.sets.iter().all(Vec::is_empty) {
-            return AnswerDraft { unusable: draft.unusable, ..self.no_data(draft.dependencies) };
-        }
-        draft
     }
 
     /// The instances that may be returned: never critical ones, those with warnings unless `only_passing` is set.
@@ -223,127 +193,6 @@ impl<'a> DnsLookup<'a> {
         let instances = self.view.instances(service);
         let examined = instances.take_while(move |_| self.may_read(1));
         examined.filter(move |instance| instance.status() <= worst)
-    }
-
-    /// Address records of the requested type, each once. Aliases only when no instance has an address.
-    fn answer_addresses(self, instances: &[InstanceView<'a>], ttl: u32, mut depends: DraftDependencies) -> AnswerDraft {
-        let mut units: Vec<RecordBundle> = Vec::new();
-        let mut aliases = BTreeMap::new();
-        let mut unusable = Vec::new();
-        let mut would_hide_addresses = false;
-        let mut positions = BTreeMap::new();
-        let weight_scale = weight_scale(instances);
-        for instance in instances {
-            // Instances can share an address. Their sum would make the default weights unequal, so the highest counts.
-            let weight = instance_weight(instance, weight_scale);
-            match self.instance_address(instance) {
-                Some(RegisteredAddress::Ip(ip)) if self.wants_family(ip) => {
-                    let position = *positions.entry(ip).or_insert(units.len());
-                    if position == units.len() {
-                        let record = address_record(RecordOwner::Question, ttl, ip);
-                        units.push(RecordBundle { weight, ..RecordBundle::from_record(record) });
-                    }
-                    units[position].weight = weight.max(units[position].weight);
-                }
-                Some(RegisteredAddress::Host(host)) => {
-                    let highest = aliases.entry(host).or_insert(weight);
-                    *highest = weight.max(*highest);
-                }
-                Some(RegisteredAddress::Ip(_)) => would_hide_addresses = true,
-                Some(RegisteredAddress::Invalid(text)) => unusable.push(self.unusable_instance(instance, Some(text))),
-                None => {}
-            }
-        }
-
-        if !units.is_empty() {
-            let records_max = if self.zone.a_record_limit > 0 { self.zone.a_record_limit } else { usize::MAX };
-            return AnswerDraft { records_max, unusable, ..AnswerDraft::shuffled(units, depends) };
-        }
-
-        // A resolver applies an alias to all record types, so one in an AAAA or HTTPS answer would hide the other
-        // instances. Only a question for IPv4 addresses still gets it, because its client may be unable to use IPv6.
-        if would_hide_addresses && self.question.record_type != RecordType::A {
-            aliases.clear();
-        }
-        let mut sets = Vec::new();
-        for (host, weight) in aliases {
-            let (mut set, more) = self.alias_set(host, ttl);
-            set[0].weight = weight;
-            depends = depends.merge(more);
-            sets.push(set);
-        }
-        AnswerDraft { sets, unusable, ..AnswerDraft::empty(ResponseCode::NoError, depends) }
-    }
-
-    /// SRV records, each combination of node, address and port once.
-    fn answer_srv(
-        self,
-        instances: &[InstanceView<'a>],
-        port: Option<&str>,
-        ttl: u32,
-        mut depends: DraftDependencies,
-    ) -> AnswerDraft {
-        let mut units = Vec::new();
-        let mut unusable = Vec::new();
-        let mut seen = BTreeSet::new();
-        let weight_scale = weight_scale(instances);
-        for instance in instances {
-            let node = &instance.node.value;
-            let service = &instance.service.value;
-            let named = port.and_then(|name| service.named_port(name));
-            if !seen.insert((&node.name, service.address.as_str(), named.unwrap_or(service.port))) {
-                continue;
-            }
-            let mut target = match self.srv_target(instance, ttl) {
-                Ok(target) => target,
-                Err(address) => {
-                    unusable.push(self.unusable_instance(instance, Some(address)));
-                    continue;
-                }
-            };
-            unusable.extend(target.is_renamed.then(|| self.unusable_instance(instance, None)));
-            depends = depends.merge(target.depends);
-            target.records.extend(self.additional_txt_records(node, ttl));
-            let port = named.unwrap_or_else(|| self.service_address_for_client(service).1);
-            let weight = instance_weight(instance, weight_scale);
-            let data = RecordData::Srv { priority: 1, weight, port, target: target.name };
-            let answer = DnsRecord { owner: RecordOwner::Question, ttl, data };
-            // The client applies the weight in the record, so the order must not apply it too.
-            units.push(RecordBundle {
-                answer,
-                additional: target.records,
-                external_name: target.external_name,
-                weight: 1,
-            });
-        }
-        AnswerDraft { unusable, weight_scale, ..AnswerDraft::shuffled(units, depends) }
-    }
-
-    /// Returns the target of an SRV record, or the address for which there is none.
-    ///
-    /// An instance with its own address gets a target name that encodes the address, so that targets do not depend on
-    /// the node. Otherwise the target is the node's name.
-    fn srv_target(self, instance: &InstanceView<'a>, ttl: u32) -> Result<SrvTarget, SmolStr> {
-        let node = &instance.node.value;
-        let own = self.parse_address(self.service_address_for_client(&instance.service.value).0);
-        let (node_address, is_translated) = self.node_address_for_client(node);
-        // A node's name resolves to its own address, so another address of it needs a name of its own.
-        let is_named_by_node = own.is_none() && !is_translated;
-        let ip = match own.or_else(|| self.parse_address(node_address)) {
-            Some(RegisteredAddress::Ip(ip)) => ip,
-            Some(RegisteredAddress::Host(name)) => {
-                let (records, external_name, depends) = self.resolve_alias(&name, ttl);
-                return Ok(SrvTarget { name, records, external_name, depends, is_renamed: false });
-            }
-            Some(RegisteredAddress::Invalid(text)) => return Err(text),
-            None => return Err(node_address.into()),
-        };
-
-        let node_name = is_named_by_node.then(|| self.node_name(node)).flatten();
-        let is_renamed = is_named_by_node && node_name.is_none();
-        let name = node_name.or_else(|| self.address_name(ip)).ok_or_else(|| SmolStr::new(ip.to_string()))?;
-        let records = vec![address_record(RecordOwner::Name(name.clone()), ttl, ip)];
-        Ok(SrvTarget { name, records, external_name: None, depends: DraftDependencies::Topics(Vec::new()), is_renamed })
     }
 
     fn answer_node(self, name: &str) -> AnswerDraft {
@@ -523,20 +372,6 @@ fn has_tag(instance: &InstanceView<'_>, folded: &str) -> bool {
 fn has_tag_below(instance: &InstanceView<'_>, folded: &str) -> bool {
     let mut dotted = instance.service.value.tags.iter().filter(|tag| tag.contains('.'));
     dotted.any(|tag| tag.to_lowercase().strip_suffix(folded).is_some_and(|start| start.ends_with('.')))
-}
-
-fn weight_scale(instances: &[InstanceView<'_>]) -> WeightScale {
-    WeightScale::of(instances.iter().map(|instance| &instance.service.value))
-}
-
-fn instance_weight(instance: &InstanceView<'_>, scale: WeightScale) -> u16 {
-    let weights = instance.service.value.weights;
-    let weight = match instance.status() {
-        HealthStatus::Passing => weights.passing,
-        HealthStatus::Warning => weights.warning,
-        HealthStatus::Critical => 0,
-    };
-    scale.apply(&instance.service.value, weight)
 }
 
 #[cfg(test)]

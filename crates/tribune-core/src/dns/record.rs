@@ -68,7 +68,7 @@ pub enum RecordData {
     Ptr(DomainName),
     /// The location of a service instance.
     Srv {
-        /// 1, or 2 for remote instances in an answer for all datacenters.
+        /// Counts the ranks of the answer from 1. Instances of other datacenters follow the local ones of their rank.
         priority: u16,
         /// Share of the traffic relative to the others.
         weight: u16,

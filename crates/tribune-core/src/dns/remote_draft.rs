@@ -15,9 +15,6 @@ use crate::federation::{FederatedRecords, SearchScope};
 use crate::lookup::LookupScope;
 use crate::weight_scale::WeightScale;
 
-/// The SRV priority of other datacenters' instances in an answer for all datacenters. Local instances have 1.
-const REMOTE_SRV_PRIORITY: u16 = 2;
-
 /// Builds the draft for [`DnsResolution::AskRemote`](super::DnsResolution::AskRemote) from the records that were found.
 ///
 /// `zone` is the local zone, and `client` is the address that a prepared query sorts by. The draft is marked if it is
@@ -46,13 +43,26 @@ pub fn draft_from_records(
         if part.datacenter == zone.datacenter {
             return draft_from_slice(question, query, view, zone, client);
         }
-        // Names in the answer must refer to the datacenter of the records.
-        let zone =
-            Zone { datacenter: part.datacenter.clone(), node: None, prefers_wan: translates_wan, ..zone.clone() };
+        // Names in the answer must refer to the datacenter of the records. A zone there is never the caller's.
+        let datacenter = part.datacenter.clone();
+        let zone = Zone { datacenter, node: None, preference: None, prefers_wan: translates_wan, ..zone.clone() };
         draft_from_slice(question, query, view, &zone, client)
     };
     let mut drafts: Vec<AnswerDraft> = records.parts.iter().map(draft_part).collect::<Option<_>>()?;
     let unusable = drafts.iter_mut().flat_map(|draft| std::mem::take(&mut draft.unusable)).collect();
+
+    // A resolver applies an alias to all record types, so that of one datacenter would hide the addresses of another.
+    if drafts.len() > 1 && drafts.iter().any(AnswerDraft::is_alias) && question.record_type != RecordType::A {
+        let for_ipv4 = DnsQuestion { record_type: RecordType::A, ..question.clone() };
+        let addresses = draft_from_records(&for_ipv4, records, zone, translates_wan, client);
+        if addresses.is_some_and(|addresses| addresses.shuffled) {
+            for draft in drafts.iter_mut().filter(|draft| draft.is_alias()) {
+                draft.sets.clear();
+                draft.authority = vec![zone.soa_record(domain)];
+            }
+        }
+    }
+
     let found = match location {
         LookupScope::Search(SearchScope::All) => {
             let is_local = records.parts.iter().map(|part| part.datacenter == zone.datacenter);
@@ -66,17 +76,6 @@ pub fn draft_from_records(
         authority: vec![zone.soa_record(domain)],
         ..AnswerDraft::empty(absent, DraftDependencies::Everything)
     });
-
-    // A resolver applies an alias to all record types, so that of one datacenter would hide the addresses of another.
-    let is_alias = !draft.shuffled && !draft.sets.is_empty();
-    if is_alias && records.parts.len() > 1 && question.record_type != RecordType::A {
-        let for_ipv4 = DnsQuestion { record_type: RecordType::A, ..question.clone() };
-        let addresses = draft_from_records(&for_ipv4, records, zone, translates_wan, client);
-        if addresses.is_some_and(|addresses| addresses.shuffled) {
-            draft.sets.clear();
-            draft.authority = vec![zone.soa_record(domain)];
-        }
-    }
 
     // Resolvers cache a negative answer whatever its extended error, so a name of ours gets one only from current data.
     let is_current = records.unreachable.is_empty() && records.age().is_none();
@@ -94,6 +93,11 @@ pub fn draft_from_records(
 }
 
 impl AnswerDraft {
+    /// Returns whether the draft for a service has aliases. Its address and SRV records would be shuffled.
+    fn is_alias(&self) -> bool {
+        !self.shuffled && !self.sets.is_empty()
+    }
+
     /// Returns the answer without records for a name that can only have names below it, or `None` for any other name.
     pub fn for_parent_name(question: &DnsQuestion, zone: &Zone) -> Option<Self> {
         let (domain, labels) = zone.split_name(&question.name)?;
@@ -103,30 +107,48 @@ impl AnswerDraft {
     }
 }
 
-/// Combines the drafts of several datacenters, each paired with whether it is the local one. Their records keep this
-/// order. Returns `None` if no datacenter has the service.
+/// Combines the drafts of several datacenters, each paired with whether it is the local one. The records of one rank
+/// keep this order. Returns `None` if no datacenter has the service.
 fn unite(drafts: Vec<(AnswerDraft, bool)>) -> Option<AnswerDraft> {
-    let existing = drafts.into_iter().filter(|(draft, _)| draft.code == ResponseCode::NoError);
-    // Address and SRV records are shuffled. The other drafts have aliases, which cannot be combined, or no records.
-    let (listing, others): (Vec<_>, Vec<_>) = existing.partition(|(draft, _)| draft.shuffled);
-    let Some(records_max) = listing.first().map(|(draft, _)| draft.records_max) else {
-        return others.into_iter().map(|(draft, _)| draft).min_by_key(|draft| draft.sets.is_empty());
-    };
+    let mut existing: Vec<_> = drafts.into_iter().filter(|(draft, _)| draft.code == ResponseCode::NoError).collect();
+    let outranked: Vec<_> = existing.iter_mut().flat_map(|(draft, _)| std::mem::take(&mut draft.outranked)).collect();
+    // Aliases cannot be combined with anything, so they are the answer only if they outrank all addresses.
+    let order = |draft: &AnswerDraft| (draft.sets.is_empty(), draft.best_rank(), !draft.shuffled);
+    let best = (0..existing.len()).min_by_key(|position| order(&existing[*position].0))?;
 
+    let mut united = if existing[best].0.shuffled {
+        let listing = existing.extract_if(.., |(draft, _)| draft.shuffled).collect();
+        unite_records(listing)
+    } else {
+        existing.remove(best).0
+    };
+    united.outranked.extend(outranked);
+    united.note_outranked(existing.into_iter().flat_map(|(draft, _)| draft.sets).flatten());
+    Some(united)
+}
+
+/// Ranks the address or SRV records of several datacenters as one answer.
+fn unite_records(listing: Vec<(AnswerDraft, bool)>) -> AnswerDraft {
+    let records_max = listing.first().map_or(usize::MAX, |(draft, _)| draft.records_max);
     // A client compares the SRV weights of all other datacenters with each other.
     let scale = listing.iter().map(|(draft, _)| draft.weight_scale).max().unwrap_or(WeightScale::ONE);
     let mut bundles = Vec::new();
-    let mut group_ends = Vec::new();
-    let mut seen = BTreeSet::new();
-    for (draft, is_local) in listing {
-        for mut bundle in draft.sets.into_iter().flatten().filter(|bundle| seen.insert(bundle.answer.data.clone())) {
-            if !is_local && let RecordData::Srv { priority, weight, .. } = &mut bundle.answer.data {
-                *priority = REMOTE_SRV_PRIORITY;
-                *weight = scale.convert(*weight, draft.weight_scale);
+    for (position, (draft, is_local)) in listing.into_iter().enumerate() {
+        for mut bundle in draft.sets.into_iter().flatten() {
+            bundle.remoteness = if is_local { 0 } else { position + 1 };
+            if let RecordData::Srv { priority, weight, .. } = &mut bundle.answer.data {
+                // The ranks are counted again, and must not hide a duplicate until then.
+                *priority = 0;
+                if !is_local {
+                    *weight = scale.convert(*weight, draft.weight_scale);
+                }
             }
             bundles.push(bundle);
         }
-        group_ends.push(bundles.len());
     }
-    Some(AnswerDraft { records_max, group_ends, ..AnswerDraft::shuffled(bundles, DraftDependencies::Everything) })
+
+    bundles.sort_by_key(|bundle| (bundle.rank(), bundle.remoteness));
+    let mut seen = BTreeSet::new();
+    bundles.retain(|bundle| seen.insert(bundle.answer.data.clone()));
+    AnswerDraft { records_max, ..AnswerDraft::ranked(bundles, DraftDependencies::Everything) }
 }

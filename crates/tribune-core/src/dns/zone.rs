@@ -6,6 +6,7 @@ use super::domain_name::DomainName;
 use super::record::{DnsRecord, RecordData, RecordOwner, SoaData};
 use super::subject::{is_non_terminal, is_reserved};
 use crate::ids::{DatacenterName, FoldedName};
+use crate::instance_rank::ZonePreference;
 
 /// The zone and its answer settings. TTLs are in seconds.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,6 +21,8 @@ pub struct Zone {
     pub node: Option<FoldedName>,
     /// Whether instances with warnings are left out (`only_passing`; default no).
     pub only_passing: bool,
+    /// The availability zone whose instances are preferred (`prefer_zone`; default none).
+    pub preference: Option<ZonePreference>,
     /// TTL of node answers (`node_ttl`; default 0).
     pub node_ttl: u32,
     /// TTL of service answers (`service_ttl`).
@@ -104,6 +107,7 @@ impl Zone {
             datacenter,
             node: None,
             only_passing: false,
+            preference: None,
             node_ttl: 0,
             service_ttl: ServiceTtls::default(),
             soa: SoaTimes::default(),

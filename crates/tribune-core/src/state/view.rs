@@ -13,6 +13,7 @@ use super::tables::{InstanceRow, NodeRow, ServiceRow};
 use crate::acl::{Access, Permission, Resource};
 use crate::authority::Authority;
 use crate::ids::{FoldedName, NodeName, ServiceName};
+use crate::locality::{instance_zone, node_zone};
 use crate::membership::shows_unknown_health;
 use crate::model::{Check, HealthStatus, Node, ServiceInstance, Versioned};
 
@@ -329,6 +330,14 @@ impl<'a> InstanceView<'a> {
         let is_ignored = |check: &Check| ignored.iter().any(|id| FoldedName::new(id) == check.id.folded());
         let mut checks = self.node_checks().chain(self.own_checks());
         checks.any(|check| shows_unknown_health(&check.value) && !is_ignored(&check.value))
+    }
+
+    /// Returns the instance's availability zone, or the node's if the instance has none.
+    pub fn zone(&self) -> Option<&'a str> {
+        let service = &self.service.value;
+        let node = &self.node.value;
+        instance_zone(service.locality.as_deref(), |key| service.meta.get(key).map(|zone| zone.as_str()))
+            .or_else(|| node_zone(node.locality.as_deref(), |key| node.meta.get(key).map(|zone| zone.as_str())))
     }
 
     /// Returns the instance's address, or the node's if the instance has none.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use tribune_api::hcl::ConfigNode;
 use tribune_core::dns::{DomainName, Zone};
+use tribune_core::instance_rank::ZonePreference;
 use tribune_core::{Authority, DatacenterName};
 use tribune_dns::{RecursorStrategy, private_networks};
 
@@ -53,6 +54,27 @@ pub(super) fn resolve_dns(
         config.fail_validation("recursors", &format!("must contain the addresses of DNS servers, not {address}"));
     }
     (dns, named)
+}
+
+/// Returns the preference for the agent's own `zone`, if it is enabled.
+pub(super) fn resolve_zone_preference(config: &mut Config, zone: Option<&str>) -> Option<ZonePreference> {
+    const KEY: &str = "dns_config.prefer_zone";
+    const MINIMUM_KEY: &str = "dns_config.prefer_zone_min_instances";
+    let is_enabled = config.get(KEY, false, "answer with the instances in this agent's zone while it has healthy ones");
+    let mut instances_min = 1;
+    let description = "fewest healthy instances that this agent's zone needs to be preferred";
+    config.read_within(MINIMUM_KEY, 1..=i64::from(u16::MAX), &mut instances_min, description);
+
+    if !is_enabled {
+        if instances_min > 1 {
+            config.fail_validation(MINIMUM_KEY, "has no effect without dns_config.prefer_zone = true");
+        }
+        return None;
+    }
+    if zone.is_none() {
+        config.refuse(KEY, "needs the zone of this agent: set locality.zone or node_meta.zone");
+    }
+    Some(ZonePreference { zone: zone?.into(), instances_min })
 }
 
 fn read_trusted_networks(config: &mut Config) -> Vec<IpNet> {

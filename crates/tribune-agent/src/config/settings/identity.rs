@@ -23,7 +23,7 @@ pub struct IdentitySettings {
 }
 
 impl IdentitySettings {
-    /// Returns the zone of this node, if it has one.
+    /// Returns the node's availability zone: `locality.zone`, or else the metadata `zone`.
     pub fn zone(&self) -> Option<&str> {
         node_zone(self.locality.as_ref(), |key| self.meta.get(key).map(String::as_str))
     }
