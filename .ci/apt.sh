@@ -19,14 +19,12 @@ apt_install() (
     "${apt[@]}" install -y --no-install-recommends "$@" >/dev/null
 )
 
-# Sets TRIBUNE_TEST_NFT to the nft of Debian 13, unless it is set. That needs a newer libc, so it is unpacked with its
-# libraries into the cache directory, from the mirror that apt uses. The system's packages and sources stay as they are.
-unpack_newer_nft() {
-    [ -z "${TRIBUNE_TEST_NFT:-}" ] || return 0
-    local dir=${XDG_CACHE_HOME:-$HOME/.cache}/tribune/nft-trixie mirror package libraries
-    export TRIBUNE_TEST_NFT=$dir/nft
-    [ ! -x "$TRIBUNE_TEST_NFT" ] || return 0
-
+# unpack_from_trixie DIR PACKAGE
+#
+# Unpacks a package of Debian 13 with its dependencies into DIR/root, from the mirror that apt uses. The system's
+# packages and sources stay as they are.
+unpack_from_trixie() {
+    local dir=$1 mirror package
     mkdir -p "$dir"/{lists,cache/archives}/partial
     # shellcheck disable=SC2016
     mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
@@ -35,9 +33,19 @@ unpack_newer_nft() {
     local apt=(apt-get -qq -o Acquire::Retries=3 -o Dir::Etc::SourceList="$dir/sources.list" -o Dir::Etc::SourceParts=-
         -o Dir::State::Lists="$dir/lists" -o Dir::State::status="$dir/status" -o Dir::Cache="$dir/cache")
     "${apt[@]}" update
-    "${apt[@]}" install -y --download-only --no-install-recommends nftables
+    "${apt[@]}" install -y --download-only --no-install-recommends "$2"
     for package in "$dir"/cache/archives/*.deb; do dpkg-deb --extract "$package" "$dir/root"; done
+}
 
+# Sets TRIBUNE_TEST_NFT to the nft of Debian 13, unless it is set. That needs a newer libc, so it is unpacked with its
+# libraries into the cache directory.
+unpack_newer_nft() {
+    [ -z "${TRIBUNE_TEST_NFT:-}" ] || return 0
+    local dir=${XDG_CACHE_HOME:-$HOME/.cache}/tribune/nft-trixie libraries
+    export TRIBUNE_TEST_NFT=$dir/nft
+    [ ! -x "$TRIBUNE_TEST_NFT" ] || return 0
+
+    unpack_from_trixie "$dir" nftables
     libraries=$(echo "$dir"/root/usr/lib/*-linux-gnu)
     printf '#!/bin/bash\nexec %q --library-path %q %q "$@"\n' \
         "$libraries"/ld-linux-*.so.? "$libraries" "$dir/root/usr/sbin/nft" >"$TRIBUNE_TEST_NFT"
