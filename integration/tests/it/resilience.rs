@@ -23,6 +23,7 @@ mod server_findings;
 mod slow_servers;
 mod slow_transfers;
 mod staleness;
+mod steering;
 mod stream_floods;
 mod undelivered_results;
 mod watch_floods;

@@ -8,10 +8,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use anyhow::ensure;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 use tempfile::TempDir;
+use tribune_integration::agent::Agent;
 use tribune_integration::{
     Client, DnsProbe, Federation, FederationSettings, Host, Member, Network, NodeSettings, Program, TestNode,
     eventually,
@@ -64,6 +66,53 @@ fn every_library_finds_every_name_through_every_forwarder() {
     client.put("/v1/agent/reload", &json!({})).unwrap();
     faults.extend(applications.find_faults("limited", &["musl-udp"], |_, _| DATAGRAM_ADDRESSES));
     assert!(faults.is_empty(), "{}", faults.join("\n"));
+}
+
+#[test]
+#[ignore = "needs root, resolver libraries and forwarders; run .ci/suite docs"]
+fn every_library_moves_from_its_zone_to_another_and_to_the_standby_and_back() {
+    const OWN_ZONE: &str = "10.0.0.1";
+    const OTHER_ZONE: &str = "10.0.0.2";
+    const STANDBY: &str = "10.0.0.3";
+    let network = Network::create(3).unwrap();
+    let mut federation = start_federation(network.hosts());
+    let applications = Applications::build(&network.hosts()[1]);
+    let client = federation.dc_mut(0).node_mut(1);
+    client.configure(&json!({"locality": {"zone": "a"}, "dns_config": {"prefer_zone": true}})).unwrap();
+    client.put("/v1/agent/reload", &json!({})).unwrap();
+
+    let server = Agent::new(federation.dc(0), 0);
+    let set_health = |address: &str, status: &str| {
+        let meta = match address {
+            OWN_ZONE => json!({"zone": "a"}),
+            OTHER_ZONE => json!({"zone": "b"}),
+            _ => json!({"zone": "a", "tribune-priority": "2"}),
+        };
+        let registration = json!({
+            "Node": address.replace('.', "-"), "Address": address, "Service": {"Service": "web", "Meta": meta},
+            "Check": {"Name": "web", "ServiceID": "web", "Status": status},
+        });
+        server.ok("PUT", "/v1/catalog/register", &registration).unwrap();
+    };
+    for address in [OWN_ZONE, OTHER_ZONE, STANDBY] {
+        set_health(address, "passing");
+    }
+    // The local standby must come before a failover to this instance.
+    Agent::new(federation.dc(1), 0).register("web", "10.1.0.1").unwrap();
+
+    for forwarder in FORWARDERS {
+        let (mut running, _dir) = applications.start_forwarder(forwarder);
+        applications.follow_web(forwarder, OWN_ZONE, OWN_ZONE);
+        set_health(OWN_ZONE, "critical");
+        applications.follow_web(forwarder, OWN_ZONE, OTHER_ZONE);
+        set_health(OTHER_ZONE, "critical");
+        applications.follow_web(forwarder, OTHER_ZONE, STANDBY);
+        set_health(OTHER_ZONE, "passing");
+        applications.follow_web(forwarder, STANDBY, OTHER_ZONE);
+        set_health(OWN_ZONE, "passing");
+        applications.follow_web(forwarder, OTHER_ZONE, OWN_ZONE);
+        running.end().ok();
+    }
 }
 
 #[test]
@@ -163,16 +212,7 @@ impl<'a> Applications<'a> {
     fn find_faults(&self, condition: &str, libraries: &[&str], addresses_min: fn(&str, &str) -> usize) -> Vec<String> {
         let mut faults = Vec::new();
         for forwarder in FORWARDERS {
-            let dir = TempDir::new().unwrap();
-            let script = script("forward");
-            let log = dir.path().join("log");
-            let command = [script.to_str().unwrap(), forwarder, dir.path().to_str().unwrap(), UPSTREAM];
-            let mut running = start_on(self.host, &command, &log);
-            let is_ready = || Ok(!self.look_up("glibc", &["near1.service.consul."]).is_empty());
-            if let Err(error) = eventually(&format!("{forwarder} answers"), LIMIT, is_ready) {
-                panic!("{error}: {}", fs::read_to_string(&log).unwrap());
-            }
-
+            let (mut running, _dir) = self.start_forwarder(forwarder);
             for library in libraries {
                 let wrong = self.wrong_results(library, addresses_min(library, forwarder));
                 faults.extend(wrong.iter().map(|result| format!("{condition}, {library} via {forwarder}: {result}")));
@@ -180,6 +220,32 @@ impl<'a> Applications<'a> {
             running.end().ok();
         }
         faults
+    }
+
+    /// Starts a forwarder and waits until it answers. Returns it with its directory.
+    fn start_forwarder(&self, forwarder: &str) -> (Client, TempDir) {
+        let dir = TempDir::new().unwrap();
+        let script = script("forward");
+        let log = dir.path().join("log");
+        let command = [script.to_str().unwrap(), forwarder, dir.path().to_str().unwrap(), UPSTREAM];
+        let running = start_on(self.host, &command, &log);
+        let is_ready = || Ok(!self.look_up("glibc", &["near1.service.consul."]).is_empty());
+        if let Err(error) = eventually(&format!("{forwarder} answers"), LIMIT, is_ready) {
+            panic!("{error}: {}", fs::read_to_string(&log).unwrap());
+        }
+        (running, dir)
+    }
+
+    /// Waits until every library finds exactly `expected` for `web`. Meanwhile it may only find `previous`.
+    fn follow_web(&self, forwarder: &str, previous: &str, expected: &str) {
+        for library in LIBRARIES {
+            let has_moved = || {
+                let found = Vec::from_iter(self.look_up(library, &["web"]).remove("web").unwrap_or_default());
+                ensure!(found == [previous] || found == [expected], "{library} via {forwarder} found {found:?}");
+                Ok(found == [expected])
+            };
+            eventually(&format!("{library} via {forwarder} finds {expected}"), LIMIT, has_moved).unwrap();
+        }
     }
 
     fn wrong_results(&self, library: &str, large_service_min: usize) -> Vec<String> {
