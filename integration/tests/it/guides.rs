@@ -115,7 +115,7 @@ fn two_datacenters_are_deployed_secured_and_restored() {
 
 #[test]
 #[ignore = "needs root and network namespaces; run .ci/suite docs"]
-fn containers_find_services_and_weights_steer_them() {
+fn containers_find_services_and_traffic_is_steered() {
     follow("applications", &format!("{DC1} {NEW_HOST}"), BINARY, APPLICATIONS);
 }
 

@@ -20,3 +20,18 @@ cached_canary_gets_a_tenth() {
     done
     ((count > 0 && count * 10 < total * 3))
 }
+
+# host_gets HOST ADDRESS
+host_gets() {
+    [ "$(ssh "$1" dig +short @127.0.0.1 -p 8600 web.service.consul)" = "$2" ]
+}
+
+each_host_stays_in_its_zone() {
+    host_gets web1 10.0.1.21
+    host_gets web2 10.0.1.22
+}
+
+all_hosts_get_the_primary() {
+    host_gets web1 10.0.1.21
+    host_gets web2 10.0.1.21
+}
