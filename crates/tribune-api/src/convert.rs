@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use smol_str::SmolStr;
 use tribune_core::check::{ReservedCheck, truncate_output};
+use tribune_core::instance_rank::{PRIORITY_KEY, parse_priority};
 use tribune_core::{
     Check, CheckDefinition as Probe, CheckId, CheckKind, CheckSpec, Command, Deregistration, DeregistrationTarget,
     HealthStatus, InstanceId, InvalidName, NamedPort, Node, NodeName, Registration, ServiceAddress, ServiceInstance,
@@ -35,6 +36,8 @@ pub const META_KEY_BYTES_MAX: usize = 128;
 pub const META_VALUE_BYTES_MAX: usize = 512;
 /// Metadata key prefix reserved for internal use.
 pub const META_RESERVED_PREFIX: &str = "consul-";
+/// The error for a priority in the metadata of a node.
+pub const PRIORITY_ON_NODE: &str = "tribune-priority has no effect on a node; set it in the metadata of each service";
 
 /// A valid service, ready to be registered with an agent.
 #[derive(Debug, Clone, PartialEq)]
@@ -68,7 +71,8 @@ impl ServiceSpec {
 
         let weights = convert_weights(body.weights)
             .map_err(|reason| ApiError::bad_request(format!("Invalid Weights: {reason}")))?;
-        validate_meta(&body.meta).map_err(|reason| ApiError::bad_request(format!("Invalid Service Meta: {reason}")))?;
+        validate_service_meta(&body.meta)
+            .map_err(|reason| ApiError::bad_request(format!("Invalid Service Meta: {reason}")))?;
 
         let name = ServiceName::new(&body.name).map_err(|reason| invalid_name("service name", &body.name, reason))?;
         let id = if body.id.is_empty() { &body.name } else { &body.id };
@@ -218,7 +222,7 @@ fn catalog_node(body: &catalog::RegistrationBody) -> Result<Node, ApiError> {
         id: body.id.to_ascii_lowercase().into(),
         address: body.address.as_str().into(),
         tagged_addresses: to_pairs(body.tagged_addresses.clone()),
-        meta: to_pairs(body.node_meta.clone()),
+        meta: convert_node_meta(body.node_meta.clone())?,
         locality: body.locality.clone().map(Arc::new),
     })
 }
@@ -229,7 +233,7 @@ fn catalog_service(body: catalog::NodeService, node: &NodeName) -> Result<Servic
         return Err(ApiError::bad_request(text));
     }
     let id = if body.id.is_empty() { &body.service } else { &body.id };
-    validate_meta(&body.meta).map_err(|reason| {
+    validate_service_meta(&body.meta).map_err(|reason| {
         ApiError::bad_request(format!("Invalid Service Meta for node {node} and serviceID {id}: {reason}"))
     })?;
 
@@ -346,6 +350,23 @@ fn convert_ports(port: u16, ports: Vec<PortBody>) -> Result<(u16, Box<[NamedPort
     let named =
         |it: &PortBody| NamedPort { name: it.name.as_str().into(), port: it.port, is_default: it.name == default.name };
     Ok((default.port, ports.iter().map(named).collect()))
+}
+
+/// Validates the metadata of a new registration. Stored records are never checked again, because an earlier version or
+/// Consul may have accepted any priority.
+fn validate_service_meta(meta: &BTreeMap<String, String>) -> Result<(), String> {
+    if let Some(text) = meta.get(PRIORITY_KEY) {
+        parse_priority(text).map_err(|error| error.to_string())?;
+    }
+    validate_meta(meta)
+}
+
+/// Converts the metadata of a node in the catalog, to which Consul applies no limits.
+fn convert_node_meta(meta: BTreeMap<String, String>) -> Result<SmallMap, ApiError> {
+    if meta.contains_key(PRIORITY_KEY) {
+        return Err(ApiError::bad_request(format!("Invalid Node Meta: {PRIORITY_ON_NODE}")));
+    }
+    Ok(to_pairs(meta))
 }
 
 /// Checks the metadata of a node or service against its limits.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tribune_core::ephemeral::{ENABLED_KEY, EPHEMERAL_KEY, INSTANCE_CHECK_PREFIX, OPERATOR_KEY, is_ephemeral};
+use tribune_core::instance_rank::{PRIORITY_KEY, parse_priority};
 use tribune_core::weight_scale::EXACT_WEIGHT_KEY;
 use tribune_core::{
     CheckDefinition, CheckId, CheckSpec, HealthStatus, InstanceId, ServiceInstance, ServiceName, ServiceWeights,
@@ -214,6 +215,15 @@ impl NacosInstance {
         or_default(self.cluster_name.as_deref().unwrap_or_default(), DEFAULT_CLUSTER)
     }
 
+    /// Refuses an invalid priority that a client wants to set. This is not part of the conversion, so that an instance
+    /// that got one from an earlier version can still be renewed, drained and deregistered.
+    pub(crate) fn check_priority(&self) -> Result<(), Error> {
+        if let Some(Some(text)) = self.metadata.as_ref().and_then(|metadata| metadata.get(PRIORITY_KEY)) {
+            parse_priority(text).map_err(|error| Error::Invalid(error.to_string()))?;
+        }
+        Ok(())
+    }
+
     fn checked_metadata(&self) -> Result<Vec<(&str, &str)>, Error> {
         let entries = self.metadata.iter().flatten().filter_map(|(key, value)| Some((key.as_str(), value.as_deref()?)));
         let entries: Vec<_> = entries.collect();
@@ -273,6 +283,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::operator::MetadataEdit;
 
     fn convert(mut fields: Value) -> Result<InstanceRegistration, Error> {
         for (key, value) in [("ip", json!("10.0.0.9")), ("port", json!(80))] {
@@ -330,6 +341,18 @@ mod tests {
         ] {
             assert!(matches!(convert(fields.clone()), Err(Error::Invalid(_))), "{fields}");
         }
+    }
+
+    #[test]
+    fn an_invalid_priority_cannot_be_set_but_a_stored_one_does_not_block_updates() {
+        let fields = json!({"ip": "10.0.0.9", "port": 80, "metadata": {"tribune-priority": "high"}});
+        let invalid: NacosInstance = serde_json::from_value(fields.clone()).unwrap();
+        assert!(matches!(invalid.check_priority(), Err(Error::Invalid(_))));
+        assert!(convert(fields).is_ok());
+
+        let update = |edit| OperatorValues::default().updated(&invalid, edit);
+        assert!(update(MetadataEdit::Add).is_err() && update(MetadataEdit::Replace).is_err());
+        assert!(update(MetadataEdit::Remove).is_ok());
     }
 
     #[test]

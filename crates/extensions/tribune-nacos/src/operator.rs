@@ -83,6 +83,9 @@ impl OperatorValues {
 
     /// Applies an update. The fields that it omits keep their values.
     pub(crate) fn updated(&self, update: &NacosInstance, edit: MetadataEdit) -> Result<Self, Error> {
+        if edit != MetadataEdit::Remove {
+            update.check_priority()?;
+        }
         let mut new = self.clone();
         new.weight = update.weight.or(self.weight);
         new.enabled = update.enabled.or(self.enabled);

@@ -253,6 +253,7 @@ fn batch_registrations(service: &ServiceName, instances: &[NacosInstance]) -> Re
     let mut seen: HashMap<_, &NacosInstance> = HashMap::new();
     let mut registrations = Vec::new();
     for instance in instances {
+        instance.check_priority()?;
         let registration = instance.to_registration(service)?;
         if let Some(earlier) = seen.insert(registration.instance.id.folded(), instance) {
             earlier.check_same_endpoint(&registration.instance)?;

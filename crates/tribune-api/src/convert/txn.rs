@@ -9,7 +9,7 @@ use tribune_core::{
     NodeReference, SessionId, Transaction, TxnOp,
 };
 
-use super::{catalog_check, catalog_service, invalid_name, node_name, to_pairs, validate_uuid};
+use super::{catalog_check, catalog_service, convert_node_meta, invalid_name, node_name, to_pairs, validate_uuid};
 use crate::catalog::{NodeBody, NodeService};
 use crate::decode::{DecodeError, DecodeReason, ObjectDecoder, parse_body};
 use crate::error::ApiError;
@@ -219,7 +219,7 @@ fn decode_node_op(value: Value) -> Result<Result<TxnOp, ApiError>, DecodeError> 
             id: named.id.clone(),
             address: body.address.into(),
             tagged_addresses: to_pairs(body.tagged_addresses),
-            meta: to_pairs(body.meta),
+            meta: convert_node_meta(body.meta)?,
             locality: body.locality.map(Into::into),
         })
     };

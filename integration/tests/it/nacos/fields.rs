@@ -46,6 +46,22 @@ fn an_operators_metadata_is_merged_with_the_applications() {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
+fn an_invalid_priority_is_refused() {
+    let node = start_node(json!({}));
+    let error = "tribune-priority must be a whole number";
+    let invalid = [("metadata", "tribune-priority=high")];
+    assert_response(&send(&node, "POST", INSTANCE, &invalid), 400, error);
+    assert_response(&send(&node, "POST", INSTANCE, &[("metadata", "tribune-priority=2")]), 200, "ok");
+    assert_response(&send(&node, "PUT", INSTANCE, &invalid), 400, error);
+
+    let mut request = instance_request("registerInstance", "web", 81);
+    request["instance"]["metadata"] = json!({"tribune-priority": "high"});
+    let response = GrpcClient::connect(&node, "").call("InstanceRequest", request);
+    assert!(format!("{response:?}").contains(error), "{response:?}");
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn concurrent_updates_of_a_persistent_instance_all_take_effect() {
     let node = &start_node(json!({}));
     assert_response(&send(node, "POST", INSTANCE, &[("ephemeral", "false")]), 200, "ok");

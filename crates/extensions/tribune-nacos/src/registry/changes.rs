@@ -216,6 +216,7 @@ impl InstanceRegistry {
         copies: Option<&[InstanceCopy]>,
     ) -> Result<(), Error> {
         let ForwardedChange { action, service, id, instance, .. } = change.clone();
+        instance.check_priority()?;
         let plain = instance.to_registration(&service)?;
         self.check_replacement(&authority, &plain)?;
         let is_from_heartbeat = action == InstanceAction::HeartbeatOrRegister;

@@ -1,6 +1,7 @@
 //! A node's identity: its name, ID, metadata and datacenter.
 
-use tribune_api::convert::{META_PAIRS_MAX, META_VALUE_BYTES_MAX, validate_meta_pair};
+use tribune_api::convert::{META_PAIRS_MAX, META_VALUE_BYTES_MAX, PRIORITY_ON_NODE, validate_meta_pair};
+use tribune_core::instance_rank::PRIORITY_KEY;
 use tribune_core::locality::{Locality, node_zone};
 use tribune_core::{DatacenterName, NodeName};
 
@@ -59,6 +60,10 @@ pub(super) fn resolve_identity(config: &mut Config) -> IdentitySettings {
     let meta = config.get("node_meta", TextMap::new(), "metadata of this node, at most 64 pairs");
     if meta.len() > META_PAIRS_MAX {
         config.refuse("node_meta", &format!("has {} pairs; at most {META_PAIRS_MAX} are allowed", meta.len()));
+    }
+
+    if meta.contains_key(PRIORITY_KEY) {
+        config.fail_validation("node_meta", &format!("has an invalid key: {PRIORITY_ON_NODE}"));
     }
 
     for (key, value) in &meta {

@@ -95,6 +95,9 @@ fn invalid_annotations_fail_the_service_but_keep_its_backends() {
         let desired = desired(&[given], &[true]);
         assert!(desired.instances.is_err() && desired.backends.len() == 1, "{}", given.0);
     }
+    let with_priority = |text| desired(&[("meta-tribune-priority", text)], &[true]).instances;
+    assert!(with_priority("2").is_ok());
+    assert!(with_priority("high").is_err_and(|reason| reason.contains("tribune-priority must be a whole number")));
 }
 
 #[test]
