@@ -8,10 +8,14 @@ use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
 use smol_str::SmolStr;
 use tribune_core::CheckDefinition;
+use tribune_core::instance_rank::{PRIORITY_KEY, parse_priority};
+use tribune_core::locality::{instance_zone, node_zone};
 
 use crate::catalog::{NodeBody, NodeService};
 use crate::decode::{DecodeError, DecodeReason, ObjectDecoder, or_default};
 use crate::render::{CheckDefinitionJson, SecretVisibility, SparseMapWriter};
+
+pub use tribune_core::instance_rank::DEFAULT_PRIORITY;
 
 /// A check, as in check lists and catalog registrations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -65,6 +69,20 @@ pub struct HealthEntry {
     /// Checks of the node and of the instance.
     #[serde(deserialize_with = "or_default")]
     pub checks: Vec<HealthCheck>,
+}
+
+impl HealthEntry {
+    /// Returns the instance's availability zone, or the node's if the instance has none.
+    pub fn zone(&self) -> Option<&str> {
+        let Self { node, service, .. } = self;
+        instance_zone(service.locality.as_ref(), |key| service.meta.get(key).map(String::as_str))
+            .or_else(|| node_zone(node.locality.as_ref(), |key| node.meta.get(key).map(String::as_str)))
+    }
+
+    /// Returns the instance's `tribune-priority`. Without a valid one, it has the [`DEFAULT_PRIORITY`].
+    pub fn priority(&self) -> Option<u16> {
+        parse_priority(self.service.meta.get(PRIORITY_KEY)?).ok()
+    }
 }
 
 impl HealthCheck {

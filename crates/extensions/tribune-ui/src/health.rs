@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use jiff::Timestamp;
 use maud::{Markup, html};
 use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
-use tribune_api::health::{HealthCheck, HealthEntry};
+use tribune_api::health::{DEFAULT_PRIORITY, HealthCheck, HealthEntry};
 use tribune_api::history::StatusSinceBody;
 
 use crate::api::{ApiSession, ApiTarget};
@@ -125,6 +125,36 @@ pub(crate) fn count_instances(instances: &[HealthEntry]) -> StatusCounts {
         warning: count(Condition::Warning),
         critical: count(Condition::Critical),
         maintenance: count(Condition::Maintenance),
+    }
+}
+
+/// The columns for the zone and the priority in a table of instances. Each is shown only if an instance has one.
+pub(crate) struct RankColumns {
+    has_zone: bool,
+    has_priority: bool,
+}
+
+impl RankColumns {
+    pub(crate) fn of(instances: &[HealthEntry]) -> Self {
+        Self {
+            has_zone: instances.iter().any(|it| it.zone().is_some()),
+            has_priority: instances.iter().any(|it| it.priority().is_some()),
+        }
+    }
+
+    pub(crate) fn headings(&self) -> Markup {
+        html! {
+            @if self.has_zone { th { "Zone" } }
+            @if self.has_priority { th.number title="Lower is preferred" { "Priority" } }
+        }
+    }
+
+    /// A narrow screen has no headings, and shows the labels instead.
+    pub(crate) fn cells(&self, instance: &HealthEntry) -> Markup {
+        html! {
+            @if self.has_zone { td data-label="Zone" { (instance.zone().unwrap_or_default()) } }
+            @if self.has_priority { td.number data-label="Priority" { (instance.priority().unwrap_or(DEFAULT_PRIORITY)) } }
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use tribune_api::health::{HealthCheck, HealthEntry};
 
 use crate::api::{ApiFailure, ApiTarget, DecodedResponse, FOLLOW_WAIT};
 use crate::components::{Condition, cancel_button, counted, dialog, pairs, panel, tag_list};
-use crate::health::{FailingSince, HealthCheckExt, HealthEntryExt, combined_condition};
+use crate::health::{FailingSince, HealthCheckExt, HealthEntryExt, RankColumns, combined_condition};
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
 use crate::service::{check_list, instance_state};
@@ -115,6 +115,7 @@ fn instances(node: &NodeBody, services: BTreeMap<String, NodeService>, checks: &
 
 /// Renders the instances. `writable` names the services whose maintenance the user may change.
 fn instance_table(request: &PageRequest, instances: &[HealthEntry], since: &FailingSince, writable: &[&str]) -> Markup {
+    let columns = RankColumns::of(instances);
     let line = |instance: &HealthEntry| {
         let service = &instance.service;
         let own: Vec<_> = instance.checks.iter().filter(|check| !check.service_id.is_empty()).cloned().collect();
@@ -125,6 +126,7 @@ fn instance_table(request: &PageRequest, instances: &[HealthEntry], since: &Fail
                     div { (tag_list(&service.tags)) }
                 }
                 td.one-piece { code.muted { (instance.address()) } }
+                (columns.cells(instance))
                 td.fill { details { summary { (instance_state(request, instance, since)) } (check_list(&own, since, request)) (pairs(&service.meta)) } }
                 td.action { @if writable.contains(&service.service.as_str()) { (maintenance::instance_button(request, instance)) } }
             }
@@ -134,7 +136,7 @@ fn instance_table(request: &PageRequest, instances: &[HealthEntry], since: &Fail
         section.panel {
             @if instances.is_empty() { p.note { "No service instances are visible." } } @else {
                 table.list.stacked.instances {
-                    thead { tr { th { "Instance" } th { "Address" } th { "Status" } th { span.hidden { "Actions" } } } }
+                    thead { tr { th { "Instance" } th { "Address" } (columns.headings()) th { "Status" } th { span.hidden { "Actions" } } } }
                     tbody { @for instance in instances { (line(instance)) } }
                 }
             }

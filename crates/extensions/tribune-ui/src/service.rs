@@ -18,7 +18,9 @@ use crate::api::{ApiFailure, ApiTarget, FOLLOW_WAIT};
 use crate::components::{Condition, Pages, counted, pairs, tag_list};
 use crate::federation::{self, FederationState};
 use crate::freshness::DataFreshness;
-use crate::health::{FailingSince, HealthCheckExt, HealthEntryExt, cause_line, count_instances, group_causes};
+use crate::health::{
+    FailingSince, HealthCheckExt, HealthEntryExt, RankColumns, cause_line, count_instances, group_causes,
+};
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
 use crate::timeline::StateTimeline;
@@ -69,13 +71,14 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let marked = suspects.as_ref().map_or(&[][..], FailureSuspects::occasional);
     let is_incomplete = timeline.lags_behind(response.index) || others.is_loading() || is_discovery_late;
     let pages = Pages::of(request, instances.len(), PAGE_LINES);
+    let columns = RankColumns::of(&instances);
 
     let body = html! {
         nav.path aria-label="Breadcrumb" { a rel="up" href=(request.link(&["services"])) { "Services" } }
         (heading(request, &instances, &since, &others, freshness))
         div.columns {
             div {
-                @if !instances.is_empty() { (instance_table(request, &instances[pages.range()], &since, may_write)) (pages.links(request)) }
+                @if !instances.is_empty() { (instance_table(request, &instances[pages.range()], &columns, &since, may_write)) (pages.links(request)) }
                 (timeline.section(request, &instances, marked))
                 @if let Some(suspects) = &suspects { (suspects.section(request)) }
                 (history::section(request, &timeline.into_service_history(), &[("service", name)]))
@@ -122,7 +125,13 @@ fn heading(
 }
 
 /// Renders one row per instance, which expands to its checks and metadata.
-fn instance_table(request: &PageRequest, instances: &[HealthEntry], since: &FailingSince, may_write: bool) -> Markup {
+fn instance_table(
+    request: &PageRequest,
+    instances: &[HealthEntry],
+    columns: &RankColumns,
+    since: &FailingSince,
+    may_write: bool,
+) -> Markup {
     let line = |instance: &HealthEntry| {
         let service = &instance.service;
         let node = &instance.node.node;
@@ -130,6 +139,7 @@ fn instance_table(request: &PageRequest, instances: &[HealthEntry], since: &Fail
             tr data-key={ "instance " (node) " " (service.id) } {
                 td.name { (instance.condition().sign()) strong { (service.id) } div { (tag_list(&service.tags)) } }
                 td.one-piece { a href=(request.link(&["nodes", node])) { (node) } div { code.muted { (instance.address()) } } }
+                (columns.cells(instance))
                 td.fill {
                     details {
                         summary { (instance_state(request, instance, since)) }
@@ -145,7 +155,7 @@ fn instance_table(request: &PageRequest, instances: &[HealthEntry], since: &Fail
     html! {
         section.panel {
             table.list.stacked.instances {
-                thead { tr { th { "Instance" } th { "Node" } th { "Status" } @if may_write { th { span.hidden { "Actions" } } } } }
+                thead { tr { th { "Instance" } th { "Node" } (columns.headings()) th { "Status" } @if may_write { th { span.hidden { "Actions" } } } } }
                 tbody { @for instance in instances { (line(instance)) } }
             }
         }

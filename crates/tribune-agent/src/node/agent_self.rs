@@ -124,6 +124,7 @@ fn agent_facts(node: &RunningNode, settings: &Settings) -> AgentFacts {
         version: version::TRIBUNE.to_owned(),
         nacos: nacos_status(node),
         xds: xds_status(node),
+        preferred_zone: settings.dns.zone.preference.as_ref().map(|preference| preference.zone.to_string()),
         alerts: node.alert_status(),
         lost_enrollment: node.host_name().has_lost_name().then(|| NOT_ENROLLED.to_owned()),
         reload_failed: node.has_reload_failed.load(Ordering::Relaxed),

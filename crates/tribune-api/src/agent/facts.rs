@@ -22,6 +22,8 @@ pub struct AgentFacts {
     pub nacos: Option<NacosStatus>,
     /// Its xDS server.
     pub xds: Option<XdsStatus>,
+    /// The zone whose instances its DNS prefers.
+    pub preferred_zone: Option<String>,
     /// Its alerts, if it has a webhook.
     pub alerts: Option<AlertStatus>,
     /// Why its host is no longer enrolled.
@@ -55,6 +57,7 @@ impl AgentFacts {
             version: entry("build", "tribune")?,
             nacos: stats.get("nacos").and_then(read_nacos),
             xds: stats.get("xds").and_then(read_xds),
+            preferred_zone: entry("dns", "preferred_zone"),
             alerts: stats.get("alerts").map(read_alerts),
             lost_enrollment: entry("enrollment", "lost"),
             reload_failed: stats.contains_key("reload"),
@@ -87,6 +90,9 @@ impl AgentFacts {
             put("xds", "port", format_port(xds.port));
             put("xds", "streams", xds.streams.to_string());
             put("xds", "watches", xds.watches.to_string());
+        }
+        if let Some(zone) = self.preferred_zone {
+            put("dns", "preferred_zone", zone);
         }
         if let Some(alerts) = self.alerts {
             put("alerts", "open", alerts.open.map_or("unknown".to_owned(), |count| count.to_string()));
@@ -175,6 +181,7 @@ mod tests {
             version: "0.1.0".to_owned(),
             nacos: Some(NacosStatus { port: 8848, connections: 1, ephemeral_instances: 2, watches: 3 }),
             xds: Some(XdsStatus { port: 0, streams: 4, watches: 5 }),
+            preferred_zone: Some("a".to_owned()),
             alerts: Some(AlertStatus { open: Some(6), error: Some("timeout".to_owned()) }),
             lost_enrollment: Some("expelled".to_owned()),
             reload_failed: true,
@@ -191,6 +198,7 @@ mod tests {
             "build": {"tribune": "0.1.0"},
             "nacos": {"port": "8848", "connections": "1", "ephemeral_instances": "2", "watches": "3"},
             "xds": {"port": "-1", "streams": "4", "watches": "5"},
+            "dns": {"preferred_zone": "a"},
             "alerts": {"open": "6", "error": "timeout"},
             "enrollment": {"lost": "expelled"},
             "reload": {"failed": "true"},

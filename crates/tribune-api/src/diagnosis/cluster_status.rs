@@ -83,6 +83,9 @@ pub struct ClusterStatus {
     pub nacos: Option<NacosStatus>,
     /// This agent's xDS server, or `None` if it is disabled or not known.
     pub xds: Option<XdsStatus>,
+    /// The zone that this agent's DNS prefers, or `None` if it has no preference or that is not known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub preferred_zone: Option<String>,
     /// This agent's alerts, or `None` if it has no webhook or that is not known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alerts: Option<AlertStatus>,

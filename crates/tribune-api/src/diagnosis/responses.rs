@@ -164,6 +164,7 @@ fn agent_status(AgentSelf { stats, backup, .. }: AgentSelf) -> ClusterStatus {
         backup,
         nacos: facts.nacos,
         xds: facts.xds,
+        preferred_zone: facts.preferred_zone,
         alerts: facts.alerts,
         blocked_node: facts.blocked_node,
         blocked_by_acls: facts.blocked_by_acls,

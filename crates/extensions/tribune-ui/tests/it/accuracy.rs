@@ -44,6 +44,35 @@ async fn maintenance_is_listed_below_failures_and_explains_its_own() {
     assert!(text.contains("db down 0 of 1 passing In maintenance n1 in maintenance new disk"), "{text}");
 }
 
+#[tokio::test]
+async fn zones_and_priorities_have_columns_only_where_an_instance_has_one() {
+    const RESPONSES: StubResponses = &[
+        LEADER,
+        ("/v1/health/service/plain", || json!([{"Service": {"ID": "plain-1"}}])),
+        ("/v1/health/service/db", || {
+            let node = json!({"Node": "n1", "Address": "10.0.0.1", "Meta": {"zone": "a"}});
+            json!([{"Node": node, "Service": {"ID": "db-1", "Meta": {"tribune-priority": "high"}}},
+                {"Node": node, "Service": {"ID": "db-2", "Locality": {"Zone": "b"}, "Meta": {"tribune-priority": "2"}}}])
+        }),
+        ("/v1/health/node/n1", || json!([])),
+        (
+            "/v1/catalog/node/n1",
+            || json!({"Node": {"Node": "n1"}, "Services": {"db-2": {"ID": "db-2", "Meta": {"tribune-priority": "2"}}}}),
+        ),
+    ];
+    let site = Site::over(RESPONSES);
+    for (path, expected) in [
+        ("services/plain", "Instance Node Status"),
+        ("services/db", "Instance Node Zone Priority Status"),
+        ("services/db", "10.0.0.1 a 1 No health checks"),
+        ("services/db", "10.0.0.1 b 2 No health checks"),
+        ("nodes/n1", "Instance Address Priority Status"),
+    ] {
+        let text = read_text(&site.get(&format!("/ui/dc1/{path}")).await);
+        assert!(text.contains(expected), "{path}: {text}");
+    }
+}
+
 const WITH_SILENT: StubResponses = &[
     LEADER,
     ("/v1/tribune/datacenters", || {

@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use tribune_api::diagnosis::format_age;
 use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
+use tribune_api::health::DEFAULT_PRIORITY;
 use tribune_api::summary::MAINTENANCE;
 use tribune_client::health::{self, HealthCheck, HealthEntry, ServiceSummary};
 use tribune_client::{Client, catalog, history};
@@ -35,6 +36,11 @@ struct InstanceWithVerdict {
     service_id: String,
     address: String,
     port: u16,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    zone: Option<String>,
+    /// `None` stands for the default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    priority: Option<u16>,
     /// One of [`STATUSES`].
     status: &'static str,
     /// Whether its datacenter is unreachable, so that this is the last known state.
@@ -113,6 +119,8 @@ fn status_of(checks: &[HealthCheck]) -> &'static str {
 }
 
 fn evaluate(entry: HealthEntry, times: &FederatedCheckTimes, unreachable: &[String]) -> InstanceWithVerdict {
+    let zone = entry.zone().map(str::to_owned);
+    let priority = entry.priority();
     let HealthEntry { node, service, checks } = entry;
     let status = status_of(&checks);
     let since =
@@ -132,6 +140,8 @@ fn evaluate(entry: HealthEntry, times: &FederatedCheckTimes, unreachable: &[Stri
         service_id: service.id,
         address: if service.address.is_empty() { node.address } else { service.address },
         port: service.port,
+        zone,
+        priority,
         status,
     }
 }
@@ -150,7 +160,13 @@ pub(super) fn cause_of(check: &HealthCheck) -> String {
 
 /// Formats one row per instance. Further causes follow the first in the same cell.
 fn format_instances(instances: &[InstanceWithVerdict], is_federated: bool, now: Timestamp) -> String {
-    let first_column = usize::from(!is_federated);
+    let headings = ["Datacenter", "Instance", "Node", "Address", "Zone", "Priority", "Status", "Since", "Cause"];
+    let is_shown = headings.map(|heading| match heading {
+        "Datacenter" => is_federated,
+        "Zone" => instances.iter().any(|it| it.zone.is_some()),
+        "Priority" => instances.iter().any(|it| it.priority.is_some()),
+        _ => true,
+    });
     let rows = instances.iter().map(|it| {
         let address = match it.port {
             0 => it.address.clone(),
@@ -161,10 +177,14 @@ fn format_instances(instances: &[InstanceWithVerdict], is_federated: bool, now: 
         let age = |first: &InstanceCause| first.since.map_or_else(|| "unknown".to_owned(), |at| format_age(at, now));
         let since = it.causes.first().map(age).unwrap_or_default();
         let causes = it.causes.iter().map(|it| it.cause.as_str()).collect::<Vec<_>>().join("; also ");
-        let cells = [it.datacenter.clone(), it.service_id.clone(), it.node.clone(), address, status, since, causes];
-        cells[first_column..].to_vec()
+        let zone = printable(it.zone.as_deref().unwrap_or_default());
+        let priority = it.priority.unwrap_or(DEFAULT_PRIORITY).to_string();
+        let names = [it.datacenter.clone(), it.service_id.clone(), it.node.clone()];
+        let cells = names.into_iter().chain([address, zone, priority, status, since, causes]);
+        cells.zip(is_shown).filter_map(|(cell, is_shown)| is_shown.then_some(cell)).collect()
     });
-    format_table(&["Datacenter", "Instance", "Node", "Address", "Status", "Since", "Cause"][first_column..], rows)
+    let shown = headings.into_iter().zip(is_shown).filter_map(|(heading, is_shown)| is_shown.then_some(heading));
+    format_table(&shown.collect::<Vec<_>>(), rows)
 }
 
 #[cfg(test)]
@@ -201,6 +221,22 @@ mod tests {
         let own = json!({"CheckID": "own", "ServiceID": "web", "Status": "critical"});
         assert_eq!(describe(&[own, planned("critical")], &[]), "maintenance unknown disk (whole node)");
         assert_eq!(describe(&[planned("passing")], &[]), "passing - -");
+    }
+
+    #[test]
+    fn zones_and_priorities_have_columns_only_where_an_instance_has_one() {
+        let table = |metas: [Value; 2]| {
+            let instances = metas.map(|meta| {
+                let entry = json!({"Node": {"Node": "n", "Address": "h"}, "Service": {"ID": "db", "Meta": meta}});
+                evaluate(serde_json::from_value(entry).unwrap(), &BTreeMap::new(), &[])
+            });
+            format_instances(&instances, false, Timestamp::UNIX_EPOCH).split_whitespace().collect::<Vec<_>>().join(" ")
+        };
+        assert!(table([json!({}), json!({})]).starts_with("Instance Node Address Status Since Cause db n h passing"));
+        assert_eq!(
+            table([json!({"zone": "a"}), json!({"tribune-priority": "2"})]),
+            "Instance Node Address Zone Priority Status Since Cause db n h a 1 passing - - db n h - 2 passing - -"
+        );
     }
 
     #[test]

@@ -138,14 +138,7 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
         let open = alerts.open.map_or("this agent's checks".to_owned(), |count| format!("{count} open"));
         text.push_str(&format!("\n  Alerts: {open}. To test the webhook: {sudo}tribune alerts test\n"));
     }
-    if let Some(XdsStatus { port, streams, .. }) = status.xds {
-        text.push_str(&format!("\n  xDS on port {port}: streams {streams}\n"));
-    }
-    if let Some(NacosStatus { port, connections, ephemeral_instances, .. }) = status.nacos {
-        let line =
-            format!("  Nacos on port {port}: gRPC clients {connections}, ephemeral instances {ephemeral_instances}");
-        text.push_str(&format!("\n{line}\n"));
-    }
+    text.push_str(&protocol_lines(status, style));
     for (leader, findings) in &status.findings {
         for finding in findings {
             if let AgentFinding::ExternalChecksRun { count } = finding {
@@ -166,6 +159,23 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
     }
     if let Some(more @ 1..) = status.maintenance.len().checked_sub(CHECKS_MAX) {
         text.push_str(&format!("  … and {more} more: tribune status -format=json\n"));
+    }
+    text
+}
+
+/// Renders how the queried agent serves DNS, xDS and Nacos.
+fn protocol_lines(status: &ClusterStatus, style: ReportStyle) -> String {
+    let mut text = String::new();
+    if let Some(zone) = &status.preferred_zone {
+        text.push_str(&format!("\n{}\n", fit(&format!("  DNS on this agent prefers zone {zone}"), style.columns)));
+    }
+    if let Some(XdsStatus { port, streams, .. }) = status.xds {
+        text.push_str(&format!("\n  xDS on port {port}: streams {streams}\n"));
+    }
+    if let Some(NacosStatus { port, connections, ephemeral_instances, .. }) = status.nacos {
+        let line =
+            format!("  Nacos on port {port}: gRPC clients {connections}, ephemeral instances {ephemeral_instances}");
+        text.push_str(&format!("\n{line}\n"));
     }
     text
 }
@@ -424,6 +434,7 @@ mod tests {
             acl_copy: None,
             nacos: None,
             xds: None,
+            preferred_zone: None,
             leases: Vec::new(),
             open_invitations: None,
             invitations: Vec::new(),
@@ -539,6 +550,13 @@ mod tests {
         assert!(report.ends_with("start unknown\n"), "{report}");
         assert!(report.lines().all(|line| line.chars().count() <= COLUMNS_MIN), "{report}");
         assert!(!report.contains('\u{1b}'), "outputs of checks must not write on the terminal");
+    }
+
+    #[test]
+    fn a_preferred_zone_has_a_line() {
+        assert!(!report(&healthy_status()).contains("DNS"));
+        let report = report(&ClusterStatus { preferred_zone: Some("a".to_owned()), ..healthy_status() });
+        assert!(report.contains("\n  DNS on this agent prefers zone a\n"), "{report}");
     }
 
     #[test]
