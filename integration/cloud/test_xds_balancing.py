@@ -34,6 +34,28 @@ class BalancingTest(DeploymentTest):
         clients.converge(self.name, {near}, meanwhile={far})
         clients.expect(self.name, {near})
 
+    def test_calls_move_to_the_other_zone_then_to_the_standby_and_back(self):
+        near, far, standby = backends()
+        self.register(near, Locality={"Zone": "a"})
+        self.register(far, Locality={"Zone": "b"})
+        self.register(standby, Locality={"Zone": "a"}, Meta={"tribune-priority": "10"})
+        clients = self.clients("-zone=a")
+        clients.converge(self.name, {near}, meanwhile={UNAVAILABLE})
+        clients.expect(self.name, {near})
+        self.register(near, "critical", Locality={"Zone": "a"})
+        clients.converge(self.name, {far}, meanwhile={near})
+        self.register(far, "critical", Locality={"Zone": "b"})
+        clients.converge(self.name, {standby}, meanwhile={far})
+        self.register(near, Locality={"Zone": "a"})
+        clients.converge(self.name, {near}, meanwhile={standby})
+        clients.expect(self.name, {near})
+
+    def test_calls_reach_the_standby_before_the_checks_of_the_primary_fail(self):
+        standby = backends()[0]
+        self.register(standby, Meta={"tribune-priority": "2"})
+        self.register(f"127.0.0.1:{free_port()}")
+        self.clients().converge(self.name, {standby}, meanwhile={UNAVAILABLE})
+
     def test_calls_leave_a_zone_that_refuses_connections_before_its_checks_fail(self):
         far = backends()[0]
         self.register(far, Locality={"Zone": "b"})

@@ -129,6 +129,25 @@ class NamesTest(DeploymentTest):
         self.register_in_dc2(D, Locality={"Zone": "b"})
         self.expect({self.create_failover_query(): [{A}, {B}, {C, D}]}, zone="a")
 
+    def test_a_local_standby_precedes_a_failover_but_not_the_rest_of_all(self):
+        self.register(A)
+        self.register(B, Meta={"tribune-priority": "2"})
+        self.register_in_dc2(C, Meta={"tribune-priority": "0"})
+        self.register_in_dc2(D)
+        union = f"{self.name}.service._all"
+        self.expect({self.create_failover_query(): [{A}, {B}, {C}, {D}], union: [{C}, {A}, {D}, {B}]})
+
+        # A drained datacenter is the last resort whatever its priorities.
+        streams = [Stream(self, agent.xds).watch(union) for agent in self.deployment.entry_points]
+        for stream in streams:
+            stream.expect({union: [{C}, {A}, {D}, {B}]})
+        drain = "/v1/tribune/datacenters/dc2/drain"
+        self.addCleanup(self.deployment.dc2.call, "DELETE", drain)
+        for method, expected in [("PUT", [{A}, {B}, {C}, {D}]), ("DELETE", [{C}, {A}, {D}, {B}])]:
+            self.deployment.dc2.call(method, drain)
+            for stream in streams:
+                stream.expect({union: expected})
+
     def test_a_prepared_query_is_followed_from_creation_to_deletion(self):
         self.register(A)
         self.register(B, "warning")

@@ -258,6 +258,9 @@ pub struct FoundRecords {
     pub age: Option<Duration>,
     /// Why records that have an `age` are unconfirmed. Only a server sets this.
     pub contact: SourceContact,
+    /// In a lookup with fallbacks, the number of datacenters that have a better rank, as this one is drained or
+    /// unreachable, for example. `None` if there is no other datacenter, or the server is too old to tell.
+    pub outranked_by: Option<usize>,
     /// A cache key for responses: on one node, equal versions of one datacenter and subject have the same records,
     /// of which `authority` decides which are visible. `None` if responses must not be cached.
     pub version: Option<u64>,
@@ -277,6 +280,15 @@ pub enum SourceContact {
 impl FoundRecords {
     /// Creates current records without a prepared query or a version.
     pub fn new(datacenter: DatacenterName, state: Arc<State>, authority: Authority) -> Self {
-        Self { datacenter, state, authority, query: None, age: None, contact: SourceContact::Lost, version: None }
+        Self {
+            datacenter,
+            state,
+            authority,
+            query: None,
+            age: None,
+            contact: SourceContact::Lost,
+            outranked_by: None,
+            version: None,
+        }
     }
 }

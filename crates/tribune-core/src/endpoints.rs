@@ -11,7 +11,9 @@ use smol_str::SmolStr;
 
 use crate::catalog::FoundRecords;
 use crate::dns::{DnsSubject, DomainName, RecordType, Zone, parse_subject};
+use crate::federation::SearchScope;
 use crate::ids::{DatacenterName, FoldedName};
+use crate::instance_rank::{InstanceRank, RankCandidate, rank_instances};
 use crate::lookup::{Lookup, LookupScope, LookupSubject, LookupUpdate};
 use crate::model::{HealthStatus, SmallMap};
 use crate::prepared_query::{QueryOrigin, ServiceQuery, matching_instances};
@@ -70,6 +72,8 @@ pub struct DatacenterEndpoints {
     pub datacenter: DatacenterName,
     /// Whether it is the one in which the lookup was made.
     pub is_local: bool,
+    /// The instances of datacenters with the same tier are ranked together, and all precede those of a higher tier.
+    pub tier: usize,
     /// The instances, by node and ID.
     pub endpoints: Vec<ServiceEndpoint>,
     /// The address of an instance that was omitted because it is not an IP address.
@@ -85,6 +89,8 @@ pub struct ServiceEndpoint {
     pub zone: SmolStr,
     /// Its share of the requests, at least 1.
     pub weight: u16,
+    /// Its rank for a client without a zone.
+    pub rank: InstanceRank,
 }
 
 impl EndpointSubject {
@@ -141,7 +147,8 @@ impl EndpointRequest {
             EndpointSubject::Query(..) | EndpointSubject::ServiceNames => update.query().map(|query| &query.service),
         };
         let parts = &update.records.parts;
-        let datacenters: Vec<_> = parts.iter().filter_map(|found| Some(self.select(found, criteria?))).collect();
+        let select = |(position, found)| Some(self.select(found, criteria?, position));
+        let datacenters: Vec<_> = parts.iter().enumerate().filter_map(select).collect();
 
         let is_missing = |name: &DatacenterName| parts.iter().all(|found| found.datacenter != *name);
         let is_empty = parts.is_empty() || (has_reconnected && datacenters.iter().all(|it| it.endpoints.is_empty()));
@@ -159,13 +166,18 @@ impl EndpointRequest {
     }
 
     /// Returns the instances in `found` that meet `criteria`. Instances without a port, a weight or an IP address are
-    /// omitted, because clients would reject the whole list.
-    fn select(&self, found: &FoundRecords, criteria: &ServiceQuery) -> DatacenterEndpoints {
+    /// omitted, because clients would reject the whole list. `position` is that of `found` in the result.
+    fn select(&self, found: &FoundRecords, criteria: &ServiceQuery, position: usize) -> DatacenterEndpoints {
+        // A failover exhausts each datacenter before the next. `_all` combines those of one rank, if it knows them.
+        let is_union = self.to_lookup().scope == LookupScope::Search(SearchScope::All);
+        let tier = found.outranked_by.filter(|_| is_union).unwrap_or(position);
         let datacenter = found.datacenter.clone();
         let is_local = found.datacenter == self.datacenter;
-        let mut selected = DatacenterEndpoints { datacenter, is_local, endpoints: Vec::new(), omitted_host: None };
+        let mut selected =
+            DatacenterEndpoints { datacenter, is_local, tier, endpoints: Vec::new(), omitted_host: None };
         let instances: Vec<_> = matching_instances(found.state.view(&found.authority), criteria).collect();
         let weight_scale = WeightScale::of(instances.iter().map(|instance| &instance.service.value));
+        let mut candidates = Vec::new();
         for instance in instances {
             let service = &instance.service.value;
             let (host, port) = self.host_and_port(&instance, self.translates_wan && !is_local);
@@ -182,7 +194,19 @@ impl EndpointRequest {
             };
             let zone = instance.zone().unwrap_or_default();
             let address = SocketAddr::new(ip.to_canonical(), port);
-            selected.endpoints.push(ServiceEndpoint { address, zone: zone.into(), weight });
+            selected.endpoints.push(ServiceEndpoint {
+                address,
+                zone: zone.into(),
+                weight,
+                rank: InstanceRank::NEUTRAL,
+            });
+            candidates.push(RankCandidate { instance, weight, is_usable: true });
+        }
+
+        // Clients of all zones share the result, so each adds its own zone later.
+        let ranks = rank_instances(&candidates, None, &criteria.ignore_check_ids);
+        for (endpoint, rank) in selected.endpoints.iter_mut().zip(ranks) {
+            endpoint.rank = rank;
         }
         selected
     }
@@ -257,6 +281,39 @@ mod tests {
     }
 
     #[test]
+    fn only_all_ranks_the_instances_of_several_datacenters_together() {
+        let describe = |name, outranked_by: [Option<usize>; 3]| {
+            let mut update = LookupUpdate::default();
+            for ((datacenter, priority), outranked_by) in
+                [("dc1", "2"), ("dc2", "high"), ("dc3", "0")].into_iter().zip(outranked_by)
+            {
+                let mut service = ServiceInstance::new(InstanceId::new("a").unwrap(), ServiceName::new("web").unwrap());
+                service.port = 80;
+                service.meta = vec![("tribune-priority".into(), priority.into())].into();
+                let node = Node::new(NodeName::new("n").unwrap(), "10.0.0.1");
+                let mut state = State::default();
+                state.apply(Index(1), &Registration { service: Some(service), ..Registration::new(node) }.into());
+                let found = FoundRecords::new(
+                    DatacenterName::new(datacenter).unwrap(),
+                    Arc::new(state),
+                    Authority::Unrestricted,
+                );
+                update.records.parts.push(FoundRecords { outranked_by, ..found });
+            }
+            let subject = EndpointSubject::parse(name, &zone());
+            let request =
+                EndpointRequest { subject, datacenter: zone().datacenter, translates_wan: false, max_stale: None };
+            let set = request.endpoints(&update, false).unwrap();
+            set.datacenters.iter().map(|it| (it.tier, it.endpoints[0].rank.priority)).collect::<Vec<_>>()
+        };
+        let last_is_drained = [Some(0), Some(0), Some(2)];
+        assert_eq!(describe("web.service._all", last_is_drained), [(0, 2), (0, 1), (2, 0)]);
+        assert_eq!(describe("web.service.europe.sg", last_is_drained), [(0, 2), (1, 1), (2, 0)]);
+        // An older server does not say whether a datacenter is only a last resort.
+        assert_eq!(describe("web.service._all", [None; 3]), [(0, 2), (1, 1), (2, 0)]);
+    }
+
+    #[test]
     fn only_instances_that_a_client_can_use_are_selected() {
         let mut state = State::default();
         for (id, address, port, status) in [
@@ -287,7 +344,7 @@ mod tests {
             let request =
                 EndpointRequest { subject, datacenter: zone().datacenter, translates_wan: false, max_stale: None };
             let criteria = ServiceQuery { service: "web".to_owned(), ..ServiceQuery::default() };
-            let selected = request.select(&found, &criteria);
+            let selected = request.select(&found, &criteria, 0);
             let lines = selected.endpoints.iter().map(|it| format!("{} {} {}", it.address, it.zone, it.weight));
             lines.chain(selected.omitted_host.map(Into::into)).collect::<Vec<_>>()
         };

@@ -32,7 +32,7 @@ pub struct ZonePreference {
 }
 
 /// How much an instance is preferred. Lower is better, and the fields count in their order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct InstanceRank {
     /// Whether it is in service only because the servers do not hear from its host.
     pub has_unknown_health: bool,

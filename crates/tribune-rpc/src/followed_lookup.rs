@@ -156,6 +156,7 @@ impl FollowedLookup {
 
         let mut records = FederatedRecords::default();
         let mut slices = Vec::new();
+        let mut ranks = changes.outranked_by.into_iter();
         for ((datacenter, _), changes) in names.iter().zip(changes.slices) {
             let slice = match self.replicas().find(|(name, _)| *name == datacenter) {
                 Some((_, base)) => base.apply(&topic, changes)?,
@@ -169,7 +170,7 @@ impl FollowedLookup {
             let has_history = query.is_none() || slice.cursor().position.is_some();
             let version = if has_history { Some(rand::random()) } else { None };
             let found = FoundRecords::new(datacenter.clone(), Arc::clone(slice.state()), authority.clone());
-            records.parts.push(FoundRecords { query: query.clone(), version, ..found });
+            records.parts.push(FoundRecords { query: query.clone(), version, outranked_by: ranks.next(), ..found });
             slices.push(slice);
         }
         let service_names = changes.service_names.into_iter().map(Into::into).collect();

@@ -11,6 +11,7 @@ use envoy_types::pb::envoy::extensions::filters::network::http_connection_manage
 use envoy_types::pb::google::protobuf::{Any, UInt32Value};
 use prost::Message;
 use tribune_core::endpoints::{EndpointSet, ServiceEndpoint};
+use tribune_core::instance_rank::InstanceRank;
 
 pub(crate) const LISTENER: &str = "type.googleapis.com/envoy.config.listener.v3.Listener";
 pub(crate) const CLUSTER: &str = "type.googleapis.com/envoy.config.cluster.v3.Cluster";
@@ -62,22 +63,27 @@ pub(crate) fn cluster(name: &str) -> Any {
     pack(CLUSTER, &cluster)
 }
 
-/// Returns the endpoints of a name for a client in `zone`. Each datacenter is one priority, and the local one is two if
-/// the client has a zone.
+/// Returns the endpoints of a name for a client in `zone`. Each rank of each datacenter is one priority.
 pub(crate) fn assignment(name: &str, set: &EndpointSet, zone: Option<&str>) -> Any {
+    let mut ranked: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (position, datacenter) in set.datacenters.iter().enumerate() {
+        for it in &datacenter.endpoints {
+            let is_near = datacenter.is_local && Some(it.zone.as_str()) == zone;
+            let rank = InstanceRank { is_elsewhere: !is_near, ..it.rank };
+            ranked.entry((datacenter.tier, rank, position)).or_default().push(it);
+        }
+    }
+
     let mut assignment = endpoint::ClusterLoadAssignment { cluster_name: name.to_owned(), ..Default::default() };
     let mut priority = 0;
     let mut seen = HashSet::new();
-    for datacenter in &set.datacenters {
-        let is_near = |it: &&ServiceEndpoint| datacenter.is_local && Some(it.zone.as_str()) == zone;
-        let tiers: (Vec<_>, Vec<_>) = datacenter.endpoints.iter().partition(is_near);
-        for mut tier in <[_; 2]>::from(tiers) {
-            // Clients reject an address that appears twice, and a gap in the priorities.
-            tier.retain(|it| seen.len() < ENDPOINTS_MAX && seen.insert(it.address));
-            if !tier.is_empty() && priority < PRIORITIES_MAX {
-                assignment.endpoints.extend(localities(datacenter.datacenter.as_str(), priority, &tier));
-                priority += 1;
-            }
+    for ((.., position), mut endpoints) in ranked {
+        // Clients reject an address that appears twice, and a gap in the priorities.
+        endpoints.retain(|it| seen.len() < ENDPOINTS_MAX && seen.insert(it.address));
+        if !endpoints.is_empty() && priority < PRIORITIES_MAX {
+            let region = set.datacenters[position].datacenter.as_str();
+            assignment.endpoints.extend(localities(region, priority, &endpoints));
+            priority += 1;
         }
     }
     pack(ASSIGNMENT, &assignment)
@@ -87,16 +93,24 @@ pub(crate) fn assignment(name: &str, set: &EndpointSet, zone: Option<&str>) -> A
 fn localities(region: &str, priority: u32, endpoints: &[&ServiceEndpoint]) -> Vec<endpoint::LocalityLbEndpoints> {
     let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for it in endpoints {
-        groups.entry((it.zone.as_str(), u32::from(it.weight))).or_default().push(to_lb_endpoint(it));
+        groups.entry((it.zone.as_str(), u32::from(it.weight), it.rank)).or_default().push(to_lb_endpoint(it));
     }
-    let to_locality = |((zone, weight), lb_endpoints): ((&str, u32), Vec<_>)| endpoint::LocalityLbEndpoints {
-        locality: Some(base::Locality { region: region.into(), zone: zone.into(), sub_zone: weight.to_string() }),
+    let to_locality = |((zone, weight, rank), lb_endpoints): ((&str, u32, _), Vec<_>)| endpoint::LocalityLbEndpoints {
+        locality: Some(base::Locality { region: region.into(), zone: zone.into(), sub_zone: sub_zone(weight, rank) }),
         load_balancing_weight: Some(UInt32Value { value: weight * lb_endpoints.len() as u32 }),
         lb_endpoints,
         priority,
         ..Default::default()
     };
     groups.into_iter().map(to_locality).collect()
+}
+
+/// Names a locality within its zone. gRPC recognizes a priority in an update by its localities, so no two may share one.
+fn sub_zone(weight: u32, rank: InstanceRank) -> String {
+    if rank == InstanceRank::NEUTRAL {
+        return weight.to_string();
+    }
+    format!("{weight}-priority-{}{}", rank.priority, if rank.has_unknown_health { "-unknown" } else { "" })
 }
 
 fn to_lb_endpoint(it: &ServiceEndpoint) -> endpoint::LbEndpoint {
@@ -124,10 +138,12 @@ mod tests {
         let datacenter = |(at, endpoints): (usize, &&[(u16, &str, u16)])| DatacenterEndpoints {
             datacenter: DatacenterName::new(format!("dc{}", at + 1)).unwrap(),
             is_local: at == 0,
+            tier: at,
             endpoints: Vec::from_iter(endpoints.iter().map(|&(port, zone, weight)| ServiceEndpoint {
                 address: ([10, 0, 0, 1], port).into(),
                 zone: zone.into(),
                 weight,
+                rank: InstanceRank::NEUTRAL,
             })),
             omitted_host: None,
         };
@@ -155,6 +171,38 @@ mod tests {
         let remote = ["2 dc2/ weight 1 of 1", "2 dc2/b weight 1 of 1"];
         assert_eq!(describe(set, Some("b")), [&own[..], &remote].concat());
         assert!(describe(set, None)[..3].iter().all(|line| line.starts_with("0 dc1")));
+    }
+
+    #[test]
+    fn instances_are_ordered_by_tier_health_priority_zone_and_datacenter() {
+        let order = |remote_tier| {
+            let datacenter = |name: &str, tier, instances: &[(&str, u16, bool)]| {
+                let endpoints = instances.iter().zip(1..).map(|(&(zone, priority, has_unknown_health), port)| {
+                    let address = ([10, 0, 0, u8::from(name == "dc1")], port).into();
+                    let rank = InstanceRank { priority, has_unknown_health, ..InstanceRank::NEUTRAL };
+                    ServiceEndpoint { address, zone: zone.into(), weight: 1, rank }
+                });
+                let datacenter = DatacenterName::new(name).unwrap();
+                DatacenterEndpoints {
+                    datacenter,
+                    is_local: name == "dc1",
+                    tier,
+                    endpoints: endpoints.collect(),
+                    omitted_host: None,
+                }
+            };
+            let local = datacenter("dc1", 0, &[("a", 0, true), ("a", 70, false), ("b", 1, false), ("a", 1, false)]);
+            let remote = datacenter("dc2", remote_tier, &[("a", 1, false), ("a", 0, false)]);
+            let set = EndpointSet { datacenters: vec![local, remote], ..EndpointSet::default() };
+            let decoded = endpoint::ClusterLoadAssignment::decode(&*assignment("web", &set, Some("a")).value).unwrap();
+            assert!(decoded.endpoints.iter().map(|it| it.priority).eq(0..6));
+            let localities = decoded.endpoints.into_iter().map(|it| it.locality.unwrap());
+            localities.map(|it| format!("{}/{}/{}", it.region, it.zone, it.sub_zone)).collect::<Vec<_>>().join(" ")
+        };
+        let failover = "dc1/a/1 dc1/b/1 dc1/a/1-priority-70 dc1/a/1-priority-0-unknown dc2/a/1-priority-0 dc2/a/1";
+        assert_eq!(order(1), failover);
+        let union = "dc2/a/1-priority-0 dc1/a/1 dc1/b/1 dc2/a/1 dc1/a/1-priority-70 dc1/a/1-priority-0-unknown";
+        assert_eq!(order(0), union);
     }
 
     #[test]

@@ -261,6 +261,12 @@ impl LookupPlan {
         {
             ranked.retain(|(rank, ..)| *rank <= needed);
         }
+        if self.selection == DatacenterSelection::WithFallbacks {
+            let ranks: Vec<_> = ranked.iter().map(|(rank, ..)| *rank).collect();
+            for (rank, _, part) in &mut ranked {
+                part.outranked_by = Some(ranks.partition_point(|other| *other < *rank));
+            }
+        }
         parts.extend(ranked.into_iter().map(|(.., part)| part));
     }
 

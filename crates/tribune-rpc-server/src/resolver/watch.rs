@@ -191,7 +191,10 @@ impl ServerResolver {
 
         // Local indexes do not cover other datacenters, so a hash stands for the rest of the result.
         let is_planned_here = outcome.inputs.local.is_some();
-        let parts: Vec<_> = records.parts.iter().map(|part| identify(part, topic.as_ref(), is_planned_here)).collect();
+        let mut parts: Vec<_> =
+            records.parts.iter().map(|part| identify(part, topic.as_ref(), is_planned_here)).collect();
+        // A rank can change while the order does not.
+        parts.extend(records.parts.iter().filter_map(|part| Some(part.outranked_by? as u64)));
         outcome.version.hash = FixedState::default().hash_one((parts, &records.unreachable, service_names, denial));
         Ok(outcome)
     }

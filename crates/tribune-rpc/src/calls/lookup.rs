@@ -68,6 +68,9 @@ pub struct LookupResponse {
 pub struct LookupChanges {
     /// The changes to each part.
     pub slices: Vec<SliceChanges>,
+    /// [`outranked_by`](tribune_core::FoundRecords::outranked_by) of each part, or empty if they have none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub outranked_by: Vec<usize>,
     /// What the caller needs of the prepared query, with its template rendered.
     pub query: Option<PreparedQueryDefinition>,
     /// The names of the services, if those were looked up.

@@ -107,6 +107,13 @@ fn known_health_beats_every_cause_of_unknown_health() {
 }
 
 #[test]
+fn fallbacks_say_which_datacenters_share_a_rank() {
+    let (_, records) = run(DatacenterSelection::WithFallbacks, &["healthy", "healthy cut", "guarded", "healthy"]);
+    let outranked_by: Vec<_> = records.parts.iter().map(|part| part.outranked_by).collect();
+    assert_eq!(outranked_by, [0, 0, 2, 3].map(Some));
+}
+
+#[test]
 fn last_instances_stay_without_an_alternative() {
     for cause in CAUSES {
         check(DatacenterSelection::First, &[cause, "failed"], "dc1");
