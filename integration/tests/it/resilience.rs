@@ -25,6 +25,7 @@ mod slow_transfers;
 mod staleness;
 mod steering;
 mod stream_floods;
+mod tie_breaker;
 mod undelivered_results;
 mod watch_floods;
 mod without_proc;
