@@ -1,9 +1,20 @@
-//! The top-level help, which lists the commands by task. clap can only list them under one heading.
+//! The top-level help, which says where to start and lists the commands by task. clap can only list them under one
+//! heading.
 
 use clap::Command;
 use terminal_size::{Width, terminal_size};
 
 use crate::columns::wrap_text;
+
+/// The first commands of a new user, who cannot pick them out of the full list. It fits 80 columns.
+const WHERE_TO_START: &str = "\
+Where to start:
+  tribune demo                          Try it on this machine, without root
+  sudo tribune init -datacenter=dc1     Set up the first server
+  sudo tribune invite -client > FILE    There, invite another host (or -server)
+  sudo tribune join -invite-file=FILE   On that host, join with the invitation
+  sudo tribune status                   See what is wrong, and what to do
+";
 
 /// The headings and their commands, most used first.
 const GROUPS: [(&str, &[&str]); 7] = [
@@ -32,7 +43,7 @@ const COLUMNS_DEFAULT: usize = 100;
 pub(in crate::cli) fn with_groups(tree: Command) -> Command {
     let columns = terminal_size().map(|(Width(columns), _)| usize::from(columns));
     let columns = columns.or_else(|| std::env::var("COLUMNS").ok()?.parse().ok()).unwrap_or(COLUMNS_DEFAULT);
-    let mut template = String::from("{about}\n\n{usage-heading} {usage}\n");
+    let mut template = format!("{{about}}\n\n{WHERE_TO_START}\n{{usage-heading}} {{usage}}\n");
     for (heading, names) in GROUPS {
         template.push_str(&format!("\n{heading}:\n"));
         for command in names.iter().filter_map(|name| tree.find_subcommand(name)) {
@@ -59,5 +70,11 @@ mod tests {
         assert_eq!(grouped, all);
         let help = crate::cli::help::text(tree, &[]);
         assert!(help.contains("\n\nDiagnostic commands:\n  status        Shows "), "{help}");
+    }
+
+    #[test]
+    fn the_help_begins_with_where_to_start() {
+        let help = crate::cli::help::text(build_command_tree(), &[]);
+        assert_eq!(help.split("\n\n").nth(1), Some(WHERE_TO_START.trim_end()), "{help}");
     }
 }
