@@ -1,6 +1,8 @@
 //! The available benchmarks, named as `--only` accepts them.
 
 mod cluster;
+#[cfg(target_os = "linux")]
+mod delay_line;
 mod dns;
 mod failover;
 mod fleet;
@@ -15,6 +17,7 @@ mod renew;
 mod restart;
 mod wan;
 mod wan_idle;
+mod wan_lossy;
 mod wan_read;
 mod watch;
 
@@ -33,6 +36,7 @@ pub(crate) use register::{CATALOG_MANY, LOAD_BYTES, LOAD_RATE};
 pub(crate) use restart::{LIMIT as RESTART_LIMIT, SERVING, once as restart};
 pub(crate) use wan::{Distance, INSTANCES as WAN_INSTANCES, round as wan};
 pub(crate) use wan_idle::{IdleArguments, once as wan_idle};
+pub(crate) use wan_lossy::DistantSites;
 pub(crate) use wan_read::LossyFederation;
 pub(crate) use watch::parked;
 
@@ -76,6 +80,8 @@ pub(crate) enum Figure {
     WanIdle,
     /// Two datacenters at 100 ms and 1% loss: the round trips and bytes of a `?dc=` read. Needs root.
     WanRead,
+    /// The production shape at 100 ms and 1% loss: remote requests, a hung leader and a cut line. Needs root.
+    WanLossy,
     /// TLS, ACLs and client agents: the bytes and CPU time that a change costs. See `--figures`.
     Fleet,
 }
@@ -120,6 +126,7 @@ impl Figure {
             | Self::Production
             | Self::WanIdle
             | Self::WanRead
+            | Self::WanLossy
             | Self::Fleet => Ok(Readings::new()),
         }
     }
@@ -131,7 +138,14 @@ impl Figure {
     pub(crate) fn is_single(self) -> bool {
         !matches!(
             self,
-            Self::Parked | Self::Nacos | Self::Wan | Self::Production | Self::WanIdle | Self::WanRead | Self::Fleet
+            Self::Parked
+                | Self::Nacos
+                | Self::Wan
+                | Self::Production
+                | Self::WanIdle
+                | Self::WanRead
+                | Self::WanLossy
+                | Self::Fleet
         ) && !Self::CLUSTERED.contains(&self)
     }
 
@@ -156,4 +170,32 @@ impl Figure {
 /// Runs a load from blocking code.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     Handle::current().block_on(future)
+}
+
+/// Other systems have no packet sockets.
+#[cfg(not(target_os = "linux"))]
+mod delay_line {
+    pub(super) enum DelayLine {}
+
+    impl DelayLine {
+        pub(super) fn open(_: std::time::Duration) -> anyhow::Result<Self> {
+            anyhow::bail!("a line with packet loss needs Linux")
+        }
+
+        pub(super) fn hosts(&self, _: usize) -> Vec<tribune_integration::Host> {
+            match *self {}
+        }
+
+        pub(super) fn set_congestion_control(&self, _: &str) -> anyhow::Result<()> {
+            match *self {}
+        }
+
+        pub(super) fn lose(&self, _: u8) {
+            match *self {}
+        }
+
+        pub(super) fn bytes(&self) -> u64 {
+            match *self {}
+        }
+    }
 }

@@ -5,7 +5,8 @@ use tribune_integration::{ClusterSettings, TestCluster};
 
 use crate::Bench;
 use crate::figure::{
-    self, Distance, Figure, FleetFigure, LossyFederation, ProductionLoad, ProductionShape, ReadRates, WAN_INSTANCES,
+    self, Distance, DistantSites, Figure, FleetFigure, LossyFederation, ProductionLoad, ProductionShape, ReadRates,
+    WAN_INSTANCES,
 };
 use crate::server::Program;
 
@@ -157,6 +158,35 @@ impl Bench {
                     self.note(&format!("wan-read at {size} instances"), size, &program.label, federation.round(size));
                 }
             }
+        }
+    }
+
+    /// Measures two distant sites, for one binary at a time. The faults come last. Blocks.
+    pub(crate) fn distant(&mut self, programs: &[Program]) {
+        if !self.arguments.only.contains(&Figure::WanLossy) {
+            return;
+        }
+        let rounds = self.arguments.rounds;
+        for program in programs {
+            let label = &program.label;
+            self.progress.set_status(format!("{label}: starting two distant sites"));
+            let mut sites = match DistantSites::start(program, &self.arguments) {
+                Ok(sites) => sites,
+                Err(error) => {
+                    self.fail(&format!("wan-lossy of {label}"), &error);
+                    continue;
+                }
+            };
+            for round in 1..=rounds {
+                self.progress.set_status(format!("{label}: wan-lossy, requests, round {round} of {rounds}"));
+                self.note("wan-lossy, requests", 0, label, sites.requests());
+            }
+            for round in 1..=rounds {
+                self.progress.set_status(format!("{label}: wan-lossy, hung leader, round {round} of {rounds}"));
+                self.note("wan-lossy, hung leader", 0, label, sites.hang_leader());
+            }
+            self.progress.set_status(format!("{label}: wan-lossy, cut line"));
+            self.note("wan-lossy, cut line", 0, label, sites.cut_line());
         }
     }
 

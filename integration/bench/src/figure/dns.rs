@@ -233,7 +233,7 @@ fn connect(address: SocketAddr) -> Result<UdpSocket> {
 }
 
 /// Returns whether `message` has no error, is not truncated and holds ten records.
-fn is_right(message: &[u8]) -> bool {
+pub(super) fn is_right(message: &[u8]) -> bool {
     let truncated = message.get(2).is_none_or(|flags| flags & 0x02 != 0);
     let code = message.get(3).map(|flags| flags & 0x0f);
     let count = message.get(6..8).map(|count| usize::from(u16::from_be_bytes([count[0], count[1]])));

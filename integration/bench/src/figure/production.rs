@@ -5,7 +5,7 @@
 //! Each agent chooses its own server. The code blocks, and enters the runtime only for loads.
 
 mod lone_write;
-mod setup;
+pub(super) mod setup;
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,14 +1,12 @@
 //! The round trips and bytes of a forwarded read on a line with delay and packet loss.
 
-#[cfg(target_os = "linux")]
-mod delay_line;
-
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use tribune_integration::{Federation, FederationSettings, Member, Network, Request};
+use tribune_integration::{Federation, FederationSettings, Member, Request};
 
+use super::delay_line::DelayLine;
 use super::wan::DATACENTER;
 use super::{Readings, block_on};
 use crate::dataset::{self, registration_on};
@@ -16,9 +14,9 @@ use crate::record::Measure;
 use crate::server::Program;
 use crate::wire::request;
 
-const ROUND_TRIP: Duration = Duration::from_millis(100);
+pub(super) const ROUND_TRIP: Duration = Duration::from_millis(100);
 /// The share of packets that is lost in each direction.
-const LOSS_PERCENT: u8 = 1;
+pub(super) const LOSS_PERCENT: u8 = 1;
 /// Number of timed reads per round and kind of client. Their mean is reported, because a median would hide the losses.
 const READS: u32 = 20;
 /// Number of reads before those, in which the congestion window adapts to the kind of client.
@@ -37,8 +35,7 @@ const GZIP: [Measure; 2] = [
 /// Two datacenters with one server each. The fields are dropped in this order.
 pub(crate) struct LossyFederation {
     federation: Federation,
-    line: delay_line::DelayLine,
-    _network: Network,
+    line: DelayLine,
 }
 
 impl LossyFederation {
@@ -47,10 +44,8 @@ impl LossyFederation {
 
     /// Starts the datacenters, and registers a service of each size in the second. Blocks.
     pub(crate) fn start(program: &Program) -> Result<Self> {
-        let network = Network::create(2)?;
-        let line = delay_line::DelayLine::open(&network, ROUND_TRIP / 2)?;
-        let member =
-            |name, host: usize| Member { hosts: vec![network.hosts()[host].clone()], ..Member::new(name, 1, 0) };
+        let line = DelayLine::open(ROUND_TRIP / 2)?;
+        let member = |name, end| Member { hosts: line.hosts(end), ..Member::new(name, 1, 0) };
         let federation = Federation::start_with(FederationSettings {
             program: program.under_test(),
             linked: false,
@@ -63,9 +58,8 @@ impl LossyFederation {
             };
             block_on(dataset::send_all(federation.dc(1).http(0), 0..size, instance))?;
         }
-        network.lose(0, 1, LOSS_PERCENT)?;
-        network.lose(1, 0, LOSS_PERCENT)?;
-        Ok(Self { federation, line, _network: network })
+        line.lose(LOSS_PERCENT);
+        Ok(Self { federation, line })
     }
 
     /// Reads the service of this size with both kinds of client. Blocks.
@@ -96,20 +90,4 @@ fn repeat(read: &Request, address: SocketAddr, count: u32) -> Result<()> {
         ensure!(response.status == 200, "{}: {} {}", read.target, response.status, response.text());
     }
     Ok(())
-}
-
-/// Other systems have no packet sockets.
-#[cfg(not(target_os = "linux"))]
-mod delay_line {
-    pub(super) enum DelayLine {}
-
-    impl DelayLine {
-        pub(super) fn open(_: &tribune_integration::Network, _: std::time::Duration) -> anyhow::Result<Self> {
-            anyhow::bail!("wan-read needs Linux")
-        }
-
-        pub(super) fn bytes(&self) -> u64 {
-            match *self {}
-        }
-    }
 }

@@ -10,20 +10,24 @@ use crate::server::{Program, START_LIMIT};
 use crate::wire::{Connection, TOKEN};
 
 /// The datacenter of the client agent, which is the primary.
-const LOCAL: &str = "dc1";
+pub(crate) const LOCAL: &str = "dc1";
 /// Consul's gossip key. Tribune generates its own.
 const GOSSIP_KEY: &str = "dHJpYnVuZS1iZW5jaC1nb3NzaXAta2V5LTAwMDAwMDE=";
 
 /// Starts three servers and a client agent, and a second datacenter of one server. Blocks until both accept [`TOKEN`].
 pub(super) fn start(program: &Program) -> Result<Federation> {
-    let settings = FederationSettings {
+    start_with(FederationSettings {
         program: program.under_test(),
         members: vec![Member::new(LOCAL, 3, 1), Member::new(wan::DATACENTER, 1, 0)],
         // The default of both binaries, which the harness would shorten. The harness also raises the connection limits
         // far above the number of clients.
         configuration: json!({"performance": {"raft_multiplier": 5}}),
         linked: false,
-    };
+    })
+}
+
+/// Like `start`, for any two datacenters of which only the first, [`LOCAL`], has client agents.
+pub(crate) fn start_with(settings: FederationSettings) -> Result<Federation> {
     let federation = if settings.program.is_consul() { start_consul(settings)? } else { start_tribune(&settings)? };
     federation.wait_joined()?;
 
@@ -54,13 +58,16 @@ fn start_consul(mut settings: FederationSettings) -> Result<Federation> {
     settings.members[1].joins = Some(vec![0]);
     let mut federation = Federation::launch(settings)?;
 
-    // The client agent would cache that its token does not exist yet.
-    let client = federation.dc(0).clients().start;
-    federation.dc_mut(0).kill(client)?;
+    // A client agent would cache that its token does not exist yet.
+    for client in federation.dc(0).clients() {
+        federation.dc_mut(0).kill(client)?;
+    }
     create_token(&federation, MANAGEMENT)?;
-    let agent = federation.dc_mut(0).node_mut(client);
-    agent.configure(&json!({"acl": {"tokens": {"default": TOKEN}}}))?;
-    agent.relaunch()?;
+    for client in federation.dc(0).clients() {
+        let agent = federation.dc_mut(0).node_mut(client);
+        agent.configure(&json!({"acl": {"tokens": {"default": TOKEN}}}))?;
+        agent.relaunch()?;
+    }
 
     federation.dc_mut(0).wait_formed()?;
     federation.dc_mut(1).wait_formed()?;
