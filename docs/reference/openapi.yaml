@@ -1197,6 +1197,8 @@ components:
         Node: {type: string}
         Address: {type: string}
         Status: {$ref: "#/components/schemas/SummaryStatus"}
+        Zone: {type: string, description: "The node's availability zone. Absent if it has none."}
+        External: {type: boolean, description: "True for a node without a liveness check, and otherwise absent."}
         Instances: {type: integer, description: Service instances on the node.}
         Critical: {type: integer, description: "Critical checks on the node, except those in maintenance."}
         Since: {$ref: "#/components/schemas/FailingSince"}

@@ -114,6 +114,12 @@ pub struct NodeSummary {
     /// The worst of all checks on it (`passing`, `warning` or `critical`), except those of instances in maintenance. It is
     /// `maintenance` if the node is in maintenance, or if nothing else is wrong and one of its instances is.
     pub status: String,
+    /// The node's availability zone, if it has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
+    /// Whether the node has no liveness check, as when it was registered without an agent.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub external: bool,
     /// Number of instances on the node.
     pub instances: usize,
     /// Number of critical checks on the node, except those of instances or nodes in maintenance.

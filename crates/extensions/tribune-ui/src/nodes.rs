@@ -1,5 +1,7 @@
 //! The node list: unhealthy nodes with their failing checks, and a compact grid of all nodes.
 
+mod agents;
+
 use std::collections::HashMap;
 
 use axum::response::Response;
@@ -8,8 +10,10 @@ use tribune_api::health::HealthCheck;
 use tribune_api::query_parameters::PercentEncoded;
 use tribune_api::summary::NodeSummary;
 
+use self::agents::{EXTERNAL, NodeAgents};
 use crate::api::{ApiFailure, ApiSession, ApiTarget, FOLLOW_WAIT};
 use crate::components::{Condition, Pages, counted, filter_field, panel};
+use crate::federation::refresh_period;
 use crate::health::{FailingSince, HealthCheckExt, cause_line, failing_checks};
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
@@ -33,11 +37,14 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         return Ok(unchanged);
     }
 
-    let problems = NodeProblems::load(&request.api).await;
+    let (problems, agents) = tokio::join!(NodeProblems::load(&request.api), NodeAgents::load(&request.api));
     let all = response.value.len();
     let mut nodes = response.value;
     let search_term = request.query.get("filter").unwrap_or_default().to_lowercase();
-    nodes.retain(|node| node.node.to_lowercase().contains(&search_term) || node.address.contains(&search_term));
+    nodes.retain(|node| {
+        let details = [agents.role(node), node.zone.as_deref(), agents.version(node)].into_iter().flatten();
+        details.chain([node.node.as_str(), &node.address]).any(|text| text.to_lowercase().contains(&search_term))
+    });
 
     let mut lines: Vec<&NodeSummary> = nodes.iter().collect();
     lines.sort_by_key(|node| std::cmp::Reverse((condition_of(node), problems.worst(node).map(weight))));
@@ -55,13 +62,15 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
                 @if failing > 0 { ", of which " (counted(failing, "needs attention", "need attention")) }
             }
         }
-        form.filters { (filter_field(request, "Filter by name or address", &[])) }
+        form.filters { (filter_field(request, "Filter by name, zone, role…", &[])) }
         @if nodes.is_empty() { (nothing(request, all)) }
-        @if !lines.is_empty() { (table(request, &lines, &problems)) }
+        @if !lines.is_empty() { (table(request, &lines, &problems, &agents)) }
         @if unhealthy > LINES_MAX && has_cells { p.muted { (unhealthy - LINES_MAX) " more are highlighted below." } }
         @if has_cells { (cells(request, &nodes[pages.range()])) (pages.links(request)) }
     };
-    Ok(Content::new(Tab::Nodes, "Nodes", body).following(response.index, response.age))
+    // An upgraded agent changes nothing in the catalog, so no blocking query reports the progress of an upgrade.
+    let period = if agents.versions_differ() { format!("/{}", refresh_period()) } else { String::new() };
+    Ok(Content::new(Tab::Nodes, "Nodes", body).following(format!("{}{period}", response.index), response.age))
 }
 
 fn condition_of(node: &NodeSummary) -> Condition {
@@ -77,14 +86,23 @@ fn nothing(request: &PageRequest, all: usize) -> Markup {
     }
 }
 
-fn table(request: &PageRequest, nodes: &[&NodeSummary], problems: &NodeProblems) -> Markup {
+fn table(request: &PageRequest, nodes: &[&NodeSummary], problems: &NodeProblems, agents: &NodeAgents) -> Markup {
+    let has_zones = nodes.iter().any(|node| node.zone.is_some());
+    let or_unknown =
+        |text: Option<&str>| html! { @if let Some(text) = text { (text) } @else { span.muted { "unknown" } } };
     html! {
         section.panel { table.list.stacked {
-            thead { tr { th { "Node" } th { "Address" } th.wide.number { "Instances" } th { "Status" } } }
+            thead { tr {
+                th { "Node" } th { "Address" } th { "Role" } @if has_zones { th { "Zone" } } th { "Version" }
+                th.wide.number { "Instances" } th { "Status" }
+            } }
             tbody { @for node in nodes {
                 tr data-key={ "node " (node.node) } {
                     td.name { (condition_of(node).sign()) a.row-link href=(request.link(&["nodes", &node.node])) { (node.node) } }
                     td.one-piece { code.muted { (node.address) } }
+                    td.one-piece data-label="Role" { (or_unknown(agents.role(node))) }
+                    @if has_zones { td.one-piece data-label="Zone" { (node.zone.as_deref().unwrap_or_default()) } }
+                    td.one-piece data-label="Version" { @if agents.role(node) != Some(EXTERNAL) { (or_unknown(agents.version(node))) } }
                     td.wide.number { (node.instances) }
                     td.fill { (problems.of(request, node)) }
                 }

@@ -18,7 +18,7 @@ use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
 
 /// Maximum wait for the parts that need the leader or every member.
-const DETAIL_WAIT_MAX: Duration = Duration::from_secs(2);
+pub(crate) const DETAIL_WAIT_MAX: Duration = Duration::from_secs(2);
 /// A disk with a smaller share of free space is highlighted.
 const FREE_PERCENT_MIN: u64 = 10;
 

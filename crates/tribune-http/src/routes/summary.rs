@@ -10,7 +10,8 @@ use tribune_api::summary::{BriefService, InstanceSummary, MAINTENANCE, NodeSumma
 use tribune_api::timestamp::format_rfc3339;
 use tribune_api::{ApiError, Layout, headers, json};
 use tribune_core::acl::{Access, Resource};
-use tribune_core::state::{InstanceView, NodeView, View};
+use tribune_core::locality::node_zone;
+use tribune_core::state::{InstanceView, LIVENESS_CHECK, NodeView, View};
 use tribune_core::{Check, DatacenterName, HealthStatus, InstanceId, ReadConsistency, Topic, Versioned};
 use tribune_history::History;
 
@@ -195,9 +196,13 @@ fn summarize_node(node: &NodeView<'_>, history: &History) -> NodeSummary {
         None => (MAINTENANCE, failing_since(checks().filter(|check| is_maintenance(check)), node.name(), history)),
     };
 
+    let record = &node.node().value;
+    let zone = node_zone(record.locality.as_deref(), |key| record.meta.get(key).map(|zone| zone.as_str()));
     NodeSummary {
         node: node.name().to_string(),
-        address: node.node().value.address.to_string(),
+        address: record.address.to_string(),
+        zone: zone.map(str::to_owned),
+        external: node.check(LIVENESS_CHECK).is_none(),
         status: status.to_owned(),
         instances: node.instances().count(),
         critical: failing.iter().filter(|check| check.value.status == HealthStatus::Critical).count(),
