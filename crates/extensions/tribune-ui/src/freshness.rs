@@ -114,9 +114,8 @@ pub(crate) fn notice(request: &PageRequest, content: &Content, context: &LayoutC
     let age = content.age.filter(|_| context.freshness != DataFreshness::NoLeader);
 
     html! {
-        p.notice.bad role="status" {
-            (Condition::Critical.sign())
-            (cause)
+        p.notice.bad[!content.explains_outage] role="status" {
+            @if !content.explains_outage { (Condition::Critical.sign()) (cause) }
             @if let Some(age) = age { "Showing cached data from " (duration_text(age)) " ago. " }
             @if shows_health { "Statuses are the last known ones, so passing is shown in gray." }
         }

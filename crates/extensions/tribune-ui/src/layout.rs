@@ -29,6 +29,8 @@ pub(crate) struct Content {
     pub(crate) age: Option<Duration>,
     /// The freshness that the body was rendered for, if it depends on that.
     pub(crate) freshness: Option<DataFreshness>,
+    /// Whether the body says why the data is not current, so that the notice above it need not.
+    pub(crate) explains_outage: bool,
     /// Whether the browser polls for updates because no blocking query is available.
     is_polled: bool,
 }
@@ -36,7 +38,16 @@ pub(crate) struct Content {
 impl Content {
     /// Creates a static page.
     pub(crate) fn new(tab: Tab, title: impl Into<String>, body: Markup) -> Self {
-        Self { title: title.into(), tab, body, version: None, age: None, freshness: None, is_polled: false }
+        Self {
+            title: title.into(),
+            tab,
+            body,
+            version: None,
+            age: None,
+            freshness: None,
+            explains_outage: false,
+            is_polled: false,
+        }
     }
 
     /// Makes the page live: it is rendered again when `version` changes.

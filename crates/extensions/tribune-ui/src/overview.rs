@@ -1,4 +1,8 @@
-//! The overview page: current problems, planned maintenance, the other datacenters, and recent changes.
+//! The overview page: current problems, planned maintenance, the services, the servers, the other datacenters, and
+//! recent changes.
+//!
+//! The headline sums up, and each incident is then described in one place: a fault of Tribune as a problem with its
+//! remedy, and a failing service or node as a row with its cause.
 
 mod causes;
 mod headline;
@@ -8,12 +12,12 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
-use tribune_api::diagnosis::{Problem, ProblemKind};
+use tribune_api::diagnosis::{ClusterStatus, Problem, ProblemKind};
 use tribune_api::federation::DatacenterBody;
 use tribune_api::query_parameters::PercentEncoded;
 use tribune_api::summary::ServiceSummary;
 
-use self::causes::{Causes, UnhealthyNode};
+use self::causes::{Causes, SERVERS, UnhealthyNode};
 use crate::Site;
 use crate::api::ApiFailure;
 use crate::components::{Condition, StatusCounts, counted, grouped, panel, unavailable};
@@ -23,7 +27,7 @@ use crate::health::{HealthCheckExt, cause_line, group_causes};
 use crate::history::{self, HistoryDigest};
 use crate::layout::{self, Content, FEDERATION_SECTIONS, SECTIONS, Tab};
 use crate::page_request::{PageRequest, see_other};
-use crate::{problems, services};
+use crate::{problems, servers, services};
 
 /// Maximum number of entries in each list. The services page lists the rest.
 const LISTED_MAX: usize = 10;
@@ -31,6 +35,9 @@ const LISTED_MAX: usize = 10;
 const CAUSES_MAX: usize = 2;
 /// Number of one-second polls for changes before the browser must send a new request. Matches `FOLLOW_WAIT`.
 const POLLS_MAX: usize = 10;
+/// The problems that only count what the list of unhealthy services and nodes shows with its causes.
+const LISTED_KINDS: [ProblemKind; 3] =
+    [ProblemKind::ServicesDown, ProblemKind::ChecksCritical, ProblemKind::NodesUnreachable];
 
 /// Redirects to the agent's own datacenter.
 pub(crate) async fn redirect_home(State(site): State<Arc<Site>>) -> Response {
@@ -98,7 +105,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let count_others = async {
         if signals.federation.is_federated() { signals.federation.count_services(request).await } else { Vec::new() }
     };
-    let (problems, services, causes, changes, datacenters) = tokio::join!(
+    let ((mut problems, status), services, causes, changes, datacenters) = tokio::join!(
         problems::load(request, &signals.federation, freshness),
         services::load(request, None),
         Causes::load(&request.api),
@@ -113,12 +120,21 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     }
 
     let freshness = freshness.with_age(services.age);
+    problems.retain(|problem| !LISTED_KINDS.contains(&problem.kind));
+    let explains_outage = problems.iter().any(|problem| match freshness {
+        DataFreshness::NoLeader => problem.kind == ProblemKind::NoLeader,
+        DataFreshness::Cached => {
+            problem.kind == ProblemKind::DatacenterUnreachable && problem.subject == request.api.datacenter
+        }
+        DataFreshness::Current | DataFreshness::NoServers => false,
+    });
     // Most users are not meant to read everything, so for them that is no fault.
     let (denied, problems) = problems.into_iter().partition(|problem| problem.kind == ProblemKind::QueryDenied);
     let federation = &signals.federation;
     let overview = OverviewData {
         problems,
         denied,
+        status,
         services: services.value,
         causes,
         changes,
@@ -127,7 +143,9 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         freshness,
     };
     let is_loading = overview.datacenters.iter().any(DatacenterHealth::is_loading);
-    Ok(live(overview.render(request), services.age).rendered_for(freshness).polled_if(is_loading))
+    let mut content = live(overview.render(request), services.age);
+    content.explains_outage = explains_outage;
+    Ok(content.rendered_for(freshness).polled_if(is_loading))
 }
 
 /// Everything that the page shows.
@@ -135,6 +153,7 @@ struct OverviewData<'a> {
     problems: Vec<Problem>,
     /// The parts of the diagnosis that the user may not read.
     denied: Vec<Problem>,
+    status: ClusterStatus,
     services: Vec<ServiceSummary>,
     causes: Causes,
     changes: Result<HistoryDigest, ApiFailure>,
@@ -147,9 +166,16 @@ struct OverviewData<'a> {
 impl OverviewData<'_> {
     fn render(mut self, request: &PageRequest) -> Markup {
         services::sort(&mut self.services, "");
+        let has_failed_server = self.problems.iter().any(|problem| problem.kind == ProblemKind::ServerFailed);
         let is_listed =
             |it: &&ServiceSummary| StatusCounts::of(it).condition().is_failure() && self.causes.has_own_failure(it);
-        let unhealthy: Vec<_> = self.services.iter().filter(is_listed).collect();
+        // The servers' own service would only repeat the failure of a server.
+        let services = self.services.iter().filter(|it| !has_failed_server || it.name != SERVERS);
+        let (unhealthy, others): (Vec<_>, Vec<_>) = services.partition(is_listed);
+        let others_title = if unhealthy.is_empty() { "Services" } else { "Other services" };
+        // A failed server needs a row only to name the services that ran on it.
+        let nodes = self.causes.nodes.iter().filter(|it| !self.is_failed_server(it) || !it.affected.is_empty());
+        let nodes: Vec<_> = nodes.collect();
         let instances: usize = self.services.iter().map(ServiceSummary::instances).sum();
         let changes = self.changes.as_ref().map_or_else(unavailable, |digest| digest.render(request));
         let title = if self.freshness.is_current() { "Unhealthy services and nodes" } else { "Last known failures" };
@@ -166,11 +192,13 @@ impl OverviewData<'_> {
             (problems::render(&self.problems))
             div.columns {
                 div {
-                    @if !unhealthy.is_empty() || !self.causes.nodes.is_empty() {
-                        (panel(title, all_unhealthy, self.failures(request, &unhealthy)))
+                    @if !unhealthy.is_empty() || !nodes.is_empty() {
+                        (panel(title, all_unhealthy, self.failures(request, &unhealthy, &nodes)))
                     }
                     @if !self.causes.planned.is_empty() { (panel("In maintenance", html! {}, self.planned(request))) }
                     @if self.services.is_empty() { (services::nothing(request, 0)) }
+                    @if !others.is_empty() { (services::section(request, others_title, &others)) }
+                    (servers::section(request, &self.status))
                     @if !self.datacenters.is_empty() {
                         @let details = html! { a href=(request.link(&["datacenters"])) { "Details" } };
                         (panel("Federation", details, map::render(request, &self.datacenters)))
@@ -181,12 +209,18 @@ impl OverviewData<'_> {
         }
     }
 
+    /// Returns whether a problem already reports that this node is down.
+    fn is_failed_server(&self, node: &UnhealthyNode) -> bool {
+        node.is_gone()
+            && self.problems.iter().any(|it| it.kind == ProblemKind::ServerFailed && it.subject == node.node())
+    }
+
     /// Renders the services with failing checks of their own, then the unhealthy nodes and the services they affect.
-    fn failures(&self, request: &PageRequest, unhealthy: &[&ServiceSummary]) -> Markup {
+    fn failures(&self, request: &PageRequest, unhealthy: &[&ServiceSummary], nodes: &[&UnhealthyNode]) -> Markup {
         html! {
             ul.problems {
                 @for service in unhealthy.iter().take(LISTED_MAX) { (self.unhealthy_service(request, service)) }
-                @for node in &self.causes.nodes { (self.unhealthy_node(request, node)) }
+                @for node in nodes { (self.unhealthy_node(request, node)) }
             }
             @if unhealthy.len() > LISTED_MAX { p.note { (counted(unhealthy.len() - LISTED_MAX, "more service", "more services")) } }
             @if self.causes.nodes_left_out > 0 {

@@ -8,7 +8,7 @@ use http::{Method, StatusCode};
 use maud::{Markup, html};
 use serde_json::value::RawValue;
 use tribune_api::diagnosis::{
-    Problem, ProblemSeverity, QueryFailure, StatusQuery, StatusResponses, StatusSource, diagnose,
+    ClusterStatus, Problem, ProblemSeverity, QueryFailure, StatusQuery, StatusResponses, StatusSource, diagnose,
 };
 
 use crate::api::{ApiFailure, ApiTarget, decode};
@@ -20,15 +20,15 @@ use crate::page_request::PageRequest;
 /// The time that a page waits for one request. Anything slower is reported as a problem.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Diagnoses the page's datacenter.
+/// Diagnoses the page's datacenter. Returns its problems, and the facts from which they follow.
 pub(crate) async fn load(
     request: &PageRequest,
     federation: &FederationState,
     freshness: DataFreshness,
-) -> Vec<Problem> {
+) -> (Vec<Problem>, ClusterStatus) {
     // Only this datacenter's view of its links can explain why another does not respond.
     if request.api.is_remote && matches!(freshness, DataFreshness::Cached | DataFreshness::NoServers) {
-        return federation.body.problems.clone();
+        return (federation.body.problems.clone(), ClusterStatus::default());
     }
     let known = StatusResponses {
         datacenter: request.api.datacenter.clone(),
@@ -37,7 +37,8 @@ pub(crate) async fn load(
         has_leader: freshness.is_current(),
         ..StatusResponses::default()
     };
-    diagnose(&Box::pin(known.collect(request)).await.into(), request.now)
+    let status = Box::pin(known.collect(request)).await.into();
+    (diagnose(&status, request.now), status)
 }
 
 /// Renders each problem with its remedy.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use axum::response::Response;
 use maud::{Markup, html};
 use serde::Deserialize;
+use tribune_api::diagnosis::ClusterStatus;
 use tribune_api::health::HealthCheck;
 use tribune_api::operator::{AutopilotRole, AutopilotState, KeyringPool};
 use tribune_api::servers::{DiskUsageBody, ServerBody, ServersBody};
@@ -61,8 +62,10 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let ServersBody { servers, versions } = &response.value;
     let autopilot = state.as_ref().ok().map(|it| &it.value);
 
+    let failures = autopilot.filter(|state| !state.servers.is_empty()).map(|state| state.failure_tolerance);
+
     let body = html! {
-        div.heading { h1 { "Servers" } p.muted { (tolerance(autopilot, servers.len())) } }
+        div.heading { h1 { "Servers" } p.muted { (tolerance(failures, servers.len())) } }
         section.panel {
             table.list.stacked {
                 thead { tr {
@@ -80,6 +83,39 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         }
     };
     Ok(Content::new(Tab::Servers, "Servers", body).following("", response.age).polled())
+}
+
+/// Renders the servers for the overview. It uses the facts of the diagnosis, and so needs no request to each server.
+pub(crate) fn section(request: &PageRequest, status: &ClusterStatus) -> Markup {
+    let servers = &status.servers;
+    let has_zones = servers.iter().any(|server| server.zone.is_some());
+    let body = html! {
+        @if servers.is_empty() {
+            p.note { "The servers are unknown: your token may not read them, or they did not respond." }
+        } @else {
+            table.list {
+                thead { tr { th { "Server" } th { "Role" } @if has_zones { th { "Zone" } } th.wide { "Version" } } }
+                tbody { @for server in servers {
+                    tr data-key={ "server " (server.name) } {
+                        td.name {
+                            (condition_of(server.is_alive, server.is_healthy).sign())
+                            // Raft may list a former server, of which it knows only the address.
+                            @if server.name.is_empty() { (server.address) }
+                            @else { a.row-link href=(request.link(&["nodes", &server.name])) { (server.name) } }
+                        }
+                        td.one-piece { @if server.is_alive { (raft_role(Some(&server.role))) } @else { span.state.bad { "Down" } } }
+                        @if has_zones { td { (server.zone.as_deref().unwrap_or_default()) } }
+                        td.wide { (server.version) }
+                    }
+                } }
+            }
+            // The problem of a failed server says how many more may fail.
+            @if status.failure_tolerance.is_some() && servers.iter().all(|server| server.is_alive) {
+                p.note { (tolerance(status.failure_tolerance, servers.len())) }
+            }
+        }
+    };
+    panel("Servers", html! { a href=(request.link(&["servers"])) { "Details" } }, body)
 }
 
 /// Recommends a snapshot only if the datacenter may have no built-in CA, because a snapshot would lack that.
@@ -102,9 +138,9 @@ fn backup(datacenter: &str, state: Option<&AutopilotState>) -> Markup {
     panel("Backup", html! {}, body)
 }
 
-fn tolerance(state: Option<&AutopilotState>, servers: usize) -> String {
+fn tolerance(failures: Option<usize>, servers: usize) -> String {
     let all = counted(servers, "server", "servers");
-    match state.filter(|state| !state.servers.is_empty()).map(|state| state.failure_tolerance) {
+    match failures {
         None if servers == 0 => "No servers are visible to your token".to_owned(),
         None => all,
         Some(0) if servers == 1 => format!("{all}; writes fail if it goes down"),
@@ -120,12 +156,7 @@ fn line(request: &PageRequest, server: &ServerBody, state: Option<&AutopilotStat
         .filter(|it| it.status != AutopilotRole::Leader)
         .map(|it| reports().map(|it| it.last_index).max().unwrap_or_default() - it.last_index);
 
-    let condition = match (server.alive, report.is_none_or(|report| report.healthy)) {
-        (false, _) => Condition::Critical,
-        (true, false) => Condition::Warning,
-        (true, true) => Condition::Passing,
-    };
-
+    let condition = condition_of(server.alive, report.is_none_or(|report| report.healthy));
     let liveness =
         HealthCheck { node: server.name.clone(), check_id: LIVENESS_CHECK.to_owned(), ..HealthCheck::default() };
 
@@ -134,14 +165,8 @@ fn line(request: &PageRequest, server: &ServerBody, state: Option<&AutopilotStat
             td.name { (condition.sign()) a.row-link href=(request.link(&["nodes", &server.name])) { (server.name) } }
             td.one-piece { code.muted { (server.address) } }
             td.one-piece {
-                @match report.map(|report| &report.status) {
-                    _ if !server.alive => (condition.since("Down", since.of(&liveness), request.now)),
-                    Some(AutopilotRole::Leader) => strong { "Leader" },
-                    Some(AutopilotRole::Voter) => "Follower",
-                    Some(AutopilotRole::NonVoter) => "Non-voter",
-                    Some(AutopilotRole::Other(role)) => (role),
-                    Some(AutopilotRole::Unknown) | None => span.muted { "unknown" },
-                }
+                @if server.alive { (raft_role(report.map(|report| &report.status))) }
+                @else { (condition.since("Down", since.of(&liveness), request.now)) }
             }
             td.wide { @if let Some(lag) = lag { (counted(usize::try_from(lag).unwrap_or(usize::MAX), "entry", "entries")) } }
             td.one-piece { @if let Some(disk) = &server.disk { (disk_usage(disk)) } }
@@ -152,6 +177,26 @@ fn line(request: &PageRequest, server: &ServerBody, state: Option<&AutopilotStat
                     None => span.muted { "no TLS" },
                 }
             }
+        }
+    }
+}
+
+fn condition_of(is_alive: bool, is_healthy: bool) -> Condition {
+    match (is_alive, is_healthy) {
+        (false, _) => Condition::Critical,
+        (true, false) => Condition::Warning,
+        (true, true) => Condition::Passing,
+    }
+}
+
+fn raft_role(role: Option<&AutopilotRole>) -> Markup {
+    html! {
+        @match role {
+            Some(AutopilotRole::Leader) => strong { "Leader" },
+            Some(AutopilotRole::Voter) => "Follower",
+            Some(AutopilotRole::NonVoter) => "Non-voter",
+            Some(AutopilotRole::Other(role)) => (role),
+            Some(AutopilotRole::Unknown) | None => span.muted { "unknown" },
         }
     }
 }

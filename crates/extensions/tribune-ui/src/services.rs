@@ -8,13 +8,17 @@ use tribune_api::summary::ServiceSummary;
 
 use crate::api::{ApiFailure, ApiTarget, DecodedResponse, FOLLOW_WAIT};
 use crate::clients::{self, rate_text};
-use crate::components::{Condition, Pages, StatusCounts, choice, copyable, counted, filter_field, grouped, tag_list};
+use crate::components::{
+    Condition, Pages, StatusCounts, choice, copyable, counted, filter_field, grouped, panel, tag_list,
+};
 use crate::federation::count_services_in;
 use crate::layout::{self, Content, Tab};
 use crate::page_request::PageRequest;
 
 /// Number of rows per page, small enough to scan and to load quickly.
 const PAGE_LINES: usize = 100;
+/// Number of rows on the overview, which leaves room for the servers on the first screen.
+const SECTION_LINES: usize = 8;
 
 pub(crate) async fn show(request: PageRequest) -> Response {
     let content = content(&request).await;
@@ -138,6 +142,23 @@ pub(crate) fn nothing(request: &PageRequest, all: usize) -> Markup {
     }
 }
 
+/// Renders the first few of `services` for the overview.
+pub(crate) fn section(request: &PageRequest, title: &str, services: &[&ServiceSummary]) -> Markup {
+    let all = request.link(&["services"]);
+    let body = html! {
+        table.list {
+            thead { tr { th { "Service" } th { "Instances" } th.wide.fill { "Tags" } } }
+            tbody { @for service in services.iter().take(SECTION_LINES) {
+                tr data-key={ "service " (service.name) } { (name_and_counts(request, service)) td.wide.fill { (tag_list(&service.tags)) } }
+            } }
+        }
+        @if services.len() > SECTION_LINES {
+            p.note { a href=(all) { (counted(services.len() - SECTION_LINES, "more service", "more services")) } }
+        }
+    };
+    panel(title, html! { a href=(all) { "View all" } }, body)
+}
+
 fn table(request: &PageRequest, services: &[ServiceSummary], rates: &HashMap<String, f64>) -> Markup {
     let heading = |order: &str, name: &str| {
         let chosen = request.query.get("sort").unwrap_or_default() == order;
@@ -168,15 +189,23 @@ fn line(request: &PageRequest, service: &ServiceSummary, rate: f64) -> Markup {
 
     html! {
         tr data-key={ "service " (service.name) } {
-            td.name { (Condition::optional_sign(condition)) a.row-link href=(request.link(&["services", &service.name])) { (service.name) } }
-            td.one-piece {
-                @if condition.is_some() { (counts.bar()) (counts.passing) " of " (counts.total()) } @else { span.muted { "unknown" } }
-            }
+            (name_and_counts(request, service))
             td.wide.one-piece {
                 @if let Some(condition) = condition.filter(|it| *it != Condition::Passing) { (condition.since(counts.status_text(), since, request.now)) }
             }
             td.wide.number { (rate_text(rate)) }
             td.wide.fill { (tag_list(&service.tags)) }
+        }
+    }
+}
+
+fn name_and_counts(request: &PageRequest, service: &ServiceSummary) -> Markup {
+    let counts = StatusCounts::of(service);
+    let condition = (counts.total() > 0).then(|| counts.condition());
+    html! {
+        td.name { (Condition::optional_sign(condition)) a.row-link href=(request.link(&["services", &service.name])) { (service.name) } }
+        td.one-piece {
+            @if condition.is_some() { (counts.bar()) (counts.passing) " of " (counts.total()) } @else { span.muted { "unknown" } }
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::health::{FailingSince, HealthCheckExt, failing_checks};
 /// Maximum number of unhealthy nodes that are shown and queried for their services. The nodes page lists the rest.
 const NODES_MAX: usize = 10;
 /// Every server registers itself under this name.
-const SERVERS: &str = "consul";
+pub(super) const SERVERS: &str = "consul";
 
 /// The causes of a datacenter's unhealthy services.
 #[derive(Debug, Default)]

@@ -5,7 +5,6 @@ use maud::{Markup, html};
 use tribune_api::summary::ServiceSummary;
 
 use super::OverviewData;
-use super::causes::Causes;
 use crate::components::{Condition, StatusCounts, counted, grouped};
 use crate::freshness::DataFreshness;
 use crate::health::HealthCheckExt;
@@ -24,9 +23,9 @@ pub(super) fn render(request: &PageRequest, overview: &OverviewData<'_>, unhealt
         }
         problems.extend(services_in(Condition::Critical, unhealthy));
         problems.extend(services_in(Condition::Warning, unhealthy));
-        problems.extend(failed_nodes(&overview.causes));
+        problems.extend(failed_nodes(overview));
     } else {
-        // The notice above the headline gives the reason.
+        // The notice above the headline or a problem below it gives the reason.
         problems.push((Condition::Critical, html! { "The health of " (request.api.datacenter) " is unknown" }));
     }
     problems.extend(of_federation(request, overview));
@@ -80,8 +79,10 @@ fn services_in(condition: Condition, services: &[&ServiceSummary]) -> Option<Hea
     ))
 }
 
-fn failed_nodes(causes: &Causes) -> Option<HeadlineProblem> {
-    let nodes = &causes.nodes;
+/// A failed server is left out, because it counts among the problems of the datacenter.
+fn failed_nodes(overview: &OverviewData<'_>) -> Option<HeadlineProblem> {
+    let causes = &overview.causes;
+    let nodes: Vec<_> = causes.nodes.iter().filter(|node| !overview.is_failed_server(node)).collect();
     let worst = nodes.iter().map(|node| node.check.condition()).max()?;
     Some((
         worst,
