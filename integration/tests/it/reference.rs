@@ -4,6 +4,7 @@
 
 mod cli;
 mod configuration;
+mod definitions;
 mod links;
 mod metrics;
 mod page;
