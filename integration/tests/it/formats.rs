@@ -2,12 +2,19 @@
 //!
 //! Each directory in `integration/releases` has those files, and the responses that the release gave with them.
 //! `UPDATE=1` adds the directory of the current version. Existing ones never change.
+//!
+//! 0.1.0 has two: `0.1.0` was recorded when the formats were frozen, and `0.1.0-level3` after feature levels 2 and 3
+//! had been added.
 
+mod alerts;
 mod contents;
 mod enums;
+mod records;
+mod shared_keys;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
@@ -21,12 +28,14 @@ use tribune_core::Command;
 use tribune_core::acl::InvitedRole;
 use tribune_core::state::SnapshotRecord;
 use tribune_core::takeover::{ActiveRegistry, TakeoverState};
+use tribune_integration::Backend;
 use tribune_integration::agent::Agent;
 use tribune_integration::machine::{AGENT_FILE, MANAGEMENT_FILE, Machine, OVERRIDES_FILE, succeeded, tribune};
 use tribune_integration::step::{step, wait};
 
 use crate::repository;
 use contents::{BACKUP_READS, HOST_READS, NODE_READS, REMOTE_ADDRESS, STATE_READS};
+use records::{ALL_KINDS, RESTORED_KINDS};
 
 const HOST_FILE: &str = "server.tar.gz";
 const SNAPSHOT_FILE: &str = "backup.snap";
@@ -35,6 +44,12 @@ const SECRET_FILE: &str = "backup-secret.txt";
 const INVITATION_FILE: &str = "invitation.txt";
 const RESPONSES_FILE: &str = "responses.json";
 
+/// The name under which the responses have the summary of the server's records.
+const RECORDS: &str = "records";
+
+/// Fields of a response that describe the running leader, not what it has stored.
+const UNSTORED_FIELDS: [&str; 2] = ["LagSeconds", "Failure"];
+
 /// What the archived configuration has instead of the host's directory and address.
 const ROOT: &str = "@ROOT@/";
 const ADDRESS: &str = "@ADDRESS@";
@@ -42,7 +57,8 @@ const ADDRESS: &str = "@ADDRESS@";
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn the_current_version_has_its_files() {
-    let release = directory().join(env!("CARGO_PKG_VERSION"));
+    let version = env!("CARGO_PKG_VERSION");
+    let release = directory().join(if version == "0.1.0" { "0.1.0-level3" } else { version });
     if !release.exists() && std::env::var_os("UPDATE").is_some() {
         step("record the release", || record(&release));
     }
@@ -52,43 +68,48 @@ fn the_current_version_has_its_files() {
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_server_starts_on_the_files_of_every_release() {
-    for release in releases() {
+    for_each_release(|release| {
         let mut server = host();
-        step("unpack", || unpack(&release, &server));
+        step("unpack", || unpack(release, &server));
         server.start();
         server.wait_for_management();
 
         let agent = server.operator();
         let reads = [STATE_READS.as_slice(), &NODE_READS].concat();
         // The end of the history moves when the server starts.
-        wait("the responses are unchanged", || has_responses(&agent, &release, &reads, "Cursor"));
-        wait("the same hosts are enrolled", || has_responses(&agent, &release, &HOST_READS, "Address"));
+        wait("the responses are unchanged", || has_responses(&agent, release, &reads, "Cursor"));
+        wait("the same hosts are enrolled", || has_responses(&agent, release, &HOST_READS, "Address"));
+        wait("the records are unchanged", || has_records(&records::read(&agent)?, release, &ALL_KINDS));
         wait("the other datacenter is still cached", || agent.resolves_stale("web.service.dc2", &[REMOTE_ADDRESS]));
         Machine::new("client").joined(&server.invite("-client"));
-    }
+    });
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn the_snapshot_of_every_release_can_be_restored() {
-    for release in releases() {
+    for_each_release(|release| {
         let original = host();
-        step("unpack", || unpack(&release, &original));
+        step("unpack", || unpack(release, &original));
         let server = Machine::new("replacement").initialized();
         step("restore", || server.run(&format!("snapshot restore {}", release.join(SNAPSHOT_FILE).display())));
 
         let agent = server.with_token(&original.management_token());
         // A restore gives every record a new index.
-        wait("the responses are unchanged", || has_responses(&agent, &release, &STATE_READS, "ModifyIndex"));
-    }
+        wait("the responses are unchanged", || has_responses(&agent, release, &STATE_READS, "ModifyIndex"));
+        wait("the records are unchanged", || has_records(&records::read(&agent)?, release, &RESTORED_KINDS));
+        step("the file also has the records that a restore changes", || {
+            has_records(&records::summarize(&fs::read(release.join(SNAPSHOT_FILE))?)?, release, &ALL_KINDS)
+        });
+    });
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn a_datacenter_is_rebuilt_from_the_backup_of_every_release() {
-    for release in releases() {
+    for_each_release(|release| {
         let original = host();
-        step("unpack", || unpack(&release, &original));
+        step("unpack", || unpack(release, &original));
         let mut server = Machine::new("replacement");
         // Another test may be listening at the address of the recorded server.
         let mut init = server.host_command("init -force");
@@ -99,8 +120,8 @@ fn a_datacenter_is_rebuilt_from_the_backup_of_every_release() {
         server.start();
 
         let agent = server.with_token(&original.management_token());
-        wait("the responses are unchanged", || has_responses(&agent, &release, &BACKUP_READS, "ModifyIndex"));
-    }
+        wait("the responses are unchanged", || has_responses(&agent, release, &BACKUP_READS, "ModifyIndex"));
+    });
 }
 
 /// It cannot be redeemed, because no invitation lasts longer than a year.
@@ -139,6 +160,18 @@ fn releases() -> Vec<PathBuf> {
     fs::read_dir(directory()).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
+/// Runs a test for all releases at once. It mostly waits for servers, so another release adds little time.
+fn for_each_release(test: impl Fn(&Path) + Sync) {
+    let test = &test;
+    std::thread::scope(|scope| {
+        for release in releases() {
+            // The name tells which release has failed.
+            let thread = std::thread::Builder::new().name(release.display().to_string());
+            thread.spawn_scoped(scope, move || test(&release)).unwrap();
+        }
+    });
+}
+
 /// Returns a host on which neither the history nor the cache of other datacenters expires.
 fn host() -> Machine {
     Machine::new("server").configured(&json!({"history_max_age": "876000h", "federation": {"max_stale": "876000h"}}))
@@ -147,13 +180,16 @@ fn host() -> Machine {
 /// Writes the files of a release. The server has one copy of the contents in its Raft snapshot and another in its log.
 fn record(release: &Path) -> Result<()> {
     let mut server = host().configured(&json!({"raft_snapshot_threshold": 1, "raft_snapshot_interval": "1s"}));
-    server = server.initialized();
-    let mut remote = Machine::new("remote").federated(&server.invite("-datacenter=dc2"));
+    let mut webhook = Backend::start("webhook", Ipv4Addr::LOCALHOST)?;
+    server = server.configured(&json!({"alerts": {"webhook": format!("http://{}/", webhook.address())}})).initialized();
+    let remote = Machine::new("remote").federated(&server.invite("-datacenter=dc2"));
     let agent = server.operator();
     remote.operator().register("web", REMOTE_ADDRESS)?;
     wait("cache the other datacenter", || agent.resolves("web.service.dc2", &[REMOTE_ADDRESS]));
     enroll_and_expel(&server, "expelled-in-snapshot")?;
     contents::write(&agent, "snapshot")?;
+    shared_keys::write(&agent, &remote.operator(), "snapshot")?;
+    alerts::write(&agent, &mut webhook, "snapshot")?;
     let written = raft_index(&agent, "applied_index")?;
     wait("the Raft snapshot has every write", || {
         // Only a write starts a snapshot, and only if the interval has passed since the previous one.
@@ -164,25 +200,31 @@ fn record(release: &Path) -> Result<()> {
     });
 
     server.stop();
-    remote.kill();
     server = server.configured(&json!({"raft_snapshot_threshold": 16384}));
     server.start();
     server.wait_for_management();
+    let snapshot_index = raft_index(&agent, "last_snapshot_index")?;
     enroll_and_expel(&server, "expelled-in-log")?;
     Machine::new("enrolled").join("", &server.invite("-client"))?;
     contents::write(&agent, "log")?;
+    shared_keys::write(&agent, &remote.operator(), "log")?;
+    alerts::write(&agent, &mut webhook, "log")?;
     succeeded(tribune(&format!("backup secret -new -data-dir={}", server.path("data").display())).output()?)?;
 
     fs::create_dir_all(release)?;
     let read = |target: &&'static str| Ok((*target, agent.get(target)?.json()?));
     let targets = STATE_READS.iter().chain(&NODE_READS).chain(&HOST_READS);
-    let responses = targets.map(read).collect::<Result<BTreeMap<_, _>>>()?;
+    let mut responses = targets.map(read).collect::<Result<BTreeMap<_, _>>>()?;
+    let snapshot = agent.get("/v1/snapshot")?.body;
+    responses.insert(RECORDS, records::summarize(&snapshot)?);
     fs::write(release.join(RESPONSES_FILE), serde_json::to_string_pretty(&responses)? + "\n")?;
-    fs::write(release.join(SNAPSHOT_FILE), agent.get("/v1/snapshot")?.body)?;
+    fs::write(release.join(SNAPSHOT_FILE), snapshot)?;
     fs::write(release.join(INVITATION_FILE), server.invite("-client"))?;
     server.run(&format!("backup save {}", release.join(BACKUP_FILE).display()))?;
     let secret = tribune(&format!("backup secret -data-dir={}", server.path("data").display())).output()?;
     fs::write(release.join(SECRET_FILE), succeeded(secret)?)?;
+    ensure!(raft_index(&agent, "last_snapshot_index")? == snapshot_index, "a snapshot has replaced the log");
+    ensure!(records::read(&agent)? == responses[RECORDS], "a record has changed meanwhile; record the files again");
     server.kill();
     pack(&server, release)
 }
@@ -222,7 +264,7 @@ fn unpack(release: &Path, server: &Machine) -> Result<()> {
 
 /// Checks the responses to those of `targets` that the release has recorded, except for the field `ignored`.
 fn has_responses(agent: &Agent, release: &Path, targets: &[&str], ignored: &str) -> Result<()> {
-    let recorded: Value = serde_json::from_slice(&fs::read(release.join(RESPONSES_FILE))?)?;
+    let recorded = recorded_responses(release)?;
     for (target, expected) in targets.iter().filter_map(|target| Some((target, recorded.get(target)?))) {
         let found = agent.get(target)?.json()?;
         includes(&found, expected, ignored).with_context(|| format!("{}: {target}", release.display()))?;
@@ -230,11 +272,25 @@ fn has_responses(agent: &Agent, release: &Path, targets: &[&str], ignored: &str)
     Ok(())
 }
 
+/// Checks the records of these kinds in a summary, as far as the release has recorded them.
+fn has_records(summary: &Value, release: &Path, kinds: &[&str]) -> Result<()> {
+    let recorded = recorded_responses(release)?;
+    for (kind, expected) in kinds.iter().filter_map(|kind| Some((kind, recorded[RECORDS].get(kind)?))) {
+        includes(&summary[kind], expected, "").with_context(|| format!("{}: {kind}", release.display()))?;
+    }
+    Ok(())
+}
+
+fn recorded_responses(release: &Path) -> Result<Value> {
+    Ok(serde_json::from_slice(&fs::read(release.join(RESPONSES_FILE))?)?)
+}
+
 /// Checks that `found` has everything that `expected` has. Later versions may add fields.
 fn includes(found: &Value, expected: &Value, ignored: &str) -> Result<()> {
     match (found, expected) {
         (Value::Object(_), Value::Object(fields)) => {
-            for (name, value) in fields.iter().filter(|(name, _)| *name != ignored) {
+            let is_compared = |name: &str| name != ignored && !UNSTORED_FIELDS.contains(&name);
+            for (name, value) in fields.iter().filter(|(name, _)| is_compared(name)) {
                 includes(&found[name], value, ignored).with_context(|| name.clone())?;
             }
         }

@@ -1,4 +1,5 @@
-//! What the files of a release contain: one record of every kind that a server stores.
+//! What the files of a release contain: one record of every kind that a server stores. `alerts` and `shared_keys` add
+//! those that need a webhook or another datacenter.
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
@@ -8,7 +9,7 @@ use tribune_integration::agent::{Agent, READ_ALL};
 pub(super) const REMOTE_ADDRESS: &str = "10.2.0.1";
 
 /// Reads of the replicated state. They leave out the server's own node, whose address differs in each test.
-pub(super) const STATE_READS: [&str; 12] = [
+pub(super) const STATE_READS: [&str; 14] = [
     "/v1/health/service/db",
     "/v1/kv/stored/?recurse",
     "/v1/session/list",
@@ -21,10 +22,13 @@ pub(super) const STATE_READS: [&str; 12] = [
     "/v1/config/sameness-group",
     "/v1/config/exported-services",
     "/v1/operator/autopilot/configuration",
+    "/v1/health/service/external",
+    "/v1/tribune/kv-replication",
 ];
 
 /// A sample of those reads. The state in a backup has the format of a snapshot, which is compared in full.
-pub(super) const BACKUP_READS: [&str; 3] = ["/v1/health/service/db", "/v1/query", "/v1/acl/roles"];
+pub(super) const BACKUP_READS: [&str; 4] =
+    ["/v1/health/service/db", "/v1/query", "/v1/acl/roles", "/v1/tribune/kv-replication"];
 
 /// Reads of the enrolled hosts, which include the server with its address.
 pub(super) const HOST_READS: [&str; 1] = ["/v1/tribune/hosts"];
@@ -58,6 +62,16 @@ fn write_catalog(agent: &Agent, name: &str) -> Result<()> {
     agent.ok("PUT", "/v1/catalog/register", &node)?;
     agent.ok("PUT", "/v1/catalog/register", &json!({"Node": "removed", "Address": "10.1.0.3"}))?;
     agent.ok("PUT", "/v1/catalog/deregister", &json!({"Node": "removed"}))?;
+
+    let external = json!({
+        "Node": format!("external-{name}"), "Address": "10.1.0.5", "NodeMeta": {"external-node": "true"},
+        "Service": {"Service": "external", "Meta": {"tribune-priority": "2"}, "Locality": {"Zone": "a"}},
+        "Check": {
+            "Name": "Port", "ServiceID": "external", "Status": "passing",
+            "Definition": {"TCP": "10.1.0.5:443", "TCPUseTLS": true, "Interval": "10s", "Timeout": "2s"},
+        },
+    });
+    agent.ok("PUT", "/v1/catalog/register", &external)?;
 
     // A healthy status would be discarded when the directory is read after another boot.
     let local = json!({"Name": name, "Port": 80, "Tags": ["v1"], "Check": {"TTL": "876000h", "Status": "critical"}});

@@ -1,0 +1,38 @@
+//! The open alerts that the files of a release contain.
+
+use anyhow::{Result, ensure};
+use tribune_integration::Backend;
+use tribune_integration::agent::Agent;
+use tribune_integration::step::wait;
+
+use super::records;
+
+/// The address of the instances whose failures cause the alerts.
+const ADDRESS: &str = "10.1.0.4";
+
+/// Leaves an alert in each stage, with this name. The webhook first accepts those that an earlier call has left queued,
+/// which removes the resolved one.
+pub(super) fn write(agent: &Agent, webhook: &mut Backend, name: &str) -> Result<()> {
+    let [firing, posted, resolved] = ["firing", "posted", "resolved"].map(|stage| format!("{stage}-in-{name}"));
+    webhook.revive()?;
+    agent.set_health(&posted, ADDRESS, "critical")?;
+    agent.set_health(&resolved, ADDRESS, "critical")?;
+    wait_for_stage(agent, &posted, "Posted");
+    wait_for_stage(agent, &resolved, "Posted");
+
+    webhook.kill();
+    agent.set_health(&firing, ADDRESS, "critical")?;
+    agent.set_health(&resolved, ADDRESS, "passing")?;
+    wait_for_stage(agent, &firing, "Firing");
+    wait_for_stage(agent, &resolved, "Resolved");
+    Ok(())
+}
+
+fn wait_for_stage(agent: &Agent, service: &str, stage: &str) {
+    wait(&format!("the alert for {service} is {stage}"), || {
+        let alerts = records::read(agent)?["Alert"].take();
+        let mut open = alerts.as_array().into_iter().flatten().map(|record| &record["alert"]);
+        ensure!(open.any(|alert| alert["subject"] == service && alert["stage"] == stage), "{alerts}");
+        Ok(())
+    });
+}
