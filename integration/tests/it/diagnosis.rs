@@ -14,6 +14,8 @@ const ALERTS: &str = include_str!("../../../configs/monitoring/alerts.yml");
 
 /// Kinds that a busy machine causes at any moment.
 const NOISE: [&str; 2] = ["slow-disk", "slow-link"];
+/// Kinds for which the overview has a row for each service or node, instead of a notice.
+const LISTED: [&str; 3] = ["services-down", "checks-critical", "nodes-unreachable"];
 
 /// An operator with a terminal, a browser and a metrics scraper, all directed at one server.
 struct ServerObserver<'a> {
@@ -65,7 +67,8 @@ impl<'a> ServerObserver<'a> {
         ensure!(absent.iter().all(|kind| count(kind) == 0), "{problems:#?}");
 
         let text = |problem: &Value, field: &str| problem[field].as_str().unwrap().to_owned();
-        let expected: Vec<_> = problems.iter().map(|it| normalize(&(text(it, "What") + &text(it, "Next")))).collect();
+        let notices = problems.iter().filter(|problem| !LISTED.iter().any(|kind| problem["Kind"] == *kind));
+        let expected: Vec<_> = notices.map(|it| normalize(&(text(it, "What") + &text(it, "Next")))).collect();
         let shown = self.problems_in_overview()?;
         ensure!(shown == expected, "the overview has {shown:#?}, but status has {expected:#?}");
 
@@ -118,6 +121,8 @@ fn status_the_overview_and_the_gauge_agree_in_five_incidents() {
     let kinds = ["checks-critical", "nodes-unreachable", "dangling-group", "datacenter-drained", "backup-failed"];
     wait("all report the incidents", || observer.agrees(&kinds, &["backup-outdated"]));
     contains(&operator.try_run("status").unwrap().1, &["! web: HTTP on app", "21 nodes are unreachable"]).unwrap();
+    let rows = ["21 nodes need attention", "data-key=\"service web\"", "data-key=\"node host-0\"", "11 more nodes"];
+    contains(&observer.page("/ui/dc1").unwrap(), &rows).unwrap();
 
     // The job works again, and then does not run for years.
     server.run(&format!("backup save {}", server.path("dc1.backup").display())).unwrap();

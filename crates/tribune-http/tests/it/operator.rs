@@ -479,6 +479,6 @@ async fn failing_checks_are_listed_with_their_transition_time() {
     let (seconds, _) = failing[0]["Since"].as_str().unwrap().split_at("2026-12-20T10:00:00".len());
     assert!(since.as_str().is_some_and(|since| since.starts_with(seconds)), "{since}");
     let expected = json!({"Node": "b", "Address": "10.0.0.1", "Status": "critical", "Instances": 1, "Critical": 1,
-        "Since": since});
+        "External": true, "Since": since});
     assert_eq!((&nodes[0]["Since"], &nodes[1]), (&Value::Null, &expected));
 }

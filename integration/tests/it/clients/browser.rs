@@ -161,6 +161,20 @@ fn page_updates_live_and_keeps_expanded_sections() {
 
 #[test]
 #[ignore = "needs a client; run .ci/run"]
+fn overview_lists_services_and_servers_and_updates_live() {
+    let node = start();
+    let browser = Browser::start(node.dir()).unwrap();
+    browser.open(&address(&node, "")).unwrap();
+    browser.wait_for_text("[data-key^='server ']", "Leader").unwrap();
+    browser.wait_for_text("[data-key='service service-0']", "1 of 1").unwrap();
+
+    let instance = json!({"Node": "node-1", "Address": "10.0.0.1", "Service": {"Service": "service-0"}});
+    node.put("/v1/catalog/register", &instance).unwrap();
+    browser.wait_for_text("[data-key='service service-0']", "2 of 2").unwrap();
+}
+
+#[test]
+#[ignore = "needs a client; run .ci/run"]
 fn ui_is_navigable_by_keyboard() {
     let node = start();
     let browser = Browser::start(node.dir()).unwrap();

@@ -25,7 +25,7 @@ async fn a_dead_node_is_not_blamed_for_a_service_that_was_already_critical() {
     ];
     let text = read_text(&Site::over(RESPONSES).get("/ui/dc1").await);
     assert!(text.contains("db down 0 of 1 passing connection refused db:5432"), "{text}");
-    assert!(text.contains("n7 unreachable affects web No healthy instances of web History"), "{text}");
+    assert!(text.contains("n7 unreachable affects web No healthy instances of web Other services"), "{text}");
 }
 
 #[tokio::test]

@@ -4,7 +4,9 @@
 
 mod accuracy;
 mod failures;
+mod nodes;
 mod outages;
+mod overview;
 mod problems;
 
 use std::sync::{Arc, Mutex};
@@ -39,6 +41,11 @@ const NO_PROBLEMS: StubResponses = &[
 
 fn leader() -> Value {
     json!({"Name": "s1", "NodeStatus": "alive", "Healthy": true, "Status": "leader"})
+}
+
+fn member(name: &str, tags: &[(&str, &str)]) -> tribune_api::agent::MemberBody {
+    let tags = tags.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+    tribune_api::agent::MemberBody { name: name.to_owned(), status: 1, tags, ..Default::default() }
 }
 
 fn problem(kind: &str, severity: &str, what: &str, next: &str) -> Value {
@@ -157,7 +164,7 @@ const HOSTILE_AGENT: StubResponses = &[
             "Reason": HOSTILE, "Primary": HOSTILE, "Version": HOSTILE, "ClusterID": HOSTILE, "CacheAge": -1},
             {"Name": "dc1", "State": format!("relayed via {HOSTILE}"), "Relay": HOSTILE, "RoundTrip": -1}]})
     }),
-    ("/v1/tribune/nodes", || json!([{"Node": HOSTILE, "Address": HOSTILE, "Status": HOSTILE}])),
+    ("/v1/tribune/nodes", || json!([{"Node": HOSTILE, "Address": HOSTILE, "Zone": HOSTILE, "Status": HOSTILE}])),
     ("/v1/tribune/history", || {
         json!({"Cursor": "1.0", "Older": HOSTILE, "Changes": [
             {"Cursor": HOSTILE, "Time": "2026-12-20T08:31:07.120Z", "Kind": "check", "What": "changed", "Node": HOSTILE,

@@ -15,9 +15,10 @@ async fn dead_server_is_reported_with_failure_tolerance() {
         }),
     ];
     let text = read_text(&Site::over(RESPONSES).get("/ui/dc1").await);
-    assert!(text.starts_with("dc1 has 1 problem Node srv-3 is unreachable"), "{text}");
+    assert!(text.starts_with("dc1 has 1 problem 1 service"), "{text}");
     assert!(text.contains("Server srv-3 failed. dc1 loses quorum if one more fails. Restart it"), "{text}");
-    assert!(!text.contains("consul is"), "{text}");
+    // Only its row among the servers names it again.
+    assert!(text.contains("srv-3 Down") && !text.contains("unreachable") && !text.contains("consul"), "{text}");
 }
 
 #[tokio::test]

@@ -309,7 +309,10 @@ impl Console {
         self.sees(".totals", "Datacenters reachable 1of 2");
         self.sees(".matrix td.unknown", "2/2");
         self.sees("aside", "Datacenter dc2 has been unreachable for");
-        for page in ["dc2", "dc2/services", "dc2/services/web"] {
+        self.open("dc2");
+        self.sees(".notice", "Showing cached data from");
+        self.sees(".notice.problem", "dc2 has been unreachable since");
+        for page in ["dc2/services", "dc2/services/web"] {
             self.open(page);
             let text = self.sees(".notice", "dc2 has been unreachable for");
             assert!(text.contains("Showing cached data from"), "{page}: {}", self.browser.text("main").unwrap());
