@@ -24,6 +24,7 @@ const DC2: &str = "server4=10.0.2.11 server5=10.0.2.12 server6=10.0.2.13";
 const NEW_HOST: &str = "web2=10.0.1.22";
 
 const README: &[&str] = &["../README.md"];
+const TOUR: &[&str] = &["getting-started/tour.md"];
 const TUTORIAL: &[&str] = &["getting-started/tutorial.md"];
 const HTTP_API: &[&str] = &["getting-started/http-api.md"];
 const PRODUCTION: &[&str] = &[
@@ -82,7 +83,8 @@ fn an_assertion_cannot_change_the_cluster() {
 
 #[test]
 fn every_shell_block_is_run_or_has_a_skip_reason() {
-    let guides = [README, TUTORIAL, HTTP_API, PRODUCTION, SERVER_LOSS, ENROLLMENT, PRIMARY_LOSS, EXTERNAL_PKI, UPGRADE];
+    let guides =
+        [README, TOUR, TUTORIAL, HTTP_API, PRODUCTION, SERVER_LOSS, ENROLLMENT, PRIMARY_LOSS, EXTERNAL_PKI, UPGRADE];
     for page in guides.concat().iter().chain(APPLICATIONS).chain(EXTERNAL_SERVICES).chain(KEY_REPLICATION).chain(ALERTS)
     {
         assert!(!page::read(page).is_empty(), "{page} has no steps");
@@ -91,8 +93,14 @@ fn every_shell_block_is_run_or_has_a_skip_reason() {
 
 #[test]
 #[ignore = "needs root and network namespaces; run .ci/suite docs"]
-fn the_tour_in_the_readme_works() {
-    follow("readme", "laptop=192.168.1.2", BINARY, README);
+fn the_name_in_the_readme_fails_over() {
+    follow("readme", "admin=10.0.0.10 server1=10.0.1.11 server2=10.0.2.11", BINARY, README);
+}
+
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/suite docs"]
+fn the_tour_works_without_root() {
+    follow("tour", "laptop=192.168.1.2", BINARY, TOUR);
 }
 
 #[test]

@@ -6,11 +6,17 @@ use std::path::{Path, PathBuf};
 
 use regex::Regex;
 
+/// Not a file: from the top-level README, GitHub resolves this to a page of the repository, whoever owns it.
+const LATEST_RELEASE: &str = "../../releases/latest";
+
 #[test]
 fn relative_links_and_anchors_resolve() {
     let mut broken = Vec::new();
     for page in markdown_files(&crate::repository()).into_iter().chain(manual_pages()) {
         for link in relative_links(&page) {
+            if link == LATEST_RELEASE && page == crate::repository().join("README.md") {
+                continue;
+            }
             let (file, anchor) = link.split_once('#').unwrap_or((&link, ""));
             let target = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
             let checks_anchor = !anchor.is_empty() && is_markdown(&target);
