@@ -152,7 +152,7 @@ impl RankColumns {
     /// A narrow screen has no headings, and shows the labels instead.
     pub(crate) fn cells(&self, instance: &HealthEntry) -> Markup {
         html! {
-            @if self.has_zone { td data-label="Zone" { (instance.zone().unwrap_or_default()) } }
+            @if self.has_zone { td.one-piece data-label="Zone" { (instance.zone().unwrap_or_default()) } }
             @if self.has_priority { td.number data-label="Priority" { (instance.priority().unwrap_or(DEFAULT_PRIORITY)) } }
         }
     }

@@ -175,6 +175,28 @@ fn overview_lists_services_and_servers_and_updates_live() {
 
 #[test]
 #[ignore = "needs a client; run .ci/run"]
+fn zone_and_priority_leave_room_for_the_status() {
+    const LINES: &str = "return ['[data-label=Zone]', '.fill summary'].map((selector) => {
+        const range = document.createRange();
+        range.selectNodeContents(document.querySelector(`tbody ${selector}`));
+        return Math.round(range.getBoundingClientRect().height / 21);
+    })";
+    let node = start();
+    let service = json!({"Service": "web", "Port": 8000, "Meta": {"zone": "eu-west-1a", "tribune-priority": "2"}});
+    let check = json!({"Name": "answers", "ServiceID": "web", "Status": "passing"});
+    let instance = json!({"Node": "app", "Address": "10.100.0.11", "Service": service, "Check": check});
+    node.put("/v1/catalog/register", &instance).unwrap();
+
+    let browser = Browser::start(node.dir()).unwrap();
+    for path in ["/services/web", "/nodes/app"] {
+        browser.open(&address(&node, path)).unwrap();
+        browser.set_viewport(1400, false).unwrap();
+        assert_eq!(browser.run(LINES).unwrap(), json!([1, 1]), "{path}");
+    }
+}
+
+#[test]
+#[ignore = "needs a client; run .ci/run"]
 fn ui_is_navigable_by_keyboard() {
     let node = start();
     let browser = Browser::start(node.dir()).unwrap();
