@@ -1,5 +1,5 @@
-# Builds the binary, the Debian package and the image, tests them, and uploads the files that passed. The nightly
-# workflow calls this too, so that a release does not depend on steps that run only for a tag.
+# Builds the binary, the Debian package, the RPM and the image, tests them, and uploads the files that passed. The
+# nightly workflow calls this too, so that a release does not depend on steps that run only for a tag.
 name: Packages
 
 on:
@@ -39,6 +39,8 @@ jobs:
       # The address is the one at which manual.yml publishes the manual.
       - run: TRIBUNE_MANUAL="https://$GITHUB_REPOSITORY_OWNER.github.io/${GITHUB_REPOSITORY#*/}/" .ci/packages
         timeout-minutes: 240
+        env:
+          TRIBUNE_REPOSITORY: ${{ github.server_url }}/${{ github.repository }}
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.runner }}

@@ -32,8 +32,8 @@ jobs:
           echo "IMAGE=ghcr.io/${GITHUB_REPOSITORY,,}" | tee -a "$GITHUB_ENV" "$GITHUB_OUTPUT"
           echo "VERSION=${GITHUB_REF_NAME#v}" | tee -a "$GITHUB_ENV" "$GITHUB_OUTPUT"
       - run: packaging/chart "$IMAGE" target/packages
-      - name: Check the version and the changelog
-        run: packaging/release-notes "$IMAGE" "$VERSION" "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" target/packages
+      - name: Check the version, the changelog and the commands in the manual
+        run: packaging/release-notes "$VERSION" "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" target/packages
       - run: .ci/helm "target/packages/tribune-$VERSION.tgz"
       - uses: actions/upload-artifact@v4
         with:
@@ -85,18 +85,17 @@ jobs:
         run: |
           if [ ! -e gate-passed-aarch64 ]; then
             echo "::warning::the gate failed on ARM64, so this release has no files for it"
-            rm -f tribune*-aarch64* tribune_*_arm64.deb
+            rm -f tribune*aarch64* tribune_*_arm64.deb
           fi
       - name: Write the notes, which list the files that remain
         run: |
-          packaging/release-notes "$IMAGE" "$VERSION" "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" target/packages \
+          packaging/release-notes "$VERSION" "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" target/packages \
             >target/packages/notes.md
       - name: Run the image in Docker
         run: |
           docker load --input "target/packages/tribune-image-$VERSION-x86_64.tar"
           docker run --rm "tribune:$VERSION" version
-      - run: sha256sum tribune* >SHA256SUMS
-        working-directory: target/packages
+      - run: packaging/assets target/packages
       # Before the push, so that a repository that cannot store attestations publishes nothing.
       - name: Attest the files
         uses: actions/attest-build-provenance@v3
