@@ -28,11 +28,11 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.95.0-bookworm
       # Reaps the processes that tests kill.
       options: --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/cache-dependencies
       - run: .ci/quick
 
@@ -47,22 +47,18 @@ jobs:
     # Longer than the timeout of the step. A job that times out is canceled, which `continue-on-error` does not cover.
     timeout-minutes: 200
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.95.0-bookworm
       # The tests create network namespaces and mounts. Chromium needs more shared memory than the default.
       options: --init --privileged --shm-size=1g
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           # For .ci/commits.
           fetch-depth: 0
-      - uses: actions/setup-go@v5
+      # Without micromamba, the script compiles cargo-nextest.
+      - uses: ./.github/actions/install-tools
         with:
-          go-version: stable
-          # The cache needs a Go module at the root of the repository.
-          cache: false
-      - uses: azure/setup-helm@v4
-      # Without it, the script compiles cargo-nextest.
-      - uses: mamba-org/setup-micromamba@v2
+          tools: go helm micromamba
       - uses: ./.github/actions/cache-dependencies
       - run: .ci/run
         timeout-minutes: 180
@@ -70,7 +66,7 @@ jobs:
       - if: github.ref_type == 'tag'
         run: git rev-parse HEAD >"target/gate-passed-$(uname -m)"
       - if: github.ref_type == 'tag'
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: gate-${{ matrix.runner }}
           path: target/gate-passed-*
@@ -84,7 +80,7 @@ jobs:
     # Longer than the timeouts of the steps together, as in the gate.
     timeout-minutes: 200
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: rustup toolchain install
       - if: github.ref_type != 'tag'
         uses: ./.github/actions/cache-dependencies
@@ -102,7 +98,7 @@ jobs:
           mkdir -p target/packages
           cp target/release/tribune "target/packages/tribune-${GITHUB_REF_NAME#v}-macos-arm64"
       - if: github.ref_type == 'tag'
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: macos
           path: target/packages/*

@@ -23,14 +23,16 @@ jobs:
       name: github-pages
       url: ${{ steps.deploy.outputs.page_url }}
     steps:
-      - uses: actions/checkout@v4
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/checkout@v7
+      - uses: ./.github/actions/install-tools
+        with:
+          tools: micromamba
       - run: |
           . .ci/conda.sh
           install_mdbook "$RUNNER_TEMP"
           packaging/manual "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" "$GITHUB_SHA" target/book
-      - uses: actions/upload-pages-artifact@v3
+      - uses: actions/upload-pages-artifact@v5
         with:
           path: target/book
       - id: deploy
-        uses: actions/deploy-pages@v4
+        uses: actions/deploy-pages@v5

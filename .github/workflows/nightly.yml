@@ -42,22 +42,18 @@ jobs:
           - script: resilience
             options: --privileged --volume /tmp
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.95.0-bookworm
       options: --init ${{ matrix.options }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           # .ci/suite upgrades builds older commits.
           fetch-depth: 0
-      - if: contains(fromJSON('["cloud", "federation", "go-client", "hashicorp", "nacos"]'), matrix.script)
-        uses: actions/setup-go@v5
+      # Every suite gets these, so that none lacks them when it gains a test.
+      - uses: ./.github/actions/install-tools
         with:
-          go-version: stable
-          # The cache needs a Go module at the root of the repository.
-          cache: false
-      - uses: mamba-org/setup-micromamba@v2
-      - if: matrix.script == 'cloud'
-        run: apt-get update && apt-get install -y --no-install-recommends python3-venv
+          tools: go micromamba
+      - run: apt-get update && apt-get install -y --no-install-recommends python3-venv
       - run: .ci/suite ${{ matrix.script }}
 
   packages:

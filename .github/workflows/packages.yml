@@ -27,13 +27,15 @@ jobs:
     # Longer than the timeout of the step. A job that times out is canceled, which `continue-on-error` does not cover.
     timeout-minutes: 260
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.95.0-bookworm
       # Podman cannot enable cgroup controllers below the container's own cgroup, because that has processes. Nor can it
       # keep its overlay file system on the container's own overlay.
       options: --init --privileged --cgroupns=host --volume /tmp --volume /var/lib/containers
     steps:
-      - uses: actions/checkout@v4
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/checkout@v7
+      - uses: ./.github/actions/install-tools
+        with:
+          tools: micromamba
       - name: Update the glibc that goes into the image
         run: apt-get update && apt-get install -y --no-install-recommends libc6
       # The address is the one at which manual.yml publishes the manual.
@@ -41,7 +43,7 @@ jobs:
         timeout-minutes: 240
         env:
           TRIBUNE_REPOSITORY: ${{ github.server_url }}/${{ github.repository }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.runner }}
           path: target/packages/*

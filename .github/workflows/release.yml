@@ -9,10 +9,6 @@ on:
 permissions:
   contents: read
 
-env:
-  # packaging/push reads Helm's output.
-  HELM_VERSION: v4.2.0
-
 jobs:
   # Comes first, so that a wrong tag or a missing changelog entry fails before anything is compiled.
   prepare:
@@ -22,10 +18,10 @@ jobs:
       image: ${{ steps.names.outputs.IMAGE }}
       version: ${{ steps.names.outputs.VERSION }}
     steps:
-      - uses: actions/checkout@v4
-      - uses: azure/setup-helm@v4
+      - uses: actions/checkout@v7
+      - uses: ./.github/actions/install-tools
         with:
-          version: ${{ env.HELM_VERSION }}
+          tools: helm
       - id: names
         # Image names must be lowercase.
         run: |
@@ -35,7 +31,7 @@ jobs:
       - name: Check the version, the changelog and the commands in the manual
         run: packaging/release-notes "$VERSION" "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" target/packages
       - run: .ci/helm "target/packages/tribune-$VERSION.tgz"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: chart
           path: target/packages/*
@@ -64,7 +60,7 @@ jobs:
       VERSION: ${{ needs.prepare.outputs.version }}
       GH_TOKEN: ${{ github.token }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       # A registry lets a tag be overwritten, and a second build would not match the published checksums.
       - name: Refuse to replace a release
         run: |
@@ -73,10 +69,10 @@ jobs:
             echo "$GITHUB_REF_NAME already has a release: tag a new version, or delete the release if it is a draft" >&2
             exit 1
           fi
-      - uses: azure/setup-helm@v4
+      - uses: ./.github/actions/install-tools
         with:
-          version: ${{ env.HELM_VERSION }}
-      - uses: actions/download-artifact@v4
+          tools: helm
+      - uses: actions/download-artifact@v8
         with:
           path: target/packages
           merge-multiple: true
@@ -98,7 +94,7 @@ jobs:
       - run: packaging/assets target/packages
       # Before the push, so that a repository that cannot store attestations publishes nothing.
       - name: Attest the files
-        uses: actions/attest-build-provenance@v3
+        uses: actions/attest@v4
         with:
           subject-path: target/packages/tribune*
       # Podman and the attestations use Docker's credentials.
@@ -109,13 +105,15 @@ jobs:
       - id: push
         run: packaging/push "$IMAGE" "$VERSION" target/packages >>"$GITHUB_OUTPUT"
       - name: Attest the image
-        uses: actions/attest-build-provenance@v3
+        uses: actions/attest@v4
         with:
           subject-name: ${{ env.IMAGE }}
           subject-digest: ${{ steps.push.outputs.image }}
           push-to-registry: true
+          # That would need a further permission.
+          create-storage-record: false
       - name: Attest the chart
-        uses: actions/attest-build-provenance@v3
+        uses: actions/attest@v4
         with:
           subject-name: ${{ env.IMAGE }}/charts/tribune
           subject-digest: ${{ steps.push.outputs.chart }}

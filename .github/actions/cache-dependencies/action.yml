@@ -5,7 +5,7 @@ description: Restores the downloaded and compiled dependencies of a job, and sav
 runs:
   using: composite
   steps:
-    - uses: actions/cache@v4
+    - uses: actions/cache@v5
       with:
         # There is no fallback key, because Cargo never deletes the builds of replaced versions.
         key: >-
