@@ -73,6 +73,15 @@ impl DemoView {
         view
     }
 
+    /// Adds what one server of `datacenter` reports about a remote server. That is alive if any of them reaches it,
+    /// because a server that has just restarted has no link yet.
+    fn note_remote(&mut self, datacenter: &'static str, name: String, status: MemberStatus) {
+        let noted = self.remote.entry((datacenter, name)).or_insert(status);
+        if status == MemberStatus::Alive {
+            *noted = status;
+        }
+    }
+
     /// Returns whether each datacenter sees a live server in the other.
     pub(super) fn is_joined(&self) -> bool {
         DATACENTERS.iter().all(|datacenter| {
@@ -139,12 +148,9 @@ async fn query_datacenter(plan: &DemoPlan, datacenter: &'static str, running: Ve
     let names = queried_names(datacenter);
     let names_ref = &names;
     let answers = join_all(names_ref.iter().map(|name| dns_client::query_srv(first.dns, name, REQUEST_TIMEOUT)));
-    let (leaders, answers, lan, wan) = tokio::join!(
-        leaders,
-        answers,
-        query_members(&first.client, agent::members()),
-        query_members(&first.client, agent::members().wan())
-    );
+    let wan = join_all(running.iter().map(|node| query_members(&node.client, agent::members().wan())));
+    let (leaders, answers, lan, wan) =
+        tokio::join!(leaders, answers, query_members(&first.client, agent::members()), wan);
 
     let runs = |leader: &PlannedNode| running.iter().any(|node| node.name == leader.name);
     if let Some(leader) = majority_leader(plan, datacenter, &leaders).filter(|leader| runs(leader)) {
@@ -155,8 +161,9 @@ async fn query_datacenter(plan: &DemoPlan, datacenter: &'static str, running: Ve
     }
 
     view.servers = lan.into_iter().map(|(name, _, status)| (name, status)).collect();
-    let remote = wan.into_iter().filter(|(_, of, _)| of != datacenter);
-    view.remote = remote.map(|(name, _, status)| ((datacenter, name), status)).collect();
+    for (name, _, status) in wan.into_iter().flatten().filter(|(_, of, _)| of != datacenter) {
+        view.note_remote(datacenter, name, status);
+    }
     for (name, answer) in names.into_iter().zip(answers) {
         if let Ok(found) = answer
             && matches!(found.code, ResponseCode::NoError | ResponseCode::NXDomain)
@@ -226,6 +233,16 @@ mod tests {
         );
         let headless = view(None, MemberStatus::Failed, &[8082, 8083]);
         assert_eq!(headless.changes_since(&after), ["dc1: no leader (was dc1-2)"]);
+    }
+
+    #[test]
+    fn a_restarted_server_without_a_link_does_not_make_the_other_datacenter_fail() {
+        let before = view(Some("dc1-1"), MemberStatus::Alive, &[8081]);
+        let mut after = view(Some("dc1-1"), MemberStatus::Failed, &[8081]);
+        for status in [MemberStatus::Alive, MemberStatus::Failed] {
+            after.note_remote("dc1", "dc2-1.dc2".into(), status);
+        }
+        assert_eq!(after.changes_since(&before), Vec::<String>::new());
     }
 
     #[test]
