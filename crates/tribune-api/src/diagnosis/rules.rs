@@ -495,15 +495,23 @@ impl Diagnosis<'_> {
         }
     }
 
+    /// Queries that failed for the same reason are one problem. Each denied one may need another permission.
     fn check_queries(&mut self) {
+        let mut failed = BTreeMap::<_, Vec<String>>::new();
         for FailedQuery { subject, reason, is_denied } in &self.status.unanswered {
-            let what = format!("Failed to query {subject} ({reason}).");
             if *is_denied {
+                let what = format!("Failed to query {subject} ({reason}).");
                 let next = "Repeat this with a token that is valid in that datacenter and has the permission.";
                 self.fault(Kind::QueryDenied, subject, &what, next);
             } else {
-                let next = format!("Query another agent with -http-addr, and check the log of {}.", self.status.node);
-                self.fault(Kind::QueryFailed, subject, &what, &next);
+                failed.entry(reason).or_default().push(subject.to_string());
+            }
+        }
+        let next = format!("Query another agent with -http-addr, and check the log of {}.", self.status.node);
+        for (reason, subjects) in failed {
+            for subjects in self.split(&subjects) {
+                let what = format!("Failed to query {} ({reason}).", list_names(subjects.to_vec()));
+                self.fault(Kind::QueryFailed, &subjects[0], &what, &next);
             }
         }
     }

@@ -101,3 +101,10 @@ async fn the_notice_about_cached_data_does_not_repeat_the_problem() {
     let text = read_text(&Site::over(&[LEADER, WEB, LINKS]).get("/ui/dc2").await);
     assert!(text.starts_with("Statuses are the last known ones") && text.contains("dc2 is unreachable."), "{text}");
 }
+
+#[tokio::test]
+async fn queries_that_fail_for_one_reason_are_one_problem() {
+    const RESPONSES: StubResponses = &[LEADER, WEB, ("/v1/agent/", || json!(504)), ("/v1/operator/", || json!(504))];
+    let text = overview(RESPONSES).await;
+    assert!(text.starts_with("dc1 has 1 problem") && text.contains("query this agent, the members"), "{text}");
+}
