@@ -25,11 +25,13 @@ jobs:
       fail-fast: false
       matrix:
         script:
-          [cloud, deny, docs, entry-points, faults, federation, fuzz, go-client, hashicorp, kubernetes, load,
+          [ansible, cloud, deny, docs, entry-points, faults, federation, fuzz, go-client, hashicorp, kubernetes, load,
            nacos, resilience, simulations, soak, upgrades]
         include:
           # These need namespaces and mounts. The volumes are there because an overlay file system cannot keep its
           # upper layer on the container's own overlay.
+          - script: ansible
+            options: --privileged --volume /tmp
           - script: docs
             # Chromium needs more shared memory than the default.
             options: --privileged --volume /tmp --shm-size=1g
