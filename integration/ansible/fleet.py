@@ -319,9 +319,6 @@ def cloud_init_enrolls_a_host_that_leaves_when_it_shuts_down():
     records.append(("the logs of cloud-init", scaled.shell("cat /var/log/cloud-init*.log")))
     keep_records(scaled)
 
-    # The leader removes only the nodes that it has begun to monitor.
-    checks = "tribune watch -type=checks -state=passing"
-    eventually("the leader monitors the host", lambda: scaled.name in server2.shell(checks))
     scaled.succeeds("systemctl poweroff")
     eventually("the host has left", lambda: scaled.name not in server2.shell("tribune catalog nodes"))
     server2.shell(f"tribune invite revoke {invitation['ID']}")

@@ -35,7 +35,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use tribune_core::config_entry::ConfigEntry;
 use tribune_core::membership::{
-    Member, SyncLag, UnknownNodes, UnsyncedAgents, fail_missing_nodes, mark_missing_nodes, reconcile_members,
+    Member, SeenDepartures, SyncLag, UnknownNodes, UnsyncedAgents, fail_missing_nodes, mark_missing_nodes,
+    reconcile_members,
 };
 use tribune_core::{Authority, Command, CommandOutcome, FoldedName, Index, Node, State, Topic};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
@@ -180,6 +181,7 @@ impl LeaderLoop {
         let mut restored_nodes = RestoredNodes::new(self.restored_node_timeout);
         let mut restriction = MemberRestriction::new(self.autopilot.requires_enrollment);
         let mut unsynced = UnsyncedAgents::default();
+        let mut departures = SeenDepartures::default();
         let elected = Instant::now();
         loop {
             changes.borrow_and_update();
@@ -201,6 +203,8 @@ impl LeaderLoop {
                 }
                 self.propose_commands(term, mark_missing_nodes(&members, state.view(&self.authority))).await;
             }
+            // This precedes the restriction, which hides the departure of a member whose node is already gone.
+            departures.fail_unmonitored(&mut members, state.view(&self.authority));
             if self.has_access_control {
                 let servers: Vec<_> = self.replica.cluster().servers.iter().map(|it| it.server.clone()).collect();
                 restriction.apply(&mut members, &servers, unknown_nodes, state.view(&self.authority));

@@ -4,6 +4,7 @@
 //! is removed with its member; nodes without that check were registered externally and are left alone (see
 //! `membership/ownership.rs`). Once the commands of [`reconcile_members`] are applied, it returns none.
 
+mod departures;
 mod host_absences;
 mod mass_failure;
 mod missing_nodes;
@@ -22,6 +23,7 @@ use crate::model::{Check, HealthStatus, Node, ServiceInstance, SmallMap};
 use crate::reconcile::SERVER_INSTANCE;
 use crate::state::{LIVENESS_CHECK, NodeView, View};
 
+pub use departures::SeenDepartures;
 pub use host_absences::HostAbsences;
 pub use mass_failure::{KEPT_KIND, MassFailure};
 pub use missing_nodes::{MISSING_KIND, MISSING_NOTES, fail_missing_nodes, mark_missing_nodes};
