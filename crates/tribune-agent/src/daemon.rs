@@ -27,6 +27,7 @@ use tribune_api::query_parameters::is_likely_blocking;
 use tribune_dns::{DnsServer, DnsSockets, DnsSources, LiveDnsConfig};
 use tribune_gossip::GossipTasks;
 use tribune_http::UserEvents as _;
+use tribune_local::SyncPause;
 use tribune_net::{Acceptor, ConnectionLimiter, HostKey, Listener};
 use tribune_rpc_server::RpcService;
 
@@ -266,7 +267,7 @@ impl Daemon {
             // The leader's tasks and the ports between nodes stop only now, together with the replica.
             self.stop_leading.cancel();
             self.node.parts.role.shutdown().await;
-            self.node.has_left.send_replace(Some(left));
+            self.node.has_left.send_replace(Some(left.map(drop)));
             wait_for_tasks(self.tasks, &self.disconnect_clients).await;
             self.lan_tasks.stop().await;
             drop(self.data_dir);
@@ -277,7 +278,10 @@ impl Daemon {
 
     /// Leaves the federation, while this node can still serve it, and then the datacenter. A server stops serving
     /// before it is out of the Raft configuration, because most requests would then only block.
-    async fn leave_datacenter(&self) -> Result<(), String> {
+    ///
+    /// The caller must keep the returned pause until the agent has stopped. The leader removes the node when it sees the
+    /// departure, and a later sync would register it again, for good.
+    async fn leave_datacenter(&self) -> Result<SyncPause, String> {
         if let RunningRole::Server(server, _) = &self.node.parts.role {
             server.prepare_leave().await?;
         }
@@ -293,6 +297,7 @@ impl Daemon {
                 }
                 self.stop_serving.cancel();
                 self.node.parts.frontend.drain.run().await;
+                let sync_pause = self.node.parts.local_agent.pause_sync();
                 // Leave gossip concurrently, because the leader re-adds servers that are members and not leaving.
                 tokio::join!(server.leave_consensus(), lan.leave()).0?;
                 let own_id = self.node.record.id.as_str();
@@ -304,11 +309,12 @@ impl Daemon {
                 {
                     warn!(%error, "failed to record the leave; `tribune reset` will need -force");
                 }
-                Ok(())
+                Ok(sync_pause)
             }
             RunningRole::Client(_) => {
+                let sync_pause = self.node.parts.local_agent.pause_sync();
                 lan.leave().await;
-                Ok(())
+                Ok(sync_pause)
             }
         }
     }

@@ -20,6 +20,7 @@ mod restarts;
 mod restored_server;
 mod returning_quorum;
 mod server_findings;
+mod short_lives;
 mod slow_servers;
 mod slow_transfers;
 mod staleness;
