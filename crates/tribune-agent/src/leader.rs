@@ -204,7 +204,9 @@ impl LeaderLoop {
                 self.propose_commands(term, mark_missing_nodes(&members, state.view(&self.authority))).await;
             }
             // This precedes the restriction, which hides the departure of a member whose node is already gone.
-            departures.fail_unmonitored(&mut members, state.view(&self.authority));
+            for node in departures.fail_unmonitored(&mut members, state.view(&self.authority)) {
+                debug!(%node, "removing a node whose agent left before it had a liveness check");
+            }
             if self.has_access_control {
                 let servers: Vec<_> = self.replica.cluster().servers.iter().map(|it| it.server.clone()).collect();
                 restriction.apply(&mut members, &servers, unknown_nodes, state.view(&self.authority));

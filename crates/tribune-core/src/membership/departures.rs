@@ -6,28 +6,35 @@
 
 use std::collections::BTreeSet;
 
-use super::ownership::has_liveness_check;
+use super::ownership::{has_liveness_check, is_node_of_agent};
 use super::{Liveness, Member};
 use crate::ids::FoldedName;
 use crate::state::View;
 
-/// The members that had left in the leader's previous round.
+/// The members that had left in the leader's previous round, and whose departure needs no further check.
 #[derive(Debug, Default)]
 pub struct SeenDepartures(BTreeSet<FoldedName>);
 
 impl SeenDepartures {
     /// Presents a member that has only just left as failed if its node has no liveness check. The node thereby gets
-    /// one, and the next round removes it like any other.
-    pub fn fail_unmonitored(&mut self, members: &mut [Member], view: View<'_>) {
+    /// one, and the next round removes it like any other. Returns the names of these members.
+    pub fn fail_unmonitored(&mut self, members: &mut [Member], view: View<'_>) -> Vec<FoldedName> {
+        let mut failed = Vec::new();
         let seen_before = std::mem::take(&mut self.0);
         for member in members.iter_mut().filter(|member| member.liveness == Liveness::Left) {
             let name = member.node.name.folded();
-            let is_unmonitored = view.node(name.as_str()).is_some_and(|node| !has_liveness_check(&node));
+            let is_unmonitored = view
+                .node(name.as_str())
+                .is_some_and(|node| !has_liveness_check(&node) && is_node_of_agent(&node, member));
             if is_unmonitored && !seen_before.contains(&name) {
+                // The write of the check can fail, so the departure is not settled yet.
                 member.liveness = Liveness::Failed;
+                failed.push(name);
+            } else {
+                self.0.insert(name);
             }
-            self.0.insert(name);
         }
+        failed
     }
 }
 
@@ -68,6 +75,16 @@ mod tests {
 
         register(&mut state, AGENT_META_KEY);
         assert_eq!(run_rounds(&mut departures, &mut state), Some(0));
+    }
+
+    #[test]
+    fn a_registration_is_removed_although_the_first_write_fails() {
+        let mut departures = SeenDepartures::default();
+        let mut state = State::default();
+        register(&mut state, AGENT_META_KEY);
+        let mut members = [Member { node: node(), liveness: Liveness::Left, server: None }];
+        departures.fail_unmonitored(&mut members, state.view(&Authority::unrestricted()));
+        assert_eq!(run_rounds(&mut departures, &mut state), None);
     }
 
     #[test]
