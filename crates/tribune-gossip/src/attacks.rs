@@ -201,6 +201,17 @@ async fn member_refutes_forged_leave_with_later_generation() {
 }
 
 #[tokio::test]
+async fn member_outranks_a_failed_copy_that_has_its_generation_and_a_higher_address() {
+    let [a, b] = cluster(["a", "b"]).await;
+    let own = b.peer().await;
+    let peer = GossipPeer { address: SocketAddr::from(([127, 0, 0, 2], 1)), ..own };
+    let version = own.generation;
+    b.sync(vec![PeerRecord { peer, incarnation: 0, state: PeerState::Failed, version, seconds: 1 }]).await;
+    assert!(b.peer().await.generation > own.generation);
+    eventually("a sees b", async || a.sees("b", &BTreeMap::new())).await;
+}
+
+#[tokio::test]
 async fn invalid_events_are_dropped() {
     let [a, b] = cluster(["a", "b"]).await;
     let event = |time, bytes| UserEvent { lamport_time: time, ..UserEvent::new("id", "evil", vec![0; bytes]) };

@@ -2,7 +2,7 @@
 //! claims predate a restart or are forged. Refutation is always possible, because there is headroom above every version
 //! that a member accepts (see `version.rs`), so the goal is to learn of a claim quickly.
 
-use foca::{Member, State};
+use foca::{Identity as _, Member, State};
 use tokio::time::{Duration, Instant};
 use tracing::{info, warn};
 
@@ -29,7 +29,10 @@ impl GossipEngine {
     /// Refutes a push-pull peer's record of this node.
     pub(super) fn refute_record(&mut self, record: PeerRecord, now: Instant) {
         let own = self.own_peer();
-        if record.peer.generation > own.generation {
+        // A copy of this agent can have reached the same generation, and wins the tie if its address is higher. Once
+        // it is gone, the others would ignore this node for good.
+        let is_gone = matches!(record.state, PeerState::Failed | PeerState::Left);
+        if record.peer.generation > own.generation || (is_gone && record.peer.win_addr_conflict(&own)) {
             self.raise_generation(record.peer.generation, now);
         } else if record.peer == own {
             let state = match record.state {
