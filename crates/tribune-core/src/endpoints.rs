@@ -13,7 +13,7 @@ use crate::catalog::FoundRecords;
 use crate::dns::{DnsSubject, DomainName, RecordType, Zone, parse_subject};
 use crate::federation::SearchScope;
 use crate::ids::{DatacenterName, FoldedName};
-use crate::instance_rank::{InstanceRank, RankCandidate, rank_instances};
+use crate::instance_rank::{DEFAULT_PRIORITY, InstanceRank, RankCandidate, has_preference, rank_instances};
 use crate::lookup::{Lookup, LookupScope, LookupSubject, LookupUpdate};
 use crate::model::{HealthStatus, SmallMap};
 use crate::prepared_query::{QueryOrigin, ServiceQuery, matching_instances};
@@ -147,8 +147,18 @@ impl EndpointRequest {
             EndpointSubject::Query(..) | EndpointSubject::ServiceNames => update.query().map(|query| &query.service),
         };
         let parts = &update.records.parts;
-        let select = |(position, found)| Some(self.select(found, criteria?, position));
-        let datacenters: Vec<_> = parts.iter().enumerate().filter_map(select).collect();
+        let select = |(position, found)| Some(self.select(found, criteria?, position, false));
+        let mut datacenters: Vec<_> = parts.iter().enumerate().filter_map(select).collect();
+
+        // The ranks within a tier are compared, so a priority in one of its datacenters makes health count in all.
+        let has_priority =
+            |it: &DatacenterEndpoints| it.endpoints.iter().any(|it| it.rank.priority != DEFAULT_PRIORITY);
+        let ranked_tiers: Vec<_> = datacenters.iter().filter(|it| has_priority(it)).map(|it| it.tier).collect();
+        for (position, selected) in datacenters.iter_mut().enumerate() {
+            if ranked_tiers.contains(&selected.tier) && !has_priority(selected) {
+                *selected = self.select(&parts[position], criteria?, position, true);
+            }
+        }
 
         let is_missing = |name: &DatacenterName| parts.iter().all(|found| found.datacenter != *name);
         let is_empty = parts.is_empty() || (has_reconnected && datacenters.iter().all(|it| it.endpoints.is_empty()));
@@ -166,8 +176,15 @@ impl EndpointRequest {
     }
 
     /// Returns the instances in `found` that meet `criteria`. Instances without a port, a weight or an IP address are
-    /// omitted, because clients would reject the whole list. `position` is that of `found` in the result.
-    fn select(&self, found: &FoundRecords, criteria: &ServiceQuery, position: usize) -> DatacenterEndpoints {
+    /// omitted, because clients would reject the whole list. `position` is that of `found` in the result. With
+    /// `always_ranks`, they are ranked even if none has a priority.
+    fn select(
+        &self,
+        found: &FoundRecords,
+        criteria: &ServiceQuery,
+        position: usize,
+        always_ranks: bool,
+    ) -> DatacenterEndpoints {
         // A failover exhausts each datacenter before the next. `_all` combines those of one rank, if it knows them.
         let is_union = self.to_lookup().scope == LookupScope::Search(SearchScope::All);
         let tier = found.outranked_by.filter(|_| is_union).unwrap_or(position);
@@ -201,6 +218,10 @@ impl EndpointRequest {
                 rank: InstanceRank::NEUTRAL,
             });
             candidates.push(RankCandidate { instance, weight, is_usable: true });
+        }
+
+        if !always_ranks && !has_preference(&candidates, None) {
+            return selected;
         }
 
         // Clients of all zones share the result, so each adds its own zone later.
@@ -251,6 +272,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+    use crate::state::LIVENESS_CHECK;
     use crate::{
         Authority, Check, CheckId, Index, InstanceId, NamedPort, Node, NodeName, Registration, ServiceInstance,
         ServiceName, ServiceWeights, State,
@@ -314,6 +336,36 @@ mod tests {
     }
 
     #[test]
+    fn a_priority_in_one_datacenter_makes_health_count_in_its_whole_tier() {
+        let is_demoted = |name, local_priority: &str| {
+            let mut update = LookupUpdate::default();
+            for (datacenter, priority, kind) in [("dc1", local_priority, ""), ("dc2", "1", "unreachable")] {
+                let mut service = ServiceInstance::new(InstanceId::new("a").unwrap(), ServiceName::new("web").unwrap());
+                service.port = 80;
+                service.meta = vec![("tribune-priority".into(), priority.into())].into();
+                let alive = Check::new(CheckId::new(LIVENESS_CHECK).unwrap(), "alive", HealthStatus::Passing);
+                let checks = vec![Check { kind: kind.into(), ..alive }];
+                let node = Node::new(NodeName::new("n").unwrap(), "10.0.0.1");
+                let mut state = State::default();
+                state.apply(
+                    Index(1),
+                    &Registration { service: Some(service), checks, ..Registration::new(node) }.into(),
+                );
+                let datacenter = DatacenterName::new(datacenter).unwrap();
+                let found = FoundRecords::new(datacenter, Arc::new(state), Authority::Unrestricted);
+                update.records.parts.push(FoundRecords { outranked_by: Some(0), ..found });
+            }
+            let subject = EndpointSubject::parse(name, &zone());
+            let request =
+                EndpointRequest { subject, datacenter: zone().datacenter, translates_wan: false, max_stale: None };
+            request.endpoints(&update, false).unwrap().datacenters[1].endpoints[0].rank.has_unknown_health
+        };
+        assert!(is_demoted("web.service._all", "2"));
+        assert!(!is_demoted("web.service._all", "1"));
+        assert!(!is_demoted("web.service.europe.sg", "2"));
+    }
+
+    #[test]
     fn only_instances_that_a_client_can_use_are_selected() {
         let mut state = State::default();
         for (id, address, port, status) in [
@@ -344,7 +396,7 @@ mod tests {
             let request =
                 EndpointRequest { subject, datacenter: zone().datacenter, translates_wan: false, max_stale: None };
             let criteria = ServiceQuery { service: "web".to_owned(), ..ServiceQuery::default() };
-            let selected = request.select(&found, &criteria, 0);
+            let selected = request.select(&found, &criteria, 0, false);
             let lines = selected.endpoints.iter().map(|it| format!("{} {} {}", it.address, it.zone, it.weight));
             lines.chain(selected.omitted_host.map(Into::into)).collect::<Vec<_>>()
         };

@@ -98,6 +98,17 @@ pub fn instance_priority(instance: &ServiceInstance) -> u16 {
     instance.meta.get(PRIORITY_KEY).and_then(|text| parse_priority(text).ok()).unwrap_or(DEFAULT_PRIORITY)
 }
 
+/// Returns whether a candidate has a priority other than the default, or is in the preferred zone.
+///
+/// Health and weight only keep a preference from doing harm. If this holds for no datacenter of an answer, all of its
+/// instances must therefore keep [`InstanceRank::NEUTRAL`], and otherwise all must be [ranked](rank_instances).
+pub(crate) fn has_preference(candidates: &[RankCandidate<'_>], preference: Option<&ZonePreference>) -> bool {
+    candidates.iter().any(|RankCandidate { instance, .. }| {
+        let is_in_zone = preference.is_some_and(|preference| instance.zone() == Some(&preference.zone));
+        is_in_zone || instance_priority(&instance.service.value) != DEFAULT_PRIORITY
+    })
+}
+
 /// Returns the rank of each candidate. `preference` must be `None` for the instances of another datacenter, whose zones
 /// are other places even if they have the same names. The checks with the `ignored` IDs do not count.
 pub(crate) fn rank_instances(
@@ -119,11 +130,6 @@ pub(crate) fn rank_instances(
             *in_zone.entry(rank.priority).or_default() += 1;
         }
         ranks.push(rank);
-    }
-
-    // Health and weight only keep a preference from doing harm. Without one, the answer has every instance.
-    if ranks.iter().all(|rank| rank.priority == DEFAULT_PRIORITY && rank.is_elsewhere) {
-        ranks.fill(InstanceRank::NEUTRAL);
     }
 
     // Too few instances would get the load of the whole zone, so they share it with the other zones.

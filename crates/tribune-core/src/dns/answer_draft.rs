@@ -45,6 +45,8 @@ pub struct AnswerDraft {
     pub records_max: usize,
     /// The factor by which the weights in its SRV records have been multiplied.
     pub weight_scale: WeightScale,
+    /// In the draft of one datacenter, whether its instances were ranked, including those that have no record in it.
+    pub is_ranked: bool,
     /// Whether the draft depends on the client's address, so that resolvers must not share it between clients.
     pub is_client_specific: bool,
     /// Whether records from recursors keep their own TTL. Otherwise they get that of the record that refers to them.
@@ -175,6 +177,7 @@ impl AnswerDraft {
             set_section: MessageSection::Answer,
             records_max: usize::MAX,
             weight_scale: WeightScale::ONE,
+            is_ranked: false,
             is_client_specific: false,
             keeps_external_ttls: false,
             dependencies: depends,

@@ -37,7 +37,7 @@ pub fn draft_from_records(
     let is_partitioned = records.unreachable.iter().any(|name| *name != zone.datacenter);
     let shows_unused = |part: &FoundRecords| part.query.is_none() || is_partitioned;
     let is_foreign = location == LookupScope::Default && records.parts.first().is_some_and(shows_unused);
-    let draft_part = |part: &FoundRecords| {
+    let draft_part = |part: &FoundRecords, zone: &Zone| {
         let query = part.query.as_deref();
         let view = part.state.view(&part.authority);
         if part.datacenter == zone.datacenter {
@@ -48,7 +48,18 @@ pub fn draft_from_records(
         let zone = Zone { datacenter, node: None, preference: None, prefers_wan: translates_wan, ..zone.clone() };
         draft_from_slice(question, query, view, &zone, client)
     };
-    let mut drafts: Vec<AnswerDraft> = records.parts.iter().map(draft_part).collect::<Option<_>>()?;
+    let mut drafts: Vec<AnswerDraft> =
+        records.parts.iter().map(|part| draft_part(part, zone)).collect::<Option<_>>()?;
+
+    // `_all` compares ranks across datacenters, so a preference in one makes health and weight count in all.
+    if location == LookupScope::Search(SearchScope::All) && drafts.iter().any(|draft| draft.is_ranked) {
+        let zone = Zone { always_ranks: true, ..zone.clone() };
+        for (draft, part) in drafts.iter_mut().zip(&records.parts) {
+            if !draft.is_ranked {
+                *draft = draft_part(part, &zone)?;
+            }
+        }
+    }
     let unusable = drafts.iter_mut().flat_map(|draft| std::mem::take(&mut draft.unusable)).collect();
 
     // A resolver applies an alias to all record types, so that of one datacenter would hide the addresses of another.

@@ -23,6 +23,9 @@ pub struct Zone {
     pub only_passing: bool,
     /// The availability zone whose instances are preferred (`prefer_zone`; default none).
     pub preference: Option<ZonePreference>,
+    /// Whether instances are ranked even if none has a preference. Set for one datacenter of an answer for `_all` when
+    /// an instance in another has one.
+    pub always_ranks: bool,
     /// TTL of node answers (`node_ttl`; default 0).
     pub node_ttl: u32,
     /// TTL of service answers (`service_ttl`).
@@ -108,6 +111,7 @@ impl Zone {
             node: None,
             only_passing: false,
             preference: None,
+            always_ranks: false,
             node_ttl: 0,
             service_ttl: ServiceTtls::default(),
             soa: SoaTimes::default(),

@@ -9,7 +9,7 @@ use super::{DnsLookup, address_record};
 use crate::dns::answer_draft::{AnswerDraft, DraftDependencies, RecordBundle};
 use crate::dns::domain_name::DomainName;
 use crate::dns::record::{DnsRecord, RecordData, RecordOwner, RecordType, ResponseCode};
-use crate::instance_rank::{InstanceRank, RankCandidate, RankedInstance, rank_instances};
+use crate::instance_rank::{InstanceRank, RankCandidate, RankedInstance, has_preference, rank_instances};
 use crate::model::HealthStatus;
 use crate::state::InstanceView;
 use crate::weight_scale::WeightScale;
@@ -45,25 +45,26 @@ impl<'a> DnsLookup<'a> {
         depends: DraftDependencies,
     ) -> AnswerDraft {
         let weight_scale = WeightScale::of(instances.iter().map(|instance| &instance.service.value));
-        let instances = self.sort_by_rank(instances, ignored, weight_scale);
+        let (instances, is_ranked) = self.sort_by_rank(instances, ignored, weight_scale);
         let draft = match self.question.record_type {
             RecordType::SRV => AnswerDraft { weight_scale, ..self.answer_srv(&instances, port, ttl, depends) },
             // An alias answers a question of any type (RFC 1034).
             _ => self.answer_addresses(&instances, ttl, depends),
         };
         if draft.sets.iter().all(Vec::is_empty) {
-            return AnswerDraft { unusable: draft.unusable, ..self.no_data(draft.dependencies) };
+            return AnswerDraft { unusable: draft.unusable, is_ranked, ..self.no_data(draft.dependencies) };
         }
-        draft
+        AnswerDraft { is_ranked, ..draft }
     }
 
-    /// Returns the instances with the best rank first. Those of one rank keep their order, which may be by distance.
+    /// Returns the instances with the best rank first, and whether they were ranked at all. Those of one rank keep
+    /// their order, which may be by distance.
     fn sort_by_rank(
         self,
         instances: &[InstanceView<'a>],
         ignored: &[String],
         weight_scale: WeightScale,
-    ) -> Vec<SelectedInstance<'a>> {
+    ) -> (Vec<SelectedInstance<'a>>, bool) {
         let mut candidates = Vec::with_capacity(instances.len());
         let mut selected = Vec::with_capacity(instances.len());
         for &instance in instances {
@@ -80,12 +81,17 @@ impl<'a> DnsLookup<'a> {
             selected.push(SelectedInstance { view: instance, address, weight, rank: InstanceRank::NEUTRAL });
         }
 
-        let ranks = rank_instances(&candidates, self.zone.preference.as_ref(), ignored);
+        let preference = self.zone.preference.as_ref();
+        if !self.zone.always_ranks && !has_preference(&candidates, preference) {
+            return (selected, false);
+        }
+
+        let ranks = rank_instances(&candidates, preference, ignored);
         for (instance, rank) in selected.iter_mut().zip(ranks) {
             instance.rank = rank;
         }
         selected.sort_by_key(|instance| instance.rank);
-        selected
+        (selected, true)
     }
 
     /// Address records of the requested type, each once. Aliases only when no instance of their rank or of a better one

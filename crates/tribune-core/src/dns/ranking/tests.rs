@@ -155,6 +155,27 @@ fn all_datacenters_are_ranked_together_and_only_the_local_one_has_the_zone() {
 }
 
 #[test]
+fn a_preference_in_one_datacenter_makes_health_and_weight_count_in_all() {
+    for flaw in ["weight=0", "unknown"] {
+        for separator in [", ", " | "] {
+            let join = |instances: &[&str]| instances.join(separator);
+            let flawed = &format!("2.0.0.1 {flaw}");
+            check(0, &join(&["1.0.0.1 priority=2", flawed]), A, "1.0.0.1");
+            check(0, &join(&[flawed, "1.0.0.1 priority=2"]), A, "1.0.0.1");
+            check(0, &join(&["1.0.0.1 priority=2", &format!("db.example {flaw}")]), A, "1.0.0.1");
+            // The preference counts even if it has no record in the answer, or if its zone has too few instances.
+            check(0, &join(&["::1 priority=2", flawed, "3.0.0.1"]), A, "3.0.0.1");
+            check(2, &join(&["1.0.0.1 zone=a", flawed]), A, "1.0.0.1");
+            // Without a preference, or with one only on an instance that is not selected, nothing is ranked.
+            check(0, &join(&["1.0.0.1", flawed]), A, "1.0.0.1 2.0.0.1");
+            check(0, &join(&["1.0.0.1 priority=2 critical", flawed, "3.0.0.1"]), A, "2.0.0.1 3.0.0.1");
+        }
+        check(0, &format!("1.0.0.1 priority=2 | 2.0.0.1 {flaw}, 2.0.0.2"), SRV, "2:12 3:1 4:11");
+        check(0, &format!("1.0.0.1 | 2.0.0.1 {flaw}, 2.0.0.2"), SRV, "1:1 2:11 2:12");
+    }
+}
+
+#[test]
 fn truncation_drops_the_worst_rank_first() {
     let instances = "1.0.0.1 priority=3, 1.0.0.2 priority=2, 1.0.0.3 priority=2, 1.0.0.4, 1.0.0.5";
     let draft = draft(0, instances, SRV);
