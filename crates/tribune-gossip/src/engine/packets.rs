@@ -54,7 +54,11 @@ impl GossipEngine {
         }
         let round_trip = self.measure_round_trip(&header, now);
         let declared_failed = header.message == Message::TurnUndead && header.dst == self.own_peer();
-        if let Err(error) = self.foca.handle_data(&packet, &mut self.runtime) {
+        if declared_failed && !self.may_rejoin(now) {
+            debug!(from = %header.src.address, "not rejoining again within a probe interval");
+            // A new generation stops foca's timers until it hears from a member. Its next probe repeats the question.
+            self.apply_changes([Member::new(header.src, header.src_incarnation, State::Alive)], true, now);
+        } else if let Err(error) = self.foca.handle_data(&packet, &mut self.runtime) {
             debug!(%error, from = %header.src.address, "failed to handle packet");
         }
 

@@ -23,6 +23,8 @@ pub(super) struct Refutation {
     state_requested: Option<Instant>,
     /// When this node last raised its generation because of a packet.
     generation_raised: Option<Instant>,
+    /// When this node last took the next generation because a member declared it failed.
+    rejoined: Option<Instant>,
 }
 
 impl GossipEngine {
@@ -73,7 +75,14 @@ impl GossipEngine {
         self.drain_protocol(now);
     }
 
-    /// Handles a member declaring this node failed. foca has already refuted that with the next generation. A repeat
+    /// Returns whether foca may answer a failure declaration with the next generation, which it may once per probe
+    /// interval. No member can detect a failure that fast, so an earlier repeat means that the member knows a later
+    /// generation. That can be millions ahead, and foca would count up to it with one step per round trip.
+    pub(super) fn may_rejoin(&mut self, now: Instant) -> bool {
+        is_over(&mut self.refutation.rejoined, self.timing.probe_interval, now)
+    }
+
+    /// Handles a member declaring this node failed. foca has refuted the first time with the next generation. A repeat
     /// shortly afterward means that was not enough, so a push-pull retrieves the generation that the member knows.
     pub(super) fn handle_declared_failed(&mut self, by: GossipPeer, now: Instant) {
         let before = self.refutation.declared_failed.replace(now);

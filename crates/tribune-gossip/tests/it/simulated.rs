@@ -495,3 +495,47 @@ async fn a_surviving_server_detects_a_power_loss_within_twenty_seconds() {
         stop(hosts).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_outranked_copy_rejoins_once_per_probe_interval_and_returns_when_it_is_alone() {
+    const WATCHED_INTERVALS: u32 = 10;
+    let timing = GossipTiming::lan();
+    let network = SimulatedNetwork::new(31);
+    let hosts = network.hosts(3, &timing).await;
+    settled(&hosts, 10).await;
+    let (others, copy) = (&hosts[..2], &hosts[2]);
+    let is_listed = |host: &Host| {
+        others.iter().all(|other| {
+            let members = other.pool.members();
+            members.iter().any(|it| it.address == host.address && it.status == MemberStatus::Alive)
+        })
+    };
+
+    // The original starts an hour later, and takes the name because it has the registered address.
+    let as_original = |config: &mut tribune_gossip::Config| {
+        (config.name, config.id) = (copy.name.clone(), "id-2".to_owned());
+        config.generation += 3_600_000;
+    };
+    let mut original = network.host_with(3, timing.clone(), as_original).await;
+    for other in others {
+        let registered = (tribune_core::FoldedName::new(&copy.name), original.address.ip());
+        other.pool.set_registered_addresses([registered].into()).await;
+    }
+    assert_eq!(original.pool.join(&[others[0].address, others[1].address]).await.joined, 2);
+    eventually_within(Duration::from_secs(5), "the original has the name", || is_listed(&original)).await;
+
+    let start = Instant::now();
+    let mut rejoins = BTreeSet::new();
+    while start.elapsed() < timing.probe_interval * WATCHED_INTERVALS {
+        sleep(Duration::from_millis(10)).await;
+        let since = copy.pool.members().get(&copy.name).expect("it lists itself").since;
+        rejoins.extend((since > start).then_some(since));
+    }
+    assert!((2..=WATCHED_INTERVALS as usize + 1).contains(&rejoins.len()), "{} rejoins", rejoins.len());
+    assert!(is_listed(&original));
+    assert!(others.iter().any(|other| !other.pool.duplicates().is_empty()));
+
+    network.kill(&mut original);
+    eventually_within(Duration::from_secs(15), "the copy has the name", || is_listed(copy)).await;
+    stop(hosts).await;
+}
