@@ -34,7 +34,10 @@ impl Replica {
         }
 
         let reason = if is_tie_breaker { "tie_breaker" } else { "disk_full" };
-        let mut successors = self.rank_successors(self.0.config.contact_timeout()).await.unwrap_or_default();
+        let mut successors = match self.rank_successors(self.0.config.contact_timeout()).await {
+            Ok(successors) => successors,
+            Err(error) => return debug!(reason, %error, "keeping leadership because the voters cannot be ranked"),
+        };
         if is_tie_breaker && let Some(tried) = failed.count.checked_rem(successors.len()) {
             // A server that cannot win must not keep the others from their turn.
             successors.rotate_left(tried);
