@@ -108,7 +108,7 @@ impl LogStore {
         let disk = Arc::new(disk);
         let tail = Arc::new(RwLock::new(tail));
         let failure = LogFailure::default();
-        let growth = LogGrowth::default();
+        let growth = LogGrowth::new(tail.clone());
         let leads = Arc::new(AtomicBool::new(false));
         let metrics = AppendMetrics::new(leads.clone());
         let (writer, queue) =

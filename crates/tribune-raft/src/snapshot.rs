@@ -224,7 +224,7 @@ impl SnapshotStore {
             return Ok(());
         }
 
-        self.growth.reset_written();
+        self.growth.start_snapshot(meta.last_log_id.map_or(0, |last| last.index));
         let location = self.location.clone();
         let written = (meta.clone(), state.clone());
         metrics::histogram!("raft.snapshot.create").record(requested_at.elapsed().as_secs_f64() * 1e3);

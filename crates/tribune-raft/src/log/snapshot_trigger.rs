@@ -6,7 +6,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use parking_lot::RwLock;
 use tokio::sync::Notify;
+
+use super::tail::LogTail;
 
 /// The log must grow by the last snapshot's size divided by this before the next one, unless that snapshot is small.
 const WORTH_DIVISOR: u64 = 4;
@@ -23,14 +26,21 @@ pub(crate) struct LogGrowth(Arc<LogGrowthInner>);
 struct LogGrowthInner {
     /// Zero until a budget is set.
     budget: AtomicU64,
-    /// Bytes written to the log since the last snapshot started.
+    /// Bytes of the entries after the position of the last snapshot that was started.
     since: AtomicU64,
+    /// Bytes of the earlier entries that no finished snapshot covers, because it is still being written or has failed.
+    unsaved: AtomicU64,
     /// Size of the last snapshot, in bytes.
     snapshot: AtomicU64,
     exceeded: Notify,
+    tail: Arc<RwLock<LogTail>>,
 }
 
 impl LogGrowth {
+    pub(super) fn new(tail: Arc<RwLock<LogTail>>) -> Self {
+        Self(Arc::new(LogGrowthInner { tail, ..LogGrowthInner::default() }))
+    }
+
     /// Sets the budget, the size of the last snapshot and the bytes written `since` it.
     pub(crate) fn start_tracking(&self, budget: u64, snapshot: u64, since: u64) {
         self.0.budget.store(budget, Ordering::Relaxed);
@@ -51,7 +61,7 @@ impl LogGrowth {
         }
     }
 
-    /// Returns the bytes written to the log since the last snapshot started.
+    /// Returns the bytes of the entries after the position of the last snapshot that was started.
     pub(crate) fn written_bytes(&self) -> u64 {
         self.0.since.load(Ordering::Relaxed)
     }
@@ -81,20 +91,25 @@ impl LogGrowth {
         self.0.exceeded.notified().await;
     }
 
-    /// Resets the count when a snapshot starts, regardless of its outcome, so that a failed snapshot is not retried on
-    /// every write.
-    pub(crate) fn reset_written(&self) {
-        self.0.since.store(0, Ordering::Relaxed);
+    /// Restarts the count after the position of a snapshot when that starts, regardless of its outcome, so that a
+    /// failed snapshot is not retried on every write.
+    pub(crate) fn start_snapshot(&self, position: u64) {
+        // Entries are written before they are applied, so the log can be well ahead of the snapshot.
+        let tail = self.0.tail.read();
+        let later = tail.sizes.sum_bytes(position + 1..u64::MAX);
+        let covered = self.0.since.swap(later, Ordering::Relaxed).saturating_sub(later);
+        self.0.unsaved.fetch_add(covered, Ordering::Relaxed);
     }
 
-    /// Sets the size of the last snapshot.
+    /// Sets the size of the snapshot that has just been finished.
     pub(crate) fn set_snapshot_bytes(&self, bytes: u64) {
         self.0.snapshot.store(bytes, Ordering::Relaxed);
+        self.0.unsaved.store(0, Ordering::Relaxed);
     }
 
-    /// Returns an upper bound on the size of the next snapshot.
+    /// Returns an upper bound on the size of the next snapshot, which may be the one in progress.
     pub(crate) fn next_snapshot_bytes_max(&self) -> u64 {
-        self.0.snapshot.load(Ordering::Relaxed) + self.written_bytes()
+        self.0.snapshot.load(Ordering::Relaxed) + self.0.unsaved.load(Ordering::Relaxed) + self.written_bytes()
     }
 }
 
@@ -109,12 +124,29 @@ mod tests {
         assert!(!growth.is_exceeded());
         growth.add_written(1);
         assert!(growth.is_exceeded());
-        growth.reset_written();
+        growth.start_snapshot(1);
         growth.set_snapshot_bytes(1000);
         growth.add_written(999);
         assert!(!growth.is_exceeded(), "a large state is not written for every few writes");
         growth.add_written(1);
         assert!(growth.is_exceeded());
+    }
+
+    #[test]
+    fn bound_of_next_snapshot_includes_every_entry_that_no_finished_snapshot_covers() {
+        let growth = LogGrowth::default();
+        growth.start_tracking(100, 1000, 0);
+        for index in 1..=5 {
+            growth.0.tail.write().sizes.push(index, 100);
+            growth.add_written(100);
+        }
+
+        growth.start_snapshot(2);
+        assert_eq!(growth.next_snapshot_bytes_max(), 1500, "while it is written");
+        growth.start_snapshot(3);
+        assert_eq!(growth.next_snapshot_bytes_max(), 1500, "after it has failed");
+        growth.set_snapshot_bytes(1100);
+        assert_eq!(growth.next_snapshot_bytes_max(), 1300, "with two entries after its position");
     }
 
     #[test]

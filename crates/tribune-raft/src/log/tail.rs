@@ -15,7 +15,7 @@ pub(crate) const ENTRIES_MAX: usize = 4096;
 pub(super) const BYTES_MAX: u64 = 16 << 20;
 
 /// The log's metadata and its newest entries.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct LogTail {
     /// The status when the log was opened, if one was ever stored.
     pub(crate) status: Option<LogStatus>,

@@ -86,7 +86,8 @@ impl RaftBackgroundTasks {
 /// Triggers a snapshot whenever the log has grown by too many bytes.
 async fn snapshot_on_growth(inner: Weak<dyn ErasedReplica>, growth: LogGrowth) {
     loop {
-        growth.wait_exceeded().await;
+        // Raft drops a trigger while it builds a snapshot, and on a nearly full disk no later write would repeat it.
+        let _ = tokio::time::timeout(MAINTENANCE_INTERVAL, growth.wait_exceeded()).await;
         let Some(inner) = inner.upgrade() else { return };
         if growth.is_exceeded() {
             // A replica that has stopped needs no snapshot.

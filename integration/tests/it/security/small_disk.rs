@@ -60,6 +60,7 @@ fn full_disk_keeps_its_reserve_and_writes_resume_after_space_is_freed() {
     assert!(written > 0, "nothing could be written at all");
     let keys = node.json("/v1/kv/filler/?keys").unwrap();
     assert_eq!(keys.as_array().unwrap().len(), written, "acknowledged and lost");
+    assert!(!node.log().contains("waiting until disk space is freed"), "the reserve was used up: {}", node.log_tail());
     disk.enlarge().unwrap();
     eventually("writes continue", LIMIT, || {
         Ok(Request::new("PUT", "/v1/kv/after").body("fine").send(node.http())?.status == 200)
