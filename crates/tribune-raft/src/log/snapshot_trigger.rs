@@ -79,11 +79,17 @@ impl LogGrowth {
         budget > 0 && self.written_bytes() >= snapshot.max(budget)
     }
 
+    /// Returns whether the last snapshot that was started has failed or is still being written.
+    pub(crate) fn is_snapshot_unfinished(&self) -> bool {
+        self.0.unsaved.load(Ordering::Relaxed) > 0
+    }
+
     /// Returns whether the log has grown by a significant fraction of the last snapshot's size. A few writes do not
-    /// justify rewriting a large state: at startup, replaying them costs less than loading the snapshot.
+    /// justify rewriting a large state: at startup, replaying them costs less than loading the snapshot. A
+    /// snapshot that has failed is always worth repeating.
     pub(crate) fn is_worth_snapshot(&self) -> bool {
         let snapshot = self.0.snapshot.load(Ordering::Relaxed);
-        snapshot <= SMALL_BYTES || self.written_bytes() >= snapshot / WORTH_DIVISOR
+        snapshot <= SMALL_BYTES || self.is_snapshot_unfinished() || self.written_bytes() >= snapshot / WORTH_DIVISOR
     }
 
     /// Waits until a snapshot may be due.

@@ -83,13 +83,14 @@ impl RaftBackgroundTasks {
     }
 }
 
-/// Triggers a snapshot whenever the log has grown by too many bytes.
+/// Triggers a snapshot whenever the log has grown by too many bytes, and after one has failed. The snapshot store
+/// ignores the trigger until another attempt is due.
 async fn snapshot_on_growth(inner: Weak<dyn ErasedReplica>, growth: LogGrowth) {
     loop {
         // Raft drops a trigger while it builds a snapshot, and on a nearly full disk no later write would repeat it.
         let _ = tokio::time::timeout(MAINTENANCE_INTERVAL, growth.wait_exceeded()).await;
         let Some(inner) = inner.upgrade() else { return };
-        if growth.is_exceeded() {
+        if growth.is_exceeded() || growth.is_snapshot_unfinished() {
             // A replica that has stopped needs no snapshot.
             let _ = inner.raft.trigger().snapshot().await;
         }

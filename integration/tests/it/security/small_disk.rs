@@ -1,8 +1,10 @@
 //! Concurrent clients that fill a small disk with large values: the only server rejects their writes and keeps running.
 
+use std::fs;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
+use serde_json::json;
 use tribune_integration::{NodeSettings, Request, SmallDisk, TestNode, eventually};
 
 use crate::LIMIT;
@@ -79,4 +81,29 @@ fn rewriting_one_key_does_not_permanently_fill_a_small_disk() {
         Ok(Request::new("PUT", "/v1/kv/after").body("fine").send(node.http())?.status == 200)
     })
     .unwrap();
+}
+
+#[test]
+#[ignore = "needs root; run .ci/run"]
+fn a_failed_snapshot_is_repeated_although_writes_are_refused() {
+    let disk = SmallDisk::mount().unwrap();
+    let configuration = json!({"raft_snapshot_interval": "1s"});
+    let settings = NodeSettings { data_dir: Some(disk.data_dir()), configuration, ..NodeSettings::default() };
+    let node = TestNode::start_with(settings).unwrap();
+    let put = |number| Request::new("PUT", "/v1/kv/large").body(value(number)).send_within(node.http(), LIMIT);
+    let count_failures = || node.log().matches("failed to write snapshot").count();
+
+    let snapshots = disk.data_dir().join("raft/snapshots");
+    let moved = disk.data_dir().join("moved");
+    fs::rename(&snapshots, &moved).unwrap();
+    fs::write(&snapshots, "not a directory").unwrap();
+    let refusal = (0..100).map(|number| put(number).unwrap()).find(|response| response.status != 200).unwrap();
+    assert!(refusal.text().contains("free"), "{}", refusal.text());
+
+    // The last writes may have triggered one more attempt.
+    let failures = count_failures();
+    eventually("attempts continue without writes", LIMIT, || Ok(count_failures() > failures + 1)).unwrap();
+    fs::remove_file(&snapshots).unwrap();
+    fs::rename(&moved, &snapshots).unwrap();
+    eventually("large writes continue", LIMIT, || Ok(put(100)?.status == 200)).unwrap();
 }
