@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::Context;
 use serde::de::DeserializeOwned;
 use tribune_agent::operator_socket::{DEFAULT_OPERATOR_SOCKET, probe_operator_socket};
+use tribune_api::diagnosis::format_seconds;
 use tribune_client::circuit_breaker::BreakerThresholds;
 use tribune_client::{AgentAddress, ApiQuery, ApiQueryResponse, Client, ClientTls, Config, Error, SecretString, retry};
 use tribune_core::parse_bool;
@@ -94,16 +95,21 @@ impl ScopeArguments {
 
     /// Runs a query in this scope.
     pub(super) fn query<T: DeserializeOwned>(&self, failure: &str, query: ApiQuery<T>) -> anyhow::Result<T> {
-        self.connection.query(failure, self.apply_to(query))
+        Ok(self.query_response(failure, query)?.value)
     }
 
-    /// Runs a query in this scope, and returns the whole response.
+    /// Runs a query in this scope, and returns the whole response. Warns if that is from a cache, as in an outage.
     pub(super) fn query_response<T: DeserializeOwned>(
         &self,
         failure: &str,
         query: ApiQuery<T>,
     ) -> anyhow::Result<ApiQueryResponse<T>> {
-        self.connection.send(failure, async |client| client.query(&self.apply_to(query)).await)
+        let response = self.connection.send(failure, async |client| client.query(&self.apply_to(query)).await)?;
+        if let Some(age) = response.cache_age {
+            let age = format_seconds(i64::try_from(age.as_secs()).unwrap_or(i64::MAX));
+            eprintln!("The response is from a cache, and was last confirmed {age} ago. See tribune status.");
+        }
+        Ok(response)
     }
 
     /// Adds the scope to a request.

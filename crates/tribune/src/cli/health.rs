@@ -7,6 +7,7 @@ mod services;
 use std::process::ExitCode;
 
 use anyhow::bail;
+use tribune_client::ApiQueryResponse;
 use tribune_client::health::ServiceSummary;
 use tribune_core::federation::ALL_DATACENTERS;
 
@@ -73,6 +74,17 @@ impl ServiceVerdict {
             Self::Unknown => ExitCode::FAILURE,
         }
     }
+}
+
+/// Returns whether a response is current. Otherwise the services are known to be neither healthy nor down.
+///
+/// Fails for a cached response about the agent's own datacenter: the agent is cut off from the servers, and its own
+/// checks say more than the last state of the catalog.
+fn check_current<T>(response: &ApiQueryResponse<T>, scope: &ScopeArguments) -> anyhow::Result<bool> {
+    if response.cache_age.is_some() && scope.datacenter().is_none() {
+        bail!("The current health is unknown, because no server has confirmed it.");
+    }
+    Ok(response.cache_age.is_none() && response.unreachable.is_empty())
 }
 
 pub(super) fn run(HealthArguments { service, surplus, format, scope }: &HealthArguments) -> CommandResult {

@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use serde_json::{Value, json};
 use tribune_integration::Program;
 use tribune_integration::agent::contains;
-use tribune_integration::machine::{Machine, SOCKET_FILE};
+use tribune_integration::machine::{Machine, SOCKET_FILE, tribune};
 use tribune_integration::step::{step, wait};
 
 fn shows(machine: &Machine, arguments: &str, text: &str) -> Result<()> {
@@ -81,6 +81,10 @@ fn root_on_a_client_host_diagnoses_and_operates_only_its_agent() {
 
     wait("status works", || shows(&client, "status", "server1"));
     wait("the service resolves", || server.agent().resolves("web.service", &[&client.address.to_string()]));
+    // The agent caches these responses, which must not pass for current during the outage.
+    for command in ["health", "health web", "health -datacenter=dc1", "catalog services"] {
+        wait(command, || shows(&client, command, "web"));
+    }
     step("maintenance works", || client.run_as_root("maint -enable -service=web -reason=patching"));
     wait("and reaches the catalog", || shows(&server, "status -format=json", "patching"));
     for command in ["kv put a b", "acl token list", "invite -server", "services register -name=db", "keyring -list"] {
@@ -94,6 +98,12 @@ fn root_on_a_client_host_diagnoses_and_operates_only_its_agent() {
     wait("or its cause", || fails(&client, "health", "unplugged"));
     wait("also for one service", || fails(&client, "health web", "unplugged"));
     step("nor does a reload", || client.run_as_root("reload"));
+    step("a cached table is no success", || fails(&client, "health -datacenter=dc1", "from a cache"));
+    step("a cached list is marked", || {
+        let socket = format!("unix://{}", client.path(SOCKET_FILE).display());
+        let output = tribune("catalog services").env("CONSUL_HTTP_ADDR", socket).output()?;
+        contains(&String::from_utf8([output.stdout, output.stderr].concat())?, &["web", "from a cache"])
+    });
 }
 
 #[test]

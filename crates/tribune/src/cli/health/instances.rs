@@ -13,7 +13,7 @@ use tribune_api::summary::MAINTENANCE;
 use tribune_client::health::{self, HealthCheck, HealthEntry, ServiceSummary};
 use tribune_client::{Client, catalog, history};
 
-use super::ServiceVerdict;
+use super::{ServiceVerdict, check_current};
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::{OutputFormat, format_table, note_missing_results, printable};
 use crate::cli::unknown;
@@ -70,6 +70,7 @@ pub(super) fn show(
     let failure = format!("Error listing the instances of {service}");
     let query = if is_federated { health::service(service).fallbacks() } else { health::service(service) };
     let response = scope.query_response(&failure, query)?;
+    let is_current = check_current(&response, scope)?;
     let entries = response.value;
     let unreachable = response.unreachable;
     for name in &unreachable {
@@ -77,6 +78,7 @@ pub(super) fn show(
     }
     if entries.is_empty() {
         anyhow::ensure!(unreachable.is_empty(), "No instance of {service} was found in the reachable datacenters.");
+        anyhow::ensure!(is_current, "No instance of {service} was found in the cached response.");
         let known = scope.query(&failure, catalog::services()).unwrap_or_default();
         return Err(unknown::no_such("service", service, known.keys().map(String::as_str).filter(|it| *it != service)));
     }
@@ -92,8 +94,7 @@ pub(super) fn show(
     let [critical, warning, maintenance, passing] =
         STATUSES.map(|status| instances.iter().filter(|it| it.status == status).count());
     let verdict = ServiceVerdict::of(&ServiceSummary { passing, warning, critical, maintenance, ..Default::default() });
-    // With a datacenter out of sight, the service is known to be neither healthy nor down.
-    Ok(if unreachable.is_empty() { verdict } else { ServiceVerdict::Degraded })
+    Ok(if is_current { verdict } else { ServiceVerdict::Degraded })
 }
 
 /// Asks each datacenter when its failing checks changed. Omits the datacenters that do not respond.

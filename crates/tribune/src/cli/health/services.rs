@@ -6,7 +6,7 @@ use serde::Serialize;
 use tribune_api::diagnosis::format_age;
 use tribune_client::health::{self, ServiceSummary};
 
-use super::ServiceVerdict;
+use super::{ServiceVerdict, check_current};
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::{OutputFormat, format_table, note_missing_results};
 
@@ -23,6 +23,7 @@ struct ServiceWithVerdict<'a> {
 /// Prints all services, and returns the state of the worst.
 pub(super) fn show(format: &OutputFormat, scope: &ScopeArguments) -> anyhow::Result<ServiceVerdict> {
     let response = scope.query_response("Error listing services", health::summaries())?;
+    let is_current = check_current(&response, scope)?;
     let mut summaries = response.value;
     summaries.sort_by_key(|summary| (ServiceVerdict::of(summary), summary.maintenance == 0));
     // Every datacenter has the service of its servers, so an empty list is no sign of health.
@@ -34,7 +35,7 @@ pub(super) fn show(format: &OutputFormat, scope: &ScopeArguments) -> anyhow::Res
     let services = summaries.iter().map(evaluate).collect::<Vec<_>>();
     let now = Timestamp::now();
     format.print(&services, |services| format_table(&HEADINGS, services.iter().map(|service| cells(service, now))))?;
-    Ok(worst)
+    Ok(if is_current { worst } else { ServiceVerdict::Degraded })
 }
 
 fn cells(&ServiceWithVerdict { summary, status }: &ServiceWithVerdict<'_>, now: Timestamp) -> Vec<String> {
