@@ -38,6 +38,10 @@ fn rotations_and_expulsions_under_load_fail_no_request_of_another_host() {
         ("blocking queries in dc2", &|round| watch(&agent, "dc2", round)),
         ("DNS", &|_| resolve(&agent)),
     ];
+    // The client may use any server, and dc2 has only just joined.
+    for server in [&first, &second, &third] {
+        wait("each server has a copy of dc2", || resolve(&server.agent()));
+    }
     for (description, load) in loads {
         wait(description, || load(0));
     }

@@ -7,6 +7,7 @@ use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use tribune_integration::Member;
 use tribune_integration::agent::{Agent, NO_SERVER, READ_ALL, contains, has_age};
+use tribune_integration::machine::has_text;
 use tribune_integration::step::{hold, report_measurement, step, timing, wait};
 
 use crate::wan_acceptance::lab::{Lab, defaults, single, with_client};
@@ -116,6 +117,7 @@ fn replicated_services_survive_a_restart_during_a_partition() {
 #[ignore = "slow; run .ci/suite federation"]
 fn queried_services_are_marked_as_stale_until_max_stale() {
     const WEB: &[&str] = &["10.1.0.1"];
+    const UNQUERIED: &[&str] = &["10.1.0.2"];
     const MAX_STALE: Duration = Duration::from_secs(40);
     let limited =
         |member: Member, seconds: u64| member.configured(&json!({"federation": {"max_stale": format!("{seconds}s")}}));
@@ -124,7 +126,7 @@ fn queried_services_are_marked_as_stale_until_max_stale() {
     let lab = Lab::start(members, &defaults());
     let [hub, edge, uncached] = lab.servers();
     let agents = lab.agents(1);
-    step("register services", || hub.register("web", WEB[0]).and_then(|()| hub.register("unqueried", WEB[0])));
+    step("register services", || hub.register("web", WEB[0]).and_then(|()| hub.register("unqueried", UNQUERIED[0])));
     step("create a query", || edge.create_query("web", &json!({"Datacenters": ["hub"]})));
     for agent in agents.iter().chain([&uncached]) {
         wait("a fresh answer has no mark", || agent.resolves("web.service.hub", WEB));
@@ -133,6 +135,12 @@ fn queried_services_are_marked_as_stale_until_max_stale() {
         step("query more nonexistent names than real ones", || edge.denies_name(&format!("no-{number}.service.hub")));
     }
     wait("the answer is still fresh", || edge.resolves("web.service.hub", WEB));
+    // Only the file shows the copy without a query, which would itself fetch the service.
+    let file = lab.dc(1).node(0).data_dir().join("federation/hub.cache");
+    wait("the other service is copied in advance", || {
+        ensure!(has_text(&fs::read(&file)?, UNQUERIED[0]), "the saved copy lacks its instance");
+        Ok(())
+    });
 
     step("isolate the hub", || lab.isolate(0));
     let isolated = SystemTime::now();
@@ -142,7 +150,7 @@ fn queried_services_are_marked_as_stale_until_max_stale() {
         wait("so has the query", || agent.resolves_stale("web.query", WEB));
         wait("HTTP returns the same with its age", || has_age(&agent.finds("/v1/query/web/execute", WEB)?));
         wait("?cached does too", || has_age(&agent.finds("/v1/health/service/web?dc=hub&cached", WEB)?));
-        wait("a name that was never queried resolves", || agent.resolves_stale("unqueried.service.hub", WEB));
+        wait("a name that was never queried resolves", || agent.resolves_stale("unqueried.service.hub", UNQUERIED));
         step("an unknown name is not absent", || agent.cannot_resolve("unknown.service.hub"));
     }
 
