@@ -1,6 +1,7 @@
 //! Restores of a datacenter whose servers are still running or return, and the ways back from them.
 
 use std::net::Ipv4Addr;
+use std::time::UNIX_EPOCH;
 
 use anyhow::{Context as _, Result, ensure};
 use regex::Regex;
@@ -240,6 +241,10 @@ fn go_back(server: &Machine, report: &str) {
         Regex::new("`sudo tribune (snapshot save \\S+)` and then `sudo tribune (snapshot restore \\S+)`").unwrap();
     let found = step("find the way back", || pattern.captures(report).with_context(|| report.to_owned()));
     let file = server.path("latest.snap").display().to_string();
+    // Restores are ordered by whole seconds, and a test can get here within the second of the copy's restore.
+    let unix_seconds = || UNIX_EPOCH.elapsed().unwrap().as_secs();
+    let second = unix_seconds();
+    wait("the next second", || (unix_seconds() > second).then_some(()).context("still the same"));
     wait("save", || server.run_as_root(&found[1].replace("latest.snap", &file)).map(drop));
     step("restore", || server.run_as_root(&found[2].replace("latest.snap", &file)));
 }
