@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Map, Value, json};
-use tribune_integration::{Federation, FederationSettings, Member, Request};
+use tribune_integration::{Federation, FederationSettings, Member, Request, eventually};
 
 const LIMIT: Duration = Duration::from_secs(120);
 const NODES: &str = "/v1/catalog/nodes?dc=dc2";
@@ -30,9 +30,11 @@ fn large_transfers_through_a_client_agent_complete_on_a_slow_link() {
         println!("{} bytes after {:?}", response.text().len(), started.elapsed());
         response.json().unwrap()
     };
-    for target in [NODES, &format!("{NODES}&stale")] {
-        assert_eq!(send(Request::new("GET", target)).as_array().unwrap().len(), 1 + ADDED_NODES);
-    }
+    let count_nodes = |target: &str| send(Request::new("GET", target)).as_array().unwrap().len();
+    assert_eq!(count_nodes(NODES), 1 + ADDED_NODES);
+    // The cache serves this read, and may still be receiving the last nodes over the slow link.
+    eventually("the cache has all nodes", LIMIT, || Ok(count_nodes(&format!("{NODES}&stale")) == 1 + ADDED_NODES))
+        .unwrap();
     std::thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| assert_eq!(send(Request::new("PUT", "/v1/kv/large?dc=dc2").body(vec![7; 500_000])), true));
