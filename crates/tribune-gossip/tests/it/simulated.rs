@@ -503,7 +503,8 @@ async fn an_outranked_copy_rejoins_once_per_probe_interval_and_returns_when_it_i
     let network = SimulatedNetwork::new(31);
     let hosts = network.hosts(3, &timing).await;
     settled(&hosts, 10).await;
-    let (others, copy) = (&hosts[..2], &hosts[2]);
+    let others = &hosts[..2];
+    let copy = &hosts[2];
     let is_listed = |host: &Host| {
         others.iter().all(|other| {
             let members = other.pool.members();
