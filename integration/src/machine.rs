@@ -134,7 +134,10 @@ impl Machine {
     /// Merges `changes` into the test's configuration file.
     pub fn configured(mut self, changes: &Value) -> Self {
         merge_json(&mut self.overrides, changes);
-        fs::write(self.path(OVERRIDES_FILE), self.overrides.to_string()).unwrap();
+        // A running agent may read the file at any moment, and must not find it empty.
+        let temporary = self.path("overrides.partial");
+        fs::write(&temporary, self.overrides.to_string()).unwrap();
+        fs::rename(temporary, self.path(OVERRIDES_FILE)).unwrap();
         self
     }
 
