@@ -269,6 +269,11 @@ impl Replica {
         LeaderStatus { known_leader: self.known_leader(&metrics).is_some(), last_contact: self.last_contact(&metrics) }
     }
 
+    /// Returns whether this server has heard from another leader since it started, however briefly.
+    pub fn has_followed_leader(&self) -> bool {
+        self.0.leader_contact.elapsed().is_some()
+    }
+
     /// Returns this server's history of changes in the datacenter.
     pub fn history(&self) -> &History {
         &self.0.history.history

@@ -25,7 +25,7 @@ const ROUND_PAUSE: Duration = Duration::from_secs(2);
 const RETRY_BACKOFF: Backoff = Backoff::new(ROUND_PAUSE, Duration::from_secs(60));
 /// How long a round waits for the log. An alert that could not be stored is still posted.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a starting server looks for a leader. It must see one before a rolling restart can make it the next.
+/// How often a starting server looks for a leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl RunningNode {
@@ -102,12 +102,13 @@ async fn wait_for_leader(replica: &Replica) {
     }
 }
 
-/// Returns whether the first leader that this server sees is itself, although there are or were other servers. The
+/// Returns whether the first leader since this server started is itself, although there are or were other servers. The
 /// datacenter then had no leader when it started.
 fn has_ended_outage(replica: &Replica) -> bool {
     let cluster = replica.cluster();
     let enrolled = replica.state().acl().hosts().filter(|host| host.is_server).count();
-    cluster.is_leader && cluster.servers.len().max(enrolled) > 1
+    // In a rolling restart, the previous leader may have handed over between two polls.
+    cluster.is_leader && !replica.has_followed_leader() && cluster.servers.len().max(enrolled) > 1
 }
 
 /// Returns `None` while this server catches up, because it would act on outdated alerts.

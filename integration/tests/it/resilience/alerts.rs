@@ -235,6 +235,27 @@ fn a_rolling_restart_posts_nothing() {
 
 #[test]
 #[ignore = "slow; run .ci/suite resilience"]
+fn a_handover_to_a_server_that_has_just_restarted_posts_nothing() {
+    let receiver = WebhookReceiver::start();
+    let (mut servers, token) = start_servers(&receiver);
+    // Only some handovers come before the new leader's alerts have noticed the old one.
+    for number in (1..=12).map(|round| round % 3) {
+        let server = &mut servers[number];
+        let transfer = format!("/v1/operator/raft/transfer-leader?id={}", server.read("data/node-id"));
+        server.stop();
+        server.start();
+        let agent = server.with_token(&token);
+        wait("it takes over", || agent.ok("POST", &transfer, &Value::Null).map(drop));
+        wait("it is healthy", || agent.run("status").map(drop));
+    }
+    hold("nothing is posted", QUIET_SECONDS, || {
+        ensure!(receiver.changes().is_empty(), "{:#?}", receiver.changes());
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite resilience"]
 fn a_lost_quorum_is_posted_and_resolved_even_if_its_sender_dies() {
     let receiver = WebhookReceiver::start();
     let (mut servers, _) = start_servers(&receiver);
