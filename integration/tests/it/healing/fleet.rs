@@ -58,8 +58,8 @@ pub(crate) struct Fleet {
     /// The client host of dc2.
     pub(super) site_client: Option<Machine>,
     pub(crate) workload: Rc<Workload>,
-    /// The rules that keep one server from the WAN.
-    pub(super) firewall: Vec<BlockedPort>,
+    /// The number of the server that is kept from the WAN, and the rules that do so.
+    pub(super) firewall: Option<(usize, Vec<BlockedPort>)>,
     /// Has the file that `retry_join` reads, which stands for a DNS name or a cloud provider, and the backups.
     pub(super) shared: TempDir,
     /// Never started. All hosts have its ports, as in a real fleet.
@@ -118,7 +118,7 @@ impl Fleet {
             sites: Vec::new(),
             site_client: None,
             workload: Rc::default(),
-            firewall: Vec::new(),
+            firewall: None,
             shared: TempDir::with_prefix("tribune-healing-").unwrap(),
             template: Machine::new("template"),
             management_token: String::new(),
@@ -241,7 +241,7 @@ impl Fleet {
     /// Starts every host that is off, and requires the truth on all of them.
     pub(crate) fn end_faults(&mut self) {
         self.tell("the faults end".to_owned());
-        self.firewall.clear();
+        self.firewall = None;
         self.settle();
         self.wait_for_servers();
         self.workload.require_shared_keys();

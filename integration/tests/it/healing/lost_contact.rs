@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use serde_json::json;
 use tribune_integration::BlockedPort;
 use tribune_integration::agent::has_header;
@@ -98,6 +98,17 @@ impl Fleet {
     /// Switches off the host of `db` and all servers but one, until the readers have failed over.
     pub(crate) fn lose_quorum_and_db(&mut self, survivor: usize) {
         self.settle();
+        // For a survivor without the WAN, dc2 would become unreachable, and then rightly rank below the lost instance.
+        if self.firewall.as_ref().is_some_and(|(blocked, _)| *blocked == survivor) {
+            self.tell(format!("server-{survivor} regains its access to the WAN"));
+            self.firewall = None;
+        }
+        let finding = format!("Server server-{survivor} cannot connect");
+        wait("the survivor needs no proxy", || {
+            let (_, status) = self.servers[survivor].machine.with_token(&self.management_token).try_run("status")?;
+            ensure!(!status.contains(&finding), "{status}");
+            Ok(())
+        });
         // An earlier event may have created it.
         let _duplicate = self.operator().create_query("web", &json!({"Datacenters": ["dc2"]}));
         wait("the survivor has the query", || {

@@ -96,11 +96,12 @@ fn return_lost_servers(fleet: &mut Fleet, number: usize, random: &mut StdRng) {
 }
 
 fn block_wan_of_server(fleet: &mut Fleet, number: usize, _: &mut StdRng) {
-    fleet.firewall.clear();
+    fleet.firewall = None;
     fleet.settle();
     fleet.tell(format!("server-{number} loses its access to the WAN"));
     let sites: Vec<&Machine> = fleet.sites.iter().collect();
-    fleet.firewall = step("block it", || cut_wan(&[&fleet.servers[number].machine], &sites));
+    let rules = step("block it", || cut_wan(&[&fleet.servers[number].machine], &sites));
+    fleet.firewall = Some((number, rules));
     for server in &fleet.servers {
         let agent = server.machine.with_token(&fleet.management_token);
         wait("status names it", || {
