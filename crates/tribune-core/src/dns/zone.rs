@@ -32,10 +32,10 @@ pub struct Zone {
     pub service_ttl: ServiceTtls,
     /// SOA timers (`soa`).
     pub soa: SoaTimes,
-    /// Whether the TC bit is set when records were left out (`enable_truncate`; default no, as in Consul).
+    /// Whether the TC bit is set when records were left out (`enable_truncate`; default yes, unlike in Consul).
     pub enable_truncate: bool,
-    /// Maximum number of answers over UDP without EDNS (`udp_answer_limit`; default 3, or with `enable_truncate` as many
-    /// as fit).
+    /// Maximum number of answers over UDP without EDNS (`udp_answer_limit`; default as many as fit, or 3 without
+    /// `enable_truncate`).
     pub udp_answer_limit: Option<usize>,
     /// Maximum number of address records in any response (`a_record_limit`; default 0: no limit).
     pub a_record_limit: usize,
@@ -115,7 +115,7 @@ impl Zone {
             node_ttl: 0,
             service_ttl: ServiceTtls::default(),
             soa: SoaTimes::default(),
-            enable_truncate: false,
+            enable_truncate: true,
             udp_answer_limit: None,
             a_record_limit: 0,
             additional_node_meta_txt: true,

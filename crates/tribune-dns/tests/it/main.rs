@@ -32,7 +32,8 @@ async fn srv_answers_include_addresses_over_udp_and_tcp() {
     server
         .client(|client| {
             let plain = client.udp(&question("web.service.consul.", RecordType::SRV));
-            assert_eq!((plain.answers.len(), plain.additionals.len()), (3, 3));
+            // All instances fit into 512 bytes only without their addresses.
+            assert_eq!((plain.answers.len(), plain.additionals.len()), (10, 0));
             assert!(plain.metadata.authoritative && !plain.metadata.truncation);
             assert_eq!(plain.metadata.id, 4711);
 
@@ -116,7 +117,7 @@ async fn unusual_queries_follow_rfc_8906() {
             let mut reserved = question("web.service.consul.", RecordType::A).to_vec().unwrap();
             reserved[3] |= 0x40;
             let answer = client.exchange(&reserved);
-            assert_eq!((answer[3] & 0x4f, answer[7]), (0, 3));
+            assert_eq!((answer[3] & 0x4f, answer[7]), (0, 10));
 
             let mut opcode = question("web.service.consul.", RecordType::A).to_vec().unwrap();
             for number in [1, 2, 4, 5, 15] {
@@ -188,7 +189,7 @@ async fn malformed_packets_get_formerr_or_are_dropped() {
             client.socket.send(&with(2, 0x80)).unwrap();
             client.socket.send(&good[..11]).unwrap();
             client.socket.send(&[]).unwrap();
-            assert_eq!(client.udp(&question("web.service.consul.", RecordType::A)).answers.len(), 3);
+            assert_eq!(client.udp(&question("web.service.consul.", RecordType::A)).answers.len(), 10);
         })
         .await;
     server.stop().await;

@@ -22,7 +22,7 @@ use crate::{LIMIT, repository};
 #[ignore = "needs a client; run .ci/run"]
 fn resolvers_follow_100_instances() {
     let resolvers = ["glibc", "c-ares", "java", "go", "dig"].map(ResolverProgram::build);
-    let mut fleet = Fleet::start(&json!({"enable_truncate": true}));
+    let mut fleet = Fleet::start(&json!({}));
     fleet.churn(|fleet| {
         let expected = records_of(fleet.healthy().map(Backend::address));
         for (agent, domain) in fleet.entry_points() {
@@ -38,19 +38,19 @@ fn resolvers_follow_100_instances() {
 
 #[test]
 #[ignore = "needs a client; run .ci/run"]
-fn resolvers_without_edns_need_enable_truncate_for_30_instances() {
+fn resolvers_without_edns_get_all_30_instances_unless_truncation_is_off() {
     let addresses: Vec<_> = (1..=30).map(|last| SocketAddr::from(([10, 0, 0, last], 80))).collect();
-    let [default, truncating] = [json!({}), json!({"dns_config": {"enable_truncate": true}})].map(|configuration| {
+    let [default, sampling] = [json!({}), json!({"dns_config": {"enable_truncate": false}})].map(|configuration| {
         let node = TestNode::start_with(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();
         addresses.iter().for_each(|address| register(&node, &address.ip().to_string()));
         node
     });
     let all = records_of(addresses);
     for resolver in ["glibc", "c-ares", "java"].map(ResolverProgram::build) {
-        let some = resolver.resolve(default.dns(), "web.service.consul.");
+        let some = resolver.resolve(sampling.dns(), "web.service.consul.");
         // Three A records and three SRV records.
         assert!(some.len() == 6 && some.is_subset(&all), "{}: {some:?}", resolver.library);
-        assert_eq!(resolver.resolve(truncating.dns(), "web.service.consul."), all, "{}", resolver.library);
+        assert_eq!(resolver.resolve(default.dns(), "web.service.consul."), all, "{}", resolver.library);
     }
 }
 

@@ -118,7 +118,7 @@ fn resolve_zone(config: &mut Config, datacenter: &DatacenterName) -> Zone {
     config.read(
         "dns_config.udp_answer_limit",
         &mut zone.udp_answer_limit,
-        "maximum number of answers over UDP without EDNS; by default 3, or with `enable_truncate` as many as fit",
+        "maximum number of answers over UDP without EDNS; by default as many as fit, or 3 without `enable_truncate`",
     );
     config.read(
         "dns_config.a_record_limit",

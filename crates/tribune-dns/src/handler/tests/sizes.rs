@@ -81,7 +81,9 @@ fn a_thousand_instances_fit_into_the_largest_message() {
 
 #[test]
 fn samples_are_random_and_have_all_their_addresses() {
-    let handler = with_addresses(40, config());
+    let mut settings = config();
+    settings.zone.enable_truncate = false;
+    let handler = with_addresses(40, settings);
     let mut firsts = BTreeSet::new();
     for _ in 0..50 {
         let (message, _) = srv_datagram(&handler, "::1", 1232);
@@ -132,15 +134,18 @@ proptest! {
         name in "[wW]eb\\.service\\.[cC]onsul",
         offered in proptest::option::of(0..6000_u16),
         disable_compression in any::<bool>(),
+        enable_truncate in any::<bool>(),
     ) {
         let count = instances.len();
         let mut settings = config();
         settings.zone.disable_compression = disable_compression;
+        settings.zone.enable_truncate = enable_truncate;
         let handler = with_instances(instances.into_iter(), settings);
         let (message, bytes) = exchange(&handler, query_packet(&name, RecordType::SRV, offered), "::1", Protocol::Udp);
         prop_assert!(bytes <= usize::from(offered.unwrap_or(0).max(512)));
         prop_assert!(!message.answers.is_empty());
         prop_assert_eq!(message.edns.is_some(), offered.is_some());
-        prop_assert_eq!(message.metadata.truncation, message.answers.len() < count && offered > Some(1232));
+        let wants_all = enable_truncate || offered > Some(1232);
+        prop_assert_eq!(message.metadata.truncation, message.answers.len() < count && wants_all);
     }
 }
