@@ -18,8 +18,8 @@ const ROOT: &str = "b1c5a6f0-0000-4000-8000-00000000000a";
 
 #[test]
 #[ignore = "slow; run .ci/run"]
-fn setup_assigns_working_agent_and_dns_tokens() {
-    let node = start_with_access_control();
+fn setup_assigns_agent_and_dns_tokens_that_survive_a_restart() {
+    let mut node = start_with_access_control();
     let dns = DnsProbe::new(node.dns());
     let is_known = |name| dns.query(name, RecordType::A).unwrap().metadata.response_code == ResponseCode::NoError;
     assert!(!is_known("scenario.node.consul"), "without a token nothing is seen");
@@ -33,6 +33,14 @@ fn setup_assigns_working_agent_and_dns_tokens() {
     let tokens = run(&node, root, &["acl", "token", "list"]);
     run(&node, root, &["acl", "setup"]);
     assert_eq!(run(&node, root, &["acl", "token", "list"]), tokens, "existing objects are reused");
+
+    node.kill().unwrap();
+    node.restart().unwrap();
+    let dns = DnsProbe::new(node.dns());
+    eventually("DNS answers again", LIMIT, || {
+        Ok(!dns.query("consul.service.consul", RecordType::A)?.answers.is_empty())
+    })
+    .unwrap();
 }
 
 #[test]

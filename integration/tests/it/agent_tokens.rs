@@ -28,7 +28,7 @@ impl Datacenter {
     fn start() -> Self {
         let tokens = json!({"initial_management": MANAGEMENT, "default": MANAGEMENT, "agent_recovery": RECOVERY});
         let acl = json!({
-            "enabled": true, "default_policy": "deny", "token_ttl": "1s", "enable_token_persistence": true,
+            "enabled": true, "default_policy": "deny", "token_ttl": "1s",
             "tokens": tokens,
         });
         let configuration = json!({"acl": acl});

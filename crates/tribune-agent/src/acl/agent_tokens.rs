@@ -1,5 +1,5 @@
-//! The agent's own ACL tokens. Tokens set through the API override configured ones and, with
-//! `acl.enable_token_persistence`, are persisted in the data directory.
+//! The agent's own ACL tokens. A token that is set through the API overrides the configured one, until another is
+//! configured. It is persisted in the data directory, unless `acl.enable_token_persistence` is off.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tracing::{info, warn};
+use tracing::info;
 use tribune_core::acl::TokenSecret;
 
 use crate::config::settings::{AgentTokenPurpose, AgentTokenSet, Settings};
@@ -17,6 +17,9 @@ use crate::data_dir::{AGENT_TOKENS_FILE, write_atomically};
 
 /// The key in that file that holds the checksum of the others. Consul ignores it.
 const CHECKSUM_KEY: &str = "checksum";
+
+/// Precedes a token's name in the key that has the checksum of the configured token that it overrides.
+const OVERRIDES_PREFIX: &str = "overrides.";
 
 /// Accessible only to the agent's user.
 const FILE_MODE: u32 = 0o600;
@@ -41,6 +44,21 @@ struct TokenSources {
     logs_in: bool,
 }
 
+/// A token in the file.
+struct PersistedToken {
+    secret: TokenSecret,
+    /// The checksum of the token that was configured when it was written, or empty if there was none. Consul's files
+    /// do not have it.
+    overrides: Option<String>,
+}
+
+impl PersistedToken {
+    /// Returns whether `configured` was put into the configuration after this token was written.
+    fn is_superseded_by(&self, configured: &TokenSecret) -> bool {
+        self.overrides.as_ref().is_some_and(|overridden| *overridden != token_checksum(configured))
+    }
+}
+
 impl TokenSources {
     fn merge(&self) -> AgentTokenSet {
         let mut merged = self.configured.clone();
@@ -56,8 +74,13 @@ impl TokenSources {
 
     /// Serializes the contents of the token file.
     fn to_json(&self) -> anyhow::Result<String> {
-        let set = self.set.iter().filter_map(|(kind, secret)| Some((kind.name(), secret.as_ref()?.expose_secret())));
-        let mut written: BTreeMap<_, _> = set.map(|(name, secret)| (name.to_owned(), secret.to_owned())).collect();
+        let mut written = BTreeMap::new();
+        for (kind, secret) in &self.set {
+            let Some(secret) = secret else { continue };
+            written.insert(kind.name().to_owned(), secret.expose_secret().to_owned());
+            let overridden = self.configured.get(*kind).map(token_checksum).unwrap_or_default();
+            written.insert(format!("{OVERRIDES_PREFIX}{}", kind.name()), overridden);
+        }
         written.insert(CHECKSUM_KEY.to_owned(), checksum(&written));
         Ok(serde_json::to_string(&written)?)
     }
@@ -68,26 +91,36 @@ impl AgentTokenStore {
     /// without those tokens, the servers would deny the agent, and the agent would serve callers that should be denied.
     pub(crate) fn open(configured: AgentTokenSet, data_dir: Option<&Path>) -> anyhow::Result<Self> {
         let file = data_dir.map(|dir| dir.join(AGENT_TOKENS_FILE));
-        let set =
-            file.as_deref().map(read_file).transpose().context(
-                "failed to load the tokens set through the API (remove the file, restart, and set them again)",
-            )?;
-        let set = set.unwrap_or_default();
-        for kind in set.keys().filter(|kind| configured.get(**kind).is_some()) {
-            warn!(
-                token = kind.name(),
-                "token present in both the configuration and persisted token store, using the persisted token"
-            );
+        let advice = "failed to load the tokens set through the API (remove the file, restart, and set them again)";
+        let persisted = file.as_deref().map(read_file).transpose().context(advice)?.unwrap_or_default();
+
+        let mut set = BTreeMap::new();
+        let mut is_file_outdated = false;
+        for (kind, token) in persisted {
+            match configured.get(kind) {
+                Some(secret) if token.is_superseded_by(secret) => {
+                    info!(token = kind.name(), "using the configured token, which is newer than the persisted one");
+                    is_file_outdated = true;
+                    continue;
+                }
+                Some(_) => info!(token = kind.name(), "using the persisted token instead of the configured one"),
+                None => {}
+            }
+            set.insert(kind, Some(token.secret));
         }
 
         let sources = TokenSources { configured, set, login: None, logs_in: false };
-        Ok(Self {
+        let store = Self {
             in_force: ArcSwap::from_pointee(sources.merge()),
             sources: Mutex::new(sources),
             file,
             changed: watch::Sender::new(()),
             host: None,
-        })
+        };
+        if is_file_outdated {
+            store.persist(&store.sources.lock())?;
+        }
+        Ok(store)
     }
 
     /// Opens the store according to the node's settings. The token of its `host` is used like that of a login.
@@ -133,9 +166,7 @@ impl AgentTokenStore {
     pub(crate) fn set(&self, kind: AgentTokenPurpose, secret: Option<TokenSecret>) -> anyhow::Result<()> {
         let mut sources = self.sources.lock();
         let before = sources.set.insert(kind, secret);
-        if let Some(file) = &self.file
-            && let Err(error) = sources.to_json().and_then(|text| write_atomically(file, &text, FILE_MODE))
-        {
+        if let Err(error) = self.persist(&sources) {
             match before {
                 Some(before) => sources.set.insert(kind, before),
                 None => sources.set.remove(&kind),
@@ -149,34 +180,32 @@ impl AgentTokenStore {
 
     /// Sets the tokens that a Consul agent has persisted in `data_dir`. Blocks on disk I/O.
     pub(crate) fn adopt(&self, data_dir: &Path) -> anyhow::Result<()> {
-        let mut changed = read_file(&data_dir.join(AGENT_TOKENS_FILE))?;
-        changed.retain(|kind, secret| self.file.is_some() && self.load().get(*kind) != secret.as_ref());
-        changed.into_iter().try_for_each(|(kind, secret)| self.set(kind, secret))
-    }
-
-    /// Applies the tokens of a reloaded configuration. A changed token overrides one set through the API, unless
-    /// persistence is enabled. Returns the changed tokens that have no effect for that reason.
-    pub(crate) fn reconfigure(&self, configured: AgentTokenSet) -> Vec<AgentTokenPurpose> {
-        let mut sources = self.sources.lock();
-        let overruled = self.overruled(&sources, &configured);
-        if self.file.is_none() {
-            let old = std::mem::take(&mut sources.configured);
-            sources.set.retain(|kind, _| old.get(*kind) == configured.get(*kind));
+        for (kind, token) in read_file(&data_dir.join(AGENT_TOKENS_FILE))? {
+            if self.file.is_some() && self.load().get(kind) != Some(&token.secret) {
+                self.set(kind, Some(token.secret))?;
+            }
         }
-        sources.configured = configured;
-        self.apply(&sources);
-        overruled
+        Ok(())
     }
 
-    /// Returns the tokens whose configuration change has no effect because a persisted token overrides it.
-    fn overruled(&self, sources: &TokenSources, configured: &AgentTokenSet) -> Vec<AgentTokenPurpose> {
-        let is_overruled = |kind: &AgentTokenPurpose| {
-            let old = sources.configured.get(*kind);
-            let new = configured.get(*kind);
-            old != new && sources.set.get(kind).is_some_and(|persisted| persisted.as_ref() != new)
-        };
-        let persisted = sources.set.keys().filter(|_| self.file.is_some());
-        persisted.copied().filter(is_overruled).collect()
+    /// Applies the tokens of a reloaded configuration. A new one replaces the token that was set through the API. Blocks
+    /// on disk I/O.
+    pub(crate) fn reconfigure(&self, configured: AgentTokenSet) -> anyhow::Result<()> {
+        let mut sources = self.sources.lock();
+        let previous = std::mem::replace(&mut sources.configured, configured.clone());
+        let count_before = sources.set.len();
+        // An operator may remove a token from the files because the API has replaced it.
+        sources.set.retain(|kind, _| configured.get(*kind).is_none_or(|new| previous.get(*kind) == Some(new)));
+        self.apply(&sources);
+        if sources.set.len() < count_before {
+            self.persist(&sources)?;
+        }
+        Ok(())
+    }
+
+    fn persist(&self, sources: &TokenSources) -> anyhow::Result<()> {
+        let Some(file) = &self.file else { return Ok(()) };
+        write_atomically(file, sources.to_json()?, FILE_MODE)
     }
 
     fn apply(&self, sources: &TokenSources) {
@@ -193,7 +222,11 @@ fn checksum(tokens: &BTreeMap<String, String>) -> String {
     format!("{:08x}", crc32fast::hash(text.as_bytes()))
 }
 
-fn read_file(file: &Path) -> anyhow::Result<BTreeMap<AgentTokenPurpose, Option<TokenSecret>>> {
+fn token_checksum(secret: &TokenSecret) -> String {
+    format!("{:08x}", crc32fast::hash(secret.expose_secret().as_bytes()))
+}
+
+fn read_file(file: &Path) -> anyhow::Result<BTreeMap<AgentTokenPurpose, PersistedToken>> {
     let text = match std::fs::read_to_string(file) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
         read => read.with_context(|| format!("failed to read {}", file.display()))?,
@@ -206,10 +239,16 @@ fn read_file(file: &Path) -> anyhow::Result<BTreeMap<AgentTokenPurpose, Option<T
         anyhow::bail!("{} is damaged: its checksum does not match", file.display());
     }
 
-    let known = written.into_iter().filter(|(_, secret)| !secret.is_empty());
-    Ok(known
-        .filter_map(|(name, secret)| Some((AgentTokenPurpose::parse(&name)?, Some(TokenSecret::new(secret)))))
-        .collect())
+    let mut tokens = BTreeMap::new();
+    for (name, secret) in &written {
+        if let Some(kind) = AgentTokenPurpose::parse(name)
+            && !secret.is_empty()
+        {
+            let overrides = written.get(&format!("{OVERRIDES_PREFIX}{name}")).cloned();
+            tokens.insert(kind, PersistedToken { secret: TokenSecret::new(secret.as_str()), overrides });
+        }
+    }
+    Ok(tokens)
 }
 
 #[cfg(test)]
@@ -276,29 +315,36 @@ mod tests {
         store.set(ForRequests, Some(TokenSecret::new("set"))).unwrap();
         store.set(Dns, Some(TokenSecret::new("set"))).unwrap();
         let mut changes = store.subscribe();
-        store.reconfigure(tokens(&[(ForRequests, "2"), (Dns, "1")]));
+        store.reconfigure(tokens(&[(ForRequests, "2"), (Dns, "1")])).unwrap();
         assert_eq!([ForRequests, Dns].map(|kind| in_use(&store, kind)), ["2", "set"]);
         assert!(changes.has_changed().unwrap());
         changes.mark_unchanged();
-        store.reconfigure(tokens(&[(ForRequests, "2"), (Dns, "1")]));
+        store.reconfigure(tokens(&[(ForRequests, "2"), (Dns, "1")])).unwrap();
         assert!(!changes.has_changed().unwrap());
     }
 
     #[test]
-    fn reload_reports_changes_overridden_by_persisted_tokens() {
-        let dir = tempfile::tempdir().unwrap();
-        let configured = tokens(&[(ForRequests, "1"), (Agent, "1"), (Dns, "1")]);
-        let overruled = |data_dir, new: &[(AgentTokenPurpose, &str)]| {
-            let store = AgentTokenStore::open(configured.clone(), data_dir).unwrap();
-            store.set(ForRequests, Some(TokenSecret::new("kept"))).unwrap();
-            store.set(Dns, Some(TokenSecret::new("kept"))).unwrap();
-            let sources = store.sources.lock();
-            store.overruled(&sources, &tokens(new))
-        };
-        let changed = [(ForRequests, "2"), (Agent, "2"), (Dns, "1")];
-        assert_eq!(overruled(Some(dir.path()), &changed), [ForRequests]);
-        assert_eq!(overruled(Some(dir.path()), &[(ForRequests, "kept"), (Dns, "1")]), []);
-        assert_eq!(overruled(None, &changed), []);
+    fn a_newly_configured_token_replaces_a_persisted_one_for_good() {
+        for is_reloaded in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let open = |configured| AgentTokenStore::open(configured, Some(dir.path())).unwrap();
+            let old = tokens(&[(ForRequests, "1"), (Agent, "1"), (Dns, "1")]);
+            let purposes = [ForRequests, Agent, Dns, AgentRecovery];
+            let mut store = open(old.clone());
+            for kind in purposes {
+                store.set(kind, Some(TokenSecret::new("set"))).unwrap();
+            }
+
+            // One token is changed, one removed, one kept and one added.
+            let new = tokens(&[(ForRequests, "2"), (Dns, "1"), (AgentRecovery, "2")]);
+            if is_reloaded {
+                store.reconfigure(new).unwrap();
+            } else {
+                store = open(new);
+            }
+            assert_eq!(purposes.map(|kind| in_use(&store, kind)), ["2", "set", "set", "2"]);
+            assert_eq!(in_use(&open(old), ForRequests), "1");
+        }
     }
 
     #[test]

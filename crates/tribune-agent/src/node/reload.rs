@@ -68,9 +68,12 @@ impl RunningNode {
             .map_err(|error| anyhow!("failed to reload the configured services and checks: {error}"))?;
         self.settings.store(new.clone());
         let mut unapplied = new.unapplied.clone();
-        for purpose in self.parts.tokens.reconfigure(new.acl.tokens.clone()) {
-            let advice = "a persisted token takes precedence; also set the new one with tribune acl set-agent-token";
-            unapplied.insert(purpose.key().to_owned(), advice.to_owned());
+        let tokens = Arc::clone(&self.parts.tokens);
+        let configured = new.acl.tokens.clone();
+        let stored = tokio::task::spawn_blocking(move || tokens.reconfigure(configured)).await.context(STOPPING)?;
+        if let Err(error) = stored {
+            let advice = format!("the new tokens are in use, but the replaced ones are still on disk: {error:#}");
+            unapplied.insert("acl.tokens".to_owned(), advice);
         }
         for (key, advice) in &unapplied {
             warn!(%key, %advice, "this key was changed, but a reload cannot apply it");

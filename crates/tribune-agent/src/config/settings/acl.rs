@@ -97,14 +97,23 @@ pub(super) fn resolve_acl(config: &mut Config) -> AclSettings {
     let description = "lowers `acl.token_ttl`, because policies and roles are cached together with their tokens";
     let others = ["acl.policy_ttl", "acl.role_ttl"].map(|key| config.get(key, None::<Duration>, description));
     let token_ttl = others.into_iter().flatten().fold(token_ttl, Duration::min);
-    if default_policy == DefaultPolicy::Deny && !enabled && !config.is_written("acl.enabled") {
-        config.warn("acl.default_policy", "denies nothing while ACLs are disabled: set acl.enabled = true");
-    }
 
     let description = "require `list` access on a prefix to list its keys";
     let requires_key_list = config.get("acl.enable_key_list_policy", false, description);
-    let description = "persist tokens set through the API in the data directory";
-    let persists_tokens = config.get("acl.enable_token_persistence", false, description);
+    if !enabled {
+        for (key, restricts) in [
+            ("acl.default_policy", default_policy == DefaultPolicy::Deny),
+            ("acl.down_policy", down_policy == DownPolicy::Deny),
+            ("acl.enable_key_list_policy", requires_key_list),
+        ] {
+            if restricts {
+                report_unenforced(config, key);
+            }
+        }
+    }
+
+    let description = "keep the tokens that are set through the API in the data directory";
+    let persists_tokens = config.get("acl.enable_token_persistence", true, description);
     let description = "no effect: global tokens are always replicated from the primary datacenter";
     let replicates_tokens = config.get("acl.enable_token_replication", false, description);
     let description = "secret of the management token that the first leader creates";
@@ -126,6 +135,15 @@ pub(super) fn resolve_acl(config: &mut Config) -> AclSettings {
         login: resolve_login(config).filter(|_| enabled),
         kubernetes: resolve_kubernetes(config, &tokens),
         tokens,
+    }
+}
+
+/// Reports a restriction in a configuration without ACLs. Only an operator who has turned them off knows that.
+fn report_unenforced(config: &mut Config, key: &str) {
+    if config.peek("acl.enabled") == Some(false) {
+        config.warn(key, "denies nothing, because acl.enabled is false");
+    } else {
+        config.refuse(key, "denies nothing while ACLs are disabled: set acl.enabled = true, or remove it");
     }
 }
 
@@ -210,19 +228,36 @@ mod tests {
     fn acls_are_disabled_by_default() {
         let (acl, warnings) = resolve("").unwrap();
         assert!(!acl.enabled && warnings.is_empty());
-        assert!(!resolve("acl_default_policy = \"deny\"").unwrap().0.enabled);
         assert!(resolve("acl_datacenter = \"dc1\"").unwrap().0.enabled);
         assert!(!resolve("acl_datacenter = \"dc1\" acl { enabled = false }").unwrap().0.enabled);
     }
 
     #[test]
+    fn a_restriction_needs_acls_unless_they_were_turned_off() {
+        for text in [
+            r#"acl { default_policy = "deny" }"#,
+            r#"acl_default_policy = "deny""#,
+            r#"acl { down_policy = "deny" }"#,
+            "acl { enable_key_list_policy = true }",
+        ] {
+            let refused = resolve(text).unwrap_err().to_string();
+            assert!(refused.contains("set acl.enabled = true"), "{text}: {refused}");
+            resolve(&format!("{text} acl {{ enabled = true }}")).unwrap();
+            let (_, warnings) = resolve(&format!("{text} acl {{ enabled = false }}")).unwrap();
+            assert!(warnings.iter().any(|warning| warning.contains("denies nothing")), "{text}: {warnings:?}");
+        }
+    }
+
+    #[test]
     fn deprecated_keys_apply_unless_their_replacements_are_set() {
-        let (old, warnings) = resolve("acl_master_token = \"m\" acl_ttl = \"5s\" acl_down_policy = \"deny\"").unwrap();
+        let (old, warnings) = resolve("acl_master_token = \"m\" acl_ttl = \"5s\" acl_down_policy = \"allow\"").unwrap();
         let (new, none) =
-            resolve("acl { token_ttl = \"5s\" down_policy = \"deny\" tokens { initial_management = \"m\" } }").unwrap();
+            resolve("acl { token_ttl = \"5s\" down_policy = \"allow\" tokens { initial_management = \"m\" } }")
+                .unwrap();
         assert_eq!((old, none), (new, Vec::new()));
         assert_eq!(warnings.len(), 3, "{warnings:?}");
-        let (both, _) = resolve("acl { default_policy = \"deny\" } acl_default_policy = \"allow\"").unwrap();
+        let (both, _) =
+            resolve("acl { enabled = true default_policy = \"deny\" } acl_default_policy = \"allow\"").unwrap();
         assert_eq!(both.default_policy, DefaultPolicy::Deny);
     }
 

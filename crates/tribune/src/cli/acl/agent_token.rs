@@ -19,8 +19,8 @@ const KINDS: [(&str, AgentTokenKind); 7] = [
 
 /// Sets the token that an agent uses for its own operations, for DNS, or for requests without a token.
 ///
-/// The token is lost on restart unless acl.enable_token_persistence is set. Only the queried agent is changed,
-/// regardless of -datacenter.
+/// The agent keeps the token across restarts, until another one is configured. Only the queried agent is
+/// changed, regardless of -datacenter.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct SetAgentTokenArguments {
     /// The token type, then the secret. An empty secret clears the token. Types: `default` (requests without a token),

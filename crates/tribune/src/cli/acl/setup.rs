@@ -50,8 +50,8 @@ fn describe_remaining_steps(info: &AgentSelf) -> String {
     let persists_tokens = info.debug_config.get("ACLTokens").and_then(|tokens| tokens.get("EnablePersistence"));
     if persists_tokens == Some(&Value::Bool(false)) {
         text.push_str(
-            "   The tokens are lost on restart: set acl.enable_token_persistence = true on this agent, restart it and \
-             run this command again.\n",
+            "   The tokens are lost on restart: remove acl.enable_token_persistence = false from this agent, \
+             restart it and run this command again.\n",
         );
     }
     let describe = |(id, name): (&String, &String)| {
