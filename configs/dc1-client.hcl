@@ -5,17 +5,11 @@
 
 server = false
 
-datacenter = "dc1"
-data_dir   = "/var/lib/tribune"
+datacenter         = "dc1"
+primary_datacenter = "dc1"
+data_dir           = "/var/lib/tribune"
 
 client_addr = "127.0.0.1" # HTTP and DNS for applications on this host
-
-# A restart keeps this host's services and locks. Run `tribune leave` before you retire the host.
-leave_on_terminate = false
-
-dns_config {
-  enable_truncate = true # without it, many resolvers see only three instances of a service
-}
 
 # The address advertised to other nodes. Optional if the host has exactly one private IPv4 address.
 advertise_addr = "10.1.0.20"
@@ -23,7 +17,7 @@ advertise_addr = "10.1.0.20"
 retry_join = ["10.1.0.10", "10.1.0.11", "10.1.0.12"]
 
 # The same gossip key as on the servers.
-encrypt = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="
+encrypt = "REPLACE WITH THE OUTPUT OF: tribune keygen"
 
 ca_file   = "/etc/tribune.d/tls/consul-agent-ca.pem"
 cert_file = "/etc/tribune.d/tls/dc1-client-consul-0.pem"
@@ -32,3 +26,9 @@ key_file  = "/etc/tribune.d/tls/dc1-client-consul-0-key.pem"
 verify_incoming        = true
 verify_outgoing        = true
 verify_server_hostname = true
+
+# Give this agent its tokens with `tribune acl setup`.
+acl {
+  enabled        = true
+  default_policy = "deny"
+}

@@ -9,14 +9,11 @@
 server           = true
 bootstrap_expect = 3 # bootstrap the cluster once three servers have joined
 
-datacenter = "dc1"
-data_dir   = "/var/lib/tribune"
+datacenter         = "dc1"
+primary_datacenter = "dc1" # the datacenter that owns the access rules
+data_dir           = "/var/lib/tribune"
 
 client_addr = "127.0.0.1"
-
-dns_config {
-  enable_truncate = true # without it, many resolvers see only three instances of a service
-}
 
 # The address advertised to other nodes. Optional if the host has exactly one private IPv4 address.
 advertise_addr = "10.1.0.10"
@@ -24,9 +21,9 @@ advertise_addr = "10.1.0.10"
 # One reachable server is enough; the others are discovered. Host names are resolved again on each attempt.
 retry_join = ["10.1.0.10", "10.1.0.11", "10.1.0.12"]
 
-# The gossip encryption key, shared by all hosts in this datacenter. This example key is public: replace it with the
-# output of `tribune keygen`, preferably in a separate file that only the agent can read.
-encrypt = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="
+# The gossip encryption key, shared by all hosts in this datacenter. Preferably keep it in a separate file that only the
+# agent can read.
+encrypt = "REPLACE WITH THE OUTPUT OF: tribune keygen"
 
 # Mutual TLS on every node-to-node port. Server certificates must include the name server.<datacenter>.consul.
 ca_file   = "/etc/tribune.d/tls/consul-agent-ca.pem"
@@ -36,6 +33,12 @@ key_file  = "/etc/tribune.d/tls/dc1-server-consul-0-key.pem"
 verify_incoming        = true
 verify_outgoing        = true
 verify_server_hostname = true
+
+# After the first start, `tribune acl setup` creates the management token and the tokens of the agents.
+acl {
+  enabled        = true
+  default_policy = "deny"
+}
 
 # Join the other datacenter through TCP port 8302 of any of its servers; the others are discovered.
 retry_join_wan = ["10.2.0.10"]

@@ -1,5 +1,7 @@
 # A production server for a single-server datacenter; see dc1-server.hcl for a cluster of three. Install it in
-# /etc/tribune.d next to the service definitions; tribune.service loads the whole directory.
+# /etc/tribune.d next to the service definitions; tribune.service loads the whole directory. Create its certificate with:
+#
+#   tribune tls ca create && tribune tls cert create -server -dc=dc1
 
 server           = true
 bootstrap_expect = 1 # a datacenter needs three servers to survive the loss of one
@@ -13,17 +15,34 @@ bind_addr = "0.0.0.0"
 # advertise_addr = "{{ GetInterfaceIP \"eth0\" }}"
 advertise_addr = "10.0.0.10"
 
-# Serve the HTTP API and DNS to the hosts on this network. Without ACLs (`acl`), anyone who can reach the HTTP port can
-# read and write, so restrict it with a firewall, or serve only HTTPS and require client certificates:
-#
-#   ports { http = -1 https = 8501 }
-#   ca_file, cert_file, key_file as in dc1-server.hcl
-#   verify_incoming_https = true
-client_addr = "127.0.0.1 10.0.0.10"
+# The gossip encryption key, shared by all hosts in this datacenter.
+encrypt = "REPLACE WITH THE OUTPUT OF: tribune keygen"
 
-addresses {
-  dns = "127.0.0.1 10.0.0.10"
+# Other nodes must present a certificate of this CA.
+ca_file   = "/etc/tribune.d/tls/consul-agent-ca.pem"
+cert_file = "/etc/tribune.d/tls/dc1-server-consul-0.pem"
+key_file  = "/etc/tribune.d/tls/dc1-server-consul-0-key.pem"
+
+tls {
+  internal_rpc {
+    verify_incoming        = true
+    verify_outgoing        = true
+    verify_server_hostname = true
+  }
 }
+
+# After the first start, `tribune acl setup` creates the management token and the tokens of the agent.
+acl {
+  enabled        = true
+  default_policy = "deny"
+}
+
+# HTTP and DNS for this host. Whoever bootstraps the ACLs first gets the management token, so serve the network only
+# after `tribune acl setup`:
+#
+#   ports { https = 8501 }
+#   addresses { https = "10.0.0.10", dns = "127.0.0.1 10.0.0.10" }
+client_addr = "127.0.0.1"
 
 http_config {
   # Allow writes only from this host; other clients can only read.
@@ -53,13 +72,13 @@ dns_config {
 
   node_ttl = "30s"
 
-  # Set the TC flag on truncated UDP answers, so that clients retry over TCP and get all instances.
-  enable_truncate = true
-
   soa {
     min_ttl = 5 # how long resolvers may cache "no such service"
   }
 }
+
+# The CAs of services that are checked over TLS, unless the host trusts them already:
+# check_ca_bundle = "/etc/tribune.d/tls/company-ca.pem"
 
 # Allow script checks from local configuration files, but never from the HTTP API.
 enable_local_script_checks = true

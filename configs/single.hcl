@@ -15,10 +15,6 @@ data_dir = "./tribune-data"
 bind_addr   = "127.0.0.1"
 client_addr = "127.0.0.1"
 
-dns_config {
-  enable_truncate = true # without it, many resolvers see only three instances of a service
-}
-
 ports {
   http = 8500 # HTTP API
   dns  = 8600 # DNS over UDP and TCP
