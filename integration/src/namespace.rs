@@ -14,6 +14,8 @@ use crate::host::Host;
 
 /// Networks are 10.192.0.0/24 to 10.255.255.0/24.
 const NETWORKS: u32 = 64 * 256;
+/// The range that contains them.
+pub(crate) const ALL_NETWORKS: &str = "10.192.0.0/10";
 /// Number of network numbers to try before concluding that the failure is not a collision.
 const ATTEMPTS: u32 = 16;
 /// The last address byte of the real host in each network.

@@ -16,6 +16,7 @@ use tempfile::TempDir;
 
 use crate::host::{Host, free_port};
 use crate::http::{Request, Response};
+use crate::namespace::ALL_NETWORKS;
 use crate::program::{Program, end_program};
 use crate::wait::eventually;
 
@@ -397,6 +398,9 @@ fn write_configuration(settings: &NodeSettings, dir: &Path) -> Result<()> {
         "log_level": "INFO", "disable_update_check": true, "performance": {"raft_multiplier": 1},
         "ports": ports(&settings.program)?,
     });
+    if !settings.host.address.is_loopback() && !settings.is_enrolled && !settings.program.is_consul() {
+        configuration["unauthenticated_networks"] = json!([ALL_NETWORKS]);
+    }
     merge_json(&mut configuration, &settings.configuration);
     // The name sorts after that of the generated file, so these settings override it.
     let parent = if settings.is_enrolled { dir.join(CONFIG_DIR) } else { dir.to_owned() };

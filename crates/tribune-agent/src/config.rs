@@ -13,6 +13,7 @@ mod check;
 mod definition;
 mod environment;
 mod ignored_keys;
+mod image_data_dir;
 #[cfg(test)]
 mod inventory;
 mod misplaced_invitation;

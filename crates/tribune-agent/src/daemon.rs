@@ -35,6 +35,7 @@ use crate::acl::agent_tokens::AgentTokenStore;
 use crate::acl::token_authority::TokenAuthorities;
 use crate::config::settings::{AgentTokenPurpose, LeaveSettings, Settings};
 use crate::data_dir::DataDir;
+use crate::data_dir::development::{claim_for_development, end_development};
 use crate::gossip::start_lan_pool;
 use crate::identity::security::NodeSecurity;
 use crate::leader::{AclDuties, AclDutiesConfig, ReplicaAdmissionWriter};
@@ -521,12 +522,20 @@ impl Daemon {
 /// Opens the data directory, if there is one, and returns it with the node's ID.
 fn open_data_dir(settings: &Settings) -> anyhow::Result<(Option<DataDir>, String)> {
     let drawn_id = uuid::Uuid::new_v4().to_string();
+    let Some(path) = settings.data_dir.as_deref() else {
+        return Ok((None, settings.identity.id.clone().unwrap_or(drawn_id)));
+    };
+    if settings.is_dev {
+        claim_for_development(path)?;
+    }
     let consul = settings.consul_data_dir.as_deref();
-    let open =
-        |path| DataDir::open_replacing(consul, path, &settings.datacenter, settings.identity.id.as_deref(), &drawn_id);
-    let data_dir = settings.data_dir.as_deref().map(open).transpose()?;
-    let stored_id = data_dir.as_ref().map(|it| it.node_id().to_owned());
-    Ok((data_dir, stored_id.or_else(|| settings.identity.id.clone()).unwrap_or(drawn_id)))
+    let data_dir =
+        DataDir::open_replacing(consul, path, &settings.datacenter, settings.identity.id.as_deref(), &drawn_id)?;
+    if !settings.is_dev {
+        end_development(path)?;
+    }
+    let node_id = data_dir.node_id().to_owned();
+    Ok((Some(data_dir), node_id))
 }
 
 /// With ACLs enabled, DNS has no access to the catalog until its token is resolved.

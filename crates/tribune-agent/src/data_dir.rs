@@ -4,6 +4,7 @@
 //! `tribune`, and nothing else is written.
 
 mod consul;
+pub(crate) mod development;
 pub(crate) mod host_file;
 pub(crate) mod owned_files;
 
@@ -78,6 +79,8 @@ data_entries! {
     pub(crate) NODE_ID_FILE = "node-id";
     /// Exists from when a server has left its data to other servers until the directory is opened again.
     pub(crate) DEPARTED_FILE = "departed";
+    /// Exists if the directory was created with `-dev`, and only development agents have used it.
+    pub(crate) DEVELOPMENT_FILE = "development";
     /// Locked while an agent runs.
     pub(crate) LOCK_FILE = "lock";
     /// The marker, with the format and the datacenter.
@@ -90,6 +93,9 @@ data_entries! {
 
 /// The configuration file that an enrollment writes. It sorts first, so that other files override it.
 pub const ENROLLED_CONFIG_FILE: &str = "00-agent.hcl";
+
+/// The file in [`GOSSIP_DIR`] with the gossip keys.
+pub(crate) const KEYRING_FILE: &str = "local.keyring";
 
 /// The datacenter name used in example commands.
 const EXAMPLE_DATACENTER: &str = "dc1";

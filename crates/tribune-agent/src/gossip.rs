@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tribune_core::membership::SyncLag;
 use tribune_gossip::{CLUSTER_TAG, Config, GossipPool, GossipTasks, GossipTiming};
 
-use crate::data_dir::{self, DataDir, GOSSIP_DIR};
+use crate::data_dir::{self, DataDir, GOSSIP_DIR, KEYRING_FILE};
 use crate::identity::gossip_keys::keyring_servers::TlsKeyringServers;
 use crate::identity::security::NodeSecurity;
 use crate::listeners::connection_limits::{GOSSIP_SIXTEENTHS, open_files_share};
@@ -47,7 +47,7 @@ pub(crate) async fn start_lan_pool(
     config.keyring = settings.cluster.gossip_key.clone();
     config.encryption_stage = settings.cluster.encryption_stage;
     if settings.cluster.persists_keyring {
-        config.keyring_file = state_file_path(data_dir, "local.keyring")?;
+        config.keyring_file = state_file_path(data_dir, KEYRING_FILE)?;
     }
 
     config.state_file = state_file_path(data_dir, "local.snapshot")?;

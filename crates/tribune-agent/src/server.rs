@@ -223,6 +223,8 @@ impl ServerAgent {
         let limiter = ConnectionLimiter::for_callers(&limits, callers);
         let acceptor =
             Acceptor::new(listener, limits).with_limiter(&limiter).with_counter(metrics::counter!("rpc.accept_conn"));
+        let networks = settings.network.node_networks.clone();
+        let acceptor = acceptor.with_client_filter(move |client| networks.admits(client));
         let acceptor = security.rpc_acceptor(acceptor.with_request_runtime(self.request_runtime.clone()))?;
         let acceptor = acceptor.with_host_records(Arc::new(ReplicatedHosts::new(self.replica.clone())));
         let acceptor = acceptor.with_proxy(services.proxy);

@@ -11,6 +11,8 @@ use base64::engine::general_purpose::STANDARD;
 use ring::aead::{AES_128_GCM, AES_256_GCM, LessSafeKey, UnboundKey};
 use ring::digest::{SHA256, digest};
 
+use crate::key_history::KeyHistory;
+
 /// Maximum number of keys in a keyring. Each undecryptable packet costs one attempt per key.
 const KEYS_MAX: usize = 16;
 
@@ -189,8 +191,9 @@ impl Keyring {
         ring.map(Some).map_err(|error| damaged(error.to_string()))
     }
 
-    /// Writes the keyring file atomically, readable only by its owner.
+    /// Writes the keyring file atomically, readable only by its owner, and adds its keys to the history.
     pub fn save(&self, path: &Path) -> Result<(), KeyringFileError> {
+        KeyHistory::load(path)?.record(self, None)?;
         let keys: Vec<&str> = self.keys().collect();
         let text = serde_json::to_string_pretty(&keys).unwrap_or_default() + "\n";
         write_private_file(path, text.as_bytes())

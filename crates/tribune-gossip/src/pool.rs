@@ -25,6 +25,7 @@ use crate::duplicates::DuplicateTable;
 use crate::engine::{EngineChannels, GossipEngine};
 use crate::error::Error;
 use crate::event::{UserEvent, UserEventError};
+use crate::key_history::KeyHistory;
 use crate::keyring::{Keyring, fingerprint};
 use crate::lan::{LanListeners, LanTransport};
 use crate::member::{MemberMetadata, Suspicions, check_name_and_id, check_tags};
@@ -183,11 +184,14 @@ async fn load_keyring(config: &Config) -> Result<Option<Keyring>, Error> {
             return Ok(configured);
         };
         if let Some(configured) = configured.as_ref().filter(|it| !saved.contains(it.primary())) {
-            let file = fingerprint(saved.primary());
+            let current = fingerprint(saved.primary());
             let encrypt = fingerprint(configured.primary());
-            // This is the normal state after a rotation.
-            info!(path = %path.display(), %file, %encrypt, "the `encrypt` key is not in the keyring file, which takes precedence; remove the file to use \
-                 `encrypt`");
+            info!(path = %path.display(), %current, %encrypt, "using the keyring file, whose keys have replaced `encrypt`");
+        }
+        let configured = configured.as_ref().map(Keyring::primary);
+        // A full disk must not keep the agent from starting.
+        if let Err(error) = KeyHistory::load(&path).and_then(|history| history.record(&saved, configured)) {
+            warn!(%error, "failed to record the fingerprints of the gossip keys");
         }
         Ok(Some(saved))
     });

@@ -69,7 +69,7 @@ pub use stranger::{SoleStream, StrangerLimiter, TokenCheck, TokenStatus};
 pub use tls::agent_ca::{AgentCa, CertificateNamePolicy, KeyHolders};
 pub use tls::ca;
 pub use tls::ca_history::{CaHistory, CaVersion};
-pub use tls::certificates::{TlsCredentials, TlsError, TlsFiles, TlsVersion};
+pub use tls::certificates::{CertificateBundle, TlsCredentials, TlsError, TlsFiles, TlsVersion};
 pub use tls::datacenter_rules::{DatacenterRules, HostRole, names_host};
 pub use tls::federation_trust::{authorities_hash, authorities_to_pem};
 pub use tls::host_key::HostKey;

@@ -1,6 +1,8 @@
 //! Two datacenters set up by following Consul's documentation: configuration directories with Consul's keys, default
 //! ports, one machine per agent, and Tribune in place of `consul`.
 
+mod unauthenticated_networks;
+
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};

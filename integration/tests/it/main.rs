@@ -52,6 +52,7 @@ mod remote_operations;
 mod replicas;
 mod resilience;
 mod rollout;
+mod safe_defaults;
 mod scenarios;
 mod security;
 mod service_clients;

@@ -68,7 +68,7 @@ fn tls_and_gossip_encryption_are_enabled_host_by_host() {
         return skip("its client agents fail reads during an election");
     }
     let authority = CertificateAuthority::create(&Program::under_test()).unwrap();
-    let configuration = json!({"leave_on_terminate": false, "performance": {"rpc_hold_timeout": "30s"}});
+    let configuration = json!({"performance": {"rpc_hold_timeout": "30s"}});
     let settings = ClusterSettings { clients: 2, configuration, ..ClusterSettings::default() };
     let certificates = tls_configurations(&authority, settings.servers);
     let mut cluster = TestCluster::start_with(settings).unwrap();

@@ -1,5 +1,5 @@
 //! Consul keys that are accepted but have no effect, grouped by value type. A key that is neither read nor listed here
-//! is unknown. A security-relevant key must either be implemented or also be listed in `unenforced.rs`.
+//! is unknown. A key that promises protection or consistency must be implemented, or also be in `unenforced.rs`.
 
 use std::time::Duration;
 
@@ -20,21 +20,16 @@ const DURATION: TypeCheck = check_type::<Duration>;
 /// Space-separated keys. `Silent` keys are those whose absence makes no difference to Tribune's behavior.
 pub(super) const INERT_KEYS: &[(KeyEffect, TypeCheck, &str)] = &[
     (Silent, BOOL, "disable_anonymous_signature disable_host_node_id disable_update_check dns_config.use_cache"),
+    // `unenforced.rs` refuses the values of these that would have an effect.
+    (Silent, BOOL, "dns_config.allow_stale"),
+    (Silent, DURATION, "dns_config.cache_max_age http_config.read_timeout http_config.write_timeout"),
     (Silent, DURATION, "acl.disabled_ttl acl_disabled_ttl performance.leave_drain_time"),
     (AlwaysTrue("requests are measured only as consul.api.http"), BOOL, "telemetry.disable_compat_1.9"),
     (AlwaysTrue("there is no remote execution"), BOOL, "disable_remote_exec"),
-    (AlwaysTrue("any server may answer a DNS query, not only the leader"), BOOL, "dns_config.allow_stale"),
     // 0 stands for the default.
     (Silent, |written| whole_number(written, &(0..=3)).map(drop), "protocol raft_protocol"),
     // Consul overwrites these with the details of its build. Its Go test helper writes `version`.
     (Silent, TEXT, "build_date revision version version_metadata version_prerelease"),
-    (Unsupported("dns_config.max_stale limits the age of cached answers"), DURATION, "dns_config.cache_max_age"),
-    (Unsupported("a request body must grow by 64 kB in 10s"), DURATION, "http_config.read_timeout"),
-    (
-        Unsupported("max_query_time limits waits, and a client that stops reading for 30s is disconnected"),
-        DURATION,
-        "http_config.write_timeout",
-    ),
     (
         Unsupported("request bodies are limited to 1 MiB, except for keys, transactions and snapshots"),
         check_number,

@@ -19,11 +19,13 @@ mod invitation;
 mod logging;
 pub mod naming;
 mod network;
+mod node_ports;
 mod operator_socket;
 mod own_certificate;
 mod raft;
 mod rates;
 mod reload;
+mod stored_keyring;
 mod takeover;
 mod tls;
 mod tokens;
@@ -175,6 +177,9 @@ impl Settings {
         settings.tls.certificate_problem = own_certificate::check_own_certificate(&mut config, &settings);
         invitation::check_invitation(&mut config, &settings);
         enrolled_host::check_enrolled_host(&mut config, &settings);
+        stored_keyring::check_gossip_key(&mut config, &settings);
+        node_ports::check_node_ports(&mut config, &settings);
+        config.refuse_unverified_xds(&settings);
         Ok((settings, config.finish()?))
     }
 
@@ -242,7 +247,7 @@ impl Settings {
             takeover,
             ui_path: ui::resolve_ui(config),
             ui_session_ttl: ui::resolve_session_ttl(config),
-            leaving: resolve_leaving(config, is_server || !network.nacos.is_empty()),
+            leaving: resolve_leaving(config),
             api: DatacenterApiConfig {
                 requires_key_list: acl.enabled && acl.requires_key_list,
                 acl_down_policy: acl.down_policy.as_str().to_owned(),
@@ -288,8 +293,9 @@ impl Settings {
 }
 
 fn resolve_data_dir(config: &mut Config) -> Option<PathBuf> {
-    let data_dir = config.get("data_dir", String::new(), "directory for persistent state; not needed with -dev");
-    if config.is_dev {
+    let description = "directory for persistent state; without it, -dev keeps its data in memory";
+    let data_dir = config.get("data_dir", String::new(), description);
+    if config.is_dev && data_dir.is_empty() {
         return None;
     }
     if data_dir.is_empty() {
@@ -302,12 +308,11 @@ fn resolve_data_dir(config: &mut Config) -> Option<PathBuf> {
     Some(data_dir)
 }
 
-/// Leaving removes the node's services. By default, servers and agents with Nacos clients keep them across a restart.
-fn resolve_leaving(config: &mut Config, stays: bool) -> LeaveSettings {
-    let description = "leave the datacenter on SIGTERM; off by default on servers and with `ports.nacos`";
-    let on_terminate = config.get("leave_on_terminate", !stays, description);
-    let description = "do not leave the datacenter on SIGINT; on by default on servers and with `ports.nacos`";
-    LeaveSettings { on_terminate, on_interrupt: !config.get("skip_leave_on_interrupt", stays, description) }
+/// Leaving removes the node's services and ends its locks. A signal usually precedes a restart, so by default none does.
+fn resolve_leaving(config: &mut Config) -> LeaveSettings {
+    let on_terminate = config.get("leave_on_terminate", false, "leave the datacenter on SIGTERM");
+    let stays_on_interrupt = config.get("skip_leave_on_interrupt", true, "do not leave the datacenter on SIGINT");
+    LeaveSettings { on_terminate, on_interrupt: !stays_on_interrupt }
 }
 
 #[cfg(test)]
@@ -365,7 +370,7 @@ mod tests {
     #[test]
     fn ui_settings_control_its_path_and_availability() {
         let path = |text: &str, is_dev| resolve(text, is_dev).unwrap().0.ui_path;
-        let client = "data_dir = \"/x\" ";
+        let client = "data_dir = \"/x\" bind_addr = \"127.0.0.1\"";
         assert_eq!(path("", true).as_deref(), Some("/ui/"));
         assert_eq!(path("ui_config { enabled = false }", true), None);
         assert_eq!(path(client, false), None);
@@ -379,9 +384,9 @@ mod tests {
 
     #[test]
     fn one_server_needs_a_data_dir() {
-        let server = "server = true bootstrap_expect = 1 data_dir = \"/x\" bind_addr = \"10.1.2.3\"";
+        let server = "server = true bootstrap_expect = 1 data_dir = \"/x\" bind_addr = \"127.1.2.3\"";
         let (settings, _) = resolve(server, false).unwrap();
-        assert_eq!(settings.network.advertise.to_string(), "10.1.2.3");
+        assert_eq!(settings.network.advertise.to_string(), "127.1.2.3");
         assert_eq!(settings.network.client, ["127.0.0.1".parse::<IpAddr>().unwrap()]);
         let reason = |text| resolve(text, false).unwrap_err().to_string();
         assert!(reason("server = true bootstrap_expect = 1").contains("data_dir must be set to the directory"));
@@ -394,7 +399,7 @@ mod tests {
     #[test]
     fn node_role_defaults_to_client() {
         let role = |text: &str| {
-            resolve(&format!("data_dir = \"/x\" bind_addr = \"10.1.2.3\" {text}"), false).unwrap().0.cluster.role
+            resolve(&format!("data_dir = \"/x\" bind_addr = \"127.1.2.3\" {text}"), false).unwrap().0.cluster.role
         };
         let server = |bootstrap| NodeRole::Server { bootstrap, votes: true };
         assert_eq!(role(""), NodeRole::Client);
@@ -407,13 +412,13 @@ mod tests {
         assert_eq!(role("server = true read_replica = true"), replica);
         assert_eq!(role("server = true non_voting_server = true bootstrap_expect = 3"), replica);
         assert_eq!(role("server = true non_voting_server = true bootstrap = true"), server(BootstrapMode::Single));
-        let (client, _) = resolve("data_dir = \"/x\" bind_addr = \"10.1.2.3\"", false).unwrap();
-        assert!(client.leaving.on_terminate && client.leaving.on_interrupt);
+        let (client, _) = resolve("data_dir = \"/x\" bind_addr = \"127.1.2.3\"", false).unwrap();
+        assert!(!client.leaving.on_terminate && !client.leaving.on_interrupt);
     }
 
     #[test]
     fn only_a_voting_server_can_be_a_tie_breaker() {
-        let read = |text: &str| resolve(&format!("data_dir = \"/x\" bind_addr = \"10.1.2.3\" {text}"), false);
+        let read = |text: &str| resolve(&format!("data_dir = \"/x\" bind_addr = \"127.1.2.3\" {text}"), false);
         assert!(read("server = true tie_breaker = true").unwrap().0.cluster.is_tie_breaker);
         assert!(!read("tie_breaker = false").unwrap().0.cluster.is_tie_breaker);
         for (text, reason) in [("", "is for servers only"), ("server = true read_replica = true", "needs a vote")] {
@@ -486,7 +491,7 @@ mod tests {
 
     #[test]
     fn empty_string_counts_as_unset() {
-        let given = "data_dir = \"/x\" bind_addr = \"10.1.2.3\"";
+        let given = "data_dir = \"/x\" bind_addr = \"127.1.2.3\"";
         let with = |more: &str| resolve(&format!("{given} {more}"), false);
         let (plain, _) = with("").unwrap();
         let empty = "advertise_addr = \"\" advertise_addr_wan = \"\" serf_lan = \"\" serf_wan = \"\" client_addr = \"\" \

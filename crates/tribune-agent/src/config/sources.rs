@@ -35,6 +35,8 @@ pub struct ConfigSources {
     pub format: Option<ConfigFormat>,
     /// Keys set by flags, which override all other sources.
     pub flags: Vec<(String, ConfigNode)>,
+    /// The container image's default for `data_dir`.
+    pub default_data_dir: Option<String>,
     /// Whether the defaults are those of `-dev`.
     pub is_dev: bool,
     /// Whether to skip loading referenced certificates (`validate -text-only`).
@@ -75,7 +77,11 @@ impl ConfigSources {
         parsed.extend(self.flags.iter().map(|(path, node)| Ok(nest_at_path(path, node.clone()))));
         let text_only = self.text_only;
         let refuses_faults = self.refuses_faults;
-        Config { text_only, has_enrolled, refuses_faults, ..Config::new(parsed, self.is_dev) }
+        let mut config = Config { text_only, has_enrolled, refuses_faults, ..Config::new(parsed, self.is_dev) };
+        if let Some(default) = &self.default_data_dir {
+            config.apply_image_data_dir(default);
+        }
+        config
     }
 
     /// Returns the files that [`ConfigSources::read`] would read now.

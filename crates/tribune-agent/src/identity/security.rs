@@ -129,14 +129,15 @@ impl NodeSecurity {
         })
     }
 
-    /// Makes health checks trust the system CAs and the configured ones.
+    /// Makes health checks trust the system's CAs, the agent's, and those in `check_ca_bundle`.
     pub(crate) fn update_probe_credentials(&self, settings: &settings::TlsSettings) {
         let of_host = rustls_native_certs::load_native_certs();
         for error in of_host.errors {
             warn!(%error, "failed to load some system CA certificates; health checks will not trust them");
         }
         let credentials = [&self.rpc, &self.https];
-        let configured = credentials.into_iter().flatten().flat_map(TlsCredentials::authorities).collect();
+        let mut configured: Vec<_> = credentials.into_iter().flatten().flat_map(TlsCredentials::authorities).collect();
+        configured.extend(settings.check_authorities.certificates.iter().cloned());
         let presented = credentials.into_iter().flatten().find_map(TlsCredentials::own_certificate);
         let certificate = settings.shows_certificate_to_checks.then(|| ProbeCertificate {
             certificate: presented,
@@ -217,7 +218,7 @@ impl NodeSecurity {
         if self.rpc.is_none() && settings.cluster.is_server() && is_open(network.rpc) {
             warn!(
                 address = %network.rpc,
-                "any host that can reach this address is trusted as a server and can read and write all data; to \
+                "any host in unauthenticated_networks is trusted as a server and can read and write all data; to \
                  secure it, run `tribune tls ca create && tribune tls cert create -server` and set ca_file, \
                  cert_file and key_file"
             );
@@ -225,15 +226,16 @@ impl NodeSecurity {
 
         if self.rpc.is_none() && settings.cluster.is_server() && settings.acl.enabled && !settings.is_dev {
             warn!(
-                "ACLs do not protect the RPC port: without certificates, any host that can reach it is trusted as a \
-                 server and has access to all tokens; set ca_file, cert_file and key_file"
+                "ACLs do not protect the RPC port: without certificates, any program on this host or in \
+                 unauthenticated_networks is trusted as a server and has access to all tokens; set ca_file, cert_file \
+                 and key_file"
             );
         }
 
         if !gossip_is_encrypted && is_open(network.lan) {
             warn!(
                 address = %network.lan,
-                "any host that can reach this address can join the pool, mark nodes as failed and send user events; \
+                "any host in unauthenticated_networks can join the pool, mark nodes as failed and send user events; \
                  to secure it, run `tribune keygen` and set encrypt to the key on all nodes"
             );
         }

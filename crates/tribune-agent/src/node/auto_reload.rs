@@ -69,6 +69,7 @@ fn read_stamps(sources: &ConfigSources, tls: &TlsSettings) -> Vec<FileStamp> {
         paths.extend([&files.ca_file, &files.cert_file, &files.key_file].into_iter().flatten().cloned());
         paths.extend(files.ca_path.iter().flat_map(|dir| list_dir(dir).unwrap_or_default()));
     }
+    paths.extend(tls.check_authorities.path.clone());
     let stamp = |path| {
         let metadata = fs::metadata(&path).ok()?;
         let changed = Duration::new(metadata.ctime().try_into().ok()?, metadata.ctime_nsec().try_into().ok()?);

@@ -400,7 +400,8 @@ impl HostSetup {
     }
 
     fn files(&self, settings: &Settings) -> anyhow::Result<HostFiles> {
-        let data_dir = settings.data_dir.clone().context("an agent with -dev cannot enroll")?;
+        let data_dir =
+            settings.data_dir.clone().filter(|_| !settings.is_dev).context("an agent with -dev cannot enroll")?;
         Ok(HostFiles { config_dir: self.config_dir.clone(), data_dir, owner: self.owner })
     }
 

@@ -44,8 +44,6 @@ const CLIENT_KEYS: &str = r#"
 ports {
   metrics = 8303
 }
-
-leave_on_terminate = false # a restart keeps this host's services and locks
 "#;
 
 /// The values of the file.
@@ -117,11 +115,7 @@ impl HostConfig {
         let is_packaged = PACKAGE_CONFIG_DIRS.iter().any(|dir| self.ca_file.parent() == Some(Path::new(dir)));
         let socket = if is_packaged { DEFAULT_OPERATOR_SOCKET } else { OPERATOR_SOCKET_FILE };
         format!(
-            r#"dns_config {{
-  enable_truncate = true # without it, many resolvers see only three instances of a service
-}}
-
-telemetry {{
+            r#"telemetry {{
   prometheus_retention_time = "24h"
   disable_hostname          = true
 }}

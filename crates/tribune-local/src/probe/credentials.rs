@@ -145,8 +145,8 @@ fn explain(refused: CertificateError) -> rustls::Error {
     match refused {
         // `BadSignature` occurs when the issuer is a CA with the same name but a different key.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => rustls::Error::General(
-            "the certificate was not issued by a trusted CA (UnknownIssuer): add its CA to the host's trust store \
-             or to ca_file, and reload the agent"
+            "the certificate was not issued by a trusted CA (UnknownIssuer): add its CA to the file in the \
+             agent's check_ca_bundle or to the host's trust store, and reload the agent"
                 .to_owned(),
         ),
         other => rustls::Error::InvalidCertificate(other),

@@ -390,7 +390,7 @@ async fn tls_is_verified_by_default() {
     // After the CA changes, the output explains the remedy.
     credentials.replace(trusted(&certificate_for("other.test").0), None);
     let (status, output) = probe_once(&agent, check("untrusted", named)).await;
-    assert_eq!((status, output.contains("or to ca_file")), (HealthStatus::Critical, true), "{output}");
+    assert_eq!((status, output.contains("check_ca_bundle")), (HealthStatus::Critical, true), "{output}");
     running.stop().await;
 }
 

@@ -3,6 +3,7 @@
 //! [`TlsCredentials::reload`] rereads all files. If they are all valid, every clone uses them from the next connection
 //! on. Otherwise nothing changes.
 
+mod bundle;
 mod pem_source;
 
 use std::collections::BTreeSet;
@@ -29,6 +30,8 @@ use crate::tls::datacenter_rules::DatacenterRules;
 use crate::tls::federation_trust::FederationTrust;
 use crate::tls::identity::{self, PeerIdentity};
 use pem_source::PemSource;
+
+pub use bundle::CertificateBundle;
 
 /// The minimum TLS version. Versions before 1.2 are never supported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

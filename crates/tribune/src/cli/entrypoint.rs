@@ -7,7 +7,7 @@ use std::path::Path;
 /// The name under which the image runs the binary.
 const ENTRYPOINT_NAME: &str = "docker-entrypoint.sh";
 
-/// The data directory unless `CONSUL_DATA_DIR` is set. It is a volume of the image.
+/// The default data directory unless `CONSUL_DATA_DIR` is set. It is a volume of the image.
 const DATA_DIR: &str = "/consul/data";
 
 /// Returns the arguments to run, given those of the binary `program`.
@@ -19,10 +19,9 @@ pub(super) fn apply_entrypoint(program: &OsStr, mut words: Vec<OsString>) -> Vec
         // A complete command line gets no defaults.
         Some(first) if first.ends_with("consul") || first.ends_with("tribune") => drop(words.remove(0)),
         Some(first) if first == Path::new("agent") => {
-            let mut flag = OsString::from("-data-dir=");
+            let mut flag = OsString::from("-default-data-dir=");
             let configured = std::env::var_os("CONSUL_DATA_DIR").filter(|it| !it.is_empty());
             flag.push(configured.unwrap_or_else(|| DATA_DIR.into()));
-            // A later flag overrides it.
             words.insert(1, flag);
         }
         _ => {}

@@ -43,6 +43,7 @@ fn prepare_files() -> TempDir {
     };
     run("tls ca create");
     fs::write(dir.path().join("host.json"), r#"{"advertise_addr": "10.20.0.99"}"#).unwrap();
+    fs::write(dir.path().join("networks.hcl"), r#"unauthenticated_networks = ["0.0.0.0/0", "::/0"]"#).unwrap();
     for verdict in read_verdicts() {
         let fixture = Path::new(FIXTURE_DIR).join(&verdict.file);
         let text = fs::read_to_string(&fixture).unwrap();
@@ -66,9 +67,9 @@ fn prepare_files() -> TempDir {
 }
 
 /// Returns `accepted` or `refused`, and the output.
-fn validate(program: &str, dir: &Path, file: &str) -> (&'static str, String) {
+fn validate(program: &str, dir: &Path, files: &[&str]) -> (&'static str, String) {
     let mut command = Command::new(program);
-    let output = command.arg("validate").args([dir.join("host.json"), dir.join(file)]).output().unwrap();
+    let output = command.args(["validate", "host.json"]).args(files).current_dir(dir).output().unwrap();
     let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap()).concat();
     (if output.status.success() { "accepted" } else { "refused" }, text)
 }
@@ -78,7 +79,7 @@ fn configurations_validate_as_the_table_specifies() {
     let dir = prepare_files();
     let mut wrong = Vec::new();
     for Verdict { file, tribune, reason, .. } in read_verdicts() {
-        let (verdict, output) = validate(env!("CARGO_BIN_EXE_tribune"), dir.path(), &file);
+        let (verdict, output) = validate(env!("CARGO_BIN_EXE_tribune"), dir.path(), &["networks.hcl", &file]);
         if verdict != tribune || (verdict == "refused" && !output.contains(&reason)) {
             wrong.push(format!("{file}: {verdict}\n{output}"));
         }
@@ -92,7 +93,7 @@ fn consul_validates_configurations_as_the_table_specifies() {
     let consul = std::env::var("TRIBUNE_TEST_PEER").expect("set TRIBUNE_TEST_PEER to a Consul binary");
     let dir = prepare_files();
     for Verdict { file, consul: expected, .. } in read_verdicts() {
-        let (verdict, output) = validate(&consul, dir.path(), &file);
+        let (verdict, output) = validate(&consul, dir.path(), &[&file]);
         assert_eq!(verdict, expected, "{file}: {output}");
     }
 }

@@ -104,7 +104,7 @@ fn start_federation() -> Federation {
     let tokens = json!({"initial_management": MANAGEMENT, "default": MANAGEMENT, "replication": MANAGEMENT});
     let members = ["dc1", "dc2"].map(|name| Member::new(name, SERVERS, AGENTS - SERVERS));
     let configuration = json!({
-        "primary_datacenter": "dc1", "leave_on_terminate": false, "encrypt": "AQEBAQEBAQEBAQEBAQEBAQ==",
+        "primary_datacenter": "dc1", "encrypt": "AQEBAQEBAQEBAQEBAQEBAQ==",
         "acl": {"enabled": true, "default_policy": "deny", "tokens": tokens},
         "performance": {"raft_multiplier": 5},
     });

@@ -88,6 +88,77 @@ fn wan_members_must_be_in_the_allowed_networks() {
 }
 
 #[test]
+fn a_server_without_tls_does_not_listen_beyond_loopback() {
+    let acl = json!({"enabled": true, "default_policy": "deny"});
+    let configuration = json!({"bind_addr": "0.0.0.0", "advertise_addr": "127.0.0.1", "acl": acl});
+    let mut node = TestNode::launch(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();
+    assert_eq!(node.wait_end().unwrap().code(), Some(78));
+    contains(&node.log(), &["RPC port", "`tribune init`", r#"unauthenticated_networks = ["127.0.0.0/8"]"#]).unwrap();
+    assert!(!node.data_dir().exists());
+}
+
+#[test]
+fn a_changed_gossip_key_prevents_startup_unless_the_keyring_has_had_it() {
+    const FIRST: &str = "AQEBAQEBAQEBAQEBAQEBAQ==";
+    const SECOND: &str = "AgICAgICAgICAgICAgICAg==";
+    let configuration = json!({"encrypt": FIRST});
+    let mut node = TestNode::start_with(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();
+    node.kill().unwrap();
+    node.configure(&json!({"encrypt": SECOND})).unwrap();
+    let (status, log) = node.start_refused().unwrap();
+    assert_eq!(status.code(), Some(78));
+    contains(&log, &["encrypt was changed", "tribune keyring"]).unwrap();
+
+    // After the advised rotation, the agent starts whether or not the file is updated.
+    node.configure(&json!({"encrypt": FIRST})).unwrap();
+    node.restart().unwrap();
+    for (method, key) in [("POST", SECOND), ("PUT", SECOND), ("DELETE", FIRST)] {
+        let request = Request::new(method, "/v1/operator/keyring").body(json!({"Key": key}).to_string());
+        assert_eq!(request.send(node.http()).unwrap().status, 200, "{method}");
+    }
+    for key in [FIRST, SECOND] {
+        node.kill().unwrap();
+        node.configure(&json!({"encrypt": key})).unwrap();
+        node.restart().unwrap();
+        assert_eq!(node.json("/v1/operator/keyring").unwrap()[0]["Keys"], json!({SECOND: 1}));
+    }
+}
+
+#[test]
+fn the_ca_of_a_checked_service_admits_no_node() {
+    let [own, foreign] = [(); 2].map(|()| CertificateAuthority::create(&Program::under_test()).unwrap());
+    let https_port = free_port().unwrap();
+    let service_certificate = foreign.server("dc1").unwrap();
+    let https = json!({"cert_file": service_certificate.certificate, "key_file": service_certificate.key});
+    let configuration = json!({"ports": {"https": https_port}, "tls": {"https": https}});
+    let _service = TestNode::start_with(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();
+
+    let ports = Ports::choose(&Host::local()).unwrap();
+    let mut configuration = own.server("dc1").unwrap().configuration();
+    configuration["ports"] = ports.configuration(false);
+    let url = format!("https://localhost:{https_port}/v1/status/leader");
+    configuration["check"] = json!({"name": "tls", "http": url, "interval": "1s"});
+    let mut server = TestNode::start_with(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();
+    let check = |server: &TestNode| Ok::<_, anyhow::Error>(server.json("/v1/agent/checks")?["tls"].to_string());
+    wait("the check names the setting", || contains(&check(&server)?, &["UnknownIssuer", "check_ca_bundle"]));
+    assert!(!check(&server).unwrap().contains("ca_file"));
+
+    server.configure(&json!({"check_ca_bundle": service_certificate.authority})).unwrap();
+    assert_eq!(server.put("/v1/agent/reload", &Value::Null).unwrap().text(), "");
+    wait("the check passes", || contains(&check(&server)?, &[r#""Status":"passing""#]));
+
+    // This agent trusts the server, so only the server can be the one that refuses.
+    let mut configuration = foreign.client("dc1").unwrap().configuration();
+    configuration["ca_file"] = json!(own.client("dc1").unwrap().authority);
+    configuration["node_name"] = json!("outsider");
+    configuration["retry_join"] = json!([format!("127.0.0.1:{}", ports.serf_lan)]);
+    let settings =
+        NodeSettings { configuration, arguments: Vec::new(), ready: Ready::Responding, ..Default::default() };
+    let outsider = TestNode::start_with(settings).unwrap();
+    wait("its certificate is refused", || contains(&outsider.log(), &["does not trust the CA that issued our"]));
+}
+
+#[test]
 fn port_zero_turns_an_interface_off() {
     let configuration = json!({"ports": {"http": 0, "dns": 0}});
     let node = TestNode::launch(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();

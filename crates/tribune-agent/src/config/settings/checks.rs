@@ -1,9 +1,11 @@
 //! Settings for running and syncing checks, and for alerts.
 
 use std::net::IpAddr;
+use std::path::Path;
 
 use http::Uri;
 use tribune_local::{AlertConfig, CheckSettings, ScriptPolicy};
+use tribune_net::CertificateBundle;
 
 use super::{HttpSettings, NetworkSettings};
 use crate::config::{Config, SecretText};
@@ -39,6 +41,20 @@ pub(super) fn resolve_checks(config: &mut Config, network: &NetworkSettings, htt
         "interval between full syncs with the catalog",
     );
     checks
+}
+
+/// Reads the CAs of checked services. They have their own key, because the CAs in `ca_file` also admit nodes.
+pub(super) fn read_ca_bundle(config: &mut Config) -> CertificateBundle {
+    const KEY: &str = "check_ca_bundle";
+    let description = "PEM file with further CA certificates that health checks trust; it admits no node or client";
+    let path = config.get(KEY, String::new(), description);
+    if path.is_empty() || config.text_only {
+        return CertificateBundle::default();
+    }
+    CertificateBundle::load(KEY, Path::new(&path)).unwrap_or_else(|error| {
+        config.refuse(KEY, &format!("{path}: {}", error.reason));
+        CertificateBundle::default()
+    })
 }
 
 pub(super) fn resolve_alerts(config: &mut Config) -> AlertConfig {

@@ -8,6 +8,7 @@ use tribune_gossip::AllowedNetworks;
 use tribune_nacos::GRPC_PORT_OFFSET;
 
 use super::address::{self, HostAddresses, KeptAddress};
+use super::node_ports::read_unauthenticated_networks;
 use super::operator_socket::{OperatorSocketSettings, resolve_operator_socket};
 use super::unix_sockets::{self, UnixSocketSettings};
 use crate::config::{Config, ConfiguredPort, TextMap};
@@ -26,7 +27,9 @@ pub struct NetworkSettings {
     pub lan: SocketAddr,
     /// WAN listen address of a server, or `None` if disabled. With port 0, the OS chooses.
     pub wan: Option<SocketAddr>,
-    /// Networks from which members of this datacenter are accepted.
+    /// Networks from which the RPC port accepts connections (`unauthenticated_networks`).
+    pub node_networks: AllowedNetworks,
+    /// Networks from which members of this datacenter are accepted. They lie within `node_networks`.
     pub lan_networks: AllowedNetworks,
     /// Networks from which servers of the federation are accepted.
     pub wan_networks: AllowedNetworks,
@@ -220,11 +223,13 @@ impl NetworkResolver<'_> {
         let wan_port = self.port("ports.serf_wan", 8302, "port for traffic between datacenters; -1 or 0 disables it");
         let description = "HTTPS port for Prometheus, on `bind_addr`; if it is taken, a free one is announced instead";
         let metrics_port = self.port("ports.metrics", 0, description);
+        let node_networks = read_unauthenticated_networks(self.config);
         let network = NetworkSettings {
             rpc: node_socket(bind, advertise, rpc_port),
             lan: node_socket(lan.unwrap_or(bind), advertise, lan_port),
             wan: wan_port.map(|port| node_socket(wan.unwrap_or(bind), advertise_wan, port)),
-            lan_networks: self.allowed_networks("serf_lan_allowed_cidrs"),
+            lan_networks: self.allowed_networks("serf_lan_allowed_cidrs").intersection(&node_networks),
+            node_networks,
             wan_networks: self.allowed_networks("serf_wan_allowed_cidrs"),
             advertise,
             is_advertise_detected: self.is_detected,

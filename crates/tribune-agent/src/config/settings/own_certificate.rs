@@ -108,6 +108,7 @@ mod tests {
 
         let dir = tempfile::tempdir().unwrap();
         let mut text = format!("data_dir = \"data\" node_name = \"one\" bind_addr = \"10.0.0.1\" {more}");
+        text.push_str("\nunauthenticated_networks = [\"10.0.0.0/8\"]");
         for (name, pem) in
             [("ca_file", &ca.certificate), ("cert_file", &certificate), ("key_file", &key.serialize_pem())]
         {

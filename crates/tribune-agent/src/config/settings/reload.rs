@@ -6,12 +6,12 @@ use super::{AgentTokenPurpose, Settings};
 use crate::config::Config;
 
 /// The keys that [`Settings::apply_reloadable`] applies, besides tokens and TLS files. A trailing dot means a section.
-const RELOADABLE_KEYS: &str = "alt_domain check checks default_query_time discovery_max_stale dns_config. \
-    enable_agent_tls_for_checks external_checks. http_config.allow_write_http_from http_config.allowed_hosts \
-    http_config.block_endpoints http_config.response_headers http_config.use_cache limits.kv_max_value_size \
-    limits.request_limits. limits.rpc_max_burst limits.rpc_rate limits.txn_max_req_len locality. log_level \
-    max_query_time node_meta recursors server_name service services session_ttl_min telemetry. \
-    ui_config.session_ttl watches";
+const RELOADABLE_KEYS: &str = "alt_domain check check_ca_bundle checks default_query_time discovery_max_stale \
+    dns_config. enable_agent_tls_for_checks external_checks. http_config.allow_write_http_from \
+    http_config.allowed_hosts http_config.block_endpoints http_config.response_headers http_config.use_cache \
+    leave_on_terminate limits.kv_max_value_size limits.request_limits. limits.rpc_max_burst limits.rpc_rate \
+    limits.txn_max_req_len locality. log_level max_query_time node_meta recursors server_name service services \
+    session_ttl_min skip_leave_on_interrupt telemetry. ui_config.session_ttl watches";
 
 /// Returns the current time if later changes to files are to be applied automatically.
 pub(super) fn resolve_auto_reload(config: &mut Config) -> Option<SystemTime> {
@@ -32,10 +32,8 @@ impl Settings {
             }
         }
 
-        if self.has_leave_defaults_of(&new) {
-            self.leaving = new.leaving;
-        }
         let domain = self.dns.zone.domain.clone();
+        self.leaving = new.leaving;
         self.identity.meta = new.identity.meta;
         self.identity.locality = new.identity.locality;
         self.acl.tokens = new.acl.tokens;
@@ -75,7 +73,6 @@ impl Settings {
             return self.tls.changes_files_only(&new.tls);
         }
         match key {
-            "leave_on_terminate" | "skip_leave_on_interrupt" => self.has_leave_defaults_of(new),
             // These only matter at the start, and operators remove the secrets afterward.
             "invitation" | "invitation_file" | "acl.tokens.initial_management" => !new.written.contains(key),
             _ => {
@@ -83,11 +80,6 @@ impl Settings {
                 is_token || RELOADABLE_KEYS.split(' ').any(|entry| covers(entry, key))
             }
         }
-    }
-
-    /// A running server must not start to leave on SIGTERM because its files now describe a client agent.
-    fn has_leave_defaults_of(&self, new: &Self) -> bool {
-        self.cluster.is_server() == new.cluster.is_server() && self.network.nacos == new.network.nacos
     }
 }
 
@@ -150,7 +142,7 @@ mod tests {
         for text in [
             r#"log_level = "warn" acl { tokens { agent = "a" } }"#,
             r#"dns_config { soa { min_ttl = 3 } } service { name = "web" }"#,
-            "leave_on_terminate = false",
+            "leave_on_terminate = true",
             "server = false retry_join = [] ports { http = 8500 }",
         ] {
             assert_eq!(reload(&mut read(""), text), Vec::<String>::new(), "{text}");
@@ -162,7 +154,7 @@ mod tests {
         let mut settings = read("server = true");
         reload(&mut settings, r#"domain = "example" translate_wan_addrs = true"#);
         assert_eq!(settings.dns.zone.domain.to_string(), "consul.");
-        assert!(!settings.dns.translate_wan_addrs && !settings.leaving.on_terminate);
+        assert!(!settings.dns.translate_wan_addrs && settings.cluster.is_server());
     }
 
     #[test]

@@ -178,7 +178,7 @@ fn parse_url(text: &str) -> Result<Uri, String> {
 mod tests {
     use crate::config::settings::tests::resolve;
 
-    const BASE: &str = "server = true data_dir = \"/x\" bind_addr = \"10.1.2.3\"";
+    const BASE: &str = "server = true data_dir = \"/x\" bind_addr = \"127.1.2.3\"";
 
     #[test]
     fn the_agent_and_the_other_datacenters_are_read() {

@@ -12,7 +12,9 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use tribune_core::DatacenterName;
-use tribune_net::{ClientAuth, DatacenterRules, HostRole, ISSUED_DAYS, TlsCredentials, TlsFiles, TlsVersion};
+use tribune_net::{
+    CertificateBundle, ClientAuth, DatacenterRules, HostRole, ISSUED_DAYS, TlsCredentials, TlsFiles, TlsVersion,
+};
 
 use super::trust::{AgentCertificates, NodeTrust, PeerCheck};
 use crate::config::{Config, ConfigType};
@@ -45,6 +47,8 @@ pub struct TlsSettings {
     pub verify_incoming_https: bool,
     /// Additional DNS names and addresses for the HTTPS certificate that servers issue.
     pub requested_names: Vec<String>,
+    /// The CAs that only health checks and other outgoing requests trust.
+    pub check_authorities: CertificateBundle,
     /// Whether health checks present this node's certificate to services that request one.
     pub shows_certificate_to_checks: bool,
     /// The name accepted in those services' certificates. `None` means this node's name.
@@ -191,6 +195,7 @@ impl TlsResolver<'_> {
             https_files: for_https,
             verify_incoming_https,
             requested_names: self.read_requested_names(),
+            check_authorities: super::checks::read_ca_bundle(self.config),
             shows_certificate_to_checks,
             server_name,
             certificate_problem: None,
@@ -213,7 +218,7 @@ impl TlsResolver<'_> {
     fn read_files(&mut self, purpose: &str) -> ConfiguredTlsFiles {
         let mut key_paths = BTreeMap::new();
         let [ca_file, ca_path, cert_file, key_file] = [
-            ("ca_file", "CA certificates for verifying peers"),
+            ("ca_file", "CA certificates for verifying peers; whoever they sign for is accepted as one"),
             ("ca_path", "directory of CA certificates for verifying peers"),
             ("cert_file", "certificate of this node"),
             ("key_file", "private key for `cert_file`"),
@@ -286,7 +291,7 @@ impl TlsResolver<'_> {
             return false;
         };
         let reason = "is false, and so is verify_incoming: traffic with nodes that lack certificates is unencrypted, \
-                   and any host that can reach a server's RPC port (ports.server) is trusted as a server; remove \
+                   and any host in unauthenticated_networks is trusted as a server; remove \
                    both keys as soon as all nodes have certificates";
         self.config.warn(&key, reason);
         true
@@ -385,11 +390,11 @@ impl TlsResolver<'_> {
 
         let can_issue = named.has_authority() && named.has_certificate();
         if issues && !can_issue {
-            let reason = "has no effect without a server certificate: set ca_file, cert_file and key_file (`tribune \
-                          tls cert create -server` generates them)";
-            self.config.warn("auto_encrypt.allow_tls", reason);
+            let reason = "needs a server certificate: set ca_file, cert_file and key_file (`tribune tls cert create \
+                          -server` generates them)";
+            self.config.refuse("auto_encrypt.allow_tls", reason);
         } else if issues && !self.config.is_written("encrypt") {
-            let reason = "issues a certificate to any host that can reach the RPC port (ports.server), which can then \
+            let reason = "issues a certificate to any host in unauthenticated_networks, which can then \
                        read and write all data; set encrypt (`tribune keygen`) to limit this to agents with the \
                        gossip key";
             self.config.warn("auto_encrypt.allow_tls", reason);
@@ -448,7 +453,7 @@ impl TlsResolver<'_> {
             }
             Some((key, false)) => {
                 if has_credentials && self.is_server {
-                    let reason = "is false: any host that can reach the RPC port (ports.server) is trusted as a client \
+                    let reason = "is false: any host in unauthenticated_networks is trusted as a client \
                                agent without a certificate, and can read and write all data regardless of \
                                http_config; remove the key to require certificates";
                     self.config.warn(&key, reason);
@@ -782,8 +787,8 @@ mod tests {
         assert!(warnings[0].text.contains("limit this to agents with the gossip key"), "{warnings:?}");
         let (_, warnings) = resolve(true, &format!("{server} encrypt = \"cg8StVXbQJ0gPvMd9o7yrg==\"")).unwrap();
         assert_eq!(warnings, []);
-        let (tls, warnings) = resolve(true, "auto_encrypt { allow_tls = true }").unwrap();
-        assert!(!tls.trust.issues_certificates() && warnings[0].text.contains("has no effect without"), "{warnings:?}");
+        let refused = resolve(true, "auto_encrypt { allow_tls = true }").unwrap_err();
+        assert!(refused.contains("auto_encrypt.allow_tls needs a server certificate"), "{refused}");
     }
 
     #[test]

@@ -156,7 +156,8 @@ mod tests {
         let lacks_ca = !has_ca && (outgoing == Some(true) || verifies_names || awaits_certificate);
         let lacks_credentials = incoming == Some(true) && !awaits_certificate && !has_credentials;
         let misuses_builtin_ca = has_ca_key && (!is_server || !has_ca || has("cert_file"));
-        if lacks_ca || lacks_credentials || misuses_builtin_ca {
+        let cannot_issue = is_server && has("auto_encrypt { allow_tls") && !has_credentials;
+        if lacks_ca || lacks_credentials || misuses_builtin_ca || cannot_issue {
             return None;
         }
         Some(Behavior {

@@ -113,6 +113,12 @@ const FLAGS: &[ConfigFlag] = &[
     flag("ui", "ui", Switch, "Serve the web UI"),
     flag("ui-content-path", "ui_content_path", Text, "URL path of the web UI"),
     flag("ui-dir", "ui_dir", Text, "Accepted for compatibility with Consul; has no effect"),
+    flag(
+        "unauthenticated-networks",
+        "unauthenticated_networks",
+        Texts,
+        "Network whose hosts are all trusted as nodes, without TLS or a gossip key; may be repeated",
+    ),
 ];
 
 impl clap::Args for AgentArguments {
@@ -125,8 +131,10 @@ impl clap::Args for AgentArguments {
                 Arg::new("dev")
                     .long("dev")
                     .action(ArgAction::SetTrue)
-                    .help("Development mode: one in-memory server on 127.0.0.1, no configuration needed"),
+                    .help("Development mode: one server on 127.0.0.1, in memory unless it has a data directory"),
             )
+            // Only the entry point of the container image passes this.
+            .arg(Arg::new("default-data-dir").long("default-data-dir").hide(true))
             .arg(files("config-file", "Configuration file in HCL or JSON; may be repeated").value_name("FILE"))
             .arg(files("config-dir", "Directory of *.hcl and *.json files; may be repeated").value_name("DIRECTORY"))
             .arg(files("hcl", "Inline configuration in HCL; may be repeated").value_name("TEXT"))
@@ -148,7 +156,9 @@ impl clap::Args for AgentArguments {
 
 impl clap::FromArgMatches for AgentArguments {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let default_data_dir = matches.get_one::<String>("default-data-dir").cloned();
         Ok(Self(ConfigSources {
+            default_data_dir: if matches.contains_id("data-dir") { None } else { default_data_dir },
             files: collect_sources(matches),
             environment: ConfigEnvironment::of_process(),
             format: matches.get_one::<ConfigFormat>("config-format").copied(),

@@ -28,6 +28,12 @@ impl HostAddresses {
         Self { addresses, default_interface: default_interface().ok().flatten() }
     }
 
+    /// Returns the smallest network of this host's interfaces that contains an address.
+    pub(crate) fn network_containing(&self, address: IpAddr) -> Option<IpNet> {
+        let networks = self.addresses.iter().map(|own| own.network.trunc());
+        networks.filter(|network| network.contains(&address)).max_by_key(IpNet::prefix_len)
+    }
+
     /// Returns the address to advertise in place of the source address of a connection, for which the OS prefers a
     /// temporary one. That is derived from a stable address in the same network.
     pub(crate) fn stable_address(&self, source: IpAddr) -> Option<IpAddr> {
