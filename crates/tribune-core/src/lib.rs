@@ -24,6 +24,7 @@ pub mod weight_scale;
 
 mod kv;
 pub mod kv_replication;
+pub mod nacos_flags;
 mod session;
 mod txn;
 

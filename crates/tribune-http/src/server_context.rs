@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tribune_api::{ApiError, Layout, WriterAddress, json};
 use tribune_core::acl::ANONYMOUS_TOKEN;
-use tribune_core::{Authority, ChangeAuthor, Command, CommandOutcome, DatacenterName, State};
+use tribune_core::{Authority, ChangeAuthor, Command, CommandOutcome, DatacenterName, State, nacos_flags};
 
 use crate::error::Error;
 use crate::extract::Authorized;
@@ -54,7 +54,14 @@ impl Authorized<ServerContext> {
     }
 
     /// Proposes a command and waits until it is applied or rejected.
-    pub(crate) async fn propose(&self, command: Command) -> Result<CommandOutcome, Error> {
+    pub(crate) async fn propose(&self, mut command: Command) -> Result<CommandOutcome, Error> {
+        let configurations = nacos_flags::writes_without_flags(&mut command);
+        if !configurations.is_empty() {
+            let state = self.dc.replica.confirmed_state().await?;
+            for put in configurations {
+                nacos_flags::inherit_flags(put, &state);
+            }
+        }
         Ok(self.dc.replica.propose_by(Some(self.author()), &self.authority, command).await?)
     }
 

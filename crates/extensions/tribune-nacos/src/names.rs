@@ -5,6 +5,7 @@
 //! the group. A default is omitted unless the rest would then be misread: the service `a--b` is `public--a--b`.
 
 use serde::Serialize;
+use tribune_core::nacos_flags::KEY_ROOT;
 use tribune_core::reconcile::SERVER_INSTANCE;
 use tribune_core::{FoldedName, NAME_BYTES_MAX, ServiceName};
 
@@ -152,7 +153,7 @@ impl ConfigName {
 
     /// Returns the parts of the key that holds the content.
     pub(crate) fn key_parts(&self) -> [&str; 4] {
-        ["nacos", or_default(&self.tenant, DEFAULT_NAMESPACE), or_default(&self.group, DEFAULT_GROUP), &self.data_id]
+        [KEY_ROOT, or_default(&self.tenant, DEFAULT_NAMESPACE), or_default(&self.group, DEFAULT_GROUP), &self.data_id]
     }
 }
 

@@ -220,3 +220,29 @@ fn version_2_serves_the_same_configurations() {
     assert_response(&call("DELETE", ""), 200, r#""data":true"#);
     assert_response(&call("GET", ""), 404, "20004");
 }
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
+fn a_write_to_the_key_keeps_the_type_and_the_attributes() {
+    let node = start_node(json!({}));
+    let key = "nacos/public/DEFAULT_GROUP/app";
+    let publish = || {
+        let fields = [("content", "a: 1"), ("type", "yaml"), ("appName", "shop"), ("encryptedDataKey", "k")];
+        assert_response(&send(&node, "POST", "cs/configs?dataId=app", &fields), 200, "true");
+    };
+    let put = |target: &str, body: String| {
+        assert_eq!(Request::new("PUT", target).body(body).send(node.http()).unwrap().status, 200);
+        let details = send(&node, "GET", "cs/configs?dataId=app&show=all", &[]).json().unwrap();
+        json!(["content", "type", "appName", "encryptedDataKey"].map(|field| &details[field]))
+    };
+    let set = json!({"KV": {"Verb": "set", "Key": key, "Value": "YTogMw=="}});
+    let delete = json!({"KV": {"Verb": "delete", "Key": key}});
+
+    publish();
+    assert_eq!(put(KEY, "a: 1".to_owned()), json!(["a: 1", "yaml", "shop", "k"]));
+    assert_eq!(put(KEY, "a: 2".to_owned()), json!(["a: 2", "yaml", "shop", ""]));
+    assert_eq!(put("/v1/txn", json!([set]).to_string()), json!(["a: 3", "yaml", "shop", ""]));
+    assert_eq!(put("/v1/txn", json!([delete, set]).to_string()), json!(["a: 3", "text", "", ""]));
+    publish();
+    assert_eq!(put(&format!("{KEY}?flags=4"), "{}".to_owned()), json!(["{}", "json", "", ""]));
+}

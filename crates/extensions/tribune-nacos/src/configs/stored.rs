@@ -1,10 +1,11 @@
 //! How a configuration is stored. The value of its key is the plain content, so that all KV tools work with it, and the
 //! key's flags hold its type. Any further attributes are JSON in a second key, which counts only while the flags say
-//! so: content that `tribune kv put` has replaced is never served with an earlier encryption key.
+//! so. Content that `tribune kv put` has replaced is never served with an earlier encryption key.
 
 use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize};
 use tribune_api::kv::KvPair;
+use tribune_core::nacos_flags::{HAS_ATTRIBUTES, IS_ENCRYPTED, TYPE_MASK, own_flags};
 
 use crate::error::Error;
 use crate::json::decode_flat;
@@ -15,9 +16,6 @@ pub(super) const ATTRIBUTES_SUFFIX: &str = "/attributes";
 
 /// The types. Flags hold the position, counted from 1, or 0 for the type that the data ID's extension names.
 const TYPES: [&str; 7] = ["text", "properties", "yaml", "json", "xml", "html", "toml"];
-const TYPE_MASK: u64 = 7;
-const HAS_ATTRIBUTES: u64 = 1 << 8;
-const IS_ENCRYPTED: u64 = 1 << 9;
 
 /// Maximum length of an encrypted data key. It is sent as a header, and many proxies limit those to 8 KiB in total.
 const DATA_KEY_BYTES_MAX: usize = 4096;
@@ -52,8 +50,7 @@ pub(crate) struct ConfigAttributes {
 
 impl StoredConfig {
     pub(super) fn new(pair: &KvPair) -> Self {
-        // Other flags were set by another application, and mean something else.
-        let flags = if pair.flags & !(TYPE_MASK | HAS_ATTRIBUTES | IS_ENCRYPTED) == 0 { pair.flags } else { 0 };
+        let flags = own_flags(pair.flags);
         let by_extension = || type_position(pair.key.rsplit('.').next().unwrap_or_default());
         Self {
             text: String::from_utf8_lossy(&pair.value).into(),
@@ -74,6 +71,9 @@ impl StoredConfig {
             let attributes = found.and_then(|at| decode_flat(&key, &tree[at].value).ok());
             let reason = || format!("key {key} is missing, invalid or not readable with this token");
             config.attributes = attributes.ok_or_else(|| Error::Conflict(reason()))?;
+            if !config.is_encrypted() {
+                config.attributes.encrypted_data_key.clear();
+            }
         }
         Ok(config)
     }
