@@ -728,7 +728,7 @@ paths:
       tags: [Federation]
       operationId: allowKeyReplication
       summary: Let another datacenter copy a prefix, or any part of it
-      description: Requires `key:read` on the whole prefix. The datacenter must be in the federation.
+      description: Requires `operator:write`, and `key:read` on the whole prefix. The datacenter must be in the federation.
       responses:
         "200": {$ref: "#/components/responses/Done"}
         "400": {$ref: "#/components/responses/BadRequest"}
@@ -754,8 +754,8 @@ paths:
       operationId: addKeyReplication
       summary: Copy a prefix from another datacenter, or change the limit of a copy
       description: >-
-        Requires `key:write` on the whole prefix. Changes nothing unless the source responds and allows the copy. Does
-        not wait for the first copy.
+        Requires `operator:write`, and `key:write` on the whole prefix. Changes nothing unless the source responds and
+        allows the copy. Does not wait for the first copy.
       parameters:
         - {name: from, in: query, required: true, description: The source., schema: {type: string}}
         - name: replace

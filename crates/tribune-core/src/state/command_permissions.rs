@@ -286,15 +286,23 @@ impl CommandAuthorizer<'_> {
         }
     }
 
-    /// Sharing a prefix discloses it, and copying one replaces it. Revoking freezes another datacenter's copy, which a
-    /// mere reader must not be able to do.
+    /// Sharing a prefix discloses it, and copying one replaces it. Both go on after the caller's token has been deleted,
+    /// so they are an operator's decision too. Revoking freezes another datacenter's copy, which a mere reader must not
+    /// be able to do.
     fn change_kv_replication(&self, change: &KvReplicationChange) -> PermissionResult {
         match change {
-            KvReplicationChange::Allow(grant, _) => self.authority.require_read_below(grant.prefix.as_str()),
-            KvReplicationChange::Revoke(KvGrant { prefix, .. })
-            | KvReplicationChange::Add { subscription: KvSubscription { prefix, .. }, .. }
-            | KvReplicationChange::Remove(prefix)
-            | KvReplicationChange::Copy { prefix, .. } => self.authority.require_write_below(prefix.as_str()),
+            KvReplicationChange::Allow(grant, _) => {
+                self.authority.require_read_below(grant.prefix.as_str())?;
+                self.write(Resource::Operator, "")
+            }
+            KvReplicationChange::Add { subscription: KvSubscription { prefix, .. }, .. }
+            | KvReplicationChange::Copy { prefix, .. } => {
+                self.authority.require_write_below(prefix.as_str())?;
+                self.write(Resource::Operator, "")
+            }
+            KvReplicationChange::Revoke(KvGrant { prefix, .. }) | KvReplicationChange::Remove(prefix) => {
+                self.authority.require_write_below(prefix.as_str())
+            }
         }
     }
 

@@ -66,6 +66,7 @@ async fn list_prefixes(
 async fn allow_copy(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
     let prefix = parse_prefix(&query)?;
     context.authority.require_read_below(prefix.as_str())?;
+    context.authority.require(Resource::Operator, "", Access::Write)?;
     let to = parse_peer(&context, &query, "to")?;
     // A grant for a misspelled name would go to whoever takes that name later.
     if !context.server.federation_status(false).await.datacenters.iter().any(|known| known.entry.name == to) {
@@ -85,6 +86,7 @@ async fn revoke_copy(context: Authorized<ServerContext>, query: Query) -> Result
 async fn add_copy(mut context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
     let prefix = parse_prefix(&query)?;
     context.authority.require_write_below(prefix.as_str())?;
+    context.authority.require(Resource::Operator, "", Access::Write)?;
     let source = parse_peer(&context, &query, "from")?;
     let Ok(bytes_max @ (None | Some(1..))) = query.parse_number("max-bytes") else {
         return Err(ApiError::bad_request("max-bytes must be a positive whole number").into());

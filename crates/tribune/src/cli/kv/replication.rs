@@ -27,11 +27,13 @@ const SIZE_UNITS: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB"
 /// Replicates a prefix of keys from one datacenter to others.
 #[derive(Debug, clap::Subcommand)]
 pub(in crate::cli) enum KvReplicationCommand {
-    /// Lets another datacenter copy a prefix. Run it in the source, with a token that may read the whole prefix.
+    /// Lets another datacenter copy a prefix. Run it in the source, with operator:write and key:read on the
+    /// whole prefix.
     Allow(KvGrantArguments),
     /// Withdraws that permission. The other datacenter keeps the keys that it has, and its copy is frozen.
     Revoke(KvGrantArguments),
-    /// Copies a prefix from another datacenter, and makes it read-only in this one. Waits for the first copy.
+    /// Copies a prefix from another datacenter, and makes it read-only in this one. Waits for the first copy. It needs
+    /// operator:write, and key:write on the whole prefix.
     Add(KvCopyArguments),
     /// Lists the copies with their lag, and the prefixes that other datacenters may copy.
     List(ListingArguments),
