@@ -28,6 +28,7 @@ mod force_leave;
 mod health;
 mod history;
 mod host_setup;
+mod incomplete;
 mod info;
 mod init;
 mod invite;

@@ -25,6 +25,7 @@ mod diagnosis;
 mod disk;
 mod enrollment;
 mod entry_points;
+mod exit_codes;
 mod external_checks;
 mod external_services;
 mod failover;

@@ -9,6 +9,7 @@ use tribune_client::federation::{self, AddDatacenterOutcomeBody, FederationBody}
 use tribune_client::{Client, Error};
 
 use super::connection::{ConnectionArguments, block_on};
+use super::incomplete::end_incomplete;
 use super::output::{CommandResult, OutputFormat, align_columns, request_failed, row, succeed_with, succeed_with_json};
 use crate::columns::wrap_text;
 
@@ -204,6 +205,14 @@ fn drain_failed(failure: &str, error: &Error) -> anyhow::Error {
 fn undo_add(FederationMemberArguments { name, connection }: &FederationMemberArguments) -> CommandResult {
     let failure = format!("Failed to stop sharing ACLs with datacenter {name}");
     connection.send(&failure, async |client| client.stop_sharing_acls(name).await)?;
+    // The request succeeds for any name, so a typing mistake would leave the intended datacenter trusted.
+    let known = connection.query("Error checking the name of the datacenter", federation::status())?.datacenters;
+    if !known.iter().any(|datacenter| datacenter.name.eq_ignore_ascii_case(name)) {
+        return end_incomplete(format!(
+            "{name} may not replicate ACLs, but no datacenter of the federation has this name. To check it: tribune \
+             federation"
+        ));
+    }
     succeed_with(format!(
         "Datacenter {name} no longer receives ACL changes or tokens, unless it has a replication token.\n"
     ))

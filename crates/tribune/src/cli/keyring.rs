@@ -1,18 +1,21 @@
 //! `tribune keyring`: manages gossip encryption keys.
 
 use std::fmt::Write;
+use std::process::ExitCode;
 
 use anyhow::bail;
 use tribune_client::Client;
 use tribune_client::operator::{self, KeyringChange, KeyringPool};
 
 use super::connection::ConnectionArguments;
-use super::output::{CommandResult, OutputFormat, print, succeed_with};
+use super::incomplete::end_incomplete;
+use super::output::{CommandResult, OutputFormat, print, replace_controls};
 
 /// Maximum number of members that may relay a response.
 const RELAY_FACTOR_MAX: u8 = 5;
 
-/// Manages the gossip encryption keys of all members of one datacenter. Each datacenter has its own keys.
+/// Manages the gossip encryption keys of all members of one datacenter. Each datacenter has its own keys, so in a
+/// federation, a change without -datacenter exits with 2. So does a list that lacks the keys of a member.
 #[derive(Debug, clap::Args)]
 pub(super) struct KeyringArguments {
     /// Lists the installed keys.
@@ -70,7 +73,12 @@ pub(super) fn run(arguments: &KeyringArguments) -> CommandResult {
         arguments.format.require_text("with -list or -list-primary")?;
         print(format!("==> {action}...\n"))?;
         let send = async |client: Client| client.change_keyring(change, key, relay_factor, datacenter).await;
-        return succeed_with(format_skipped(&arguments.connection.send("error", send)?));
+        let skipped = arguments.connection.send("error", send)?;
+        // Without a name, the user may expect what Consul does, which is to change all datacenters.
+        if datacenter.is_none() && !skipped.is_empty() {
+            return end_incomplete(format_skipped(&skipped));
+        }
+        return Ok(ExitCode::SUCCESS);
     }
 
     let which = if list_primary { "installed primary" } else { "installed" };
@@ -83,16 +91,21 @@ pub(super) fn run(arguments: &KeyringArguments) -> CommandResult {
         query = query.datacenter(name);
     }
     let pools = arguments.connection.query("error", query)?;
-    arguments.format.print(&pools, |pools| pools.iter().map(|pool| format_pool(pool, list_primary)).collect())
+    arguments.format.print(&pools, |pools| pools.iter().map(|pool| format_pool(pool, list_primary)).collect())?;
+    if let Some(pool) = pools.iter().find(|pool| !pool.messages.is_empty()) {
+        let members: Vec<&str> = pool.messages.keys().map(String::as_str).collect();
+        return end_incomplete(format!(
+            "The keys of these members are unknown: {}",
+            replace_controls(&members.join(", "))
+        ));
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 fn format_skipped(datacenters: &[String]) -> String {
-    if datacenters.is_empty() {
-        return String::new();
-    }
     format!(
         "Each datacenter has its own keys. Not changed: {}.\n\
-         To change one, repeat this command with -datacenter=NAME or against one of its agents.\n",
+         To change one, repeat this command with -datacenter=NAME.\n",
         datacenters.join(", ")
     )
 }
@@ -116,7 +129,6 @@ mod tests {
 
     #[test]
     fn a_change_names_the_datacenters_that_it_left_out() {
-        assert_eq!(format_skipped(&[]), "");
         assert!(format_skipped(&["dc2".into(), "hub".into()]).contains("Not changed: dc2, hub.\n"));
     }
 

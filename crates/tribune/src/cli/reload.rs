@@ -16,13 +16,14 @@ use nix::unistd::Pid;
 use tracing::warn;
 
 use super::connection::ConnectionArguments;
+use super::incomplete::end_incomplete;
 use super::output::{CommandResult, print, replace_controls};
 
 /// How long `-pid` waits for the result. A reload may wait for the servers several times.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(60);
 const RESULT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Reloads the agent's configuration files, and warns of changes that were not applied.
+/// Reloads the agent's configuration files. Exits with 2 if some changes were not applied, and names them.
 #[derive(Debug, clap::Args)]
 pub(super) struct ReloadArguments {
     /// For ExecReload in a systemd unit: sends SIGHUP to this process instead of calling the API. If the unit has a
@@ -39,8 +40,9 @@ pub(super) fn run(arguments: &ReloadArguments) -> CommandResult {
     }
     let unapplied = arguments.connection.send("Error reloading", async |client| client.reload_agent().await)?;
     print("Configuration reload triggered\n")?;
-    // Scripts that were written for Consul expect success here.
-    eprint!("{}", describe_unapplied(&unapplied));
+    if !unapplied.is_empty() {
+        return end_incomplete(describe_unapplied(&unapplied));
+    }
     Ok(ExitCode::SUCCESS)
 }
 

@@ -28,8 +28,10 @@ fn init_names_the_ui_and_every_reload_names_unapplied_keys() {
     reload_unit().unwrap();
 
     fs::write(&file, "enable_local_script_checks = true").unwrap();
+    let (code, printed) = operator.try_run("reload").unwrap();
+    assert_eq!(code, Some(2), "{printed}");
     for report in [
-        operator.run("reload").unwrap(),
+        printed,
         operator.ok("PUT", "/v1/agent/reload", &Value::Null).unwrap().text(),
         reload_unit().unwrap_err().to_string(),
         operator.try_run("status").unwrap().1,

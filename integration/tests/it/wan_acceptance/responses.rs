@@ -49,11 +49,12 @@ fn parameters_addresses_and_keys_apply_to_the_right_datacenter() {
     step("write with the long parameter", || edge.ok("PUT", "/v1/kv/there?datacenter=hub", &json!(1)));
     step("it went to the hub", || hub.get("/v1/kv/there").and_then(|_| edge.fails("GET", "/v1/kv/there", 404, "")));
 
-    step("a new gossip key covers the hub, or the output names it", || {
-        let output = edge.run(&format!("keyring -install={NEW_GOSSIP_KEY}"))?;
-        contains(&hub.get("/v1/operator/keyring?local-only=true")?.text(), &[NEW_GOSSIP_KEY])
-            .or_else(|_| contains(&output, &["hub"]))
+    step("a new gossip key that skips the hub is no success", || {
+        let (code, output) = edge.try_run(&format!("keyring -install={NEW_GOSSIP_KEY}"))?;
+        ensure!(code == Some(2), "{code:?}: {output}");
+        contains(&output, &["Not changed: hub"])
     });
+    step("naming the datacenter is one", || hub.run(&format!("keyring -datacenter=hub -install={NEW_GOSSIP_KEY}")));
 
     lab.restart(1, &defaults());
     wait("the restarted edge works", || edge.reaches("hub").and_then(|()| edge.get("/v1/query").map(drop)));

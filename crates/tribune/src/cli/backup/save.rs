@@ -22,6 +22,7 @@ use tribune_os::{PRIVATE_MODE, PendingFile};
 
 use super::retention::BackupSeries;
 use crate::cli::connection::{ConnectionArguments, block_on};
+use crate::cli::incomplete::end_incomplete;
 use crate::cli::output::{CommandResult, request_failed};
 
 const FAILURE: &str = "Error saving backup";
@@ -54,9 +55,10 @@ pub(in crate::cli) struct BackupSaveArguments {
 pub(super) fn run(arguments: &BackupSaveArguments) -> CommandResult {
     let route = arguments.connection.query(FAILURE, takeover::route());
     if route.is_ok_and(|route: TakeoverRoute| route.registry == ActiveRegistry::Consul) {
-        eprintln!("Nothing was saved, because Consul is in charge and has the data. Use `consul snapshot save`.");
-        // The timer runs throughout a migration, and this is no fault of it.
-        return Ok(if arguments.data_dir.is_some() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+        // The timer runs throughout a migration, and this is no fault of it, so its unit accepts this exit code.
+        return end_incomplete(
+            "Nothing was saved, because Consul is in charge and has the data. Use `consul snapshot save`.",
+        );
     }
 
     let mut source = arguments.data_dir.as_deref().map(BackupSource::unverified);

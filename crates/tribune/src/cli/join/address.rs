@@ -6,6 +6,7 @@ use tribune_client::{Client, Error, operator};
 
 use crate::cli::connection::{ConnectionArguments, block_on};
 use crate::cli::federation::query_federation;
+use crate::cli::incomplete::end_incomplete;
 use crate::cli::output::{CommandResult, replace_controls, request_failed, succeed_with};
 
 pub(super) fn run(addresses: &[String], is_wan: bool, connection: &ConnectionArguments) -> CommandResult {
@@ -30,6 +31,10 @@ pub(super) fn run(addresses: &[String], is_wan: bool, connection: &ConnectionArg
         }
         if is_wan && let Some(advice) = advise_on_admission(&client).await {
             eprintln!("{advice}");
+        }
+        // Another address may belong to another datacenter, or to the other side of a partition.
+        if joined < addresses.len() {
+            return end_incomplete(format!("Joined only {joined} of the {} addresses.", addresses.len()));
         }
         succeed_with(format!("Successfully joined cluster by contacting {joined} nodes.\n"))
     })

@@ -17,6 +17,7 @@ use tribune_snapshot::consul::{ForeignRecords, export_archive};
 use super::{open_archive, single_file};
 use crate::cli::connection::{ScopeArguments, block_on};
 use crate::cli::conversion::format_conversion;
+use crate::cli::incomplete::end_incomplete;
 use crate::cli::output::{CommandResult, request_failed, succeed_with};
 
 /// Saves a verified snapshot of a datacenter's state to a file, standard output, a device or a pipe. A file is renamed
@@ -41,6 +42,17 @@ pub(in crate::cli) struct SnapshotSaveArguments {
 }
 
 pub(in crate::cli) fn run(arguments: &SnapshotSaveArguments) -> CommandResult {
+    let saved = save(arguments)?;
+    // Consul ignores other details. The snapshot is saved nevertheless, so that an existing backup job loses none.
+    match arguments.append_filename.iter().find(|detail| !matches!(detail.as_str(), "version" | "dc")) {
+        Some(detail) => {
+            end_incomplete(format!("The file's name lacks {detail:?}: -append-filename takes version and dc"))
+        }
+        None => Ok(saved),
+    }
+}
+
+fn save(arguments: &SnapshotSaveArguments) -> CommandResult {
     let file = single_file(&arguments.files)?;
     ensure!(arguments.keep_from.is_none() || arguments.format == "consul", "-keep-from needs -format=consul");
     if matches!(file.to_str(), Some("-" | "/dev/stdout")) {
@@ -77,12 +89,6 @@ fn append_details(file: &Path, arguments: &SnapshotSaveArguments) -> anyhow::Res
         ("version", info.config.version.as_str()),
         ("dc", arguments.scope.datacenter().unwrap_or(&info.config.datacenter)),
     ];
-    for wanted in &arguments.append_filename {
-        // Consul ignores the others, so an error would stop existing backup jobs.
-        if !details.iter().any(|(detail, _)| wanted == detail) {
-            eprintln!("Ignoring {wanted:?} in -append-filename: use version or dc");
-        }
-    }
     let mut name = file.file_stem().unwrap_or_default().to_owned();
     for (detail, value) in details {
         if arguments.append_filename.iter().any(|wanted| wanted == detail) {
