@@ -79,12 +79,24 @@ class Agents(unittest.TestCase):
         self.register("after-login")
 
     def test_a_killed_agent_is_replaced(self):
+        self.register("before-replacement")
         [old] = (pod for pod in self.release.pods("agent") if pod.host_address == NODES["node-a"])
         node_id = self.registry.nodes()["node-a"]["ID"]
         kubelet.destroy(old)
-        until("the new agent's node", lambda: self.registry.nodes()["node-a"]["ID"] not in (node_id, ""))
+        until("the pod to end", lambda: old.gone)
         self.wait_for_agents()
         self.register("after-replacement")
+        self.assertIn("before-replacement", self.agent.get("agent/services"))
+        self.assertEqual(self.registry.nodes()["node-a"]["ID"], node_id)
+
+    def test_agents_keep_their_registrations_across_an_upgrade(self) -> None:
+        self.register("kept")
+        before = {pod.uid for pod in self.release.pods("agent")}
+        self.release.apply(agents=self.agents | {"config": {"session_ttl_min": "5s"}})
+        until("new pods", lambda: before.isdisjoint(pod.uid for pod in self.release.pods("agent")), timeout=90)
+        self.wait_for_agents()
+        self.assertIn("kept", self.agent.get("agent/services"))
+        self.assertEqual(dig(NODES["node-d"], "kept.service.consul", "-p8600"), [NODES["node-a"]])
 
     def test_orphans_of_script_checks_are_reaped(self):
         # The image has neither a shell nor libraries.
@@ -104,6 +116,18 @@ class Agents(unittest.TestCase):
         until("the pod to end", lambda: old.gone)
         self.release.wait_until_healthy(1)
         until("a write through an agent", lambda: self.agent.put("kv/key", 1))
+
+    def test_agents_discard_the_data_of_a_deleted_datacenter(self) -> None:
+        self.register("outdated")
+        self.release.uninstall()
+        kube.delete("persistentvolumeclaims", "agents", "data-tribune-server-0")
+        for name in ("tribune-ca", "tribune-acl", "tribune-dns-token"):
+            kube.delete("secrets", "agents", name)
+        becomes(lambda: kube.items("persistentvolumeclaims", "agents"), [])
+        type(self).registry = self.release.apply().registry()
+        type(self).agent = self.agent.using(self.registry.token)
+        self.wait_for_agents()
+        self.assertEqual(self.agent.get("agent/services"), {})
 
     def test_disabling_agents_removes_their_binding_rules(self):
         self.assertEqual(len(self.registry.get("acl/binding-rules")), 2)

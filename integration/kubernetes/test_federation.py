@@ -48,7 +48,7 @@ class Federation(unittest.TestCase):
         kube.create("secrets", "dc2", "invitation", stringData={"invitation": cls.invitation})
         cls.dc2.apply()
         cls.first = cls.dc1.registry()
-        cls.second = Registry(cls.dc2.address(), cls.first.token)
+        cls.second = cls.dc2.client(cls.first.token)
         until("requests in both directions", cls.request_across, timeout=90)
 
     @classmethod

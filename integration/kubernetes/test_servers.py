@@ -69,6 +69,10 @@ class Servers(unittest.TestCase):
             with socket.create_connection((self.registry.address, 8501), timeout=5) as connection:
                 context.wrap_socket(connection, server_hostname=name).close()
 
+    def test_the_service_has_no_unencrypted_port(self) -> None:
+        ports = kube.get("services", "servers", "tribune")["spec"]["ports"]
+        self.assertEqual([port["port"] for port in ports], [8501])
+
     def test_names_of_the_service_are_accepted_from_a_sidecar(self):
         def status(name):
             script = (

@@ -1,4 +1,4 @@
-"""A container: an unprivileged process that is PID 1 of its own namespace, in a root that has only the image."""
+"""A container: a process that is PID 1 of its own namespace, in a root that has only the image."""
 
 import contextlib
 import os
@@ -44,9 +44,10 @@ class Container:
             target.mkdir(parents=True, exist_ok=True)
             script.append(["mount", "-o", "bind,ro" if read_only else "bind", source, target])
         command = [expand(word, self.environment) for word in spec["command"] + spec.get("args", [])]
+        user = spec.get("securityContext", {}).get("runAsUser", USER)
         script.append(
             ["exec", "env", "-i", *map("=".join, self.environment.items())]
-            + [shutil.which("chroot"), f"--userspec={USER}:{USER}", root, *command]
+            + [shutil.which("chroot"), f"--userspec={user}:{USER}", root, *command]
         )
         self.parent = host.spawn(
             self.log,

@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import ssl
 from dataclasses import dataclass, replace
 
 from . import host
@@ -11,13 +12,15 @@ from . import host
 class Registry:
     address: str
     token: str = ""
+    # The PEM certificate of the CA, to use HTTPS. The chart's Service has no other port, unlike its pods.
+    authority: str = ""
 
     def using(self, token):
         return replace(self, token=token)
 
     def send(self, method, path, body=None, headers=None):
         """Returns the response and its body. Each request has a new connection, so that a Service balances them."""
-        connection = http.client.HTTPConnection(self.address, 8500, timeout=15)
+        connection = self._connect()
         try:
             headers = {"X-Consul-Token": self.token} | (headers or {})
             connection.request(method, f"/v1/{path}", None if body is None else json.dumps(body), headers)
@@ -25,6 +28,14 @@ class Registry:
             return response, response.read().decode()
         finally:
             connection.close()
+
+    def _connect(self) -> http.client.HTTPConnection:
+        if not self.authority:
+            return http.client.HTTPConnection(self.address, 8500, timeout=15)
+        context = ssl.create_default_context(cadata=self.authority)
+        # The certificate names the Service, but the tests connect to its address.
+        context.check_hostname = False
+        return http.client.HTTPSConnection(self.address, 8501, timeout=15, context=context)
 
     def status(self, method, path, body=None):
         return self.send(method, path, body)[0].status

@@ -28,7 +28,7 @@ class Release:
         arguments = ["upgrade", "--install", "tribune", CHART, "--values=-", *flags]
         self.helm(*arguments, input=json.dumps(self.values))
         if wait and self.values.get("server", {}).get("enabled", True):
-            until("the Service to have endpoints", lambda: Registry(self.address()).get("status/leader"))
+            until("the Service to have endpoints", lambda: self.client().get("status/leader"))
         return self
 
     def uninstall(self):
@@ -51,10 +51,15 @@ class Release:
     def secret(self, name):
         return kube.secret(self.namespace, name)
 
+    def client(self, token: str = "") -> Registry:
+        """Returns a client for the Service."""
+        name = self.values.get("tls", {}).get("existingSecret", "tribune-ca")
+        return Registry(self.address(), token, self.secret(name)["ca.crt"])
+
     def registry(self):
         """Returns a client for the Service, with the management token."""
         name = self.values.get("acl", {}).get("existingSecret", "tribune-acl")
-        return Registry(self.address(), self.secret(name)["token"])
+        return self.client(self.secret(name)["token"])
 
     def execute(self, *arguments):
         """Runs `tribune` in the first server's pod."""

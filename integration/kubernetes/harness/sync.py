@@ -55,7 +55,16 @@ class Process(Endpoints):
         registry = release.shared().registry()
         self.node, self.name, self.process = f"k8s-{cluster}", f"sync.{cluster}", None
         self.environment = os.environ | {"CONSUL_HTTP_TOKEN": registry.token if token is None else token}
-        defaults = {"-kubeconfig": host.KUBECONFIG, "-http-addr": f"{registry.address}:8500", "-listen": self.address}
+        authority = host.STATE / "sync-ca.crt"
+        if not authority.exists():
+            authority.write_text(registry.authority)
+        defaults = {
+            "-kubeconfig": host.KUBECONFIG,
+            "-http-addr": f"https://{registry.address}:8501",
+            "-ca-file": authority,
+            "-tls-server-name": "server.dc1.consul",
+            "-listen": self.address,
+        }
         given = {flag.partition("=")[0] for flag in flags}
         self.command = ["tribune-kubernetes", "sync", f"-cluster={cluster}", *flags]
         self.command += [f"{flag}={value}" for flag, value in defaults.items() if flag not in given]

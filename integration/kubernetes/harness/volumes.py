@@ -24,11 +24,13 @@ class Volume:
             self.directory = host.STATE / "claims" / claim["metadata"]["uid"]
             # A new ext4 volume is not empty.
             (self.directory / "lost+found").mkdir(mode=0o700, parents=True, exist_ok=True)
+        if "hostPath" in spec:
+            self.directory = host.STATE / "nodes" / pod["spec"]["nodeName"] / spec["hostPath"]["path"].lstrip("/")
         self.directory.mkdir(parents=True, exist_ok=True)
         if claim or "emptyDir" in spec:
             os.chown(self.directory, 0, pod["spec"]["securityContext"].get("fsGroup", 0))
             self.directory.chmod(0o2775 if claim else 0o2777)
-        else:
+        elif "hostPath" not in spec:
             sources = spec["projected"]["sources"] if "projected" in spec else [spec]
             self.write({name: text for source in sources for name, text in self._read(source).items()})
 

@@ -66,7 +66,7 @@ acl:
 ui:
   enabled: true
 
-# The Service for the API and the web UI.
+# The Service for the API and the web UI, which it serves over HTTPS only.
 service:
   # ClusterIP, NodePort or LoadBalancer.
   type: ClusterIP
@@ -91,9 +91,12 @@ nacos:
   # Serves the Nacos protocols on ports 8848 and 9848 of the servers.
   enabled: false
 
-# A client agent on every node. It uses host ports, so the namespace must allow the `privileged` Pod Security level.
+# A client agent on every node. It uses host ports and a directory of the node, so the namespace must allow the
+# `privileged` Pod Security level.
 agents:
   enabled: false
+  # Each agent keeps its registrations on its node, in NAMESPACE/NAME below this directory.
+  hostPath: /var/lib/tribune-agents
   config: {}
   resources:
     requests: {cpu: 50m, memory: 64Mi}

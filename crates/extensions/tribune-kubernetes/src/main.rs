@@ -4,6 +4,7 @@
 mod cluster;
 mod discover;
 mod init;
+mod init_agent;
 mod sync;
 
 use std::ffi::OsString;
@@ -25,6 +26,7 @@ struct KubernetesCommandLine {
 #[derive(clap::Subcommand)]
 enum KubernetesCommand {
     Init(Box<init::InitArguments>),
+    InitAgent(init_agent::InitAgentArguments),
     Sync(Box<sync::SyncArguments>),
     Discover(discover::DiscoverArguments),
 }
@@ -42,6 +44,7 @@ async fn main() -> ExitCode {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let outcome = match arguments.command {
         KubernetesCommand::Init(arguments) => Box::pin(init::run(&arguments)).await,
+        KubernetesCommand::InitAgent(arguments) => init_agent::run(&arguments),
         KubernetesCommand::Sync(arguments) => Box::pin(sync::run(&arguments)).await,
         KubernetesCommand::Discover(arguments) => Box::pin(discover::run(&arguments)).await,
     };

@@ -19,6 +19,27 @@ spec:
     metadata: {{- include "tribune.podMetadata" (list . .Values.agents $checksum "agent") | nindent 6 }}
     spec:
       {{- include "tribune.pod" (list . .Values.agents "agent") | nindent 6 }}
+      {{- $pod := .Values.agents.pod }}
+      {{- $user := dig "containerSecurityContext" "runAsUser" (dig "securityContext" "runAsUser" nil $pod) $pod }}
+      {{- $capabilities := dict "drop" (list "ALL") "add" (list "CHOWN" "DAC_OVERRIDE" "FOWNER") }}
+      {{- $asRoot := dict "runAsUser" 0 "runAsNonRoot" false "capabilities" $capabilities }}
+      {{- $init := dict "resources" .Values.agents.resources "pod" (dict "containerSecurityContext" $asRoot) }}
+      initContainers:
+        # The kubelet creates the data directory for root. This gives it to the agent's user.
+        - name: init
+          {{- include "tribune.container" (list . $init) | nindent 10 }}
+          terminationMessagePolicy: FallbackToLogsOnError
+          command:
+            - /bin/tribune-kubernetes
+            - init-agent
+            - -data-dir=/var/lib/tribune
+            - -user={{ kindIs "invalid" $user | ternary 65532 $user | int64 }}
+            {{- if not .Values.tls.existingSecret }}
+            - -ca-file=/run/tribune-ca/ca.crt
+            {{- end }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/tribune}
+            - {name: ca, mountPath: /run/tribune-ca, readOnly: true}
       containers:
         - name: tribune
           {{- include "tribune.container" (list . .Values.agents) | nindent 10 }}
@@ -52,7 +73,11 @@ spec:
             {{- include "tribune.items" .Values.agents.pod.volumeMounts | nindent 12 }}
       volumes:
         - name: data
-          emptyDir: {}
+          hostPath:
+            {{- /* An upgrade with --reuse-values does not get the defaults of a newer chart. */}}
+            {{- $parent := .Values.agents.hostPath | default "/var/lib/tribune-agents" | trimSuffix "/" }}
+            path: {{ list $parent .Release.Namespace (include "tribune.fullname" .) | join "/" | quote }}
+            type: DirectoryOrCreate
         - name: config
           configMap: {name: {{ include "tribune.fullname" . }}-agent}
         {{- include "tribune.caVolume" . | nindent 8 }}

@@ -15,7 +15,6 @@ spec:
     {{- with .Values.networkPolicy.clients }}
     - from: {{- toYaml . | nindent 8 }}
       ports:
-        - port: 8500
         - port: 8501
         - port: 8600
         - {port: 8600, protocol: UDP}

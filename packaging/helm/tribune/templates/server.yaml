@@ -40,7 +40,7 @@ spec:
             - -data-dir=/var/lib/tribune
             - -datacenter={{ .Values.datacenter }}
             - -domain={{ .Values.domain }}
-            - -service-addr={{ include "tribune.fullname" . }}.{{ .Release.Namespace }}.svc:8500
+            - -service-addr={{ include "tribune.fullname" . }}.{{ .Release.Namespace }}.svc:8501
             {{- with .Values.wan.invitationSecret }}
             - -invitation-secret={{ . }}
             {{- end }}
@@ -81,15 +81,18 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            {{- if .Values.acl.enabled }}
             # For commands that are run with `kubectl exec`.
             - name: CONSUL_HTTP_TOKEN_FILE
               value: /run/tribune/token
+            {{- end }}
             {{- include "tribune.items" .Values.server.pod.env | nindent 12 }}
           ports:
             - {name: server, containerPort: 8300}
             - {name: gossip-tcp, containerPort: 8301}
             - {name: gossip-udp, containerPort: 8301, protocol: UDP}
             - {name: wan, containerPort: 8302}
+            # For the probes, and for commands in the pod. No Service has this port.
             - {name: http, containerPort: 8500}
             - {name: https, containerPort: 8501}
             {{- if .Values.xds.enabled }}

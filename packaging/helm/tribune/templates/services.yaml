@@ -25,7 +25,6 @@ spec:
   type: {{ .Values.service.type }}
   selector: {{- include "tribune.selector" $server | nindent 4 }}
   ports:
-    - {name: http, port: 8500}
     - {name: https, port: 8501}
     {{- if .Values.xds.enabled }}
     - {name: xds, port: 8504, appProtocol: kubernetes.io/h2c}
