@@ -57,7 +57,8 @@ fn a_copy_is_read_only_and_outlasts_elections_a_partition_and_a_restart() {
     let source = lab.agents(0).pop().unwrap();
     let copy = lab.agents(1).pop().unwrap();
     let reader = step("create a token", || source.create_token("r", r#"key_prefix "config/" { policy = "read" }"#));
-    let rules = r#"key_prefix "config/" { policy = "write" } key "config/secret" { policy = "deny" }"#;
+    let rules =
+        r#"key_prefix "config/" { policy = "write" } key "config/secret" { policy = "deny" } operator = "write""#;
     let partial = step("create another", || source.create_token("p", rules));
     step("write", || source.ok("PUT", "/v1/kv/config/a?flags=42", &json!(1)));
     step("write another", || put(&source, "config/b", 1));
@@ -66,7 +67,10 @@ fn a_copy_is_read_only_and_outlasts_elections_a_partition_and_a_restart() {
     let allowing = format!("{REPLICATION}/allowed?prefix=config/&to=dc2");
     step("adding needs a grant", || contains(&add(&copy, "config/", "dc1").unwrap_err().to_string(), &["allow"]));
     step("allowing needs the whole prefix", || source.using(&partial).fails("PUT", &allowing, 403, "Permission"));
-    step("allow", || allow(&source.using(&reader), "config/", "dc2"));
+    step("and operator:write", || source.using(&reader).fails("PUT", &allowing, 403, "operator:write"));
+    let rules = r#"key_prefix "config/" { policy = "read" } operator = "write""#;
+    let operator = step("create a token that has it", || source.create_token("o", rules));
+    step("allow", || allow(&source.using(&operator), "config/", "dc2"));
     for token in [&reader, &partial] {
         wait("adding needs to write all of it", || copy.using(token).fails("PUT", &adding, 403, "Permission denied"));
     }
