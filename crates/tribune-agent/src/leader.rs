@@ -35,8 +35,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use tribune_core::config_entry::ConfigEntry;
 use tribune_core::membership::{
-    Member, SeenDepartures, SyncLag, UnknownNodes, UnsyncedAgents, fail_missing_nodes, mark_missing_nodes,
-    reconcile_members,
+    FailedHolders, Member, SeenDepartures, SyncLag, UnknownNodes, UnsyncedAgents, fail_missing_nodes,
+    mark_missing_nodes, reconcile_members,
 };
 use tribune_core::{Authority, Command, CommandOutcome, FoldedName, Index, Node, State, Topic};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
@@ -182,6 +182,7 @@ impl LeaderLoop {
         let mut restriction = MemberRestriction::new(self.autopilot.requires_enrollment);
         let mut unsynced = UnsyncedAgents::default();
         let mut departures = SeenDepartures::default();
+        let mut holders = FailedHolders::default();
         let elected = Instant::now();
         loop {
             changes.borrow_and_update();
@@ -220,6 +221,10 @@ impl LeaderLoop {
                 }
             }
             self.propose_commands(term, self.apply_guard(&guard, &mut members, &state)).await;
+            match holders.keep_locks(&mut members, state.view(&self.authority), elected.elapsed()) {
+                Ok(commands) => self.propose_commands(term, commands).await,
+                Err(error) => warn!(%error, "failed to take a failed host with locks out of service"),
+            }
 
             let seen = self.reconcile_once(term, &members, unknown_nodes, &state).await;
             let unregistered = unregistered_hosts(&gossiped, &state);
@@ -229,7 +234,8 @@ impl LeaderLoop {
             let ((), _unanswered) = tokio::join!(sleep(ROUND_PAUSE), timeout(ROUND_PAUSE, join_all(requests)));
 
             // The guard, the grace periods of agents and the first seconds of a quorum end on a timer, without an event.
-            if guard != GuardState::Off || !lags.is_empty() || is_rejoining || restriction.awaits_raft_address() {
+            let is_in_grace = !lags.is_empty() || holders.is_waiting();
+            if guard != GuardState::Off || is_in_grace || is_rejoining || restriction.awaits_raft_address() {
                 continue;
             }
 

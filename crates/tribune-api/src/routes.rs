@@ -188,6 +188,8 @@ pub enum RouteKind {
     ServiceOverview,
     /// Creates a session, by default for the node at which the request entered.
     SessionCreate,
+    /// Renews a session, so its failure tells a lock holder to stop.
+    SessionRenew,
     /// Blocks without an index.
     History,
     /// Transfers the full state, in either direction.

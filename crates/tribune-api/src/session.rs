@@ -10,8 +10,9 @@ use tribune_core::{CheckId, NodeName, Session, SessionBehavior, Versioned};
 use crate::decode::{self, DecodeError, DecodeReason, ObjectDecoder, or_default, parse_body};
 use crate::duration::GoDuration;
 
-/// Default lock delay: how long a key cannot be acquired after the session holding it ends.
-pub const LOCK_DELAY: Duration = Duration::from_secs(15);
+/// Default lock delay of a session from another datacenter. A holder that is cut off needs up to the usual TTL of 15
+/// seconds to notice, and then time to stop.
+pub const REMOTE_LOCK_DELAY: Duration = Duration::from_secs(25);
 
 /// Default minimum TTL (`session_ttl_min`).
 pub const TTL_MIN: Duration = Duration::from_secs(10);
@@ -33,8 +34,8 @@ pub struct SessionCreateRequest {
     pub name: String,
     /// The node that the session belongs to; empty means the agent's node.
     pub node: String,
-    /// How long the session's keys cannot be acquired after it ends.
-    pub lock_delay: Duration,
+    /// How long the session's keys cannot be acquired after it ends; `None` selects the default.
+    pub lock_delay: Option<Duration>,
     /// `release` or `delete`; empty means `release`.
     pub behavior: String,
     /// TTL as given in the request, or empty.
@@ -54,7 +55,7 @@ impl SessionCreateRequest {
         let read = Self {
             name: object.take_text(&["Name"])?,
             node: object.take_text(&["Node"])?,
-            lock_delay: object.take_nested(&["LockDelay"], lock_delay)?.unwrap_or(LOCK_DELAY),
+            lock_delay: object.take_nested(&["LockDelay"], lock_delay)?,
             behavior: object.take_text(&["Behavior"])?,
             ttl: object.take_text(&["TTL"])?,
             node_checks: object.take_nested(&["NodeChecks"], decode::decode_texts)?,
@@ -206,11 +207,11 @@ mod tests {
             ("0", 0),
             (r#""0s""#, 0),
             ("-5", 0),
-            ("null", 15_000_000_000),
         ] {
             let delay = read(&format!(r#"{{"lockdelay":{given}}}"#)).lock_delay;
-            assert_eq!(delay, Duration::from_nanos(nanos), "{given}");
+            assert_eq!(delay, Some(Duration::from_nanos(nanos)), "{given}");
         }
+        assert_eq!(read(r#"{"LockDelay":null}"#).lock_delay, None);
 
         let error = SessionCreateRequest::from_body(br#"{"LockDelay":"x"}"#).unwrap_err();
         assert_eq!(error.to_string(), "time: invalid duration \"x\"");
@@ -236,7 +237,7 @@ mod tests {
         let defaults = SessionCreateRequest {
             name: String::new(),
             node: String::new(),
-            lock_delay: LOCK_DELAY,
+            lock_delay: None,
             behavior: String::new(),
             ttl: String::new(),
             node_checks: None,

@@ -62,7 +62,7 @@ pub struct LockSettings {
     pub name: String,
     /// Session TTL. A holder that disappears blocks the other contenders for this long.
     pub ttl: Duration,
-    /// How long a mutex cannot be acquired after its holder's session has ended. `None` means 15 s.
+    /// How long the place of a holder stays taken after its session has ended. `None` means the servers' default.
     pub lock_delay: Option<Duration>,
     /// Number of consecutive watch failures, one second apart, that are tolerated before a held lock counts as lost.
     pub monitor_retries: u32,

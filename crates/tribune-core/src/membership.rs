@@ -5,6 +5,7 @@
 //! `membership/ownership.rs`). Once the commands of [`reconcile_members`] are applied, it returns none.
 
 mod departures;
+mod failed_holders;
 mod host_absences;
 mod mass_failure;
 mod missing_nodes;
@@ -24,13 +25,14 @@ use crate::reconcile::SERVER_INSTANCE;
 use crate::state::{LIVENESS_CHECK, NodeView, View};
 
 pub use departures::SeenDepartures;
+pub use failed_holders::FailedHolders;
 pub use host_absences::HostAbsences;
 pub use mass_failure::{KEPT_KIND, MassFailure};
 pub use missing_nodes::{MISSING_KIND, MISSING_NOTES, fail_missing_nodes, mark_missing_nodes};
 pub(crate) use ownership::is_agent_record;
 pub use ownership::{AGENT_META_KEY, VERSION_META_KEY};
 use ownership::{has_liveness_check, is_node_of_agent};
-pub use reachability::REACHABLE_PREFIX;
+pub use reachability::{REACHABLE_PREFIX, is_failed_host};
 pub(crate) use unknown_health::{UNREACHABLE_KIND, UNREACHABLE_PREFIX, new_mark, shows_unknown_health};
 pub use unsynced::{SyncLag, UnsyncedAgents};
 
@@ -64,7 +66,7 @@ pub enum Liveness {
     /// The member left gracefully.
     Left,
     /// The member seems to have failed together with many others, so the fault may be on the observer's side, or it
-    /// has yet to deliver its check results. Its catalog entry is left unchanged.
+    /// has yet to deliver its check results, or has failed with locks. Its catalog entry is left unchanged.
     Unconfirmed,
 }
 

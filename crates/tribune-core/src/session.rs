@@ -99,6 +99,9 @@ pub struct Session {
 }
 
 impl Session {
+    /// The lock delay of a session whose client chooses none.
+    pub const LOCK_DELAY_DEFAULT: Duration = Duration::from_secs(15);
+
     /// A session that depends on nothing but its node and leaves no lock delay.
     pub fn new(id: SessionId, node: NodeName) -> Self {
         Self {

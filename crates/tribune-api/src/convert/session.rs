@@ -9,7 +9,7 @@ use super::invalid_name;
 use crate::duration::GoDuration;
 use crate::error::ApiError;
 use crate::origin::OriginAgent;
-use crate::session::{LABEL_SEPARATOR, SessionCreateRequest, TTL_MAX};
+use crate::session::{LABEL_SEPARATOR, REMOTE_LOCK_DELAY, SessionCreateRequest, TTL_MAX};
 
 impl SessionCreateRequest {
     /// Builds a session with this ID, on `node` unless the request names another node.
@@ -30,7 +30,7 @@ impl SessionCreateRequest {
             id,
             name: self.name.into(),
             node,
-            lock_delay: self.lock_delay,
+            lock_delay: self.lock_delay.unwrap_or(Session::LOCK_DELAY_DEFAULT),
             behavior,
             ttl,
             ttl_text: self.ttl.into(),
@@ -51,6 +51,7 @@ impl SessionCreateRequest {
         // The liveness check is only a default, which a session without a node does not get.
         let lists = [&self.node_checks, &self.service_checks, &self.checks];
         let names_checks = lists.into_iter().flatten().any(|ids| !ids.is_empty());
+        let lock_delay = self.lock_delay.unwrap_or(REMOTE_LOCK_DELAY);
         let session = self.into_session(id, &origin.node, ttl_min)?;
         if session.ttl.is_none() || names_checks {
             return Ok(session);
@@ -58,7 +59,7 @@ impl SessionCreateRequest {
 
         let label = format!("{}{LABEL_SEPARATOR}{}", origin.datacenter, origin.node);
         let node = NodeName::new(label.as_str()).map_err(|reason| invalid_name("node name", &label, reason))?;
-        Ok(Session { node, node_checks: Some(Box::default()), is_remote: true, ..session })
+        Ok(Session { node, lock_delay, node_checks: Some(Box::default()), is_remote: true, ..session })
     }
 }
 

@@ -12,7 +12,7 @@ use super::ResponseReuse::{Cached, Never, Shared};
 use super::RouteAccess::{self, AclWriteOrFirst, ByName, Needs, Open, OwnNode};
 use super::RouteKind::{
     AgentCaRoots, History, Leave, Liveness, Ordinary, Readiness, ServiceHealth, ServiceInstances, ServiceList,
-    ServiceOverview, SessionCreate, Snapshot, Takeover,
+    ServiceOverview, SessionCreate, SessionRenew, Snapshot, Takeover,
 };
 use super::RouteSubject::{Catalog, Identity, Other, PreparedQuery, Process, Summary};
 use super::ServedBy::{AnyNode, LocalServer, OwnAgent, Receiver, Server};
@@ -162,7 +162,7 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/tribune/kv-replication/copies"         SERVER  [ByName];
     "/v1/session/create"                        SERVER  [ByName] kind: SessionCreate;
     "/v1/session/destroy/{*id}"                 SERVER  [ByName];
-    "/v1/session/renew/{*id}"                   SERVER  [ByName];
+    "/v1/session/renew/{*id}"                   SERVER  [ByName] kind: SessionRenew;
     "/v1/session/info/{*id}"                    SERVER  [ByName] filter: ByResource(Session);
     "/v1/session/node/{*name}"                  SERVER  [ByName] filter: ByResource(Session);
     "/v1/session/list"                          SERVER  [ByName] filter: ByResource(Session);

@@ -85,9 +85,11 @@ pub(super) fn node_of<'a>(member: &Member, view: View<'a>) -> Option<NodeView<'a
     view.node(member.node.name.as_str()).filter(|node| node.node().value.id == member.node.id)
 }
 
-/// Returns whether this is the liveness check of a failed host.
-pub(crate) fn is_failed_host(check: &Versioned<Check>) -> bool {
-    check.value.id.as_str() == LIVENESS_CHECK && check.value.status == HealthStatus::Critical
+/// Returns whether this is the liveness check of a failed host, or the mark that stands in for it while the host keeps
+/// its locks.
+pub fn is_failed_host(check: &Versioned<Check>) -> bool {
+    [LIVENESS_CHECK, UNREACHABLE_PREFIX].contains(&check.value.id.as_str())
+        && check.value.status == HealthStatus::Critical
 }
 
 /// Returns whether this is a reachability check.

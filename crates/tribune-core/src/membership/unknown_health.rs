@@ -20,7 +20,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::reachability::is_from_gossip;
+use super::reachability::{is_failed_host, is_from_gossip};
 use super::{MISSING_KIND, liveness_check};
 use crate::command::{Command, Deregistration, DeregistrationTarget, Registration};
 use crate::ids::{CheckId, FoldedName, InvalidName};
@@ -28,7 +28,8 @@ use crate::model::{Check, HealthStatus};
 use crate::reconcile::CHECKS_PER_COMMAND;
 use crate::state::{InstanceView, LIVENESS_CHECK, NodeView, View};
 
-/// The prefix of the ID of a mark in the log. The instance's ID follows.
+/// The prefix of the ID of a mark in the log. The instance's ID follows. Alone, it marks a whole node that has failed
+/// (see `failed_holders.rs`).
 pub(crate) const UNREACHABLE_PREFIX: &str = "tribune-unreachable:";
 
 /// The type of a mark that passes. It differs from that of the mass-failure guard, which `status` reports.
@@ -105,6 +106,9 @@ pub(crate) fn shows_unknown_health(check: &Check) -> bool {
 
 /// Returns the status of an instance without the marks that have this prefix.
 fn own_status(instance: &InstanceView<'_>, prefix: &str) -> HealthStatus {
+    if instance.node_checks().any(is_failed_host) {
+        return HealthStatus::Critical;
+    }
     let checks = instance.checks().map(|it| &it.check.value).filter(|check| !check.id.as_str().starts_with(prefix));
     checks.map(|check| check.status).max().unwrap_or(HealthStatus::Passing)
 }

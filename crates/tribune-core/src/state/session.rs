@@ -30,7 +30,7 @@ pub(super) struct SessionTable {
     /// Index of sessions by the node and check that they depend on.
     bindings: PersistentSet<(FoldedName, FoldedName, SessionId)>,
     /// The keys that each session holds.
-    held_keys: PersistentSet<(SessionId, KvKey)>,
+    pub(super) held_keys: PersistentSet<(SessionId, KvKey)>,
     /// The leases that the leader times: session TTLs and lock delays.
     pub(super) leases: PersistentMap<Lease, LeaseSpan>,
     /// The term of the leader that runs the lease timers.
@@ -338,6 +338,12 @@ impl State {
     /// Returns the leases that the leader times.
     pub fn leases(&self) -> impl Iterator<Item = (&Lease, &LeaseSpan)> {
         self.sessions.leases.iter()
+    }
+
+    /// Returns whether a session holds any key.
+    pub(crate) fn holds_keys(&self, id: &SessionId) -> bool {
+        let mut held = self.sessions.held_keys.range((id.clone(), KvKey::range_start(""))..);
+        held.next().is_some_and(|(holder, _)| holder == id)
     }
 
     /// Returns the term of the leader that runs the lease timers.

@@ -68,6 +68,23 @@ async fn the_last_response_is_served_only_within_max_stale() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_requests_of_a_lock_holder_are_held_only_at_the_start_of_an_outage() {
+    let (world, _, uplink) = world();
+    let is_held = async |method: &str, uri: &str| {
+        let started = tokio::time::Instant::now();
+        let request = Request::builder().method(method).uri(uri).body(Full::<Bytes>::default()).unwrap();
+        assert_eq!(uplink.handle(request).await.status(), 500);
+        started.elapsed() >= Duration::from_secs(5)
+    };
+    world.link("dc1", Link::Cut);
+    assert!(is_held("GET", "/v1/kv/jobs/.lock?consistent").await);
+    assert!(!is_held("GET", "/v1/kv/jobs/.lock?consistent").await);
+    assert!(!is_held("GET", "/v1/kv/jobs?recurse&consistent&dc=dc2").await);
+    assert!(!is_held("PUT", "/v1/session/renew/c0477fcc-d9d7-9872-067c-d1cbf7cf237c").await);
+    assert!(is_held("PUT", "/v1/kv/setting").await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_caches_outlast_a_restore_of_the_servers() {
     let (world, store, uplink) = world();
     store.register("web", "n1");

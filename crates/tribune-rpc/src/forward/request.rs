@@ -108,7 +108,7 @@ pub enum HoldPolicy {
     /// For the hold timeout. For API requests, whose failure the application would have to handle.
     Always,
     /// Until the outage has lasted for the hold timeout. For reads whose fallback may be outdated: they get current data
-    /// after a short outage, and are not all delayed during a long one.
+    /// after a short outage, and are not all delayed during a long one. Also for the requests of lock holders.
     AtStartOfOutage,
     /// Only while the servers may be paused: not if they refuse connections, have been declared failed, or have been
     /// silent for the hold timeout. For the agent's own calls, which must not slow down DNS and the agent API during a
@@ -137,7 +137,8 @@ impl ForwardedRequest {
         headers.remove(header::ORIGIN);
         query.remove(TOKEN_PARAMETER);
         query.shorten_datacenter();
-        Ok(Self { method: head.method, target, query, headers, body, kind, origin, hold: HoldPolicy::Always })
+        let hold = hold_policy(target.route(), &head.method);
+        Ok(Self { method: head.method, target, query, headers, body, kind, origin, hold })
     }
 
     /// Creates an internal call to another node.
@@ -364,8 +365,9 @@ impl ForwardedRequest {
         }
         let has_any = |names: &[&str]| names.iter().any(|name| self.query.has_flag(name));
         let is_stale_by_default = self.origin.as_ref().is_some_and(|it| it.settings.discovery_max_stale.is_some());
-        let is_stale =
-            has_any(&["stale", "max_stale", "cached"]) || (is_stale_by_default && !has_any(&["consistent", "leader"]));
+        let is_stale = has_any(&["stale", "cached"])
+            || self.query.get("max_stale").is_some()
+            || (is_stale_by_default && !has_any(&["consistent", "leader"]));
         is_stale && self.target.route().is_discovery()
     }
 }
@@ -434,6 +436,13 @@ pub fn announced_bytes(request: &Request<impl Body>) -> usize {
     let headers = header_bytes(request.headers());
     let body = request.body().size_hint().lower().min(REQUEST_BYTES_MAX as u64);
     target + headers + body as usize
+}
+
+/// A lock holder stops after a few failed reads of its key or renewals. If each were held for the whole hold timeout,
+/// the holder would outlast its session.
+fn hold_policy(route: &ApiRoute, method: &Method) -> HoldPolicy {
+    let reads_keys = method == Method::GET && route.filter == ResponseFilter::KeyPrefix;
+    if reads_keys || route.kind == RouteKind::SessionRenew { HoldPolicy::AtStartOfOutage } else { HoldPolicy::Always }
 }
 
 fn request_kind(route: &ApiRoute, method: &Method, query: &QueryParameters) -> Result<RequestKind, ForwardError> {

@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use serde_json::json;
 use tribune_integration::{Federation, Member, Program};
 
 #[test]
@@ -20,6 +21,13 @@ fn a_lock_of_another_datacenter_is_taken_through_any_agent() {
         assert!(output.status.success(), "{output:?}");
         let listed = String::from_utf8_lossy(&output.stdout);
         assert!(listed.contains(&format!("dc2/{}", federation.dc(1).name(agent))), "{listed}");
-        assert_eq!(federation.dc(0).node(0).json("/v1/session/list").unwrap(), serde_json::json!([]));
+        assert_eq!(federation.dc(0).node(0).json("/v1/session/list").unwrap(), json!([]));
+    }
+
+    // A holder that is cut off needs longer to notice, unless its client knows better.
+    for (body, seconds) in [(json!({"TTL": "15s"}), 25_u64), (json!({"TTL": "15s", "LockDelay": "15s"}), 15)] {
+        let created = federation.dc(1).node(1).put("/v1/session/create?dc=dc1", &body).unwrap().json().unwrap();
+        let info = federation.dc(0).node(0).json(&format!("/v1/session/info/{}", created["ID"].as_str().unwrap()));
+        assert_eq!(info.unwrap()[0]["LockDelay"], seconds * 1_000_000_000);
     }
 }

@@ -38,6 +38,22 @@ impl LockContest {
         self.assert_handover();
     }
 
+    /// Stops the only server of the holder's datacenter, whose connections stay open, and checks the same. Destroying
+    /// the session is the worst case of its expiry: only the lock delay protects the holder.
+    pub(crate) fn assert_handover_when_server_hangs(&self) {
+        self.federation.dc(1).pause(0).unwrap();
+        self.destroy_session();
+        self.assert_handover();
+        self.federation.dc(1).resume(0).unwrap();
+    }
+
+    fn destroy_session(&self) {
+        let home = self.federation.dc(0);
+        let key = home.node(0).json("/v1/kv/jobs/.lock").unwrap();
+        let destroy = format!("/v1/session/destroy/{}", key[0]["Session"].as_str().unwrap());
+        home.send_until_ok(0, &Request::new("PUT", &destroy)).unwrap();
+    }
+
     fn assert_handover(&self) {
         // Enough lines that a child that still runs would have written one in between.
         eventually("dc3 holds the lock", HANDOVER_LIMIT, || Ok(self.lines().matches("dc3").count() > 20)).unwrap();
@@ -88,9 +104,6 @@ fn a_remote_lock_outlasts_an_election_and_moves_in_a_partition() {
 fn a_holder_that_is_cut_off_stops_before_its_destroyed_session_is_replaced() {
     let contest = LockContest::start(&Program::under_test(), 1);
     contest.federation.isolate(1).unwrap();
-    let home = contest.federation.dc(0);
-    let key = home.node(0).json("/v1/kv/jobs/.lock").unwrap();
-    let destroy = format!("/v1/session/destroy/{}", key[0]["Session"].as_str().unwrap());
-    home.send_until_ok(0, &Request::new("PUT", &destroy)).unwrap();
+    contest.destroy_session();
     contest.assert_handover();
 }
