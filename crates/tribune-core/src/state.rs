@@ -25,6 +25,7 @@ mod kv_replication;
 mod prepared_query;
 mod preview;
 mod provisional;
+mod restored_locks;
 mod service_summary;
 mod session;
 mod session_checks;

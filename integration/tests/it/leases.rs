@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use tribune_integration::{ClusterSettings, Request, TestCluster, eventually, long_election_timeout};
+use tribune_integration::{ClusterSettings, Request, TestCluster, TestNode, eventually, long_election_timeout};
 
 use crate::LIMIT;
 
@@ -121,4 +121,21 @@ fn renewed_lock_survives_failovers_and_never_expires_early() {
     })
     .unwrap();
     assert_eq!(last.flatten(), Some(renewed));
+}
+
+#[test]
+fn a_lock_that_a_restore_frees_has_its_lock_delay() {
+    let node = TestNode::start().unwrap();
+    let create = || {
+        let created = node.put("/v1/session/create", &json!({"LockDelay": "60s", "Checks": []})).unwrap();
+        created.json().unwrap()["ID"].as_str().unwrap().to_owned()
+    };
+    let acquire =
+        |key: &str, session: &str| node.put(&format!("/v1/kv/{key}?acquire={session}"), &json!(1)).unwrap().text();
+    let snapshot = node.get("/v1/snapshot").unwrap().body;
+    assert_eq!(acquire("freed", &create()), "true");
+
+    assert_eq!(Request::new("PUT", "/v1/snapshot").body(snapshot).send(node.http()).unwrap().status, 200);
+    let next = create();
+    assert_eq!([acquire("freed", &next), acquire("unrelated", &next)], ["false", "true"]);
 }

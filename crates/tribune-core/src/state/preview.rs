@@ -9,10 +9,12 @@ use crate::kv::{KvChange, KvPutMode};
 use crate::kv_replication::KvReplicationChange;
 
 impl State {
-    /// The outcome if the command were applied now.
+    /// The outcome if the command were proposed now.
     pub fn preview(&self, command: &Command) -> CommandOutcome {
         let next = Index(self.index.0 + 1);
-        let effect = self.clone().apply_recorded(next, command, ChangeRecorder::default());
+        let mut copy = self.clone();
+        copy.extend_prefix_delays(command);
+        let effect = copy.apply_recorded(next, command, ChangeRecorder::default());
         txn::refuse_oversized_results(effect.outcome)
     }
 

@@ -134,6 +134,8 @@ async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body
     if *primary_after_restore(&records, &state, &context.dc.config.primary_datacenter) != context.dc.config.name {
         hash_global_secrets(&mut records);
     }
+    // The steps above take long for a large state, and more locks may have been acquired since.
+    context.dc.replica.confirmed_state().await?.delay_freed_locks(&mut records);
     context.dc.replica.admin().restore_state_by(Some(context.author()), records).await?;
     Ok(())
 }

@@ -9,7 +9,7 @@ use serde_json::json;
 use tribune_integration::agent::{Agent, contains};
 use tribune_integration::machine::{AGENT_FILE, CA_FILE, Machine, succeeded, tribune};
 use tribune_integration::step::{hold, step, wait};
-use tribune_integration::{NodeSettings, TestNode};
+use tribune_integration::{NodeSettings, TestNode, eventually};
 
 use crate::wan_acceptance::server_names::{NAME, point_name_at, renumbered};
 
@@ -41,6 +41,27 @@ fn hosts_and_sites_return_to_a_restored_primary_and_secondary() {
     wait("a new server votes", || dc1.has_voters(2));
     assert_eq!(backup_secret(&replacement), backup_secret(&follower));
     assert!(!client.read("log").contains("no longer enrolled"));
+}
+
+#[test]
+#[ignore = "slow; run .ci/suite resilience"]
+fn no_lock_is_granted_during_the_lock_delay_after_a_rebuild() {
+    let mut server = Machine::new("server").initialized();
+    save(&server);
+    destroy(&mut server);
+    step("restore", || restore(&server, &server, ""));
+    server.start();
+
+    let operator = server.operator();
+    let mut session = String::new();
+    wait("a session is created", || {
+        let created = operator.ok("PUT", "/v1/session/create", &json!({"Checks": []}))?.json()?;
+        session = created["ID"].as_str().unwrap().to_owned();
+        Ok(())
+    });
+    let acquire = || Ok(operator.ok("PUT", &format!("/v1/kv/lock?acquire={session}"), &json!(1))?.text() == "true");
+    assert!(!acquire().unwrap(), "a holder from after the backup may still run");
+    eventually("the lock is granted", crate::LIMIT, acquire).unwrap();
 }
 
 #[test]

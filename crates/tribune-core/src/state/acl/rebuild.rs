@@ -41,12 +41,13 @@ impl DatacenterRebuild {
     pub const LOG_POSITION: u64 = 1;
 
     /// Builds the state from the records of a backup.
-    pub fn build_state(&self, records: Vec<SnapshotRecord>) -> Result<State, RebuildError> {
+    pub fn build_state(&self, mut records: Vec<SnapshotRecord>) -> Result<State, RebuildError> {
         let Some(SnapshotRecord::Header { index: saved, .. }) = records.first() else {
             return Err(SnapshotError::Header.into());
         };
         // Clients hold indexes from after the backup.
         let at = Index(saved.0.saturating_add(Index::RESTORE_MARGIN));
+        State::default().delay_freed_locks(&mut records);
         let mut state = State::from_records(records.into_iter().map(|record| record.rebased_to(at)))?;
         if state.acl.host_named(self.node.as_str()).is_some_and(|host| !host.is_server && !state.is_host_absent(host)) {
             return Err(RebuildError::NameInUse(self.node.clone()));
