@@ -71,6 +71,8 @@ pub(crate) struct LocalRegistry {
 
 struct ScheduledMachine {
     machine: CheckMachine,
+    /// What its status is about: see [`CheckSpec::target_digest`].
+    target: u64,
     /// Distinguishes this check from earlier ones with the same id.
     generation: u64,
     scheduled: Option<Timestamp>,
@@ -145,7 +147,7 @@ impl LocalRegistry {
         std::mem::take(&mut self.pending)
     }
 
-    /// Inserts or replaces a service and its checks. Existing checks keep their status.
+    /// Inserts or replaces a service and its checks. Existing checks keep their status unless their target changes.
     pub(crate) fn put_service(
         &mut self,
         instance: &ServiceInstance,
@@ -182,6 +184,7 @@ impl LocalRegistry {
         }
 
         if put.changed {
+            self.restart_moved_checks(&key, now, &mut put);
             self.refresh_aliases(Some(&key), now);
         }
         let key = RegistryKey::Service(key);

@@ -43,6 +43,9 @@ pub(crate) struct SavedCheckState {
     pub(crate) expires: Timestamp,
     /// The boot of the host in which the status was obtained, if known.
     pub(crate) boot_id: Option<String>,
+    /// The [`CheckSpec::target_digest`] of the status, if known. A file may define another target by the next start.
+    #[serde(default)]
+    pub(crate) target: Option<u64>,
 }
 
 /// A change to the persisted registrations.

@@ -42,6 +42,10 @@ fn registering_again_replaces_the_definition_and_keeps_the_health() {
     write(&operator, &json!({"Node": "rds", "SkipNodeUpdate": true, "Service": {"Service": "cache"}}));
     operator.run(&format!("{REGISTER} -node=rds -name=cache")).unwrap();
     assert_eq!(read(&operator, "health/checks/cache")[0]["Status"], "passing");
+
+    // Another address has to be probed first.
+    operator.run("catalog register -address=192.0.2.2 -port=5432 -node=rds -name=cache").unwrap();
+    assert_eq!(read(&operator, "health/checks/cache")[0]["Status"], "critical");
 }
 
 #[test]
@@ -75,7 +79,7 @@ fn the_nodes_and_services_of_others_are_left_alone() {
     let owner = operator.using(&operator.create_token("owner", rules).unwrap());
     owner.run(&format!("{REGISTER} -node=shared -name=db")).unwrap();
     contains(&owner.run("catalog deregister -node=shared -name=db -prune").unwrap(), &["stays registered"]).unwrap();
-    fails(&owner, &format!("{REGISTER} -node=plain -name=db"), "needs node:read on plain");
+    fails(&owner, &format!("{REGISTER} -node=plain -name=db"), "node:read");
 
     // An existing node needs no `node:write`.
     let rules = r#"node "shared" { policy = "read" } service "db" { policy = "write" }"#;

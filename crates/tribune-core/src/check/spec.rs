@@ -1,5 +1,7 @@
 //! Check definitions, their validation, and the check kind derived from them.
 
+mod target;
+
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::warn;
+use tracing::{debug, warn};
 use tribune_core::check::{CheckChange, ProbeObservation};
 use tribune_core::{CheckKind, CheckMachine, CheckSpec, FoldedName, HealthStatus, Timestamp};
 
@@ -27,7 +27,8 @@ pub(crate) enum TtlRenewal {
 }
 
 impl LocalRegistry {
-    /// Inserts or replaces a check. An identical definition is a no-op; a changed one keeps the current status.
+    /// Inserts or replaces a check. An identical definition is a no-op, and a changed one keeps the current status.
+    /// With another target, however, it starts like a new check, and is probed at once.
     pub(crate) fn put_check(
         &mut self,
         spec: CheckSpec,
@@ -38,7 +39,9 @@ impl LocalRegistry {
     ) {
         let key = spec.id.folded();
         let old = self.view.checks.get(&key).cloned();
-        if old.as_ref().is_some_and(|old| *old.spec == spec && old.registrar == *registrar) {
+        let target = self.target_of(&spec);
+        let is_retargeted = self.machines.get(&key).is_some_and(|old| old.target != target);
+        if !is_retargeted && old.as_ref().is_some_and(|old| *old.spec == spec && old.registrar == *registrar) {
             let key = RegistryKey::Check(key);
             if self.unsaved.remove(&key) {
                 put.ops.extend(self.operations_to_save(&key));
@@ -69,16 +72,22 @@ impl LocalRegistry {
         let offset = self.first_probe_offset(&spec, schedule);
         let mut machine = CheckMachine::new(&spec, schedule, now, offset);
         let replaced = self.machines.get(&key);
-        let is_resumed = self.states_to_resume.contains_key(&key) || replaced.is_some_and(|old| old.is_resumed);
+        let was_resumed = !is_retargeted && replaced.is_some_and(|old| old.is_resumed);
         let (alerted, logged) = replaced.map_or((false, None), |machine| (machine.alerted, machine.logged));
         if let Some(old) = &old {
-            if old.spec.fault.is_none() {
+            if old.spec.fault.is_none() && !is_retargeted {
                 machine.report(now, old.status, old.output.clone());
             }
             self.stop_check(&key, old);
         }
 
-        let saved = self.states_to_resume.remove(&key);
+        let mut saved = self.states_to_resume.remove(&key);
+        let of_other_target = saved.take_if(|saved| saved.target.is_some_and(|saved| saved != target));
+        if is_retargeted || of_other_target.is_some() {
+            debug!(check = %spec.id, "discarding the status of the check because its target has changed");
+            machine.probe_now(now);
+        }
+        let is_resumed = was_resumed || saved.is_some();
         let saved_until = saved.as_ref().map(|saved| saved.expires);
         if let Some(saved) = saved {
             self.resume_check(&mut machine, saved, now);
@@ -100,6 +109,7 @@ impl LocalRegistry {
 
         let machine = ScheduledMachine {
             machine,
+            target,
             generation: self.generations,
             scheduled: None,
             probe: None,
@@ -120,6 +130,23 @@ impl LocalRegistry {
         self.schedule_check(&key);
         self.add_alias(&key, now);
         self.refresh_aliases(owner.as_ref(), now);
+    }
+
+    /// Starts those checks of a service anew whose status is about its former address. Its definition may omit them.
+    pub(super) fn restart_moved_checks(&mut self, service: &FoldedName, now: Timestamp, put: &mut PutResult) {
+        let keys: Vec<FoldedName> = self.view.check_keys_of(service.clone()).cloned().collect();
+        for key in keys {
+            let Some(check) = self.view.checks.get(&key).cloned() else { continue };
+            if self.machines.get(&key).is_some_and(|it| it.target != self.target_of(&check.spec)) {
+                self.put_check(CheckSpec::clone(&check.spec), check.kind, &check.registrar, now, put);
+                self.mark_dirty([RegistryKey::Check(key)]);
+            }
+        }
+    }
+
+    fn target_of(&self, spec: &CheckSpec) -> u64 {
+        let service = spec.service_id.as_ref().and_then(|id| self.view.service(id.as_str()));
+        spec.target_digest(service.map(|service| &service.instance))
     }
 
     /// Removes a check. Returns `false` if it does not exist.

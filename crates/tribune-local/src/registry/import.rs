@@ -35,7 +35,8 @@ impl LocalRegistry {
 
         for ImportedTtlResult { id, status, output, expires } in imported.ttl_results {
             if self.view.check(id.as_str()).is_some_and(|check| check.spec.definition.ttl.is_some()) {
-                let state = SavedCheckState { status, output, expires, boot_id: self.boot_id.clone() };
+                let target = self.machines.get(&id.folded()).map(|it| it.target);
+                let state = SavedCheckState { status, output, expires, boot_id: self.boot_id.clone(), target };
                 self.restore_ttl_state(&id.folded(), state.clone(), now);
                 put.ops.push(StoreOperation::PutState(id.folded(), state));
             }

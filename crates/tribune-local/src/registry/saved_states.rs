@@ -13,10 +13,11 @@ use std::time::Duration;
 
 use tracing::debug;
 use tribune_core::check::{CheckEvent, ReservedCheck};
-use tribune_core::state::{LIVENESS_CHECK, NodeView};
+use tribune_core::membership::is_failed_host;
+use tribune_core::state::NodeView;
 use tribune_core::{CheckKind, CheckMachine, FoldedName, HealthStatus, Timestamp};
 
-use super::LocalRegistry;
+use super::{LocalRegistry, ScheduledMachine};
 use crate::snapshot::{RegisteredCheck, RegistrationOrigin};
 use crate::store::{SavedCheckState, StoreOperation};
 
@@ -29,7 +30,7 @@ const RESUMED_PROBE_SPREAD: Duration = Duration::from_secs(1);
 impl LocalRegistry {
     /// Gives a check's new state machine the status from before the restart.
     pub(super) fn resume_check(&mut self, machine: &mut CheckMachine, saved: SavedCheckState, now: Timestamp) {
-        let SavedCheckState { status, output, expires, boot_id } = saved;
+        let SavedCheckState { status, output, expires, boot_id, .. } = saved;
         let has_rebooted = boot_id.is_some() && self.boot_id.is_some() && boot_id != self.boot_id;
         let is_outdated = has_rebooted || (machine.is_probed() && expires <= now);
         if is_outdated && status != HealthStatus::Critical {
@@ -52,8 +53,9 @@ impl LocalRegistry {
     pub(crate) fn distrust_resumed_states(&mut self, known: Option<NodeView<'_>>, now: Timestamp) {
         let mut has_failed = false;
         let mut unreachable = BTreeSet::new();
-        for check in known.iter().flat_map(NodeView::checks).map(|it| &it.check.value) {
-            has_failed |= check.id.as_str() == LIVENESS_CHECK && check.status == HealthStatus::Critical;
+        for check in known.iter().flat_map(NodeView::checks) {
+            has_failed |= is_failed_host(check.check);
+            let check = &check.check.value;
             if ReservedCheck::of(check.id.as_str()) == Some(ReservedCheck::Unreachable) {
                 unreachable.extend(check.service_id.as_ref().map(|id| id.folded()));
             }
@@ -136,7 +138,7 @@ impl LocalRegistry {
 
     fn exact_state(&self, key: &FoldedName, now: Timestamp) -> Option<SavedCheckState> {
         self.view.checks.get(key).filter(|check| has_saved_state(check))?;
-        let machine = &self.machines.get(key)?.machine;
+        let ScheduledMachine { machine, target, .. } = self.machines.get(key)?;
         let expires = match machine.is_probed() {
             true => now.saturating_add(2 * STATUS_REFRESH_INTERVAL),
             false => machine.expires_at().unwrap_or_default(),
@@ -146,6 +148,7 @@ impl LocalRegistry {
             output: machine.output().to_string(),
             expires,
             boot_id: self.boot_id.clone(),
+            target: Some(*target),
         })
     }
 

@@ -8,7 +8,7 @@ use tokio::net::TcpListener;
 use tribune_core::HealthStatus::{Critical, Passing};
 use tribune_core::reconcile::registration_command;
 use tribune_core::state::LIVENESS_CHECK;
-use tribune_core::{Check, CheckDefinition, CheckId, CheckSpec};
+use tribune_core::{Check, CheckDefinition, CheckId, CheckSpec, ServiceInstance};
 use tribune_local::{Config, FileDefinitions, LocalAgent, LocalAgentTasks};
 
 use crate::datacenter::{Datacenter, NODE, node};
@@ -145,4 +145,47 @@ async fn reload_keeps_the_status_of_a_check_defined_apart_from_its_service() {
     agent.reload(files).await.unwrap();
     assert_eq!(agent.snapshot().check("c").unwrap().status, Passing);
     running.stop().await;
+}
+
+/// Returns `web` at a listener's port, with a check that probes it and a TTL check.
+fn web_at(listener: &TcpListener, interval_seconds: u64) -> (ServiceInstance, Vec<CheckSpec>) {
+    let address = listener.local_addr().unwrap();
+    let interval = Some(Duration::from_secs(interval_seconds));
+    let tcp = check("tcp", CheckDefinition { tcp: address.to_string().into(), interval, ..Default::default() });
+    (ServiceInstance { port: address.port(), ..service("web") }, vec![tcp, ttl("ttl", 600)])
+}
+
+#[tokio::test]
+async fn a_status_is_not_carried_over_to_another_target() {
+    for way in ["request", "reload", "restart"] {
+        let first = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let second = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let catalog = Datacenter::new();
+        let files = |web| FileDefinitions { services: vec![web], ..Default::default() };
+        let start_with = |web| LocalAgent::start(on_disk(&directory), catalog.clone(), || 1, files(web));
+        let (mut agent, mut running) = start_with(web_at(&first, 1)).await.unwrap();
+        agent.update_ttl(&CheckId::new("ttl").unwrap(), Passing, "").await.unwrap();
+        catalog.eventually("both pass", |it| ["tcp", "ttl"].map(|id| it.status(id)) == [Some(Passing); 2]).await;
+
+        let moved = web_at(&second, 86_400);
+        drop(second);
+        for (web, expected) in [(web_at(&first, 86_400), Passing), (moved, Critical)] {
+            match way {
+                // The TTL check stays although the request omits it.
+                "request" => agent.register_service(web.0, web.1[..1].to_vec(), false).await.unwrap(),
+                "reload" => agent.reload(files(web)).await.unwrap(),
+                _ => {
+                    running.stop().await;
+                    (agent, running) = start_with(web).await.unwrap();
+                }
+            }
+            assert_eq!(["tcp", "ttl"].map(|id| agent.snapshot().check(id).unwrap().status), [expected; 2], "{way}");
+            agent.sync_now().await.unwrap();
+            assert_eq!(["tcp", "ttl"].map(|id| catalog.status(id)), [Some(expected); 2], "{way}");
+        }
+        // The probe does not wait for the interval.
+        eventually(&agent, "tcp", |_, output| output.contains("refused")).await;
+        running.stop().await;
+    }
 }

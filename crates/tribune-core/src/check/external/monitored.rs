@@ -76,8 +76,11 @@ impl MonitoredCheck {
         {
             return Some(Self { stored: new.stored, ..self });
         }
-        // A dead instance must not be in service until it has failed several more times.
-        if self.machine.status() == HealthStatus::Critical && stored.value.status != HealthStatus::Critical {
+        // A dead instance must not be in service until it has failed several more times. Neither must a new target,
+        // whose registration may only repeat the status of the old one.
+        let is_retargeted = !new.spec.definition.has_target_of(&self.spec.definition);
+        let is_unproven = is_retargeted || self.machine.status() == HealthStatus::Critical;
+        if is_unproven && stored.value.status != HealthStatus::Critical {
             new.machine.waive_thresholds_once();
         }
         Some(new)

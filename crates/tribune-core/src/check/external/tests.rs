@@ -414,3 +414,12 @@ fn metadata_of_consul_esm_ends_the_warning_but_not_the_probes() {
         assert_eq!((world.monitor.summary().running, world.unchecked()), (usize::from(rules.is_enabled), vec![]));
     }
 }
+
+#[test]
+fn the_first_probe_of_a_new_target_decides() {
+    let mut world = MonitoredWorld::new(THREE_FAILURES, "a-1 b-1");
+    world.set("dead", FakeTarget::Refusing);
+    world.apply(registration("a-1", Passing, definition("dead")));
+    world.run(2);
+    assert_eq!(world.passing(), "b-1");
+}

@@ -16,7 +16,7 @@ use crate::cli::debug::parse_duration;
 use crate::cli::output::{CommandResult, succeed_with};
 
 /// Registers a service that has no agent, such as a managed database, with a check that the leader runs. Repeating the
-/// command replaces the service and its check, and keeps the check's status.
+/// command replaces the service and its check, and keeps the check's status unless the address or the target is new.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct CatalogRegisterArguments {
     /// IP address or host name of the service.
@@ -73,7 +73,8 @@ struct ExternalInstanceArguments {
 
 /// What the catalog has on the node of an instance.
 struct ExternalNodeContents {
-    has_instance: bool,
+    /// The instance's address and port, if it exists. The port is 0 if it has none.
+    instance: Option<(String, u16)>,
     /// Includes services that the token may not read.
     has_others: bool,
 }
@@ -87,14 +88,20 @@ pub(super) fn register(arguments: &CatalogRegisterArguments) -> CommandResult {
 
     // A check without a status is critical, so a new instance is not in service before its first probe.
     let stored = arguments.instance.read_node()?;
-    if stored.as_ref().is_some_and(|stored| stored.has_instance) {
+    if let Some((address, port)) = stored.as_ref().and_then(|stored| stored.instance.as_ref()) {
+        let is_same_address = *address == arguments.address && [0, arguments.port].contains(port);
+        let probes_same_address = is_same_address && !arguments.check.contains("://");
         let checks = scope.query("Error reading the checks", health::node(node).consistent())?;
         match checks.into_iter().find(|old| is_same_name(&old.check_id, &check.check_id)) {
             Some(old) if old.definition == check.definition => check = old,
-            // The output describes the earlier target. The leader writes a new one if the check keeps failing.
-            Some(old) => check.status = old.status,
+            // The output describes the earlier check. The leader writes a new one if the check keeps failing.
+            Some(old) if probes_same_address || old.definition.has_target_of(&check.definition) => {
+                check.status = old.status;
+            }
             // This leaves the health of the instance to the checks that it already has.
-            None => check.status = "passing".to_owned(),
+            None if is_same_address => check.status = "passing".to_owned(),
+            // No probe has reached the new target yet.
+            Some(_) | None => {}
         }
     }
 
@@ -126,7 +133,7 @@ pub(super) fn deregister(arguments: &CatalogDeregisterArguments) -> CommandResul
     let Some(stored) = arguments.instance.read_node()? else { bail!("Error: found no node {node}.") };
     // This is opt-in because no request removes a node only while it is empty: a registration at this moment is lost.
     let removes_node = arguments.prune && !stored.has_others;
-    ensure!(stored.has_instance || removes_node, "Error: found no service {name} on node {node}.");
+    ensure!(stored.instance.is_some() || removes_node, "Error: found no service {name} on node {node}.");
     let body = DeregistrationBody {
         datacenter: scope.datacenter().unwrap_or_default().to_owned(),
         node: node.clone(),
@@ -182,7 +189,11 @@ impl ExternalInstanceArguments {
         let is_taken = own.is_some_and(|service| !is_same_name(&service.service, name));
         ensure!(!is_taken, "Error: the ID {name} on node {node} belongs to another service.");
         let has_others = response.is_filtered || stored.services.len() > usize::from(own.is_some());
-        Ok(Some(ExternalNodeContents { has_instance: own.is_some(), has_others }))
+        let instance = own.map(|service| {
+            let address = if service.address.is_empty() { &stored.node.address } else { &service.address };
+            (address.clone(), service.port)
+        });
+        Ok(Some(ExternalNodeContents { instance, has_others }))
     }
 }
 
