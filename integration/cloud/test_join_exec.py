@@ -74,8 +74,11 @@ class ExecTest(JoinTest):
 
     def test_arguments_are_neither_logged_nor_shown(self):
         strings = ["exec=false secret_access_key=hidden-secret --password hidden-secret"]
-        config = wan_server(retry_join=strings, retry_join_wan=strings, log_level="trace")
-        agent = start_agent(self, config).wait_for_leader()
-        wait_for(lambda: "will retry" in agent.log(), True)
-        for report in [agent.get("/v1/agent/self"), agent.get("/v1/tribune/datacenters"), agent.log()]:
+        agent = start_agent(self, wan_server(retry_join_wan=strings, log_level="trace")).wait_for_leader()
+        wait_for(lambda: "failed to join" in agent.log(), True)
+        # A server does not bootstrap while it cannot look up its join addresses.
+        waiting = start_agent(self, {**SERVER, "retry_join": strings, "log_level": "trace"})
+        wait_for(lambda: "not bootstrapping" in waiting.log(), True)
+        reports = [agent.get("/v1/agent/self"), agent.get("/v1/tribune/datacenters"), agent.log()]
+        for report in [*reports, waiting.get("/v1/agent/self"), waiting.log()]:
             self.assertNotIn("hidden-secret", str(report))

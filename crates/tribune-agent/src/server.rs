@@ -3,6 +3,7 @@
 
 mod bootstrap;
 pub(crate) mod disk_usage;
+mod lone_bootstrap;
 mod raft_transport;
 pub(crate) mod rpc_server;
 
@@ -46,6 +47,7 @@ use crate::start_context::StartContext;
 use crate::task_set::{TaskSet, may_complete};
 
 use bootstrap::{BootstrapVoter, Bootstrapper};
+use lone_bootstrap::LoneBootstrap;
 use raft_transport::HttpRaftTransport;
 use rpc_server::RpcServer;
 
@@ -88,6 +90,8 @@ pub(crate) struct ServerAgent {
     /// `None` without the built-in CA, because members that are not enrolled could not fetch a new key.
     pub(crate) key_rotation: Option<Arc<GossipKeyRotation>>,
     bootstrap_voter: Arc<BootstrapVoter>,
+    /// Set if this server asks other nodes before it bootstraps alone.
+    lone_bootstrap: Option<Arc<LoneBootstrap>>,
     /// The runtime that serves client requests.
     request_runtime: Handle,
 }
@@ -123,9 +127,11 @@ impl ServerAgent {
         };
         apply_restored_state(settings, own_info.clone()).await?;
         let setup = settings.data_dir.as_deref().map(PendingSetup::read).transpose()?.unwrap_or_default();
+        let lone_bootstrap = LoneBootstrap::new(settings, pool, advertised.lan).map(Arc::new);
+        let bootstraps_now = settings.cluster.bootstraps_alone() && lone_bootstrap.is_none();
         let config = tribune_raft::Config {
             datacenter: settings.datacenter.clone(),
-            bootstrap: settings.cluster.bootstraps_alone() || setup.first_tokens.is_some(),
+            bootstrap: bootstraps_now || setup.first_tokens.is_some(),
             is_tie_breaker: settings.cluster.is_tie_breaker,
             transport: Arc::new(transport),
             provisional_catalog: settings.provisional_catalog,
@@ -157,6 +163,7 @@ impl ServerAgent {
             local,
             agent_ca,
             bootstrap_voter: Arc::default(),
+            lone_bootstrap,
             request_runtime: request_runtime.clone(),
         };
         if server.replica.cluster_id().is_some() {
@@ -258,9 +265,13 @@ impl ServerAgent {
         tasks: &mut TaskSet,
         stop: CancellationToken,
     ) {
-        if let NodeRole::Server { bootstrap: BootstrapMode::Expect(expected), .. } = settings.cluster.role {
-            let voter = self.bootstrap_voter.clone();
-            let bootstrapper = Bootstrapper { local: self.local.clone(), bootstrap_expect: expected, voter };
+        let voter = self.bootstrap_voter.clone();
+        let bootstrap_expect = settings.cluster.bootstrap_expect();
+        let bootstrapper = Bootstrapper { local: self.local.clone(), bootstrap_expect, voter };
+        if let Some(lone) = self.lone_bootstrap.clone() {
+            let bootstrapping = async move { lone.wait_for_datacenter(&bootstrapper).await };
+            tasks.spawn_until(&stop, "the bootstrap task", may_complete(bootstrapping));
+        } else if let NodeRole::Server { bootstrap: BootstrapMode::Expect(_), .. } = settings.cluster.role {
             let bootstrapping = async move { bootstrapper.wait_for_datacenter().await };
             tasks.spawn_until(&stop, "the bootstrap task", may_complete(bootstrapping));
         }

@@ -489,7 +489,7 @@ fn cluster_mismatch(ours: &MemberMetadata, theirs: &MemberMetadata) -> Option<St
     Some(format!(
         "servers of different clusters cannot join: '{}' belongs to cluster {local}, '{}' to cluster {remote}; \
          correct the address (retry_join, start_join), or, to move a server to the other cluster, stop it, move its \
-         data_dir aside and restart it without bootstrap or bootstrap_expect = 1",
+         data_dir aside and restart it with a server of that cluster in retry_join",
         ours.name, theirs.name
     ))
 }

@@ -11,6 +11,8 @@ mod external_checks;
 mod healing;
 mod hostile_datacenter;
 mod irregular_servers;
+pub(crate) mod lock_holders;
+mod lone_bootstrap;
 mod missing_hosts;
 mod outage_answers;
 pub(crate) mod remote_locks;

@@ -14,7 +14,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
-use tribune_gossip::{GossipMember, MemberStatus};
+use tribune_core::NodeName;
+use tribune_gossip::{CLUSTER_TAG, GossipMember, MemberStatus};
 use tribune_net::NodeEndpoint;
 use tribune_raft::{Replica, ServerInfo};
 use tribune_rpc::NodeCall;
@@ -141,7 +142,21 @@ impl Bootstrapper {
         NodeEndpoint { address: server.address, datacenter: self.local.datacenter.clone() }
     }
 
-    async fn try_bootstrap(&self, servers: &[ServerInfo]) {
+    /// Returns the name of a live server outside `servers` that belongs to a datacenter. Its `bootstrap_expect` can
+    /// differ, as when a single server gets company.
+    async fn find_bootstrapped_outsider(&self, servers: &[ServerInfo]) -> Option<NodeName> {
+        let members = self.local.pool.members();
+        let has_cluster = |it: &&GossipMember| it.status == MemberStatus::Alive && it.tags.contains_key(CLUSTER_TAG);
+        let mut outsiders: Vec<_> = members.iter().filter(has_cluster).filter_map(membership::server_info).collect();
+        outsiders.retain(|outsider| servers.iter().all(|server| server.id != outsider.id));
+        self.verify_servers(outsiders).await.pop().map(|server| server.name)
+    }
+
+    /// Bootstraps the datacenter with these voters, unless one of them objects or the datacenter exists.
+    pub(super) async fn try_bootstrap(&self, servers: &[ServerInfo]) {
+        if let Some(server) = Box::pin(self.find_bootstrapped_outsider(servers)).await {
+            return info!(%server, "datacenter is already bootstrapped; waiting to be added to it");
+        }
         let started = Instant::now();
         let request = BootstrapVoteRequest { bootstrapper: self.local.own_info.id.clone() };
         for server in servers {
@@ -179,7 +194,7 @@ impl Bootstrapper {
 }
 
 /// Whether a server is part of a datacenter.
-fn has_datacenter(replica: &Replica) -> bool {
+pub(super) fn has_datacenter(replica: &Replica) -> bool {
     !replica.cluster().servers.is_empty()
 }
 
