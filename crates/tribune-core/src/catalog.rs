@@ -129,6 +129,12 @@ pub trait Authorizer: Send + Sync + 'static {
     /// use [`TokenSecret::ANONYMOUS`].
     fn cached(&self, secret: &TokenSecret) -> Option<Authority>;
 
+    /// Like [`Authorizer::cached`], but may be outdated. It decides whose share of a limit a caller uses, and never
+    /// what the caller may do.
+    fn last_known(&self, secret: &TokenSecret) -> Option<Authority> {
+        self.cached(secret)
+    }
+
     /// Returns the authority of a token, resolving it remotely on a cache miss.
     fn authorize<'a>(&'a self, secret: &'a TokenSecret) -> BoxFuture<'a, Result<Authority, AuthorizeError>>;
 

@@ -106,7 +106,7 @@ impl AgentApi {
 
     /// Returns who is charged for a caller, without waiting for its token to be resolved.
     pub(crate) fn cached_holder(&self, caller: &NacosCaller) -> ShareHolder {
-        caller.holder(caller.token.as_ref().and_then(|token| self.authorizer.cached(token)).as_ref())
+        caller.holder(caller.token.as_ref().and_then(|token| self.authorizer.last_known(token)).as_ref())
     }
 
     /// Runs a read under a permit of the agent's fair share, which does not know the client behind `get`.

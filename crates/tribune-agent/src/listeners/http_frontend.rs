@@ -223,7 +223,7 @@ impl HttpFrontend {
             request.extensions_mut().insert(ClientAddress(address));
             // A browser sends only a cookie, so the listener has not seen the token.
             let token = token_or_anonymous(&QueryParameters::default(), request.headers());
-            if authorizer.cached(&token).is_some_and(|authority| authority.secret().is_some()) {
+            if authorizer.last_known(&token).is_some_and(|authority| authority.secret().is_some()) {
                 strangers.recognize(address);
             }
         })

@@ -156,7 +156,7 @@ impl RequestAdmission {
         rates: &RateLimits,
     ) -> Result<AdmittedRequest, OverloadRefusal> {
         let anonymous = ShareHolder::anonymous(demand.address);
-        let mut authority = demand.secret.as_ref().and_then(|secret| self.authorizer.cached(secret));
+        let mut authority = demand.secret.as_ref().and_then(|secret| self.authorizer.last_known(secret));
         if let (None, Some(secret)) = (&authority, &demand.secret)
             && (demand.is_wait || demand.is_rated || self.requests.is_crowded() || self.unread.is_crowded())
             && self.failed_lookups.allows(anonymous, secret)

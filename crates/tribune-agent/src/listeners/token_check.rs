@@ -43,7 +43,7 @@ impl PortTokenCheck {
     async fn status_of(&self, client: IpAddr, own: Option<TokenSecret>) -> TokenStatus {
         let has_own = own.is_some();
         let secret = own.unwrap_or_else(|| self.tokens.load().for_use(self.lent_token));
-        let mut authority = self.authorizer.cached(&secret);
+        let mut authority = self.authorizer.last_known(&secret);
         if authority.is_none() && self.failed_lookups.allows(ShareHolder::anonymous(client), &secret) {
             authority = self.authorizer.authorize(&secret).await.ok();
         }
@@ -65,7 +65,7 @@ impl TokenCheck for PortTokenCheck {
             return true;
         }
         let lent = self.tokens.load().for_use(self.lent_token);
-        self.authorizer.cached(&lent).is_some_and(|authority| authority.may_read_anything())
+        self.authorizer.last_known(&lent).is_some_and(|authority| authority.may_read_anything())
     }
 
     fn check(self: Arc<Self>, client: IpAddr, uri: &Uri, headers: &HeaderMap) -> BoxFuture<'static, TokenStatus> {

@@ -70,6 +70,16 @@ impl AgentAuthorizer {
         Ok(authority)
     }
 
+    /// Recognizes the tokens for which this agent needs no datacenter.
+    fn authorize_locally(&self, secret: &TokenSecret) -> Option<Authority> {
+        if !self.is_server
+            && let Some(authority) = self.authorize_operator(secret)
+        {
+            return Some(authority);
+        }
+        self.authorize_recovery(secret)
+    }
+
     fn authorize_operator(&self, secret: &TokenSecret) -> Option<Authority> {
         secret.operated_host()?;
         self.datacenter.default_policy()?;
@@ -96,12 +106,11 @@ impl Authorizer for AgentAuthorizer {
     }
 
     fn cached(&self, secret: &TokenSecret) -> Option<Authority> {
-        if !self.is_server
-            && let Some(authority) = self.authorize_operator(secret)
-        {
-            return Some(authority);
-        }
-        self.authorize_recovery(secret).or_else(|| self.datacenter.cached(secret))
+        self.authorize_locally(secret).or_else(|| self.datacenter.cached(secret))
+    }
+
+    fn last_known(&self, secret: &TokenSecret) -> Option<Authority> {
+        self.authorize_locally(secret).or_else(|| self.datacenter.last_known(secret))
     }
 
     fn authorize<'a>(&'a self, secret: &'a TokenSecret) -> BoxFuture<'a, Result<Authority, AuthorizeError>> {

@@ -17,6 +17,7 @@ use crate::world::{FakeStore, Link, World, dc};
 
 const ACCESSOR: &str = "6ba7b810-9dad-11d1-80b4-00c04fd430c8";
 const TTL: Duration = Duration::from_secs(30);
+const REVOCATION_MAX: Duration = Duration::from_secs(2);
 
 /// A server that resolves the token `known`, with this access to `web`.
 #[derive(Clone)]
@@ -107,7 +108,7 @@ async fn may_write(authorizer: &Arc<dyn Authorizer>, secret: &str) -> Result<boo
 }
 
 #[tokio::test(start_paused = true)]
-async fn resolved_token_is_cached_for_ttl_with_accessor() {
+async fn resolved_token_is_cached_with_accessor() {
     let (world, server, authorizer) = agent(DownPolicy::ExtendCache, DefaultPolicy::Deny);
     assert_eq!(may_write(&authorizer, "known").await, Ok(true));
     let sent_before = world.sent().len();
@@ -151,13 +152,47 @@ async fn down_policy_applies_when_servers_are_unreachable() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn async_cache_refreshes_in_background() {
-    let (_, server, authorizer) = agent(DownPolicy::AsyncCache, DefaultPolicy::Deny);
+async fn a_revocation_applies_within_two_seconds_under_every_down_policy() {
+    for policy in DownPolicy::ALL {
+        let (_, server, authorizer) = agent(policy, DefaultPolicy::Deny);
+        assert_eq!(may_write(&authorizer, "known").await, Ok(true));
+        *server.0.lock().unwrap() = Some(AccessLevel::Read);
+        tokio::time::sleep(REVOCATION_MAX).await;
+        assert_eq!(may_write(&authorizer, "known").await, Ok(false), "{policy:?}");
+
+        let waiting = authorizer.cached(&TokenSecret::new("known")).unwrap();
+        *server.0.lock().unwrap() = None;
+        tokio::time::timeout(REVOCATION_MAX, authorizer.wait_for_change(&waiting)).await.unwrap();
+        assert_eq!(may_write(&authorizer, "known").await, Err(AuthorizeError::UnknownToken), "{policy:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_with_a_token_in_steady_use_wait_for_no_server() {
+    let (world, _, authorizer) = agent(DownPolicy::ExtendCache, DefaultPolicy::Deny);
     assert_eq!(may_write(&authorizer, "known").await, Ok(true));
-    *server.0.lock().unwrap() = None;
+    for _ in 0..1000 {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        assert!(authorizer.cached(&TokenSecret::new("known")).is_some());
+    }
+    let sent = world.sent().len();
+    assert!(sent < 20, "{sent} calls in ten seconds");
     tokio::time::sleep(TTL).await;
+    assert!(world.sent().len() <= sent + 1, "an idle token was checked");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_outlasts_an_outage_for_its_ttl_and_is_checked_when_that_ends() {
+    let (world, server, authorizer) = agent(DownPolicy::Deny, DefaultPolicy::Deny);
     assert_eq!(may_write(&authorizer, "known").await, Ok(true));
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    world.link("dc1", Link::Cut);
+    *server.0.lock().unwrap() = None;
+    tokio::time::sleep(TTL / 3).await;
+    assert_eq!(may_write(&authorizer, "known").await, Ok(true));
+    assert!(authorizer.cached(&TokenSecret::new("known")).is_some(), "the next request would wait again");
+
+    world.link("dc1", Link::Up(Duration::ZERO));
+    tokio::time::sleep(REVOCATION_MAX).await;
     assert_eq!(may_write(&authorizer, "known").await, Err(AuthorizeError::UnknownToken));
 }
 

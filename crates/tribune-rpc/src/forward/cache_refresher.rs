@@ -65,6 +65,11 @@ impl CacheRefresher {
         Self { transport, cache, deltas, tasks: Mutex::default(), entries_max, idle_max }
     }
 
+    /// Returns whether the limit is reached, so that some entries may have no query that would report a change.
+    pub(crate) fn is_full(&self) -> bool {
+        self.tasks.lock().entries.len() >= self.entries_max
+    }
+
     /// Starts refreshing an entry, unless it is already being refreshed or the limit is reached.
     pub(crate) fn start_refresh(
         &self,

@@ -67,7 +67,7 @@ pub trait DatacenterTransport: Send + Sync + 'static {
         Some(0)
     }
 
-    /// Tries to look up a token that has no version.
+    /// Tries to bring the version of a token up to date.
     fn resolve_token<'a>(&'a self, _secret: &'a TokenSecret) -> BoxFuture<'a, ()> {
         Box::pin(async move {})
     }
@@ -460,7 +460,9 @@ impl ResponseFetcher {
         // Without a version of the token, a cached response could outlive its permissions.
         let token = forwarded.token();
         let mut version = self.transport.token_version(datacenter, &token);
-        if version.is_none() && uses_cache {
+        // Nothing would report a revocation for a response that is not refreshed.
+        let may_be_unwatched = accepts_cached && self.refresher.is_full();
+        if (version.is_none() && uses_cache) || may_be_unwatched {
             self.transport.resolve_token(&token).await;
             version = self.transport.token_version(datacenter, &token);
             if version.is_none() {

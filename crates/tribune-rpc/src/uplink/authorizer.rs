@@ -1,14 +1,15 @@
 //! Token resolution on a client agent: queries the servers and caches their responses.
 //!
 //! ```text
-//!   cached, and younger than token_ttl ─▶ use it
+//!   checked within CHECK_AGE_MAX ─▶ use it, and check again in the background
 //!   else query server ─▶ timely response ─▶ use and cache it
-//!                     ─▶ no response     ─▶ down_policy
+//!                     ─▶ no response     ─▶ the cached one within token_ttl, and then down_policy
 //!                     ─▶ undecodable     ─▶ forget it, and fail
 //! ```
 //!
-//! Unless `down_policy` extends a cached authority, the request is held while the servers may be paused or electing a
-//! leader.
+//! Servers do not announce revocations. A token in steady use costs one call per `CHECK_INTERVAL`, for which no request
+//! waits, and an idle one costs nothing. Without a cached authority to fall back on, the request is held while the
+//! servers may be paused or electing a leader.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,7 +41,14 @@ const TOKENS_MAX: u64 = 4096;
 /// Maximum number of concurrent background token refreshes.
 const REFRESHES_MAX: usize = 64;
 
-/// Minimum interval between token checks for a waiting request, in case `token_ttl` is very short.
+/// Time for which one check of a token counts. It leaves half a second of the promised two for a revocation to reach
+/// the server that is asked.
+const CHECK_AGE_MAX: Duration = Duration::from_millis(1500);
+
+/// Interval between background checks of a token in use, so that the next has ended before the last runs out.
+const CHECK_INTERVAL: Duration = Duration::from_millis(750);
+
+/// Interval at which a waiting request looks at its token.
 const RECHECK_PAUSE: Duration = Duration::from_millis(500);
 
 /// Maximum number of outage log lines per minute.
@@ -55,7 +63,7 @@ pub enum DownPolicy {
     /// Use the cached permissions, or the default policy for an uncached token.
     #[default]
     ExtendCache,
-    /// Like `ExtendCache`, but also use the cached permissions while they are refreshed in the background.
+    /// Consul's name for refreshing tokens in the background, which every policy does. The same as `ExtendCache`.
     AsyncCache,
     /// Deny everything.
     Deny,
@@ -85,7 +93,7 @@ pub struct UplinkAuthorizerConfig {
     pub default_policy: DefaultPolicy,
     /// The policy while no server is reachable.
     pub down_policy: DownPolicy,
-    /// Time for which a resolved token is cached.
+    /// Time for which a resolved token is used without a server, before `down_policy` applies.
     pub token_ttl: Duration,
 }
 
@@ -117,6 +125,8 @@ struct KnownAuthority {
     resolved_at: Instant,
     /// The time of the last resolution attempt.
     attempted: Instant,
+    /// When the last attempt ended, if no server has decided it.
+    unanswered_at: Option<Instant>,
     /// A version that changes whenever the token's permissions change.
     version: u64,
 }
@@ -161,6 +171,24 @@ impl ServerTokens {
         secret: &TokenSecret,
         hold: HoldPolicy,
     ) -> Result<Option<Authority>, AuthorizeError> {
+        let resolved = self.call_server(secret, hold).await;
+        if !matches!(resolved, Ok(Some(_))) {
+            self.update(secret, |known| known.unanswered_at = Some(Instant::now()));
+        }
+        resolved
+    }
+
+    /// Changes a cached token. It does not bring back one that has just been rejected.
+    fn update(&self, secret: &TokenSecret, change: impl FnOnce(&mut KnownAuthority)) {
+        self.known.entry_by_ref(secret).and_compute_with(|current| {
+            let Some(current) = current else { return Op::Nop };
+            let mut known = current.into_value();
+            change(&mut known);
+            Op::Put(known)
+        });
+    }
+
+    async fn call_server(&self, secret: &TokenSecret, hold: HoldPolicy) -> Result<Option<Authority>, AuthorizeError> {
         let bearer = Authority::Bearer(secret.clone());
         // The response may be delayed, so its age counts from the request.
         let resolved_at = Instant::now();
@@ -203,7 +231,13 @@ impl ServerTokens {
                 Some(old) if old.value().authority == *authority => old.value().version,
                 _ => self.next_version.fetch_add(1, Ordering::Relaxed),
             };
-            KnownAuthority { authority: authority.clone(), resolved_at, attempted: resolved_at, version }
+            KnownAuthority {
+                authority: authority.clone(),
+                resolved_at,
+                attempted: resolved_at,
+                unanswered_at: None,
+                version,
+            }
         });
     }
 }
@@ -238,13 +272,36 @@ impl UplinkAuthorizer {
             if self.config.down_policy == DownPolicy::Deny {
                 return None;
             }
-            self.refresh(secret, &known);
+            // The queries that keep those responses current report a revocation, so this need not be more frequent.
+            self.refresh(secret, &known, self.config.token_ttl);
         }
         Some(known.version)
     }
 
-    /// Tries once to resolve a token, without holding the request.
+    /// Returns a cached token if a server has just confirmed it or failed to respond, and keeps it that way.
+    fn recently_checked(&self, secret: &TokenSecret) -> Option<KnownAuthority> {
+        let known = self.servers.unexpired(secret)?;
+        let is_confirmed = known.resolved_at.elapsed() < CHECK_AGE_MAX.min(self.config.token_ttl);
+        let is_outage = known.unanswered_at.is_some_and(|at| at.elapsed() < CHECK_AGE_MAX);
+        let is_usable = is_confirmed || (is_outage && self.outlasts_outage(&known));
+        if !is_usable {
+            return None;
+        }
+        self.refresh(secret, &known, CHECK_INTERVAL);
+        Some(known)
+    }
+
+    /// Returns whether a cached token still applies if no server responds.
+    fn outlasts_outage(&self, known: &KnownAuthority) -> bool {
+        matches!(self.config.down_policy, DownPolicy::ExtendCache | DownPolicy::AsyncCache)
+            || known.resolved_at.elapsed() < self.config.token_ttl
+    }
+
+    /// Tries once to resolve a token, without holding the request, unless it has just been checked.
     pub(crate) async fn try_resolve(&self, secret: &TokenSecret) {
+        if self.recently_checked(secret).is_some() {
+            return;
+        }
         // After a failure the token has no version, which is all that the caller needs to know.
         let _ = self.servers.resolve_on_server(secret, HoldPolicy::Never).await;
     }
@@ -262,9 +319,9 @@ impl UplinkAuthorizer {
         }
     }
 
-    /// Refreshes a token in the background, at most once per `token_ttl`.
-    fn refresh(&self, secret: &TokenSecret, known: &KnownAuthority) {
-        if known.attempted.elapsed() < self.config.token_ttl {
+    /// Refreshes a token in the background, at most once per `interval`.
+    fn refresh(&self, secret: &TokenSecret, known: &KnownAuthority, interval: Duration) {
+        if known.attempted.elapsed() < interval {
             return;
         }
         let mut refreshes = self.refreshes.lock();
@@ -274,41 +331,37 @@ impl UplinkAuthorizer {
             return;
         }
 
-        // Must not bring back a token that has just been rejected.
-        self.servers.known.entry_by_ref(secret).and_compute_with(|current| match current {
-            Some(current) => Op::Put(KnownAuthority { attempted: Instant::now(), ..current.into_value() }),
-            None => Op::Nop,
-        });
-
+        self.servers.update(secret, |known| known.attempted = Instant::now());
         let servers = Arc::clone(&self.servers);
         let secret = secret.clone();
         refreshes.spawn(async move {
-            // If this fails, the first request after another `token_ttl` retries.
-            let _ = servers.resolve_on_server(&secret, HoldPolicy::WhilePaused).await;
+            // If this fails, the first request after another interval retries.
+            let _ = servers.resolve_on_server(&secret, HoldPolicy::Never).await;
         });
     }
 
     /// Applies `down_policy` after no server has resolved a token for this `reason`.
     fn decide_alone(&self, secret: &TokenSecret, reason: &str) -> Result<Authority, AuthorizeError> {
+        if let Some(known) = self.servers.known.get(secret)
+            && self.outlasts_outage(&known)
+        {
+            if !known.is_valid() {
+                debug!(reason, "rejecting the token because it has expired and no server resolved it");
+                return Err(AuthorizeError::UnknownToken);
+            }
+            debug!(
+                accessor = accessor_of(&known.authority).map(field::display),
+                age = ?known.resolved_at.elapsed(),
+                reason,
+                "extending the cached token by the down policy because no server resolved it"
+            );
+            return Ok(known.authority);
+        }
+
         let policy = match self.config.down_policy {
             DownPolicy::Deny => DefaultPolicy::Deny,
             DownPolicy::Allow => DefaultPolicy::Allow,
-            DownPolicy::ExtendCache | DownPolicy::AsyncCache => match self.servers.known.get(secret) {
-                Some(known) if known.is_valid() => {
-                    debug!(
-                        accessor = accessor_of(&known.authority).map(field::display),
-                        age = ?known.resolved_at.elapsed(),
-                        reason,
-                        "extending the cached token by the down policy because no server resolved it"
-                    );
-                    return Ok(known.authority);
-                }
-                Some(_) => {
-                    debug!(reason, "rejecting the token because it has expired and no server resolved it");
-                    return Err(AuthorizeError::UnknownToken);
-                }
-                None => self.config.default_policy,
-            },
+            DownPolicy::ExtendCache | DownPolicy::AsyncCache => self.config.default_policy,
         };
         debug!(
             down_policy = self.config.down_policy.as_str(),
@@ -329,13 +382,7 @@ impl Authorizer for UplinkAuthorizer {
 
     fn cached(&self, secret: &TokenSecret) -> Option<Authority> {
         let started = Instant::now();
-        let known = self.servers.unexpired(secret)?;
-        if known.resolved_at.elapsed() >= self.config.token_ttl {
-            if self.config.down_policy != DownPolicy::AsyncCache {
-                return None;
-            }
-            self.refresh(secret, &known);
-        }
+        let known = self.recently_checked(secret)?;
         debug!(
             accessor = accessor_of(&known.authority).map(field::display),
             age = ?known.resolved_at.elapsed(),
@@ -346,14 +393,17 @@ impl Authorizer for UplinkAuthorizer {
         Some(known.authority)
     }
 
+    fn last_known(&self, secret: &TokenSecret) -> Option<Authority> {
+        let known = self.servers.unexpired(secret)?;
+        if known.resolved_at.elapsed() < self.config.token_ttl { Some(known.authority) } else { self.cached(secret) }
+    }
+
     fn wait_for_change<'a>(&'a self, authority: &'a Authority) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let Authority::Token(token) = authority else { return std::future::pending().await };
-            // Servers do not announce changes to tokens, so check whenever the cached one runs out.
+            // This keeps the token in use, so all its waiting requests share the background checks.
             loop {
-                let age =
-                    self.servers.known.get(&token.secret).map_or(Duration::MAX, |known| known.resolved_at.elapsed());
-                sleep(self.config.token_ttl.saturating_sub(age).max(RECHECK_PAUSE)).await;
+                sleep(RECHECK_PAUSE).await;
                 if self.authorize(&token.secret).await.as_ref() != Ok(authority) {
                     return;
                 }
@@ -367,8 +417,7 @@ impl Authorizer for UplinkAuthorizer {
                 return Ok(authority);
             }
             // With cached permissions to fall back on, the request does not wait for a server to return.
-            let extends_cache = matches!(self.config.down_policy, DownPolicy::ExtendCache | DownPolicy::AsyncCache);
-            let has_fallback = extends_cache && self.servers.known.contains_key(secret);
+            let has_fallback = self.servers.known.get(secret).is_some_and(|known| self.outlasts_outage(&known));
             let hold = if has_fallback { HoldPolicy::Never } else { HoldPolicy::WhilePaused };
             self.cache_misses.increment(1);
 

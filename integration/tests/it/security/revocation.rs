@@ -1,12 +1,11 @@
 //! Grants and revokes a permission in every possible way, while every kind of reader is active at every entry point.
 //!
 //! ```text
-//!   dc1: leader, follower, two client agents     dc2: server, client agent     each reads both datacenters
+//!   dc1: leader, follower, client agent     dc2: server, client agent     each reads both datacenters
 //! ```
 //!
-//! `token_ttl` is an hour, so no reader can pass by waiting for it. The second client agent of dc1 has one second, and
-//! also reads the agent's own endpoints, which Consul serves from its token cache too. Run with `--nocapture` to see
-//! how long each change took to reach the last reader.
+//! `token_ttl` is an hour, so no reader can pass by waiting for it. Run with `--nocapture` to see how long each change
+//! took to reach the last reader.
 
 mod readers;
 
@@ -61,15 +60,9 @@ fn start() -> Federation {
     configuration["ui_config"] = json!({"enabled": true});
     configuration["encrypt"] = json!("pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=");
 
-    let members = vec![Member::new("dc1", 3, 2), Member::new("dc2", 1, 1)];
+    let members = vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 1)];
     let settings = FederationSettings { configuration, linked: false, ..FederationSettings::linked(members) };
-    let mut federation = Federation::start_with(settings).unwrap();
-    let dc1 = federation.dc_mut(0);
-    dc1.kill(4).unwrap();
-    dc1.node_mut(4).configure(&json!({"acl": {"token_ttl": "1s"}})).unwrap();
-    dc1.restart(4).unwrap();
-    federation.wait_joined().unwrap();
-    federation
+    Federation::start_with(settings).unwrap()
 }
 
 fn put_data(server: &TestNode) {
@@ -84,23 +77,20 @@ fn put_data(server: &TestNode) {
 fn start_readers(federation: &mut Federation) -> Vec<Reader> {
     let (leader, followers) = federation.dc(0).roles().unwrap();
     let entry_points = [
-        ("leader", 0, leader, true),
-        ("follower", 0, followers[0], true),
-        ("client agent", 0, 3, false),
-        ("client agent with a short token_ttl", 0, 4, true),
-        ("secondary server", 1, 0, true),
-        ("secondary client agent", 1, 1, false),
+        ("leader", 0, leader),
+        ("follower", 0, followers[0]),
+        ("client agent", 0, 3),
+        ("secondary server", 1, 0),
+        ("secondary client agent", 1, 1),
     ];
 
     let mut all = Vec::new();
-    for (label, datacenter, number, reads_agent) in entry_points {
+    for (label, datacenter, number) in entry_points {
         let node = federation.dc_mut(datacenter).node_mut(number);
         send(node, "PUT", "/v1/agent/token/default", &json!({"Token": READER}));
         let mut readers = readers::of_watches(node);
         readers.extend(["dc1", "dc2"].into_iter().flat_map(|datacenter| readers::of_datacenter(node, datacenter)));
-        if reads_agent {
-            readers.extend(readers::of_agent(node));
-        }
+        readers.extend(readers::of_agent(node));
         all.extend(readers.into_iter().map(|it| Reader { name: format!("{label}: {}", it.name), ..it }));
     }
     all

@@ -92,7 +92,7 @@ pub(super) fn resolve_acl(config: &mut Config) -> AclSettings {
     let description =
         "policy on a client agent while no server is reachable: `extend-cache`, `async-cache`, `deny` or `allow`";
     let down_policy = read_policy(config, "acl.down_policy", "down", description, DownPolicy::ALL, DownPolicy::as_str);
-    let description = "how long a client agent caches a resolved token";
+    let description = "how long a client agent uses a token without a server before `acl.down_policy` applies";
     let token_ttl = config.get("acl.token_ttl", Duration::from_secs(30), description);
     let description = "lowers `acl.token_ttl`, because policies and roles are cached together with their tokens";
     let others = ["acl.policy_ttl", "acl.role_ttl"].map(|key| config.get(key, None::<Duration>, description));
