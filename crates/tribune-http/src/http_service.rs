@@ -18,7 +18,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use tower::Service;
 use tracing::{debug, warn};
 use tribune_api::query_parameters::routed_path;
-use tribune_api::routes::BodyClass;
+use tribune_api::routes::{BodyClass, ResponseFilter};
 use tribune_api::{ApiError, ApiRoute, EntrySettings, OriginAgent, headers};
 use tribune_core::Authorizer;
 use tribune_core::acl::TokenSecret;
@@ -89,7 +89,9 @@ impl HttpService {
         // The router consumes the request, so whatever is needed afterwards is read first.
         let takes_gzip = takes_gzip(request.headers());
         // The offer is removed, because a plan is kept only for requests with known headers.
-        let is_inflated = !entered_here && request.headers_mut().remove(headers::INFLATES).is_some() && !takes_gzip;
+        let is_offered = !entered_here && request.headers_mut().remove(headers::INFLATES).is_some();
+        // The compressed size of keys could reveal a value, so only their client may ask for that.
+        let is_inflated = is_offered && !takes_gzip && route.filter != ResponseFilter::KeyPrefix;
         let gzip_for =
             if takes_gzip || is_inflated { Some(self.context.rendering_client(request.extensions())) } else { None };
 

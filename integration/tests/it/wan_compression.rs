@@ -7,7 +7,7 @@ const INSTANCES: usize = 100;
 
 #[test]
 #[ignore = "slow; run .ci/run"]
-fn a_forwarded_read_crosses_the_wan_compressed_for_every_client() {
+fn a_forwarded_read_crosses_the_wan_compressed_unless_it_has_keys() {
     let federation = Federation::start(vec![Member::new("dc1", 1, 1), Member::new("dc2", 1, 0)]).unwrap();
     let source = federation.dc(1);
     let put = |path: &str, body: String| source.send_until_ok(0, &Request::new("PUT", path).body(body)).unwrap();
@@ -16,16 +16,15 @@ fn a_forwarded_read_crosses_the_wan_compressed_for_every_client() {
         put("/v1/catalog/register", json!({"Node": "host", "Address": "10.0.0.1", "Service": service}).to_string());
     }
     put("/v1/kv/large/a", "setting = 1\n".repeat(20_000));
-    put("/v1/kv/small/a", "setting = 1\n".repeat(600));
 
     let wan_bytes =
         || -> u64 { [0, 1].map(|dc| federation.traffic(dc)).iter().map(|it| it.from_target + it.to_target).sum() };
     let reads = [
         ("/v1/health/service/web?dc=dc2", true),
-        ("/v1/kv/large?recurse&dc=dc2", true),
-        ("/v1/kv/small?recurse&dc=dc2", false),
+        // The size would reveal what the values have in common.
+        ("/v1/kv/large?recurse&dc=dc2", false),
     ];
-    for (target, is_large) in reads {
+    for (target, is_always_compressed) in reads {
         let plain_bytes = Request::new("GET", target).send(source.http(0)).unwrap().body.len() as u64;
         for (agent, encoding) in [(0, None), (1, None), (0, Some("identity")), (0, Some("gzip")), (1, Some("gzip"))] {
             let mut request = Request::new("GET", target);
@@ -44,8 +43,11 @@ fn a_forwarded_read_crosses_the_wan_compressed_for_every_client() {
                     assert_eq!(response.header(name), expected.header(name), "{name}");
                 }
             }
-            let is_expected =
-                if is_large || encoding == Some("gzip") { least < plain_bytes / 4 } else { least > plain_bytes };
+            let is_expected = if is_always_compressed || encoding == Some("gzip") {
+                least < plain_bytes / 4
+            } else {
+                least > plain_bytes
+            };
             assert!(is_expected, "{target} at agent {agent} with {encoding:?}: {least} of {plain_bytes} bytes");
         }
     }

@@ -11,11 +11,10 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
 use flate2::write::GzDecoder;
-use http::{HeaderValue, Method, Response, header};
+use http::{HeaderValue, Method, Response};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;
 use tribune_api::headers;
-use tribune_api::routes::ResponseFilter;
 use tribune_net::{BodyError, RemoteBody};
 use tribune_rpc::forward::request::{ForwardedRequest, INFLATES_HEADER};
 
@@ -23,13 +22,10 @@ use tribune_rpc::forward::request::{ForwardedRequest, INFLATES_HEADER};
 /// yielding anything. The decoder's own buffer limits the output of a step to some tens of kilobytes.
 const STEP_BYTES_MAX: usize = 2 << 10;
 
-/// Offers to inflate the response to a read of the catalog or of keys, and returns whether it has. Other routes list
-/// tokens and session IDs beside names that others choose, so their compressed size could reveal them.
+/// Offers to inflate the response to a read of the catalog, and returns whether it has. Other routes list values, tokens
+/// and session IDs beside text that others choose, so their compressed size could reveal them.
 pub(super) fn offer_compression(forwarded: &mut ForwardedRequest) -> bool {
-    let mut controls = forwarded.headers.get_all(header::CACHE_CONTROL).iter().filter_map(|value| value.to_str().ok());
-    let is_declined = controls.any(|control| control.to_ascii_lowercase().contains("no-transform"));
-    let reads_keys = forwarded.target.route().filter == ResponseFilter::KeyPrefix;
-    let is_offered = forwarded.method == Method::GET && (forwarded.is_discovery_read() || (reads_keys && !is_declined));
+    let is_offered = forwarded.method == Method::GET && forwarded.is_discovery_read();
     if is_offered {
         forwarded.headers.insert(INFLATES_HEADER, HeaderValue::from_static("1"));
     }

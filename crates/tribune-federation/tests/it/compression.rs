@@ -75,7 +75,7 @@ async fn a_read_is_compressed_on_every_hop_and_plain_for_its_client() {
             world.topology("hub").restrict("edge");
         }
         let forwarder = world.forwarder("dc1");
-        for uri in [HEALTH, "/v1/health/service/web?cached", "/v1/kv/a?recurse", "/v1/kv/a?index=1"] {
+        for uri in [HEALTH, "/v1/health/service/web?cached", "/v1/catalog/nodes?index=1"] {
             let response = forwarder.handle(&dc("edge"), get(uri)).await;
             assert_eq!(response.body().size_hint().exact(), Some(bytes as u64), "{uri}");
             let (status, headers, body) = read(response).await;
@@ -90,7 +90,7 @@ async fn a_read_is_compressed_on_every_hop_and_plain_for_its_client() {
 #[tokio::test(start_paused = true)]
 async fn a_huge_response_is_inflated_in_small_parts_and_keeps_its_length() {
     let world = serving(HUGE_BYTES);
-    let mut body = world.forwarder("dc1").handle(&dc("edge"), get("/v1/kv/?recurse")).await.into_body();
+    let mut body = world.forwarder("dc1").handle(&dc("edge"), get("/v1/catalog/nodes")).await.into_body();
     assert_eq!(body.size_hint().exact(), Some(HUGE_BYTES as u64));
     let mut received = Vec::new();
     while let Some(frame) = body.frame().await {
@@ -103,13 +103,12 @@ async fn a_huge_response_is_inflated_in_small_parts_and_keeps_its_length() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn credentials_and_keys_of_a_client_that_declines_are_not_compressed() {
+async fn credentials_and_keys_are_not_compressed() {
     let world = serving(1600);
     let forwarder = world.forwarder("dc1");
-    let mut declining = get("/v1/kv/a?recurse");
-    declining.headers_mut().insert("cache-control", "No-Transform".parse().unwrap());
+    let keys = ["/v1/kv/a?recurse", "/v1/kv/a?keys", "/v1/kv/a", "/v1/kv/a?raw&index=1"].map(get);
     let others = ["/v1/acl/tokens", "/v1/session/list", "/v1/query", "/v1/query/a", "/v1/snapshot"].map(get);
-    for request in others.into_iter().chain([declining]) {
+    for request in others.into_iter().chain(keys) {
         forwarder.handle(&dc("edge"), request).await;
         let sent = world.sent().pop().unwrap();
         assert!(!sent.headers.contains_key(INFLATES), "{sent:?}");

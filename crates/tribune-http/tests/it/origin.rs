@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use http::Request;
 use serde_json::json;
+use tribune_api::headers::{INFLATED_LENGTH, INFLATES};
 use tribune_api::{EntrySettings, OriginAgent};
 use tribune_core::acl::DefaultPolicy;
 use tribune_core::{DatacenterName, NodeName};
@@ -63,4 +64,27 @@ async fn a_write_is_forwarded_to_the_primary_datacenter_only_once() {
     let returned = manager.put("acl/policy?for-primary", json!({"Name": "p"})).await;
     assert!(returned.text().contains("the primary must be the same everywhere"), "{}", returned.text());
     assert!(node.others.take_calls().is_empty());
+}
+
+/// A server of 0.1.0 offers to inflate keys too.
+#[tokio::test]
+async fn keys_are_compressed_only_for_a_client_that_asks() {
+    let node = TestNode::start().await;
+    let long = "x".repeat(20_000);
+    node.put_ok("/v1/kv/app/secret", &long).await;
+    let instance = json!({"Node": "n", "Address": "10.0.0.1", "Service": {"Service": "web"},
+                          "Check": {"Name": "c", "CheckID": "c", "ServiceID": "web", "Notes": long}});
+    node.put_ok("/v1/catalog/register", &instance.to_string()).await;
+
+    let is_compressed = async |uri: &str, header: &str, value: &str| {
+        let datacenter = DatacenterName::new("dc2").unwrap();
+        let settings = EntrySettings::default();
+        let origin = OriginAgent { node: NodeName::new("far").unwrap(), datacenter, settings, writer: None };
+        let response = node.request(Request::get(uri).header(header, value).extension(Arc::new(origin)), "").await;
+        assert_eq!(response.status, 200, "{uri}");
+        response.headers.contains_key(INFLATED_LENGTH) || response.headers.contains_key("content-encoding")
+    };
+    assert!(is_compressed("/v1/health/service/web", INFLATES, "1").await);
+    assert!(!is_compressed("/v1/kv/app/?recurse", INFLATES, "1").await);
+    assert!(is_compressed("/v1/kv/app/?recurse", "accept-encoding", "gzip").await);
 }
