@@ -121,7 +121,10 @@ pub fn parse_key(text: &str) -> Result<KvKey, ApiError> {
 /// Parses a PUT request.
 pub fn parse_put(path: &str, query: &QueryParameters, body: &[u8]) -> Result<KvPut, ApiError> {
     let key = parse_key(path)?;
-    refuse_conflict(query, &["cas", "acquire", "release"])?;
+    let conditions = ["cas", "acquire", "release"].into_iter().filter(|name| query.get(name).is_some());
+    if conditions.count() > 1 {
+        return Err(conflict_error(query));
+    }
     let flags = query.parse_number("flags")?.unwrap_or(0);
     let mode = if let Some(index) = query.parse_number("cas")? {
         KvPutMode::OnlyAt(Index(index))
@@ -137,20 +140,19 @@ pub fn parse_put(path: &str, query: &QueryParameters, body: &[u8]) -> Result<KvP
 
 /// Parses a DELETE request.
 pub fn parse_delete(path: &str, query: &QueryParameters) -> Result<KvChange, ApiError> {
-    refuse_conflict(query, &["recurse", "cas"])?;
     if query.has_flag("recurse") {
+        if query.get("cas").is_some() {
+            return Err(conflict_error(query));
+        }
         return Ok(KvChange::DeleteTree(path.into()));
     }
     let key = parse_key(path)?;
     Ok(KvChange::Delete { key, only_at: query.parse_number("cas")?.map(Index) })
 }
 
-/// Rejects a request that sets more than one of these parameters.
-fn refuse_conflict(query: &QueryParameters, names: &[&str]) -> Result<(), ApiError> {
-    if names.iter().filter(|name| query.has_flag(name)).count() < 2 {
-        return Ok(());
-    }
-    Err(ApiError::bad_request(format!("Conflicting flags: {}\n", query.encode_sorted())))
+/// Returns the error for parameters that exclude each other.
+fn conflict_error(query: &QueryParameters) -> ApiError {
+    ApiError::bad_request(format!("Conflicting flags: {}\n", query.encode_sorted()))
 }
 
 /// Parses the ID of a session that need not exist. A malformed ID is not an error, but an unknown session.

@@ -1,6 +1,8 @@
 //! Parsing of query parameters (`?dc`, `?index`, `?wait`, `?stale` and others), with Consul's errors for invalid
 //! values.
 
+mod flags;
+
 use std::borrow::Cow;
 use std::fmt;
 use std::time::Duration;
@@ -11,6 +13,8 @@ use tribune_core::{ReadConsistency, parse_bool};
 
 use crate::duration::GoDuration;
 use crate::error::ApiError;
+
+pub use flags::remove_false_flags;
 
 /// All characters but the unreserved ones of RFC 3986, section 2.3.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
@@ -100,14 +104,15 @@ impl QueryParameters {
         self.get(name).filter(|value| !value.is_empty())
     }
 
-    /// Returns whether a parameter is present: `?stale`, `?stale=` and `?stale=false` are equivalent.
+    /// Returns whether a flag is on: `?stale`, `?stale=` and `?stale=true` are, and `?stale=false` is not. A flag of the
+    /// API also belongs in the list of [`remove_false_flags`], which rejects any other value.
     pub fn has_flag(&self, name: &str) -> bool {
-        self.get(name).is_some()
+        self.get(name).and_then(flags::parse_flag) == Some(true)
     }
 
-    /// Returns whether a flag that discards data is set. Unlike with other flags, `false` does not set it.
+    /// Returns whether a flag that discards data is on.
     pub fn is_confirmed(&self, name: &str) -> bool {
-        self.get(name).is_some_and(|value| value.is_empty() || parse_bool(value) == Some(true))
+        self.has_flag(name)
     }
 
     /// Returns all values of a parameter, in order.
@@ -144,13 +149,10 @@ impl QueryParameters {
         self.has_flag("pretty")
     }
 
-    /// Parses a parameter such as `?passing`, which is on if it is true or has no value.
+    /// Parses a flag such as `?passing`, for which Consul has an error of its own.
     pub fn parse_switch(&self, name: &str) -> Result<bool, ApiError> {
-        match self.get(name) {
-            None => Ok(false),
-            Some("") => Ok(true),
-            Some(text) => parse_bool(text).ok_or_else(|| ApiError::bad_request(format!("Invalid value for ?{name}"))),
-        }
+        let Some(text) = self.get(name) else { return Ok(false) };
+        flags::parse_flag(text).ok_or_else(|| ApiError::bad_request(format!("Invalid value for ?{name}")))
     }
 
     /// Parses `?enable`, which maintenance requests require.
@@ -319,11 +321,12 @@ mod tests {
     }
 
     #[test]
-    fn consistency_flags_ignore_their_values() {
+    fn consistency_flags_follow_their_values() {
         let mode = |raw| options(raw).unwrap().consistency;
         assert_eq!(mode(""), None);
         assert_eq!(mode("leader"), Some(ReadConsistency::Default));
-        assert_eq!(mode("stale=false"), Some(ReadConsistency::Stale));
+        assert_eq!(mode("stale=false"), None);
+        assert_eq!(mode("stale=0&consistent=1&cached=False"), Some(ReadConsistency::Consistent));
         assert_eq!(mode("consistent="), Some(ReadConsistency::Consistent));
         assert_eq!(mode("max_stale=5s"), Some(ReadConsistency::Stale));
         assert_eq!(mode("max_stale=0s"), None);

@@ -9,6 +9,10 @@ use crate::routes::{ApiRoute, RouteKind};
 /// The parameters that name a datacenter, in order of precedence.
 pub const DATACENTER_PARAMETERS: [&str; 3] = ["peer", "dc", "datacenter"];
 
+/// Names the service that a restricted datacenter has asked for, if the gateway reads an absent one in its place. It
+/// only decides whether the caller gets an error or an empty list, so any client may send it.
+pub const HIDDEN_SERVICE_PARAMETER: &str = "hidden-service";
+
 impl QueryParameters {
     /// Returns the requested datacenter: `peer`, or else `dc` or its long form `datacenter`. Clients add their own
     /// `dc` to the lookup of a peer, which has the same name in every datacenter.
@@ -39,7 +43,7 @@ pub fn is_stale_remote_read(route: &ApiRoute, query: &QueryParameters, is_stale_
 
 /// The cache has no coordinates and no configuration entries, and its list of services has only names and tags.
 fn fits_remote_cache(route: &ApiRoute, query: &QueryParameters) -> bool {
-    let selects_instances = || query.get_non_empty("filter").is_some() || query.has_flag("node-meta");
+    let selects_instances = || query.get_non_empty("filter").is_some() || query.get("node-meta").is_some();
     if route.kind == RouteKind::ServiceList && selects_instances() {
         return false;
     }

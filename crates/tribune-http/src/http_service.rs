@@ -17,7 +17,7 @@ use http::header::{ALLOW, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, LOCATI
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use tower::Service;
 use tracing::{debug, warn};
-use tribune_api::query_parameters::routed_path;
+use tribune_api::query_parameters::{remove_false_flags, routed_path};
 use tribune_api::routes::{BodyClass, ResponseFilter};
 use tribune_api::{ApiError, ApiRoute, EntrySettings, OriginAgent, headers};
 use tribune_core::Authorizer;
@@ -139,7 +139,7 @@ impl HttpService {
         let limit = BodyLimit::of(route, &origin.settings);
         request.extensions_mut().insert(origin);
 
-        let mut local = match check_before_forwarding(route, limit, &request) {
+        let mut local = match check_before_forwarding(route, limit, &mut request) {
             Ok(redirect) => redirect,
             Err(error) => Some(reject_early(error)),
         };
@@ -223,6 +223,7 @@ impl HttpService {
         }
 
         check_request_scope(route, request)?;
+        remove_false_flags(request)?;
         if request.method() == Method::HEAD {
             // axum routes HEAD to the GET handlers, but Consul rejects HEAD. No route handles TRACE.
             *request.method_mut() = Method::TRACE;
@@ -237,12 +238,13 @@ impl HttpService {
 fn check_before_forwarding(
     route: &ApiRoute,
     limit: BodyLimit,
-    request: &Request,
+    request: &mut Request,
 ) -> Result<Option<Response>, ApiError> {
     if let NormalizedPath::Redirect(path) = normalize_path(request.uri().path())? {
         return redirect_response(request.method(), &path, request.uri().query()).map(Some);
     }
     check_request_scope(route, request)?;
+    remove_false_flags(request)?;
     limit.check_announced_length(request.body())?;
     Ok(None)
 }

@@ -279,7 +279,7 @@ fn idle_consul_failure() -> ConsulFailure {
 
 /// Replaces `?peer` with `?dc`, because Consul would look for a cluster peering. Returns `None` without a `?peer`.
 fn with_dc_for_peer(uri: &Uri, datacenter: &DatacenterName) -> Option<Uri> {
-    let mut query = QueryParameters::parse(uri.query()?).ok().filter(|query| query.has_flag("peer"))?;
+    let mut query = QueryParameters::parse(uri.query()?).ok().filter(|query| query.get("peer").is_some())?;
     DATACENTER_PARAMETERS.into_iter().for_each(|name| query.remove(name));
     query.push("dc", datacenter.as_str());
     format!("{}?{query}", uri.path()).parse().ok()

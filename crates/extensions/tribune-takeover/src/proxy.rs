@@ -13,7 +13,7 @@ use serde::Serialize;
 use tokio::time::timeout;
 use tracing::debug;
 use tribune_api::QueryParameters;
-use tribune_api::query_parameters::routed_path;
+use tribune_api::query_parameters::{remove_false_flags, routed_path};
 use tribune_api::routes::{ApiRoute, RouteKind};
 use tribune_api::takeover::{TakeoverAction, TakeoverRisk, TakeoverRoute};
 use tribune_core::Authority;
@@ -88,12 +88,16 @@ impl TakeoverParticipant {
         if self.route() == TakeoverRoute::open(ActiveRegistry::Consul) { idle_refusal(route) } else { None }
     }
 
-    async fn route_request<F>(&self, request: Request, serve: impl Fn(Request) -> F) -> Response
+    async fn route_request<F>(&self, mut request: Request, serve: impl Fn(Request) -> F) -> Response
     where
         F: Future<Output = Response>,
     {
         if self.route().finished {
             return serve(request).await;
+        }
+        // Consul would take `?recurse=false` for `?recurse`.
+        if let Err(error) = remove_false_flags(&mut request) {
+            return (StatusCode::BAD_REQUEST, error.message).into_response();
         }
 
         let send = |registry, request| {

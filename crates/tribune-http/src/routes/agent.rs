@@ -100,7 +100,7 @@ async fn list_members(context: Authorized<AgentContext>, query: Query) -> Result
         return Err(ApiError::bad_request(text).into());
     }
 
-    let mut members = context.operations.list_members(query.get_non_empty("wan").is_some());
+    let mut members = context.operations.list_members(query.has_flag("wan"));
     let acls = ListFilter::new(&context.authority);
     members.retain(|member| acls.may_read(Resource::Node, &member.name));
     let layout = query.layout;
@@ -175,14 +175,14 @@ async fn leave_pool(context: Authorized<AgentContext>) -> Result<(), Error> {
 
 async fn join_pool(context: Authorized<AgentContext>, address: PathTail, query: Query) -> Result<(), Error> {
     let address = address.require("Missing address to join")?;
-    let wan = query.get_non_empty("wan").is_some();
+    let wan = query.has_flag("wan");
     Ok(context.operations.join_pool(address, wan).await?)
 }
 
 async fn force_leave(context: Authorized<AgentContext>, name: PathTail, query: Query) -> Result<(), Error> {
     let name = name.require("Missing node name")?;
     let prune = query.has_flag("prune");
-    let wan = query.get_non_empty("wan").is_some();
+    let wan = query.has_flag("wan");
     Ok(context.operations.force_leave(name, prune, wan, &context.authority).await?)
 }
 

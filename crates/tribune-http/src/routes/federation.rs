@@ -62,7 +62,7 @@ async fn add_datacenter(
     mut call: ForwardedCall,
 ) -> Result<JsonBody, Error> {
     let datacenter = context.parse_other_datacenter(&name)?;
-    let is_forced = query.is_confirmed(REPLACE_ACLS);
+    let is_forced = query.has_flag(REPLACE_ACLS);
     // Which cluster it accepts as its primary is each datacenter's own decision.
     if !is_forced && datacenter != context.primary_datacenter() {
         context.forward_decision(call.clone()).await?;

@@ -19,7 +19,7 @@ const RESOURCES: [&str; 10] =
 pub(super) async fn show(request: PageRequest) -> Response {
     let content = async {
         let tokens: Vec<TokenEntry> = read(&request, ApiTarget::new("/v1/acl/tokens")).await.unwrap_or_default();
-        let result = if request.query.has_flag("resource") {
+        let result = if request.query.get("resource").is_some() {
             explanation(&request).await?
         } else {
             html! {}

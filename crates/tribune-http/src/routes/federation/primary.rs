@@ -30,7 +30,7 @@ pub(super) async fn set_primary(
     let mut state = context.state_that_allows_primary(&primary).await?;
     let previous = state.federation().primary(configured).clone();
 
-    if previous != primary && !query.is_confirmed("force") {
+    if previous != primary && !query.has_flag("force") {
         let objections = context.server.find_objections_to_primary(&primary).await?.join(", ");
         if !objections.is_empty() {
             debug!(%primary, %objections, "refusing to change the primary datacenter without force");
