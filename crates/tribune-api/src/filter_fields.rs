@@ -234,7 +234,7 @@ impl Filterable for CheckJson<'_> {
     const FIELDS: &'static [FilterField] = CHECK;
 
     fn any_value(&self, path: &[SmolStr], probe: ValuePredicate<'_>) -> bool {
-        let check = self.check;
+        let check = self.visible_check();
         let Some(name) = path.first() else { return false };
         probe(match name.as_str() {
             "Node" => FilterValue::Text(self.node),

@@ -3,6 +3,7 @@
 //! Each type corresponds to one of Consul's JSON objects. Field order, nullable fields and omitted fields follow the
 //! reference version.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use serde::ser::{SerializeMap, SerializeStruct};
@@ -202,17 +203,22 @@ pub struct CheckJson<'a> {
     pub service: Option<&'a ServiceInstance>,
     /// Create and modify indexes; zero for checks that exist only on an agent.
     pub indexes: (u64, u64),
-    /// Whether secrets in the definition are masked.
-    pub secrets: SecretVisibility,
+    /// How the secrets in the definition are shown, or `None` if the caller may not see them.
+    pub secrets: Option<SecretVisibility>,
 }
 
 impl<'a> From<CheckView<'a>> for CheckJson<'a> {
     fn from(view: CheckView<'a>) -> Self {
         let Versioned { value: check, created, modified } = view.check;
         let node = &view.node.value;
-        // consul-esm reads the definitions on external nodes from the catalog, including their passwords.
-        let is_read = check.definition.is_some() && is_external_node(node);
-        let secrets = if is_read { SecretVisibility::Exposed } else { SecretVisibility::Masked };
+        let secrets = if !view.shows_secrets() {
+            None
+        } else if is_external_node(node) {
+            // consul-esm reads the definitions on external nodes from the catalog, including their passwords.
+            Some(SecretVisibility::Exposed)
+        } else {
+            Some(SecretVisibility::Masked)
+        };
         let indexes = (created.0, modified.0);
         Self { node: node.name.as_str(), check, service: view.service, indexes, secrets }
     }
@@ -235,8 +241,14 @@ impl Serialize for TxnCheckJson<'_> {
 }
 
 impl CheckJson<'_> {
+    /// Returns the check as far as the caller may see it.
+    pub(crate) fn visible_check(&self) -> Cow<'_, Check> {
+        if self.secrets.is_some() { Cow::Borrowed(self.check) } else { self.check.without_secrets() }
+    }
+
     fn serialize_with_tags<S: Serializer>(&self, serializer: S, tags: impl Serialize) -> Result<S::Ok, S::Error> {
-        let check = self.check;
+        let check = self.visible_check();
+        let secrets = self.secrets.unwrap_or(SecretVisibility::Masked);
         let mut out = serializer.serialize_struct("HealthCheck", 13)?;
         out.serialize_field("Node", self.node)?;
         out.serialize_field("CheckID", check.id.as_str())?;
@@ -251,7 +263,7 @@ impl CheckJson<'_> {
         out.serialize_field("Interval", &check.interval)?;
         out.serialize_field("Timeout", &check.timeout)?;
         out.serialize_field("ExposedPort", &0)?;
-        out.serialize_field("Definition", &CheckDefinitionJson(check.definition.as_deref(), self.secrets))?;
+        out.serialize_field("Definition", &CheckDefinitionJson(check.definition.as_deref(), secrets))?;
         out.serialize_field("CreateIndex", &self.indexes.0)?;
         out.serialize_field("ModifyIndex", &self.indexes.1)?;
         out.end()

@@ -83,7 +83,7 @@ impl Serialize for TxnResultJson<'_> {
                 let node = node.as_str();
                 let check = &check.value;
                 let service = service.as_deref();
-                let secrets = SecretVisibility::Masked;
+                let secrets = Some(SecretVisibility::Masked);
                 out.serialize_entry("Check", &TxnCheckJson(CheckJson { node, check, service, indexes, secrets }))?;
             }
             TxnResult::LeftOut => out.serialize_entry("LeftOut", &results_too_large_text())?,

@@ -51,6 +51,7 @@ pub use object::{
     ANONYMOUS_TOKEN, AclId, AclKey, AclObject, AclPolicy, AclRole, AclToken, DatacenterAdmission, GLOBAL_MANAGEMENT,
     GLOBAL_READ_ONLY, InvalidAclId, TokenSecret,
 };
+pub(crate) use permission::UnnamedCaller;
 pub use permission::{Access, Permission, PermissionDenied};
 pub use refusal::RefusalCount;
 pub use replication::AclReplicationStatus;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crate::acl::{
     Access, AclId, DefaultPolicy, DelegatedRules, Permission, PermissionDenied, Resource, Rights, TokenSecret,
+    UnnamedCaller,
 };
 use crate::ids::{FoldedName, Index, NodeName, ServiceName};
 use crate::kv::KvKey;
@@ -132,6 +133,25 @@ impl Authority {
         token.rights.reads_all_below(Resource::Node, "") && token.rights.reads_all_below(Resource::Service, "")
     }
 
+    /// Returns whether the caller may read some name of this resource. It reports nothing to the observer.
+    pub fn may_read_some(&self, resource: Resource) -> bool {
+        let Self::Token(token) = self else { return true };
+        token.rights.reads_any_below(resource, "")
+    }
+
+    /// Returns whether the rules hide all nodes or, for any other `topic` of the catalog, all instances.
+    pub fn sees_none_like(&self, topic: &Topic) -> bool {
+        let is_about_nodes = matches!(topic, Topic::Node(_) | Topic::Nodes);
+        !(self.may_read_some(Resource::Node) && (is_about_nodes || self.may_read_some(Resource::Service)))
+    }
+
+    /// Returns whether the caller may see the [secrets](crate::Check::without_secrets) in the checks of a node. It
+    /// reports nothing to the observer, because a reader does not rely on this permission.
+    pub fn may_read_secrets_of(&self, node: &NodeName) -> bool {
+        let Self::Token(token) = self else { return true };
+        token.rights.allows(Resource::Node, node.as_str(), Access::Write)
+    }
+
     /// Returns the index at which the caller's rights last changed, as far as `state` reaches; zero if unknown.
     ///
     /// A response that was read from `state` must not report a higher index, or its client would skip the changes
@@ -200,17 +220,45 @@ impl Authority {
         self.require(Resource::Service, service.as_str(), Access::Read)
     }
 
+    /// Fails if the rules alone hide every instance of a service. The error thus says nothing about what exists.
+    pub fn require_instance_read(&self, service: &FoldedName) -> Result<(), PermissionDenied> {
+        self.require_service_read(service)?;
+        self.require_some_node_read()
+    }
+
+    /// Returns whether [`Self::require_instance_read`] would succeed. It reports nothing to the observer.
+    pub(crate) fn may_read_instances_of(&self, service: &FoldedName) -> bool {
+        let Self::Token(token) = self else { return true };
+        token.rights.may_allow_any_spelling(Resource::Service, service, Access::Read)
+            && self.may_read_some(Resource::Node)
+    }
+
+    /// Fails if the rules hide every node.
+    pub fn require_some_node_read(&self) -> Result<(), PermissionDenied> {
+        if self.may_read_some(Resource::Node) { Ok(()) } else { Err(self.denial(Resource::Node, "", Access::Read)) }
+    }
+
+    /// Fails unless the caller may read the node in some spelling.
+    pub fn require_node_read(&self, node: &FoldedName) -> Result<(), PermissionDenied> {
+        match self {
+            Self::Token(token) if !token.rights.may_allow_any_spelling(Resource::Node, node, Access::Read) => {
+                Err(self.denial(Resource::Node, node.as_str(), Access::Read))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// For a caller that sees no instance of `service`, returns the error text if its permissions may be the cause. A
     /// subscriber gets that error, because it would take an empty list as true and stop calling the service.
     /// `is_filtered` tells whether ACLs omitted anything from the result.
     pub fn empty_list_denial(&self, service: &FoldedName, is_filtered: bool) -> Option<String> {
-        if let Err(denied) = self.require_service_read(service) {
+        if let Err(denied) = self.require_instance_read(service) {
             return Some(denied.to_string());
         }
         // If the token may read only a spelling with uppercase letters, even a missing service is reported as filtered.
         let has_hidden_nodes = is_filtered && self.allows(Resource::Service, service.as_str(), Access::Read);
         let reason = "Permission denied: listing instances needs read access to the service and to their nodes";
-        (has_hidden_nodes || self.require_any_read(Resource::Node).is_err()).then(|| reason.to_owned())
+        has_hidden_nodes.then(|| reason.to_owned())
     }
 
     /// Builds the error for a missing permission and reports it to the observer.
@@ -221,12 +269,19 @@ impl Authority {
                 if let Some(observer) = &token.observer {
                     observer.note_refused(&permission);
                 }
-                token.accessor.clone()
+                match &token.source {
+                    TokenSource::Delegated(rules) => rules.global_accessor().cloned(),
+                    _ => token.accessor.clone(),
+                }
             }
             Self::Unrestricted | Self::Anonymous | Self::Bearer(_) => None,
         };
-        let is_unresolved = self.source() == Some(&TokenSource::DownPolicy) && self.secret().is_some();
-        PermissionDenied { accessor, is_unresolved, permission }
+        let unnamed = match self.source() {
+            Some(TokenSource::DownPolicy) if self.secret().is_some() => UnnamedCaller::Unresolved,
+            Some(TokenSource::Delegated(_)) => UnnamedCaller::Delegated,
+            _ => UnnamedCaller::Anonymous,
+        };
+        PermissionDenied { accessor, unnamed, permission }
     }
 
     /// Whether the caller may remove all keys that begin with `prefix`.

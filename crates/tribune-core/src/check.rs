@@ -13,6 +13,7 @@ mod external;
 mod maintenance;
 mod output;
 mod reserved;
+mod secrets;
 mod spec;
 mod state_machine;
 

@@ -154,6 +154,17 @@ pub fn needed_topic(question: &DnsQuestion, zone: &Zone) -> Option<Topic> {
     }
 }
 
+/// Returns the records that a question is about, in whichever datacenter. `None` if its answer needs none.
+pub fn subject_topic(question: &DnsQuestion, zone: &Zone) -> Option<Topic> {
+    let Some((_, labels)) = zone.split_name(&question.name) else {
+        return reverse_address(question).map(|_| Topic::Nodes);
+    };
+    match parse_subject(&labels, question.record_type)?.subject {
+        DnsSubject::Query(_) => Some(Topic::Queries),
+        subject => subject.topic(),
+    }
+}
+
 /// Resolves a prepared query question on a client agent, which has no catalog. The query always goes to a server, even
 /// for the local datacenter, because no topic covers all of its inputs. Returns `None` for other questions.
 pub fn resolve_prepared_query(question: &DnsQuestion, zone: &Zone) -> Option<DnsResolution> {

@@ -20,7 +20,7 @@ pub struct Config {
     pub zone: Zone,
     /// The authority of DNS clients. Answers cached under another authority are never served.
     pub authority: Authority,
-    /// On a client agent, the rules of the token that `authority` only names. They explain answers in the debug log.
+    /// On a client agent, the rules of the token that `authority` only names.
     pub resolved_authority: Option<Authority>,
     /// Whether the authority has been resolved. Until then, queries that depend on the catalog fail.
     pub is_authorized: bool,
@@ -109,6 +109,11 @@ impl Config {
             tcp_connections_max: 256,
             tcp_idle: Duration::from_secs(10),
         }
+    }
+
+    /// Returns the authority of DNS clients with its rules, as far as this node knows them.
+    pub(crate) fn known_authority(&self) -> &Authority {
+        self.resolved_authority.as_ref().unwrap_or(&self.authority)
     }
 
     pub(crate) fn may_read_catalog(&self) -> bool {

@@ -21,6 +21,7 @@ use tribune_core::{FoldedName, ReadConsistency, State, Timestamp, Topic};
 use tribune_trace::log_hidden_instances;
 
 use self::aliases::{is_required, resolvable_names};
+use self::missing_rights::fail_if_unreadable;
 use self::remote::RemoteDnsQuestion;
 use crate::cache::{DnsAnswerCache, DnsCacheKey, DnsCacheSlot};
 use crate::config::{Config, LiveDnsConfig};
@@ -329,6 +330,7 @@ impl DnsResolver {
                 if !self.sources.has_whole_catalog {
                     draft.dependencies = SLICE_DEPENDENCIES;
                 }
+                let draft = fail_if_unreadable(draft, &question, &scope.context.config, None);
                 self.finish_draft(scope, draft, |prepared, depends| {
                     slot.cache.insert(slot.key, prepared, depends, state);
                 })
@@ -344,7 +346,9 @@ impl DnsResolver {
             DnsResolution::UnknownAddress(_) | DnsResolution::OutsideZone if recurses => {
                 Err(Box::new(DeferredLookup::Forward))
             }
-            DnsResolution::UnknownAddress(draft) => Ok(self.prepare(&draft, scope.query)),
+            DnsResolution::UnknownAddress(draft) => {
+                Ok(self.prepare(&fail_if_unreadable(draft, &question, &scope.context.config, None), scope.query))
+            }
             DnsResolution::OutsideZone => {
                 debug!("refusing a name outside the zone because recursion is not requested or not allowed");
                 metrics::counter!("dns.refused").increment(1);
@@ -478,12 +482,13 @@ impl DnsResolver {
             }
         }
 
+        let checked = |draft| fail_if_unreadable(draft, question, &deferred.config, None);
         match plan {
-            DnsResolution::Answer(draft) => finish_or_resolve(deferred, draft, question.record_type),
+            DnsResolution::Answer(draft) => finish_or_resolve(deferred, checked(draft), question.record_type),
             DnsResolution::UnknownAddress(_) if deferred.recurses => {
                 DeferredOutcome::Recurse(Box::new(DeferredLookup::Forward))
             }
-            DnsResolution::UnknownAddress(draft) => DeferredOutcome::Draft(Box::new(draft)),
+            DnsResolution::UnknownAddress(draft) => DeferredOutcome::Draft(Box::new(checked(draft))),
             // The service fails over.
             DnsResolution::AskRemote { target, unknown } => {
                 let lookup = RemoteDnsQuestion { question: question.clone(), target, unknown };

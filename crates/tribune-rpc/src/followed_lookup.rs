@@ -154,7 +154,7 @@ impl FollowedLookup {
             return Err(SliceError::Diverged);
         }
 
-        let mut records = FederatedRecords::default();
+        let mut records = FederatedRecords { is_unreadable: changes.is_unreadable, ..FederatedRecords::default() };
         let mut slices = Vec::new();
         let mut ranks = changes.outranked_by.into_iter();
         for ((datacenter, _), changes) in names.iter().zip(changes.slices) {

@@ -113,7 +113,7 @@ fn agents_enforce_acls_on_services_and_dns() {
     })
     .unwrap();
     for node in [dc.server, dc.client] {
-        dc.wait_for_dns(node, (ResponseCode::NXDomain, 0));
+        dc.wait_for_dns(node, (ResponseCode::ServFail, 0));
         dc.set_agent_token(node, "dns", &reader);
         dc.wait_for_dns(node, (ResponseCode::NoError, 2));
         dc.set_agent_token(node, "dns", UNKNOWN);

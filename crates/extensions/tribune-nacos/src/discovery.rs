@@ -34,7 +34,7 @@ impl FollowedSubject for ServiceSource {
 
     fn check_access(&self, authority: &Authority) -> Result<(), Error> {
         match self {
-            Self::Local(service) => Ok(authority.require_service_read(service)?),
+            Self::Local(service) => Ok(authority.require_instance_read(service)?),
             // A policy may apply only in that datacenter, and a query may have its own token.
             Self::Remote { .. } | Self::PreparedQuery(_) => Ok(()),
         }

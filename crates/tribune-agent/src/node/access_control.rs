@@ -7,7 +7,6 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, interval_at, sleep};
 use tracing::{info, warn};
-use tribune_core::acl::{Access, DefaultPolicy, Resource, Rule};
 use tribune_core::{Authority, AuthorizeError, Catalog, Index, TokenSource, Topic};
 use tribune_rpc::DownPolicy;
 
@@ -49,7 +48,7 @@ impl DnsTokenWarnings {
             _ if is_idle => None,
             Err(AuthorizeError::UnknownToken) => Some(DnsTokenFault::NotFound),
             Ok(authority) if authority.source() != Some(&TokenSource::DownPolicy) => {
-                sees_nothing(authority).then_some(DnsTokenFault::SeesNothing)
+                authority.sees_none_like(&Topic::Nodes).then_some(DnsTokenFault::SeesNothing)
             }
             // The down policy and a failed call say nothing about the token.
             _ => return None,
@@ -57,14 +56,6 @@ impl DnsTokenWarnings {
         let previous = std::mem::replace(&mut self.reported, fault);
         if fault == previous { None } else { fault }
     }
-}
-
-/// Returns whether the default policy is deny and no rule grants read access to any node or service.
-fn sees_nothing(authority: &Authority) -> bool {
-    let Authority::Token(token) = authority else { return false };
-    let is_seen =
-        |rule: Rule| matches!(rule.resource, Resource::Node | Resource::Service) && rule.level.includes(Access::Read);
-    token.rights.default_policy() == DefaultPolicy::Deny && !token.rights.rules().any(is_seen)
 }
 
 impl RunningNode {
@@ -87,8 +78,8 @@ impl RunningNode {
             let is_about_to_be_created = || self.settings.load().data_dir.as_deref().is_some_and(is_setup_pending);
             match warnings.note_result(&resolved, is_idle) {
                 Some(DnsTokenFault::SeesNothing) => warn!(
-                    "the DNS token cannot read any node or service, so lookups return nothing: create one with \
-                     tribune acl setup, or set acl.tokens.dns"
+                    "the DNS token cannot read any node or service, so lookups fail: create one with tribune acl \
+                     setup, or set acl.tokens.dns to a token with node:read and service:read"
                 ),
                 Some(DnsTokenFault::NotFound) if !is_about_to_be_created() => {
                     warn!("the DNS token was not found, so catalog lookups fail: set acl.tokens.dns");
@@ -102,8 +93,8 @@ impl RunningNode {
                 (_, RunningRole::Server(..)) => self.parts.dns_config.authorize(usable),
                 // The servers filter the slices by the token.
                 (_, RunningRole::Client(_)) => {
-                    self.parts.dns_config.authorize(usable.map(|_| Authority::Bearer(secret)).as_ref());
                     self.parts.dns_config.set_resolved_authority(usable);
+                    self.parts.dns_config.authorize(usable.map(|_| Authority::Bearer(secret)).as_ref());
                 }
             }
 
@@ -204,7 +195,7 @@ mod tests {
     use std::sync::Arc;
 
     use tribune_core::TokenAuthority;
-    use tribune_core::acl::{AccessLevel, Rights, TokenSecret};
+    use tribune_core::acl::{AccessLevel, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
 
     use super::*;
 
@@ -228,14 +219,16 @@ mod tests {
             let secret = TokenSecret::ANONYMOUS;
             let rights = Arc::new(Rights::new(default, rules));
             let token = TokenAuthority::configured(secret, rights);
-            assert_eq!(sees_nothing(&Authority::Token(Arc::new(token))), expected, "{default:?} {rules:?}");
+            let fault = DnsTokenWarnings::default().note_result(&Ok(Authority::Token(Arc::new(token))), false);
+            assert_eq!(fault == Some(DnsTokenFault::SeesNothing), expected, "{default:?} {rules:?}");
         };
         let rule = |resource, level| [Rule::prefix(resource, "", level)];
         check(DefaultPolicy::Deny, &[], true);
         check(DefaultPolicy::Allow, &[], false);
-        check(DefaultPolicy::Deny, &rule(Resource::Service, AccessLevel::Read), false);
+        check(DefaultPolicy::Deny, &rule(Resource::Service, AccessLevel::Read), true);
+        check(DefaultPolicy::Deny, &rule(Resource::Node, AccessLevel::Read), false);
         check(DefaultPolicy::Deny, &rule(Resource::Node, AccessLevel::Deny), true);
         check(DefaultPolicy::Deny, &rule(Resource::Key, AccessLevel::Write), true);
-        assert!(!sees_nothing(&Authority::Anonymous));
+        assert_eq!(DnsTokenWarnings::default().note_result(&Ok(Authority::Anonymous), false), None);
     }
 }

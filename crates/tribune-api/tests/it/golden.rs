@@ -205,7 +205,7 @@ fn agent_checks() {
 
     let shown = checks.iter().map(|(check, service)| {
         let service = *service;
-        let secrets = SecretVisibility::Masked;
+        let secrets = Some(SecretVisibility::Masked);
         (check.id.as_str(), CheckJson { node: "n1", check, service, indexes: (0, 0), secrets })
     });
     assert_golden("agent-checks.json", json::object_to_vec(shown, Layout::Pretty).expect("JSON"));

@@ -60,12 +60,23 @@ impl fmt::Display for Permission {
 pub struct PermissionDenied {
     /// The token's accessor ID, or `None` if the request had no token or it is unresolved.
     pub accessor: Option<AclId>,
-    /// Whether the request had a token, but `acl.down_policy` decided because no server could resolve it.
-    /// Only servers exchange this type, and they resolve every token.
+    /// Why there is no accessor ID. Nodes exchange this type only for writes, whose tokens a server has resolved.
     #[serde(skip)]
-    pub is_unresolved: bool,
+    pub(crate) unnamed: UnnamedCaller,
     /// The missing permission.
     pub permission: Permission,
+}
+
+/// A caller without an accessor ID.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum UnnamedCaller {
+    /// The request had no token.
+    #[default]
+    Anonymous,
+    /// It had one, but `acl.down_policy` decided because no server could resolve it.
+    Unresolved,
+    /// Another datacenter has sent the rules of one of its local tokens.
+    Delegated,
 }
 
 impl PermissionDenied {
@@ -76,16 +87,19 @@ impl PermissionDenied {
 impl fmt::Display for PermissionDenied {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let permission = &self.permission;
-        match &self.accessor {
-            Some(accessor) => {
+        match (&self.accessor, self.unnamed) {
+            (Some(accessor), _) => {
                 write!(f, "Permission denied: token with AccessorID '{accessor}' lacks permission {permission}")
             }
-            None if self.is_unresolved => write!(
+            (None, UnnamedCaller::Delegated) => {
+                write!(f, "Permission denied: the token lacks permission {permission} in the requested datacenter")
+            }
+            (None, UnnamedCaller::Unresolved) => write!(
                 f,
                 "Permission denied: no server could verify the token, and acl.down_policy does not grant \
                  {permission}. Retry when this agent reaches a server."
             ),
-            None => write!(
+            (None, UnnamedCaller::Anonymous) => write!(
                 f,
                 "{} {permission}. The anonymous token is used implicitly when a request does not specify a token.",
                 Self::OF_ANONYMOUS

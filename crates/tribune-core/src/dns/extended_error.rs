@@ -12,6 +12,8 @@ const MARKED_TTL_MAX: u32 = 30;
 pub enum ExtendedDnsError {
     /// The answer uses records that their datacenter could not confirm.
     StaleAnswer = 3,
+    /// The DNS token may read no name of this kind.
+    Prohibited = 18,
     /// A datacenter that could have changed the answer is unreachable.
     NoReachableAuthority = 22,
 }
@@ -21,6 +23,17 @@ impl AnswerDraft {
     pub fn unreachable() -> Self {
         let extended_error = Some(ExtendedDnsError::NoReachableAuthority);
         Self { extended_error, ..Self::empty(ResponseCode::ServFail, DraftDependencies::Everything) }
+    }
+
+    /// Turns NXDOMAIN into SERVFAIL, for a DNS token that cannot see whether the name exists. Resolvers would cache the
+    /// denial, and load balancers would drop their backends.
+    #[must_use]
+    pub fn without_denial(self) -> Self {
+        if self.code != ResponseCode::NxDomain {
+            return self;
+        }
+        let extended_error = Some(ExtendedDnsError::Prohibited);
+        Self { extended_error, ..Self::empty(ResponseCode::ServFail, self.dependencies) }
     }
 
     /// Marks the answer and caps its TTLs. [`ExtendedDnsError::StaleAnswer`] takes precedence over the other error.

@@ -143,6 +143,8 @@ pub struct FederatedRecords {
     /// The datacenters that could have changed the result but are unreachable, whether `parts` has cached records of
     /// them or not.
     pub unreachable: Vec<DatacenterName>,
+    /// Whether the node that filtered the parts has reported that the rules [hide everything](Self::hides_all_like).
+    pub is_unreadable: bool,
 }
 
 /// The services of another datacenter that a caller may see.
@@ -192,10 +194,16 @@ impl CopyPosition {
 }
 
 impl FederatedRecords {
+    /// Returns whether the rules hide everything of the kind of `topic` in every part, so that finding nothing there
+    /// means nothing.
+    pub fn hides_all_like(&self, topic: &Topic) -> bool {
+        !self.parts.is_empty() && (self.is_unreadable || self.parts.iter().all(|it| it.authority.sees_none_like(topic)))
+    }
+
     /// Returns the result that consists of one datacenter's records.
     pub fn of(part: FoundRecords) -> Self {
         let unreachable = part.age.map(|_| part.datacenter.clone()).into_iter().collect();
-        Self { parts: vec![part], unreachable }
+        Self { parts: vec![part], unreachable, is_unreadable: false }
     }
 
     /// Discards the parts that are older than `max_stale`, and lists their datacenters as unreachable.

@@ -18,6 +18,7 @@ use futures::stream::FuturesOrdered;
 use smol_str::SmolStr;
 
 use super::{FailoverCriteria, LookupScope};
+use crate::acl::PermissionDenied;
 use crate::authority::Authority;
 use crate::call_error::CallError;
 use crate::catalog::{FoundRecords, SourceContact};
@@ -319,6 +320,26 @@ impl LookupPlan {
         query.as_ref().is_none_or(|query| query.template.is_some())
             && state.view(authority).service(self.service.as_str()).is_none()
             && self.order.iter().all(lacks_it)
+    }
+
+    /// Fails if the rules alone hide the service in each datacenter of the order. A policy may apply to only some of
+    /// them. Call it after [`LookupPlan::run`], because a datacenter without cached records does not count.
+    pub fn require_read(&self, remote: Option<&dyn RemoteCatalogs>) -> Result<(), PermissionDenied> {
+        let caller = &self.local.authority;
+        let mut first_denial = None;
+        for name in &self.order {
+            let cached = if *name == self.local.datacenter {
+                Some(Ok(self.local.clone()))
+            } else {
+                remote.and_then(|remote| remote.cached_service(name, &self.service, caller))
+            };
+            let Some(Ok(found)) = cached else { continue };
+            if found.authority.may_read_instances_of(&self.service) {
+                return Ok(());
+            }
+            first_denial.get_or_insert(found.authority);
+        }
+        first_denial.map_or(Ok(()), |authority| authority.require_instance_read(&self.service))
     }
 
     /// Completes the result of a prepared query, which always has one part.

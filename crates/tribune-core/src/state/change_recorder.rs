@@ -71,7 +71,8 @@ impl ChangeRecorder {
                 output: if is_maintenance_check(check.id.as_str()) {
                     Arc::from(&*check.notes)
                 } else {
-                    check.output.clone()
+                    // The history has one form of a change for all readers.
+                    check.public_output()
                 },
             }
         });

@@ -34,6 +34,7 @@ impl View<'_> {
 
         let mut records = self.state().whole_slice(topic);
         retain_visible(&mut records, self.authority());
+        remove_secrets(&mut records);
         if *topic == Topic::Services {
             records = abridge_to_listing(records);
         }
@@ -64,6 +65,7 @@ impl View<'_> {
             let checks = on_node[0].node_checks().chain(on_node.iter().flat_map(InstanceView::own_checks));
             records.extend(checks.map(|check| SnapshotRecord::Check(Arc::new(check.clone()))));
         }
+        remove_secrets(&mut records);
 
         records.push(self.index_record(Topic::Service(FoldedName::new(&query.service))));
         let Some(near) = NearNode::resolve(self, &query.near, origin) else { return records };
@@ -151,6 +153,18 @@ impl State {
         let candidates =
             candidates.take_while(|(id, _)| id.as_str().starts_with(prefix.as_str())).take(PREFIX_MATCHES_MAX);
         candidates.filter_map(|(_, name)| self.nodes.get(name)).map(|entry| &**entry)
+    }
+}
+
+/// Removes the secrets of the checks. No receiver of a slice runs them, and slices are cached, stored and compressed.
+pub(super) fn remove_secrets(records: &mut [SnapshotRecord]) {
+    for record in records {
+        if let SnapshotRecord::Check(check) = record
+            && check.value.has_secrets()
+        {
+            let value = check.value.without_secrets().into_owned();
+            *check = Arc::new(Versioned { value, created: check.created, modified: check.modified });
+        }
     }
 }
 

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::change_journal::{RecordKey, RecordName};
 use super::checksum::StableChecksum;
 use super::size_estimate::record_bytes;
+use super::slice::remove_secrets;
 use super::tables::{InstanceRow, NodeRow, ServiceRow};
 use super::{SnapshotRecord, Topic, View};
 use crate::authority::Authority;
@@ -269,6 +270,7 @@ impl<'a> SliceScope<'a> {
                 );
                 let has_node = last_node.replace(key.0.clone()).is_some_and(|last| last == key.0);
                 self.push_records(found, has_node, &mut page.records);
+                remove_secrets(&mut page.records[start..]);
             } else if names.is_empty() {
                 continue;
             }

@@ -24,6 +24,8 @@ pub struct View<'a> {
     authority: &'a Authority,
     /// A flag that is set when ACLs filter a result.
     omission: Option<&'a AtomicBool>,
+    /// The authority that decides whether checks show their secrets. By default it is the caller's.
+    secret_reader: Option<&'a Authority>,
 }
 
 /// A node with its instances and checks.
@@ -52,6 +54,7 @@ pub struct InstanceView<'a> {
     pub service: &'a Versioned<ServiceInstance>,
     entry: &'a NodeRow,
     checks: &'a [Arc<Versioned<Check>>],
+    secret_reader: Option<&'a Authority>,
 }
 
 /// A check with the node it is on and the instance it belongs to, if any.
@@ -63,12 +66,13 @@ pub struct CheckView<'a> {
     pub check: &'a Versioned<Check>,
     /// The instance that the check belongs to.
     pub service: Option<&'a ServiceInstance>,
+    secret_reader: Option<&'a Authority>,
 }
 
 impl State {
     /// The state as seen under `authority`.
     pub fn view<'a>(&'a self, authority: &'a Authority) -> View<'a> {
-        View { state: self, authority, omission: None }
+        View { state: self, authority, omission: None, secret_reader: Some(authority) }
     }
 }
 
@@ -78,6 +82,13 @@ impl<'a> View<'a> {
     #[must_use]
     pub fn tracking_omissions(self, omission: &'a AtomicBool) -> Self {
         Self { omission: Some(omission), ..self }
+    }
+
+    /// Returns a view in which checks [show their secrets](CheckView::shows_secrets) by the permissions of `reader`,
+    /// or never.
+    #[must_use]
+    pub fn with_secret_reader(self, reader: Option<&'a Authority>) -> Self {
+        Self { secret_reader: reader, ..self }
     }
 
     /// Returns `is_visible`, recording an omission if it is false.
@@ -198,7 +209,7 @@ impl<'a> View<'a> {
                 _ => self.state.nodes.get(node)?,
             };
             last = Some((node, entry));
-            let view = InstanceView::new(entry, instance);
+            let view = InstanceView::new(self, entry, instance);
             let is_visible =
                 self.may_read_node(&view.node.value.name) && self.may_read_service(&view.service.value.name);
             is_visible.then_some(view)
@@ -243,14 +254,14 @@ impl<'a> NodeView<'a> {
     pub fn instances(&self) -> impl Iterator<Item = InstanceView<'a>> + use<'a> {
         let view = self.view;
         let entry = self.entry;
-        let instances = entry.instances.values().map(|instance| InstanceView::new(entry, instance));
+        let instances = entry.instances.values().map(move |instance| InstanceView::new(view, entry, instance));
         instances.filter(move |instance| view.may_read_service(&instance.service.value.name))
     }
 
     /// Returns the node's instance with this ID.
     pub fn instance(&self, id: &str) -> Option<InstanceView<'a>> {
         let instance = self.entry.instances.get(FoldedName::new(id).as_str())?;
-        let view = InstanceView::new(self.entry, instance);
+        let view = InstanceView::new(self.view, self.entry, instance);
         self.view.may_read_service(&view.service.value.name).then_some(view)
     }
 
@@ -259,7 +270,7 @@ impl<'a> NodeView<'a> {
         let view = self.view;
         let entry = self.entry;
         entry.checks.values().filter_map(move |check| {
-            let seen = CheckView::new(entry, check);
+            let seen = CheckView::new(entry, check, view.secret_reader);
             let service = seen.service.map(|service| &service.name);
             service.is_none_or(|name| view.may_read_service(name)).then_some(seen)
         })
@@ -267,7 +278,8 @@ impl<'a> NodeView<'a> {
 
     /// Returns the node's check with this ID.
     pub fn check(&self, id: &str) -> Option<CheckView<'a>> {
-        let check = CheckView::new(self.entry, self.entry.checks.get(FoldedName::new(id).as_str())?);
+        let check =
+            CheckView::new(self.entry, self.entry.checks.get(FoldedName::new(id).as_str())?, self.view.secret_reader);
         let service = check.service.map(|service| &service.name);
         service.is_none_or(|name| self.view.may_read_service(name)).then_some(check)
     }
@@ -298,14 +310,15 @@ impl<'a> ServiceView<'a> {
 }
 
 impl<'a> InstanceView<'a> {
-    fn new(entry: &'a NodeRow, instance: &'a InstanceRow) -> Self {
-        Self { node: &entry.node, service: &instance.service, entry, checks: &instance.checks }
+    fn new(view: View<'a>, entry: &'a NodeRow, instance: &'a InstanceRow) -> Self {
+        let secret_reader = view.secret_reader;
+        Self { node: &entry.node, service: &instance.service, entry, checks: &instance.checks, secret_reader }
     }
 
     /// Returns the node's checks, then the instance's own; each group is ordered by check ID.
     pub fn checks(&self) -> impl Iterator<Item = CheckView<'a>> + use<'a> {
-        let entry = self.entry;
-        self.node_checks().chain(self.own_checks()).map(move |check| CheckView::new(entry, check))
+        let Self { entry, secret_reader, .. } = *self;
+        self.node_checks().chain(self.own_checks()).map(move |check| CheckView::new(entry, check, secret_reader))
     }
 
     /// Returns the node's checks that belong to no instance.
@@ -348,8 +361,15 @@ impl<'a> InstanceView<'a> {
 }
 
 impl<'a> CheckView<'a> {
-    fn new(entry: &'a NodeRow, check: &'a Versioned<Check>) -> Self {
+    fn new(entry: &'a NodeRow, check: &'a Versioned<Check>, secret_reader: Option<&'a Authority>) -> Self {
         let instance = check.value.service_id.as_ref().and_then(|id| entry.instances.get(&id.folded()));
-        Self { node: &entry.node, check, service: instance.map(|instance| &instance.service.value) }
+        Self { node: &entry.node, check, service: instance.map(|instance| &instance.service.value), secret_reader }
+    }
+
+    /// Returns whether the check has secrets that the caller may see. If not, show it only
+    /// [without them](Check::without_secrets).
+    pub fn shows_secrets(&self) -> bool {
+        self.check.value.has_secrets()
+            && self.secret_reader.is_some_and(|reader| reader.may_read_secrets_of(&self.node.value.name))
     }
 }

@@ -13,6 +13,7 @@ use tribune_core::federation::FederatedRecords;
 use tribune_core::lookup::Lookup;
 use tribune_core::{CallError, FoldedName};
 
+use super::missing_rights::fail_if_unreadable;
 use super::{AnswerOrLookup, DeferredLookup, DeferredQuery, DnsQueryScope, DnsResolver, catalog_unavailable};
 use crate::cache::DnsCacheSlot;
 use crate::config::Config;
@@ -176,7 +177,7 @@ fn draft_remote(
         Some(draft) if draft.code == ResponseCode::NxDomain && lookup.unknown.is_empty_non_terminal => {
             lookup.unknown.clone()
         }
-        Some(draft) => draft,
+        Some(draft) => fail_if_unreadable(draft, &lookup.question, config, Some(records)),
         None => AnswerDraft::empty(ResponseCode::ServFail, DraftDependencies::Everything),
     }
 }

@@ -16,6 +16,7 @@ use serde::Deserialize;
 use tracing::debug;
 use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_api::query_parameters::PercentEncoded;
+use tribune_api::read_scope::HIDDEN_SERVICE_PARAMETER;
 use tribune_api::routes::WanExposure;
 use tribune_api::{Layout, headers, json};
 use tribune_core::config_entry::ExportedServices;
@@ -268,6 +269,7 @@ impl ExportFilter {
                 name.as_str()
             } else {
                 exports.log_hidden(name);
+                forwarded.query.set(HIDDEN_SERVICE_PARAMETER, name.as_str());
                 self.absent.as_str()
             };
             let path = ApiPath::new(&format!("{route}{}", PercentEncoded(name)));

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use axum::response::Response;
 use http::StatusCode;
 use tracing::debug;
-use tribune_api::headers;
 use tribune_core::acl::{DelegatedRules, TokenSecret};
 use tribune_core::federation::DatacenterTrust;
 use tribune_core::state::{AccessScope, AclLagEffect};
@@ -173,15 +172,6 @@ impl Gateway {
         loop {
             let authorized_at = acl_index();
             let delegated = self.delegated_authority(origin, withheld, standing.access, &forwarded)?;
-            // The index of a service falls when it becomes hidden, so a client that has an earlier one would wait on.
-            if forwarded.is_blocking() && is_hidden_from(delegated.as_ref(), &forwarded) {
-                let mut immediate = forwarded.clone();
-                immediate.stop_blocking();
-                let response = self.serve_discovery(standing.trust, sender, delegated.as_ref(), immediate).await?;
-                if headers::read_index(response.headers()) != forwarded.query.seen_index() {
-                    return Ok(response);
-                }
-            }
             let response = self.serve_discovery(standing.trust, sender, delegated.as_ref(), forwarded.clone()).await?;
             if acl_index() == authorized_at
                 || self.delegated_authority(origin, withheld, standing.access, &forwarded)? == delegated
@@ -256,10 +246,4 @@ impl Gateway {
             }
         }
     }
-}
-
-/// Returns whether a request names a service that its delegated rules do not allow.
-fn is_hidden_from(delegated: Option<&Authority>, forwarded: &ForwardedRequest) -> bool {
-    let Some(reader) = delegated else { return false };
-    forwarded.target.only_service().is_some_and(|service| reader.require_service_read(&service).is_err())
 }

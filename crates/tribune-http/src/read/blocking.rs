@@ -23,7 +23,7 @@ use crate::limits::RENDERED_BYTES_MAX;
 use crate::read::body_history::DIGEST;
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::content_index::IndexClock;
-use crate::read::list_filter::mark_filtered;
+use crate::read::list_filter::{RESULTS_FILTERED, mark_filtered};
 use crate::read::lookup_counters::LookupLabels;
 use crate::read::options::{EffectiveReadOptions, WaitJitter};
 use crate::read::rendering_pool::{RenderingClient, RenderingPool};
@@ -392,6 +392,7 @@ impl DatacenterContext {
             is_cache_hit,
             is_behind,
             is_renumbered,
+            may_lack_keys: caller.secret().is_none() && query.may_hide_keys_from(caller),
             remote_contact: None,
         })
     }
@@ -438,6 +439,7 @@ impl DatacenterContext {
             is_behind: false,
             is_signaled: false,
             is_renumbered: false,
+            may_lack_keys: false,
             remote_contact: None,
         })
     }
@@ -482,7 +484,9 @@ impl DatacenterContext {
         insert_state_headers(headers, shared.index, read_options.consistency, contact);
         mark_provisional(headers, shared.entry.key().is_provisional);
 
-        if shared.rendered.is_filtered {
+        if shared.may_lack_keys {
+            headers.insert(RESULTS_FILTERED, HeaderValue::from_static("true"));
+        } else if shared.rendered.is_filtered {
             mark_filtered(headers, &read_options.authority);
         }
         if read_options.cached && shared.is_cache_hit {
@@ -562,6 +566,9 @@ pub(crate) struct CachedRendering {
     is_signaled: bool,
     /// Whether the client's index predates a shift or a restore, so that it does not tell what the client has.
     is_renumbered: bool,
+    /// Whether this is a list of keys for an anonymous caller whose rules do not cover the whole prefix. Such a caller
+    /// must not learn whether hidden keys exist, so its rules alone decide the mark.
+    may_lack_keys: bool,
     /// For the data of another datacenter, the contact with it, which replaces that with the local leader.
     pub(crate) remote_contact: Option<LeaderStatus>,
 }

@@ -24,7 +24,7 @@ pub(crate) struct CacheableQuery {
     /// The topic that covers all data read for the response, if that is not the first topic.
     pub(crate) covered_by: Option<Topic>,
     /// A permission required for any response. If `None`, the response is only filtered by the caller's permissions.
-    pub(crate) needed: Option<Permission>,
+    pub(crate) needed: Option<NeededAccess>,
     /// Whether the response depends on no permission but reading nodes and services and, if the subject is a service,
     /// only on those for its instances. Callers from whom nothing is hidden then share one rendering.
     pub(crate) reads_only_catalog: bool,
@@ -32,6 +32,19 @@ pub(crate) struct CacheableQuery {
     pub(crate) is_slow: bool,
     /// Set if the query lists the instances of a service.
     pub(crate) counters: Option<Arc<LookupCounters>>,
+}
+
+/// What a caller must be allowed to get any response. Only its rules decide, so a denial does not tell what exists.
+#[derive(Debug, Clone)]
+pub(crate) enum NeededAccess {
+    /// This permission.
+    Permission(Permission),
+    /// Reading this service and some node.
+    InstancesOf(FoldedName),
+    /// Reading this node.
+    Node(FoldedName),
+    /// Reading some node.
+    AnyNode,
 }
 
 /// The changes of its topics that end a blocking query.
@@ -77,13 +90,26 @@ impl CacheableQuery {
     /// Requires callers to have this permission.
     #[must_use]
     pub(crate) fn needing(self, resource: Resource, name: &str, access: Access) -> Self {
-        Self { needed: Some(Permission::new(resource, name, access)), ..self }
+        Self { needed: Some(NeededAccess::Permission(Permission::new(resource, name, access))), ..self }
     }
 
     /// Denies callers that lack the required permission.
     pub(crate) fn check_caller(&self, caller: &Authority) -> Result<(), PermissionDenied> {
-        let needed = self.needed.as_ref();
-        needed.map_or(Ok(()), |needed| caller.require(needed.resource, &needed.name, needed.access))
+        match &self.needed {
+            None => Ok(()),
+            Some(NeededAccess::Permission(needed)) => caller.require(needed.resource, &needed.name, needed.access),
+            Some(NeededAccess::InstancesOf(service)) => caller.require_instance_read(service),
+            Some(NeededAccess::Node(node)) => caller.require_node_read(node),
+            Some(NeededAccess::AnyNode) => caller.require_some_node_read(),
+        }
+    }
+
+    /// Returns whether this lists keys, of which the caller's rules would hide some if they existed.
+    pub(crate) fn may_hide_keys_from(&self, caller: &Authority) -> bool {
+        match (self.topics.subject(), caller) {
+            (Topic::Prefix(prefix), Authority::Token(token)) => !token.rights.reads_all_below(Resource::Key, prefix),
+            _ => false,
+        }
     }
 
     /// Returns the index of the last change that ends a blocking query whether or not it changed the `body`.

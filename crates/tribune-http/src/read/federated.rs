@@ -107,7 +107,7 @@ impl FederatedResponse {
         render: impl FnOnce(&[FoundRecords], &AtomicBool) -> Result<Vec<u8>, ApiError> + Send + 'static,
     ) -> Result<Self, Error> {
         let age = records.age();
-        let FederatedRecords { parts, unreachable } = records;
+        let FederatedRecords { parts, unreachable, .. } = records;
         let is_shared =
             query.reads_only_catalog && !parts.is_empty() && parts.iter().all(|it| reads_whole_catalog(&it.authority));
         let version = parts.iter().fold(0, |before: u64, part| {

@@ -16,7 +16,7 @@ use tribune_core::acl::{Access, Resource};
 use tribune_core::state::View;
 use tribune_core::{Authority, FoundRecords, State};
 
-const RESULTS_FILTERED: HeaderName = HeaderName::from_static(headers::RESULTS_FILTERED);
+pub(super) const RESULTS_FILTERED: HeaderName = HeaderName::from_static(headers::RESULTS_FILTERED);
 
 /// A caller's permissions, and whether they have hidden anything from one response. Clones share that record.
 #[derive(Debug, Clone)]

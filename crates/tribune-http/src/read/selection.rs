@@ -2,13 +2,14 @@
 
 use tribune_api::ApiError;
 use tribune_api::filter_fields::compile_filter;
+use tribune_api::read_scope::HIDDEN_SERVICE_PARAMETER;
 use tribune_core::coordinate::sort_by_distance;
 use tribune_core::filter::{Filter, Filterable};
 use tribune_core::prepared_query::NEAR_AGENT;
 use tribune_core::state::{InstanceView, View};
 use tribune_core::{FoldedName, HealthStatus, Node, NodeName, Topic};
 
-use crate::read::cacheable_query::{CacheableQuery, WakeCondition};
+use crate::read::cacheable_query::{CacheableQuery, NeededAccess, WakeCondition};
 use crate::read::datacenter_read::DatacenterRead;
 
 /// The entries of a list that a request selects, and their order.
@@ -83,9 +84,19 @@ impl ListSelection {
         own.into_iter().flatten().chain(in_mesh).filter(|instance| self.matches_instance(instance))
     }
 
-    /// Returns the topic on which the list of a service's selected instances depends.
-    pub(crate) fn topic_of(&self, name: &FoldedName) -> Topic {
-        if self.in_mesh { Topic::Catalog } else { Topic::Service(name.clone()) }
+    /// Builds the query for `route` about the instances of a service. A caller that could see none of them is denied,
+    /// because it would take an empty list for the truth.
+    pub(crate) fn to_service_query(&self, read: &DatacenterRead, route: &str, name: &FoldedName) -> CacheableQuery {
+        let topic = if self.in_mesh { Topic::Catalog } else { Topic::Service(name.clone()) };
+        let requested = read.query.get(HIDDEN_SERVICE_PARAMETER).map_or_else(|| name.clone(), FoldedName::new);
+        let needed = Some(NeededAccess::InstancesOf(requested));
+        CacheableQuery { needed, ..self.to_query(route, name.as_str(), topic) }
+    }
+
+    /// Builds the query for `route` about one node, which the caller must be allowed to read.
+    pub(crate) fn to_node_query(&self, route: &str, name: &FoldedName) -> CacheableQuery {
+        let needed = Some(NeededAccess::Node(name.clone()));
+        CacheableQuery { needed, ..self.to_query(route, name.as_str(), Topic::Node(name.clone())) }
     }
 
     /// Returns whether the selection depends on more than service names and tags.

@@ -5,6 +5,8 @@
 //!                                                           └─ no ──▶ the entry of CATALOG_READER
 //! ```
 //!
+//! A shared rendering lacks the secrets of checks, so a caller that may see one of those gets its own.
+//!
 //! An entry of local data is always rendered under the authority in its key. The decision is made once per entry and index. The
 //! required permission, the rights index and the cache headers remain the caller's own.
 
@@ -14,7 +16,7 @@ use std::sync::{Arc, LazyLock, Weak};
 use arc_swap::ArcSwapOption;
 use tribune_core::acl::{AccessLevel, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
 use tribune_core::state::View;
-use tribune_core::{Authority, FoldedName, Index, TokenAuthority};
+use tribune_core::{Authority, FoldedName, Index, TokenAuthority, Topic};
 
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::response_cache::{ResponseCache, ResponseCacheEntry, ResponseKey};
@@ -119,16 +121,34 @@ pub(crate) fn reads_whole_catalog(authority: &Authority) -> bool {
     CATALOG_RESOURCES.into_iter().all(|resource| token.rights.grants_reading_all(resource))
 }
 
-/// Returns whether the caller is known to see all that the query reads.
+/// Returns whether the caller is known to see all that the query reads, except for the secrets of checks.
 fn sees_everything(query: &CacheableQuery, view: View<'_>) -> bool {
-    if reads_whole_catalog(view.authority()) {
+    if reads_whole_catalog(view.authority()) && !may_see_secrets(query, view) {
         return true;
     }
     // Two provisional catalogs can have different instances at one index, so a check holds only for the log.
     !view.state().is_provisional() && query.service().is_some_and(|service| sees_all_instances(view, service))
 }
 
-/// Returns whether listing the instances of a service omits nothing.
+/// Returns whether a response can have checks, and the caller may see the secrets of some.
+fn may_see_secrets(query: &CacheableQuery, view: View<'_>) -> bool {
+    let has_secrets = |node: &str| view.node(node).is_some_and(|node| node.checks().any(|it| it.shows_secrets()));
+    match query.topics.subject() {
+        Topic::Nodes | Topic::Services | Topic::Coordinates => return false,
+        Topic::Node(name) => return has_secrets(name.as_str()),
+        _ => {}
+    }
+    let Authority::Token(token) = view.authority() else { return true };
+    if token.rights.default_policy() == DefaultPolicy::Allow {
+        return true;
+    }
+    // The token of each host may write that host. Thousands of them must still share one rendering.
+    let mut writable =
+        token.rights.rules().filter(|it| it.resource == Resource::Node && it.level == AccessLevel::Write);
+    writable.any(|rule| rule.is_prefix || has_secrets(&rule.name))
+}
+
+/// Returns whether listing the instances of a service omits nothing, and shows no secret.
 fn sees_all_instances(view: View<'_>, service: &FoldedName) -> bool {
     let stored = view.state().view(&Authority::Unrestricted).service(service.as_str());
     if stored.is_some_and(|stored| stored.instance_count() > CHECKED_INSTANCES_MAX) {
@@ -136,5 +156,6 @@ fn sees_all_instances(view: View<'_>, service: &FoldedName) -> bool {
     }
     let omission = AtomicBool::new(false);
     let is_complete = || !omission.load(Ordering::Relaxed);
-    view.tracking_omissions(&omission).instances(service.as_str()).all(|_| is_complete()) && is_complete()
+    let mut instances = view.tracking_omissions(&omission).instances(service.as_str());
+    instances.all(|instance| is_complete() && !instance.checks().any(|check| check.shows_secrets())) && is_complete()
 }

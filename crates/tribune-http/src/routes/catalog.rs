@@ -18,7 +18,7 @@ use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::forwarded_call::ForwardedCall;
 use crate::read::blocking::{CACHE, CACHE_MISS};
-use crate::read::cacheable_query::CacheableQuery;
+use crate::read::cacheable_query::{CacheableQuery, NeededAccess};
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::FederatedScope;
 use crate::read::selection::{CompiledFilter, ListSelection};
@@ -152,7 +152,7 @@ async fn list_instances(name: PathTail, read: DatacenterRead, in_mesh: bool) -> 
     let selection = ListSelection::new(&read).with_tags(&read).with_near(&read).with_mesh(in_mesh);
     let addresses = read.query.addresses();
     let route = if in_mesh { "/v1/catalog/connect/" } else { "/v1/catalog/service/" };
-    let mut query = selection.to_query(route, name.as_str(), selection.topic_of(&name));
+    let mut query = selection.to_service_query(&read, route, &name);
     query.wakes_on = selection.wake_condition_without_checks();
     if !in_mesh && let Some(scope) = FederatedScope::of(&read)? {
         return list_federated_instances(&read, scope, InstanceForm::Catalog, name, selection, query).await;
@@ -196,7 +196,7 @@ async fn node_with_services(
         true => node_id_query(view, &selection, route, &name_or_id),
         false => CacheableQuery {
             wakes_on: selection.wake_condition_without_checks(),
-            ..selection.to_query(route, name_or_id.as_str(), Topic::Node(name_or_id.clone()))
+            ..selection.to_node_query(route, &name_or_id)
         },
     };
     let datacenter = read.dc.config.name.clone();
@@ -233,6 +233,7 @@ fn may_be_id_prefix(view: View<'_>, text: &str) -> bool {
 fn node_id_query(view: View<'_>, selection: &ListSelection, route: &str, prefix: &FoldedName) -> CacheableQuery {
     let mut query = selection.to_query(route, prefix.as_str(), Topic::Catalog);
     query.add_parameter("id", "");
+    query.needed = Some(NeededAccess::AnyNode);
     query.covered_by = view.node_by_id_prefix(prefix.as_str()).map(|node| Topic::Node(node.name().folded()));
     query
 }

@@ -74,6 +74,9 @@ async fn list_service_datacenters(
     // The token may have changed during the wait for other datacenters.
     let caller = context.dc.authorizer.renew(caller).await?;
     caller.require(Resource::Service, &name, Access::Read)?;
+    if !results.iter().flatten().any(|found| found.authority.may_read_some(Resource::Node)) {
+        caller.require_some_node_read()?;
+    }
 
     let acls = ListFilter::new(&caller);
     let here = ServicePresence::count(context.dc.name(), acls.view(&state), &service);

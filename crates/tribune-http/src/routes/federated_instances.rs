@@ -111,6 +111,8 @@ impl InstanceListing {
             (found.value, found.position)
         };
 
+        self.query.check_caller(&found.authority)?;
+
         // The index of an absent service rises when tombstones are dropped, and a hidden one must look absent.
         let is_visible = found.state.view(&found.authority).service(self.service.as_str()).is_some();
         let signal =
@@ -180,6 +182,7 @@ impl InstanceListing {
             plan = plan.with_fallbacks();
         }
         let (mut watch, mut records) = self.run_plan(read, &plan).await?;
+        plan.require_read(remote.as_deref())?;
         // A failover must notice a partition within seconds. A union of many datacenters relies on the heartbeats.
         watch.is_prompt = *scope != SearchScope::All;
         // Without a healthy instance anywhere, a member of the group lists its own.
@@ -239,7 +242,8 @@ impl InstanceListing {
         let filter = self.selection.compile_filter::<T>()?;
         let mut entries = Vec::new();
         for part in parts {
-            let view = part.state.view(&part.authority).tracking_omissions(omission);
+            // Callers that may write different nodes share this rendering.
+            let view = part.state.view(&part.authority).with_secret_reader(None).tracking_omissions(omission);
             let instances = self.selection.instances_of(view, &self.service);
             // Node names and coordinates have a meaning only within one datacenter.
             let instances = match part.datacenter == self.addresses.own {

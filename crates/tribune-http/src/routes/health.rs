@@ -41,7 +41,7 @@ fn respond_with_health(
     let selection = selection.with_mesh(in_mesh);
     let addresses = read.query.addresses();
     let route = if in_mesh { "/v1/health/connect/" } else { "/v1/health/service/" };
-    let mut query = selection.to_query(route, name.as_str(), selection.topic_of(&name));
+    let mut query = selection.to_service_query(read, route, &name);
     if !in_mesh {
         // A read that may need other datacenters, such as a failover, is served from the mirror.
         if let Some(scope) = FederatedScope::of(read)? {
@@ -68,15 +68,12 @@ fn respond_with_health(
 async fn list_service_checks(name: PathTail, read: DatacenterRead) -> Result<Response, Error> {
     let name = FoldedName::new(name.require("Missing service name")?);
     let selection = ListSelection::new(&read).with_near(&read);
-    let query = selection.to_query("/v1/health/checks/", name.as_str(), Topic::Service(name.clone()));
+    let query = selection.to_service_query(&read, "/v1/health/checks/", &name);
     read.respond_with_plan(query, move |view, layout| {
         let filter = selection.compile_filter::<CheckJson<'_>>()?;
         let instances = view.instances(name.as_str()).filter(|instance| selection.matches_instance(instance));
         let instances = selection.sort_nearest_first(view, instances, |it| it.node.value.name.folded()).into_iter();
-        let checks = instances.flat_map(|instance| {
-            let own = instance.own_checks();
-            own.map(move |check| CheckView { node: instance.node, check, service: Some(&instance.service.value) })
-        });
+        let checks = instances.flat_map(|instance| instance.checks().filter(|check| check.service.is_some()));
         json::list_to_vec(checks.map(CheckJson::from).filter(|check| filter.matches(check)), layout)
     })
     .await
@@ -85,7 +82,7 @@ async fn list_service_checks(name: PathTail, read: DatacenterRead) -> Result<Res
 async fn list_node_checks(name: PathTail, read: DatacenterRead) -> Result<Response, Error> {
     let name = FoldedName::new(name.require("Missing node name")?);
     let selection = ListSelection::new(&read);
-    let query = selection.to_query("/v1/health/node/", name.as_str(), Topic::Node(name.clone()));
+    let query = selection.to_node_query("/v1/health/node/", &name);
     read.respond_with_plan(query, move |view, layout| {
         let filter = selection.compile_filter::<CheckJson<'_>>()?;
         let checks = view.node(name.as_str()).into_iter().flat_map(|node| node.checks());

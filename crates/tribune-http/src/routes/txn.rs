@@ -10,7 +10,9 @@ use http::StatusCode;
 use tribune_api::prepared_query::QueryMeta;
 use tribune_api::txn::{TxnFailure, TxnResponseJson, transaction_failures};
 use tribune_api::{ApiError, Layout, convert, json};
-use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal, Index, State, Transaction, TxnError};
+use tribune_core::{
+    Authority, Command, CommandOutcome, CommandRefusal, Index, State, Transaction, TxnError, TxnResult,
+};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
@@ -152,6 +154,13 @@ fn show_outcome(outcome: CommandOutcome, positions: &[usize], acls: &ListFilter)
     match outcome {
         CommandOutcome::Transacted { changed, mut results } => {
             results.retain(|result| acls.shows(result.is_visible_to(&acls.caller)));
+            for result in &mut results {
+                if let TxnResult::Check { node, check, .. } = result
+                    && !acls.caller.may_read_secrets_of(node)
+                {
+                    check.value = check.value.without_secrets().into_owned();
+                }
+            }
             CommandOutcome::Transacted { changed, results }
         }
         CommandOutcome::Refused(CommandRefusal::Transaction(errors)) => {

@@ -65,7 +65,8 @@ async fn filters_do_not_leak_hidden_objects() {
     ] {
         let send = async |filter: &str| {
             let response = reader.get(&format!("{path}?filter={}", filter.replace(' ', "%20"))).await;
-            assert_eq!(response.status, 200, "{path}: {}", response.text());
+            let status = if path.ends_with("topsecret") { 403 } else { 200 };
+            assert_eq!(response.status, status, "{path}: {}", response.text());
             masked_response(&response, "*")
         };
         assert_eq!(send(right).await, send(wrong).await, "{path}");
@@ -137,7 +138,7 @@ async fn blocking_query_follows_permission_changes() {
     put_hidden_service(&manager).await;
 
     let rules = r#"service "topsecret" { policy = "read" } node_prefix "" { policy = "read" }"#;
-    let less = r#"node_prefix "" { policy = "read" }"#;
+    let less = r#"service "topsecret" { policy = "read" } node "near" { policy = "read" }"#;
     let reader = manager.with_rules("r", rules).await;
     let other = manager.with_rules("o", less).await;
     let policy = manager.get("acl/policy/name/r").await.json()["ID"].as_str().unwrap().to_owned();
@@ -267,7 +268,7 @@ async fn alias_check_requires_read_access_to_its_target() {
     assert_eq!(owner.put("agent/service/register", with_service).await.status, 403);
 }
 
-/// The header reports filtering only to callers with a token, regardless of whether an unreadable name exists.
+/// The header must not tell a caller without a token that something hidden exists.
 #[tokio::test]
 async fn filtered_header_is_sent_only_to_authenticated_callers() {
     let node = start().await;
@@ -275,20 +276,28 @@ async fn filtered_header_is_sent_only_to_authenticated_callers() {
     put_hidden_service(&manager).await;
     assert_eq!(manager.put("kv/a/1", json!(1)).await.status, 200);
 
-    let reader = manager.with_rules("r", r#"service_prefix "w" { policy = "read" }"#).await;
+    let reader =
+        manager.with_rules("r", r#"service_prefix "" { policy = "read" } node "near" { policy = "read" }"#).await;
     let unauthorized = Caller { node: &node, token: "anonymous".to_owned() };
     let is_filtered = async |caller: &Caller<'_>, path: &str| {
         let response = caller.get(path).await;
         response.headers.get("x-consul-results-filtered-by-acls").map(|value| value.to_str().unwrap().to_owned())
     };
-    for path in ["catalog/services", "catalog/nodes", "health/service/topsecret", "kv/a/?recurse", "kv/?keys"] {
+    for path in ["catalog/services", "catalog/nodes", "health/service/topsecret"] {
         assert_eq!(is_filtered(&manager, path).await, None, "{path}");
         assert_eq!(is_filtered(&reader, path).await.as_deref(), Some("true"), "{path}");
         assert_eq!(is_filtered(&unauthorized, path).await, None, "{path}");
     }
 
-    assert_eq!(is_filtered(&reader, "health/service/web-none").await, None);
-    assert_eq!(is_filtered(&reader, "health/service/none").await.as_deref(), Some("true"));
+    assert_eq!(is_filtered(&reader, "health/service/none").await, None);
+
+    for path in ["kv/a/?recurse", "kv/?keys"] {
+        assert_eq!(is_filtered(&manager, path).await, None, "{path}");
+        assert_eq!(is_filtered(&reader, path).await.as_deref(), Some("true"), "{path}");
+    }
+    for path in ["kv/a/?recurse", "kv/none/?recurse", "kv/?keys"] {
+        assert_eq!(is_filtered(&unauthorized, path).await.as_deref(), Some("true"), "{path}");
+    }
 }
 
 /// Rules apply to names as stored, regardless of their case in the request.
@@ -335,6 +344,7 @@ async fn a_shared_rendering_reaches_only_callers_that_see_all_of_it() {
     let everything = r#"service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }"#;
     let denying = |resource: &str, name: &str| format!(r#"{everything} {resource} "{name}" {{ policy = "deny" }}"#);
     let sharing = manager.with_rules("sharing", &denying("key", "unrelated")).await;
+    let host = manager.with_rules("host", &format!(r#"{everything} node "far" {{ policy = "write" }}"#)).await;
     let unshared = manager.with_rules("unshared", &denying("node", "absent")).await;
     let restricted = manager.with_rules("restricted", &denying("node", "far")).await;
 
@@ -354,13 +364,48 @@ async fn a_shared_rendering_reaches_only_callers_that_see_all_of_it() {
         for _ in 0..2 {
             assert!(reveals(&manager.get(path).await), "{path}");
             let shared = sharing.get(path).await;
-            assert_eq!(shared.body.as_ptr(), manager.get(path).await.body.as_ptr(), "{path}");
+            assert_eq!(shared.body.as_ptr(), host.get(path).await.body.as_ptr(), "{path}");
             assert_eq!(masked_response(&shared, "*"), masked_response(&unshared.get(path).await, "*"), "{path}");
             let filtered = restricted.get(path).await;
+            if path.ends_with("/far") {
+                assert_eq!(filtered.status, 403, "{path}");
+                continue;
+            }
             assert!(!reveals(&filtered), "{path}: {}", filtered.text());
             assert_eq!(filtered.headers["x-consul-results-filtered-by-acls"], "true", "{path}");
         }
     }
+}
+
+#[tokio::test]
+async fn a_hidden_name_is_denied_like_an_absent_one() {
+    let node = start().await;
+    let manager = bootstrap(&node).await;
+    put_hidden_service(&manager).await;
+    let caller = manager.with_rules("r", r#"service "web" { policy = "read" } node "near" { policy = "read" }"#).await;
+    for route in ["health/service", "health/checks", "health/connect", "catalog/service", "catalog/connect"] {
+        assert_eq!(caller.get(&format!("{route}/topsecret")).await.status, 403, "{route}");
+        assert_indistinguishable(&caller, "GET", [&format!("{route}/*"), ""], ["topsecret", "no-secret"]).await;
+    }
+    for route in ["health/node", "catalog/node", "catalog/node-services"] {
+        assert_eq!(caller.get(&format!("{route}/far")).await.status, 403, "{route}");
+        assert_indistinguishable(&caller, "GET", [&format!("{route}/*"), ""], ["far", "fur"]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_blocking_query_is_denied_once_its_token_loses_the_service() {
+    let node = start().await;
+    let manager = bootstrap(&node).await;
+    put_hidden_service(&manager).await;
+    let nodes = r#"node_prefix "" { policy = "read" }"#;
+    let reader = manager.with_rules("r", &format!(r#"{nodes} service "topsecret" {{ policy = "read" }}"#)).await;
+    let policy = format!("acl/policy/{}", manager.get("acl/policy/name/r").await.json()["ID"].as_str().unwrap());
+    let index = reader.get("health/service/topsecret").await.index();
+
+    let waiting = format!("health/service/topsecret?index={index}&wait=10m");
+    let (response, _) = tokio::join!(reader.get(&waiting), manager.put(&policy, json!({"Name": "r", "Rules": nodes})));
+    assert!(response.status == 403 && response.text().contains("'service:read'"), "{}", response.text());
 }
 
 #[tokio::test]

@@ -76,16 +76,16 @@ async fn repeated_requests_use_current_permissions() {
     for _ in 0..3 {
         assert_eq!(manager.get(path).await.json().as_array().unwrap().len(), 1);
         assert_eq!(reader.get(path).await.json().as_array().unwrap().len(), 1);
-        assert_eq!(unauthorized.get(path).await.text(), "[]");
+        assert!(unauthorized.get(path).await.text().contains("lacks permission 'service:read'"));
     }
 
     let policy = manager.get("acl/policy/name/reader").await.json()["ID"].as_str().unwrap().to_owned();
     let changed = json!({"ID": policy, "Name": "reader", "Rules": r#"service "web" { policy = "deny" }"#});
     assert_eq!(manager.put(&format!("acl/policy/{policy}"), changed).await.status, 200);
-    assert_eq!(reader.get(path).await.text(), "[]");
+    assert!(reader.get(path).await.text().contains("lacks permission 'service:read'"));
     let accessor = manager.get("acl/tokens").await.json();
     let accessor = accessor.as_array().unwrap().iter().find(|token| token["Policies"][0]["Name"] == "stranger");
     let accessor = accessor.unwrap()["AccessorID"].as_str().unwrap().to_owned();
     assert_eq!(manager.request("DELETE", &format!("acl/token/{accessor}"), "").await.status, 200);
-    assert_eq!(unauthorized.get(path).await.status, 403);
+    assert_eq!(unauthorized.get(path).await.status_and_text(), (403, "ACL not found"));
 }

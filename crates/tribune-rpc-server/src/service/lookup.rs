@@ -163,6 +163,7 @@ impl LookupDelivery {
         LookupChanges {
             slices: self.update.records.parts.iter().map(|part| self.changes_of(part)).collect(),
             outranked_by: self.update.records.parts.iter().filter_map(|part| part.outranked_by).collect(),
+            is_unreadable: self.update.records.hides_all_like(&self.topic().unwrap_or(Topic::Queries)),
             query: self.update.query().map(|query| shown_definition(query, self.shares_criteria)),
             service_names: self.update.service_names.iter().map(ToString::to_string).collect(),
             denial: self.update.denial.clone(),

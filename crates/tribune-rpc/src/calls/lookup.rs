@@ -71,6 +71,9 @@ pub struct LookupChanges {
     /// [`outranked_by`](tribune_core::FoundRecords::outranked_by) of each part, or empty if they have none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outranked_by: Vec<usize>,
+    /// Whether the rules [hide everything](tribune_core::federation::FederatedRecords::hides_all_like) in all parts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unreadable: bool,
     /// What the caller needs of the prepared query, with its template rendered.
     pub query: Option<PreparedQueryDefinition>,
     /// The names of the services, if those were looked up.

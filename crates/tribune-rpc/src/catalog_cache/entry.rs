@@ -196,7 +196,9 @@ impl CatalogSlice {
 impl CachedContent {
     pub(super) fn records(&self) -> FederatedRecords {
         match self {
-            Self::Slice(slice) => FederatedRecords { parts: vec![slice.records.clone()], unreachable: Vec::new() },
+            Self::Slice(slice) => {
+                FederatedRecords { parts: vec![slice.records.clone()], ..FederatedRecords::default() }
+            }
             Self::Lookup(lookup) => lookup.update.records.clone(),
         }
     }

@@ -192,3 +192,33 @@ fn a_drain_of_an_unknown_datacenter_refers_to_the_list() {
         assert!(output.code == 1 && output.err.contains("nope: no datacenter has this name. To list"), "{output:?}");
     }
 }
+
+#[test]
+fn hidden_keys_are_not_reported_as_absent() {
+    let node = start();
+    for key in ["app/public", "app/secret/a"] {
+        assert_eq!(node.run(&format!("kv put {key} 1")).code, 0);
+    }
+    let rules = r#"key_prefix "app/" { policy = "read" } key_prefix "app/secret/" { policy = "deny" }"#;
+    let partial = create_token(&node, "partial", rules);
+    for line in [
+        format!("kv get -token={partial} -recurse app/secret/"),
+        format!("kv get -token={partial} -keys -format=json app/secret/"),
+        format!("kv export -token={partial} app/"),
+        "kv get -token=anonymous -keys".to_owned(),
+        "kv export -token=anonymous".to_owned(),
+        // The result must not tell an anonymous caller whether keys exist.
+        "kv export -token=anonymous none/".to_owned(),
+    ] {
+        let output = node.run(&line);
+        assert!(
+            output.code == 1 && output.out.is_empty() && output.err.contains("not permitted"),
+            "{line}: {output:?}"
+        );
+    }
+
+    let listed = node.run(&format!("kv get -token={partial} -recurse app/"));
+    assert!(listed.code == 0 && listed.out == "app/public:1\n" && listed.err.contains("incomplete"), "{listed:?}");
+    let exported = node.run(&format!("kv export -token={partial} app/public"));
+    assert_eq!((exported.code, &parse(&exported.out)[0]["key"]), (0, &json!("app/public")));
+}

@@ -21,7 +21,7 @@ fn the_log_lines_of_one_request_id_state_the_cause_of_its_answer() {
     let client = verbose("client").joined(&server.invite("-client"));
     let quiet = Machine::new("quiet").joined(&server.invite("-client"));
     let reader = step("create a token", || server.operator().create_token("reader", READ_ALL));
-    let rules = r#"service "web" { policy = "read" }"#;
+    let rules = r#"service "web" { policy = "read" } node "another" { policy = "read" }"#;
     let limited = step("create a token", || server.operator().create_token("limited", rules));
     step("register", || remote.operator().register("web", "10.2.0.1"));
     let application = client.with_token(&reader.secret);

@@ -58,7 +58,7 @@ fn requests_need_the_permissions_of_their_v1_equivalents() {
 
         wait_for_list(node, &format!("web&accessToken={token}"), &[80]);
         let list = format!("ns/instance/list?serviceName=web&accessToken={without_nodes}");
-        assert_response(&send(node, "GET", &list, &[]), 403, "their nodes");
+        assert_response(&send(node, "GET", &list, &[]), 403, "node:read");
         assert_response(&send(node, "GET", "ns/service/list", &[("accessToken", &only_nodes)]), 403, "service:read");
         assert!(!node.log().contains(&token));
         drop(client);

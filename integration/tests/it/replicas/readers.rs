@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{RData, RecordType};
 use tokio::runtime::Runtime;
+use tribune_integration::agent::extended_error;
 use tribune_integration::{DnsProbe, Request, Response, XdsSubscription};
 
 use super::get;
@@ -26,8 +27,14 @@ pub(crate) type Reader<T = Ports> = Box<dyn Fn() -> Result<T>>;
 
 /// Queries `NAME.consul` over TCP, with the agent's DNS token.
 pub(super) fn query_srv(agent: SocketAddr, name: &str) -> Result<Message> {
-    let response = DnsProbe::new(agent).query_tcp(&format!("{name}.consul."), RecordType::SRV)?;
+    let probe = DnsProbe::new(agent);
+    let name = format!("{name}.consul.");
+    let response = probe.query_tcp(&name, RecordType::SRV)?;
     let code = response.metadata.response_code;
+    // Extended DNS Error 18 says that the token may read nothing.
+    if code == ResponseCode::ServFail && extended_error(&probe.query(&name, RecordType::SRV)?) == Some(18) {
+        return Ok(response);
+    }
     ensure!(matches!(code, ResponseCode::NoError | ResponseCode::NXDomain), "{code}");
     Ok(response)
 }

@@ -79,7 +79,7 @@ fn replicated_services_survive_a_restart_during_a_partition() {
     for agent in &agents {
         wait("the change was persisted", || agent.resolves_stale("last.service.hub", &["10.2.0.1", "10.2.0.2"]));
         wait("?cached is served with its age", || has_age(&agent.using(&reader).finds(CACHED, &NODES)?));
-        step("permissions apply offline", || agent.using(&outsider).finds(CACHED, &[]));
+        step("permissions apply offline", || agent.using(&outsider).fails("GET", CACHED, 403, "service:read"));
         // Only the primary could tell it from a token that was created during the partition, so the status may be 500.
         step("the revoked token stays revoked", || {
             let status = agent.using(&revoked).send("GET", CACHED, &Value::Null)?.status;

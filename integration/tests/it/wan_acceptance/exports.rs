@@ -82,7 +82,7 @@ fn a_restricted_datacenter_reads_only_exports_whatever_its_token() {
         wait("the export resolves", || agent.resolves("billing.service.hub", BILLING));
         wait("a reader sees it", || agent.using(&reader).finds(HEALTH, BILLING).map(drop));
         step("with its checks", || contains(&agent.get("/v1/health/checks/billing?dc=hub")?.text(), &["passing"]));
-        wait("the token must allow the read too", || agent.using(&outsider).finds(HEALTH, &[]).map(drop));
+        wait("the token must allow the read too", || agent.using(&outsider).fails("GET", HEALTH, 403, "service:read"));
     }
     step("another datacenter is not restricted", || office.finds("/v1/health/service/payroll?dc=hub", PAYROLL));
     step("the API lists the export", || contains(&hub.get("/v1/exported-services")?.text(), &["billing", "shop-"]));

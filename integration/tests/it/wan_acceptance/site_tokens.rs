@@ -75,6 +75,14 @@ fn lagging_acls_hold_back_only_the_affected_tokens() {
     }
 }
 
+/// Checks that a read of a service names the missing permission in every mode.
+fn is_denied(agent: &Agent, target: &str) -> Result<()> {
+    for mode in READ_MODES {
+        agent.fails("GET", &format!("{target}{mode}"), 403, "lacks permission 'service:read'")?;
+    }
+    Ok(())
+}
+
 #[test]
 #[ignore = "slow; run .ci/run"]
 fn a_local_token_discovers_remote_services_but_reads_no_keys() {
@@ -99,8 +107,8 @@ fn a_local_token_discovers_remote_services_but_reads_no_keys() {
 
         let limited = agent.using(&remote_only);
         wait("a policy for dc1 applies", || limited.finds_in_all_modes(HEALTH, &[WEB]));
-        wait("only as far as its rules go", || limited.finds_in_all_modes("/v1/health/service/payroll?dc=dc1", &[]));
-        wait("a policy for dc2 does not", || agent.using(&local_only).finds_in_all_modes(HEALTH, &[]));
+        wait("only as far as its rules go", || is_denied(&limited, "/v1/health/service/payroll?dc=dc1"));
+        wait("a policy for dc2 does not", || is_denied(&agent.using(&local_only), HEALTH));
         for mode in READ_MODES {
             let target = format!("{HEALTH}{mode}");
             step("an unknown token is refused", || {
@@ -114,7 +122,7 @@ fn a_local_token_discovers_remote_services_but_reads_no_keys() {
         }
     }
     for anonymous in lab.agents(1) {
-        step("a request without a token finds nothing", || anonymous.finds_in_all_modes(HEALTH, &[]));
+        step("a request without a token is denied", || is_denied(&anonymous, HEALTH));
     }
 }
 
@@ -138,7 +146,7 @@ fn a_local_token_of_a_restricted_site_reads_the_exports() {
         step("nodes are forbidden", || agent.fails("GET", "/v1/catalog/nodes?dc=hq", 403, "restricted"));
     }
     for anonymous in lab.agents(1) {
-        step("the site's ACLs apply", || anonymous.finds_in_all_modes("/v1/health/service/web?peer=hq", &[]));
+        step("the site's ACLs apply", || is_denied(&anonymous, "/v1/health/service/web?peer=hq"));
     }
 }
 

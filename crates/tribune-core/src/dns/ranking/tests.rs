@@ -51,7 +51,7 @@ fn draft(instances_min: usize, instances: &str, record_type: RecordType) -> Answ
     let parts: Vec<_> = numbered.map(|(at, text)| datacenter(&format!("dc{}", at + 1), at * 10, text)).collect();
     let name = if parts.len() > 1 { "web.service._all.consul" } else { "web.service.dc1.consul" };
     let question = DnsQuestion { name: DomainName::parse(name).unwrap(), record_type };
-    let records = FederatedRecords { parts, unreachable: Vec::new() };
+    let records = FederatedRecords { parts, ..FederatedRecords::default() };
     draft_from_records(&question, &records, &zone(instances_min), false, [127, 0, 0, 1].into()).unwrap()
 }
 

@@ -58,7 +58,12 @@ fn contents(state: &State, topic: &Topic, authority: &Authority) -> Vec<String> 
     let view = state.view(authority);
     let Topic::Service(name) = topic else { return view.nodes().map(|node| format!("{:?}", node.node())).collect() };
     let instances = view.instances(name.as_str());
-    instances.map(|it| format!("{:?}", (it.node, it.service, it.checks().collect::<Vec<_>>()))).collect()
+    let mut described = Vec::new();
+    for instance in instances {
+        let checks: Vec<_> = instance.checks().map(|it| (it.node, it.check, it.service)).collect();
+        described.push(format!("{:?}", (instance.node, instance.service, checks)));
+    }
+    described
 }
 
 /// Returns a token that reads the service `web` and these nodes, each in this spelling only.

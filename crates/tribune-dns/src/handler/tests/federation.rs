@@ -79,7 +79,7 @@ impl FederatedServer {
 
     fn script(&self, parts: Vec<FoundRecords>, unreachable: &[&str]) {
         let unreachable = unreachable.iter().map(|name| DatacenterName::new(*name).unwrap()).collect();
-        *self.remote.records.lock() = Some(FederatedRecords { parts, unreachable });
+        *self.remote.records.lock() = Some(FederatedRecords { parts, unreachable, is_unreadable: false });
     }
 
     fn apply(&mut self, command: &Command) {
@@ -326,7 +326,7 @@ async fn a_client_agent_fails_over_when_its_slice_has_the_default_group() {
         let agent = handler_for(sources, config);
         assert_eq!(resolve(&agent, "web.service.consul").await.0, SERVFAIL);
         let parts = vec![part("fra", &["10.2.0.1"])];
-        *remote.records.lock() = Some(FederatedRecords { parts, unreachable: Vec::new() });
+        *remote.records.lock() = Some(FederatedRecords { parts, ..FederatedRecords::default() });
         assert_eq!(resolve(&agent, "web.service.consul").await, (0, vec!["10.2.0.1".to_owned()], !cached));
     }
 }

@@ -53,7 +53,7 @@ impl<'a> CheckWithService<'a> {
             check: &self.check,
             service: self.service,
             indexes: (0, 0),
-            secrets: SecretVisibility::Masked,
+            secrets: Some(SecretVisibility::Masked),
         }
     }
 }

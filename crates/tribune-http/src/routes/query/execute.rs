@@ -34,6 +34,8 @@ pub(super) struct QueryRendering {
     criteria: ServiceQuery,
     near: Option<NearNode>,
     addresses: AddressTranslation,
+    /// The caller, if it may be shown the secrets of checks. Never the query's own token, with which anyone can run it.
+    secret_reader: Option<Authority>,
 }
 
 impl QueryRendering {
@@ -49,7 +51,7 @@ impl QueryRendering {
         let near = read.query.get_non_empty("near").unwrap_or(&query.service.near);
         let origin = QueryOrigin { node, client: client_address(call) };
         let near = NearNode::resolve(records.state.view(&records.authority), near, &origin);
-        Self { records, criteria: query.service.clone(), near, addresses }
+        Self { records, criteria: query.service.clone(), near, addresses, secret_reader: None }
     }
 
     /// Returns the node by whose distance the instances are sorted.
@@ -59,7 +61,7 @@ impl QueryRendering {
 
     /// Renders at most `limit` instances. `seed` seeds the shuffle.
     pub(super) fn render(&self, seed: u64, limit: usize) -> Result<Vec<u8>, ApiError> {
-        let view = self.records.state.view(&self.records.authority);
+        let view = self.records.state.view(&self.records.authority).with_secret_reader(self.secret_reader.as_ref());
         let instances = select_instances(view, &self.criteria, self.near.as_ref(), seed).into_iter().take(limit);
         let datacenter = self.records.datacenter.as_str();
         let addresses = self.addresses;
@@ -71,10 +73,15 @@ impl QueryRendering {
 
     /// Returns the body of the response, with the instances shuffled and limited.
     pub(super) async fn into_body(
-        self,
+        mut self,
         read: &DatacenterRead,
         query: &PreparedQueryDefinition,
+        caller: &Authority,
     ) -> Result<QueryExecuteResponse, Error> {
+        // The caller's rules are those for this datacenter.
+        if self.records.datacenter == read.dc.config.name {
+            self.secret_reader = Some(caller.clone());
+        }
         let seed = read.dc.jitter.next_random();
         let limit = parse_limit(&read.query)?;
         let is_large = is_large(&self.records.state, &Topic::Service(FoldedName::new(&query.service.service)));
@@ -110,6 +117,7 @@ pub(super) async fn execute_query(read: &DatacenterRead, call: ForwardedCall, na
     let seen = read.options.index;
     let is_unchanged = seen > Index(0) && query_topics(&query).visible_index(state.view(&authority)) <= seen;
     if is_unchanged && stays_local(read, &state, &query)? {
+        authority.require_instance_read(&FoldedName::new(&query.service.service))?;
         drop(state);
         let until = Instant::now() + read.dc.jitter.add_to(read.options.wait);
         let topics = query_topics(&query);
@@ -132,6 +140,7 @@ pub(super) async fn execute_query(read: &DatacenterRead, call: ForwardedCall, na
         return Box::pin(execute_with_failover(read, &call, name, state)).await;
     }
 
+    authority.require_instance_read(&FoldedName::new(&query.service.service))?;
     let index = query_topics(&query).visible_index(state.view(&authority));
     let node = call.origin.node_in(&read.dc.config.name).map(NodeName::folded);
     let is_provisional = state.is_provisional();
@@ -139,7 +148,7 @@ pub(super) async fn execute_query(read: &DatacenterRead, call: ForwardedCall, na
     let acls = ListFilter::new(&caller);
     acls.note_hidden_instances(&records, &query.service.service);
     let rendering = QueryRendering::new(read, &call, node, &query, records, read.query.addresses());
-    let body = rendering.into_body(read, &query).await?;
+    let body = rendering.into_body(read, &query, &caller).await?;
     let mut response = acls.respond(JsonBody::from(json::to_vec(&body, read.query.layout)?));
     read.dc.insert_read_headers(response.headers_mut(), index, &read.options);
     mark_provisional(response.headers_mut(), is_provisional);

@@ -51,7 +51,8 @@ pub(super) async fn execute_with_failover(
     let evaluate = |state, caller| fail_over(read, call, name, state, caller);
     let (FailoverOutcome { query, rendering, failovers, federated, acls }, index) =
         wait_for_content(read, state, evaluate).await?;
-    let body = QueryExecuteResponse { failovers: failovers as u64, ..rendering.into_body(read, &query).await? };
+    let body = rendering.into_body(read, &query, &acls.caller).await?;
+    let body = QueryExecuteResponse { failovers: failovers as u64, ..body };
     let mut response = acls.respond(JsonBody::from(json::to_vec(&body, read.query.layout)?));
     read.dc.insert_read_headers(response.headers_mut(), index, &read.options);
     mark_provisional(response.headers_mut(), federated.shared.entry.key().is_provisional);
@@ -81,6 +82,7 @@ async fn fail_over(
         plan.matches(part)
     };
     let records = plan.run(read.server.remote_catalogs().as_deref(), &matches).await;
+    plan.require_read(read.server.remote_catalogs().as_deref())?;
 
     let watch = plan.remote_watch(&records, &|part| plan.matches(part));
     let order = &plan.order;

@@ -85,8 +85,8 @@ async fn a_repeated_read_applies_the_remote_rights_of_each_token() {
     // Neither token has any rights here, so they share a plan.
     let rules = r#"service "web" { policy = "read" } node "far" { policy = "read" }"#;
     let mut tokens = Vec::new();
-    for name in ["dc2", "dc3"] {
-        manager.put("acl/policy", json!({"Name": name, "Rules": rules, "Datacenters": [name]})).await.json();
+    for (name, rules) in [("far", rules.to_owned()), ("other", rules.replace("far", "other"))] {
+        manager.put("acl/policy", json!({"Name": name, "Rules": rules, "Datacenters": ["dc2"]})).await.json();
         tokens.push(manager.put("acl/token", json!({"Policies": [{"Name": name}]})).await.json());
     }
     let caller = |token: &Value| acl::Caller { node: &node, token: token["SecretID"].as_str().unwrap().to_owned() };
@@ -102,9 +102,12 @@ async fn a_repeated_read_applies_the_remote_rights_of_each_token() {
     assert_eq!((locations(&response.json()).as_str(), marks(&response)), ("far@dc2", ["HIT", "0", ""]));
 
     let token_path = format!("acl/token/{}", tokens[0]["AccessorID"].as_str().unwrap());
-    manager.put(&token_path, json!({"Policies": [{"Name": "dc3"}]})).await.json();
+    manager.put(&token_path, json!({"Policies": [{"Name": "other"}]})).await.json();
     catalogs.store("dc2", &node, None);
     assert_eq!(reader.get(path).await.text(), "[]");
+    manager.put(&token_path, json!({"Policies": []})).await.json();
+    catalogs.store("dc2", &node, None);
+    assert!(reader.get(path).await.text().contains("lacks permission 'service:read'"));
     assert_eq!(manager.request("DELETE", &token_path, "").await.status, 200);
     assert_eq!(reader.get(path).await.status, 403);
 }

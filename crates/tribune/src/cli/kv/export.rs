@@ -4,6 +4,7 @@ use serde::Serialize;
 use tribune_api::kv::ExportedKey;
 use tribune_client::kv::{self, KvPair};
 
+use super::get::{QUERY_FAILURE, not_permitted};
 use super::strip_leading_slash;
 use crate::cli::connection::ScopeArguments;
 use crate::cli::flag::at_most_one;
@@ -21,7 +22,12 @@ pub(in crate::cli) struct KvExportArguments {
 
 pub(super) fn run(arguments: &KvExportArguments) -> CommandResult {
     let prefix = at_most_one(&arguments.prefixes)?.map_or("", |prefix| strip_leading_slash(prefix));
-    succeed_with(format_json(arguments.scope.query("Error querying Consul agent", kv::get_tree(prefix))?)?)
+    let response = arguments.scope.query_response(QUERY_FAILURE, kv::get_tree(prefix))?;
+    // A part of the keys would pass for a backup of all.
+    if response.is_filtered {
+        return Err(not_permitted("export all keys", prefix));
+    }
+    succeed_with(format_json(response.value)?)
 }
 
 /// Formats keys as JSON, indented with tabs so that exports can be diffed.

@@ -1,14 +1,18 @@
 //! `tribune kv get`: shows a value, or keys under a prefix.
 
-use anyhow::bail;
+use anyhow::{anyhow, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use serde::de::DeserializeOwned;
+use tribune_client::ApiQuery;
 use tribune_client::kv::{self, KvPair};
 
 use super::strip_leading_slash;
-use crate::cli::connection::ScopeArguments;
+use crate::cli::connection::{ScopeArguments, suggest_sudo};
 use crate::cli::flag::at_most_one;
 use crate::cli::output::{CommandResult, OutputFormat, succeed_with, succeed_with_json};
+
+pub(super) const QUERY_FAILURE: &str = "Error querying Consul agent";
 
 /// Shows a value, or lists keys under a prefix. JSON output has all metadata, and values in base64.
 #[derive(Debug, clap::Args)]
@@ -43,26 +47,25 @@ pub(super) fn run(arguments: &KvGetArguments) -> CommandResult {
         bail!("Error! Missing KEY argument");
     }
 
-    let failure = "Error querying Consul agent";
     if arguments.keys && arguments.recurse && arguments.detailed && !arguments.format.is_json() {
-        let pairs = arguments.scope.query(failure, kv::get_tree(key))?;
+        let pairs = list(&arguments.scope, key, kv::get_tree(key))?;
         let entries: Vec<String> = pairs.iter().map(|pair| format_metadata(pair) + "\n").collect();
         return succeed_with(entries.join("\n"));
     }
     if arguments.keys {
         let separator = if arguments.recurse { "" } else { arguments.separator.as_str() };
-        let names = arguments.scope.query(failure, kv::list_names(key, separator))?;
+        let names = list(&arguments.scope, key, kv::list_names(key, separator))?;
         return arguments.format.print(&names, |names| names.iter().map(|name| format!("{name}\n")).collect());
     }
     if arguments.recurse {
-        let pairs = arguments.scope.query(failure, kv::get_tree(key))?;
+        let pairs = list(&arguments.scope, key, kv::get_tree(key))?;
         if arguments.format.is_json() {
             return succeed_with_json(&pairs);
         }
         return succeed_with(format_tree(&pairs, arguments));
     }
 
-    let Some(pair) = arguments.scope.query(failure, kv::get(key))?.0 else {
+    let Some(pair) = arguments.scope.query(QUERY_FAILURE, kv::get(key))?.0 else {
         bail!("Error! No key exists at: {key}");
     };
     if arguments.format.is_json() {
@@ -73,6 +76,27 @@ pub(super) fn run(arguments: &KvGetArguments) -> CommandResult {
     let mut rendered = format(&pair, arguments.base64);
     rendered.push(b'\n');
     succeed_with(rendered)
+}
+
+/// Runs a query for the keys under a prefix. The API responds to a hidden prefix as to an empty one, and only marks it.
+fn list<T: DeserializeOwned>(scope: &ScopeArguments, prefix: &str, query: ApiQuery<Vec<T>>) -> anyhow::Result<Vec<T>> {
+    let response = scope.query_response(QUERY_FAILURE, query)?;
+    if response.is_filtered {
+        if response.value.is_empty() {
+            return Err(not_permitted("list the keys", prefix));
+        }
+        eprintln!("The list may be incomplete, because the token is not permitted to read all keys under {prefix:?}.");
+    }
+    Ok(response.value)
+}
+
+/// Returns the error for an `action` that needs keys which ACLs hide.
+pub(super) fn not_permitted(action: &str, prefix: &str) -> anyhow::Error {
+    suggest_sudo();
+    anyhow!(
+        "Error! The token is not permitted to {action} under {prefix:?}. That needs 'key:read' on the whole prefix: \
+         use another token, or a longer prefix."
+    )
 }
 
 fn format_tree(pairs: &[KvPair], arguments: &KvGetArguments) -> Vec<u8> {

@@ -9,14 +9,18 @@ use hickory_proto::rr::RData;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tribune_integration::agent::READ_MODES;
-use tribune_integration::{Federation, Request, Response};
+use tribune_integration::{Federation, Request, Response, TestCluster, eventually};
 
 use super::{Lab, RESTRICTED, ReaderToken, SERVICES, next_site};
+use crate::LIMIT;
 use crate::replicas::readers::{self, Reader};
 use crate::replicas::{get, send};
 
 const RESOURCES: [Resource; 4] =
     [Resource::Health(SERVICES[0]), Resource::Health(SERVICES[1]), Resource::Catalog(SERVICES[0]), Resource::Services];
+
+/// Stands for the body of a read that the rules of its token deny.
+const DENIED: &str = "denied";
 
 /// A reader and the view that it must equal.
 pub(super) struct Replica {
@@ -145,7 +149,7 @@ impl Views {
                 let target = format!("{}?consistent", resource.path());
                 let mut bodies_by_secret: BTreeMap<&str, Value> = BTreeMap::new();
                 for &(site, token, secret) in &readers {
-                    let read = || send(cluster, &get(&target, secret)).json().unwrap();
+                    let read = || read_at_source(cluster, &get(&target, secret));
                     let mut body = bodies_by_secret.entry(secret.as_str()).or_insert_with(read).clone();
                     if lab.is_restricted && site == RESTRICTED && source != site {
                         resource.keep_exported(&mut body, exported);
@@ -171,6 +175,7 @@ impl Resource {
         let is_exported = |service: &str| service == exported || (exported == "*" && service != "consul");
         match self {
             Self::Health(service) | Self::Catalog(service) if is_exported(service) => {}
+            Self::Health(_) | Self::Catalog(_) if *body == DENIED => {}
             Self::Health(_) | Self::Catalog(_) => *body = json!([]),
             Self::Services => body.as_object_mut().unwrap().retain(|service, _| is_exported(service)),
         }
@@ -180,11 +185,7 @@ impl Resource {
 impl Protocol {
     fn read(&self) -> Result<Value> {
         match self {
-            Self::Http(read) => {
-                let response = read()?;
-                ensure!(response.status == 200, "{} {}", response.status, response.text());
-                response.json()
-            }
+            Self::Http(read) => body_of(&read()?),
             Self::Dns(agent, name) => read_srv_records(*agent, name),
             Self::Xds(read) => Ok(sorted(read()?.iter().map(u16::to_string).collect())),
         }
@@ -199,6 +200,25 @@ impl Protocol {
             Self::Xds(_) => sorted(healthy.map(|entry| entry["Service"]["Port"].to_string()).collect()),
         }
     }
+}
+
+fn read_at_source(cluster: &TestCluster, request: &Request) -> Value {
+    let server = cluster.servers().find(|server| cluster.node(*server).running()).unwrap();
+    let mut response = None;
+    eventually("the source has a leader", LIMIT, || {
+        response = request.send(cluster.http(server)).ok().filter(|response| response.status != 500);
+        Ok(response.is_some())
+    })
+    .unwrap();
+    body_of(&response.unwrap()).unwrap()
+}
+
+fn body_of(response: &Response) -> Result<Value> {
+    if response.status == 403 && response.text().contains("lacks permission") {
+        return Ok(DENIED.into());
+    }
+    ensure!(response.status == 200, "{} {}", response.status, response.text());
+    response.json()
 }
 
 /// Returns a polling reader in each mode. Only some resources also get blocking queries, which cost time at each write.
