@@ -1,6 +1,7 @@
 //! Conversion of Consul's request bodies into core types, which happens only here. Input that Consul rejects is
 //! rejected with the same message, so the output is always valid.
 
+mod check_fields;
 mod session;
 mod sidecar;
 mod txn;
@@ -129,7 +130,8 @@ fn service_checks(
     name: &ServiceName,
 ) -> Result<Vec<CheckSpec>, ApiError> {
     let several = bodies.len() > 1;
-    let mut specs = Vec::with_capacity(bodies.len());
+    let mut specs: Vec<CheckSpec> = Vec::with_capacity(bodies.len());
+    let mut ids = BTreeMap::new();
     for (at, body) in bodies.into_iter().enumerate() {
         if !body.status.is_empty() && status_from_text(&body.status).is_none() {
             return Err(ApiError::bad_request("Status for checks must 'passing', 'warning', 'critical'"));
@@ -140,7 +142,12 @@ fn service_checks(
             id => id.to_owned(),
         };
         let name = if body.name.is_empty() { format!("Service '{name}' check") } else { body.name.clone() };
-        specs.push(check_spec(AgentCheckDefinition { name, ..body }, id, Some(service.clone()))?);
+        let spec = check_spec(AgentCheckDefinition { name, ..body }, id, Some(service.clone()))?;
+        if ids.insert(spec.id.folded(), at).is_some_and(|earlier| specs[earlier] != spec) {
+            let text = format!("Invalid check: two checks have the ID {:?}; give each its own", spec.id.as_str());
+            return Err(ApiError::bad_request(text));
+        }
+        specs.push(spec);
     }
     Ok(specs)
 }
@@ -162,6 +169,11 @@ fn check_spec(body: AgentCheckDefinition, id: String, service: Option<InstanceId
         ..CheckSpec::new(id, body.name, body.probe)
     };
     spec.kind().map_err(|reason| ApiError::bad_request(format!("Invalid check: {reason}")))?;
+    // A check with a fault is kept, and does not run.
+    if spec.fault.is_none() {
+        check_fields::refuse_ignored_fields(&spec)
+            .map_err(|reason| ApiError::bad_request(format!("Invalid check: {reason}")))?;
+    }
     Ok(spec)
 }
 

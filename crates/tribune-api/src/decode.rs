@@ -159,16 +159,26 @@ pub fn parse_body(body: &[u8]) -> Result<Value, DecodeError> {
 pub struct ObjectDecoder {
     left: Vec<(String, Value)>,
     known: Vec<&'static str>,
+    requires_units: bool,
 }
 
 impl ObjectDecoder {
     /// Accepts an object, or `null` as an empty one.
     pub fn new(value: Value) -> Result<Self, DecodeError> {
         match value {
-            Value::Object(map) => Ok(Self { left: map.into_iter().collect(), known: Vec::with_capacity(USUAL_KEYS) }),
-            Value::Null => Ok(Self { left: Vec::new(), known: Vec::new() }),
+            Value::Object(map) => Ok(Self {
+                left: map.into_iter().collect(),
+                known: Vec::with_capacity(USUAL_KEYS),
+                requires_units: false,
+            }),
+            Value::Null => Ok(Self { left: Vec::new(), known: Vec::new(), requires_units: false }),
             other => Err(DecodeError::wrong_type(&other, "object")),
         }
+    }
+
+    /// Rejects durations without a unit from now on. A program that writes `30` means nanoseconds, but no person does.
+    pub fn require_units(&mut self) {
+        self.requires_units = true;
     }
 
     /// Takes a field's value, or `None` if it is absent or `null`. If several spellings are present, the first in
@@ -256,7 +266,12 @@ impl ObjectDecoder {
 
     /// Takes a duration as given, which may be negative.
     pub fn take_go_duration(&mut self, keys: &[&'static str]) -> Result<Option<GoDuration>, DecodeError> {
+        let requires_units = self.requires_units;
         self.take_nested(keys, |value| match &value {
+            Value::Number(number) if requires_units && number.as_f64() != Some(0.0) => {
+                let rule = format!("{} needs a unit and quotes, such as \"{number}s\"", keys[0]);
+                Err(DecodeError::from_reason(DecodeReason::Invalid(rule)))
+            }
             Value::String(text) if text.is_empty() => Ok(GoDuration(0)),
             Value::String(text) => {
                 text.parse().map_err(|reason| DecodeError::from_reason(DecodeReason::Duration(reason)))

@@ -112,6 +112,7 @@ fn from_agent(error: tribune_local::Error) -> ApiError {
              'enable_local_script_checks' to true",
         ),
         Local::InvalidCheck { reason, .. } => ApiError::bad_request(format!("Invalid check: {reason}")),
+        Local::CheckIdTaken(id) => ApiError::bad_request(format!("Invalid check: {}", Local::CheckIdTaken(id))),
         other => ApiError::server_error(other.to_string()),
     }
 }

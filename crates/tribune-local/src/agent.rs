@@ -129,10 +129,13 @@ impl LocalAgent {
         let key = RegistryKey::Service(instance.id.folded());
         let (changed, saving) = self.state.update_registry(|registry, now| {
             registry.assign_sidecar_port(&mut instance, &mut checks);
+            for (spec, _) in &checks {
+                refuse_taken_id(registry.view(), &spec.id, Some(&instance.id))?;
+            }
             let put = registry.put_service(&instance, &checks, &self.registrar, existing, now);
             // Submitting under the lock makes concurrent changes reach the disk in the registry's order.
-            (put.changed, permit.submit(put.ops))
-        });
+            Ok::<_, Error>((put.changed, permit.submit(put.ops)))
+        })?;
         if !changed {
             tracing::debug!(service = %instance.id, "skipping the catalog because the registration is unchanged");
         }
@@ -188,6 +191,7 @@ impl LocalAgent {
             {
                 return Err(Error::UnknownService(owner));
             }
+            refuse_taken_id(registry.view(), &spec.id, spec.service_id.as_ref())?;
             let mut put = PutResult::default();
             registry.put_check(spec, kind, &self.registrar, now, &mut put);
             Ok((put.changed, permit.submit(put.ops)))
@@ -361,12 +365,6 @@ impl LocalAgent {
         self.state.denied.list()
     }
 
-    /// Returns the checks from configuration files that were skipped because their service does not exist, each with
-    /// the reason.
-    pub fn orphaned_checks(&self) -> BTreeMap<String, String> {
-        BTreeMap::clone(&self.state.orphaned_checks.load())
-    }
-
     /// Returns the agent's statistics.
     pub fn stats(&self) -> AgentStats {
         let snapshot = self.snapshot();
@@ -457,4 +455,13 @@ impl std::fmt::Debug for LocalAgent {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("LocalAgent").field("stats", &self.stats()).finish()
     }
+}
+
+/// Fails if a check of another owner has this ID. Replacing it would leave that owner in service without its check.
+fn refuse_taken_id(snapshot: &AgentSnapshot, id: &CheckId, owner: Option<&InstanceId>) -> Result<(), Error> {
+    let Some(present) = snapshot.check(id.as_str()) else { return Ok(()) };
+    if present.spec.service_id.as_ref().map(InstanceId::folded) != owner.map(InstanceId::folded) {
+        return Err(Error::CheckIdTaken(id.clone()));
+    }
+    Ok(())
 }

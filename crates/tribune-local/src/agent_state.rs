@@ -1,6 +1,6 @@
 //! Shared agent state: the locked registry and the side effects of changing it (snapshot, disk, alerts, sync).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -63,8 +63,6 @@ pub(crate) struct AgentState {
     pub(crate) syncs: AtomicU64,
     pub(crate) syncs_failed: AtomicU64,
     pub(crate) denied: DeniedRegistrations,
-    /// Checks from configuration files that were skipped because their service does not exist, with the reason.
-    pub(crate) orphaned_checks: ArcSwap<BTreeMap<String, String>>,
     pub(crate) services_changed: watch::Sender<u64>,
     /// Signals each new snapshot.
     pub(crate) snapshot_changed: watch::Sender<()>,
@@ -131,7 +129,6 @@ impl AgentState {
             syncs: AtomicU64::new(0),
             syncs_failed: AtomicU64::new(0),
             denied: DeniedRegistrations::default(),
-            orphaned_checks: ArcSwap::default(),
             services_changed: watch::Sender::new(0),
             snapshot_changed: watch::Sender::default(),
             provisional_targets: watch::Sender::default(),
@@ -275,24 +272,16 @@ impl AgentState {
         }
     }
 
-    /// Returns the checks whose service is also defined or already registered. Skips the others with a warning.
-    fn with_known_services(&self, checks: ValidatedChecks, services: &[ValidatedService]) -> ValidatedChecks {
+    /// Returns the checks whose service is also defined or already registered. The others belong to a service that was
+    /// skipped as invalid: a configuration with any other unknown `service_id` is refused before it gets here.
+    fn with_known_services(&self, mut checks: ValidatedChecks, services: &[ValidatedService]) -> ValidatedChecks {
         let snapshot = self.snapshot();
         let is_known = |id: &InstanceId| {
             services.iter().any(|(service, _)| service.id.folded() == id.folded())
                 || snapshot.service(id.as_str()).is_some()
         };
-        let (known, orphans): (Vec<_>, _) =
-            checks.into_iter().partition(|(spec, _)| spec.service_id.as_ref().is_none_or(is_known));
-        let mut reasons = BTreeMap::new();
-        for (spec, _) in orphans {
-            let service = spec.service_id.as_ref().map_or("", |id| id.as_str());
-            tracing::warn!(check = %spec.id, service, "skipping check: service_id does not match a service on this agent");
-            let reason = format!("service_id {service:?} does not match a service on this agent");
-            reasons.insert(format!("check {}", spec.id), reason);
-        }
-        self.orphaned_checks.store(Arc::new(reasons));
-        known
+        checks.retain(|(spec, _)| spec.service_id.as_ref().is_none_or(is_known));
+        checks
     }
 
     /// Pairs each check with its kind. Fails if any check is invalid or not permitted on this agent.

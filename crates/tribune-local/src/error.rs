@@ -16,6 +16,11 @@ pub enum Error {
     /// The check has no TTL, so clients cannot update it.
     #[error("check {0} is not a TTL check and cannot be updated manually; register it with a TTL")]
     NotTtl(CheckId),
+    /// The ID belongs to a check of another service, or of the node.
+    #[error(
+        "check ID {0} belongs to another service or to the node; choose another ID, or deregister that check first"
+    )]
+    CheckIdTaken(CheckId),
     /// An ephemeral service would replace a persistent registration.
     #[error("instance {0} is persistent; deregister it before registering it as ephemeral")]
     NotEphemeral(InstanceId),

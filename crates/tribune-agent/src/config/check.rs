@@ -3,7 +3,7 @@
 
 use tribune_api::hcl::{ConfigNode, ConfigValue, Diagnostic, SourceLocation, nearest_name};
 
-use super::{Config, ConfigError, KeyEffect};
+use super::{Config, ConfigError, DefinitionKind, KeyEffect};
 
 impl Config {
     /// Records an error for a key. `reason` is appended to the key's name.
@@ -37,6 +37,11 @@ impl Config {
     /// Takes the errors of the definitions skipped so far.
     pub(crate) fn take_left_out(&mut self) -> Vec<Diagnostic> {
         std::mem::take(&mut self.left_out)
+    }
+
+    /// Takes the warnings recorded so far.
+    pub(crate) fn take_warnings(&mut self) -> Vec<Diagnostic> {
+        std::mem::take(&mut self.warnings)
     }
 
     /// Records a warning for a key. `reason` is appended to the key's name.
@@ -85,7 +90,10 @@ impl Config {
         let mut warnings = Vec::new();
         for source in &self.sources {
             match source {
-                Ok(source) => self.check_block(source, "", &mut errors, &mut warnings),
+                Ok(source) => match DefinitionKind::of_request_body(source) {
+                    Some(kind) => errors.push(source.diagnostic(kind.missing_block_advice())),
+                    None => self.check_block(source, "", &mut errors, &mut warnings),
+                },
                 Err(error) => errors.push(error.clone()),
             }
         }

@@ -41,6 +41,25 @@ impl DefinitionKind {
         }
     }
 
+    /// Returns the kind of definition whose fields a source has at its top level, as the body of a request does.
+    pub(super) fn of_request_body(source: &ConfigNode) -> Option<Self> {
+        // No configuration key has this name.
+        if source.find("name").is_empty() {
+            return None;
+        }
+        let entries = source.value.block_entries()?;
+        [Self::Service, Self::Check].into_iter().find(|kind| {
+            let known = kind.known_fields(&[]).unwrap_or_default();
+            entries.iter().all(|(name, _)| known.contains_key(&plain_name(name)))
+        })
+    }
+
+    /// Says how to turn the body of a request into a file.
+    pub(super) fn missing_block_advice(self) -> String {
+        let [key, _] = self.keys();
+        format!("a file needs `{key}` around these fields: {{\"{key}\": {{…}}}} in JSON, or {key} {{ … }} in HCL")
+    }
+
     /// The fields of the block at `path` in a definition.
     fn known_fields(self, path: &[&str]) -> FieldNames {
         let mut known = KNOWN_FIELDS.lock();
@@ -102,10 +121,22 @@ fn rename_fields(kind: DefinitionKind, path: &[&str], node: &ConfigNode, errors:
             add_items(&mut renamed, field, value, items.collect());
         } else {
             let inner = rename_fields(kind, &[path, &[field]].concat(), value, errors);
+            if kind == DefinitionKind::Check && replaces_value(&renamed, field, &inner) {
+                // The decoder rejects this name, so that the check does not run with only one of the two values.
+                renamed.push((format!("{field} (repeated)"), inner));
+                errors.push(value.diagnostic(format!("{name} is set twice in one check; define one check for each")));
+                continue;
+            }
             add_field(&mut renamed, field, inner);
         }
     }
     ConfigNode { location: node.location.clone(), value: ConfigValue::Map(renamed) }
+}
+
+/// Returns whether adding the field would replace another value, instead of extending a block or a list.
+fn replaces_value(entries: &Entries, name: &str, node: &ConfigNode) -> bool {
+    let is_extended = matches!(node.value, ConfigValue::Map(_) | ConfigValue::List(_));
+    !is_extended && entries.iter().any(|(other, present)| other == name && present.value != node.value)
 }
 
 fn list_items(node: &ConfigNode) -> &[ConfigNode] {

@@ -56,7 +56,7 @@ use crate::watch::WatchDefinition;
 pub use acl::{AclSettings, KubernetesAclSettings, LoginSettings};
 pub(crate) use address::{HostAddresses, KeptAddress};
 pub use cluster::{BootstrapMode, ClusterSettings, JoinSettings, NodeRole};
-pub use definitions::read_services;
+pub use definitions::{WrittenDefinitions, read_written_definitions};
 pub(crate) use external_checks::ExternalCheckSettings;
 pub use federation::WanSettings;
 pub use http::HttpSettings;

@@ -132,7 +132,7 @@ fn agent_facts(node: &RunningNode, settings: &Settings) -> AgentFacts {
         foreign_servers,
         blocked_node: blocked_node.into_iter().collect(),
         blocked_by_acls: blocked,
-        left_out: left_out_definitions(node, settings),
+        left_out: left_out_definitions(settings),
         takeover_routes: node.parts.takeover.datacenters.as_ref().map(|it| it.routes()).unwrap_or_default(),
         unapplied_keys: settings.unapplied.clone(),
         without_token: services_without_token(node, settings),
@@ -155,10 +155,9 @@ fn pool_section<'a>(
     named_section(name, entries)
 }
 
-/// Lists the definitions that were skipped as invalid, by location or ID, with the reason.
-pub(super) fn left_out_definitions(node: &RunningNode, settings: &Settings) -> StatsSection {
-    let written = settings.left_out.iter().map(|fault| (fault.location.to_string(), fault.text.clone()));
-    written.chain(node.parts.local_agent.orphaned_checks()).collect()
+/// Lists the definitions that were skipped as invalid, by location, with the reason.
+pub(super) fn left_out_definitions(settings: &Settings) -> StatsSection {
+    settings.left_out.iter().map(|fault| (fault.location.to_string(), fault.text.clone())).collect()
 }
 
 /// Lists the names of the services that are synced to the catalog without a token, keyed by ID.

@@ -78,7 +78,7 @@ impl RunningNode {
         for (key, advice) in &unapplied {
             warn!(%key, %advice, "this key was changed, but a reload cannot apply it");
         }
-        unapplied.extend(left_out_definitions(self, &new));
+        unapplied.extend(left_out_definitions(&new));
 
         if new.named_recursors.is_empty() {
             self.parts.dns_config.replace(new.dns.clone());

@@ -39,7 +39,7 @@ impl DefinitionOrigin {
     /// Takes `Token`. A request is authorized by its own token, so as in Consul the field has no effect there.
     fn take_token(self, object: &mut ObjectDecoder) -> Result<String, DecodeError> {
         let token = object.take_text(&["Token"])?;
-        Ok(if self.is_file() { token } else { String::new() })
+        Ok(if self.is_file() { token.trim().to_owned() } else { String::new() })
     }
 
     /// Decodes a check. In an agent's configuration, a failure yields the check's identity and the error instead.
@@ -216,6 +216,9 @@ impl AgentCheckDefinition {
         origin: DefinitionOrigin,
         id: &[&'static str],
     ) -> Result<Self, DecodeError> {
+        if origin.is_file() {
+            object.require_units();
+        }
         let read = Self {
             id: object.take_text(id)?,
             name: object.take_text(&["Name"])?,
@@ -259,6 +262,10 @@ fn decode_host(value: Value) -> Result<HostCheck, DecodeError> {
     object.finish(())?;
 
     let resource = match name.as_str() {
+        "cpu" | "memory" if !path.is_empty() => {
+            let reason = "Invalid check: Path has no effect without the resource \"disk\"; remove it".to_owned();
+            return Err(DecodeError::from_reason(DecodeReason::Invalid(reason)));
+        }
         "cpu" => HostResource::Cpu,
         "memory" => HostResource::Memory,
         "disk" if path.is_empty() => HostResource::Disk("/".into()),

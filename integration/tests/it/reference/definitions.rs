@@ -77,8 +77,8 @@ fn the_examples_are_valid_and_show_every_kind_of_check() {
                 let file = directory.path().join(format!("{number}.hcl"));
                 fs::write(&file, text).unwrap();
                 let sources = ConfigSources { files: vec![ConfigSource::Path(file)], ..ConfigSources::default() };
-                for service in settings::read_services(&sources).unwrap() {
-                    let service = ServiceDefinition::decode(service, DefinitionOrigin::File).unwrap();
+                for service in settings::read_written_definitions(&sources).unwrap().services {
+                    let service = ServiceDefinition::decode(service.to_json(), DefinitionOrigin::File).unwrap();
                     let checks = ServiceSpec::try_from(service).unwrap().checks;
                     kinds.extend(checks.iter().map(|check| format!("{:?}", check.kind().unwrap())));
                 }

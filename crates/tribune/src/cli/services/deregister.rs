@@ -16,7 +16,7 @@ pub(in crate::cli) struct ServicesDeregisterArguments {
     /// ID of the service to deregister.
     #[arg(long)]
     id: Option<String>,
-    /// Files with a `service` or `services`.
+    /// Files with a `service` or `services`; - for standard input.
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
     #[command(flatten)]
@@ -28,12 +28,12 @@ pub(super) fn run(arguments: &ServicesDeregisterArguments) -> CommandResult {
         (None, true) => bail!("Service deregistration requires at least one argument or -id."),
         (Some(_), false) => bail!("Service deregistration requires arguments or -id, not both."),
         (Some(id), true) => vec![ServiceDefinition { id: id.clone(), ..ServiceDefinition::default() }],
-        (None, false) => definitions::read(&arguments.files)?,
+        (None, false) => definitions::read_without_checks(&arguments.files)?,
     };
     let config = arguments.scope.connection.build_config()?;
     block_on(async {
         for service in &services {
-            let id = if service.id.is_empty() { &service.name } else { &service.id };
+            let id = definitions::id_of(service);
             let failure = format!("Error deregistering service {id:?}");
             let changed = change_service(&config, service, async |client| client.deregister_service(id).await).await?;
             if let Err(error) = changed {

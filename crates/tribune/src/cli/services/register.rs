@@ -15,7 +15,7 @@ use crate::cli::output::{CommandResult, print};
 pub(in crate::cli) struct ServicesRegisterArguments {
     #[command(flatten)]
     service: ServiceFlags,
-    /// Files with a `service` or `services`.
+    /// Files with a `service` or `services`; - for standard input.
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
     #[command(flatten)]
