@@ -12,6 +12,7 @@
 mod check;
 mod definition;
 mod environment;
+mod file_name;
 mod ignored_keys;
 mod image_data_dir;
 #[cfg(test)]
@@ -397,7 +398,7 @@ mod tests {
             assert!(refused.contains(expected), "{refused}");
         };
         check("a.conf", b"", "the file name must end in .hcl or .json");
-        check("a.hcl", b"\xff\xfe", "is not UTF-8 text");
+        check("a.hcl", b"caf\xe9", "is not UTF-8 text");
         check("a.json", b"{\"server\": tru}", "a.json:1:15: invalid JSON");
 
         let files = vec![ConfigSource::Path("/nowhere/a.hcl".into())];

@@ -29,7 +29,6 @@ pub enum ConfigFormat {
 /// Parses a document. The result is always a [`ConfigValue::Map`]. `source` identifies it in errors.
 pub fn parse(text: &str, source: &str, format: ConfigFormat) -> Result<ConfigNode, Diagnostic> {
     let source: Arc<str> = source.into();
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     // Accept empty files, which templates produce when they have nothing to render.
     let format = if text.trim().is_empty() { ConfigFormat::Hcl } else { format };
     if format == ConfigFormat::Json {
@@ -413,7 +412,7 @@ mod tests {
 
     #[test]
     fn empty_file_parses_as_empty_object() {
-        for text in ["", " \n", "\u{feff}"] {
+        for text in ["", " \n"] {
             assert_eq!(parse(text, "x.json", ConfigFormat::Json).unwrap().to_json(), json!({}));
         }
     }

@@ -49,6 +49,7 @@ pub mod health;
 pub mod history;
 pub mod invitation;
 pub mod kv;
+pub mod kv_import;
 pub mod kv_replication;
 mod locality;
 pub mod maintenance;

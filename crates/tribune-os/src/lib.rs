@@ -9,6 +9,7 @@ mod datagram;
 mod disk;
 mod files;
 mod host;
+mod input;
 mod network;
 mod process;
 mod process_tree;
@@ -21,6 +22,10 @@ pub use files::{
     sync_directory,
 };
 pub use host::{HostMemory, boot_id, host_uptime, kernel_version, processor_models};
+pub use input::{
+    DOCUMENT_BYTES_MAX, PEM_FILE_BYTES_MAX, SECRET_FILE_BYTES_MAX, decode_text, open_input, read_bytes, read_text,
+    read_text_file,
+};
 pub use network::{
     EstablishedConnection, Ipv6AddressState, default_interface, established_connections, ipv6_address_states,
     set_unacknowledged_timeout,

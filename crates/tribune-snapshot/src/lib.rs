@@ -16,7 +16,9 @@ mod write;
 
 use serde::{Deserialize, Serialize};
 
-pub use read::{ArchiveContents, ArchiveInspection, RecordKindSize, inspect_archive, read_archive};
+pub use read::{
+    ArchiveContents, ArchiveInspection, RecordKindSize, check_archive_start, inspect_archive, read_archive,
+};
 pub use write::write_archive;
 
 /// Maximum size of a state that is read or written, in bytes. A state with a million instances is smaller.

@@ -83,6 +83,18 @@ pub fn inspect_archive(archive: impl Read) -> Result<ArchiveInspection, ArchiveE
     Ok(ArchiveInspection { meta, kinds, conversion })
 }
 
+/// Checks that `start`, the first kilobytes of a file, can begin an archive of any version of Tribune or Consul.
+pub fn check_archive_start(start: &[u8]) -> Result<(), ArchiveError> {
+    let mut tar = tar::Archive::new(GzDecoder::new(start));
+    let first = tar.entries().map_err(convert_read_error)?.next();
+    let first = first.ok_or_else(|| invalid_archive("the archive is empty".to_owned()))?.map_err(convert_read_error)?;
+    let name = first.path().map_err(convert_read_error)?.to_string_lossy().into_owned();
+    if ![META_FILE, STATE_FILE, SUMS_FILE].contains(&name.as_str()) {
+        return Err(invalid_archive(format!("unexpected file {name:?} in snapshot")));
+    }
+    Ok(())
+}
+
 /// Passes the records of a Tribune state to `take`, or returns the import of a Consul state.
 fn read_either_format(
     archive: impl Read,

@@ -58,7 +58,7 @@ const EDGES: &[(&str, &[&str])] = &[
             "auto-join",
         ],
     ),
-    ("kubernetes", &["core", "api", "net", "client", "auto-join"]),
+    ("kubernetes", &["core", "os", "api", "net", "client", "auto-join"]),
     ("tribune", &["core", "os", "api", "snapshot", "net", "raft", "gossip", "client", "agent"]),
 ];
 /// The top-level modules of `tribune-agent`. Each may use only those before it.

@@ -205,7 +205,9 @@ impl SyncContext<'_> {
         let Some(method) = &arguments.login_method else { return pending().await };
         let credential = || async {
             let path = &arguments.bearer_token_file;
-            let token = tokio::fs::read_to_string(path).await;
+            let file = path.clone();
+            let read = move || tribune_os::read_text_file(file, tribune_os::SECRET_FILE_BYTES_MAX);
+            let token = tokio::task::spawn_blocking(read).await?;
             let token = token.map_err(|error| std::io::Error::other(format!("{}: {error}", path.display())))?;
             let meta = [("sync".to_owned(), self.arguments.cluster.clone())].into();
             Ok(LoginRequest { auth_method: method.clone(), bearer_token: token.trim().to_owned(), meta })

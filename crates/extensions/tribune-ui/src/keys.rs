@@ -209,10 +209,11 @@ pub(crate) async fn import(request: PageRequest, body: Bytes) -> Response {
     let done = async {
         let fields = request.form_token.accept(&body)?;
         let text = fields.get("keys").unwrap_or_default();
-        let keys: Vec<ExportedKey> = serde_json::from_str(text).map_err(|error| ApiFailure {
+        let pairs = tribune_api::kv_import::parse_import(text).map_err(|error| ApiFailure {
             status: StatusCode::BAD_REQUEST,
             text: format!("invalid key export: {error}"),
         })?;
+        let keys: Vec<_> = pairs.into_iter().map(ExportedKey::from).collect();
         for part in keys.chunks(TRANSACTION_OPERATIONS_MAX) {
             let write =
                 |it: &ExportedKey| json!({"KV": {"Verb": "set", "Key": it.key, "Value": it.value, "Flags": it.flags}});

@@ -6,7 +6,6 @@
 //!
 //! The checksum adds no security. It distinguishes a damaged file from a wrong secret, whose remedies differ.
 
-use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
 
@@ -52,11 +51,21 @@ pub struct BackupManifest {
 }
 
 impl DatacenterBackup {
-    /// Reads, authenticates and decrypts a file.
+    /// Returns whether a file that starts with these bytes is a backup.
+    pub fn is_start(bytes: &[u8]) -> bool {
+        bytes.starts_with(FORMAT_LINE)
+    }
+
+    /// Reads, authenticates and decrypts a file, or standard input for `-`.
     pub fn read(file: &Path, secret: &BackupSecret) -> anyhow::Result<Self> {
         let read = || {
             let mut bytes = Vec::new();
-            File::open(file)?.take(BACKUP_BYTES_MAX as u64).read_to_end(&mut bytes)?;
+            let input = tribune_os::open_input(file)?;
+            (&input).take(FORMAT_LINE.len() as u64).read_to_end(&mut bytes)?;
+            // Another kind of file is refused by its start, however large it is.
+            if Self::is_start(&bytes) {
+                input.take(BACKUP_BYTES_MAX as u64).read_to_end(&mut bytes)?;
+            }
             Self::decrypt(bytes, secret)
         };
         read().with_context(|| format!("cannot use {}", file.display()))
@@ -84,7 +93,7 @@ impl DatacenterBackup {
     fn decrypt(mut bytes: Vec<u8>, secret: &BackupSecret) -> anyhow::Result<Self> {
         const DAMAGED: &str = "the backup is damaged or incomplete; copy it again, or use an earlier one";
         ensure!(
-            bytes.starts_with(FORMAT_LINE),
+            Self::is_start(&bytes),
             "the file is damaged, is from a later version, or was not written by `tribune backup save`. For a \
              snapshot, use `tribune snapshot restore`"
         );

@@ -8,6 +8,7 @@ use std::path::Path;
 use anyhow::{Context as _, ensure};
 pub use tribune_api::backup_secret::BackupSecret;
 use tribune_core::acl::TokenSecret;
+use tribune_os::{SECRET_FILE_BYTES_MAX, read_text_file};
 
 use crate::data_dir::owned_files::write_for_agent;
 use crate::data_dir::{BACKUP_SECRET_FILE, CA_FILE, HOST_KEY_FILE};
@@ -21,7 +22,7 @@ pub fn generate_backup_secret() -> BackupSecret {
 pub fn read_backup_secret(data_dir: &Path) -> anyhow::Result<BackupSecret> {
     require_ca(data_dir)?;
     let file = data_dir.join(BACKUP_SECRET_FILE);
-    let read = || anyhow::Ok(BackupSecret::parse(&std::fs::read_to_string(&file)?)?);
+    let read = || anyhow::Ok(BackupSecret::parse(&read_text_file(&file, SECRET_FILE_BYTES_MAX)?)?);
     read().with_context(|| format!("cannot read {} (`tribune backup secret -new` replaces it)", file.display()))
 }
 

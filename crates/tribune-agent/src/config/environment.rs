@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use tribune_api::hcl::{self, ConfigFormat, ConfigNode, ConfigValue, SourceLocation};
 
-use super::sources::{ParsedSource, nest_at_path};
+use super::sources::{ParsedSource, nest_at_path, parse_inline};
 
 const LOCAL_CONFIG: &str = tribune_local::LOCAL_CONFIG_VARIABLE;
 const CONFIG_DIR: &str = "CONSUL_CONFIG_DIR";
@@ -36,9 +36,8 @@ impl ConfigEnvironment {
     /// Reads the environment of this process.
     pub fn of_process() -> Self {
         let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-        let local = variable(LOCAL_CONFIG).map(|value| {
-            into_text(LOCAL_CONFIG, value).and_then(|text| hcl::parse(&text, LOCAL_CONFIG, ConfigFormat::Json))
-        });
+        let local = variable(LOCAL_CONFIG)
+            .map(|value| parse_inline(value.as_encoded_bytes(), LOCAL_CONFIG, ConfigFormat::Json));
         let interfaces = INTERFACE_VARIABLES.into_iter().filter_map(|(name, key)| {
             Some(into_text(name, variable(name)?).map(|interface| interface_address(name, key, &interface)))
         });
@@ -70,7 +69,8 @@ fn interface_address(variable: &str, key: &str, interface: &str) -> ConfigNode {
 }
 
 fn into_text(variable: &str, value: OsString) -> Result<String, hcl::Diagnostic> {
-    value.into_string().map_err(|_| location_of(variable).diagnostic("must be UTF-8 text"))
+    tribune_os::decode_text(value.as_encoded_bytes())
+        .map_err(|_| location_of(variable).diagnostic("must be UTF-8 text"))
 }
 
 fn location_of(variable: &str) -> SourceLocation {

@@ -5,13 +5,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use tribune_api::hcl::{self, ConfigFormat, ConfigNode, ConfigValue, Diagnostic, SourceLocation};
+use tribune_os::{DOCUMENT_BYTES_MAX, decode_text, read_text_file};
 
+use super::file_name::{DirectoryFile, format_of};
 use super::{Config, ConfigEnvironment};
 use crate::data_dir::{ENROLLED_CONFIG_FILE, ENROLLMENT_DIR, locate};
-
-/// Maximum size of a configuration file, enough for 10,000 service definitions. A larger file is probably a mistake,
-/// such as a log file in a configuration directory.
-const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// A source named on the command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,6 +46,14 @@ pub struct ConfigSources {
 /// A parsed source, or the error from reading it.
 pub(super) type ParsedSource = Result<ConfigNode, Diagnostic>;
 
+/// The sources that have been read so far, and a warning for each file that was skipped.
+struct SourceReader {
+    /// Overrides the format implied by file extensions.
+    forced: Option<ConfigFormat>,
+    parsed: Vec<ParsedSource>,
+    warnings: Vec<Diagnostic>,
+}
+
 impl ConfigSources {
     /// Reads all sources. Errors are recorded in the returned configuration.
     pub(crate) fn read(&self) -> Config {
@@ -67,17 +73,20 @@ impl ConfigSources {
         let is_fragment = |source: &&ConfigSource| matches!(source, ConfigSource::Fragment(_));
         let (last, first): (Vec<_>, Vec<_>) = self.files.iter().partition(is_fragment);
         let has_enrolled = enrolled.is_some();
-        let mut parsed = Vec::from_iter(enrolled);
+        let mut reader = SourceReader { forced: self.format, parsed: Vec::from_iter(enrolled), warnings: Vec::new() };
         if let Some(directory) = self.environment.directory.as_ref().filter(|it| !self.names_path(it)) {
-            read_config_dir(directory, self.format, &mut parsed);
+            reader.read_directory(directory);
         }
-        first.into_iter().for_each(|source| read_source(source, self.format, &mut parsed));
-        parsed.extend(self.environment.sources.iter().cloned());
-        last.into_iter().for_each(|source| read_source(source, self.format, &mut parsed));
+        first.into_iter().for_each(|source| reader.read_source(source));
+        reader.parsed.extend(self.environment.sources.iter().cloned());
+        last.into_iter().for_each(|source| reader.read_source(source));
+
+        let SourceReader { mut parsed, warnings, .. } = reader;
         parsed.extend(self.flags.iter().map(|(path, node)| Ok(nest_at_path(path, node.clone()))));
         let text_only = self.text_only;
         let refuses_faults = self.refuses_faults;
-        let mut config = Config { text_only, has_enrolled, refuses_faults, ..Config::new(parsed, self.is_dev) };
+        let mut config =
+            Config { text_only, has_enrolled, refuses_faults, warnings, ..Config::new(parsed, self.is_dev) };
         if let Some(default) = &self.default_data_dir {
             config.apply_image_data_dir(default);
         }
@@ -90,8 +99,9 @@ impl ConfigSources {
             ConfigSource::Path(path) => Some(path),
             ConfigSource::Fragment(_) => None,
         });
+        let is_read = |path: &PathBuf| matches!(DirectoryFile::of(path, self.format), DirectoryFile::Read(_));
         let expand = |path: &PathBuf| match list_dir(path) {
-            Ok(paths) => paths.into_iter().filter(|path| format_of(path, self.format).is_some()).collect(),
+            Ok(paths) => paths.into_iter().filter(is_read).collect(),
             Err(_) => vec![path.clone()],
         };
         self.environment.directory.iter().chain(named).flat_map(expand).collect()
@@ -102,40 +112,51 @@ impl ConfigSources {
     }
 }
 
+impl SourceReader {
+    fn read_source(&mut self, source: &ConfigSource) {
+        match source {
+            ConfigSource::Path(path) if path.is_dir() => self.read_directory(path),
+            ConfigSource::Path(path) => match self.forced.or(format_of(path)) {
+                Some(format) => self.parsed.push(read_file(path, format)),
+                None => {
+                    let advice = "the file name must end in .hcl or .json; otherwise pass -config-format=hcl or json";
+                    self.parsed.push(Err(about_file(path, advice)));
+                }
+            },
+            ConfigSource::Fragment(text) => self.parsed.push(parse_inline(text.as_bytes(), "-hcl", ConfigFormat::Hcl)),
+        }
+    }
+
+    /// Reads a directory's configuration files in name order, skipping other files and subdirectories.
+    fn read_directory(&mut self, dir: &Path) {
+        let paths = match list_dir(dir) {
+            Ok(paths) => paths,
+            Err(error) => return self.parsed.push(Err(about_file(dir, &format!("cannot be listed: {error}")))),
+        };
+        for path in &paths {
+            match DirectoryFile::of(path, self.forced) {
+                DirectoryFile::Read(format) => self.parsed.push(read_file(path, format)),
+                DirectoryFile::Skipped(reason) => {
+                    self.warnings.push(about_file(path, &format!("this file is skipped, because {reason}")));
+                }
+                DirectoryFile::Unrelated => {}
+            }
+        }
+    }
+}
+
+/// Parses the configuration in an argument or a variable, which a shell may have filled from a file.
+pub(super) fn parse_inline(bytes: &[u8], source: &str, format: ConfigFormat) -> ParsedSource {
+    let text = decode_text(bytes).map_err(|error| about_file(Path::new(source), &error.to_string()))?;
+    hcl::parse(&text, source, format)
+}
+
 /// Returns a configuration that contains only `node`, at `path`.
 pub(super) fn nest_at_path(path: &str, node: ConfigNode) -> ConfigNode {
     path.rsplit('.').fold(node, |node, name| {
         let location = node.location.clone();
         ConfigNode { location, value: ConfigValue::Map(vec![(name.to_owned(), node)]) }
     })
-}
-
-/// Parses one source into `parsed`. `forced` overrides the format implied by file extensions.
-fn read_source(source: &ConfigSource, forced: Option<ConfigFormat>, parsed: &mut Vec<ParsedSource>) {
-    match source {
-        ConfigSource::Path(path) if path.is_dir() => read_config_dir(path, forced, parsed),
-        ConfigSource::Path(path) => match format_of(path, forced) {
-            Some(format) => parsed.push(read_file(path, format)),
-            None => parsed.push(refuse_file(
-                path,
-                "the file name must end in .hcl or .json; otherwise pass -config-format=hcl or json",
-            )),
-        },
-        ConfigSource::Fragment(text) => parsed.push(hcl::parse(text, "-hcl", ConfigFormat::Hcl)),
-    }
-}
-
-/// Reads a directory's configuration files in name order, skipping other files and subdirectories.
-fn read_config_dir(dir: &Path, forced: Option<ConfigFormat>, parsed: &mut Vec<ParsedSource>) {
-    let paths = match list_dir(dir) {
-        Ok(paths) => paths,
-        Err(error) => return parsed.push(refuse_file(dir, &format!("cannot be listed: {error}"))),
-    };
-    for path in &paths {
-        if let Some(format) = format_of(path, forced) {
-            parsed.push(read_file(path, format));
-        }
-    }
 }
 
 /// Lists a directory in name order, without its subdirectories.
@@ -147,30 +168,11 @@ pub(crate) fn list_dir(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
 }
 
 fn read_file(path: &Path, format: ConfigFormat) -> ParsedSource {
-    let length = fs::metadata(path).map_or(0, |metadata| metadata.len());
-    if length > FILE_BYTES_MAX {
-        return refuse_file(
-            path,
-            &format!("is {length} bytes long; the limit for a configuration file is {FILE_BYTES_MAX}"),
-        );
-    }
-    match fs::read(path).map(String::from_utf8) {
-        Ok(Ok(text)) => hcl::parse(&text, &path.display().to_string(), format),
-        Ok(Err(_)) => refuse_file(path, "is not UTF-8 text; save it in that encoding"),
-        Err(error) => refuse_file(path, &format!("cannot be read: {error}")),
-    }
+    let text = read_text_file(path, DOCUMENT_BYTES_MAX);
+    let text = text.map_err(|error| about_file(path, &format!("cannot be read: {error}")))?;
+    hcl::parse(&text, &path.display().to_string(), format)
 }
 
-fn format_of(path: &Path, forced: Option<ConfigFormat>) -> Option<ConfigFormat> {
-    match path.extension().and_then(|extension| extension.to_str()) {
-        _ if forced.is_some() => forced,
-        Some("hcl") => Some(ConfigFormat::Hcl),
-        Some("json") => Some(ConfigFormat::Json),
-        _ => None,
-    }
-}
-
-fn refuse_file(path: &Path, text: &str) -> ParsedSource {
-    let location = SourceLocation { source: path.display().to_string().into(), line: 0, column: 0 };
-    Err(Diagnostic { location, text: text.to_owned() })
+fn about_file(path: &Path, text: &str) -> Diagnostic {
+    SourceLocation { source: path.display().to_string().into(), line: 0, column: 0 }.diagnostic(text)
 }

@@ -31,7 +31,7 @@ pub(crate) trait ConfigType: Default + 'static {
 /// A map of names to string values.
 pub(crate) type TextMap = BTreeMap<String, String>;
 
-/// A string that is never displayed, not even in errors.
+/// A string that is never displayed, not even in errors. Whitespace around it is an accident of pasting, and is removed.
 #[derive(Clone, Default)]
 pub(crate) struct SecretText(pub(crate) String);
 
@@ -91,7 +91,7 @@ impl ConfigType for SecretText {
         let ConfigValue::Text(text) = written.unwrap_single_item() else {
             return Err(format!("must be a string, not {}", written.kind_name()));
         };
-        self.0.clone_from(text);
+        text.trim().clone_into(&mut self.0);
         Ok(())
     }
 }

@@ -245,7 +245,9 @@ fn restore_policy(builtin: AclPolicy, acl: &AclTable) -> Option<AclChange> {
 
 /// Reads the reset index that an operator has written to the data directory to allow another ACL bootstrap.
 pub(crate) async fn read_bootstrap_reset(data_dir: &Path) -> Option<Index> {
-    let text = tokio::fs::read_to_string(data_dir.join(BOOTSTRAP_RESET_FILE)).await.ok()?;
+    let file = data_dir.join(BOOTSTRAP_RESET_FILE);
+    let read = move || tribune_os::read_text_file(file, tribune_os::SECRET_FILE_BYTES_MAX).ok();
+    let text = tokio::task::spawn_blocking(read).await.ok()??;
     text.trim().parse().ok().map(Index)
 }
 

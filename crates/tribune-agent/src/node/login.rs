@@ -11,6 +11,7 @@ use tribune_client::acl::LoginRequest;
 use tribune_client::circuit_breaker::BreakerThresholds;
 use tribune_client::{Client, ClientTls, Config};
 use tribune_core::acl::TokenSecret;
+use tribune_os::{PEM_FILE_BYTES_MAX, SECRET_FILE_BYTES_MAX, read_text_file};
 
 use super::RunningNode;
 use crate::config::list_dir;
@@ -64,7 +65,8 @@ impl RunningNode {
 
         let credential = || async {
             let path = &login.bearer_token_file;
-            let token = tokio::fs::read_to_string(path).await;
+            let file = path.clone();
+            let token = tokio::task::spawn_blocking(move || read_text_file(file, SECRET_FILE_BYTES_MAX)).await?;
             let token = token.map_err(|error| io::Error::other(format!("{}: {error}", path.display())))?;
             let meta = [("node".to_owned(), settings.identity.name.to_string())].into();
             Ok(LoginRequest { auth_method: login.method.clone(), bearer_token: token.trim().to_owned(), meta })
@@ -78,6 +80,7 @@ impl RunningNode {
         let settings = self.settings.load();
         let Some(files) = settings.tls.files.as_ref().filter(|_| login.address.is_some()) else { return Vec::new() };
         let in_dir = files.ca_path.iter().flat_map(|dir| list_dir(dir).unwrap_or_default());
-        files.ca_file.iter().cloned().chain(in_dir).map(|path| std::fs::read(path).unwrap_or_default()).collect()
+        let read = |path| read_text_file(path, PEM_FILE_BYTES_MAX).unwrap_or_default().into_bytes();
+        files.ca_file.iter().cloned().chain(in_dir).map(read).collect()
     }
 }

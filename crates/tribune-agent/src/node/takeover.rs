@@ -153,7 +153,11 @@ impl TakeoverParts {
 
 fn create_clients(api: &ConsulApiSettings) -> anyhow::Result<Vec<ConsulApi>> {
     let read = |path: &String| {
-        (!path.is_empty()).then(|| fs::read(path).with_context(|| format!("cannot read {path}"))).transpose()
+        if path.is_empty() {
+            return anyhow::Ok(None);
+        }
+        let text = tribune_os::read_text_file(path, tribune_os::PEM_FILE_BYTES_MAX);
+        Ok(Some(text.with_context(|| format!("cannot read {path}"))?.into_bytes()))
     };
     let tls = ClientTls {
         authorities: read(&api.ca_file)?.into_iter().collect(),

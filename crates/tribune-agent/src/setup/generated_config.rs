@@ -1,7 +1,7 @@
 //! Reads back the configuration file that `init` or `join` has written. An operator may have edited or reformatted it.
 
+use std::io;
 use std::path::Path;
-use std::{fs, io};
 
 use anyhow::Context as _;
 use tribune_api::hcl::{self, ConfigFormat, ConfigNode, ConfigValue};
@@ -19,7 +19,7 @@ impl GeneratedConfig {
     /// Reads the file in `dir`. Returns `None` if there is none.
     pub(super) fn read(dir: &Path) -> anyhow::Result<Option<Self>> {
         let file = dir.join(ENROLLED_CONFIG_FILE);
-        let text = match fs::read_to_string(&file) {
+        let text = match tribune_os::read_text_file(&file, tribune_os::DOCUMENT_BYTES_MAX) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.with_context(|| format!("cannot read {}; run this as root", file.display()))?,
         };

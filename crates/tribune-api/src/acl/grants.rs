@@ -142,7 +142,8 @@ fn merge_services(services: &[(String, Vec<String>)], owner: GrantOwner) -> Resu
             return Err(ApiError::server_error(text));
         }
         if !is_identity_name(name) {
-            return Err(ApiError::server_error(format!("Service identity {name:?} has an invalid name. {NAME_CHARS}")));
+            let text = format!("Service identity {name:?} has an invalid name. {}", broken_name_rule(name));
+            return Err(ApiError::server_error(text));
         }
 
         if owner == (GrantOwner::Token { is_local: true }) && !datacenters.is_empty() {
@@ -162,13 +163,24 @@ fn merge_services(services: &[(String, Vec<String>)], owner: GrantOwner) -> Resu
         .collect())
 }
 
+/// Describes the rule that the name of an identity breaks.
+fn broken_name_rule(name: &str) -> String {
+    if name.bytes().any(|byte| byte.is_ascii_uppercase()) {
+        format!("{NAME_CHARS}, and the name must be in lower case")
+    } else {
+        NAME_CHARS.to_owned()
+    }
+}
+
 fn merge_nodes(nodes: &[(String, String)], owner: GrantOwner) -> Result<Vec<NodeIdentity>, ApiError> {
     let mut merged = BTreeSet::new();
     for (node, datacenter) in nodes {
         let refusal = match (node.as_str(), datacenter.as_str()) {
             ("", _) => format!("Node identity is missing the node name field {}", owner.error_suffix()),
             (_, "") => format!("Node identity is missing the datacenter field {}", owner.error_suffix()),
-            (node, _) if !is_node_identity_name(node) => format!("Node identity has an invalid name. {NAME_CHARS}"),
+            (node, _) if !is_node_identity_name(node) => {
+                format!("Node identity has an invalid name. {}", broken_name_rule(node))
+            }
             _ => {
                 merged.insert(NodeIdentity { node: node.into(), datacenter: datacenter.into() });
                 continue;

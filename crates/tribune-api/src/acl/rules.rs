@@ -51,6 +51,7 @@ pub fn parse_rules(text: &str) -> Result<Vec<Rule>, InvalidRules> {
 pub fn lint_rules(text: &str, source: &str) -> Result<Vec<Diagnostic>, InvalidRules> {
     let mut reader = RuleReader::read(text, source)?;
     reader.check_prefixes();
+    reader.check_wildcards();
     reader.check_repeated_rules();
     if reader.rules.is_empty() && reader.warnings.is_empty() {
         let location = SourceLocation { source: source.into(), line: 1, column: 1 };
@@ -70,6 +71,8 @@ struct RuleReader {
 impl RuleReader {
     fn read(text: &str, source: &str) -> Result<Self, InvalidRules> {
         let format = if text.trim_start().starts_with('{') { ConfigFormat::Json } else { ConfigFormat::Hcl };
+        // Clients copy a file into the JSON of a request as it is, and such rules are stored.
+        let text = text.strip_prefix('\u{feff}').unwrap_or(text);
         let parsed = hcl::parse(text, source, format).map_err(|error| broken_text(&error.location, &error.text))?;
         let mut reader = Self::default();
         let mut values = BTreeMap::new();
@@ -199,6 +202,18 @@ impl RuleReader {
                 .diagnostic(format!("the prefix {name:?} also matches \"{name}x\"; did you mean \"{name}/\"?"))
         });
         self.warnings.extend(warnings.collect::<Vec<_>>());
+    }
+
+    /// Warns about names with `*`, which matches only itself.
+    fn check_wildcards(&mut self) {
+        for (rule, location) in &self.rules {
+            let Some((prefix, _)) = rule.name.split_once('*') else { continue };
+            // An intention shares the name of its service rule.
+            if rule.resource != Resource::Intention {
+                let text = format!("\"*\" is not a wildcard; did you mean {}_prefix {prefix:?}?", rule.resource);
+                self.warnings.push(location.clone().diagnostic(text));
+            }
+        }
     }
 
     /// Warns about overridden rules: only the strongest rule for a name applies.

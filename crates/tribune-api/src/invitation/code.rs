@@ -60,6 +60,9 @@ pub enum InvalidInvitation {
     /// The length, the encoding or the checksum is wrong.
     #[error("the invitation was altered or truncated: copy the whole line again")]
     Altered,
+    /// The text has different invitations.
+    #[error("there are several invitations here: keep only the one for this host")]
+    Several,
     /// The checksum is right, but the named field is not.
     #[error("the invitation has an invalid {0}: create a new one with `tribune invite`")]
     InvalidField(&'static str),
@@ -71,14 +74,41 @@ impl InvitationCode {
         wrap_body(&self.to_body())
     }
 
-    /// Parses an invitation. Ignores whitespace around it, and does not check whether it has expired.
+    /// Finds the invitation in a text as people paste it: wrapped, quoted, or among other lines. Does not check whether
+    /// it has expired.
     pub fn parse(text: &str) -> Result<Self, InvalidInvitation> {
-        let text = text.trim();
-        let encoded = text.strip_prefix(PREFIX).ok_or(InvalidInvitation::NotAnInvitation)?;
-        if text.len() > INVITATION_BYTES_MAX {
-            return Err(InvalidInvitation::Altered);
+        // Whatever is outside the alphabet, such as a line break or the `> ` of a reply, only separates words.
+        let is_separator = |character: char| !character.is_ascii_alphanumeric() && !matches!(character, '-' | '_');
+        let mut joined = String::new();
+        let mut word_ends = Vec::new();
+        for word in text.split(is_separator).filter(|word| !word.is_empty()) {
+            joined.push_str(word);
+            word_ends.push(joined.len());
         }
 
+        let starts: Vec<usize> = joined.match_indices(PREFIX).map(|(start, _)| start).collect();
+        let mut found =
+            Err(if starts.is_empty() { InvalidInvitation::NotAnInvitation } else { InvalidInvitation::Altered });
+        for (number, &start) in starts.iter().enumerate() {
+            let next = starts.get(number + 1).copied().unwrap_or(joined.len());
+            let possible_ends = start + PREFIX.len()..=next.min(start + INVITATION_BYTES_MAX);
+            // Only the checksum shows with which word the invitation ends.
+            for &end in word_ends.iter().filter(|end| possible_ends.contains(end)) {
+                match Self::decode(&joined[start + PREFIX.len()..end]) {
+                    Ok(code) if found.as_ref().is_ok_and(|first| *first != code) => {
+                        return Err(InvalidInvitation::Several);
+                    }
+                    Ok(code) => found = Ok(code),
+                    Err(InvalidInvitation::Altered) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        found
+    }
+
+    /// Decodes what follows the prefix.
+    fn decode(encoded: &str) -> Result<Self, InvalidInvitation> {
         let bytes = BASE64_URL_SAFE_NO_PAD.decode(encoded).map_err(|_| InvalidInvitation::Altered)?;
         let (body, checksum) = bytes.split_last_chunk::<4>().ok_or(InvalidInvitation::Altered)?;
         if crc32fast::hash(body) != u32::from_le_bytes(*checksum) {
@@ -210,6 +240,22 @@ mod tests {
             assert!(!format!("{code:?}").contains(code.secret.expose_secret()));
             assert_eq!(InvitationCode::parse(&format!(" {line}\r\n")), Ok(code));
         }
+    }
+
+    #[test]
+    fn a_pasted_invitation_is_found() {
+        let [code, other, ..] = examples();
+        let line = code.encode();
+        for (width, separator) in [(line.len(), ""), (72, "\n"), (72, "\r\n> "), (10, " \\\n  ")] {
+            let parts: Vec<_> = line.as_bytes().chunks(width).map(String::from_utf8_lossy).collect();
+            for pattern in
+                ["@", "> @", "\"@\"", "```text\n@\n```", "cat tribune-invite-dc2\n@\nThe invitation is", "@ @"]
+            {
+                let text = pattern.replace('@', &parts.join(separator));
+                assert_eq!(InvitationCode::parse(&text).as_ref(), Ok(&code), "{text}");
+            }
+        }
+        assert_eq!(InvitationCode::parse(&format!("{line}\n{}", other.encode())), Err(InvalidInvitation::Several));
     }
 
     #[test]

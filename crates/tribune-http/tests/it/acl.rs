@@ -352,7 +352,8 @@ async fn invalid_tokens_return_consul_errors() {
             "acl/token",
             json!({"ServiceIdentities": [{"ServiceName": "Web"}]}),
             500,
-            "Service identity \"Web\" has an invalid name. Only alphanumeric characters, '-' and '_' are allowed",
+            "Service identity \"Web\" has an invalid name. Only alphanumeric characters, '-' and '_' are allowed, and \
+             the name must be in lower case",
         ),
         (
             "acl/token",

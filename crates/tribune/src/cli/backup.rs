@@ -5,11 +5,9 @@ mod retention;
 mod save;
 pub(super) mod schedule;
 
-use std::fs::File;
-use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use tribune_agent::backup::{BackupSecret, BackupSource, DatacenterBackup, generate_backup_secret, read_backup_secret};
 use tribune_agent::data_dir::OPERATOR_SOCKET_FILE;
 use tribune_client::agent::{self, AgentSelf};
@@ -26,9 +24,6 @@ pub(super) use save::open_source;
 /// and leave the old backups in the one that is copied away.
 pub(super) const SAVE_ADVICE: &str = "On each server, run `sudo systemctl start tribune-backup` or your own backup \
                                       job. Copy the result to another site.";
-
-/// How much of a secret's file is read, in case it is the backup by mistake.
-const SECRET_FILE_BYTES_MAX: u64 = 1024;
 
 /// Saves and verifies encrypted backups, which restore a datacenter after the loss of all its servers.
 #[derive(Debug, clap::Subcommand)]
@@ -73,7 +68,7 @@ impl BackupSecretArguments {
 /// Checks that a backup is intact and that a secret opens it, and describes it. Needs no agent.
 #[derive(Debug, clap::Args)]
 pub(super) struct BackupVerifyArguments {
-    /// The backup.
+    /// The backup; - for standard input.
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// File with the secret; - for standard input. Defaults to the secret of the server on this host.
@@ -114,7 +109,7 @@ fn show_secret(arguments: &BackupSecretArguments) -> CommandResult {
 
 fn verify(arguments: &BackupVerifyArguments) -> CommandResult {
     let secret = match &arguments.secret_file {
-        Some(file) => read_secret(file)?,
+        Some(file) => read_secret_of(&arguments.file, file)?,
         None => read_backup_secret(Path::new(DATA_DIR)).context("pass the secret with -secret-file")?,
     };
     let DatacenterBackup { manifest, archive } = DatacenterBackup::read(&arguments.file, &secret)?;
@@ -131,13 +126,17 @@ fn verify(arguments: &BackupVerifyArguments) -> CommandResult {
     succeed_with(lines.concat())
 }
 
+/// Reads the secret that opens `backup`.
+fn read_secret_of(backup: &Path, file: &Path) -> anyhow::Result<BackupSecret> {
+    let stdin = Path::new("-");
+    ensure!(backup != stdin || file != stdin, "the backup and its secret cannot both come from standard input");
+    read_secret(file)
+}
+
 fn read_secret(file: &Path) -> anyhow::Result<BackupSecret> {
     let read = || {
-        let input: Box<dyn Read> =
-            if file == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(file)?) };
-        let mut bytes = Vec::new();
-        input.take(SECRET_FILE_BYTES_MAX).read_to_end(&mut bytes)?;
-        anyhow::Ok(BackupSecret::parse(&String::from_utf8_lossy(&bytes))?)
+        let text = tribune_os::read_text(&tribune_os::open_input(file)?, tribune_os::SECRET_FILE_BYTES_MAX)?;
+        anyhow::Ok(BackupSecret::parse(&text)?)
     };
     // The name is not repeated, because it may be the secret itself.
     read().context("cannot use the file with the secret")

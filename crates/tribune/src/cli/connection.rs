@@ -13,6 +13,7 @@ use tribune_client::circuit_breaker::BreakerThresholds;
 use tribune_client::{AgentAddress, ApiQuery, ApiQueryResponse, Client, ClientTls, Config, Error, SecretString, retry};
 use tribune_core::parse_bool;
 
+use super::flag::{parse_trimmed, read_token_file};
 use super::output::{OutputFormat, request_failed};
 
 /// Whether this command has fallen back to no token, because only root may open the operator socket.
@@ -27,10 +28,10 @@ static ACTS_AS_ROOT: AtomicBool = AtomicBool::new(false);
 pub(super) struct ConnectionArguments {
     /// Address and port of the agent: host:port, http://…, https://… or unix:///path/to/socket. Without an address and a
     /// token, root uses the agent's operator socket, and needs no token.
-    #[arg(long, env = "CONSUL_HTTP_ADDR", value_name = "ADDRESS")]
+    #[arg(long, env = "CONSUL_HTTP_ADDR", value_name = "ADDRESS", value_parser = parse_trimmed)]
     http_addr: Option<String>,
     /// Token to send with requests.
-    #[arg(long, env = "CONSUL_HTTP_TOKEN", hide_env_values = true)]
+    #[arg(long, env = "CONSUL_HTTP_TOKEN", hide_env_values = true, value_parser = parse_trimmed)]
     token: Option<String>,
     /// File that contains the token.
     #[arg(long, env = "CONSUL_HTTP_TOKEN_FILE", value_name = "FILE")]
@@ -202,21 +203,10 @@ impl ConnectionArguments {
 
     /// Returns the token. As in Consul's CLI, the token file takes precedence over the token flag.
     fn read_token(&self) -> anyhow::Result<Option<SecretString>> {
-        let from_file = match non_empty_path(self.token_file.as_ref()) {
-            Some(file) => {
-                let text = std::fs::read_to_string(file)
-                    .with_context(|| format!("Error loading token file {}", file.display()))?;
-                if tribune_core::contains_invitation(&text) {
-                    anyhow::bail!(
-                        "{} contains an invitation, not a token: use tribune join -invite-file",
-                        file.display()
-                    );
-                }
-                Some(text.trim().to_owned())
-            }
-            None => None,
+        let token = match non_empty_path(self.token_file.as_ref()) {
+            Some(file) => Some(read_token_file(file)?),
+            None => self.token.clone(),
         };
-        let token = from_file.filter(|text| !text.is_empty()).or_else(|| self.token.clone());
         Ok(token.filter(|text| !text.is_empty()).map(SecretString::new))
     }
 
@@ -228,8 +218,14 @@ impl ConnectionArguments {
             let entries = std::fs::read_dir(directory)
                 .with_context(|| format!("cannot read the directory {}", directory.display()))?;
             for entry in entries {
-                authorities.push(read_file(&entry?.path())?);
+                let entry = entry?;
+                // As for the agent's `ca_path`: archives and mounted secrets add hidden files and directories.
+                if !entry.file_name().as_encoded_bytes().starts_with(b".") && entry.path().is_file() {
+                    authorities.push(read_file(&entry.path())?);
+                }
             }
+            // Without any, the client would trust the host's CAs instead.
+            anyhow::ensure!(!authorities.is_empty(), "the directory {} contains no certificates", directory.display());
         }
         Ok(ClientTls {
             authorities,
@@ -294,7 +290,8 @@ fn non_empty_path(path: Option<&PathBuf>) -> Option<&PathBuf> {
 }
 
 fn read_file(file: &Path) -> anyhow::Result<Vec<u8>> {
-    std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))
+    let text = tribune_os::read_text_file(file, tribune_os::PEM_FILE_BYTES_MAX);
+    Ok(text.with_context(|| format!("cannot read {}", file.display()))?.into_bytes())
 }
 
 fn is_env_true(variable: &str) -> bool {
@@ -341,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn the_token_file_wins_unless_it_is_empty() {
+    fn the_token_file_wins_and_must_not_be_empty() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("token");
         std::fs::write(&file, "from-file\n").unwrap();
@@ -350,7 +347,7 @@ mod tests {
         connection.token_file = Some(file.clone());
         assert_eq!(connection.read_token().unwrap(), Some(SecretString::new("from-file")));
         std::fs::write(&file, "\n").unwrap();
-        assert_eq!(connection.read_token().unwrap(), Some(SecretString::new("direct")));
+        assert!(connection.read_token().unwrap_err().to_string().ends_with("the file is empty"));
         std::fs::remove_file(&file).unwrap();
         assert!(connection.read_token().unwrap_err().to_string().contains("Error loading token file"));
     }

@@ -192,7 +192,7 @@ fn unix_seconds() -> u64 {
 }
 
 pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let span: GoDuration = text.parse().map_err(|error| format!("{error}"))?;
+    let span = super::flag::parse_duration_with_days(text).map_err(|error| format!("{error}"))?;
     span.to_positive_duration().ok_or_else(|| "must be greater than zero".to_owned())
 }
 

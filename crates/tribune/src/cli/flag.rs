@@ -1,13 +1,17 @@
 //! Parsers for flag values in Consul's syntax.
 
 use std::any::TypeId;
-use std::io::Read;
-use std::path::PathBuf;
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::builder::{BoolishValueParser, OsStringValueParser, PossibleValuesParser, TypedValueParser};
 use clap::{ArgAction, Command};
+use tribune_api::GoDuration;
+use tribune_api::duration::InvalidDuration;
 use tribune_api::hcl::ConfigFormat;
+use tribune_os::{DOCUMENT_BYTES_MAX, SECRET_FILE_BYTES_MAX};
 
 /// Returns the optional single argument. Fails if there are several.
 pub(super) fn at_most_one<T>(arguments: &[T]) -> anyhow::Result<Option<&T>> {
@@ -24,22 +28,57 @@ pub(super) fn parse_pair(text: &str) -> Result<(String, String), String> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// Reads an argument's data: the text itself, `@file`, or `-` for standard input. `failure` prefixes any error.
-pub(super) fn read_data(failure: &str, argument: &str) -> anyhow::Result<Vec<u8>> {
+/// Reads an argument's bytes unchanged: the argument itself, `@file`, or `-` for standard input. `failure` prefixes any
+/// error.
+pub(super) fn read_data(failure: &str, argument: &str, bytes_max: u64) -> anyhow::Result<Vec<u8>> {
+    let read = |input: io::Result<File>| tribune_os::read_bytes(&input?, bytes_max);
     if let Some(file) = argument.strip_prefix('@') {
-        return std::fs::read(file).with_context(|| format!("{failure} Failed to read file: {file}"));
+        return read(File::open(file)).with_context(|| format!("{failure} Failed to read file: {file}"));
     }
-    if argument != "-" {
-        return Ok(argument.as_bytes().to_vec());
+    if argument == "-" {
+        return read(tribune_os::open_input(Path::new("-"))).with_context(|| format!("{failure} Failed to read stdin"));
     }
-    let mut bytes = Vec::new();
-    std::io::stdin().read_to_end(&mut bytes).with_context(|| format!("{failure} Failed to read stdin"))?;
-    Ok(bytes)
+    Ok(argument.as_bytes().to_vec())
 }
 
-/// Like `read_data`, but fails unless the data is UTF-8.
+/// Like `read_data`, for the text of a document such as a policy.
 pub(super) fn read_text(failure: &str, argument: &str) -> anyhow::Result<String> {
-    String::from_utf8(read_data(failure, argument)?).with_context(|| format!("{failure} not valid UTF-8"))
+    read_text_up_to(failure, argument, DOCUMENT_BYTES_MAX)
+}
+
+/// Like `read_text`, with another size limit.
+pub(super) fn read_text_up_to(failure: &str, argument: &str, bytes_max: u64) -> anyhow::Result<String> {
+    let bytes = read_data(failure, argument, bytes_max)?;
+    let source = argument.strip_prefix('@').unwrap_or("stdin");
+    tribune_os::decode_text(&bytes).with_context(|| format!("{failure} Failed to read {source}"))
+}
+
+/// Reads the token in a file. An empty file is an error, because the command would otherwise use another token.
+pub(super) fn read_token_file(file: &Path) -> anyhow::Result<String> {
+    let name = file.display();
+    let text = tribune_os::read_text_file(file, SECRET_FILE_BYTES_MAX);
+    let text = text.with_context(|| format!("Error loading token file {name}"))?;
+    ensure!(
+        !tribune_core::contains_invitation(&text),
+        "{name} contains an invitation, not a token: use tribune join -invite-file"
+    );
+    let token = text.trim();
+    ensure!(!token.is_empty(), "Error loading token file {name}: the file is empty");
+    ensure!(!token.contains(char::is_control), "Error loading token file {name}: it must contain only the token");
+    Ok(token.to_owned())
+}
+
+/// Parses a value that a shell may have filled from a file, with its byte order mark or carriage return.
+pub(super) fn parse_trimmed(text: &str) -> io::Result<String> {
+    Ok(tribune_os::decode_text(text.as_bytes())?.trim().to_owned())
+}
+
+/// Parses a duration as Go does, which may also start with a number of days, as in `30d` or `1d12h`.
+pub(super) fn parse_duration_with_days(text: &str) -> Result<GoDuration, InvalidDuration> {
+    let Some((days, rest)) = text.split_once('d') else { return text.parse() };
+    let Ok(days) = days.parse::<u32>() else { return text.parse() };
+    let in_hours = format!("{}h{rest}", u64::from(days) * 24);
+    in_hours.parse().map_err(|_| InvalidDuration::Malformed(text.to_owned()))
 }
 
 /// Returns a parser for `hcl` or `json`.
@@ -109,11 +148,19 @@ mod tests {
         let file = directory.path().join("value");
         std::fs::write(&file, [0, 255]).unwrap();
         let named = format!("@{}", file.display());
-        assert_eq!(read_data("Error!", &named).unwrap(), [0, 255]);
-        assert!(read_text("Error!", &named).unwrap_err().to_string().starts_with("Error! not valid UTF-8"));
-        assert_eq!(read_data("Error!", "text").unwrap(), b"text");
-        let missing = read_data("Error!", "@/no/such/file").unwrap_err().to_string();
+        assert_eq!(read_data("Error!", &named, 2).unwrap(), [0, 255]);
+        assert!(format!("{:#}", read_text("Error!", &named).unwrap_err()).contains("is not UTF-8 text"));
+        assert_eq!(read_data("Error!", "text", 4).unwrap(), b"text");
+        let missing = read_data("Error!", "@/no/such/file", 2).unwrap_err().to_string();
         assert!(missing.starts_with("Error! Failed to read file"), "{missing}");
+    }
+
+    #[test]
+    fn durations_may_start_with_days() {
+        for (text, expected) in [("30d", "720h"), ("1d12h", "36h"), ("90m", "90m")] {
+            assert_eq!(parse_duration_with_days(text), expected.parse());
+        }
+        assert!(["d", "1d2", "1h1d", "30", "999999d"].iter().all(|text| parse_duration_with_days(text).is_err()));
     }
 
     #[test]

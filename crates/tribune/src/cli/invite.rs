@@ -38,8 +38,8 @@ pub(super) struct InviteArguments {
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     uses: u32,
     /// Time after which the invitation expires, from 1s to 8760h.
-    #[arg(long, value_name = "DURATION", default_value = "24h")]
-    ttl: String,
+    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = super::flag::parse_duration_with_days)]
+    ttl: tribune_api::GoDuration,
     /// Address at which the new host reaches the servers, instead of those that they advertise. May be repeated.
     #[arg(long, value_name = "HOST:PORT")]
     address: Vec<String>,
@@ -148,7 +148,7 @@ impl InviteArguments {
             restricted: self.restricted,
             replace: self.replace.clone().unwrap_or_default(),
             max_uses: Some(self.uses),
-            ttl: Some(self.ttl.clone()),
+            ttl: Some(self.ttl.to_string()),
             addresses: self.address.clone(),
         })
     }

@@ -2,7 +2,7 @@
 
 mod address;
 
-use std::io::{IsTerminal as _, Read as _};
+use std::io::{BufRead as _, IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
@@ -11,13 +11,11 @@ use tribune_agent::setup::{HostSetup, InstalledHost};
 use tribune_api::invitation::InvitationCode;
 use tribune_client::{agent, federation};
 use tribune_core::acl::InvitedRole;
+use tribune_os::SECRET_FILE_BYTES_MAX;
 
 use super::connection::{ConnectionArguments, block_on};
 use super::host_setup::{HostArguments, SetupClaim};
 use super::output::CommandResult;
-
-/// Maximum size of an invitation file, far more than any invitation has.
-const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// Sets up this host from an invitation, or joins a running agent to other members by their addresses.
 ///
@@ -103,14 +101,19 @@ fn ask_running_server(setup: &mut HostSetup, connection: &ConnectionArguments, c
 
 fn read_invitation(file: &Path) -> std::io::Result<String> {
     let stdin = std::io::stdin();
+    if file != Path::new("-") || !stdin.is_terminal() {
+        return tribune_os::read_text(&tribune_os::open_input(file)?, SECRET_FILE_BYTES_MAX);
+    }
+
+    // A wrapped invitation has several lines, and the shell would run those that are left unread.
+    eprint!("Paste the invitation (an empty line ends it): ");
     let mut text = String::new();
-    if file != Path::new("-") {
-        std::fs::File::open(file)?.take(FILE_BYTES_MAX).read_to_string(&mut text)?;
-    } else if stdin.is_terminal() {
-        eprint!("Paste the invitation: ");
-        stdin.read_line(&mut text)?;
-    } else {
-        stdin.take(FILE_BYTES_MAX).read_to_string(&mut text)?;
+    for line in stdin.lock().take(SECRET_FILE_BYTES_MAX).lines() {
+        let line = line?;
+        text += &format!("{line}\n");
+        if line.trim().is_empty() || InvitationCode::parse(&text).is_ok() {
+            break;
+        }
     }
     Ok(text)
 }

@@ -63,7 +63,8 @@ pub(super) fn run(arguments: &LoginArguments) -> CommandResult {
     if let Some((flag, _)) = needed.into_iter().find(|(_, value)| value.is_empty()) {
         bail!("Missing required '-{flag}' flag");
     }
-    let proof = fs::read_to_string(bearer_token_file).with_context(|| format!("cannot read {bearer_token_file}"))?;
+    let proof = tribune_os::read_text_file(bearer_token_file, tribune_os::SECRET_FILE_BYTES_MAX);
+    let proof = proof.with_context(|| format!("cannot read {bearer_token_file}"))?;
     if proof.trim().is_empty() {
         bail!("No bearer token found in {bearer_token_file}");
     }

@@ -59,11 +59,13 @@ pub(super) fn run(XdsCommand::Bootstrap(arguments): &XdsCommand) -> CommandResul
 }
 
 fn read_token(arguments: &XdsBootstrapArguments) -> anyhow::Result<Option<String>> {
-    let read =
-        |file: &PathBuf| std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()));
-    let from_file = arguments.token_file.as_ref().map(read).transpose()?;
-    let tokens = from_file.iter().chain(&arguments.token).map(|token| token.trim());
-    Ok(tokens.into_iter().find(|token| !token.is_empty()).map(str::to_owned))
+    match &arguments.token_file {
+        Some(file) if !file.as_os_str().is_empty() => Ok(Some(super::flag::read_token_file(file)?)),
+        _ => {
+            let token = arguments.token.as_deref().map(super::flag::parse_trimmed).transpose()?;
+            Ok(token.filter(|token| !token.is_empty()))
+        }
+    }
 }
 
 fn describe_node(arguments: &XdsBootstrapArguments) -> Value {

@@ -11,6 +11,7 @@ mod demo;
 mod invitations;
 mod listings;
 mod p521;
+mod saved_files;
 mod secured_dns;
 mod tls;
 mod watches;

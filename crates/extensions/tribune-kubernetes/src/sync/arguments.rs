@@ -158,8 +158,10 @@ pub(super) struct RegistryCredentials {
 
 impl RegistryArguments {
     pub(super) fn read_credentials(&self) -> anyhow::Result<RegistryCredentials> {
-        let read =
-            |path: &PathBuf| std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()));
+        let read = |path: &PathBuf| {
+            let text = tribune_os::read_text_file(path, tribune_os::PEM_FILE_BYTES_MAX);
+            text.with_context(|| format!("cannot read {}", path.display()))
+        };
         let token = self.token_file.as_ref().map(read).transpose()?.or_else(|| self.token.clone());
         Ok(RegistryCredentials { token, authority: self.ca_file.as_ref().map(read).transpose()? })
     }

@@ -2,6 +2,7 @@
 
 use tribune_api::invitation::InvitationCode;
 use tribune_core::acl::InvitedRole;
+use tribune_os::{SECRET_FILE_BYTES_MAX, read_text_file};
 
 use super::Settings;
 use crate::config::{Config, SecretText};
@@ -17,7 +18,7 @@ pub(super) fn resolve_invitation(config: &mut Config) -> Option<InvitationCode> 
     let file = config.get(FILE_KEY, None::<String>, "file that contains `invitation`");
     let (key, text) = match file {
         file if config.has_enrolled => {
-            let text = file.and_then(|file| std::fs::read_to_string(file).ok()).unwrap_or(text);
+            let text = file.and_then(|file| read_text_file(file, SECRET_FILE_BYTES_MAX).ok()).unwrap_or(text);
             return InvitationCode::parse(&text).ok().filter(|code| code.role == InvitedRole::Client);
         }
         Some(_) if !text.is_empty() => {
@@ -26,7 +27,7 @@ pub(super) fn resolve_invitation(config: &mut Config) -> Option<InvitationCode> 
         }
         Some(_) if config.text_only => return None,
         Some(file) => {
-            let read = std::fs::read_to_string(&file);
+            let read = read_text_file(&file, SECRET_FILE_BYTES_MAX);
             (FILE_KEY, read.inspect_err(|error| config.refuse(FILE_KEY, &format!("{file}: {error}"))).ok()?)
         }
         None if text.is_empty() => return None,

@@ -1,16 +1,14 @@
 //! Reads certificates and keys from PEM files, with actionable errors for invalid files.
 
 use std::fs;
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use rustls_pki_types::pem::{self, PemObject};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use tribune_os::{PEM_FILE_BYTES_MAX, read_text_file};
 
 use super::TlsError;
-
-/// Maximum file size. A bundle of all public CAs is about a fifth of this.
-const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Maximum number of files in a CA directory. A Linux distribution has about 300: each certificate, a hash link to it,
 /// and a bundle.
@@ -22,24 +20,19 @@ pub(super) struct PemSource {
     pub(super) key: &'static str,
     /// The file path, or a label if it did not come from a file.
     pub(super) path: PathBuf,
-    bytes: Vec<u8>,
+    text: String,
 }
 
 impl PemSource {
     pub(super) fn read(key: &'static str, path: &Path) -> Result<Self, TlsError> {
-        let refused = |error: &io::Error| TlsError::new(key, path, describe_read_error(error));
-        let file = fs::File::open(path).map_err(|error| refused(&error))?;
-        let mut bytes = Vec::new();
-        file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| refused(&error))?;
-        if bytes.len() as u64 > FILE_BYTES_MAX {
-            return Err(TlsError::new(key, path, format!("is larger than {FILE_BYTES_MAX} bytes: specify a PEM file")));
-        }
-        Ok(Self { key, path: path.to_owned(), bytes })
+        let text = read_text_file(path, PEM_FILE_BYTES_MAX);
+        let text = text.map_err(|error| TlsError::new(key, path, describe_read_error(&error)))?;
+        Ok(Self { key, path: path.to_owned(), text })
     }
 
     /// Creates a label for errors about a certificate that did not come from a file.
     pub(super) fn received(name: &str) -> Self {
-        Self { key: "auto_encrypt", path: name.into(), bytes: Vec::new() }
+        Self { key: "auto_encrypt", path: name.into(), text: String::new() }
     }
 
     /// Reads every file in a directory, sorted by name. Skips hidden files, because directories mounted by an
@@ -69,7 +62,7 @@ impl PemSource {
 
     /// Parses all certificates. Fails if there are none.
     pub(super) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-        let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.bytes).collect();
+        let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.text.as_bytes()).collect();
         match found {
             Ok(found) if found.is_empty() => {
                 Err(self.error("contains no certificate: it must be PEM text with a BEGIN CERTIFICATE line"))
@@ -84,8 +77,8 @@ impl PemSource {
 
     /// Parses the private key.
     pub(super) fn private_key(&self) -> Result<PrivateKeyDer<'static>, TlsError> {
-        PrivateKeyDer::from_pem_slice(&self.bytes).map_err(|_| {
-            let is_locked = String::from_utf8_lossy(&self.bytes).contains("ENCRYPTED");
+        PrivateKeyDer::from_pem_slice(self.text.as_bytes()).map_err(|_| {
+            let is_locked = self.text.contains("ENCRYPTED");
             self.error(if is_locked {
                 "contains a passphrase-protected key: decrypt it and make it readable only by the agent's user"
             } else {
@@ -105,6 +98,7 @@ fn describe_read_error(error: &io::Error) -> String {
             "create certificates with `tribune tls ca create` and `tribune tls cert create`, or correct the path"
         }
         io::ErrorKind::PermissionDenied => "make it readable by the agent's user",
+        io::ErrorKind::InvalidData => "it must be PEM text with a BEGIN line, not DER or PKCS #12",
         _ => "specify a PEM file",
     };
     format!("cannot be read: {error}; {advice}")

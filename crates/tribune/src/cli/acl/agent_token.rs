@@ -4,6 +4,7 @@ use anyhow::bail;
 use tribune_client::agent::AgentTokenKind;
 
 use crate::cli::connection::ScopeArguments;
+use crate::cli::flag::parse_trimmed;
 use crate::cli::output::{CommandResult, succeed_with};
 
 /// Token type names on the command line. The last is Consul's former name for the recovery token.
@@ -39,6 +40,7 @@ pub(super) fn run(arguments: &SetAgentTokenArguments) -> CommandResult {
         [name, secret] => (name, secret),
         several => bail!("Error! Too many arguments: expected 2 got {}", several.len()),
     };
+    let secret = &parse_trimmed(secret)?;
     let Some((_, kind)) = KINDS.into_iter().find(|(known, _)| known == name) else { bail!("Unknown token type") };
     let failure = format!("Failed to set ACL token {name:?}");
     arguments.scope.connection.send(&failure, async |client| client.set_agent_token(kind, secret).await)?;

@@ -11,7 +11,7 @@ use super::object::{self, ManagedObject, set_if_given};
 use super::object_arguments::{ByName, DeleteArguments, ListArguments, ObjectFormat, ReadArguments};
 use super::object_text::{ObjectText, PrintableObject};
 use crate::cli::connection::ScopeArguments;
-use crate::cli::flag::read_text;
+use crate::cli::flag::{parse_duration_with_days, read_text};
 use crate::cli::output::{CommandResult, row};
 
 /// Manages auth methods, which validate external credentials such as JWTs.
@@ -40,7 +40,7 @@ struct AuthMethodContent {
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     display_name: String,
     /// Lifetime of issued tokens, such as 12h. By default they are valid until logout.
-    #[arg(long, value_name = "DURATION")]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_with_days)]
     max_token_ttl: Option<GoDuration>,
     /// Scope of issued tokens: `local` (this datacenter) or `global`.
     #[arg(long, value_name = "LOCALITY", default_value = "", hide_default_value = true)]
@@ -140,7 +140,9 @@ impl AuthMethodContent {
             }
             let json = read_text("Error loading configuration file:", &self.config)?;
             let config = serde_json::from_str(&json);
-            method.config = Some(config.map_err(|error| anyhow!("Error parsing JSON configuration file: {error}"))?);
+            let config = config.map_err(|error| anyhow!("Error parsing JSON configuration file: {error}"))?;
+            require_units(&config)?;
+            method.config = Some(config);
         } else if method.method_type == "kubernetes" {
             let config = method.config.get_or_insert_default();
             config.extend(kubernetes);
@@ -163,6 +165,20 @@ impl AuthMethodContent {
         Ok(given.map(|((key, _), value)| (key.to_owned(), value.into())).collect())
     }
 }
+
+/// Fails for a duration without a unit, which the API would take as nanoseconds. Zero and less are switches.
+fn require_units(config: &BTreeMap<String, Value>) -> anyhow::Result<()> {
+    for (key, value) in config {
+        let is_duration = DURATION_KEYS.iter().any(|known| known.eq_ignore_ascii_case(key));
+        if is_duration && value.as_f64().is_some_and(|number| number > 0.0) {
+            bail!("Error parsing JSON configuration file: {key} needs a unit and quotes, such as \"{value}s\"");
+        }
+    }
+    Ok(())
+}
+
+/// The durations in the configuration of a JWT method.
+const DURATION_KEYS: [&str; 3] = ["ExpirationLeeway", "NotBeforeLeeway", "ClockSkewLeeway"];
 
 /// The required Kubernetes settings and their flags.
 const KUBERNETES_FLAGS: [(&str, &str); 3] = [

@@ -1,6 +1,7 @@
 //! `tribune acl policy`: manages policies, which are named sets of rules.
 
 use anyhow::bail;
+use tribune_api::acl::lint_rules;
 use tribune_client::acl::PolicyEntry;
 
 use super::object::{self, ManagedObject, set_if_given};
@@ -107,7 +108,12 @@ impl PolicyContent {
             policy.description.clone_from(description);
         }
         if let Some(rules) = &self.rules {
-            policy.rules = Some(read_text("Error loading rules:", rules)?);
+            let text = read_text("Error loading rules:", rules)?;
+            // The server refuses rules that cannot be parsed.
+            for warning in lint_rules(&text, rules.strip_prefix('@').unwrap_or("-rules")).unwrap_or_default() {
+                eprintln!("warning: {warning}");
+            }
+            policy.rules = Some(text);
         }
         if !self.valid_datacenter.is_empty() {
             policy.datacenters = Some(self.valid_datacenter.clone());

@@ -65,7 +65,7 @@ pub(in crate::cli) struct TokenCreateArguments {
     #[arg(long)]
     local: bool,
     /// Lifetime of the token, such as 12h. By default it never expires.
-    #[arg(long, value_name = "DURATION")]
+    #[arg(long, value_name = "DURATION", value_parser = crate::cli::flag::parse_duration_with_days)]
     expires_ttl: Option<GoDuration>,
     #[command(flatten)]
     format: ObjectFormat,

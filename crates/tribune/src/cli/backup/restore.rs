@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use tribune_agent::backup::DatacenterBackup;
 use tribune_agent::setup::{HostOutcome, HostSetup, RebuildMode};
 
-use super::read_secret;
+use super::read_secret_of;
 use crate::cli::connection::block_on;
 use crate::cli::host_setup::sudo_prefix;
 use crate::cli::output::OutputFormat;
@@ -37,7 +37,7 @@ impl BackupRestoreArguments {
         format: &OutputFormat,
     ) -> anyhow::Result<HostOutcome> {
         let missing = "-restore needs -secret-file, with the secret that `tribune backup secret` has printed";
-        let secret = read_secret(self.secret_file.as_deref().context(missing)?)?;
+        let secret = read_secret_of(file, self.secret_file.as_deref().context(missing)?)?;
         let DatacenterBackup { manifest, archive } = DatacenterBackup::read(file, &secret)?;
         let records = tribune_snapshot::read_archive(archive.as_slice())?.records;
         let mode = match (self.rehearse, self.force) {

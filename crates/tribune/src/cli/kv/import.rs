@@ -1,18 +1,22 @@
 //! `tribune kv import`: writes keys that `tribune kv export` printed.
 
+use std::cmp::Reverse;
 use std::process::ExitCode;
 
-use anyhow::{anyhow, bail};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use tribune_api::kv::ExportedKey;
+use anyhow::{anyhow, bail, ensure};
+use tribune_api::kv::{KvPair, VALUE_BYTES_MAX};
+use tribune_api::kv_import::parse_import;
 use tribune_client::kv::KvPutRequest;
+use tribune_core::KvKey;
 
 use crate::cli::connection::{ScopeArguments, block_on};
-use crate::cli::flag::read_data;
+use crate::cli::flag::read_text_up_to;
 use crate::cli::output::{CommandResult, print, request_failed};
 
-/// Imports keys from JSON in the format of `kv export`.
+/// Maximum size of an import, which is checked in memory as a whole. A larger store is exported by prefix.
+const IMPORT_BYTES_MAX: u64 = 250 << 20;
+
+/// Imports keys from JSON in the format of `kv export`. Writes nothing if an entry is invalid.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct KvImportArguments {
     /// Directory to import into: with -prefix=a, the key k becomes a/k.
@@ -29,19 +33,23 @@ pub(super) fn run(arguments: &KvImportArguments) -> CommandResult {
     let json = match arguments.data.as_slice() {
         [] => bail!("Error! Missing DATA argument"),
         [one] if one.is_empty() => bail!("Error! Empty DATA argument"),
-        [one] => read_data("Error!", one)?,
+        [one] => read_text_up_to("Error!", one, IMPORT_BYTES_MAX)?,
         several => bail!("Error! Too many arguments (expected 1, got {})", several.len()),
     };
-    let entries: Vec<ExportedKey> =
-        serde_json::from_slice(&json).map_err(|error| anyhow!("Cannot unmarshal data: {error}"))?;
+    let mut entries = parse_import(&json).map_err(|error| anyhow!("Cannot unmarshal data: {error}"))?;
+    for entry in &mut entries {
+        entry.key = join_key(&arguments.prefix, &entry.key);
+        check_key(&entry.key).map_err(|reason| anyhow!("Error! Invalid key {:?}: {reason}", entry.key))?;
+    }
+    // Only the agent knows its limit for values. If it refuses the largest first, nothing has been written.
+    if entries.iter().any(|entry| entry.value.len() > VALUE_BYTES_MAX) {
+        entries.sort_by_key(|entry| Reverse(entry.value.len()));
+    }
+
     let client = arguments.scope.connection.build_client()?;
     block_on(async {
-        for entry in entries {
-            let key = join_key(&arguments.prefix, &entry.key);
-            let value = STANDARD
-                .decode(&entry.value)
-                .map_err(|reason| anyhow!("Error base 64 decoding value for key {key}: {reason}"))?;
-            let put = KvPutRequest::new(&key, value).flags(entry.flags);
+        for KvPair { key, value, flags, .. } in entries {
+            let put = KvPutRequest::new(&key, value).flags(flags);
             let put = arguments.scope.datacenter().into_iter().fold(put, KvPutRequest::datacenter);
             let failure = format!("Error! Failed writing data for key {key}");
             client.put(&put).await.map_err(|error| request_failed(&failure, &error))?;
@@ -49,6 +57,15 @@ pub(super) fn run(arguments: &KvImportArguments) -> CommandResult {
         }
         Ok(ExitCode::SUCCESS)
     })
+}
+
+/// Fails for a key that the path of a request cannot carry.
+fn check_key(key: &str) -> anyhow::Result<()> {
+    KvKey::new(key)?;
+    ensure!(!key.contains(char::is_control), "it has a control character");
+    let mut segments = key.strip_suffix('/').unwrap_or(key).split('/');
+    ensure!(!segments.any(|segment| matches!(segment, "" | "." | "..")), "a part of it is empty, . or ..");
+    Ok(())
 }
 
 /// Joins a prefix and a key with one slash. The rest of the key is not normalized, because `a//b` and `a/b` are

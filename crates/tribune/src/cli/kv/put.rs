@@ -1,13 +1,15 @@
 //! `tribune kv put`: writes a value, optionally acquiring or releasing the key's lock.
 
 use anyhow::{anyhow, bail};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use tribune_api::kv_import::decode_wrapped_base64;
 use tribune_client::kv::KvPutRequest;
 
 use crate::cli::connection::ScopeArguments;
-use crate::cli::flag::{parse_whole_number, read_data};
+use crate::cli::flag::{parse_whole_number, read_data, read_text};
 use crate::cli::output::{CommandResult, succeed_with};
+
+/// The most that `limits.kv_max_value_size` can allow, in bytes. The agent applies the limit that is configured.
+const VALUE_FILE_BYTES_MAX: u64 = 8 << 20;
 
 /// Writes a value.
 #[derive(Debug, clap::Args)]
@@ -44,17 +46,17 @@ pub(super) fn run(arguments: &KvPutArguments) -> CommandResult {
     let (key, value) = match arguments.words.as_slice() {
         [] => bail!("Error! Missing KEY argument"),
         [key] => (key, Vec::new()),
-        [key, value] => (key, read_data("Error!", value)?),
+        [key, value] if arguments.base64 => {
+            let value = decode_wrapped_base64(&read_text("Error!", value)?);
+            (key, value.map_err(|reason| anyhow!("Error! Cannot base 64 decode data: {reason}"))?)
+        }
+        [key, value] => (key, read_data("Error!", value, VALUE_FILE_BYTES_MAX)?),
         several => bail!("Error! Too many arguments (expected 1 or 2, got {})", several.len()),
     };
     if key.starts_with('/') {
         bail!("Error! Failed writing data: Invalid key. Key must not begin with a '/': {key}");
     }
 
-    let value = match arguments.base64 {
-        true => STANDARD.decode(value).map_err(|reason| anyhow!("Error! Cannot base 64 decode data: {reason}"))?,
-        false => value,
-    };
     let put = apply_conditions(arguments, KvPutRequest::new(key, value).flags(arguments.flags))?;
     let put = arguments.scope.datacenter().into_iter().fold(put, KvPutRequest::datacenter);
     let connection = &arguments.scope.connection;

@@ -19,7 +19,7 @@ use crate::cli::output::{CommandResult, print};
 /// Keys have the type KVS and Consul's fields. The other records are internal, and may change between versions.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct SnapshotDecodeArguments {
-    /// The file to decode.
+    /// The file to decode; - for standard input.
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
 }

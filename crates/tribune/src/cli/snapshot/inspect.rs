@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tribune_core::state::SnapshotRecord;
 use tribune_snapshot::{ArchiveInspection, RecordKindSize};
 
-use super::{open_archive, single_file};
+use super::{load_archive, single_file};
 use crate::cli::conversion::format_conversion;
 use crate::cli::output::{
     CommandResult, OutputFormat, align_columns, replace_controls, row, succeed_with, succeed_with_json,
@@ -32,19 +32,19 @@ pub(in crate::cli) struct SnapshotInspectArguments {
     kvfilter: String,
     #[command(flatten)]
     format: OutputFormat,
-    /// The file to inspect.
+    /// The file to inspect; - for standard input.
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
 }
 
 pub(in crate::cli) fn run(arguments: &SnapshotInspectArguments) -> CommandResult {
-    let file = single_file(&arguments.files)?;
+    let archive = load_archive(single_file(&arguments.files)?)?;
     let failure = "Error verifying snapshot";
-    let inspection = tribune_snapshot::inspect_archive(open_archive(file)?).context(failure)?;
+    let inspection = tribune_snapshot::inspect_archive(archive.as_slice()).context(failure)?;
     let mut text = format_text(&inspection);
     let mut document = to_json(&inspection);
     if arguments.kvdetails {
-        let contents = tribune_snapshot::read_archive(open_archive(file)?).context(failure)?;
+        let contents = tribune_snapshot::read_archive(archive.as_slice()).context(failure)?;
         let prefixes = measure_keys(&contents.records, arguments);
         text += &format!("\n{}", format_sizes("Key Name", &prefixes));
         document["StatsKV"] = sizes_to_json(&prefixes);

@@ -1,13 +1,10 @@
 //! `tribune snapshot restore`: replaces the current state with a snapshot.
 
-use std::fs;
-use std::io::Read as _;
 use std::path::PathBuf;
 
-use anyhow::Context as _;
 use tribune_snapshot::inspect_archive;
 
-use super::single_file;
+use super::{load_archive, single_file};
 use crate::cli::connection::ScopeArguments;
 use crate::cli::conversion::format_conversion;
 use crate::cli::output::{CommandResult, succeed_with};
@@ -27,11 +24,7 @@ pub(in crate::cli) struct SnapshotRestoreArguments {
 }
 
 pub(in crate::cli) fn run(arguments: &SnapshotRestoreArguments) -> CommandResult {
-    let file = single_file(&arguments.files)?;
-    let archive = match file.as_os_str() == "-" {
-        true => read_input()?,
-        false => fs::read(file).map_err(|error| super::open_failed(file, &error))?,
-    };
+    let archive = load_archive(single_file(&arguments.files)?)?;
     // The server decides on a file that this version cannot read.
     let conversion = inspect_archive(archive.as_slice()).ok().and_then(|inspection| inspection.conversion);
     let scope = &arguments.scope;
@@ -40,10 +33,4 @@ pub(in crate::cli) fn run(arguments: &SnapshotRestoreArguments) -> CommandResult
     })?;
     let table = conversion.map(|report| format_conversion(&report, "imported") + "\n").unwrap_or_default();
     succeed_with(table + "Restored snapshot\n")
-}
-
-fn read_input() -> anyhow::Result<Vec<u8>> {
-    let mut archive = Vec::new();
-    std::io::stdin().read_to_end(&mut archive).context("Error reading the snapshot from standard input")?;
-    Ok(archive)
 }

@@ -41,7 +41,7 @@ impl KeyPairFiles {
 
     pub(super) fn read(&self) -> anyhow::Result<CertificateAndKey> {
         let read = |path: &str, flag: &str| {
-            fs::read_to_string(path).with_context(|| {
+            tribune_os::read_text_file(path, tribune_os::PEM_FILE_BYTES_MAX).with_context(|| {
                 format!("Error reading {path}: create a CA here with `tribune tls ca create`, or pass -{flag}")
             })
         };
