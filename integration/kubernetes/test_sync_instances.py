@@ -166,6 +166,13 @@ class Annotations(SyncTest):
         objects.annotate("notes", "green", {"service-name": None})
         becomes(lambda: (self.ports("colors"), self.ports("green-notes")), ({"10.1.0.1": 8080},) * 2)
 
+    def test_an_unlisted_namespace_cannot_add_instances_to_another_service(self) -> None:
+        objects.backed_service("notes", "ledger", "10.1.0.1")
+        objects.namespace("unlisted")
+        objects.backed_service("unlisted", "other", "10.1.0.2", annotated={"service-name": "ledger-notes"})
+        until("the Event", lambda: any("may not add" in each["message"] for each in kube.items("events", "unlisted")))
+        becomes(lambda: self.ports("ledger-notes"), {"10.1.0.1": 8080})
+
     def test_the_default_port_is_the_first_of_the_service_or_the_annotated_one(self):
         objects.endpoint_slice("notes", "ports", [endpoint("10.1.0.1")], ports=TWO_SLICE_PORTS)
         objects.service("notes", "ports", ports=TWO_PORTS)
@@ -256,7 +263,7 @@ class Flags(SyncTest):
         node_port_service("flags", "nodes", hosts)
 
     def node_for(self, cluster, *flags):
-        return self.start_sync(cluster, "-allow-namespace=flags", *flags).node
+        return self.start_sync(cluster, "-allow-namespace=flags", "-service-name-namespace=flags", *flags).node
 
     def test_system_namespaces_are_denied_by_default(self):
         for namespace in ("kube-system", "kube-public", "private"):

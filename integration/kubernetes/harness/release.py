@@ -87,7 +87,8 @@ class Release:
 def shared():
     """Returns the release that several modules use: three servers, and two replicas of the sync in both directions.
 
-    Its sync has the default settings, except that it also ignores the namespace `private`.
+    Its sync has the default settings, except that it also ignores the namespace `private`, and lets the namespace
+    `notes` choose any service name.
     """
     for namespace in ("imported", "private"):
         kube.create("namespaces", None, namespace)
@@ -97,5 +98,6 @@ def shared():
         "replicas": 2,
         "toNamespace": "imported",
         "denyNamespaces": ["kube-system", "kube-public", "private"],
+        "serviceNameNamespaces": ["notes"],
     }
     return Release("tribune", sync=sync).apply()

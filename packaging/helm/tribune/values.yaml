@@ -131,6 +131,8 @@ sync:
   defaultSync: true
   allowNamespaces: ["*"]
   denyNamespaces: [kube-system, kube-public]
+  # The namespaces whose Services may add instances to any service, with the annotation `service-name`.
+  serviceNameNamespaces: []
   namespaceSuffix: true
   prefix: ""
   tag: k8s

@@ -31,6 +31,9 @@ spec:
             - -default-sync={{ .defaultSync }}
             - {{ print "-allow-namespace=" (join "," .allowNamespaces) | quote }}
             - {{ print "-deny-namespace=" (join "," .denyNamespaces) | quote }}
+            {{- with .serviceNameNamespaces }}
+            - {{ print "-service-name-namespace=" (join "," .) | quote }}
+            {{- end }}
             - -namespace-suffix={{ .namespaceSuffix }}
             - {{ print "-prefix=" .prefix | quote }}
             - {{ print "-tag=" .tag | quote }}

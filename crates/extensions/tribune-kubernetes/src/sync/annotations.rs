@@ -23,8 +23,7 @@ pub(super) struct ServiceOptions<'a> {
 
 /// Returns whether a Service should be registered. An invalid `service-sync` is reported by [`ServiceOptions::read`].
 pub(super) fn is_selected(service: &Service, rules: &RegistrationRules) -> bool {
-    let namespace = service.namespace().unwrap_or_default();
-    let lists = |names: &[String]| names.iter().any(|name| name == "*" || *name == namespace);
+    let lists = |namespaces| is_listed(service, namespaces);
     let is_enabled = annotation(service, "sync").map_or(rules.default_sync, |text| parse_bool(text) != Some(false));
     is_enabled && lists(&rules.allow_namespace) && !lists(&rules.deny_namespace) && !is_mirrored(&service.metadata)
 }
@@ -37,20 +36,43 @@ impl<'a> ServiceOptions<'a> {
 
         let weight = annotation(service, "weight").map_or(Some(1), |text| text.parse().ok().filter(|it| *it > 0));
         let weight = weight.ok_or_else(|| format!("{PREFIX}weight must be a number between 1 and 65535"))?;
-        let suffix = service.namespace().filter(|_| rules.namespace_suffix).map(|namespace| format!("-{namespace}"));
-        let default_name = || format!("{}{}{}", rules.prefix, service.name_any(), suffix.unwrap_or_default());
         let tags = [rules.tag.clone()].into_iter().chain(split_tags(annotation(service, "tags").unwrap_or_default()));
         let meta = service.annotations().iter().filter_map(|(key, value)| {
             Some((key.strip_prefix(PREFIX)?.strip_prefix("meta-")?.to_owned(), value.clone()))
         });
         Ok(Self {
-            name: annotation(service, "name").map_or_else(default_name, str::to_owned),
+            name: choose_name(service, rules)?,
             port: annotation(service, "port"),
             tags: tags.filter(|tag| !tag.is_empty()).collect(),
             meta: meta.collect(),
             weight,
         })
     }
+}
+
+/// Returns the name in the registry. The sync's token may write every service, so this is all that keeps a namespace
+/// from diverting the traffic of another service.
+fn choose_name(service: &Service, rules: &RegistrationRules) -> Result<String, String> {
+    let namespace = service.namespace().unwrap_or_default();
+    let suffix = if rules.namespace_suffix { format!("-{namespace}") } else { String::new() };
+    let default = format!("{}{}{suffix}", rules.prefix, service.name_any());
+    let Some(name) = annotation(service, "name") else { return Ok(default) };
+
+    // The namespace could get such a name without the annotation too.
+    let is_own =
+        name == default || rules.namespace_suffix && name.starts_with(&rules.prefix) && name.ends_with(&suffix);
+    if is_own || is_listed(service, &rules.service_name_namespace) {
+        return Ok(name.to_owned());
+    }
+    Err(format!(
+        "namespace {namespace} may not add instances to another service with {PREFIX}name: list it in the chart's \
+         sync.serviceNameNamespaces, or in -service-name-namespace"
+    ))
+}
+
+fn is_listed(service: &Service, namespaces: &[String]) -> bool {
+    let namespace = service.namespace().unwrap_or_default();
+    namespaces.iter().any(|listed| listed == "*" || *listed == namespace)
 }
 
 fn annotation<'a>(service: &'a Service, name: &str) -> Option<&'a str> {

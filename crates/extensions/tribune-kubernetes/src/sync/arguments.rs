@@ -87,6 +87,10 @@ pub(super) struct RegistrationRules {
     /// Namespaces whose Services are never registered.
     #[arg(long, value_name = "NAMES", value_delimiter = ',', default_value = "kube-system,kube-public")]
     pub(super) deny_namespace: Vec<String>,
+    /// Namespaces whose Services may take any name with the service-name annotation, and so add instances to any
+    /// service; * means all. Elsewhere the name must keep its prefix and end in -NAMESPACE.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    pub(super) service_name_namespace: Vec<String>,
     /// Whether service names end in -NAMESPACE.
     #[arg(long, action = Set, num_args = 0..=1, default_value = "true", default_missing_value = "true")]
     pub(super) namespace_suffix: bool,

@@ -32,7 +32,7 @@ fn objects(mut spec: Value, annotations: &[(&str, &str)], slices: &[Value]) -> S
 pub(in crate::sync) fn desired(annotations: &[(&str, &str)], pods: &[bool]) -> DesiredService {
     let pods = pods.iter().enumerate().map(|(at, is_ready)| pod(&format!("p{at}"), &format!("10.0.0.{at}"), *is_ready));
     let objects = objects(json!({}), annotations, &[slice("IPv4", &pods.collect::<Vec<_>>())]);
-    DesiredService::new(&objects, &NodeAddresses::new(), &parse_flags("").rules)
+    DesiredService::new(&objects, &NodeAddresses::new(), &parse_flags("--service-name-namespace=shop").rules)
 }
 
 fn map(spec: Value, flags: &str, slices: &[Value]) -> Vec<DesiredInstance> {
@@ -84,6 +84,25 @@ fn annotations_set_the_name_port_tags_metadata_and_weight() {
     assert_eq!((record.tags.join("|"), record.meta["team"].as_str()), ("k8s|a|b,c".to_owned(), "x"));
     let port = |text| desired(&[("port", text)], &[true]).instances.unwrap()[0].record.port;
     assert_eq!(["9090", "90", "7000"].map(port), [9090, 9090, 7000]);
+}
+
+#[test]
+fn only_a_listed_namespace_may_add_instances_to_another_service() {
+    for (flags, name, is_allowed) in [
+        ("", "billing", false),
+        ("", "web-bank", false),
+        ("", "front-shop", true),
+        ("--prefix=k8s-", "front-shop", false),
+        ("--namespace-suffix=false", "billing", false),
+        ("--namespace-suffix=false", "web", true),
+        ("--service-name-namespace=bank", "billing", false),
+        ("--service-name-namespace=bank,shop", "billing", true),
+        ("--service-name-namespace=*", "billing", true),
+    ] {
+        let objects = objects(json!({"externalIPs": ["2.2.2.2"]}), &[("name", name)], &[]);
+        let desired = DesiredService::new(&objects, &NodeAddresses::new(), &parse_flags(flags).rules);
+        assert_eq!(desired.instances.is_ok(), is_allowed, "{flags} {name}");
+    }
 }
 
 #[test]
