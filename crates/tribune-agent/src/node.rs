@@ -46,6 +46,7 @@ use serde_json::Value;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::Level;
+use tribune_api::agent::ForceLeaveOutcome;
 use tribune_api::agent::{AgentMetrics, AgentSelf, AgentVersion, MemberBody};
 use tribune_api::diagnosis::BackupStatus;
 use tribune_core::acl::TokenSecret;
@@ -513,13 +514,20 @@ impl AgentOperations for RunningNode {
         prune: bool,
         wan: bool,
         caller: &'a Authority,
-    ) -> BoxFuture<'a, Result<(), OperationError>> {
+    ) -> BoxFuture<'a, Result<ForceLeaveOutcome, OperationError>> {
         Box::pin(async move {
             if node.eq_ignore_ascii_case(self.record.name.as_str()) {
-                // This node is alive, and live members are never forced out.
-                return Ok(());
+                return Ok(ForceLeaveOutcome::StillAlive);
             }
-            let status = self.parts.lan_pool.members().get(node).map(|member| member.status);
+            let status = if wan {
+                self.require_federation()?.member_status(node)
+            } else {
+                self.parts.lan_pool.members().get(node).map(|member| member.status)
+            };
+            if matches!(status, Some(MemberStatus::Alive | MemberStatus::Leaving)) {
+                return Ok(ForceLeaveOutcome::StillAlive);
+            }
+
             let mut forced = match wan {
                 true => self.require_federation()?.force_leave(node, prune),
                 false => self.parts.lan_pool.force_leave(node, prune).await,
@@ -535,7 +543,7 @@ impl AgentOperations for RunningNode {
                 forced |= is_unlisted;
             }
             match forced {
-                true => Ok(()),
+                true => Ok(ForceLeaveOutcome::Left),
                 false => Err(host_error(format!("agent: No node found with name '{node}'"))),
             }
         })

@@ -31,6 +31,15 @@ pub const DISK_FULL_TAG: &str = "disk_full";
 /// faulty deployment would otherwise make every host send a message to all others.
 pub const RELOAD_FAILED_TAG: &str = "reload_failed";
 
+/// The effect of a force-leave. As in Consul, both have the status 200.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ForceLeaveOutcome {
+    /// The member has left.
+    Left,
+    /// Nothing was changed, because gossip has not marked the member as failed.
+    StillAlive,
+}
+
 /// The tag with the zone of a server that has one. Unlike the catalog, it needs no leader.
 pub const ZONE_TAG: &str = "zone";
 

@@ -32,6 +32,8 @@ pub const AGE: &str = "age";
 pub const UNREACHABLE: &str = "x-tribune-unreachable";
 /// `true` if the response comes from the provisional catalog of a server without a leader.
 pub const PROVISIONAL: &str = "x-tribune-provisional";
+/// Marks the response to a force-leave that had no effect, because the member is alive.
+pub const MEMBER_ALIVE: &str = "x-tribune-member-alive";
 /// The datacenters that a change of the gossip keyring did not cover, separated by commas.
 pub const SKIPPED_DATACENTERS: &str = "x-tribune-skipped-datacenters";
 /// The default ACL policy: `allow` or `deny`.

@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use futures::Stream;
 use serde_json::{Value, json};
+use tribune_api::headers::MEMBER_ALIVE;
 
 pub use tribune_api::agent::{
-    AgentCheckDefinition, AgentFacts, AgentMetrics, AgentSelf, MemberBody, ServiceDefinition,
+    AgentCheckDefinition, AgentFacts, AgentMetrics, AgentSelf, ForceLeaveOutcome, MemberBody, ServiceDefinition,
 };
 pub use tribune_api::catalog::{NodeService, TaggedAddress, WeightsBody};
 pub use tribune_api::health::HealthCheck;
@@ -187,10 +188,12 @@ impl Client {
     }
 
     /// Marks a failed member as left. With `prune`, also removes it from the member list.
-    pub async fn force_leave(&self, node: &str, prune: bool, wan: bool) -> Result<(), Error> {
+    pub async fn force_leave(&self, node: &str, prune: bool, wan: bool) -> Result<ForceLeaveOutcome, Error> {
         let request = ApiRequest::put(&["agent", "force-leave", node]);
         let request = request.with_optional("prune", prune.then_some("1"));
-        self.send_change(&request.with_optional("wan", wan.then_some("1"))).await
+        let response = self.send_with_retries(&request.with_optional("wan", wan.then_some("1"))).await?;
+        let is_alive = response.headers.contains_key(MEMBER_ALIVE);
+        Ok(if is_alive { ForceLeaveOutcome::StillAlive } else { ForceLeaveOutcome::Left })
     }
 
     /// Streams the agent's new log output in chunks until the connection closes. `level` is the minimum level: `trace`,

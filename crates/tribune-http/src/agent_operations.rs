@@ -8,6 +8,7 @@ use futures::stream::BoxStream;
 use serde_json::Value;
 use tokio::sync::watch;
 use tracing::Level;
+use tribune_api::agent::ForceLeaveOutcome;
 use tribune_api::agent::{AgentMetrics, AgentSelf, AgentVersion, MemberBody};
 use tribune_core::Authority;
 use tribune_core::acl::TokenSecret;
@@ -76,7 +77,7 @@ pub trait AgentOperations: Send + Sync + 'static {
         prune: bool,
         wan: bool,
         caller: &'a Authority,
-    ) -> BoxFuture<'a, Result<(), OperationError>>;
+    ) -> BoxFuture<'a, Result<ForceLeaveOutcome, OperationError>>;
 }
 
 /// Parses a Consul log level name, case-insensitively.

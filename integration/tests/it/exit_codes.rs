@@ -41,11 +41,14 @@ fn a_partial_result_is_no_success() {
 
 #[test]
 #[ignore = "slow; run .ci/run"]
-fn a_keyring_list_without_a_member_is_no_success() {
+fn force_leave_waits_for_the_failure_of_a_host_that_has_just_died() {
     let mut cluster = start();
     check(&cluster, "members", 0, "dc1-client-0");
     cluster.kill(1).unwrap();
     check(&cluster, "keyring -list", 2, "The keys of these members are unknown: dc1-client-0");
+    check(&cluster, "force-leave -prune dc1-client-0", 0, "");
+    let members = check(&cluster, "members", 0, "dc1-server-0");
+    assert!(!members.contains("dc1-client-0"), "{members}");
 }
 
 #[test]

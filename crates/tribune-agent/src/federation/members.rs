@@ -63,14 +63,14 @@ impl Federation {
         members
     }
 
-    /// Marks a failed member as having left, and hides it if `prune` is set. Returns whether a member with that name
-    /// exists. Live members are unaffected.
-    pub(crate) fn force_leave(&self, name: &str, prune: bool) -> bool {
-        let listed = self.members().into_iter().find(|member| member.name.eq_ignore_ascii_case(name));
-        if listed.is_some_and(|member| member.status == MemberStatus::Alive) {
-            return true;
-        }
+    /// Returns the status of the server that is named `node.datacenter`.
+    pub(crate) fn member_status(&self, name: &str) -> Option<MemberStatus> {
+        self.members().into_iter().find(|member| member.name.eq_ignore_ascii_case(name)).map(|member| member.status)
+    }
 
+    /// Marks a member that is not alive as having left, and hides it if `prune` is set. Returns whether a member with
+    /// that name exists.
+    pub(crate) fn force_leave(&self, name: &str, prune: bool) -> bool {
         let found = name.rsplit_once('.').and_then(|(node, datacenter)| {
             let entry = self.links.entry(&DatacenterName::new(datacenter.to_lowercase()).ok()?)?;
             let is_named = |(name, server): &(SmolStr, _)| name.eq_ignore_ascii_case(node) && !is_pruned(server);

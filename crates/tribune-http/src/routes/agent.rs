@@ -16,7 +16,8 @@ use bytes::Bytes;
 use futures::StreamExt;
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, StatusCode};
-use tribune_api::agent::{AgentTokenUpdate, MemberBody};
+use tribune_api::agent::{AgentTokenUpdate, ForceLeaveOutcome, MemberBody};
+use tribune_api::headers::MEMBER_ALIVE;
 use tribune_api::query_parameters::WaitLimits;
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, Resource, TokenSecret};
@@ -179,11 +180,15 @@ async fn join_pool(context: Authorized<AgentContext>, address: PathTail, query: 
     Ok(context.operations.join_pool(address, wan).await?)
 }
 
-async fn force_leave(context: Authorized<AgentContext>, name: PathTail, query: Query) -> Result<(), Error> {
+async fn force_leave(context: Authorized<AgentContext>, name: PathTail, query: Query) -> Result<HeaderMap, Error> {
     let name = name.require("Missing node name")?;
     let prune = query.has_flag("prune");
     let wan = query.has_flag("wan");
-    Ok(context.operations.force_leave(name, prune, wan, &context.authority).await?)
+    let mut headers = HeaderMap::new();
+    if context.operations.force_leave(name, prune, wan, &context.authority).await? == ForceLeaveOutcome::StillAlive {
+        headers.insert(MEMBER_ALIVE, HeaderValue::from_static("true"));
+    }
+    Ok(headers)
 }
 
 async fn set_maintenance(context: Authorized<AgentContext>, query: Query) -> Result<(), Error> {

@@ -138,7 +138,7 @@ impl AgentOperations for Process {
         _: bool,
         _: bool,
         _: &'a tribune_core::Authority,
-    ) -> BoxFuture<'a, Result<(), OperationError>> {
+    ) -> BoxFuture<'a, Result<tribune_api::agent::ForceLeaveOutcome, OperationError>> {
         Box::pin(async move { Err(OperationError::Failed(format!("agent: No node found with name '{node}'"))) })
     }
 }

@@ -176,7 +176,7 @@ fn status_reports_cluster_health() {
     // Flags in front of the subcommand would otherwise be ignored, and the request sent to another agent.
     assert!(node.run("federation -token=x remove dc2").err.contains("error:"));
     let forced = node.run("force-leave alpha");
-    assert!(forced.code == 0 && forced.err.contains("alpha is alive, so force-leave has no effect"), "{forced:?}");
+    assert!(forced.code == 1 && forced.err.contains("alpha is alive, so force-leave has no effect"), "{forced:?}");
     node.check("services register -name=web", 0, "Registered service: web\n", "");
     node.check("maint -enable -service=web -reason=disk", 0, "Service maintenance is now enabled for \"web\"\n", "");
     let planned = node.until("status", |output| output.out.contains("In maintenance"));

@@ -77,7 +77,11 @@ fn a_removed_datacenter_is_banned_and_one_that_was_forced_to_leave_stays() {
     wait("it returns", || both_list(ALL).and_then(|()| shop.reaches("hub")).and_then(|()| witness.reaches("shop")));
 
     let force_leave = "force-leave -wan shop-server-0.shop";
-    step("force-leave reports no effect on a live member", || contains(&hub.try_run(force_leave)?.1, &["no effect"]));
+    step("force-leave reports no effect on a live member", || {
+        let (code, output) = hub.try_run(force_leave)?;
+        ensure!(code == Some(1), "{code:?}: {output}");
+        contains(&output, &["no effect"])
+    });
     hold("the live member stays", 2, || both_list(ALL));
     lab.kill(2);
     wait("the dead datacenter is unreachable", || hub.shows("shop", "State", "unreachable"));
