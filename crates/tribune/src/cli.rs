@@ -45,6 +45,7 @@ mod man;
 mod members;
 mod monitor;
 mod operator;
+mod own_datacenter;
 mod peering;
 mod query;
 mod reload;

@@ -4,6 +4,7 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, bail};
@@ -16,7 +17,8 @@ use tribune_api::GoDuration;
 use tribune_client::{ApiQuery, Client, agent};
 
 use super::connection::{ConnectionArguments, block_on};
-use super::output::{CommandResult, print, request_failed, succeed_with};
+use super::incomplete::end_incomplete;
+use super::output::{CommandResult, print, request_failed};
 
 /// Maximum number of log bytes captured, so that the archive stays small enough to share.
 const LOG_BYTES_MAX: usize = 64 << 20;
@@ -73,25 +75,47 @@ pub(super) fn run(arguments: &DebugArguments) -> CommandResult {
     let client = arguments.connection.build_client()?;
     if !arguments.archive {
         DirBuilder::new().mode(0o700).create(&base).with_context(|| format!("Error creating {}", base.display()))?;
-        write_dir(&base, &block_on(capture_files(&client, arguments))?)?;
-        return succeed_with(format!("Saved debug directory: {}\n", base.display()));
+        let capture = block_on(capture_files(&client, arguments))?;
+        write_dir(&base, &capture.files)?;
+        return capture.finish(&format!("Saved debug directory: {}\n", base.display()));
     }
 
     let archive = base.with_added_extension("tar.gz");
     // Create the archive first, so that an unwritable path fails before the capture.
     let file = create_archive(&archive)?;
     let gathered = block_on(capture_files(&client, arguments));
-    let written = gathered.and_then(|files| {
-        write_archive(file, started, &files).with_context(|| format!("Error writing {}", archive.display()))
+    let written = gathered.and_then(|capture| {
+        write_archive(file, started, &capture.files).with_context(|| format!("Error writing {}", archive.display()))?;
+        Ok(capture)
     });
-    written.inspect_err(|_| {
+    let capture = written.inspect_err(|_| {
         // Remove the partial archive on a best-effort basis.
         let _ = fs::remove_file(&archive);
     })?;
-    succeed_with(format!("Saved debug archive: {}\n", archive.display()))
+    capture.finish(&format!("Saved debug archive: {}\n", archive.display()))
 }
 
 type ArchivedFiles = Vec<(String, Vec<u8>)>;
+
+/// What was captured, and what was requested but is missing.
+#[derive(Default)]
+struct DebugCapture {
+    files: ArchivedFiles,
+    omissions: Vec<String>,
+}
+
+impl DebugCapture {
+    fn extend(&mut self, other: Self) {
+        self.files.extend(other.files);
+        self.omissions.extend(other.omissions);
+    }
+
+    /// Prints `saved`, and returns the exit code.
+    fn finish(&self, saved: &str) -> CommandResult {
+        print(saved)?;
+        if self.omissions.is_empty() { Ok(ExitCode::SUCCESS) } else { end_incomplete(self.omissions.join("\n")) }
+    }
+}
 
 impl DebugArguments {
     fn captures(&self, target: &str) -> bool {
@@ -101,14 +125,14 @@ impl DebugArguments {
 }
 
 /// Captures the requested targets. Fails if the agent is unreachable at the start. Later failed samples are skipped.
-async fn capture_files(client: &Client, arguments: &DebugArguments) -> anyhow::Result<ArchivedFiles> {
+async fn capture_files(client: &Client, arguments: &DebugArguments) -> anyhow::Result<DebugCapture> {
     print("Starting debugger and capturing static information...\n")?;
-    let mut files = ArchivedFiles::new();
+    let mut capture = DebugCapture::default();
     let fixed = [("agent", agent::info().raw()), ("cluster", agent::members().raw()), ("host", agent::host().raw())];
     for (target, query) in fixed.into_iter().filter(|(target, _)| arguments.captures(target)) {
         let response =
             client.query(&query).await.map_err(|error| request_failed("Error querying target agent", &error))?;
-        files.push((format!("{target}.json"), response.value.get().as_bytes().to_vec()));
+        capture.files.push((format!("{target}.json"), response.value.get().as_bytes().to_vec()));
     }
 
     print(format!("Beginning capture for {}...\n", GoDuration::from(arguments.duration)))?;
@@ -119,45 +143,61 @@ async fn capture_files(client: &Client, arguments: &DebugArguments) -> anyhow::R
         // An agent that denies the log request does so immediately.
         gathered = async { tokio::try_join!(async { Ok(metrics.await) }, log) } => {
             let (metrics, log) = gathered?;
-            files.extend(metrics);
-            files.extend(log.map(|log| ("agent.log".to_owned(), log)));
+            capture.extend(metrics);
+            capture.extend(log);
         }
-        _ = tokio::signal::ctrl_c() => eprintln!("Interrupted: saving only the static information"),
+        _ = tokio::signal::ctrl_c() => {
+            capture.omissions.push("Interrupted: only the static information was saved".to_owned());
+        }
     }
-    Ok(files)
+    Ok(capture)
 }
 
-async fn capture_metrics(client: &Client, arguments: &DebugArguments, until: Instant) -> ArchivedFiles {
-    let mut files = ArchivedFiles::new();
+async fn capture_metrics(client: &Client, arguments: &DebugArguments, until: Instant) -> DebugCapture {
+    let mut capture = DebugCapture::default();
     if !arguments.captures("metrics") {
-        return files;
+        return capture;
     }
     let query: ApiQuery<Box<RawValue>> = agent::metrics().raw();
     let mut ticks = tokio::time::interval(arguments.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while tokio::time::timeout_at(until, ticks.tick()).await.is_ok() {
-        if let Ok(response) = client.query(&query).await {
-            files.push((format!("{}/metrics.json", unix_seconds()), response.value.get().as_bytes().to_vec()));
+        match client.query(&query).await {
+            Ok(response) => {
+                capture
+                    .files
+                    .push((format!("{}/metrics.json", unix_seconds()), response.value.get().as_bytes().to_vec()));
+            }
+            Err(error) => {
+                capture.omissions = vec![request_failed("Samples of the metrics are missing", &error).to_string()]
+            }
         }
     }
-    files
+    capture
 }
 
-async fn capture_log(client: &Client, requested: bool, until: Instant) -> anyhow::Result<Option<Vec<u8>>> {
+async fn capture_log(client: &Client, requested: bool, until: Instant) -> anyhow::Result<DebugCapture> {
+    let mut capture = DebugCapture::default();
     if !requested {
-        return Ok(None);
+        return Ok(capture);
     }
     let opened = client.stream_log("debug", false).await;
     let lines = opened.map_err(|error| request_failed("Error querying target agent", &error))?;
     let mut lines = std::pin::pin!(lines);
     let mut log = Vec::new();
-    while let Ok(Some(Ok(piece))) = tokio::time::timeout_at(until, lines.next()).await {
+    while let Ok(next) = tokio::time::timeout_at(until, lines.next()).await {
+        let Some(Ok(piece)) = next else {
+            capture.omissions.push("The log ends early, because the connection to the agent was closed".to_owned());
+            break;
+        };
         if log.len() + piece.len() > LOG_BYTES_MAX {
+            capture.omissions.push(format!("The log ends early, at its limit of {} MiB", LOG_BYTES_MAX >> 20));
             break;
         }
         log.extend_from_slice(&piece);
     }
-    Ok(Some(log))
+    capture.files.push(("agent.log".to_owned(), log));
+    Ok(capture)
 }
 
 fn create_archive(archive: &Path) -> anyhow::Result<File> {

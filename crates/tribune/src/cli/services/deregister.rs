@@ -9,6 +9,7 @@ use tribune_client::agent::ServiceDefinition;
 use super::{change_service, definitions, end_failed_change};
 use crate::cli::connection::{ScopeArguments, block_on};
 use crate::cli::output::{CommandResult, print};
+use crate::cli::own_datacenter::require_own_datacenter;
 
 /// Deregisters services from the local agent, by ID or by their definition files.
 #[derive(Debug, clap::Args)]
@@ -30,6 +31,7 @@ pub(super) fn run(arguments: &ServicesDeregisterArguments) -> CommandResult {
         (Some(id), true) => vec![ServiceDefinition { id: id.clone(), ..ServiceDefinition::default() }],
         (None, false) => definitions::read_without_checks(&arguments.files)?,
     };
+    require_own_datacenter(&arguments.scope)?;
     let config = arguments.scope.connection.build_config()?;
     block_on(async {
         for service in &services {
