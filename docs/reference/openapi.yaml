@@ -442,7 +442,7 @@ paths:
         - {name: before, in: query, description: "With `reverse`, start before this cursor.", schema: {type: string}}
         - name: since
           in: query
-          description: Omit changes older than this RFC 3339 time, or than this duration, such as `1h30m`.
+          description: Omit changes older than this RFC 3339 time, this date in UTC, or this duration, such as `90m` or `7d`.
           schema: {type: string}
         - name: kind
           in: query
@@ -450,7 +450,7 @@ paths:
           explode: false
           schema:
             type: array
-            items: {type: string, enum: [node, instance, check, key, session, acl, config, leader, datacenter]}
+            items: {type: string, enum: [node, instance, check, key, session, acl, config, leader, datacenter, purge]}
         - name: node
           in: query
           description: Return only changes on these nodes. Can be repeated.
@@ -497,6 +497,39 @@ paths:
                 properties:
                   Error: {type: string}
                   Oldest: {type: string, description: The oldest cursor from which the history is complete.}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/history/purge:
+    put:
+      tags: [History]
+      operationId: purgeHistory
+      summary: Remove the values of keys from the history of every server
+      description: >-
+        Takes either `key` or `prefix`, and requires `key:write` on all that it selects. The changes stay in the history,
+        and the keys are not changed. A server that is down purges its history when it returns.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+        - {name: key, in: query, description: Purge this key., schema: {type: string, minLength: 1}}
+        - name: prefix
+          in: query
+          description: Purge the keys with this prefix, or all keys if it is empty.
+          allowEmptyValue: true
+          schema: {type: string}
+      responses:
+        "200":
+          description: The purge is committed, and the responding server has carried it out.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [OtherDatacenters]
+                properties:
+                  OtherDatacenters:
+                    type: array
+                    items: {type: string}
+                    description: The datacenters with which some of the keys are replicated. They were not purged.
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
 
   /v1/tribune/since:
@@ -1296,14 +1329,14 @@ components:
         Time: {type: string, format: date-time, description: When the responding server recorded the change.}
         Kind:
           type: string
-          enum: [node, instance, check, key, session, acl, config, leader, datacenter, gap]
+          enum: [node, instance, check, key, session, acl, config, leader, datacenter, purge, gap]
           description: A `gap` marks a period for which this server has no complete record.
         What:
           type: string
           description: |
             Depends on `Kind`. Node, instance, check and ACL: `added`, `changed` or `removed`. Key: `written`,
             `removed`, `locked` or `freed`. Session: `began` or `ended`. Leader: `elected`. Datacenter: `unreachable`
-            or `reachable`. Gap: `incomplete`.
+            or `reachable`. Purge: `purged`. Gap: `incomplete`.
         Node: {type: string, description: "The affected node, or the elected server."}
         Address: {type: string}
         Port: {type: integer}
@@ -1320,6 +1353,12 @@ components:
         ValueBytes: {type: integer, description: The length of the new value.}
         Previous: {type: string, format: byte, description: The old value. Absent if it is too long to keep.}
         PreviousBytes: {type: integer, description: The length of the old value.}
+        Withheld:
+          type: string
+          enum: [permission, purged]
+          description: >-
+            Why the values of a key and their lengths are absent. Without `key:write`, only the key's current value is
+            shown.
         Session: {type: string}
         SessionName: {type: string}
         Reason: {type: string, description: Why the session ended.}
@@ -1327,9 +1366,10 @@ components:
         Datacenter: {type: string, description: The remote datacenter whose reachability changed.}
         Object:
           type: string
-          enum: [token, policy, role, auth-method, binding-rule, acl-sharing, sameness-group, exported-services, restriction]
+          enum: [token, policy, role, auth-method, binding-rule, acl-sharing, sameness-group, exported-services, restriction,
+                 key, prefix]
         ObjectID: {type: string, description: "The ID of the ACL object; for a token, its accessor ID."}
-        ObjectName: {type: string, description: The name or description of the ACL object or setting.}
+        ObjectName: {type: string, description: "The name or description of the ACL object or setting, or what was purged."}
         Author:
           type: object
           description: The client that requested the change. Requires `acl:read`. Unknown fields are empty.

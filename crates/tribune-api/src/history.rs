@@ -1,18 +1,23 @@
 //! Bodies of `/v1/tribune/history` and `/v1/tribune/since`: past changes, and the time at which each check entered its
 //! status. These are separate routes so that Consul's bodies stay unchanged.
 
+mod since;
 mod vocabulary;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
-use tribune_core::{Change, ChangeAuthor, ChangeKind, ChangedValue, Check, HealthStatus, Index, Timestamp};
+use tribune_core::{
+    Change, ChangeAuthor, ChangeKind, ChangedValue, Check, HealthStatus, Index, KeySelection, Timestamp,
+};
 
 use crate::error::ApiError;
 use crate::query_parameters::QueryParameters;
-use crate::timestamp::{format_rfc3339_millis, parse_rfc3339};
+use crate::timestamp::format_rfc3339_millis;
 
-pub use vocabulary::{ChangeAction, PastChangeKind};
+pub use since::HistoryStart;
+pub use vocabulary::{ChangeAction, PastChangeKind, WithheldReason};
 
 /// Default number of changes per response.
 const LIMIT_DEFAULT: u64 = 100;
@@ -44,6 +49,14 @@ pub struct HistoryGoneBody {
     pub error: String,
     /// Cursor from which the history is complete.
     pub oldest: String,
+}
+
+/// The response to a purge.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct HistoryPurgeBody {
+    /// The datacenters with which some of the keys are replicated. Each has its own history, which was not purged.
+    pub other_datacenters: Vec<String>,
 }
 
 /// One change. Fields that do not apply are left out.
@@ -108,6 +121,9 @@ pub struct PastChangeBody {
     /// Length of the previous value in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub previous_bytes: Option<u64>,
+    /// The reason why the values of a key and their lengths are omitted. Its current value is not withheld from readers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub withheld: Option<WithheldReason>,
     /// The session that began, ended, or holds or held the key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub session: Option<String>,
@@ -123,7 +139,7 @@ pub struct PastChangeBody {
     /// The remote datacenter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub datacenter: Option<String>,
-    /// The kind of ACL object or setting, such as `token` or `sameness-group`.
+    /// The kind of ACL object or setting, such as `token` or `sameness-group`. For a purge, `key` or `prefix`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub object: Option<String>,
     /// The ACL object's ID: for a token, its accessor ID.
@@ -240,6 +256,12 @@ impl PastChangeBody {
                 object_name: non_empty(name),
                 ..base.with_values(value.as_ref(), previous.as_ref())
             },
+            Change::Purge(keys) => Self {
+                what: ChangeAction::Purged,
+                object: Some(if matches!(keys, KeySelection::One(_)) { "key" } else { "prefix" }.to_owned()),
+                object_name: non_empty(keys.as_str()),
+                ..base
+            },
             Change::Session { session, name, ended, .. } => Self {
                 what: if ended.is_some() { ChangeAction::Ended } else { ChangeAction::Began },
                 session: Some(session.to_string()),
@@ -257,12 +279,30 @@ impl PastChangeBody {
     }
 
     fn with_values(self, value: Option<&ChangedValue>, previous: Option<&ChangedValue>) -> Self {
+        if [value, previous].contains(&Some(&ChangedValue::PURGED)) {
+            return Self { withheld: Some(WithheldReason::Purged), ..self };
+        }
         Self {
             value: encode_value(value),
             value_bytes: value.map(|value| value.length),
             previous: encode_value(previous),
             previous_bytes: previous.map(|value| value.length),
             ..self
+        }
+    }
+
+    /// Removes the previous value of a key, and also the new one unless it `is_current`.
+    pub fn withhold_earlier_values(&mut self, is_current: bool) {
+        let has_earlier_value = self.previous_bytes.is_some() || !is_current;
+        if self.withheld.is_some() || !has_earlier_value {
+            return;
+        }
+        self.withheld = Some(WithheldReason::Permission);
+        self.previous = None;
+        self.previous_bytes = None;
+        if !is_current {
+            self.value = None;
+            self.value_bytes = None;
         }
     }
 
@@ -356,17 +396,12 @@ impl QueryParameters {
         Ok(limit.min(LIMIT_MAX) as usize)
     }
 
-    /// Parses `?since`: an RFC 3339 timestamp, or a duration before now.
+    /// Parses `?since`: a duration before now, or a date or time, which is in UTC unless it has an offset.
     pub fn parse_since(&self, now: Timestamp) -> Result<Option<Timestamp>, ApiError> {
         let Some(text) = self.get_non_empty("since") else { return Ok(None) };
-        let ago = || {
-            let span = text.parse::<crate::GoDuration>().ok()?.to_positive_duration()?;
-            Some(Timestamp(now.0.saturating_sub(u64::try_from(span.as_millis()).ok()?)))
-        };
-        let time = parse_rfc3339(text).or_else(ago);
-        let invalid =
-            || ApiError::bad_request("Invalid since: must be a timestamp (2026-12-20T08:00:00Z) or a duration (1h30m)");
-        time.map(Some).ok_or_else(invalid)
+        let start = HistoryStart::parse(text, TimeZone::UTC)
+            .ok_or_else(|| ApiError::bad_request(format!("Invalid since: must be {}", HistoryStart::FORMS)))?;
+        Ok(Some(start.resolve(now)))
     }
 }
 

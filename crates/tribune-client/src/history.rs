@@ -1,13 +1,16 @@
-//! Queries for a datacenter's change history.
+//! Queries for a datacenter's change history, and the purge of its values.
 
 use std::time::Duration;
 
 pub use tribune_api::history::{
-    AuthorBody, ChangeAction, HistoryBody, HistoryGoneBody, PastChangeBody, PastChangeKind, StatusSinceBody,
+    AuthorBody, ChangeAction, HistoryBody, HistoryGoneBody, HistoryPurgeBody, PastChangeBody, PastChangeKind,
+    StatusSinceBody, WithheldReason,
 };
+use tribune_core::KeySelection;
 
 use crate::api_query::ApiQuery;
 use crate::request::ApiRequest;
+use crate::{Client, Error};
 
 /// A filter on the history. All conditions that are set must match.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -22,7 +25,7 @@ pub struct HistorySelection {
     pub prefix: Option<String>,
     /// Comma-separated kinds of change: `check`, `key`, ….
     pub kind: Option<String>,
-    /// Excludes changes older than this time (RFC 3339) or duration (`1h30m`).
+    /// Excludes changes older than this time (RFC 3339), date or duration (`1h30m`, `7d`).
     pub since: Option<String>,
     /// Changes requested with the token that has this accessor ID, or with `any` by any client. Requires `acl:read`.
     pub author: Option<String>,
@@ -62,4 +65,20 @@ impl HistorySelection {
 /// Lists the time of the last status change for each non-passing check, or for every check of `service`.
 pub fn status_since(service: Option<&str>) -> ApiQuery<Vec<StatusSinceBody>> {
     ApiQuery::new(ApiRequest::get(&["tribune", "since"]).with_optional("service", service))
+}
+
+impl Client {
+    /// Removes the values of `keys` from the history of this or another datacenter. Requires `key:write` on all of them.
+    pub async fn purge_history(
+        &self,
+        keys: &KeySelection,
+        datacenter: Option<&str>,
+    ) -> Result<HistoryPurgeBody, Error> {
+        let parameter = match keys {
+            KeySelection::One(_) => "key",
+            KeySelection::Below(_) => "prefix",
+        };
+        let request = ApiRequest::put(&["tribune", "history", "purge"]).with_parameter(parameter, keys.as_str());
+        self.send_change_and_decode(&request.in_datacenter(datacenter)).await
+    }
 }

@@ -140,6 +140,40 @@ pub enum Change {
         /// The previous definition, if there was one.
         previous: Option<ChangedValue>,
     },
+    /// The values of these keys were removed from all earlier changes.
+    Purge(KeySelection),
+}
+
+/// A single key or a key prefix.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeySelection {
+    /// This key.
+    One(KvKey),
+    /// All keys with this prefix.
+    Below(SmolStr),
+}
+
+impl KeySelection {
+    /// Returns whether the key is selected.
+    pub fn contains(&self, key: &KvKey) -> bool {
+        match self {
+            Self::One(one) => one == key,
+            Self::Below(prefix) => key.as_str().starts_with(prefix.as_str()),
+        }
+    }
+
+    /// Returns whether a key with this prefix can be selected.
+    pub fn overlaps(&self, prefix: &KvKey) -> bool {
+        self.as_str().starts_with(prefix.as_str()) || self.contains(prefix)
+    }
+
+    /// Returns the key or the prefix.
+    pub fn as_str(&self) -> &str {
+        match self {
+            Self::One(key) => key.as_str(),
+            Self::Below(prefix) => prefix,
+        }
+    }
 }
 
 /// The client that requested a change. It travels next to the command and has no effect on the state.
@@ -206,6 +240,11 @@ pub struct ChangedValue {
     pub value: Option<KvValue>,
 }
 
+impl ChangedValue {
+    /// Replaces a purged value. No other change looks like this, because an empty value is never too long to keep.
+    pub const PURGED: Self = Self { length: 0, value: None };
+}
+
 impl From<&KvValue> for ChangedValue {
     fn from(value: &KvValue) -> Self {
         let length = value.as_bytes().len();
@@ -261,11 +300,13 @@ pub enum ChangeKind {
     Acl,
     /// [`Change::Config`].
     Config,
+    /// [`Change::Purge`].
+    Purge,
 }
 
 impl ChangeKind {
     /// All kinds.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Node,
         Self::Instance,
         Self::Check,
@@ -275,6 +316,7 @@ impl ChangeKind {
         Self::DatacenterLink,
         Self::Acl,
         Self::Config,
+        Self::Purge,
     ];
 
     /// Returns the name used in the API.
@@ -289,6 +331,7 @@ impl ChangeKind {
             Self::DatacenterLink => "datacenter",
             Self::Acl => "acl",
             Self::Config => "config",
+            Self::Purge => "purge",
         }
     }
 }
@@ -306,6 +349,7 @@ impl Change {
             Self::DatacenterLink { .. } => ChangeKind::DatacenterLink,
             Self::Acl { .. } => ChangeKind::Acl,
             Self::Config { .. } => ChangeKind::Config,
+            Self::Purge(_) => ChangeKind::Purge,
         }
     }
 
@@ -317,7 +361,11 @@ impl Change {
             | Self::Check { node, .. }
             | Self::Session { node, .. } => Some(node),
             Self::Leader { node, .. } => node.as_ref(),
-            Self::Key { .. } | Self::DatacenterLink { .. } | Self::Acl { .. } | Self::Config { .. } => None,
+            Self::Key { .. }
+            | Self::DatacenterLink { .. }
+            | Self::Acl { .. }
+            | Self::Config { .. }
+            | Self::Purge(_) => None,
         }
     }
 
@@ -332,7 +380,8 @@ impl Change {
             | Self::Leader { .. }
             | Self::DatacenterLink { .. }
             | Self::Acl { .. }
-            | Self::Config { .. } => None,
+            | Self::Config { .. }
+            | Self::Purge(_) => None,
         }
     }
 
@@ -347,7 +396,8 @@ impl Change {
             | Self::Leader { .. }
             | Self::DatacenterLink { .. }
             | Self::Acl { .. }
-            | Self::Config { .. } => None,
+            | Self::Config { .. }
+            | Self::Purge(_) => None,
         }
     }
 
@@ -360,6 +410,11 @@ impl Change {
             // `/v1/catalog/datacenters` lists the datacenters to every caller.
             Self::DatacenterLink { .. } => true,
             Self::Acl { .. } => authority.allows(Resource::Acl, "", Access::Read),
+            // It belongs to the audit trail, and names a key.
+            Self::Purge(keys) => {
+                authority.allows(Resource::Acl, "", Access::Read)
+                    && authority.allows(Resource::Key, keys.as_str(), Access::Read)
+            }
             Self::Config { .. } => {
                 [Resource::Operator, Resource::Mesh].into_iter().all(|it| authority.allows(it, "", Access::Read))
             }

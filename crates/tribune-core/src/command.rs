@@ -8,6 +8,7 @@ use smol_str::SmolStr;
 use crate::acl::{AclChange, AclRefusal, TokenSecret};
 use crate::alert::AlertChanges;
 use crate::autopilot;
+use crate::change::KeySelection;
 use crate::config_entry::{ConfigChange, ConfigRefusal};
 use crate::coordinate::NodeCoordinate;
 use crate::feature_level::FeatureLevel;
@@ -79,6 +80,8 @@ pub enum Command {
     ChangeAlerts(AlertChanges),
     /// Changes which keys are replicated between datacenters, or writes those of another one.
     KvReplication(Box<KvReplicationChange>),
+    /// Makes every server remove the values of these keys from its history.
+    PurgeHistory(KeySelection),
 }
 
 impl Command {

@@ -30,8 +30,11 @@ impl FeatureLevel {
     /// Keys and locks that are shared with other datacenters.
     pub const SHARED_KEYS: Self = Self(3);
 
+    /// Purging values from the history.
+    pub const HISTORY_PURGE: Self = Self(4);
+
     /// The level of this build.
-    pub const CURRENT: Self = Self::SHARED_KEYS;
+    pub const CURRENT: Self = Self::HISTORY_PURGE;
 
     /// A level for tests, in place of that of a later version. This build neither advertises nor decodes it.
     #[doc(hidden)]
@@ -118,6 +121,7 @@ impl Command {
             | Self::SetDatacenterLink { .. } => FeatureLevel::FIRST,
             Self::ChangeAlerts(_) => FeatureLevel::ALERTS,
             Self::KvReplication(_) => FeatureLevel::SHARED_KEYS,
+            Self::PurgeHistory(_) => FeatureLevel::HISTORY_PURGE,
             Self::RaiseFeatureLevel(level) => *level,
         }
     }
@@ -183,6 +187,6 @@ mod tests {
     #[test]
     fn newer_level_is_rejected_with_a_reason() {
         let error = FeatureLevel::try_from(FeatureLevel::UNRELEASED.0).unwrap_err().to_string();
-        assert_eq!(error, "feature level 4 is in use, but this version supports only up to level 3");
+        assert_eq!(error, "feature level 5 is in use, but this version supports only up to level 4");
     }
 }

@@ -90,7 +90,8 @@ pub use catalog::{
     SourceContact, SyncTarget,
 };
 pub use change::{
-    CHANGE_VALUE_BYTES_MAX, Change, ChangeAuthor, ChangeKind, ChangedValue, KeyChange, RecordChange, SessionEnd,
+    CHANGE_VALUE_BYTES_MAX, Change, ChangeAuthor, ChangeKind, ChangedValue, KeyChange, KeySelection, RecordChange,
+    SessionEnd,
 };
 pub use check::{CheckKind, CheckMachine, CheckSpec, InvalidCheck};
 pub use client_network::client_network;

@@ -44,7 +44,7 @@ use std::sync::Arc;
 use crate::acl::TokenSecret;
 use crate::alert::{AlertChanges, OpenAlerts, change_alerts};
 use crate::authority::Authority;
-use crate::change::Change;
+use crate::change::{Change, KeySelection};
 use crate::command::{Command, CommandOutcome};
 use crate::feature_level::FeatureLevel;
 use crate::ids::{DatacenterName, FoldedName, Index};
@@ -106,6 +106,8 @@ pub struct State {
     takeover: TakeoverState,
     backup_secret: Option<TokenSecret>,
     alerts: Arc<OpenAlerts>,
+    /// The index of the last purge of the history, or 0.
+    history_purged: Index,
     /// Set in the state of a [`ProvisionalCatalog`], which is never stored or replicated, and in its slices.
     provisional: Option<ProvisionalOrigin>,
 }
@@ -176,6 +178,7 @@ impl State {
             Command::SetTakeover(next) => return self.set_takeover(*next),
             Command::SetBackupSecret(secret) => return self.set_backup_secret(secret),
             Command::ChangeAlerts(changes) => return self.change_alerts(changes),
+            Command::PurgeHistory(keys) => return self.purge_history(keys),
             Command::SetDatacenterLink { datacenter, is_cut } => return self.set_datacenter_link(datacenter, *is_cut),
         };
 
@@ -232,6 +235,18 @@ impl State {
     /// Returns the open alerts.
     pub fn alerts(&self) -> &OpenAlerts {
         &self.alerts
+    }
+
+    /// The history is outside the state. Each server purges its own when it records the change.
+    fn purge_history(&mut self, keys: &KeySelection) -> CommandEffect {
+        self.history_purged = self.index;
+        let changes = vec![Change::Purge(keys.clone())];
+        CommandEffect { outcome: CommandOutcome::Applied, touched: Vec::new(), changes }
+    }
+
+    /// Returns the index of the last purge of the history, or 0. It tells a server that it has missed one.
+    pub fn history_purged(&self) -> Index {
+        self.history_purged
     }
 
     /// Records a link change. It appears only in the history, so no topic is touched.

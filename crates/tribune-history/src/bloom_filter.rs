@@ -1,7 +1,7 @@
 //! A Bloom filter of the names in a segment, so that a query for one service need not read every file.
 
 use bytes::Bytes;
-use tribune_core::{Change, ChangeKind};
+use tribune_core::{Change, ChangeKind, KeySelection};
 
 use crate::stable_hash::stable_hash;
 
@@ -34,6 +34,14 @@ impl MentionedName {
 
     pub(crate) fn key(key: &str) -> Self {
         Self(stable_hash(b'k', key))
+    }
+
+    /// Returns a name that every change to one of these keys has.
+    pub(crate) fn keys(keys: &KeySelection) -> Self {
+        match keys {
+            KeySelection::One(key) => Self::key(key.as_str()),
+            KeySelection::Below(_) => Self::kind(ChangeKind::Key),
+        }
     }
 
     /// Returns every name by which a change can be queried.

@@ -1,8 +1,7 @@
 //! Filtering of changes by query conditions and ACLs.
 
-use smol_str::SmolStr;
 use tribune_core::acl::{Access, AclId, Resource};
-use tribune_core::{Authority, Change, ChangeAuthor, ChangeKind, FoldedName, KvKey, Timestamp};
+use tribune_core::{Authority, Change, ChangeAuthor, ChangeKind, FoldedName, KeySelection, Timestamp};
 
 use crate::bloom_filter::{BloomFilter, MentionedName};
 
@@ -34,15 +33,6 @@ pub enum AuthorSelection {
     Any,
     /// Clients with this token.
     Token(AclId),
-}
-
-/// A single key or a key prefix.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum KeySelection {
-    /// This key.
-    One(KvKey),
-    /// All keys with this prefix.
-    Below(SmolStr),
 }
 
 impl HistoryFilter {
@@ -87,24 +77,11 @@ impl HistoryFilter {
 
     /// Returns whether a segment with these names may contain a match.
     pub(crate) fn may_match(&self, names: &BloomFilter) -> bool {
-        let key = match &self.key {
-            Some(KeySelection::One(key)) => Some(MentionedName::key(key.as_str())),
-            Some(KeySelection::Below(_)) => Some(MentionedName::kind(ChangeKind::Key)),
-            None => None,
-        };
+        let key = self.key.as_ref().map(MentionedName::keys);
         let service = self.service.as_ref().map(|service| MentionedName::service(service.as_str()));
         let is_held = |name: MentionedName| names.may_hold(name);
         (self.kinds.is_empty() || self.kinds.iter().copied().map(MentionedName::kind).any(is_held))
             && (self.nodes.is_empty() || self.nodes.iter().any(|node| is_held(MentionedName::node(node.as_str()))))
             && [key, service].into_iter().flatten().all(is_held)
-    }
-}
-
-impl KeySelection {
-    fn contains(&self, key: &KvKey) -> bool {
-        match self {
-            Self::One(one) => one == key,
-            Self::Below(prefix) => key.as_str().starts_with(prefix.as_str()),
-        }
     }
 }

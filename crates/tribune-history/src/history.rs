@@ -189,6 +189,13 @@ impl History {
         }
     }
 
+    /// Waits until the entry at `index` is recorded, and returns `false` if that has not happened by `until`.
+    pub async fn wait_recorded(&self, index: Index, until: Instant) -> bool {
+        let last_change = HistoryCursor { index, ordinal: u32::MAX };
+        self.wait(last_change, until).await;
+        self.end() > last_change
+    }
+
     /// Returns whether the history is shutting down.
     pub fn is_closing(&self) -> bool {
         *self.0.is_closing.borrow()

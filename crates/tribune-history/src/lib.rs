@@ -25,6 +25,8 @@ mod status_times;
 
 mod timeline;
 
+mod purge;
+
 mod batch_queue;
 mod recorder;
 
@@ -35,7 +37,7 @@ mod history;
 
 pub use batch_queue::{AppliedChanges, AppliedEntry};
 pub use cursor::{HistoryCursor, InvalidCursor};
-pub use filter::{AuthorSelection, HistoryFilter, KeySelection};
+pub use filter::{AuthorSelection, HistoryFilter};
 pub use history::{History, HistoryConfig};
 pub use page::{HistoryPage, HistoryReadError, PastChange, PastEvent};
 pub use status_times::StatusSince;

@@ -119,6 +119,7 @@ pub(crate) fn change_weight(change: &Change) -> usize {
         Change::Acl { value, previous, .. } | Change::Config { value, previous, .. } => {
             length(value) + length(previous)
         }
+        Change::Purge(keys) => keys.as_str().len(),
         Change::Node { .. }
         | Change::Instance { .. }
         | Change::Session { .. }

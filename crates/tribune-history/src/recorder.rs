@@ -10,12 +10,13 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use tokio::sync::watch;
-use tracing::warn;
-use tribune_core::{Index, State, Timestamp};
+use tracing::{info, warn};
+use tribune_core::{Change, Index, KeySelection, State, Timestamp};
 
 use crate::batch_queue::{AppliedChanges, AppliedEntry, HistoryEvent};
 use crate::cursor::HistoryCursor;
 use crate::history::HistoryConfig;
+use crate::purge::{purge_file, purge_records};
 use crate::record::{EntryChanges, HistoryRecord};
 use crate::segment::{ClosedSegment, SegmentContent, SegmentSummary};
 use crate::segment_file::{RecordFile, encode_record, read_records, read_whole, write_whole};
@@ -199,6 +200,10 @@ impl Recorder {
         if from.index > index {
             return;
         }
+        // The purge comes before its record, so that it is repeated if the server crashes in between.
+        if let [Change::Purge(keys)] = changes.as_slice() {
+            self.purge(keys);
+        }
         for record in EntryChanges::split(from, time, author, changes) {
             if let HistoryRecord::Changes(entry) = &record {
                 entry.changes.iter().for_each(|change| self.timeline.status_times.follow(change, time));
@@ -212,6 +217,12 @@ impl Recorder {
 
     /// Records a gap that ends at this index.
     fn record_gap(&mut self, through: Index, time: Timestamp) {
+        let last_purge = self.states.load().history_purged();
+        if last_purge > Index(0) && last_purge >= self.timeline.end.index {
+            info!("purging the values of all keys from the history, because this server has missed a purge");
+            self.purge(&KeySelection::Below("".into()));
+        }
+
         let at = HistoryCursor::behind(through).max(self.timeline.end);
         self.has_lost = false;
         self.timeline.floor = at;
@@ -219,6 +230,43 @@ impl Recorder {
         self.push_record(HistoryRecord::Gap { at, time });
         // Replaying changes onto the previous status file would not reproduce this reconciliation.
         self.write_status_times();
+    }
+
+    /// Removes the values of `keys` from all recorded changes. A file that cannot be rewritten is deleted.
+    fn purge(&mut self, keys: &KeySelection) {
+        // Newest first, because a failure removes all older segments, which would otherwise lose their positions.
+        for position in (0..self.timeline.closed.len()).rev() {
+            match self.timeline.closed[position].purge(keys) {
+                Ok(Some(purged)) => self.timeline.closed[position] = Arc::new(purged),
+                Ok(None) => {}
+                Err(error) => {
+                    warn!(%error, "failed to purge a history file; deleting it and all older ones");
+                    for _ in 0..=position {
+                        self.remove_oldest();
+                    }
+                    break;
+                }
+            }
+        }
+
+        self.write_records();
+        self.timeline.newest = purge_records(&self.timeline.newest, keys);
+        let Some(path) = self.file.as_ref().map(|file| file.path().to_owned()) else { return };
+        if let Err(error) = self.purge_newest_file(&path, keys) {
+            warn!(%error, "failed to purge the newest history file; deleting it");
+            self.file = None;
+            self.is_file_behind = true;
+            if let Err(error) = fs::remove_file(&path) {
+                warn!(%error, file = %path.display(), "failed to delete a history file that has purged values");
+            }
+        }
+    }
+
+    fn purge_newest_file(&mut self, path: &Path, keys: &KeySelection) -> io::Result<()> {
+        if let Some(length) = purge_file(path, keys)? {
+            self.file = Some(RecordFile::reopen(path.to_owned(), length)?);
+        }
+        Ok(())
     }
 
     fn push_record(&mut self, record: HistoryRecord) {

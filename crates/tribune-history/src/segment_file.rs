@@ -1,7 +1,7 @@
 //! The record file format. Each record is prefixed with its length and checksum, so a truncated file is readable up to
 //! the last complete record.
 //!
-//! Files are never fsynced: data lost in a power failure is replayed from the log or becomes a gap.
+//! Appended records are never fsynced: data lost in a power failure is replayed from the log or becomes a gap.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -113,6 +113,16 @@ pub(crate) fn write_whole<T: Serialize>(path: &Path, record: &T) -> io::Result<(
     let mut bytes = MAGIC.to_vec();
     encode_record(record, &mut bytes)?;
     tribune_os::replace_file_unsynced(path, &bytes, tribune_os::DEFAULT_MODE)
+}
+
+/// Atomically and durably replaces the records of a file. Returns its new length.
+pub(crate) fn replace_records<T: Serialize>(path: &Path, records: &[T]) -> io::Result<u64> {
+    let mut bytes = MAGIC.to_vec();
+    for record in records {
+        encode_record(record, &mut bytes)?;
+    }
+    tribune_os::replace_file(path, &bytes, tribune_os::DEFAULT_MODE)?;
+    Ok(bytes.len() as u64)
 }
 
 /// Reads a single-record file, or returns `None` if it is missing or damaged.

@@ -86,7 +86,8 @@ impl StatusTimes {
             | Change::Leader { .. }
             | Change::DatacenterLink { .. }
             | Change::Acl { .. }
-            | Change::Config { .. } => {}
+            | Change::Config { .. }
+            | Change::Purge(_) => {}
         }
     }
 

@@ -140,6 +140,7 @@ fn record_kind(record: &SnapshotRecord) -> &'static str {
         SnapshotRecord::Host(_) => "Host",
         SnapshotRecord::CutLink(_) => "CutLink",
         SnapshotRecord::BackupSecret(_) => "BackupSecret",
+        SnapshotRecord::HistoryPurged(_) => "HistoryPurged",
         SnapshotRecord::Alert(..) => "Alert",
         SnapshotRecord::KvReplication(_) => "KVReplication",
         SnapshotRecord::Takeover(_) => "Takeover",

@@ -1,9 +1,10 @@
-//! Following the change history across servers, through a leader failure and a full restart.
+//! Following the change history across servers, through a leader failure and a full restart, and purging it.
 
 use std::net::SocketAddr;
+use std::process::Command;
 
 use serde_json::Value;
-use tribune_integration::{Request, TestCluster, eventually};
+use tribune_integration::{Program, Request, TestCluster, eventually};
 
 use crate::LIMIT;
 
@@ -89,4 +90,41 @@ fn history_returns_each_change_once_across_servers() {
     for server in [1, 2] {
         assert_eq!(all_changes(&cluster, server), history, "server {server} has a different history");
     }
+}
+
+#[test]
+#[ignore = "slow; run .ci/run"]
+fn a_purge_reaches_a_server_that_is_down() {
+    let mut cluster = TestCluster::start(3, 1).unwrap();
+    let read = |cluster: &TestCluster, server| cluster.get(server, "/v1/tribune/history?key=app/password");
+    let wait_until_all_have = |cluster: &TestCluster, text: &str| {
+        for server in cluster.servers() {
+            let has_text = || Ok(read(cluster, server).is_ok_and(|response| response.text().contains(text)));
+            eventually(text, LIMIT, has_text).unwrap();
+        }
+    };
+    cluster.write("app/password", "hunter2").unwrap();
+    cluster.write("app/password", "replaced").unwrap();
+    wait_until_all_have(&cluster, r#""Previous":"aHVudGVyMg==""#);
+
+    let down = cluster.followers().unwrap()[0];
+    cluster.kill(down).unwrap();
+    let agent = format!("-http-addr={}", cluster.http(cluster.clients().start));
+    let run = |words: &[&str]| {
+        let output = Command::new(Program::Tribune.path().unwrap()).args(words).arg(&agent).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    for since in ["-since=7d", "-since=2020-01-05"] {
+        assert!(run(&["history", "-key=app/password", since]).contains("- hunter2"), "{since}");
+    }
+    run(&["history", "purge", "-key=app/password"]);
+
+    cluster.restart(down).unwrap();
+    wait_until_all_have(&cluster, r#""Withheld":"purged""#);
+    for server in cluster.servers() {
+        assert!(!read(&cluster, server).unwrap().text().contains("aHVudGVyMg=="), "server {server}");
+    }
+    let shown = run(&["history", "-key=app/password"]);
+    assert!(shown.contains("(the values were purged)") && !shown.contains("hunter2"), "{shown}");
 }

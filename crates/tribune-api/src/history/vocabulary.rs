@@ -29,6 +29,8 @@ pub enum PastChangeKind {
     Acl,
     /// A configuration entry, or a setting of the federation.
     Config,
+    /// The removal of values from the history.
+    Purge,
     /// No change, but a marker for changes that the server has missed.
     Gap,
     /// The field was missing.
@@ -66,6 +68,8 @@ pub enum ChangeAction {
     Unreachable,
     /// The link to a datacenter was restored.
     Reachable,
+    /// Values were removed from the history.
+    Purged,
     /// The history has a gap.
     Incomplete,
     /// The field was missing.
@@ -75,6 +79,30 @@ pub enum ChangeAction {
     /// An action that a later version has added.
     #[serde(untagged)]
     Other(String),
+}
+
+/// The reason why a change to a key lacks values.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum WithheldReason {
+    /// The caller may not write the key.
+    Permission,
+    /// They were purged.
+    Purged,
+    /// A reason that a later version has added.
+    #[serde(untagged)]
+    Other(String),
+}
+
+impl WithheldReason {
+    /// Explains the reason to a user.
+    pub fn describe(&self) -> &str {
+        match self {
+            Self::Permission => "earlier values need key:write",
+            Self::Purged => "the values were purged",
+            Self::Other(word) => word,
+        }
+    }
 }
 
 impl fmt::Display for PastChangeKind {
@@ -101,6 +129,7 @@ impl From<ChangeKind> for PastChangeKind {
             ChangeKind::DatacenterLink => Self::Datacenter,
             ChangeKind::Acl => Self::Acl,
             ChangeKind::Config => Self::Config,
+            ChangeKind::Purge => Self::Purge,
         }
     }
 }

@@ -150,6 +150,7 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/tribune/leases"                        CACHED  [ByName] filter: Discovery;
     "/v1/tribune/servers"                       CACHED  [ByName] filter: ByResource(Node);
     "/v1/tribune/history"                       CACHED  [ByName] kind: History, filter: ByResource(Service);
+    "/v1/tribune/history/purge"                 SERVER  [ByName];
     "/v1/tribune/since"                         CACHED  [ByName] filter: Discovery;
     // The handler shows details only to callers with `operator:read`.
     "/v1/tribune/datacenters"                   CACHED  [ByName];

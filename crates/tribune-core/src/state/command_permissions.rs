@@ -10,6 +10,7 @@ use super::snapshot::SnapshotRecord;
 use super::tables::NodeRow;
 use crate::acl::{Access, AclChange, HostChange, PermissionDenied, Resource};
 use crate::authority::Authority;
+use crate::change::KeySelection;
 use crate::check::ReservedCheck;
 use crate::command::{Command, CommandOutcome, CommandRefusal, Deregistration, DeregistrationTarget, Registration};
 use crate::ids::{FoldedName, NodeName};
@@ -46,6 +47,7 @@ impl Command {
             | Self::SetTakeover(_)
             | Self::SetBackupSecret(_)
             | Self::ChangeAlerts(_)
+            | Self::PurgeHistory(_)
             | Self::Acl(_) => false,
         }
     }
@@ -68,6 +70,8 @@ impl State {
             }
             Command::Kv(change) => checker.change_key(change),
             Command::KvReplication(change) => checker.change_kv_replication(change),
+            Command::PurgeHistory(KeySelection::One(key)) => checker.write(Resource::Key, key.as_str()),
+            Command::PurgeHistory(KeySelection::Below(prefix)) => authority.require_write_below(prefix),
             Command::Session(change) => checker.change_session(change),
             Command::Transaction(transaction) => {
                 checker.transaction(transaction).into_iter().next().map_or(Ok(()), |(_, denied)| Err(denied))

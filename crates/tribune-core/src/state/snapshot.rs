@@ -119,6 +119,8 @@ pub enum SnapshotRecord {
     Alert(String, Box<OpenAlert>),
     /// A part of the replication of keys between datacenters.
     KvReplication(Box<KvReplicationRecord>),
+    /// The index of the last purge of the history. Omitted if there was none.
+    HistoryPurged(Index),
 }
 
 /// The record of a restore, which lets clients and agents of the restored datacenter resynchronize.
@@ -185,6 +187,7 @@ impl SnapshotRecord {
             | Self::Takeover(_)
             | Self::BackupSecret(_)
             | Self::Alert(..)
+            | Self::HistoryPurged(_)
             | Self::Identity(_)
             | Self::Datacenter(_)
             | Self::Promotion(_)
@@ -225,6 +228,7 @@ impl State {
         self.backup_secret.clone_from(&old.backup_secret);
         // A restore does not change what the receiver of alerts was told.
         self.alerts = old.alerts.clone();
+        self.history_purged = old.history_purged;
         if old.takeover.version > 0 {
             self.takeover = old.takeover;
         }
@@ -271,6 +275,7 @@ impl State {
             .chain((self.takeover.version > 0).then_some(SnapshotRecord::Takeover(self.takeover)))
             .chain(self.backup_secret.clone().map(SnapshotRecord::BackupSecret))
             .chain(self.alerts.iter().map(|(key, alert)| SnapshotRecord::Alert(key.clone(), alert.clone().into())))
+            .chain((self.history_purged > Index(0)).then_some(SnapshotRecord::HistoryPurged(self.history_purged)))
             .chain(nodes)
             .chain(self.settings_records())
             .chain(
@@ -417,6 +422,7 @@ impl State {
                 SnapshotRecord::Restored(mark) => state.restored = mark,
                 SnapshotRecord::Takeover(takeover) => state.takeover = takeover,
                 SnapshotRecord::BackupSecret(secret) => state.backup_secret = Some(secret),
+                SnapshotRecord::HistoryPurged(index) => state.history_purged = index,
                 SnapshotRecord::Alert(key, alert) => drop(Arc::make_mut(&mut state.alerts).insert(key, *alert)),
                 SnapshotRecord::Node(node) => {
                     state.insert_node(current.replace(NodeRow::new(*node)));

@@ -8,13 +8,15 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use tribune_core::{
-    Authority, Change, Check, CheckId, Command, HealthStatus, Index, InstanceId, KeyChange, KvKey, KvValue, Node,
-    NodeName, Registration, ServiceInstance, ServiceName, State, Timestamp, Versioned,
+    Authority, Change, Check, CheckId, Command, HealthStatus, Index, InstanceId, KeyChange, KeySelection, KvKey,
+    KvValue, Node, NodeName, Registration, ServiceInstance, ServiceName, State, Timestamp, Versioned,
 };
 use tribune_history::{
     AppliedChanges, AppliedEntry, History, HistoryConfig, HistoryCursor, HistoryFilter, HistoryPage, HistoryReadError,
-    KeySelection, PastChange, PastEvent, StatusSince,
+    PastChange, PastEvent, StatusSince,
 };
+
+mod purge;
 
 const HOUR: u64 = 3_600_000;
 

@@ -1,6 +1,7 @@
-//! Handlers for `/v1/tribune/history` (past changes as pages, long polls or server-sent events) and `/v1/tribune/since`
-//! (when each check entered its status). Each server responds from its own history.
+//! Handlers for `/v1/tribune/history` (past changes as pages, long polls or server-sent events, and the purge of their
+//! values) and `/v1/tribune/since` (when each check entered its status). Each server responds from its own history.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
@@ -11,21 +12,23 @@ use futures::stream;
 use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::time::{Instant, sleep_until};
-use tribune_api::history::{HistoryBody, HistoryGoneBody, PastChangeBody, StatusSinceBody};
+use tribune_api::history::{HistoryBody, HistoryGoneBody, HistoryPurgeBody, PastChangeBody, StatusSinceBody};
 use tribune_api::timestamp::format_rfc3339;
 use tribune_api::{ApiError, Layout, json};
 use tribune_core::acl::{Access, AclId, Resource};
-use tribune_core::{Authority, ChangeKind, FoldedName, HealthStatus, KvKey, ReadConsistency, reauthorize_after};
+use tribune_core::{
+    Authority, Change, ChangeKind, ChangedValue, Command, FoldedName, HealthStatus, Index, KeySelection, KvKey,
+    ReadConsistency, State, reauthorize_after,
+};
 use tribune_history::{
-    AuthorSelection, HistoryCursor, HistoryFilter, HistoryPage, HistoryReadError, KeySelection, PastChange, PastEvent,
-    StatusSince,
+    AuthorSelection, HistoryCursor, HistoryFilter, HistoryPage, HistoryReadError, PastChange, PastEvent, StatusSince,
 };
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::read::list_filter::ListFilter;
 use crate::response::JsonBody;
-use crate::routing::get;
+use crate::routing::{get, put};
 use crate::server_context::ServerContext;
 
 const EVENT_STREAM: HeaderValue = HeaderValue::from_static("text/event-stream");
@@ -43,13 +46,21 @@ const STREAM_PAGE: usize = 100;
 /// Maximum number of nodes in a filter. Each change is compared with all of them.
 const NODES_MAX: usize = 128;
 
+/// Maximum wait for this server to rewrite its files after a purge. It is below the timeout of an agent that has
+/// forwarded the request.
+const PURGE_WAIT_MAX: Duration = Duration::from_secs(8);
+
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
-    Router::new().route("/v1/tribune/history", get(read_history)).route("/v1/tribune/since", get(list_since))
+    Router::new()
+        .route("/v1/tribune/history", get(read_history))
+        .route("/v1/tribune/history/purge", put(purge_history))
+        .route("/v1/tribune/since", get(list_since))
 }
 
 async fn read_history(context: Authorized<ServerContext>, query: Query, headers: HeaderMap) -> Result<Response, Error> {
     // A server without data would report an empty history.
     context.dc.replica.read(ReadConsistency::Stale).await?;
+    wait_for_purge(&context).await?;
 
     let filter = parse_filter(&context, &context.authority, &query)?;
     let after = parse_cursor(query.get_non_empty("after"))?;
@@ -61,23 +72,58 @@ async fn read_history(context: Authorized<ServerContext>, query: Query, headers:
     }
 
     let limit = query.parse_change_limit()?;
-    let page = if query.has_flag("reverse") {
+    if query.has_flag("reverse") {
         if after.is_some() || query.get_non_empty("wait").is_some() {
             return Err(ApiError::bad_request("Cannot specify ?reverse with ?after or ?wait: use ?before").into());
         }
         let history = context.dc.replica.history().clone();
         let before = parse_cursor(query.get_non_empty("before"))?;
-        context.client.run_in_pool(move || history.read_before(before, &filter, limit)).await?
-    } else {
-        let wait = match query.get_non_empty("wait") {
-            Some(_) => context.dc.jitter.add_to(query.parse_wait(context.dc.config.waits)?),
-            None => Duration::ZERO,
-        };
-        let until = Instant::now() + wait;
-        let mut follower = HistoryFollower { context, query: query.clone(), filter, consistency, after, limit };
-        Box::pin(follower.next_page(until)).await?
+        let page = context.client.run_in_pool(move || history.read_before(before, &filter, limit)).await?;
+        return respond_page(page, &context.authority, &context.dc.replica.state(), query.layout);
+    }
+
+    let wait = match query.get_non_empty("wait") {
+        Some(_) => context.dc.jitter.add_to(query.parse_wait(context.dc.config.waits)?),
+        None => Duration::ZERO,
     };
-    respond_page(page, query.layout)
+    let until = Instant::now() + wait;
+    let mut follower = HistoryFollower { context, query: query.clone(), filter, consistency, after, limit };
+    let page = Box::pin(follower.next_page(until)).await?;
+    respond_page(page, &follower.filter.authority, &follower.context.dc.replica.state(), query.layout)
+}
+
+/// The purge goes through the log, so that it also reaches a server that is down, or that joins and replays the log.
+async fn purge_history(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
+    let keys = match (query.get("key"), query.get("prefix")) {
+        (Some(key), None) => KeySelection::One(parse_key(key)?),
+        (None, Some("")) => KeySelection::Below("".into()),
+        (None, Some(prefix)) => KeySelection::Below(parse_key(prefix)?.as_str().into()),
+        _ => return Err(ApiError::bad_request("Must specify either ?key or ?prefix").into()),
+    };
+    context.apply(Command::PurgeHistory(keys.clone())).await?;
+    wait_for_purge(&context).await?;
+
+    let state = context.dc.replica.state();
+    let grants = state.kv_grants().map(|grant| (&grant.prefix, &grant.to));
+    let copies = state.kv_copies().map(|copy| (&copy.subscription.prefix, &copy.subscription.source));
+    let shared = grants.chain(copies).filter(|(prefix, _)| keys.overlaps(prefix));
+    let others: BTreeSet<String> = shared.map(|(_, datacenter)| datacenter.to_string()).collect();
+    let body = HistoryPurgeBody { other_datacenters: others.into_iter().collect() };
+    Ok(json::to_vec(&body, query.layout)?.into())
+}
+
+/// Waits until the history, which follows the state with a delay, has carried out the last purge.
+async fn wait_for_purge(context: &ServerContext) -> Result<(), ApiError> {
+    let replica = &context.dc.replica;
+    let purge = replica.state().history_purged();
+    if purge == Index(0) || replica.history().wait_recorded(purge, Instant::now() + PURGE_WAIT_MAX).await {
+        return Ok(());
+    }
+    Err(ApiError::server_error("This server is still purging its history: try again"))
+}
+
+fn parse_key(text: &str) -> Result<KvKey, ApiError> {
+    KvKey::new(text).map_err(|error| ApiError::bad_request(error.to_string()))
 }
 
 fn parse_cursor(text: Option<&str>) -> Result<Option<HistoryCursor>, ApiError> {
@@ -89,9 +135,7 @@ fn parse_filter(context: &ServerContext, caller: &Authority, query: &Query) -> R
     let folded = |name| query.get_non_empty(name).map(FoldedName::new);
     let key = match (query.get_non_empty("key"), query.get_non_empty("prefix")) {
         (Some(_), Some(_)) => return Err(ApiError::bad_request("Cannot specify ?key with ?prefix").into()),
-        (Some(key), None) => {
-            Some(KeySelection::One(KvKey::new(key).map_err(|error| ApiError::bad_request(error.to_string()))?))
-        }
+        (Some(key), None) => Some(KeySelection::One(parse_key(key)?)),
         (None, Some(prefix)) => Some(KeySelection::Below(prefix.into())),
         (None, None) => None,
     };
@@ -143,7 +187,12 @@ fn parse_author(caller: &Authority, query: &Query) -> Result<Option<AuthorSelect
     Ok(Some(AuthorSelection::Token(accessor)))
 }
 
-fn respond_page(page: Result<HistoryPage, HistoryReadError>, layout: Layout) -> Result<Response, Error> {
+fn respond_page(
+    page: Result<HistoryPage, HistoryReadError>,
+    caller: &Authority,
+    state: &State,
+    layout: Layout,
+) -> Result<Response, Error> {
     let page = match page {
         Ok(page) => page,
         Err(error @ HistoryReadError::Gone { oldest }) => {
@@ -158,20 +207,28 @@ fn respond_page(page: Result<HistoryPage, HistoryReadError>, layout: Layout) -> 
         cursor: page.cursor.to_string(),
         older: page.older.map(|older| older.to_string()),
         retained_since: page.retained_since.map(format_rfc3339),
-        changes: page.changes.iter().map(to_body).collect(),
+        changes: page.changes.iter().map(|past| to_body(past, caller, state)).collect(),
     };
     Ok(JsonBody::from(json::to_vec(&body, layout)?).into_response())
 }
 
-fn to_body(past: &PastChange) -> PastChangeBody {
+fn to_body(past: &PastChange, caller: &Authority, state: &State) -> PastChangeBody {
     let cursor = past.cursor.to_string();
-    match &past.event {
-        PastEvent::Change(change) => PastChangeBody {
-            author: past.author.as_deref().map(Into::into),
-            ..PastChangeBody::new(cursor, past.index, past.time, change)
-        },
-        PastEvent::Gap => PastChangeBody::gap(cursor, past.time),
+    let PastEvent::Change(change) = &past.event else { return PastChangeBody::gap(cursor, past.time) };
+    let mut body = PastChangeBody::new(cursor, past.index, past.time, change);
+    body.author = past.author.as_deref().map(Into::into);
+
+    // A reader may have got its token after a secret was overwritten or deleted. It sees only what the key still holds.
+    if let Change::Key { key, value, .. } = change
+        && !caller.allows(Resource::Key, key.as_str(), Access::Write)
+    {
+        let is_current = state.view(caller).kv_entry(key).is_some_and(|entry| {
+            // A transaction can write a key twice at one index.
+            entry.modified == past.index && *value == Some(ChangedValue::from(&entry.value.value))
+        });
+        body.withhold_earlier_values(is_current);
     }
+    body
 }
 
 /// A client that reads the history forward.
@@ -239,7 +296,10 @@ fn stream_events(mut follower: HistoryFollower) -> Response {
         let mut follower = follower?;
         let page = Box::pin(follower.next_page(Instant::now() + KEEP_ALIVE)).await;
         let (text, should_continue) = match page {
-            Ok(Ok(page)) => (render_events(&page), !follower.context.dc.replica.history().is_closing()),
+            Ok(Ok(page)) => {
+                let replica = &follower.context.dc.replica;
+                (render_events(&page, &follower.filter.authority, &replica.state()), !replica.history().is_closing())
+            }
             Ok(Err(HistoryReadError::Gone { oldest })) => {
                 (format!("event: gone\ndata: {{\"Oldest\":\"{oldest}\"}}\n\n"), false)
             }
@@ -254,9 +314,9 @@ fn stream_events(mut follower: HistoryFollower) -> Response {
 }
 
 /// Renders one event per change. The last line carries the stream's cursor, for clients that reconnect.
-fn render_events(page: &HistoryPage) -> String {
+fn render_events(page: &HistoryPage, caller: &Authority, state: &State) -> String {
     let render = |past: &PastChange| {
-        let body = json::to_vec(&to_body(past), Layout::Compact).unwrap_or_default();
+        let body = json::to_vec(&to_body(past, caller, state), Layout::Compact).unwrap_or_default();
         format!("id: {}\ndata: {}\n\n", past.cursor, String::from_utf8_lossy(&body))
     };
     let events: String = page.changes.iter().map(render).collect();

@@ -133,6 +133,8 @@ const CATALOG: &[Row] = &[
     ("GET /v1/tribune/history?service=db", "", "node:far r, service:db r", Redacted("db-check")),
     ("GET /v1/tribune/history?kind=check&node=ill", "", "node:ill r", Redacted("ill-check")),
     ("GET /v1/tribune/history?key=a/1", "", "key:a/1 r", Redacted("written")),
+    ("PUT /v1/tribune/history/purge?key=gone", "", "key:gone w", Refused),
+    ("PUT /v1/tribune/history/purge?prefix=gone/", "", "key_prefix:gone/ w", Refused),
     ("GET /v1/tribune/history?kind=session", "", "session:n1 r", Redacted("began")),
     ("GET /v1/tribune/since", "", "node:ill r", Hidden("ill-check")),
     ("GET /v1/tribune/live", "", "", Open),

@@ -9,7 +9,7 @@ use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use tribune_core::acl::DefaultPolicy;
-use tribune_core::{Index, Timestamp};
+use tribune_core::{CommonFeatureLevel, FeatureLevel, Index, Timestamp};
 
 use crate::acl::{bootstrap, prepare, start};
 use crate::node::{TIMEOUT, TestNode};
@@ -264,4 +264,58 @@ async fn the_record_of_a_token_has_its_lifetime_and_no_forged_lines() {
     let change = &root.get(&target).await.json()["Changes"][0];
     let definition = String::from_utf8(STANDARD.decode(change["Value"].as_str().unwrap()).unwrap()).unwrap();
     assert_eq!(definition, "description: x role: auditor\nscope: global\nlifetime: 3600 s\n");
+}
+
+/// Returns `[Value, ValueBytes, Previous, PreviousBytes, Withheld]` for each change in a response.
+fn values(response: &Value) -> Value {
+    let fields = ["Value", "ValueBytes", "Previous", "PreviousBytes", "Withheld"];
+    response["Changes"].as_array().unwrap().iter().map(|change| json!(fields.map(|field| &change[field]))).collect()
+}
+
+#[tokio::test]
+async fn earlier_values_need_write_access() {
+    let node = start().await;
+    let root = bootstrap(&node).await;
+    root.put("kv/app/password", json!(111)).await;
+    root.request("DELETE", "kv/app/password", "").await;
+    root.put("kv/app/limit", json!(111)).await;
+    root.put("kv/app/limit", json!(222)).await;
+
+    let reader = root.with_rules("reader", r#"key_prefix "app/" { policy = "read" }"#).await;
+    let hidden = json!([null, null, null, null, "permission"]);
+    let current = json!(["MjIy", 3, null, null, "permission"]);
+    let oldest_first = reader.get("tribune/history?prefix=app/").await.json();
+    assert_eq!(values(&oldest_first), json!([hidden, hidden, hidden, current]));
+    let newest_first = reader.get("tribune/history?prefix=app/&reverse").await.json();
+    assert_eq!(values(&newest_first), json!([current, hidden, hidden, hidden]));
+
+    let request = Request::get("/v1/tribune/history?kind=key&after=0.0").header("accept", "text/event-stream");
+    let mut request = request.header("x-consul-token", &reader.token).body(Body::empty()).unwrap();
+    let events = next_event(&mut node.http.handle(&mut request).await.into_body()).await;
+    assert!(events.contains("MjIy") && !events.contains("MTEx"), "{events}");
+
+    let writer = root.with_rules("writer", r#"key_prefix "app/" { policy = "write" }"#).await;
+    let all = writer.get("tribune/history?key=app/password").await.json();
+    assert_eq!(values(&all), json!([["MTEx", 3, null, null, null], [null, null, "MTEx", 3, null]]));
+}
+
+#[tokio::test]
+async fn a_purge_removes_values_and_is_recorded_with_its_author() {
+    let node = start().await;
+    let root = bootstrap(&node).await;
+    let common = CommonFeatureLevel::of([("n1".into(), FeatureLevel::CURRENT)]);
+    node.replica.set_common_features(node.replica.cluster().term, common);
+    root.put("kv/app/password", json!(111)).await;
+    root.request("DELETE", "kv/app/password", "").await;
+    for query in ["", "key=", "key=a&prefix=b"] {
+        assert_eq!(root.request("PUT", &format!("tribune/history/purge?{query}"), "").await.status, 400, "{query}");
+    }
+
+    let purged = root.request("PUT", "tribune/history/purge?prefix=app/", "").await;
+    assert_eq!(purged.json(), json!({"OtherDatacenters": []}));
+    let gone = json!([null, null, null, null, "purged"]);
+    assert_eq!(values(&root.get("tribune/history?key=app/password").await.json()), json!([gone, gone]));
+
+    let record = &root.get("tribune/history?kind=purge&author=any").await.json()["Changes"][0];
+    assert_eq!([&record["What"], &record["Object"], &record["ObjectName"]], ["purged", "prefix", "app/"]);
 }

@@ -65,6 +65,7 @@ fn operation(command: &Command) -> Option<Operation> {
         Command::RaiseFeatureLevel(_)
         | Command::SetBackupSecret(_)
         | Command::ChangeAlerts(_)
+        | Command::PurgeHistory(_)
         | Command::KvReplication(_)
         | Command::SetDatacenterLink { .. }
         | Command::Federation(_)

@@ -58,6 +58,7 @@ impl WriteMetrics {
             | Command::RaiseFeatureLevel(_)
             | Command::SetBackupSecret(_)
             | Command::ChangeAlerts(_)
+            | Command::PurgeHistory(_)
             | Command::KvReplication(_)
             | Command::SetDatacenterLink { .. }
             | Command::Federation(_)

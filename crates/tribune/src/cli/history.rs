@@ -1,20 +1,25 @@
 //! `tribune history`: prints the change history, one line per change.
 
 mod change_line;
+mod purge;
 mod value_diff;
 
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::bail;
+use jiff::tz::TimeZone;
+use tribune_api::history::HistoryStart;
+use tribune_api::timestamp::{format_rfc3339_millis, parse_rfc3339};
 use tribune_client::history::{HistoryBody, HistoryGoneBody, HistorySelection, PastChangeBody, PastChangeKind};
 use tribune_client::{Client, Error, catalog};
 use tribune_core::{ChangeKind, FoldedName};
 
 use self::change_line::ChangePrinter;
 use super::connection::{ScopeArguments, block_on};
-use super::output::{CommandResult, note_missing_results, print, request_failed, stdout_closed};
+use super::incomplete::end_incomplete;
+use super::output::{CommandResult, note_missing_results, print, replace_controls, request_failed, stdout_closed};
 use super::{acl, unknown};
 
 const FAILED: &str = "Error reading the history";
@@ -32,9 +37,13 @@ const WAIT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Shows the datacenter's change history, oldest first: service and node registrations, check transitions, key writes,
-/// sessions, leader elections and ACL changes. With acl:read, it also shows who requested each change.
+/// sessions, leader elections and ACL changes. With acl:read, it also shows who requested each change. The earlier
+/// values of a key need key:write.
 #[derive(Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub(super) struct HistoryArguments {
+    #[command(subcommand)]
+    command: Option<HistoryCommand>,
     /// Shows only instances of this service and their checks.
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
@@ -48,16 +57,17 @@ pub(super) struct HistoryArguments {
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
     /// Shows only these kinds, separated by commas: node, instance, check, key, session, leader, datacenter,
-    /// acl or config. Naming acl or config shows each change as a diff.
+    /// acl, config or purge. Naming acl or config shows each change as a diff.
     #[arg(long)]
     kind: Option<String>,
     /// Shows only changes requested with this token: its accessor ID, or a unique prefix if it still exists. With
     /// `any`, shows the changes that any client requested.
     #[arg(long, value_name = "ID")]
     author: Option<String>,
-    /// Shows changes since a time (2026-12-20T08:00:00Z) or within a duration (1h30m).
-    #[arg(long, value_name = "TIME")]
-    since: Option<String>,
+    /// Shows changes within a duration (90m, 7d), or since a date (2026-12-20) or a time (2026-12-20T08:00:00Z). Without
+    /// an offset, these are in the local time zone.
+    #[arg(long, value_name = "TIME", value_parser = parse_since)]
+    since: Option<HistoryStart>,
     /// Number of changes to show, at most 100000. Defaults to 30, or to all with -since.
     #[arg(long, value_name = "NUMBER")]
     limit: Option<usize>,
@@ -71,7 +81,25 @@ pub(super) struct HistoryArguments {
     scope: ScopeArguments,
 }
 
+#[derive(Debug, clap::Subcommand)]
+enum HistoryCommand {
+    Purge(Box<purge::HistoryPurgeArguments>),
+}
+
+/// The most recent changes that match a query.
+struct RecentChanges {
+    /// Oldest first.
+    changes: Vec<PastChangeBody>,
+    /// The position from which to follow.
+    cursor: String,
+    /// The time before which the server has dropped changes, if it has.
+    retained_since: Option<String>,
+}
+
 pub(super) fn run(arguments: &HistoryArguments) -> CommandResult {
+    if let Some(HistoryCommand::Purge(arguments)) = &arguments.command {
+        return purge::run(arguments);
+    }
     if arguments.key.is_some() && arguments.prefix.is_some() {
         bail!("Cannot use -key with -prefix");
     }
@@ -80,8 +108,8 @@ pub(super) fn run(arguments: &HistoryArguments) -> CommandResult {
     let mut printer = (arguments.format != "json").then(|| ChangePrinter::new(has_colors, arguments.shows_diffs()));
     let selection = arguments.selection()?;
     block_on(async {
-        let (past, cursor) = read_past(&client, &arguments.scope, &selection, arguments.limit()).await?;
-        if past.iter().all(is_gap) {
+        let past = read_past(&client, &arguments.scope, &selection, arguments.limit()).await?;
+        if past.changes.iter().all(is_gap) {
             match find_unknown_name(&client, arguments).await {
                 // It may be about to be registered.
                 Some(error) if arguments.follow => eprintln!("warning: {error}"),
@@ -91,13 +119,19 @@ pub(super) fn run(arguments: &HistoryArguments) -> CommandResult {
             }
         }
 
-        show(&mut printer, &past)?;
+        show(&mut printer, &past.changes)?;
+        if let Some(start) = arguments.since {
+            note_dropped_changes(start, &past);
+        }
         if !arguments.follow {
+            if past.changes.len() == SHOWN_MAX && arguments.limit != Some(SHOWN_MAX) {
+                return end_incomplete(format!("Only the last {SHOWN_MAX} changes are shown. Narrow the search."));
+            }
             return Ok(ExitCode::SUCCESS);
         }
 
         tokio::select! {
-            ended = follow(&client, &arguments.scope, selection, cursor, &mut printer) => ended,
+            ended = follow(&client, &arguments.scope, selection, past.cursor, &mut printer) => ended,
             () = stdout_closed() => Ok(ExitCode::SUCCESS),
             stopped = tokio::signal::ctrl_c() => Ok(stopped.map(|()| ExitCode::SUCCESS)?),
         }
@@ -116,7 +150,7 @@ impl HistoryArguments {
             key: self.key.clone(),
             prefix: self.prefix.clone(),
             kind: self.kind.clone(),
-            since: self.since.clone(),
+            since: self.since.map(format_since),
             author,
         })
     }
@@ -133,22 +167,45 @@ impl HistoryArguments {
     }
 }
 
-/// Returns the most recent changes, oldest first, and the cursor from which to follow.
+fn parse_since(text: &str) -> Result<HistoryStart, String> {
+    HistoryStart::parse(text, TimeZone::system()).ok_or_else(|| format!("expected {}", HistoryStart::FORMS))
+}
+
+/// A duration stays one, because the changes have the times of the server's clock.
+fn format_since(start: HistoryStart) -> String {
+    match start {
+        HistoryStart::Ago(duration) => format!("{}ms", duration.as_millis()),
+        HistoryStart::At(time) => format_rfc3339_millis(time),
+    }
+}
+
+/// Tells the user if `-since` reaches further back than the history.
+fn note_dropped_changes(start: HistoryStart, past: &RecentChanges) {
+    if let Some(oldest) = &past.retained_since
+        && parse_rfc3339(oldest) > Some(start.resolve(SystemTime::now().into()))
+    {
+        eprintln!("The server no longer has all changes from before {}.", replace_controls(oldest));
+    }
+}
+
+/// Returns at most `limit` of the most recent changes.
 async fn read_past(
     client: &Client,
     scope: &ScopeArguments,
     selection: &HistorySelection,
     limit: usize,
-) -> anyhow::Result<(Vec<PastChangeBody>, String)> {
+) -> anyhow::Result<RecentChanges> {
     let mut past = Vec::new();
     let mut cursor = None;
     let mut before = None;
+    let mut retained_since = None;
     while past.len() < limit || cursor.is_none() {
         let page_size = PAGE.min(limit - past.len()).max(1);
         let query = scope.apply_to(selection.newest(page_size, before.as_deref()));
         let page = client.query(&query).await.map_err(|error| request_failed(FAILED, &error))?.value;
         cursor.get_or_insert(page.cursor);
         past.extend(page.changes);
+        retained_since = page.retained_since;
         before = page.older;
         if before.is_none() {
             break;
@@ -157,7 +214,7 @@ async fn read_past(
 
     past.truncate(limit);
     past.reverse();
-    Ok((past, cursor.unwrap_or_default()))
+    Ok(RecentChanges { changes: past, cursor: cursor.unwrap_or_default(), retained_since })
 }
 
 /// Returns whether an entry marks missing history. Such entries match every filter.
@@ -173,7 +230,7 @@ async fn find_unknown_name(client: &Client, arguments: &HistoryArguments) -> Opt
         if known.iter().any(|known| FoldedName::new(known) == FoldedName::new(name)) {
             return None;
         }
-        let (past, _) = read_past(client, scope, &selection, PAGE).await.ok()?;
+        let past = read_past(client, scope, &selection, PAGE).await.ok()?.changes;
         past.iter().all(is_gap).then(|| unknown::no_such(noun, name, known.iter().map(String::as_str)))
     };
     if let Some(name) = arguments.service.as_deref().filter(|name| !name.is_empty()) {

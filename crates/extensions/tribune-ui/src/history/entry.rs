@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use maud::{Markup, html};
 use serde::Deserialize;
 use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
-use tribune_api::history::{AuthorBody, ChangeAction, PastChangeBody, PastChangeKind};
+use tribune_api::history::{AuthorBody, ChangeAction, PastChangeBody, PastChangeKind, WithheldReason};
 use tribune_api::invitation::describe_invitation_change;
 
 use crate::components::{Condition, shortened};
@@ -41,6 +41,7 @@ pub(crate) struct ChangeEntry {
     pub(crate) value_bytes: Option<u64>,
     pub(crate) previous: Option<String>,
     pub(crate) previous_bytes: Option<u64>,
+    pub(crate) withheld: Option<WithheldReason>,
     pub(crate) session_name: String,
     pub(crate) session: String,
     pub(crate) reason: String,
@@ -75,6 +76,7 @@ impl From<PastChangeBody> for ChangeEntry {
             value_bytes: body.value_bytes,
             previous: body.previous,
             previous_bytes: body.previous_bytes,
+            withheld: body.withheld,
             session_name: body.session_name.unwrap_or_default(),
             session: body.session.unwrap_or_default(),
             reason: body.reason.unwrap_or_default(),
@@ -134,13 +136,17 @@ impl ChangeEntry {
 
     /// Returns whether the change replaced a value or a definition with another one.
     pub(crate) fn has_difference(&self) -> bool {
-        self.value != self.previous
+        self.withheld.is_some()
+            || self.value != self.previous
             || self.value_bytes != self.previous_bytes
             || self.what == ChangeAction::Written && self.value.is_none()
     }
 
     /// Renders the diff of the value, or why there is none.
     pub(crate) fn difference(&self) -> Markup {
+        if let Some(reason) = &self.withheld {
+            return html! { p.muted { "No diff: " (reason.describe()) "." } };
+        }
         let text = |value: &Option<String>, bytes: Option<u64>| match (value, bytes) {
             (Some(value), _) => {
                 STANDARD.decode(value).ok().and_then(|it| String::from_utf8(it).ok()).ok_or("is binary")
@@ -173,6 +179,7 @@ impl ChangeEntry {
             },
             PastChangeKind::Acl if self.object == "invitation" => self.invitation_sentence(),
             PastChangeKind::Acl | PastChangeKind::Config => self.object_sentence(request),
+            PastChangeKind::Purge => html! { (self.label()) },
             PastChangeKind::Leader if self.node.is_empty() => html! { "A leader was elected" },
             PastChangeKind::Leader => html! { (node()) " became leader" },
             PastChangeKind::Datacenter => html! {
@@ -189,6 +196,7 @@ impl ChangeEntry {
     pub(crate) fn action(&self) -> String {
         let participle = match self.what {
             ChangeAction::Added => "created",
+            ChangeAction::Written if self.withheld.is_some() => "written",
             ChangeAction::Written if self.previous_bytes.is_none() => "created",
             ChangeAction::Written => "changed",
             ChangeAction::Removed => "deleted",
@@ -207,6 +215,8 @@ impl ChangeEntry {
             PastChangeKind::Acl | PastChangeKind::Config => {
                 format!("The {} {} was {}", self.object, self.object_name, self.action())
             }
+            PastChangeKind::Purge if self.object_name.is_empty() => "The values of all keys were purged".to_owned(),
+            PastChangeKind::Purge => format!("The values of {} {} were purged", self.object, self.object_name),
             PastChangeKind::Datacenter => format!("Datacenter {} became {}", self.datacenter, self.what),
             PastChangeKind::Leader => "A leader was elected".to_owned(),
             PastChangeKind::Gap => "Gap in the history".to_owned(),

@@ -90,7 +90,7 @@ impl Follower {
                 Some(_) => assert!(self.sessions.remove(session), "{change:?}"),
             },
             Change::Leader { .. } => panic!("commands never report a leader change"),
-            Change::DatacenterLink { .. } | Change::Acl { .. } | Change::Config { .. } => {}
+            Change::DatacenterLink { .. } | Change::Acl { .. } | Change::Config { .. } | Change::Purge(_) => {}
         }
     }
 }

@@ -38,6 +38,7 @@ const EXAMPLES: &[&str] = &[
     "history -key=app/limit",
     "history -kind=acl",
     "history -author=any -follow",
+    "history purge -key=app/password",
     "init -datacenter=dc1",
     "init -restore=dc1.backup -secret-file=dc1.secret",
     "invite -server -uses=2",

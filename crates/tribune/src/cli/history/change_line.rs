@@ -105,9 +105,12 @@ impl ChangePrinter {
                     _ if self.shows_diffs => String::new(),
                     (Some(value), _) => show_value(value),
                     (None, Some(bytes)) => format!("{bytes} bytes"),
-                    (None, None) => {
-                        change.previous.as_ref().map(|old| format!("was {}", show_value(old))).unwrap_or_default()
-                    }
+                    (None, None) => match &change.withheld {
+                        Some(reason) => format!("({})", reason.describe()),
+                        None => {
+                            change.previous.as_ref().map(|old| format!("was {}", show_value(old))).unwrap_or_default()
+                        }
+                    },
                 };
                 let session = change.session.as_ref().map(|session| format!("session {session}")).unwrap_or_default();
                 join_details(&action, &[session, value])
@@ -125,6 +128,7 @@ impl ChangePrinter {
             }
             PastChangeKind::Acl
             | PastChangeKind::Config
+            | PastChangeKind::Purge
             | PastChangeKind::Datacenter
             | PastChangeKind::Unknown
             | PastChangeKind::Other(_) => action,
@@ -184,6 +188,7 @@ fn object_subject(change: &PastChangeBody) -> String {
     let [object, id, name] =
         [&change.object, &change.object_id, &change.object_name].map(|it| it.as_deref().unwrap_or_default());
     match object {
+        "prefix" if name.is_empty() => "all keys".to_owned(),
         _ if name.is_empty() => format!("{object} {}", short_id(id)),
         "invitation" => format!("{object} {}", short_id(id)),
         "token" | "binding-rule" => format!("{object} {} \"{name}\"", short_id(id)),

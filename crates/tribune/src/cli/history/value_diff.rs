@@ -15,16 +15,26 @@ const DIFF_TIMEOUT: Duration = Duration::from_millis(100);
 /// Returns printable lines that start with `-` if removed, `+` if added, and a space otherwise. Returns none if the
 /// value is known to be unchanged.
 pub(super) fn diff_lines(change: &PastChangeBody) -> Vec<String> {
+    let lines = match &change.withheld {
+        Some(reason) => {
+            let current = decode(change.value.as_deref(), change.value_bytes);
+            [vec![format!("  ({})", reason.describe())], show_whole('+', &current)].concat()
+        }
+        None => compare_versions(change),
+    };
+    lines.iter().map(|line| replace_controls(&line.replace('\t', "    ")).trim_end().to_owned()).collect()
+}
+
+fn compare_versions(change: &PastChangeBody) -> Vec<String> {
     if change.value.is_some() && change.value == change.previous {
         return Vec::new();
     }
     let old = decode(change.previous.as_deref(), change.previous_bytes);
     let new = decode(change.value.as_deref(), change.value_bytes);
-    let lines = match (&old, &new) {
+    match (&old, &new) {
         (Ok(old), Ok(new)) => compare(old, new),
         _ => [show_whole('-', &old), show_whole('+', &new)].concat(),
-    };
-    lines.iter().map(|line| replace_controls(&line.replace('\t', "    ")).trim_end().to_owned()).collect()
+    }
 }
 
 /// Returns the text of a version, which is empty if there is none, or a placeholder if it cannot be shown.
@@ -92,6 +102,13 @@ mod tests {
         let old = b"a\n1\n2\n3\n4\n5\n6\n7\nb";
         let new = b"1\n2\n3\n4\n5\n6\n7\nc";
         check(Some(old), Some(new), "- a|  1|  2|  3|  …|  5|  6|  7|- b|+ c");
+    }
+
+    #[test]
+    fn withheld_values_are_not_shown_as_empty() {
+        let withheld = Some(tribune_client::history::WithheldReason::Permission);
+        let change = PastChangeBody { withheld, ..PastChangeBody::default() };
+        assert_eq!(diff_lines(&change), ["  (earlier values need key:write)"]);
     }
 
     #[test]

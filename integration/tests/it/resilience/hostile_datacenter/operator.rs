@@ -166,6 +166,7 @@ fn arguments_of(command: &str) -> &'static str {
         ["acl", "why"] => "service:read billing",
         ["config", "write"] | ["snapshot", "restore"] => "secret.json",
         ["config", _] => "-kind=sameness-group -name=other",
+        ["history", "purge"] => "-key=billing",
         ["keyring"] => "-list",
         ["services", "register"] => "-name=other",
         ["services", "deregister"] => "-id=other",
