@@ -35,6 +35,7 @@ fn a_partial_result_is_no_success() {
     let closed = format!("127.0.0.1:{}", free_port().unwrap());
     check(&cluster, &format!("join {running} {closed}"), 2, "Joined only 1 of the 2 addresses");
 
+    check(&cluster, "services register -datacenter=dc2 -name=web", 1, "Select an agent of dc2");
     check(&cluster, "services register -name=web", 0, "Registered");
     check(&cluster, "services deregister -datacenter=dc2 -id=web", 1, "Select an agent of dc2");
     check(&cluster, "services deregister -datacenter=dc1 -id=web", 0, "Deregistered");

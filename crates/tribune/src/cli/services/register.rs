@@ -9,6 +9,7 @@ use tribune_client::agent::{ServiceDefinition, TaggedAddress};
 use super::{change_service, definitions, end_failed_change};
 use crate::cli::connection::{ScopeArguments, block_on};
 use crate::cli::output::{CommandResult, print};
+use crate::cli::own_datacenter::require_own_datacenter;
 
 /// Registers services with the local agent, from files (HCL or JSON, as in its configuration) or from flags.
 #[derive(Debug, clap::Args)]
@@ -61,6 +62,7 @@ pub(super) fn run(arguments: &ServicesRegisterArguments) -> CommandResult {
         (true, true) => vec![arguments.service.to_definition()?],
         (false, false) => definitions::read(&arguments.files)?,
     };
+    require_own_datacenter(&arguments.scope)?;
     let config = arguments.scope.connection.build_config()?;
     block_on(async {
         for service in &services {
