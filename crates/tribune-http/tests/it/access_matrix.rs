@@ -24,8 +24,10 @@ const SESSION: &str = "11111111-2222-4333-8444-555555555555";
 enum Without {
     /// An error that names the missing permission.
     Refused,
-    /// A list that omits this text, and is marked as filtered unless the caller is anonymous.
+    /// A list that omits this text, and is marked as filtered. For an anonymous caller, only a list of keys is.
     Hidden(&'static str),
+    /// As `Refused` if the rules alone decide it. Otherwise, such as with the right to another node, as `Hidden`.
+    Undiscovered(&'static str),
     /// A response that omits this text without a mark: a field of an entry, or a change in the history.
     Redacted(&'static str),
     /// The same response for all callers, except for unknown tokens.
@@ -34,7 +36,7 @@ enum Without {
     Open,
 }
 
-use Without::{Hidden, Open, Redacted, Refused, Same};
+use Without::{Hidden, Open, Redacted, Refused, Same, Undiscovered};
 
 /// A request: method and path, body, all required permissions, and the response without them.
 type Row = (&'static str, &'static str, &'static str, Without);
@@ -92,11 +94,11 @@ const CATALOG: &[Row] = &[
     ("GET /v1/catalog/datacenters", "", "", Open),
     ("GET /v1/catalog/nodes", "", "node:far r", Hidden("far")),
     ("GET /v1/catalog/services", "", "service:db r, node:far r", Hidden("db")),
-    ("GET /v1/catalog/service/db", "", "service:db r, node:far r", Hidden("db-1")),
-    ("GET /v1/catalog/connect/db", "", "service:db r, node:far r", Hidden("db-1")),
-    ("GET /v1/catalog/node/far", "", "node:far r", Hidden("far")),
-    ("GET /v1/catalog/node/far?services", "", "node:far r, service:db r", Hidden("db-1")),
-    ("GET /v1/catalog/node-services/far", "", "node:far r", Hidden("far")),
+    ("GET /v1/catalog/service/db", "", "service:db r, node:far r", Undiscovered("db-1")),
+    ("GET /v1/catalog/connect/db", "", "service:db r, node:far r", Undiscovered("db-1")),
+    ("GET /v1/catalog/node/far", "", "node:far r", Refused),
+    ("GET /v1/catalog/node/far?services", "", "node:far r, service:db r", Undiscovered("db-1")),
+    ("GET /v1/catalog/node-services/far", "", "node:far r", Refused),
     ("GET /v1/catalog/gateway-services/x", "", "", Same),
     ("PUT /v1/catalog/register", r#"{"Node":"new","Address":"10.0.0.9"}"#, "node:new w", Refused),
     (
@@ -107,18 +109,18 @@ const CATALOG: &[Row] = &[
     ),
     ("PUT /v1/catalog/deregister", r#"{"Node":"far","ServiceID":"db-1"}"#, "service:db w", Refused),
     ("PUT /v1/catalog/deregister?node", r#"{"Node":"far"}"#, "node:far w", Refused),
-    ("GET /v1/health/service/db", "", "service:db r, node:far r", Hidden("db-1")),
-    ("GET /v1/health/connect/db", "", "service:db r, node:far r", Hidden("db-1")),
+    ("GET /v1/health/service/db", "", "service:db r, node:far r", Undiscovered("db-1")),
+    ("GET /v1/health/connect/db", "", "service:db r, node:far r", Undiscovered("db-1")),
     ("GET /v1/health/ingress/db", "", "", Same),
-    ("GET /v1/health/checks/db", "", "service:db r, node:far r", Hidden("db-check")),
-    ("GET /v1/health/node/far", "", "node:far r", Hidden("far-check")),
+    ("GET /v1/health/checks/db", "", "service:db r, node:far r", Undiscovered("db-check")),
+    ("GET /v1/health/node/far", "", "node:far r", Refused),
     ("GET /v1/health/state/any", "", "node:far r", Hidden("far-check")),
     ("GET /v1/coordinate/datacenters", "", "", Open),
     ("GET /v1/coordinate/nodes", "", "node:far r", Hidden("far")),
     ("GET /v1/coordinate/node/far", "", "node:far r", Refused),
     ("PUT /v1/coordinate/update", COORDINATE, "node:far w", Refused),
     ("GET /v1/tribune/services", "", "service:db r", Hidden("db")),
-    ("GET /v1/tribune/services/db/datacenters", "", "service:db r", Refused),
+    ("GET /v1/tribune/services/db/datacenters", "", "service:db r, node:far r", Undiscovered("dc1")),
     ("GET /v1/tribune/nodes", "", "node:far r", Hidden("far")),
     ("GET /v1/tribune/instances", "", "node:far r, service:db r", Hidden("db")),
     ("GET /v1/tribune/search?matching=db", "", "service:db r", Hidden("db")),
@@ -149,7 +151,7 @@ const CATALOG: &[Row] = &[
     ("DELETE /v1/tribune/takeover/jobs/1", "", "", Open),
     ("GET /v1/status/leader", "", "", Open),
     ("GET /v1/status/peers", "", "", Open),
-    ("GET /v1/query/named/execute", "", "service:db r, node:far r", Hidden("db-1")),
+    ("GET /v1/query/named/execute", "", "service:db r, node:far r", Undiscovered("db-1")),
     ("GET /v1/query/named/explain", "", "query:named r", Refused),
     ("GET /v1/query", "", "query:named r", Hidden("named")),
     ("POST /v1/query", r#"{"Name":"new","Service":{"Service":"db"}}"#, "query:new w", Refused),
@@ -412,12 +414,15 @@ impl Matrix {
         let was_refused = text.contains("Permission denied") && matches!(response.status, 403 | 409);
         let is_marked = response.headers.contains_key("x-consul-results-filtered-by-acls");
         let has_right_mark = match token {
-            None | Some("anonymous" | ROOT) => !is_marked,
+            None | Some("anonymous") => is_marked == request.starts_with("GET /v1/kv/"),
+            Some(ROOT) => !is_marked,
             Some(_) => is_marked || is_open,
         };
         let is_right = match without {
             Open | Same => response.status != 403,
             Refused => was_refused != is_open,
+            Undiscovered(_) if was_refused => !is_open,
+            Undiscovered(marker) => token.is_some() && text.contains(marker) == is_open && has_right_mark,
             Hidden(marker) => !was_refused && text.contains(marker) == is_open && has_right_mark,
             Redacted(marker) => !was_refused && text.contains(marker) == is_open,
         };
