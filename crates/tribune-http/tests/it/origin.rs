@@ -68,7 +68,7 @@ async fn a_write_is_forwarded_to_the_primary_datacenter_only_once() {
 
 /// A server of 0.1.0 offers to inflate keys too.
 #[tokio::test]
-async fn keys_are_compressed_only_for_a_client_that_asks() {
+async fn keys_are_compressed_only_for_a_client_that_accepts_gzip() {
     let node = TestNode::start().await;
     let long = "x".repeat(20_000);
     node.put_ok("/v1/kv/app/secret", &long).await;
