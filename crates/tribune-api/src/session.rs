@@ -44,7 +44,7 @@ pub struct SessionCreateRequest {
     pub node_checks: Option<Vec<String>>,
     /// Service checks.
     pub service_checks: Option<Vec<String>>,
-    /// Legacy field for checks of both kinds. An empty list disables all checks.
+    /// Legacy field for checks of both kinds. An empty list disables the default check.
     pub checks: Option<Vec<String>>,
 }
 

@@ -79,18 +79,18 @@ fn parse_ttl(text: &str, min: Duration) -> Result<Option<Duration>, ApiError> {
     })
 }
 
-/// Selects the checks that a session depends on. An explicitly empty `NodeChecks` or legacy `Checks` list disables the
-/// default. Legacy checks are added to the node checks.
+/// Selects the checks that a session depends on: all that the request names. An explicitly empty `NodeChecks` or legacy
+/// `Checks` list only disables the default. Legacy checks are added to the node checks.
 fn select_checks(
     node: Option<Vec<String>>,
     service: Option<Vec<String>>,
     older: Option<Vec<String>>,
 ) -> (Vec<String>, Option<Vec<String>>) {
-    let is_off = |list: &Option<Vec<String>>| list.as_ref().is_some_and(Vec::is_empty);
-    if is_off(&older) || is_off(&node) {
-        return (Vec::new(), service);
-    }
-    let mut bound = node.unwrap_or_else(|| vec![LIVENESS_CHECK.to_owned()]);
+    let mut bound = match node {
+        Some(named) => named,
+        None if older.as_ref().is_some_and(Vec::is_empty) => Vec::new(),
+        None => vec![LIVENESS_CHECK.to_owned()],
+    };
     for id in older.unwrap_or_default() {
         if !bound.contains(&id) {
             bound.push(id);
@@ -134,7 +134,8 @@ mod tests {
         };
         assert_eq!(bound(""), "serfHealth");
         assert_eq!(bound(r#"{"Checks":[]}"#), "");
-        assert_eq!(bound(r#"{"NodeChecks":[],"Checks":["a"]}"#), "");
+        assert_eq!(bound(r#"{"NodeChecks":[],"Checks":["a"]}"#), "a");
+        assert_eq!(bound(r#"{"NodeChecks":["serfHealth"],"Checks":[]}"#), "serfHealth");
         assert_eq!(bound(r#"{"Checks":["a","serfHealth"]}"#), "serfHealth a");
         assert_eq!(bound(r#"{"NodeChecks":["n"],"ServiceChecks":[{"ID":"s"}]}"#), "n s");
         assert_eq!(bound(r#"{"NodeChecks":[],"ServiceChecks":[{"ID":"s"}]}"#), "s");
