@@ -31,7 +31,7 @@ const REDIRECTS_MAX: usize = 10;
 /// Headers that any host may receive. Every other header could be a credential.
 const PUBLIC_HEADERS: &[&str] = &["accept", "accept-encoding", "accept-language", "user-agent"];
 
-/// Headers that are bound to the host name of the check, and are not sent after a downgrade from HTTPS.
+/// Headers that are bound to the host name of the check.
 const LOGIN_HEADERS: &[&str] = &["authorization", "cookie", "proxy-authorization"];
 
 /// One run of an HTTP check. What a redirect removes from the request stays removed, even if another one leads back.
@@ -122,14 +122,16 @@ impl HttpProbe<'_> {
         let url = &self.request.url;
         let is_same_name = url.host().eq_ignore_ascii_case(self.origin.host());
         let is_downgrade = self.origin.is_https && !url.is_https;
-        if !is_same_name || is_downgrade {
+        if !is_same_name {
             self.request.headers.retain(|(name, _)| !is_listed(LOGIN_HEADERS, name));
         }
-        if is_same_name || peer.is_some_and(|peer| self.is_checked_server(peer)) {
+        // Without TLS, whoever is on the path can read the request or pose as the host.
+        let is_checked_host = is_same_name || peer.is_some_and(|peer| self.is_checked_server(peer));
+        if is_checked_host && !is_downgrade {
             return;
         }
 
-        debug!(address = %url.address, "following a redirect to another host without the check's credentials");
+        debug!(address = %url.address, is_downgrade, "following a redirect without the check's credentials");
         self.make_read_only();
         self.request.headers.retain(|(name, _)| is_listed(PUBLIC_HEADERS, name));
         self.has_left_host = true;

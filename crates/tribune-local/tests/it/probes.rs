@@ -324,6 +324,15 @@ pub(crate) async fn serve_tls(
     own: Arc<CertifiedKey>,
     client_ca: Option<CertificateDer<'static>>,
 ) -> (SocketAddr, JoinSet<()>) {
+    let response = "HTTP/1.1 200 OK\r\ncontent-length: 4\r\nconnection: close\r\n\r\nfine";
+    respond_over_tls(own, client_ca, response.to_owned()).await
+}
+
+async fn respond_over_tls(
+    own: Arc<CertifiedKey>,
+    client_ca: Option<CertificateDer<'static>>,
+    response: String,
+) -> (SocketAddr, JoinSet<()>) {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let versions = rustls::ServerConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions();
     let builder = match client_ca {
@@ -348,12 +357,34 @@ pub(crate) async fn serve_tls(
             use tokio::io::{AsyncReadExt, AsyncWriteExt};
             let mut request = [0; 1024];
             let _ = stream.read(&mut request).await;
-            let response = b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\nconnection: close\r\n\r\nfine";
-            let _ = stream.write_all(response).await;
+            let _ = stream.write_all(response.as_bytes()).await;
             let _ = stream.shutdown().await;
         }
     });
     (address, tasks)
+}
+
+#[tokio::test]
+async fn a_redirect_from_https_to_http_carries_no_credential() {
+    async fn refuse_credentials(headers: HeaderMap, body: String) -> StatusCode {
+        if headers.contains_key("x-key") || !body.is_empty() { StatusCode::CONFLICT } else { StatusCode::OK }
+    }
+    let (plain, _plain_server) = serve(Router::new().fallback(refuse_credentials)).await;
+    let redirect = format!("HTTP/1.1 307 Temporary Redirect\r\nlocation: http://{plain}/\r\ncontent-length: 0\r\n\r\n");
+    let (secure, _secure_server) = respond_over_tls(certificate_for("web.test").1, None, redirect).await;
+
+    let (agent, running) = agent().await;
+    let definition = CheckDefinition {
+        http: format!("https://{secure}/").into(),
+        header: [(SmolStr::from("X-Key"), vec![SmolStr::from("k")].into_boxed_slice())].into_iter().collect(),
+        method: "PUT".into(),
+        body: "password".into(),
+        tls_skip_verify: true,
+        ..every_second()
+    };
+    let (status, output) = probe_once(&agent, check("downgraded", definition)).await;
+    assert_eq!(status, HealthStatus::Passing, "{output}");
+    running.stop().await;
 }
 
 #[tokio::test]
