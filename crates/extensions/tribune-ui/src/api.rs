@@ -15,7 +15,9 @@ use http::request::Builder;
 use http::{HeaderValue, Method, Request, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use tribune_api::headers::RESULTS_FILTERED;
 use tribune_api::in_process::{ApiResponse, InProcessAgent, PendingApiResponse};
+use tribune_api::kv::KvPair;
 use tribune_api::query_parameters::PercentEncoded;
 use tribune_api::request_token::WITHHOLD_TOKEN_PARAMETER;
 
@@ -157,6 +159,21 @@ impl ApiSession {
         path: ApiTarget,
     ) -> Result<DecodedResponse<T>, ApiFailure> {
         decode(&self.call(Method::GET, path, Bytes::new()).await?)
+    }
+
+    /// Reads the current keys under a prefix. Fails if ACLs hide any, because the rest would pass for all.
+    pub(crate) async fn get_all_keys(&self, prefix: &str) -> Result<Vec<KvPair>, ApiFailure> {
+        let path = ApiTarget::new("/v1/kv").segment(prefix).parameter("recurse", "");
+        let pending = self.start(Request::builder().method(Method::GET), path, Bytes::new())?;
+        let response = self.release_permit_if_slow(pending).await;
+        if response.has_header(RESULTS_FILTERED) {
+            let text = format!("your token is not permitted to read all keys under {prefix:?}");
+            return Err(ApiFailure::new(StatusCode::FORBIDDEN, text));
+        }
+        if response.status() == StatusCode::NOT_FOUND {
+            return Ok(Vec::new());
+        }
+        Ok(decode(&self.accept_read(response)?)?.value)
     }
 
     /// Like [`Self::get_current`], but falls back to a stale read if there is no leader, and hence no newer write.

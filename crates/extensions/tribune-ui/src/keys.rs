@@ -190,10 +190,8 @@ pub(crate) async fn open(request: PageRequest, body: Bytes) -> Response {
 /// Exports all keys under a prefix as a JSON file.
 pub(crate) async fn export(request: PageRequest) -> Response {
     let prefix = request.query.get("prefix").unwrap_or_default();
-    let path = ApiTarget::new("/v1/kv").segment(prefix).parameter("recurse", "");
-    let entries = match request.api.get_current::<Vec<KvPair>>(path).await {
-        Ok(result) => result.value,
-        Err(failure) if failure.status == StatusCode::NOT_FOUND => Vec::new(),
+    let entries = match request.api.get_all_keys(prefix).await {
+        Ok(entries) => entries,
         Err(failure) => return request.respond(Err(failure)).await,
     };
     let keys: Vec<_> = entries.into_iter().map(ExportedKey::from).collect();

@@ -144,3 +144,11 @@ fn a_disabled_ui_serves_nothing_but_how_to_enable_it() {
         assert!(response.status == 404 && response.text().contains("ui_config { enabled = true }"), "{path}");
     }
 }
+
+#[test]
+fn an_export_of_keys_fails_if_some_are_hidden() {
+    let Some(node) = start() else { return };
+    let anonymous = get(&node, "/ui/dc1/kv-export", "");
+    assert!(anonymous.status == 403 && anonymous.text().contains("not permitted"), "{}", anonymous.text());
+    assert_eq!(get(&node, "/ui/dc1/kv-export", &log_in(&node)).json().unwrap()[0]["key"], "private");
+}
