@@ -156,6 +156,16 @@ impl DatacenterContext {
         if read_options.is_discovery {
             return Ok(self.discovery.read_state(consistency).await?);
         }
+        // A lock holder watches its key with consistent reads, and stops after a few failures. If each took the whole
+        // hold timeout, the holder would outlast its session on the other side of a partition.
+        if consistency == ReadConsistency::Consistent {
+            let status = self.replica.leader_status();
+            let hold = self.replica.hold_timeout();
+            if !status.known_leader && status.last_contact.is_some_and(|ago| ago > hold) {
+                debug!("failing a consistent read at once because the leader has been gone for the hold timeout");
+                return Err(tribune_raft::Error::NoLeader(hold).into());
+            }
+        }
         Ok(self.replica.read(consistency).await?)
     }
 
