@@ -110,11 +110,6 @@ impl QueryParameters {
         self.get(name).and_then(flags::parse_flag) == Some(true)
     }
 
-    /// Returns whether a flag that discards data is on.
-    pub fn is_confirmed(&self, name: &str) -> bool {
-        self.has_flag(name)
-    }
-
     /// Returns all values of a parameter, in order.
     pub fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.0.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())

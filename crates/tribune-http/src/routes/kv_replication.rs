@@ -104,7 +104,7 @@ async fn add_copy(mut context: Authorized<ServerContext>, query: Query) -> Resul
     context.authority = context.dc.current_authority(&state, &context.authority).await?;
     let bytes_max = bytes_max.or(state.kv_copy(&prefix).map(|copy| copy.subscription.bytes_max));
     let subscription = KvSubscription { prefix, source, origin, bytes_max: bytes_max.unwrap_or(KV_COPY_BYTES_DEFAULT) };
-    apply(&context, KvReplicationChange::Add { subscription, may_replace: query.is_confirmed("replace") }, &query).await
+    apply(&context, KvReplicationChange::Add { subscription, may_replace: query.has_flag("replace") }, &query).await
 }
 
 async fn remove_copy(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {

@@ -110,7 +110,7 @@ async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body
     let read = tokio::task::spawn_blocking(move || tribune_snapshot::read_archive(body.as_ref())).await;
     let ArchiveContents { meta, mut records, consul } =
         read.map_err(|_| ApiError::server_error("restore aborted: the server is shutting down"))??;
-    if !query.is_confirmed("force") {
+    if !query.has_flag("force") {
         // All reasons are reported together, because one flag overrides them all.
         let has_acls = context.dc.authorizer.default_policy().is_some();
         let losses = consul.iter().flat_map(|origin| import_losses(origin, &records, has_acls));
