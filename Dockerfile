@@ -1,4 +1,4 @@
-# The container image: `docker build -t tribune:0.1.0 .`
+# The container image: `docker build -t tribune:0.2.0 .`
 
 FROM docker.io/library/rust:1.95.0-bookworm AS build
 # The image gets this stage's glibc, so update it.

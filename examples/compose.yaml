@@ -1,6 +1,6 @@
 # Two federated datacenters of one server each, with mutual TLS, gossip encryption and default-deny ACLs.
 #
-#   TRIBUNE_IMAGE=ghcr.io/OWNER/REPOSITORY:0.1.0 docker compose -f examples/compose.yaml up --wait
+#   TRIBUNE_IMAGE=ghcr.io/OWNER/REPOSITORY:0.2.0 docker compose -f examples/compose.yaml up --wait
 #
 # docs/getting-started/install.md shows how to use them.
 name: tribune
@@ -11,7 +11,7 @@ x-tribune: &tribune
     dockerfile: compose.Dockerfile
     args:
       # The default is the name that `docker load` gives the image of a release.
-      TRIBUNE_IMAGE: ${TRIBUNE_IMAGE:-tribune:0.1.0}
+      TRIBUNE_IMAGE: ${TRIBUNE_IMAGE:-tribune:0.2.0}
   entrypoint: [/bin/sh, -ec]
   read_only: true
   cap_drop: [ALL]

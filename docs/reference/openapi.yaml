@@ -3,7 +3,7 @@
 openapi: 3.0.3
 info:
   title: Tribune API extensions
-  version: 0.1.0
+  version: 0.2.0
   description: |
     The endpoints that Tribune adds to Consul's HTTP API. Every agent serves them; a client agent forwards them to a
     server. With ACLs enabled, lists contain only what the token may read. Add `?pretty` to any request for indented

@@ -1,7 +1,7 @@
 //! This build reads the configuration, the data directory, the snapshot, the backup and an invitation of every release.
 //!
 //! Each directory in `integration/releases` has those files, and the responses that the release gave with them.
-//! `UPDATE=1` adds the directory of the current version. Existing ones never change.
+//! `UPDATE=1` adds the directory of the current version. That of a published version never changes.
 //!
 //! 0.1.0 has two: `0.1.0` was recorded when the formats were frozen, and `0.1.0-level3` after feature levels 2 and 3
 //! had been added.
@@ -57,8 +57,7 @@ const ADDRESS: &str = "@ADDRESS@";
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn the_current_version_has_its_files() {
-    let version = env!("CARGO_PKG_VERSION");
-    let release = directory().join(if version == "0.1.0" { "0.1.0-level3" } else { version });
+    let release = directory().join(env!("CARGO_PKG_VERSION"));
     if !release.exists() && std::env::var_os("UPDATE").is_some() {
         step("record the release", || record(&release));
     }
@@ -190,6 +189,7 @@ fn record(release: &Path) -> Result<()> {
     contents::write(&agent, "snapshot")?;
     shared_keys::write(&agent, &remote.operator(), "snapshot")?;
     alerts::write(&agent, &mut webhook, "snapshot")?;
+    server.run("history purge -prefix=purged-in-snapshot/")?;
     let written = raft_index(&agent, "applied_index")?;
     wait("the Raft snapshot has every write", || {
         // Only a write starts a snapshot, and only if the interval has passed since the previous one.
@@ -209,6 +209,7 @@ fn record(release: &Path) -> Result<()> {
     contents::write(&agent, "log")?;
     shared_keys::write(&agent, &remote.operator(), "log")?;
     alerts::write(&agent, &mut webhook, "log")?;
+    server.run("history purge -prefix=purged-in-log/")?;
     succeeded(tribune(&format!("backup secret -new -data-dir={}", server.path("data").display())).output()?)?;
 
     fs::create_dir_all(release)?;
