@@ -181,9 +181,10 @@ fn truncation_drops_the_worst_rank_first() {
     let draft = draft(0, instances, SRV);
     let (layout, records) = AnswerLayout::of(&draft);
     let client = DnsClientLimits { transport: DnsTransport::Udp, offered_bytes: 0, is_trusted: true };
+    let zone = Zone { udp_answer_limit: Some(3), ..zone(0) };
     let mut answers = BTreeSet::new();
     for salt in 0..100 {
-        let selected = layout.select(client, &zone(0), salt, &|_| usize::MAX);
+        let selected = layout.select(client, &zone, salt, &|_| usize::MAX);
         let answer = selected.positions[..selected.answer_end].iter().map(|at| describe(&records[*at].data));
         answers.insert(answer.collect::<Vec<_>>().join(" "));
     }
