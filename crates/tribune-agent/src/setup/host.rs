@@ -427,7 +427,7 @@ impl HostPlan {
             management != TokenSecret::ANONYMOUS && !management.is_of_host(),
             "acl.tokens.initial_management has a reserved value: set it to a random UUID"
         );
-        // A vault often adds a line break, which no client can send.
+        // No client could send such a token in a header.
         ensure!(
             management.expose_secret().bytes().all(|byte| byte.is_ascii_graphic()),
             "acl.tokens.initial_management must have only printable ASCII characters, and no space or line break"

@@ -8,6 +8,7 @@ use http::Request;
 use http_body_util::Full;
 use tokio::time::{Instant, sleep};
 use tribune_core::{Authority, Catalog, NoAccessControl, NodeName, ReadConsistency, Topic};
+use tribune_net::CONTACT_TIMEOUT;
 use tribune_rpc::{ForwardingConfig, Uplink};
 use tribune_rpc_server::RpcService;
 
@@ -68,11 +69,36 @@ async fn requests_outlast_an_outage_shorter_than_the_hold_timeout() {
             sleep(HOLD - Duration::from_millis(500)).await;
             world.link("dc1", UP);
         };
-        let wait = get("/v1/kv/a?index=7&wait=60s");
+        let wait = get("/v1/session/list?index=7&wait=60s");
         let statuses =
-            tokio::join!(status(&uplink, get("/v1/kv/a")), status(&uplink, wait), status(&uplink, put()), heal);
+            tokio::join!(status(&uplink, get("/v1/session/list")), status(&uplink, wait), status(&uplink, put()), heal);
         assert_eq!(statuses, (200, 200, 200, ()), "{servers} {link:?}");
         assert_eq!(world.sent().iter().filter(|sent| sent.uri == "/v1/kv/written").count(), 1);
+    }
+}
+
+/// Their hold counts from the start of the outage, so it includes the time that it takes to notice the end.
+#[tokio::test(start_paused = true)]
+async fn the_requests_of_a_lock_holder_are_held_only_at_the_start_of_an_outage() {
+    let renewal = || Request::put("/v1/session/renew/id").body(Full::default()).unwrap();
+    for (servers, link) in [(1, Link::Cut), (3, Link::Cut), (1, Link::Closed), (3, Link::Closed)] {
+        let (world, uplink) = agent_of(servers);
+        world.link("dc1", link);
+        let heal = async {
+            sleep(HOLD - CONTACT_TIMEOUT - Duration::from_millis(500)).await;
+            world.link("dc1", UP);
+        };
+        let wait = get("/v1/kv/a?index=7&wait=60s");
+        let statuses =
+            tokio::join!(status(&uplink, get("/v1/kv/a")), status(&uplink, wait), status(&uplink, renewal()), heal);
+        assert_eq!(statuses, (200, 200, 200, ()), "{servers} {link:?}");
+
+        world.link("dc1", link);
+        assert_eq!(status(&uplink, put()).await, 500);
+        for request in [get("/v1/kv/a"), renewal()] {
+            let (status, elapsed) = timed(status(&uplink, request)).await;
+            assert!(status == 500 && elapsed <= CONTACT_TIMEOUT, "{servers} {link:?}: {status} after {elapsed:?}");
+        }
     }
 }
 
@@ -94,7 +120,7 @@ async fn a_blocking_query_is_held_in_every_outage() {
 async fn each_request_of_a_long_outage_fails_after_the_hold_timeout() {
     let (world, uplink) = agent_of(3);
     world.link("dc1", Link::Cut);
-    for request in [put(), get("/v1/kv/a"), put()] {
+    for request in [put(), get("/v1/session/list"), put()] {
         let ((status, _, body), elapsed) = timed(async { read(uplink.handle(request).await).await }).await;
         assert_eq!((status, body.as_str(), elapsed.as_secs()), (500, "No known Consul servers", HOLD.as_secs()));
     }

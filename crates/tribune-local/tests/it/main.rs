@@ -8,6 +8,7 @@ mod ephemeral;
 mod external_probes;
 mod maintenance;
 mod probes;
+mod redirects;
 mod registrations;
 mod restarts;
 mod sync;

@@ -54,7 +54,10 @@ fn init_takes_a_prepared_management_token() {
 
     let refusal = succeeded(prepared("reserved", "anonymous").host_command("init").output().unwrap());
     assert!(refusal.unwrap_err().to_string().contains("reserved value"));
-    let refusal = succeeded(prepared("pasted", &format!("{SECRET}\n")).host_command("init").output().unwrap());
+    let pasted = prepared("pasted", &format!("{SECRET}\n"));
+    step("a final line break is ignored", || succeeded(pasted.host_command("init").output()?));
+    assert_eq!(pasted.management_token(), SECRET);
+    let refusal = succeeded(prepared("doubled", &format!("{SECRET}\n{SECRET}")).host_command("init").output().unwrap());
     assert!(refusal.unwrap_err().to_string().contains("line break"));
 }
 

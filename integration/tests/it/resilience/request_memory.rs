@@ -243,13 +243,13 @@ fn unauthenticated_requests_to_any_route_hold_little_memory() {
         }
 
         // The sweep mixes cheap requests with expensive ones, so each kind also gets all of the strangers' turns.
-        let mut attacks = attacker.waiting_reads("/v1/health/service/web");
+        let mut attacks = attacker.waiting_reads("/v1/health/state/any");
         // Hundreds of regular expressions would take minutes to compile, and the other test shows that none is kept.
         attacks.retain(|attack| matches!(attack, Attack::Whole(request) if !request.target.contains("matches")));
         attacks.extend(writes_and_unfinished("/v1/catalog/register", "1", 60_000));
         attacks.push(Attack::Whole(Request::new("GET", &format!("/v1/kv/{}?index=1", "x".repeat(60_000)))));
-        let index = attacker.index_of("/v1/health/service/web");
-        let watch = Request::new("GET", &format!("/v1/health/service/web?index={index}&wait=10m"));
+        let index = attacker.index_of("/v1/health/state/any");
+        let watch = Request::new("GET", &format!("/v1/health/state/any?index={index}&wait=10m"));
         attacks.push(Attack::Whole(watch.header("Cookie", &"c".repeat(60_000))));
         for attack in attacks.chunks(1) {
             for version in VERSIONS {
@@ -388,8 +388,8 @@ fn unfinished_requests_with_a_token_stay_within_the_budget() {
 
         let mut request = Request::new(method, "/v1/kv/a").header("X-Consul-Token", &token.secret);
         if method == "GET" {
-            let index = attacker.index_of("/v1/health/service/web");
-            request.target = format!("/v1/health/service/web?index={index}&wait=10m");
+            let index = attacker.index_of("/v1/health/state/any");
+            request.target = format!("/v1/health/state/any?index={index}&wait=10m");
         }
         for number in 0..fields {
             request = request.header(&format!("x{number}"), "");

@@ -21,7 +21,7 @@ const STRANGER_REQUESTS_MAX: usize = 32;
 const REFUSAL: &str = "too many concurrent requests without a valid ACL token";
 const VERSIONS: [HttpVersion; 2] = [HttpVersion::Http1, HttpVersion::Http2];
 
-/// Blocking queries from one address, for services that never exist.
+/// Blocking queries from one address, for services or nodes that never exist.
 struct Watchers(Vec<RawConnection>);
 
 impl Watchers {
@@ -34,8 +34,11 @@ impl Watchers {
         count: usize,
         token: &str,
     ) -> Self {
+        // Without a token, a named service is denied at once, but a list is only empty.
+        let target = if token.is_empty() { "/v1/catalog/nodes?node-meta=name:web" } else { "/v1/health/service/web" };
+        let separator = if token.is_empty() { '&' } else { '?' };
         // A change of a token's permissions raises the index of its responses.
-        let first = Request::new("GET", "/v1/health/service/web").header("X-Consul-Token", token);
+        let first = Request::new("GET", target).header("X-Consul-Token", token);
         let index = step("read the index", || index_of(&first.send(server.http())?).or(Ok(1)));
         let per_connection = if version == HttpVersion::Http1 { 1 } else { 200 };
         let mut connections = Vec::new();
@@ -44,7 +47,7 @@ impl Watchers {
                 connections.push(RawConnection::open(from, machine.http(), version).unwrap());
             }
             // The names differ, because a client agent forwards equal queries only once.
-            let request = Request::new("GET", &format!("/v1/health/service/web-{number}?index={index}&wait=10m"));
+            let request = Request::new("GET", &format!("{target}-{number}{separator}index={index}&wait=10m"));
             connections.last_mut().unwrap().send(&request.header("X-Consul-Token", token));
         }
         Self(connections)
