@@ -32,7 +32,7 @@ pub use missing_nodes::{MISSING_KIND, MISSING_NOTES, fail_missing_nodes, mark_mi
 pub(crate) use ownership::is_agent_record;
 pub use ownership::{AGENT_META_KEY, VERSION_META_KEY};
 use ownership::{has_liveness_check, is_node_of_agent};
-pub use reachability::{REACHABLE_PREFIX, is_failed_host};
+pub use reachability::{REACHABLE_PREFIX, is_failed_host, is_liveness_id};
 pub(crate) use unknown_health::{UNREACHABLE_KIND, UNREACHABLE_PREFIX, new_mark, shows_unknown_health};
 pub use unsynced::{SyncLag, UnsyncedAgents};
 

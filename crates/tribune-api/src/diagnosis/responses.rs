@@ -5,8 +5,7 @@ use std::net::SocketAddr;
 
 use jiff::Timestamp;
 use tribune_core::autopilot::TIE_BREAKER_TAG;
-use tribune_core::membership::{MISSING_NOTES, SyncLag};
-use tribune_core::state::LIVENESS_CHECK;
+use tribune_core::membership::{MISSING_NOTES, SyncLag, is_liveness_id};
 
 use super::idle_consul::{IdleConsulStatus, failing_handbacks};
 use super::{AclCopy, AgentFinding, ClusterStatus, CriticalCheck, FailedQuery, MaintenanceStatus, ServerStatus};
@@ -97,7 +96,10 @@ impl From<StatusResponses> for ClusterStatus {
         let removed = autopilot.as_ref().map(|report| removed_servers(&members, report)).unwrap_or_default();
         members.retain(|member| !removed.contains(&member.name));
         let mut checks = critical.unwrap_or_default();
-        checks.retain(|check| !(removed.contains(&check.node) && check.check_id == LIVENESS_CHECK));
+        checks.retain(|check| !(removed.contains(&check.node) && is_liveness_id(&check.check_id)));
+        // A host that has failed with locks ends up with two checks that say so.
+        let mut failed_hosts = BTreeSet::new();
+        checks.retain(|check| !is_liveness_id(&check.check_id) || failed_hosts.insert(check.node.clone()));
 
         let since = responses.since.into_iter();
         let since = since.filter_map(|it| Some(((it.node, it.check_id), it.since?.parse().ok()?))).collect();
@@ -227,7 +229,7 @@ fn is_stalled(member: &MemberBody) -> bool {
 /// Returns the hosts that should be members, and that gossip does not list in any state.
 fn missing_hosts(hosts: &[EnrolledHostBody], members: &[MemberBody], critical: &[HealthCheck]) -> Vec<String> {
     // Gossip forgets a failed host in a power loss, but the catalog does not. It remains an unreachable node.
-    let seen_to_fail = critical.iter().filter(|check| check.check_id == LIVENESS_CHECK && check.notes != MISSING_NOTES);
+    let seen_to_fail = critical.iter().filter(|check| is_liveness_id(&check.check_id) && check.notes != MISSING_NOTES);
     let dead: BTreeSet<String> = seen_to_fail.map(|check| check.node.to_lowercase()).collect();
     let listed: BTreeSet<String> = members.iter().map(|member| member.name.to_lowercase()).collect();
     let mut missing = Vec::new();
@@ -284,7 +286,7 @@ fn is_forgotten<'a>(
         && !is_alive(member)
         && !autopilot.servers.is_empty()
         && autopilot.servers.values().all(|server| server.name != member.name)
-        && !failures.any(|check| check.node == member.name && check.check_id == LIVENESS_CHECK)
+        && !failures.any(|check| check.node == member.name && is_liveness_id(&check.check_id))
 }
 
 /// Returns the stopped servers that Autopilot has removed from Raft, as it does after scaling down. They still count as
@@ -393,6 +395,8 @@ fn critical_checks(mut checks: Vec<HealthCheck>, since: &CheckTimes) -> Vec<Crit
 
 #[cfg(test)]
 mod tests {
+    use tribune_core::state::LIVENESS_CHECK;
+
     use super::*;
 
     #[test]

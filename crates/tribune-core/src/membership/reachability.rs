@@ -85,11 +85,15 @@ pub(super) fn node_of<'a>(member: &Member, view: View<'a>) -> Option<NodeView<'a
     view.node(member.node.name.as_str()).filter(|node| node.node().value.id == member.node.id)
 }
 
-/// Returns whether this is the liveness check of a failed host, or the mark that stands in for it while the host keeps
-/// its locks.
+/// Returns whether this check says that its host has failed.
 pub fn is_failed_host(check: &Versioned<Check>) -> bool {
-    [LIVENESS_CHECK, UNREACHABLE_PREFIX].contains(&check.value.id.as_str())
-        && check.value.status == HealthStatus::Critical
+    is_liveness_id(check.value.id.as_str()) && check.value.status == HealthStatus::Critical
+}
+
+/// Returns whether this is the ID of the liveness check, or of the mark that fails in its place while a host keeps its
+/// locks.
+pub fn is_liveness_id(id: &str) -> bool {
+    id == LIVENESS_CHECK || id == UNREACHABLE_PREFIX
 }
 
 /// Returns whether this is a reachability check.

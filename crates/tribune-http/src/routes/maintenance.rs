@@ -11,11 +11,11 @@ use tribune_api::maintenance::{MaintenanceBody, MaintenanceParameters};
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, Resource};
 use tribune_core::check::{MaintenanceProgress, MaintenanceRequest};
+use tribune_core::membership::is_failed_host;
 use tribune_core::reconcile::SERVER_INSTANCE;
 use tribune_core::state::{LIVENESS_CHECK, NodeView};
 use tribune_core::{
-    Authority, CatalogOp, Check, CheckId, Command, CommandOutcome, FoldedName, HealthStatus, State, Topic, Transaction,
-    TxnOp,
+    Authority, CatalogOp, Check, CheckId, Command, CommandOutcome, FoldedName, State, Topic, Transaction, TxnOp,
 };
 
 use crate::error::Error;
@@ -69,7 +69,7 @@ async fn change_and_wait(
             _ => {
                 write(context, target.marker_command(), parameters).await?;
                 was_recorded = true;
-                if target.liveness() == Some(HealthStatus::Critical) {
+                if target.node.checks().any(|it| is_failed_host(it.check)) {
                     return Ok(false);
                 }
                 // If this fails, the agent finds the request in its next periodic sync.
@@ -121,16 +121,12 @@ impl<'a> PermittedMaintenance<'a> {
         }
     }
 
-    fn liveness(&self) -> Option<HealthStatus> {
-        self.node.check(LIVENESS_CHECK).map(|it| it.check.value.status)
-    }
-
     /// Returns whether an agent owns the target's checks.
     fn needs_adoption(&self, context: &ServerContext) -> bool {
         if self.request.spec.service_id.as_ref().is_some_and(|id| id.as_str() == SERVER_INSTANCE) {
             return false;
         }
-        context.server.has_agent(self.node.name()) || self.liveness().is_some()
+        context.server.has_agent(self.node.name()) || self.node.check(LIVENESS_CHECK).is_some()
     }
 
     /// Returns the command that records the request for the agent.

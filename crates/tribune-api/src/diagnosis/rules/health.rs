@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use tribune_core::state::LIVENESS_CHECK;
+use tribune_core::membership::is_liveness_id;
 
 use super::Diagnosis;
 use crate::diagnosis::agent_finding::is_plain_name;
@@ -27,7 +27,7 @@ impl Diagnosis<'_> {
     }
 
     pub(super) fn check_critical_checks(&mut self) {
-        let checks: Vec<_> = self.status.critical_checks.iter().filter(|it| it.check_id != LIVENESS_CHECK).collect();
+        let checks: Vec<_> = self.status.critical_checks.iter().filter(|it| !is_liveness_id(&it.check_id)).collect();
         let mut subjects = BTreeSet::new();
         for checks in self.split(&checks) {
             let CriticalCheck { node, name, service, .. } = checks[0];
@@ -49,7 +49,7 @@ impl Diagnosis<'_> {
     /// Reports unreachable nodes apart from other failures, so that terminated hosts do not hide a failing application.
     pub(super) fn check_unreachable_nodes(&mut self) {
         let checks = &self.status.critical_checks;
-        let liveness = checks.iter().filter(|check| check.check_id == LIVENESS_CHECK);
+        let liveness = checks.iter().filter(|check| is_liveness_id(&check.check_id));
         let unreachable: Vec<String> = liveness.map(|check| check.node.clone()).collect();
         let failures = checks.iter().filter(|check| !check.service.is_empty());
         let failures: BTreeSet<(&str, &str)> = failures.map(|it| (it.node.as_str(), it.service.as_str())).collect();
@@ -75,9 +75,11 @@ impl Diagnosis<'_> {
 #[cfg(test)]
 mod tests {
     use jiff::Timestamp;
+    use tribune_core::state::LIVENESS_CHECK;
 
     use super::*;
     use crate::diagnosis::{ClusterStatus, Problem, StatusResponses, diagnose, diagnose_each_subject};
+    use crate::health::HealthCheck;
     use crate::summary::ServiceSummary;
 
     fn subjects(problems: &[Problem]) -> Vec<&str> {
@@ -107,6 +109,20 @@ mod tests {
         assert_eq!(problem.what, "2 services have no healthy instance: down, rest.");
         assert!(!problem.is_critical());
         assert_eq!(subjects(&diagnose_each_subject(&status, Timestamp::UNIX_EPOCH)), ["down", "rest"]);
+    }
+
+    #[test]
+    fn a_failed_host_is_one_unreachable_node_whether_or_not_it_keeps_locks() {
+        const MARK: &str = "tribune-unreachable:";
+        for ids in [&[MARK][..], &[LIVENESS_CHECK, MARK], &[LIVENESS_CHECK]] {
+            let check =
+                |id: &&str| HealthCheck { node: "web1".into(), check_id: (*id).into(), ..HealthCheck::default() };
+            let critical = Some(ids.iter().map(check).collect());
+            let status: ClusterStatus = StatusResponses { has_leader: true, critical, ..Default::default() }.into();
+            let problems = diagnose(&status, Timestamp::UNIX_EPOCH);
+            let texts: Vec<&str> = problems.iter().map(|problem| problem.what.as_str()).collect();
+            assert_eq!((texts, status.critical_checks.len()), (vec!["Node web1 is unreachable."], 1), "{ids:?}");
+        }
     }
 
     #[test]
