@@ -26,6 +26,8 @@ use crate::health::HealthCheck;
 use crate::mesh::{ProxyBody, validate_role};
 use crate::record_size::RECORD_BYTES_MAX;
 
+pub use check_fields::require_single_target;
+
 pub(crate) use session::refused_session;
 pub use txn::{InvalidTransaction, TxnRequest, decode_transaction};
 

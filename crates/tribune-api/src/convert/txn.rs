@@ -261,7 +261,11 @@ fn check_op(verb: &str, check: HealthCheck, index: Index) -> Result<TxnOp, ApiEr
     let node: NodeName = node_name(&check.node)?;
     let id = if check.check_id.is_empty() { check.name.clone() } else { check.check_id.clone() };
     let id = || CheckId::new(id.as_str()).map_err(|reason| invalid_name("check ID", &id, reason));
-    let op = catalog_op("Check", verb, index, id, || catalog_check(check, &node))?;
+    let record = || {
+        super::require_single_target(&check.definition)?;
+        catalog_check(check, &node)
+    };
+    let op = catalog_op("Check", verb, index, id, record)?;
     Ok(TxnOp::Check(node, op))
 }
 

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::Router;
 use axum::response::{IntoResponse, Response};
 use tribune_api::catalog::{DeregistrationBody, RegistrationBody};
+use tribune_api::convert::require_single_target;
 use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_api::render::{self, CatalogServiceJson, NodeJson, NodeServiceListJson, NodeServicesJson, ServiceJson};
 use tribune_api::{AddressTranslation, ApiError, Layout, json};
@@ -48,6 +49,9 @@ async fn register_entity(
     call: ForwardedCall,
 ) -> Result<JsonBody, Error> {
     let body = RegistrationBody::from_body(&call.body)?;
+    for check in &body.checks {
+        require_single_target(&check.definition)?;
+    }
     context.forward_unless_local(&body.datacenter, call).await?;
     let command = Command::try_from(body)?;
     context.apply_and_confirm(command, query.layout).await
