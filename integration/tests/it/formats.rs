@@ -29,7 +29,7 @@ use tribune_core::acl::InvitedRole;
 use tribune_core::state::SnapshotRecord;
 use tribune_core::takeover::{ActiveRegistry, TakeoverState};
 use tribune_integration::Backend;
-use tribune_integration::agent::Agent;
+use tribune_integration::agent::{Agent, contains};
 use tribune_integration::machine::{AGENT_FILE, MANAGEMENT_FILE, Machine, OVERRIDES_FILE, succeeded, tribune};
 use tribune_integration::step::{step, wait};
 
@@ -189,7 +189,7 @@ fn record(release: &Path) -> Result<()> {
     contents::write(&agent, "snapshot")?;
     shared_keys::write(&agent, &remote.operator(), "snapshot")?;
     alerts::write(&agent, &mut webhook, "snapshot")?;
-    server.run("history purge -prefix=purged-in-snapshot/")?;
+    purge_a_key(&server, "purged-in-snapshot")?;
     let written = raft_index(&agent, "applied_index")?;
     wait("the Raft snapshot has every write", || {
         // Only a write starts a snapshot, and only if the interval has passed since the previous one.
@@ -209,7 +209,7 @@ fn record(release: &Path) -> Result<()> {
     contents::write(&agent, "log")?;
     shared_keys::write(&agent, &remote.operator(), "log")?;
     alerts::write(&agent, &mut webhook, "log")?;
-    server.run("history purge -prefix=purged-in-log/")?;
+    purge_a_key(&server, "purged-in-log")?;
     succeeded(tribune(&format!("backup secret -new -data-dir={}", server.path("data").display())).output()?)?;
 
     fs::create_dir_all(release)?;
@@ -233,6 +233,13 @@ fn record(release: &Path) -> Result<()> {
 fn raft_index(agent: &Agent, name: &str) -> Result<u64> {
     let description = agent.get("/v1/agent/self")?.json()?;
     Ok(description["Stats"]["raft"][name].as_str().with_context(|| format!("no {name}"))?.parse()?)
+}
+
+fn purge_a_key(server: &Machine, name: &str) -> Result<()> {
+    server.run(&format!("kv put {name}/password secret"))?;
+    server.run(&format!("kv delete {name}/password"))?;
+    wait("the history has it", || contains(&server.run(&format!("history -prefix={name}/"))?, &["password"]));
+    server.run(&format!("history purge -prefix={name}/")).map(drop)
 }
 
 /// Leaves a used invitation, the tombstone of a host and a rotated gossip key.

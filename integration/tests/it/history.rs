@@ -118,6 +118,9 @@ fn a_purge_reaches_a_server_that_is_down() {
     for since in ["-since=7d", "-since=2020-01-05"] {
         assert!(run(&["history", "-key=app/password", since]).contains("- hunter2"), "{since}");
     }
+    let mut mistyped = Command::new(Program::Tribune.path().unwrap());
+    let mistyped = mistyped.args(["history", "purge", "-key=app/Password", &agent]).output().unwrap();
+    assert_eq!((mistyped.status.code(), mistyped.stdout.is_empty()), (Some(2), true), "{mistyped:?}");
     run(&["history", "purge", "-key=app/password"]);
 
     cluster.restart(down).unwrap();
