@@ -31,9 +31,14 @@ impl KeyHistory {
         Ok(Self { path, fingerprints })
     }
 
+    /// Returns whether nothing has been recorded yet.
+    pub fn is_empty(&self) -> bool {
+        self.fingerprints.is_empty()
+    }
+
     /// Returns whether the history shows that the keyring never had this key. An empty history shows nothing.
     pub fn excludes(&self, key: &str) -> bool {
-        !self.fingerprints.is_empty() && !self.fingerprints.contains(&fingerprint(key))
+        !self.is_empty() && !self.fingerprints.contains(&fingerprint(key))
     }
 
     /// Adds the keys of `keyring`, and the key in `encrypt` if it is given. Writes the file only if it changes.

@@ -186,7 +186,7 @@ async fn load_keyring(config: &Config) -> Result<Option<Keyring>, Error> {
         if let Some(configured) = configured.as_ref().filter(|it| !saved.contains(it.primary())) {
             let current = fingerprint(saved.primary());
             let encrypt = fingerprint(configured.primary());
-            info!(path = %path.display(), %current, %encrypt, "using the keyring file, whose keys have replaced `encrypt`");
+            info!(path = %path.display(), %current, %encrypt, "using the keyring file, which no longer has the key in `encrypt`");
         }
         let configured = configured.as_ref().map(Keyring::primary);
         // A full disk must not keep the agent from starting.

@@ -59,20 +59,22 @@ pub(super) fn check_node_ports(config: &mut Config, settings: &Settings) {
         return;
     }
 
+    // The RPC port follows `bind_addr`, and so does the gossip port unless it has its own key.
+    let key = if is_reachable(network.rpc) { "bind_addr" } else { "serf_lan" };
     let networks = suggest_networks(settings, &HostAddresses::read());
     let reason = format!(
         "is not a loopback address, but other nodes are not authenticated: {}.\n\
          Set up this host with `tribune init` or `tribune join`, which configure mutual TLS and a gossip key. For a \
-         single host, set bind_addr = \"127.0.0.1\". To trust every host in the networks of your agents instead, list \
+         single host, set {key} = \"127.0.0.1\". To trust every host in the networks of your agents instead, list \
          them with -unauthenticated-networks, or add this line:\n\
          {KEY} = {networks:?}",
         exposures.join(", and "),
     );
     if network.awaited_address.is_some() {
         // The agent reads its configuration again when it has its address, and can then name its network.
-        config.fail_validation("bind_addr", &reason);
+        config.fail_validation(key, &reason);
     } else {
-        config.refuse("bind_addr", &reason);
+        config.refuse(key, &reason);
     }
 }
 
@@ -161,6 +163,12 @@ mod tests {
             assert_eq!(network.node_networks.admits(address.parse().unwrap()), is_admitted, "{address}");
             assert_eq!(network.lan_networks.admits(address.parse().unwrap()), is_admitted, "{address}");
         }
+    }
+
+    #[test]
+    fn the_key_that_opens_the_port_is_named() {
+        let error = read(r#"bind_addr = "127.0.0.1" serf_lan = "0.0.0.0""#).unwrap_err();
+        assert!(error.contains(r#"set serf_lan = "127.0.0.1""#) && !error.contains("bind_addr"), "{error}");
     }
 
     #[test]

@@ -37,7 +37,19 @@ fn refuse_changed_key(config: &mut Config, settings: &Settings) {
     let Ok(Some(stored)) = Keyring::load(&file) else { return };
     let Ok(history) = KeyHistory::load(&file) else { return };
 
-    if !stored.contains(configured.primary()) && history.excludes(configured.primary()) {
+    if stored.contains(configured.primary()) {
+        return;
+    }
+    // Without a history, this may be the usual state after a rotation. Enrolled hosts rotate by themselves.
+    if history.is_empty() && !settings.tls.trust.is_enrolled() {
+        let reason = format!(
+            "is not in use: the agent has other keys in {}. Unless `tribune keyring` has replaced this key, make it \
+             the key of the datacenter with `tribune keyring -install`, `-use` and `-remove`",
+            file.display()
+        );
+        config.warn("encrypt", &reason);
+    }
+    if history.excludes(configured.primary()) {
         let reason = format!(
             "was changed, but the agent would keep using the keys in {}. Restore the previous value, and change the \
              key of the whole datacenter with `tribune keyring -install`, `-use` and `-remove`. If the other agents \
@@ -82,6 +94,11 @@ mod tests {
         read(&current).unwrap();
         let refused = read(&new).unwrap_err().to_string();
         assert!(refused.contains("encrypt was changed") && !refused.contains(&new), "{refused}");
+
+        // The keyrings of Consul and of 0.1.0 have no history, so a former key looks like a new one.
+        std::fs::remove_file(file.with_added_extension("history")).unwrap();
+        let (_, warnings) = read(&new).unwrap();
+        assert!(warnings.iter().any(|warning| warning.text.contains("encrypt is not in use")), "{warnings:?}");
     }
 
     #[test]
