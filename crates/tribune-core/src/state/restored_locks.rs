@@ -80,14 +80,28 @@ impl State {
         delays
     }
 
-    /// Returns whether this state continues the one that `records` were saved from. A new cluster has a shorter log,
-    /// or lacks the sessions that the saved one had.
+    /// Returns the prefix whose keys are delayed, if `key` is a reserved one.
+    pub fn delayed_prefix(key: &KvKey) -> Option<&str> {
+        key.as_str().strip_suffix(PREFIX_MARK)
+    }
+
+    /// Returns whether this state continues the one that `records` were saved from.
     fn has_seen_holders_of(&self, records: &[SnapshotRecord]) -> bool {
-        let has_had_sessions = self.sessions.index > Index(0);
-        !records.iter().any(|record| {
-            matches!(record, SnapshotRecord::Header { index, .. } if *index > self.index)
-                || (matches!(record, SnapshotRecord::Session(_)) && !has_had_sessions)
-        })
+        // Only federated datacenters record their identity, so a cluster without any session so far may be a new one.
+        if self.sessions.index == Index(0) {
+            return false;
+        }
+        for record in records {
+            let is_from_another_cluster = match record {
+                SnapshotRecord::Identity(saved) => self.federation.identity.as_ref() != Some(&**saved),
+                SnapshotRecord::Header { index, .. } => *index > self.index,
+                _ => false,
+            };
+            if is_from_another_cluster {
+                return false;
+            }
+        }
+        true
     }
 
     /// Extends the delays of prefixes to the keys that `command` would newly lock. For a copy that is then discarded.
@@ -127,9 +141,10 @@ fn prefix_key(prefix: &str) -> Option<KvKey> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::federation::{ClusterId, DatacenterIdentity};
     use crate::lease::LeaseTimers;
     use crate::state::RestoreMark;
-    use crate::{KvPut, Node, NodeName, Registration, SessionChange, Transaction};
+    use crate::{DatacenterName, KvPut, Node, NodeName, Registration, SessionChange, Transaction};
 
     const DELAY: Duration = Duration::from_secs(20);
 
@@ -204,6 +219,27 @@ mod tests {
         assert!(!state.sessions.is_delayed(&KvKey::new("kept").unwrap()));
         wait_for_delays(&mut state);
         assert_eq!(keys.map(|key| may_lock(&state, key, 3)), [true; 4]);
+    }
+
+    #[test]
+    fn a_new_cluster_is_recognized_although_it_has_sessions_and_a_longer_log() {
+        let of_cluster = |cluster: &str| {
+            let mut state = saved_state();
+            let datacenter = DatacenterName::new("dc1").unwrap();
+            state.federation.identity = Some(DatacenterIdentity { datacenter, cluster: ClusterId(cluster.into()) });
+            state
+        };
+        let saved = of_cluster("lost");
+        assert!(may_lock(&restore(&saved, &of_cluster("lost")), "any/key", 3));
+        assert!(!may_lock(&restore(&saved, &of_cluster("new")), "any/key", 3));
+    }
+
+    #[test]
+    fn a_snapshot_from_before_the_first_session_delays_every_lock_in_a_new_cluster() {
+        let mut records: Vec<_> = State::default().records().collect();
+        State { index: Index(50), ..State::default() }.delay_freed_locks(&mut records);
+        let Some(SnapshotRecord::LockDelay(key, span)) = records.last() else { panic!("no delay in {records:?}") };
+        assert_eq!((State::delayed_prefix(key), span.length), (Some(""), Session::LOCK_DELAY_DEFAULT));
     }
 
     #[test]

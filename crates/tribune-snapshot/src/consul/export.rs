@@ -244,7 +244,9 @@ impl StateWriter {
                 self.report.note("Configuration entries", Skipped, "Consul reads them differently", &entry.value.name);
             }
             SnapshotRecord::LockDelay(key, _) => {
-                self.report.note(LOCK_DELAYS, Skipped, "Consul's archives have none", key.as_str());
+                let keys = State::delayed_prefix(key).map(|prefix| format!("{prefix}*"));
+                let name = keys.as_deref().unwrap_or(key.as_str());
+                self.report.note(LOCK_DELAYS, Skipped, "Consul's archives have none", name);
             }
             _ => {}
         }
