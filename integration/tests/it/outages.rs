@@ -53,10 +53,12 @@ fn operations(cluster: &TestCluster) -> Vec<Operation<'_>> {
     client.put("/v1/kv/read", &json!(1)).unwrap();
 
     let index = client.get("/v1/kv/read").unwrap().header("x-consul-index").unwrap().to_owned();
-    // The agent resolves its DNS token in the background, which may finish after the cluster has formed.
+    // The agent resolves its DNS token in the background, which may finish after the cluster has formed. Until it knows
+    // the token's rules, it cannot tell a name that is absent from one that is hidden.
     let look_up =
         move |name: &str| anyhow::Ok(DnsProbe::new(client.dns()).query(name, RecordType::A)?.metadata.response_code);
-    eventually("DNS has its token", LIMIT, || Ok(look_up("consul.service.consul.")? == ResponseCode::NoError)).unwrap();
+    eventually("DNS has its token", LIMIT, || Ok(look_up("absent.service.consul.")? == ResponseCode::NXDomain))
+        .unwrap();
 
     let call = move |method, target: &str| send(agent, &Request::new(method, target)).map(drop);
     vec![

@@ -82,12 +82,13 @@ pub(super) fn of_agent(node: &TestNode) -> Vec<Reader> {
     ]
 }
 
-/// Configures a watch of each datacenter, whose handler writes the last result to a file.
+/// Configures a watch of each datacenter, whose handler writes the last result to a file. It watches a list, because a
+/// hidden service is an error, for which no handler runs.
 pub(super) fn of_watches(node: &mut TestNode) -> Vec<Reader> {
     let files = ["dc1", "dc2"].map(|datacenter| (datacenter, node.dir().join(format!("watch-{datacenter}"))));
     let watches = files.iter().map(|(datacenter, file)| {
         let script = format!("cat > {0}.new && mv {0}.new {0}", file.display());
-        json!({"type": "service", "service": "payroll", "datacenter": datacenter, "token": READER, "args": ["sh", "-c", script]})
+        json!({"type": "nodes", "datacenter": datacenter, "token": READER, "args": ["sh", "-c", script]})
     });
     node.configure(&json!({"watches": watches.collect::<Vec<_>>()})).unwrap();
     send(node, "PUT", "/v1/agent/reload", &json!(null));
