@@ -418,7 +418,7 @@ async fn wildcard_listener_replies_from_queried_address() {
             ["web.service.consul.", "www.example.com."].map(|name| client.udp(&question(name, RecordType::A)))
         });
         let [ours, forwarded] = answers.await.unwrap();
-        assert_eq!((ours.answers.len(), forwarded.answers.len()), (3, 1));
+        assert_eq!((ours.answers.len(), forwarded.answers.len()), (10, 1));
         thread.join().unwrap();
         server.stop().await;
     }

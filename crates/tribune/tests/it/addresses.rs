@@ -40,8 +40,10 @@ async fn wildcards_cover_both_ip_versions() {
     let free = tribune_integration::free_port().unwrap();
     for (written, ports) in [("0.0.0.0", ""), ("::", ""), ("0.0.0.0 ::", &*format!("http = {free}"))] {
         let dir = tempfile::tempdir().unwrap();
-        let more =
-            format!("client_addr = {written:?} ports {{ {ports} }} serf_lan = \"0.0.0.0\" advertise_addr = \"::1\"");
+        let more = format!(
+            "client_addr = {written:?} ports {{ {ports} }} serf_lan = \"0.0.0.0\" advertise_addr = \"::1\" \
+             unauthenticated_networks = [\"::1/128\", \"127.0.0.0/8\"]"
+        );
         let daemon = start(dir.path(), &more).await.unwrap();
         let http = daemon.http_addresses[0].port();
         let dns = &daemon.dns_addresses;
