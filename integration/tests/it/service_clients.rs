@@ -22,6 +22,11 @@ fn every_server_reports_the_clients_of_a_service() {
         Ok(response.json()? != json!([]))
     })
     .unwrap();
+    // A server does not count the lookups of a service that it does not have yet.
+    for server in cluster.servers() {
+        let has_service = || Ok(cluster.get(server, "/v1/health/service/web?stale")?.json()? != json!([]));
+        eventually("every server has the service", LIMIT, has_service).unwrap();
+    }
 
     let server = cluster.http(0);
     let watching = thread::spawn(move || {
