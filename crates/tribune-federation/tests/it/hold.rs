@@ -94,7 +94,8 @@ async fn the_requests_of_a_lock_holder_are_held_only_at_the_start_of_an_outage()
         assert_eq!(statuses, (200, 200, 200, ()), "{servers} {link:?}");
 
         world.link("dc1", link);
-        assert_eq!(status(&uplink, put()).await, 500);
+        let (status_of_first, elapsed) = timed(status(&uplink, get("/v1/session/list"))).await;
+        assert!(status_of_first == 500 && elapsed >= HOLD, "{servers} {link:?}: {status_of_first} after {elapsed:?}");
         for request in [get("/v1/kv/a"), renewal()] {
             let (status, elapsed) = timed(status(&uplink, request)).await;
             assert!(status == 500 && elapsed <= CONTACT_TIMEOUT, "{servers} {link:?}: {status} after {elapsed:?}");
