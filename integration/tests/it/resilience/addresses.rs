@@ -278,7 +278,9 @@ fn unattended(name: &str, host: &Host, changes: &Value) -> Machine {
 
 /// Returns a server with a configuration like Consul's.
 fn single_server(host: &Host, changes: &Value) -> Machine {
-    unattended("alone", host, &json!({"server": true, "bootstrap_expect": 1})).configured(changes)
+    // It has no TLS, and the tests give it addresses in many networks.
+    let server = json!({"server": true, "bootstrap_expect": 1, "unauthenticated_networks": ["0.0.0.0/0", "::/0"]});
+    unattended("alone", host, &server).configured(changes)
 }
 
 fn server_with_ipv6(host: &Host) -> Machine {
