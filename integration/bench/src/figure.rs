@@ -1,5 +1,6 @@
 //! The available benchmarks, named as `--only` accepts them.
 
+mod backup;
 mod cluster;
 #[cfg(target_os = "linux")]
 mod delay_line;
@@ -27,6 +28,7 @@ use anyhow::Result;
 use tokio::runtime::Handle;
 use tribune_integration::TestCluster;
 
+pub(crate) use backup::BackedUpServer;
 pub(crate) use dns::question as srv_question;
 pub(crate) use fleet::{FleetArguments, FleetFigure, ReadRates};
 pub(crate) use memory::{Baseline, PER_INSTANCE, RAW};
@@ -84,6 +86,8 @@ pub(crate) enum Figure {
     WanLossy,
     /// TLS, ACLs and client agents: the bytes and CPU time that a change costs. See `--figures`.
     Fleet,
+    /// One server: the time and memory of saving, verifying and restoring a backup. See `--backup-megabytes`.
+    Backup,
 }
 
 /// Duration and load settings from the command line.
@@ -127,7 +131,8 @@ impl Figure {
             | Self::WanIdle
             | Self::WanRead
             | Self::WanLossy
-            | Self::Fleet => Ok(Readings::new()),
+            | Self::Fleet
+            | Self::Backup => Ok(Readings::new()),
         }
     }
 
@@ -146,6 +151,7 @@ impl Figure {
                 | Self::WanRead
                 | Self::WanLossy
                 | Self::Fleet
+                | Self::Backup
         ) && !Self::CLUSTERED.contains(&self)
     }
 

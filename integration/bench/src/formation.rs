@@ -5,8 +5,8 @@ use tribune_integration::{ClusterSettings, TestCluster};
 
 use crate::Bench;
 use crate::figure::{
-    self, Distance, DistantSites, Figure, FleetFigure, LossyFederation, ProductionLoad, ProductionShape, ReadRates,
-    WAN_INSTANCES,
+    self, BackedUpServer, Distance, DistantSites, Figure, FleetFigure, LossyFederation, ProductionLoad,
+    ProductionShape, ReadRates, WAN_INSTANCES,
 };
 use crate::server::Program;
 
@@ -29,6 +29,37 @@ impl Bench {
             self.progress.set_status(format!("{}: measuring Nacos clients, for about three minutes", program.label));
             let readings = figure::nacos(program, self.arguments.rounds).await;
             self.note("Nacos", 0, &program.label, readings);
+        }
+    }
+
+    /// Measures backups at each size, one binary after the other.
+    pub(crate) fn backups(&mut self, programs: &[Program]) {
+        if !self.arguments.only.contains(&Figure::Backup) {
+            return;
+        }
+        let rounds = self.arguments.rounds;
+        for megabytes in self.arguments.backup_megabytes.clone() {
+            for program in programs {
+                let label = &program.label;
+                let description = format!("backups of {megabytes} MB");
+                self.progress.set_status(format!("{label}: loading {megabytes} MB"));
+                let server = match BackedUpServer::start(program, megabytes) {
+                    Ok(server) => server,
+                    Err(error) => {
+                        self.fail(&format!("{description} of {label}"), &error);
+                        continue;
+                    }
+                };
+                // All saves come first, because the memory that a restore frees would hide what they take.
+                for round in 1..=rounds {
+                    self.progress.set_status(format!("{label}: saving {megabytes} MB, round {round} of {rounds}"));
+                    self.note(&description, megabytes, label, server.save());
+                }
+                for round in 1..=rounds {
+                    self.progress.set_status(format!("{label}: restoring {megabytes} MB, round {round} of {rounds}"));
+                    self.note(&description, megabytes, label, server.restore());
+                }
+            }
         }
     }
 

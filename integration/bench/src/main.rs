@@ -57,7 +57,7 @@ struct Arguments {
     access_control: bool,
     /// Benchmarks to run; also available: parked, nacos (fresh server), cluster, renew, failover, install (three
     /// servers), wan (two datacenters), production (a client agent, three servers, TLS and ACLs), wan-idle (many
-    /// datacenters), wan-read, wan-lossy (a line with packet loss) and fleet (many client agents and watchers)
+    /// datacenters), wan-read, wan-lossy (a line with packet loss), fleet (many client agents and watchers) and backup
     #[arg(long, value_delimiter = ',', default_value = "dns,http,register,kv,watch,memory,restart")]
     only: Vec<Figure>,
     /// Numbers of registered instances to measure at, in ascending order
@@ -85,6 +85,9 @@ struct Arguments {
     /// to 5)
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=10))]
     raft_multiplier: u8,
+    /// Sizes of the keys at which the backup benchmark measures, in MB
+    #[arg(long, value_delimiter = ',', default_value = "100,1000")]
+    backup_megabytes: Vec<usize>,
     /// TCP congestion control on the line of wan-lossy, such as cubic or bbr (default: that of the kernel)
     #[arg(long)]
     congestion_control: Option<String>,
@@ -221,6 +224,7 @@ impl Bench {
         tokio::task::block_in_place(|| self.lossy(programs));
         tokio::task::block_in_place(|| self.distant(programs));
         tokio::task::block_in_place(|| self.fleet(programs));
+        tokio::task::block_in_place(|| self.backups(programs));
         self.progress.end();
     }
 
