@@ -5,7 +5,11 @@ pub(crate) mod backup_file;
 pub(crate) mod backup_secret;
 mod backup_source;
 pub(crate) mod restored_state;
+mod segments;
 
-pub use backup_file::{BACKUP_BYTES_MAX, BackupManifest, DatacenterBackup};
-pub use backup_secret::{BackupSecret, generate_backup_secret, read_backup_secret};
+pub use backup_file::{BackupManifest, DatacenterBackup};
+pub use backup_secret::{
+    BackupSecret, generate_backup_secret, read_backup_secret, read_backup_secrets, read_secret_file,
+};
 pub use backup_source::BackupSource;
+pub use segments::SegmentWriter;

@@ -45,6 +45,8 @@ data_entries! {
     pub(crate) HOST_KEY_FILE = "host-key.json";
     /// The secret that encrypts a server's backups.
     pub(crate) BACKUP_SECRET_FILE = "backup.secret";
+    /// The secrets that it has replaced, which open earlier backups.
+    pub(crate) EARLIER_SECRETS_FILE = "backup.earlier-secrets";
     /// Describes a server's last backup.
     pub(crate) LAST_BACKUP_FILE = "last-backup.json";
     /// The state of a backup, until the server's first start.

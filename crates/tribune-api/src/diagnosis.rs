@@ -21,8 +21,8 @@ mod wording;
 
 pub use agent_finding::AgentFinding;
 pub use cluster_status::{
-    AclCopy, AlertStatus, BackupStatus, ClusterStatus, CriticalCheck, FailedQuery, MaintenanceStatus, NacosStatus,
-    ServerStatus, XdsStatus,
+    AclCopy, AlertStatus, BackupShortfall, BackupStatus, ClusterStatus, CriticalCheck, FailedQuery, MaintenanceStatus,
+    NacosStatus, ServerStatus, XdsStatus,
 };
 pub use collect::{QueryFailure, StatusQuery, StatusSource};
 pub use idle_consul::IdleConsulStatus;

@@ -126,7 +126,7 @@ pub enum BodyClass {
     KvValue,
     /// `limits.txn_max_req_len` of that agent.
     Transaction,
-    /// The limit for snapshots, which is so high that the sender is authorized before any node buffers the body.
+    /// None for a snapshot that is restored. Its sender is authorized first, and no node holds the whole body.
     Archive,
 }
 
@@ -240,6 +240,11 @@ impl ApiRoute {
     pub fn access(&self, method: &Method) -> RouteAccess {
         let exception = self.access_by_method.iter().find(|(name, _)| *name == method.as_str());
         exception.map_or(self.access, |(_, access)| *access)
+    }
+
+    /// Returns whether the body of a request with this method is a snapshot archive.
+    pub fn takes_archive(&self, method: &Method) -> bool {
+        self.body == BodyClass::Archive && method == Method::PUT
     }
 
     /// Returns the pattern up to its first parameter.

@@ -8,6 +8,7 @@ use reqwest::Url;
 use serde::Serialize;
 
 use crate::error::Error;
+use crate::snapshot::ArchiveSource;
 
 /// A request to any agent.
 #[derive(Debug, Clone)]
@@ -15,7 +16,7 @@ pub(crate) struct ApiRequest {
     pub(crate) method: Method,
     segments: Vec<String>,
     parameters: Vec<(&'static str, String)>,
-    pub(crate) body: Option<Bytes>,
+    pub(crate) body: Option<ApiRequestBody>,
     /// The `Cache-Control` header value.
     pub(crate) cache_control: Option<String>,
     /// Time added to the request timeout to cover the wait of a blocking query.
@@ -24,6 +25,22 @@ pub(crate) struct ApiRequest {
     pub(crate) not_found_is_empty: bool,
     /// Whether the path may end in a slash.
     is_key: bool,
+}
+
+/// The body of a request, which can be sent more than once.
+#[derive(Debug, Clone)]
+pub(crate) enum ApiRequestBody {
+    Whole(Bytes),
+    Archive(ArchiveSource),
+}
+
+impl From<ApiRequestBody> for reqwest::Body {
+    fn from(body: ApiRequestBody) -> Self {
+        match body {
+            ApiRequestBody::Whole(bytes) => bytes.into(),
+            ApiRequestBody::Archive(source) => Self::wrap_stream(source.into_chunks()),
+        }
+    }
 }
 
 impl ApiRequest {
@@ -82,13 +99,13 @@ impl ApiRequest {
     pub(crate) fn with_json(mut self, body: &impl Serialize) -> Result<Self, Error> {
         let bytes = serde_json::to_vec(body)
             .map_err(|error| Error::InvalidArgument(format!("failed to serialize request body as JSON: {error}")))?;
-        self.body = Some(bytes.into());
+        self.body = Some(ApiRequestBody::Whole(bytes.into()));
         Ok(self)
     }
 
     /// Sends these bytes as they are.
     pub(crate) fn with_body(mut self, body: impl Into<Bytes>) -> Self {
-        self.body = Some(body.into());
+        self.body = Some(ApiRequestBody::Whole(body.into()));
         self
     }
 

@@ -74,7 +74,7 @@ impl Forwarder {
     /// with Consul's error messages.
     pub async fn handle<B>(&self, datacenter: &DatacenterName, request: Request<B>) -> Response<RemoteBody>
     where
-        B: Body<Data = Bytes>,
+        B: Body<Data = Bytes> + Send + 'static,
         B::Error: std::error::Error + 'static,
     {
         // Boxed to keep the futures of local requests small.

@@ -31,7 +31,7 @@ use tribune_core::acl::{Access, Resource};
 use tribune_core::fair_share::ShareHolder;
 use tribune_core::federation::{ClusterId, DatacenterTrust};
 use tribune_core::{Authority, AuthorizeError, DatacenterName, Topic};
-use tribune_net::{ClientAddress, PeerIdentity, PeerRole, mark_leaderless};
+use tribune_net::{ClientAddress, PeerIdentity, PeerRole, UploadRest, mark_leaderless};
 use tribune_rpc::calls::{CallRequest, decode_message, leaderless_error};
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::origin_header::accept_reported_origin;
@@ -282,7 +282,7 @@ impl Gateway {
         }
     }
 
-    /// Checks the permission to restore a snapshot, before the archive is buffered.
+    /// Checks the permission to restore a snapshot, before the archive is read.
     async fn authorize_restore(&self, headers: &HeaderMap) -> Result<(), ForwardError> {
         let authority =
             self.rpc.authorizer().authorize(&request::read_token(headers)).await.map_err(|error| match error {
@@ -456,7 +456,7 @@ impl Gateway {
         }
         let route = forwarded.target.route();
         // The query keeps `dc`, which names this datacenter: a redirect must lead here again.
-        let mut request = forwarded.into_request()?.map(Body::from);
+        let mut request = UploadRest::rejoin(forwarded.into_request()?).map(Body::new);
         request.extensions_mut().insert(route);
         // Keep the address, so that each datacenter counts as a separate client.
         if let Some(client) = client {

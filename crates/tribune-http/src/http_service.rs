@@ -18,7 +18,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use tower::Service;
 use tracing::{debug, warn};
 use tribune_api::query_parameters::{remove_false_flags, routed_path};
-use tribune_api::routes::{BodyClass, ResponseFilter};
+use tribune_api::routes::ResponseFilter;
 use tribune_api::{ApiError, ApiRoute, EntrySettings, OriginAgent, headers};
 use tribune_core::Authorizer;
 use tribune_core::acl::TokenSecret;
@@ -143,8 +143,8 @@ impl HttpService {
             Ok(redirect) => redirect,
             Err(error) => Some(reject_early(error)),
         };
-        // Forwarding buffers the body, and not everyone may make this node hold an archive.
-        if local.is_none() && route.body == BodyClass::Archive && !request.body().is_end_stream() {
+        // An archive has no size limit, so not everyone may make this node pass one on.
+        if local.is_none() && route.takes_archive(request.method()) && !request.body().is_end_stream() {
             let token = request_token(request.uri(), request.headers()).unwrap_or(TokenSecret::ANONYMOUS);
             if let Err(error) = authorize_forwarded_restore(&*self.context.authorizer, &token).await {
                 debug!(%error, "not forwarding a snapshot because its sender is not authorized");
@@ -245,7 +245,9 @@ fn check_before_forwarding(
     }
     check_request_scope(route, request)?;
     remove_false_flags(request)?;
-    limit.check_announced_length(request.body())?;
+    if !route.takes_archive(request.method()) {
+        limit.check_announced_length(request.body())?;
+    }
     Ok(None)
 }
 

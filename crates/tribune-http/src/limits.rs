@@ -13,6 +13,9 @@ pub const CONFIGURED_BYTES_MAX: usize = tribune_raft::BODY_BYTES_MAX / 2;
 /// Time within which a request body must end or make progress, so that slow senders cannot hold requests open.
 pub const REQUEST_BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Maximum number of snapshots that are sent at once. Each takes a thread, and keeps its state, until it has been read.
+pub(crate) const ARCHIVE_WRITERS_MAX: usize = 4;
+
 /// Memory limit for rendered responses, plain and compressed. At 100,000 instances the largest list takes about 60 MB.
 pub const RENDERED_BYTES_MAX: u64 = 256 * 1024 * 1024;
 

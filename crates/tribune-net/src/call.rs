@@ -20,6 +20,7 @@ mod protocol_sniffer;
 mod read_clock;
 mod remote_body;
 mod repeatable_wait;
+mod upload_rest;
 
 mod http2_client;
 mod http_connection;
@@ -59,3 +60,4 @@ pub use sibling_proxy::{ProxyPolicy, SiblingProxies};
 pub use silence::{WAN_SILENCE_MAX, wait_for_silence};
 pub(crate) use timeout_grace::grace_after;
 pub use transport::{NodeTransport, RESPONSE_BYTES_MAX, TwoWayTransport};
+pub use upload_rest::UploadRest;

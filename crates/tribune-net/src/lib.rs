@@ -50,8 +50,8 @@ pub use call::{
     BalancedRequest, Balancer, BodyError, CONTACT_TIMEOUT, DiscoveredEndpoint, EndpointDiscovery, EndpointStatus,
     FAILURE_HEADER, NOT_FEDERATED, NodeClient, NodeClientConfig, NodeEndpoint, NodeTransport, ProxyPolicy,
     RESPONSE_BYTES_MAX, RemoteBody, RepeatableWait, RequestKind, ReverseTunnel, STOPPING_HEADER, SiblingProxies,
-    TwoWayTransport, WAN_SILENCE_MAX, add_follower_hint, add_no_leader_hint, add_provisional_hint, is_leaderless,
-    mark_behind, mark_leaderless, remote_body, wait_for_silence,
+    TwoWayTransport, UploadRest, WAN_SILENCE_MAX, add_follower_hint, add_no_leader_hint, add_provisional_hint,
+    is_leaderless, mark_behind, mark_leaderless, remote_body, wait_for_silence,
 };
 pub use caller_policy::CallerPolicy;
 pub use client_connection::ClientConnection;

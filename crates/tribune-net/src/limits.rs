@@ -31,7 +31,7 @@ const HEADER_BYTES_MAX: usize = 64 * 1024;
 /// Maximum HTTP/2 request header size, lower because one connection carries many requests. Nodes use the HTTP/1 limit,
 /// because they forward HTTP/1 requests.
 const HTTP2_HEADER_BYTES_MAX: usize = 16 * 1024;
-/// Memory budget per client: the largest body, a 256 MB archive, plus headroom.
+/// Memory budget per client: several of the largest responses.
 pub(crate) const MEMORY_PER_CLIENT_BYTES_MAX: usize = 320 << 20;
 /// Memory budget for all clients together.
 const MEMORY_BYTES_MAX: usize = 640 << 20;

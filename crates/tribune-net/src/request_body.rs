@@ -19,6 +19,10 @@ use crate::stranger::{LARGE_BODY_BYTES_MAX, STRANGER_BODY_BYTES_MAX, StrangerCon
 /// sized for the slowest links. A body that completes within the interval may be shorter.
 pub const UPLOAD_BYTES_MIN: usize = 64 * 1024;
 
+/// The most that one body is charged. It exceeds every limit on a collected body, so a longer one is an upload, which is
+/// passed on or decoded while it arrives.
+const CHARGED_BYTES_MAX: usize = 32 << 20;
+
 /// Shorter frames are copied, because they would keep a read buffer alive that is many times their charge.
 const COPIED_BYTES_MAX: usize = 4096;
 
@@ -100,7 +104,7 @@ impl RequestBody {
             self.is_refused = true;
             return Err(too_large_for_stranger());
         }
-        if !self.memory.try_grow(length) {
+        if self.total_bytes <= CHARGED_BYTES_MAX && !self.memory.try_grow(length) {
             metrics::counter!("tribune.http.memory_refused").increment(1);
             let text = "Your address has exceeded this server's per-client memory limit; retry after some of your requests \
                  complete";

@@ -36,6 +36,11 @@ impl PendingFile {
         Self::create_at(temporary, target, mode)
     }
 
+    /// Returns the temporary file, to write the start of a content that is too large for memory.
+    pub fn file(&self) -> &File {
+        &self.file
+    }
+
     /// Writes and syncs `content`, and replaces the target. It does not sync the directory, which may be unreadable, so
     /// a power failure can restore the old content.
     pub fn commit(mut self, content: &[u8]) -> io::Result<()> {

@@ -135,6 +135,11 @@ pub(crate) fn has_room_to_spare(directory: &Path, bytes: u64) -> bool {
     available.saturating_sub(reserve) / WRITE_FACTOR >= bytes
 }
 
+/// Returns the free space that other writers must leave on a data disk, given the size of an uncompressed snapshot.
+pub fn disk_reserve_bytes(total_bytes: u64, snapshot_bytes: u64) -> u64 {
+    2 * snapshot_bytes + (total_bytes / 8).min(512 << 20)
+}
+
 /// If the free space cannot be read, the disk counts as empty: the write itself will fail if it is full.
 fn read_disk_usage(directory: &Path) -> DiskUsage {
     let (available, total) = match FileSystemSpace::read(directory) {

@@ -124,7 +124,7 @@ impl RpcService {
     /// Serves a call that any node of this datacenter may make.
     pub async fn handle_call(
         &self,
-        request: Request<impl Body<Data = Bytes, Error: std::error::Error + 'static>>,
+        request: Request<impl Body<Data = Bytes, Error: std::error::Error + 'static> + Send + 'static>,
     ) -> Response<RemoteBody> {
         let Some(RequestTarget::Call(call)) = RequestTarget::from_path(request.uri().path()) else {
             let text = format!("unknown node-to-node call: {}", request.uri().path());

@@ -109,7 +109,7 @@ impl Uplink {
     /// Serves an API request as a server would.
     pub async fn handle<B>(&self, request: Request<B>) -> Response<RemoteBody>
     where
-        B: Body<Data = bytes::Bytes>,
+        B: Body<Data = bytes::Bytes> + Send + 'static,
         B::Error: std::error::Error + 'static,
     {
         let named = remote_datacenter(&self.transport.own, &request);

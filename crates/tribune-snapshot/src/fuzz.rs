@@ -42,7 +42,8 @@ fn fuzz_snapshot_record() {
         let Ok(ArchiveContents { meta, records, .. }) = read_archive(packed(&summed(files)).as_slice()) else {
             return false;
         };
-        let rewritten = write_archive(meta, 0, records.clone()).unwrap();
+        let mut rewritten = Vec::new();
+        write_archive(&mut rewritten, meta, 0, || records.iter().cloned()).unwrap();
         assert_eq!(read_archive(rewritten.as_slice()).unwrap().records, records);
         let _ = State::from_records(state.records().chain(records));
         true

@@ -6,23 +6,23 @@
 //!   SHA256SUMS   the checksums of the other two
 //! ```
 //!
-//! The format of `state.bin` is specific to each implementation. [`consul`] converts Consul's. No data is returned
-//! until the whole archive has been read and its checksums verified. Every read is bounded, so that a decompression
-//! bomb cannot expand beyond [`STATE_BYTES_MAX`].
+//! The format of `state.bin` is specific to each implementation. [`consul`] converts Consul's, in memory. Tribune's is
+//! written and read one record at a time, so its size has no limit. A reader that keeps the records refuses a state
+//! that is larger than the host's memory, before it decompresses it.
 
+mod chunk_reader;
 pub mod consul;
 mod read;
 mod write;
 
 use serde::{Deserialize, Serialize};
 
+pub use chunk_reader::ArchiveChunkReader;
 pub use read::{
-    ArchiveContents, ArchiveInspection, RecordKindSize, check_archive_start, inspect_archive, read_archive,
+    ArchiveContents, ArchiveInspection, RecordKindSize, check_archive_start, inspect_archive, peek_archive_meta,
+    read_archive, visit_archive,
 };
 pub use write::write_archive;
-
-/// Maximum size of a state that is read or written, in bytes. A state with a million instances is smaller.
-pub const STATE_BYTES_MAX: u64 = 1 << 30;
 
 /// The archive version, which matches Consul's.
 pub const ARCHIVE_VERSION: u64 = 1;
@@ -67,6 +67,10 @@ pub struct ArchiveMeta {
     /// The datacenter whose state this is, if known. Consul does not write it, so a reader takes it from the nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub datacenter: Option<String>,
+    /// The IDs of the cluster that saved it: that of its Raft log, and that of its CA, which outlives a rebuild.
+    /// Consul and earlier releases write none.
+    #[serde(rename = "ClusterIDs", skip_serializing_if = "Vec::is_empty")]
+    pub cluster_ids: Vec<String>,
 }
 
 /// The servers of a datacenter as `meta.json` lists them.

@@ -1,5 +1,6 @@
 //! Snapshot archive reader. Errors start with the same text as Consul's because scripts match on it.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read};
 
@@ -7,25 +8,25 @@ use flate2::read::GzDecoder;
 use sha2::{Digest, Sha256};
 use tribune_api::conversion_report::ConversionReport;
 use tribune_core::state::SnapshotRecord;
+use tribune_os::HostMemory;
 
 use super::consul::{self, ConsulOrigin};
 use super::write::to_hex;
 use super::{
-    ARCHIVE_VERSION, ArchiveError, ArchiveMeta, META_FILE, RECORD_BYTES_MAX, STATE_BYTES_MAX, STATE_FILE, STATE_MAGIC,
-    SUMS_FILE,
+    ARCHIVE_VERSION, ArchiveError, ArchiveMeta, META_FILE, RECORD_BYTES_MAX, STATE_FILE, STATE_MAGIC, SUMS_FILE,
 };
 
 /// Maximum size of `meta.json` and of `SHA256SUMS`, in bytes.
 const TEXT_BYTES_MAX: u64 = 1 << 20;
 
-/// Maximum decompressed size of an archive in bytes, including tar overhead.
-const UNPACKED_BYTES_MAX: u64 = STATE_BYTES_MAX + 4 * TEXT_BYTES_MAX;
+/// Maximum decompressed size of everything but the state, in bytes. tar holds the names of its files in memory.
+const OVERHEAD_BYTES_MAX: u64 = 4 * TEXT_BYTES_MAX;
 
 /// Consul's error for a file that is not compressed with gzip.
 const INVALID_HEADER: &str = "failed to decompress snapshot: gzip: invalid header";
 
-/// A function that decodes `state.bin`.
-pub(super) type StateReader<'a> = dyn FnMut(&mut dyn Read) -> Result<(), ArchiveError> + 'a;
+/// A function that decodes `state.bin`, given with its size in bytes.
+type StateReader<'a> = dyn FnMut(&mut dyn Read, u64) -> Result<(), ArchiveError> + 'a;
 
 /// A summary of an archive's contents.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -58,10 +59,17 @@ pub struct RecordKindSize {
     pub bytes: u64,
 }
 
+/// How many records of Tribune a reader holds at a time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum HeldRecords {
+    One,
+    All,
+}
+
 /// Returns the records of an archive of Tribune or Consul after verifying all checksums.
 pub fn read_archive(archive: impl Read) -> Result<ArchiveContents, ArchiveError> {
     let mut records = Vec::new();
-    let (meta, imported) = read_either_format(archive, &mut |record, _| records.push(record))?;
+    let (meta, imported) = read_either_format(archive, HeldRecords::All, &mut |record, _| records.push(record))?;
     Ok(match imported {
         Some(import) => {
             let (records, origin) = import.finish(meta.index)?;
@@ -73,14 +81,34 @@ pub fn read_archive(archive: impl Read) -> Result<ArchiveContents, ArchiveError>
 
 /// Summarizes an archive of Tribune or Consul after verifying all checksums.
 pub fn inspect_archive(archive: impl Read) -> Result<ArchiveInspection, ArchiveError> {
+    visit_archive(archive, &mut drop)
+}
+
+/// Like [`inspect_archive`], and passes each record to `visit`. The checksums come last, so the records can be trusted
+/// only once this has succeeded.
+pub fn visit_archive(
+    archive: impl Read,
+    visit: &mut dyn FnMut(SnapshotRecord),
+) -> Result<ArchiveInspection, ArchiveError> {
     let mut kinds: BTreeMap<String, RecordKindSize> = BTreeMap::new();
-    let (meta, imported) = read_either_format(archive, &mut |record, bytes| {
+    let (meta, imported) = read_either_format(archive, HeldRecords::One, &mut |record, bytes| {
         let kind = kinds.entry(record_kind(&record).to_owned()).or_default();
         kind.count += 1;
         kind.bytes += bytes as u64;
+        visit(record);
     })?;
-    let conversion = imported.map(|import| import.finish(meta.index)).transpose()?.map(|(_, origin)| origin.report);
-    Ok(ArchiveInspection { meta, kinds, conversion })
+    let Some(import) = imported else { return Ok(ArchiveInspection { meta, kinds, conversion: None }) };
+    let (records, origin) = import.finish(meta.index)?;
+    records.into_iter().for_each(visit);
+    Ok(ArchiveInspection { meta, kinds, conversion: Some(origin.report) })
+}
+
+/// Returns the unverified metadata in `start`, the first kilobytes of an archive that a server has written.
+pub fn peek_archive_meta(start: &[u8]) -> Result<ArchiveMeta, ArchiveError> {
+    let mut tar = tar::Archive::new(GzDecoder::new(start));
+    let first = tar.entries().map_err(convert_read_error)?.next();
+    let first = first.ok_or_else(|| invalid_archive("the archive is empty".to_owned()))?;
+    decode_meta(&mut first.map_err(convert_read_error)?)
 }
 
 /// Checks that `start`, the first kilobytes of a file, can begin an archive of any version of Tribune or Consul.
@@ -97,14 +125,19 @@ pub fn check_archive_start(start: &[u8]) -> Result<(), ArchiveError> {
 
 /// Passes the records of a Tribune state to `take`, or returns the import of a Consul state.
 fn read_either_format(
-    archive: impl Read,
+    mut archive: impl Read,
+    held: HeldRecords,
     take: &mut dyn FnMut(SnapshotRecord, usize),
 ) -> Result<(ArchiveMeta, Option<consul::ConsulImport>), ArchiveError> {
     let mut imported = None;
-    let mut meta = read_files(archive, &mut |file| {
+    let mut meta = read_sized_files(&mut archive, &mut |file, state_bytes| {
         let mark = read_up_to(file, consul::STATE_PREFIX.len() as u64)?;
         let mut file = mark.as_slice().chain(file);
-        if mark != consul::STATE_PREFIX {
+        let is_of_consul = mark == consul::STATE_PREFIX;
+        if is_of_consul || held == HeldRecords::All {
+            require_memory(state_bytes)?;
+        }
+        if !is_of_consul {
             return read_records(&mut file, take);
         }
         imported = Some(consul::ConsulImport::read(&mut file)?);
@@ -114,6 +147,16 @@ fn read_either_format(
         meta.datacenter = import.datacenter().map(str::to_owned);
     }
     Ok((meta, imported))
+}
+
+/// Refuses a state that cannot fit into this host's memory. If that is unknown, the attempt decides.
+fn require_memory(state_bytes: u64) -> Result<(), ArchiveError> {
+    match HostMemory::read() {
+        Ok(HostMemory { total, .. }) if state_bytes > total => Err(invalid_archive(format!(
+            "the state of {state_bytes} bytes is larger than the {total} bytes of this host's memory"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// Returns the name of a record's kind in the snapshot format.
@@ -157,8 +200,18 @@ fn record_kind(record: &SnapshotRecord) -> &'static str {
     }
 }
 
-/// Reads and verifies an archive, and passes `state.bin` to `read_state`, which must read it to its end.
-pub(super) fn read_files(archive: impl Read, read_state: &mut StateReader<'_>) -> Result<ArchiveMeta, ArchiveError> {
+/// Reads and verifies an archive, and passes `state.bin` to `read_state`, which must read it to its end and may keep it.
+pub(super) fn read_files(
+    mut archive: impl Read,
+    read_state: &mut dyn FnMut(&mut dyn Read) -> Result<(), ArchiveError>,
+) -> Result<ArchiveMeta, ArchiveError> {
+    read_sized_files(&mut archive, &mut |file, state_bytes| {
+        require_memory(state_bytes)?;
+        read_state(file)
+    })
+}
+
+fn read_sized_files(archive: &mut dyn Read, read_state: &mut StateReader<'_>) -> Result<ArchiveMeta, ArchiveError> {
     let mut archive = archive.take(u64::MAX);
     let files = unpack_files(&mut archive, read_state).map_err(|ArchiveError(text)| match text.as_str() {
         INVALID_HEADER => ArchiveError(text),
@@ -167,22 +220,40 @@ pub(super) fn read_files(archive: impl Read, read_state: &mut StateReader<'_>) -
     files.verify_checksums()
 }
 
-fn unpack_files(archive: impl Read, read_state: &mut StateReader<'_>) -> Result<ArchiveFiles, ArchiveError> {
+fn unpack_files(archive: &mut dyn Read, read_state: &mut StateReader<'_>) -> Result<ArchiveFiles, ArchiveError> {
     let mut files = ArchiveFiles::default();
-    let unfolded = GzDecoder::new(archive).take(UNPACKED_BYTES_MAX);
-    let mut tar = tar::Archive::new(unfolded);
+    let bytes_left = Cell::new(OVERHEAD_BYTES_MAX);
+    let mut tar = tar::Archive::new(BudgetedReader { file: GzDecoder::new(archive), bytes_left: &bytes_left });
     for entry in tar.entries().map_err(convert_read_error)? {
         let mut entry = entry.map_err(convert_read_error)?;
         let name = entry.path().map_err(convert_read_error)?.to_string_lossy().into_owned();
-        if entry.size() > STATE_BYTES_MAX {
-            return Err(invalid_archive(format!("{name:?} is larger than {STATE_BYTES_MAX} bytes")));
+        let size = entry.size();
+        if name == STATE_FILE {
+            bytes_left.set(bytes_left.get().saturating_add(size));
         }
-        files.read_file(&name, &mut entry, read_state)?;
+        files.read_file(&name, size, &mut entry, read_state)?;
     }
 
     // Read to the end, where gzip's own checksum is.
-    io::copy(&mut tar.into_inner(), &mut io::sink()).map_err(convert_read_error)?;
+    let mut unpacked = tar.into_inner();
+    io::copy(&mut unpacked, &mut io::sink()).map_err(convert_read_error)?;
+    // What carries the archive, such as a backup, is checked at its own end.
+    io::copy(&mut unpacked.file.into_inner().take(TEXT_BYTES_MAX), &mut io::sink()).map_err(convert_read_error)?;
     Ok(files)
+}
+
+/// A reader that ends at a limit, which can be raised while tar owns the reader.
+struct BudgetedReader<'a, R> {
+    file: R,
+    bytes_left: &'a Cell<u64>,
+}
+
+impl<R: Read> Read for BudgetedReader<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.file.by_ref().take(self.bytes_left.get()).read(buffer)?;
+        self.bytes_left.set(self.bytes_left.get() - read as u64);
+        Ok(read)
+    }
 }
 
 /// The files read from an archive so far.
@@ -197,6 +268,7 @@ impl ArchiveFiles {
     fn read_file(
         &mut self,
         name: &str,
+        size: u64,
         file: &mut dyn Read,
         read_state: &mut StateReader<'_>,
     ) -> Result<(), ArchiveError> {
@@ -208,19 +280,14 @@ impl ArchiveFiles {
             return Err(invalid_archive(format!("duplicate file {name:?} in snapshot")));
         }
 
-        let mut file = HashingReader { file, hasher: Sha256::new() };
+        let mut file = HashingReader::new(file);
         match known {
-            STATE_FILE => read_state(&mut file)?,
-            META_FILE => {
-                self.meta = Some(
-                    serde_json::from_slice(&read_up_to(&mut file, TEXT_BYTES_MAX)?)
-                        .map_err(|error| invalid_archive(format!("failed to decode snapshot metadata: {error}")))?,
-                )
-            }
+            STATE_FILE => read_state(&mut file, size)?,
+            META_FILE => self.meta = Some(decode_meta(&mut file)?),
             _ => self.sums = Some(String::from_utf8_lossy(&read_up_to(&mut file, TEXT_BYTES_MAX)?).into_owned()),
         }
 
-        self.found.insert(known, to_hex(&file.hasher.finalize()));
+        self.found.insert(known, file.into_hex());
         Ok(())
     }
 
@@ -249,6 +316,11 @@ impl ArchiveFiles {
         }
         Ok(meta)
     }
+}
+
+fn decode_meta(file: &mut dyn Read) -> Result<ArchiveMeta, ArchiveError> {
+    serde_json::from_slice(&read_up_to(file, TEXT_BYTES_MAX)?)
+        .map_err(|error| invalid_archive(format!("failed to decode snapshot metadata: {error}")))
 }
 
 /// Reads up to `bytes_max` bytes, returning fewer only at the end of the file.
@@ -298,9 +370,20 @@ fn read_record_length(file: &mut dyn Read) -> Result<Option<usize>, ArchiveError
 }
 
 /// A reader that hashes the bytes it passes on.
-struct HashingReader<'a> {
+pub(super) struct HashingReader<'a> {
     file: &'a mut dyn Read,
     hasher: Sha256,
+}
+
+impl<'a> HashingReader<'a> {
+    pub(super) fn new(file: &'a mut dyn Read) -> Self {
+        Self { file, hasher: Sha256::new() }
+    }
+
+    /// Returns the SHA-256 of what has been read.
+    pub(super) fn into_hex(self) -> String {
+        to_hex(&self.hasher.finalize())
+    }
 }
 
 impl Read for HashingReader<'_> {

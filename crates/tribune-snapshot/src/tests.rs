@@ -23,7 +23,10 @@ fn state() -> State {
 pub(super) fn archive() -> Vec<u8> {
     let server = ArchiveServer { suffrage: 0, id: "s1".into(), address: "10.0.0.1:8300".into() };
     let meta = ArchiveMeta::new(4, 3, 1_795_619_892_590, vec![server]);
-    write_archive(meta, 1_795_619_892, state().records()).unwrap()
+    let state = state();
+    let mut archive = Vec::new();
+    write_archive(&mut archive, meta, 1_795_619_892, || state.records()).unwrap();
+    archive
 }
 
 pub(super) type Files = Vec<(String, Vec<u8>)>;
@@ -136,14 +139,15 @@ fn foreign_state_formats_are_detected() {
 
 #[test]
 fn decompressed_size_is_limited() {
-    // A state whose header declares a size over the limit, and two huge files of spaces.
+    // A state whose header declares more than any host's memory, and a huge file of spaces.
     let mut header = tar::Header::new_gnu();
     header.set_path(STATE_FILE).unwrap();
-    header.set_size(STATE_BYTES_MAX + 1);
+    header.set_size(1 << 50);
     header.set_cksum();
     let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
     gzip.write_all(header.as_bytes()).unwrap();
-    assert!(refused(&gzip.finish().unwrap()).contains("is larger than"));
+    let error = read_archive(gzip.finish().unwrap().as_slice()).unwrap_err();
+    assert!(error.0.contains("of this host's memory"), "{error}");
 
     let mut header = tar::Header::new_gnu();
     header.set_path(META_FILE).unwrap();

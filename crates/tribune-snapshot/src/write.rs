@@ -1,23 +1,30 @@
 //! Snapshot archive writer.
+//!
+//! An archive states the size of the state before the state. To hold only one record at a time, the writer therefore
+//! encodes the records twice: once to measure them, and once into the archive.
 
-use std::io::{self, Write};
+use std::io::{self, Cursor, Read, Write};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use sha2::{Digest, Sha256};
 use tribune_core::state::SnapshotRecord;
 
-use super::{
-    ArchiveError, ArchiveMeta, META_FILE, RECORD_BYTES_MAX, STATE_BYTES_MAX, STATE_FILE, STATE_MAGIC, SUMS_FILE,
-};
+use super::chunk_reader::ArchiveChunkReader;
+use super::read::HashingReader;
+use super::{ArchiveError, ArchiveMeta, META_FILE, RECORD_BYTES_MAX, STATE_FILE, STATE_MAGIC, SUMS_FILE};
 
-/// Encodes a state as an archive. `seconds` is the modification time of its files.
-pub fn write_archive(
-    meta: ArchiveMeta,
+/// Writes a state of any size as an archive. `records` must return the same records each time. `seconds` is the
+/// modification time of the files.
+pub fn write_archive<I: Iterator<Item = SnapshotRecord>>(
+    output: &mut dyn Write,
+    mut meta: ArchiveMeta,
     seconds: u64,
-    records: impl IntoIterator<Item = SnapshotRecord>,
-) -> Result<Vec<u8>, ArchiveError> {
-    pack_state(meta, seconds, encode_state(records)?, Compression::default())
+    records: impl Fn() -> I,
+) -> Result<(), ArchiveError> {
+    let state = || Cursor::new(STATE_MAGIC).chain(ArchiveChunkReader::new(records().map(|it| encode_record(&it))));
+    meta.size = io::copy(&mut state(), &mut io::sink()).map_err(write_failure)?;
+    write_files(output, &meta, seconds, &mut state(), Compression::default()).map_err(write_failure)
 }
 
 /// Puts an encoded state into an archive.
@@ -28,43 +35,49 @@ pub(super) fn pack_state(
     compression: Compression,
 ) -> Result<Vec<u8>, ArchiveError> {
     meta.size = state.len() as u64;
-    let mut text = serde_json::to_vec(&meta).map_err(write_failure)?;
+    let mut archive = Vec::new();
+    write_files(&mut archive, &meta, seconds, &mut state.as_slice(), compression).map_err(write_failure)?;
+    Ok(archive)
+}
+
+/// Writes an archive whose state has `meta.size` bytes.
+fn write_files(
+    output: &mut dyn Write,
+    meta: &ArchiveMeta,
+    seconds: u64,
+    state: &mut dyn Read,
+    compression: Compression,
+) -> io::Result<()> {
+    let mut tar = tar::Builder::new(GzEncoder::new(output, compression));
+    let mut append = |name: &str, size: u64, content: &mut dyn Read| {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(size);
+        header.set_mode(0o600);
+        header.set_mtime(seconds);
+        header.set_entry_type(tar::EntryType::Regular);
+        tar.append_data(&mut header, name, content)
+    };
+
+    let mut text = serde_json::to_vec(meta)?;
     text.push(b'\n');
-    let sums = format!("{}  {META_FILE}\n{}  {STATE_FILE}\n", sha256_hex(&text), sha256_hex(&state));
-    let gzip = GzEncoder::new(Vec::with_capacity(state.len() / 8), compression);
-    let mut tar = tar::Builder::new(gzip);
-    for (name, bytes) in [(META_FILE, text.as_slice()), (STATE_FILE, &state), (SUMS_FILE, sums.as_bytes())] {
-        append_file(&mut tar, name, bytes, seconds).map_err(write_failure)?;
-    }
-    tar.into_inner().and_then(GzEncoder::finish).map_err(write_failure)
+    append(META_FILE, text.len() as u64, &mut text.as_slice())?;
+    let mut state = HashingReader::new(state);
+    append(STATE_FILE, meta.size, &mut state)?;
+    let sums = format!("{}  {META_FILE}\n{}  {STATE_FILE}\n", sha256_hex(&text), state.into_hex());
+    append(SUMS_FILE, sums.len() as u64, &mut sums.as_bytes())?;
+    tar.into_inner()?.finish()?.flush()
 }
 
-fn encode_state(records: impl IntoIterator<Item = SnapshotRecord>) -> Result<Vec<u8>, ArchiveError> {
-    let mut state = STATE_MAGIC.to_vec();
-    for record in records {
-        let start = state.len();
-        state.extend([0; 4]);
-        rmp_serde::encode::write_named(&mut state, &record).map_err(write_failure)?;
-        let length = state.len() - start - 4;
-        if length > RECORD_BYTES_MAX || state.len() as u64 > STATE_BYTES_MAX {
-            return Err(ArchiveError(format!(
-                "the state exceeds the snapshot size limit: {STATE_BYTES_MAX} bytes in total and {RECORD_BYTES_MAX} \
-                 per record"
-            )));
-        }
-        let length = u32::try_from(length).unwrap_or(u32::MAX);
-        state[start..start + 4].copy_from_slice(&length.to_le_bytes());
+/// Returns a record after its length.
+fn encode_record(record: &SnapshotRecord) -> io::Result<Vec<u8>> {
+    let mut encoded = vec![0; size_of::<u32>()];
+    rmp_serde::encode::write_named(&mut encoded, record).map_err(io::Error::other)?;
+    let length = encoded.len() - size_of::<u32>();
+    if length > RECORD_BYTES_MAX {
+        return Err(io::Error::other(format!("a record of {length} bytes is larger than {RECORD_BYTES_MAX} bytes")));
     }
-    Ok(state)
-}
-
-fn append_file<W: Write>(tar: &mut tar::Builder<W>, name: &str, bytes: &[u8], seconds: u64) -> io::Result<()> {
-    let mut header = tar::Header::new_gnu();
-    header.set_size(bytes.len() as u64);
-    header.set_mode(0o600);
-    header.set_mtime(seconds);
-    header.set_entry_type(tar::EntryType::Regular);
-    tar.append_data(&mut header, name, bytes)
+    encoded[..size_of::<u32>()].copy_from_slice(&(length as u32).to_le_bytes());
+    Ok(encoded)
 }
 
 pub(super) fn sha256_hex(bytes: &[u8]) -> String {
@@ -75,6 +88,6 @@ pub(super) fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn write_failure(error: impl std::fmt::Display) -> ArchiveError {
+fn write_failure(error: io::Error) -> ArchiveError {
     ArchiveError(format!("failed to write snapshot: {error}"))
 }

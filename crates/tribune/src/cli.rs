@@ -10,6 +10,8 @@ mod go_flags;
 mod help;
 mod misplaced_invitation;
 mod output;
+mod saved_state;
+mod transfer_progress;
 mod unknown;
 
 mod acl;

@@ -91,6 +91,7 @@ fn the_snapshot_of_every_release_can_be_restored() {
         let original = host();
         step("unpack", || unpack(release, &original));
         let server = Machine::new("replacement").initialized();
+        step("empty the new cluster", || server.run("kv delete ready"));
         step("restore", || server.run(&format!("snapshot restore {}", release.join(SNAPSHOT_FILE).display())));
 
         let agent = server.with_token(&original.management_token());

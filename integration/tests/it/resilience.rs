@@ -2,6 +2,7 @@
 
 mod addresses;
 mod alerts;
+mod backup_files;
 pub(crate) mod backups;
 mod demo;
 mod displaced_sites;
@@ -11,6 +12,7 @@ mod external_checks;
 mod healing;
 mod hostile_datacenter;
 mod irregular_servers;
+mod large_backups;
 pub(crate) mod lock_holders;
 mod lone_bootstrap;
 mod missing_hosts;

@@ -12,7 +12,7 @@ use crate::{crate_directories, repository};
 /// The workspace crates that each crate may depend on. Unlisted crates may depend on none.
 const EDGES: &[(&str, &[&str])] = &[
     ("api", &["core"]),
-    ("snapshot", &["core", "api"]),
+    ("snapshot", &["core", "api", "os"]),
     ("trace", &["core"]),
     ("clock", &["core"]),
     ("net", &["core", "os", "clock", "trace", "trust-store"]),
@@ -39,6 +39,7 @@ const EDGES: &[(&str, &[&str])] = &[
             "clock",
             "os",
             "api",
+            "snapshot",
             "trace",
             "net",
             "auth",

@@ -34,8 +34,8 @@ const IDLE_CONNECTIONS_MAX: usize = 32;
 /// Timeout of Tribune's own calls. The longest restores a snapshot.
 const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Maximum size of a response to such a call, in bytes: that of a snapshot archive.
-const RESPONSE_BYTES_MAX: usize = 256 << 20;
+/// Maximum size of a response to such a call, in bytes: that of the largest state that Raft can restore.
+const RESPONSE_BYTES_MAX: usize = u32::MAX as usize;
 
 /// Maximum number of requests for one snapshot.
 const SNAPSHOT_ATTEMPTS: usize = 3;

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, ensure};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use tribune_api::diagnosis::BackupStatus;
+use tribune_api::diagnosis::{BackupShortfall, BackupStatus};
 use tribune_net::AgentCa;
 
 use super::backup_file::BackupManifest;
-use super::backup_secret::{BackupSecret, has_builtin_ca, read_backup_secret, require_ca, write_backup_secret};
+use super::backup_secret::{BackupSecret, has_builtin_ca, read_backup_secret, replace_backup_secret, require_ca};
 use crate::data_dir::owned_files::write_for_agent;
 use crate::data_dir::{BACKUP_SECRET_FILE, LAST_BACKUP_FILE, NODE_ID_FILE, read_ca_file};
 
@@ -27,6 +27,8 @@ struct LastBackup {
     /// Whether an attempt has failed since.
     #[serde(default)]
     has_failed: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    shortfall: Option<BackupShortfall>,
 }
 
 impl BackupSource {
@@ -48,6 +50,11 @@ impl BackupSource {
         Self { data_dir: data_dir.to_owned() }
     }
 
+    /// Returns the server's data directory.
+    pub fn data_dir(&self) -> &Path {
+        &self.data_dir
+    }
+
     /// Returns whether the server has the built-in CA. Otherwise its backup is a plain snapshot.
     pub fn has_ca(&self) -> anyhow::Result<bool> {
         has_builtin_ca(&self.data_dir)
@@ -58,8 +65,9 @@ impl BackupSource {
         require_ca(&self.data_dir)?;
         let stored = read_backup_secret(&self.data_dir);
         let Some(secret) = replicated else { return stored };
-        if stored.ok().as_ref() != Some(&secret) {
-            write_backup_secret(&self.data_dir, &secret)?;
+        let stored = stored.ok();
+        if stored.as_ref() != Some(&secret) {
+            replace_backup_secret(&self.data_dir, stored, &secret)?;
         }
         Ok(secret)
     }
@@ -72,7 +80,14 @@ impl BackupSource {
     /// Records that a backup has been written, with its manifest unless it is a plain snapshot.
     pub fn record(&self, saved: Timestamp, manifest: Option<&BackupManifest>) -> anyhow::Result<()> {
         let ca_generation = manifest.map_or(0, |manifest| manifest.ca.version.generation);
-        self.write_last(&LastBackup { saved: Some(saved), ca_generation, has_failed: false })
+        // A backup that is saved by hand says nothing about the room for those of the job.
+        let shortfall = self.read_last().ok().and_then(|last| last.shortfall);
+        self.write_last(&LastBackup { saved: Some(saved), ca_generation, has_failed: false, shortfall })
+    }
+
+    /// Records whether the job keeps fewer backups than it should.
+    pub fn record_shortfall(&self, shortfall: Option<BackupShortfall>) -> anyhow::Result<()> {
+        self.write_last(&LastBackup { shortfall, ..self.read_last()? })
     }
 
     /// Records that an attempt to save a backup has failed.
@@ -82,13 +97,13 @@ impl BackupSource {
 
     /// Compares the last backup with the server's present files. Fails if nothing suggests that it should have one.
     pub fn status(&self) -> anyhow::Result<BackupStatus> {
-        let LastBackup { saved, ca_generation, has_failed } = self.read_last()?;
+        let LastBackup { saved, ca_generation, has_failed, shortfall } = self.read_last()?;
         let has_ca = self.has_ca()?;
         let set_up =
             self.data_dir.join(if has_ca { BACKUP_SECRET_FILE } else { LAST_BACKUP_FILE }).metadata()?.modified()?;
         let unsaved_since = saved.unwrap_or(Timestamp::try_from(set_up)?);
         let has_old_ca = has_ca && saved.is_some() && ca_generation != self.read_ca()?.version.generation;
-        Ok(BackupStatus { saved, unsaved_since, has_old_ca, has_failed })
+        Ok(BackupStatus { saved, unsaved_since, has_old_ca, has_failed, shortfall })
     }
 
     fn read_last(&self) -> anyhow::Result<LastBackup> {

@@ -160,6 +160,7 @@ pub(super) fn summarize_local_problem(kind: ProblemKind) -> Option<&'static str>
         ProblemKind::DatacenterCache => Some("has a problem with the cached services of another datacenter"),
         ProblemKind::BackupFailed => Some("has failed to save a backup"),
         ProblemKind::BackupOutdated => Some("has no current backup"),
+        ProblemKind::BackupsPruned => Some("has too little disk space for its backups"),
         ProblemKind::WebhookFailing => Some("has failed to post to alerts.webhook"),
         ProblemKind::RegistrationBlocked => Some("cannot register its node, or some of its services or checks"),
         ProblemKind::ConfigIgnored => Some("ignores a part of its configuration"),

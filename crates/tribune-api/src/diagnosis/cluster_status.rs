@@ -278,6 +278,19 @@ pub struct BackupStatus {
     pub has_old_ca: bool,
     /// Whether the last attempt to save one failed.
     pub has_failed: bool,
+    /// Set if the last one took the place of others that should have been kept.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shortfall: Option<BackupShortfall>,
+}
+
+/// How many backups a disk has room for, if that is too few.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct BackupShortfall {
+    /// The number of backups that remain.
+    pub kept: usize,
+    /// The number that the job should keep.
+    pub wanted: usize,
 }
 
 /// A request for facts that failed.

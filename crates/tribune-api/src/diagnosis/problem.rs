@@ -122,6 +122,8 @@ pub enum ProblemKind {
     BackupFailed,
     /// A server's last backup is overdue, or has a CA that was replaced.
     BackupOutdated,
+    /// A server keeps fewer backups than it should, because their disk has no room for more.
+    BackupsPruned,
     /// An agent's last request to `alerts.webhook` has failed.
     WebhookFailing,
     /// The lease of a node is overdue.

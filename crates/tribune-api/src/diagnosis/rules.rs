@@ -16,7 +16,7 @@ use std::slice::Chunks;
 use jiff::{SignedDuration, Timestamp};
 
 use super::wording::{and_more, format_age, format_seconds, list_names};
-use super::{ClusterStatus, FailedQuery, Problem, ProblemKind as Kind, ProblemSeverity, ServerStatus};
+use super::{BackupShortfall, ClusterStatus, FailedQuery, Problem, ProblemKind as Kind, ProblemSeverity, ServerStatus};
 use crate::agent::AWAITS_LOG;
 use crate::manual::manual_section;
 use crate::node_lease::NodeLeaseBody;
@@ -422,6 +422,12 @@ impl Diagnosis<'_> {
             let what = "This server's last attempt to save a backup failed; see `journalctl -u tribune-backup`.";
             self.warn(Kind::BackupFailed, &status.node, what, &next);
         }
+        if let Some(BackupShortfall { kept, wanted }) = backup.shortfall {
+            let what = format!("This server keeps only {kept} of {wanted} backups, because their disk has no room.");
+            let next = "Enlarge the disk, or run `sudo systemctl edit --full tribune-backup` to save to another \
+                        one (-dir) or to keep fewer (-keep).";
+            self.warn(Kind::BackupsPruned, &status.node, &what, next);
+        }
         if backup.has_old_ca {
             let what = "This server's last backup has a CA that was replaced since. Hosts would reject a server that \
                         is restored from it.";
@@ -608,7 +614,13 @@ mod tests {
             (0, true, false, &[Kind::BackupOutdated]),
             (0, false, true, &[Kind::BackupFailed]),
         ] {
-            let backup = Some(BackupStatus { saved: Some(saved), unsaved_since: saved, has_old_ca, has_failed });
+            let backup = Some(BackupStatus {
+                saved: Some(saved),
+                unsaved_since: saved,
+                has_old_ca,
+                has_failed,
+                shortfall: None,
+            });
             let now = saved + SignedDuration::from_hours(hours);
             assert_eq!(kinds(&ClusterStatus { backup, ..healthy() }, now), expected);
         }

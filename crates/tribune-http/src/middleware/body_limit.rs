@@ -14,15 +14,11 @@ use tribune_net::{CollectError, collect_body};
 
 use crate::limits::{CONFIGURED_BYTES_MAX, REQUEST_BODY_TIMEOUT, REQUEST_BYTES_MAX};
 
-/// Limits on how many bytes of a rejected body are drained, and for how long. Many clients do not read the response
-/// until they have sent the whole request.
-const DRAINED_BYTES_MAX: u64 = 256 * 1024 * 1024;
+/// Maximum time for which a rejected body is drained. Many clients do not read the response until they have sent the
+/// whole request.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 const TOO_LARGE: u16 = 413;
-
-/// Maximum size of a snapshot archive, in bytes. A state with a million instances compresses to less.
-const SNAPSHOT_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// The maximum size of a route's request bodies.
 #[derive(Debug, Clone, Copy)]
@@ -36,13 +32,11 @@ impl BodyLimit {
     /// The limit for routes without their own.
     const STANDARD: Self = Self { bytes_max: REQUEST_BYTES_MAX, setting: None };
 
-    /// The limit for snapshot archives.
-    pub(crate) const SNAPSHOT: Self = Self { bytes_max: SNAPSHOT_BYTES_MAX, setting: None };
-
     /// Returns the limit for a request to `route` that entered at an agent with these settings.
     pub(crate) fn of(route: &ApiRoute, settings: &EntrySettings) -> Self {
         match route.body {
-            BodyClass::Archive => Self::SNAPSHOT,
+            // A snapshot that is restored is not collected, and any other body for its route is ignored.
+            BodyClass::Archive => Self::STANDARD,
             BodyClass::Transaction => Self::configured(settings.txn_bytes_max, "limits.txn_max_req_len"),
             BodyClass::KvValue => Self::configured(settings.value_bytes_max, "limits.kv_max_value_size"),
             BodyClass::Standard => Self::STANDARD,
@@ -75,7 +69,7 @@ impl BodyLimit {
 /// address or a command, it would reach other readers, a resolver or a child process.
 pub(crate) async fn collect_request(request: &mut Request, limit: BodyLimit) -> Result<(), ApiError> {
     let body = read_body(std::mem::take(request.body_mut()), limit).await?;
-    let is_opaque = matches!(ApiRoute::of(request).body, BodyClass::KvValue | BodyClass::Archive);
+    let is_opaque = ApiRoute::of(request).body == BodyClass::KvValue;
     if !is_opaque && contains_invitation(&body) {
         return Err(ApiError::bad_request(MISPLACED_INVITATION));
     }
@@ -86,7 +80,7 @@ pub(crate) async fn collect_request(request: &mut Request, limit: BodyLimit) -> 
 }
 
 /// Reads the whole body, or fails with the limit that it exceeds.
-pub(crate) async fn read_body(mut body: Body, limit: BodyLimit) -> Result<Bytes, ApiError> {
+async fn read_body(mut body: Body, limit: BodyLimit) -> Result<Bytes, ApiError> {
     let read = collect_body(&mut body, limit.bytes_max, REQUEST_BODY_TIMEOUT).await.map_err(|error| match error {
         CollectError::TooLong(bytes) => limit.too_large_error(bytes),
         CollectError::TimedOut => {
@@ -115,11 +109,9 @@ pub(crate) async fn drain_refused_body(body: &mut Body) {
 /// Reads and discards the rest of a rejected body. Otherwise a client that is still sending when the connection closes
 /// sees a connection error instead of the response.
 async fn drain_body(body: &mut Body) {
-    let mut left = DRAINED_BYTES_MAX;
-    while left > 0
-        && let Some(Ok(frame)) = body.frame().await
-    {
-        left = left.saturating_sub(frame.data_ref().map_or(0, Bytes::len) as u64);
+    while let Some(Ok(_)) = body.frame().await {
+        // The timeout is checked only when this yields.
+        tokio::task::consume_budget().await;
     }
 }
 

@@ -100,9 +100,8 @@ impl GuardedRoute {
                 return Err(error);
             }
         };
-        // Only its handler knows whether a restore with an unresolved token is worth reading.
-        let is_first_restore = access == RouteAccess::AclWriteOrFirst && matches!(authority, Authority::Bearer(_));
-        if !request.body().is_end_stream() && !is_first_restore {
+        // The handler of a restore decodes the archive while it arrives, and then authorizes the caller again.
+        if !request.body().is_end_stream() && !route.takes_archive(request.method()) {
             let limit = BodyLimit::of(route, &service.origin_of(request.extensions()).settings);
             let mut collecting = pin!(collect_request(request, limit));
             if let Poll::Ready(collected) = futures::poll!(&mut collecting) {

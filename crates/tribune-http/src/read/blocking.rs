@@ -19,7 +19,7 @@ use tribune_raft::{DiscoveryCatalog, LeaderStatus, Replica};
 use tribune_trace::log_hidden_instances;
 
 use crate::error::Error;
-use crate::limits::RENDERED_BYTES_MAX;
+use crate::limits::{ARCHIVE_WRITERS_MAX, RENDERED_BYTES_MAX};
 use crate::read::body_history::DIGEST;
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::content_index::IndexClock;
@@ -101,7 +101,7 @@ pub(crate) struct DatacenterContext {
     pub(crate) discovery: DiscoveryCatalog,
     pub(crate) authorizer: Arc<dyn Authorizer>,
     pub(crate) service_clients: Arc<ServiceClients>,
-    /// Writes snapshot archives one at a time, fairly across clients and without delaying large responses.
+    /// Writes snapshot archives, fairly across clients and without delaying large responses.
     pub(crate) archive_pool: Arc<RenderingPool>,
     /// Large archives are restored one at a time.
     pub(crate) restore_permit: Semaphore,
@@ -131,7 +131,7 @@ impl DatacenterContext {
             replica,
             authorizer,
             service_clients,
-            archive_pool: Arc::new(RenderingPool::new(1)),
+            archive_pool: Arc::new(RenderingPool::new(ARCHIVE_WRITERS_MAX)),
             restore_permit: Semaphore::new(1),
             session_query_permit: Semaphore::new(1),
             response_cache: cache,

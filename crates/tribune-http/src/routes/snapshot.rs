@@ -1,12 +1,14 @@
 //! Handlers for `/v1/snapshot`: saves the datacenter's whole state as an archive, and restores one of Tribune or
 //! Consul.
 
+mod origin;
+mod transfer;
+
 use std::time::UNIX_EPOCH;
 
 use axum::Router;
-use axum::body::{Body, to_bytes};
+use axum::body::Body;
 use axum::response::{IntoResponse, Response};
-use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use tribune_api::ApiError;
 use tribune_api::acl::{NewTokenIds, management_token};
@@ -15,11 +17,11 @@ use tribune_core::state::SnapshotRecord;
 use tribune_core::{Authority, Command, CommandOutcome, DatacenterName, ReadConsistency, State};
 use tribune_raft::StateBackup;
 use tribune_snapshot::consul::ConsulOrigin;
-use tribune_snapshot::{ArchiveContents, ArchiveError, ArchiveMeta, ArchiveServer};
+use tribune_snapshot::{ArchiveContents, ArchiveMeta, ArchiveServer};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
-use crate::middleware::body_limit::{BodyLimit, drain_refused_body, read_body};
+use crate::middleware::body_limit::drain_refused_body;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::ARCHIVE;
 use crate::routing::{get, put};
@@ -49,15 +51,16 @@ async fn save_snapshot(read: DatacenterRead) -> Result<Response, Error> {
         address: it.server.address.to_string(),
     });
     let datacenter = Some(read.dc.name().to_owned());
-    let meta = ArchiveMeta { datacenter, ..ArchiveMeta::new(saved.term, saved.index.0, millis, servers.collect()) };
+    let meta = ArchiveMeta::new(saved.term, saved.index.0, millis, servers.collect());
+    let meta = ArchiveMeta { datacenter, cluster_ids: origin::cluster_ids(&read.context), ..meta };
     let state = saved.state;
     let index = saved.index;
-    let write = move || {
+    let archive = transfer::send_archive(read.options.client.with_pool(&read.dc.archive_pool), move |output| {
         // An archive is not encrypted, and must not open the backups that may be stored next to it.
-        let records = state.records().filter(|record| !matches!(record, SnapshotRecord::BackupSecret(_)));
-        tribune_snapshot::write_archive(meta, since.as_secs(), records).map(Bytes::from)
-    };
-    let archive = read.options.client.with_pool(&read.dc.archive_pool).run_in_pool(write).await??;
+        let records = || state.records().filter(|record| !matches!(record, SnapshotRecord::BackupSecret(_)));
+        tribune_snapshot::write_archive(output, meta, since.as_secs(), records)
+    });
+    let archive = archive.await?;
     let mut response = ([(CONTENT_TYPE, ARCHIVE)], archive).into_response();
     read.dc.insert_read_headers(response.headers_mut(), index, &read.options);
     Ok(response)
@@ -95,37 +98,33 @@ fn query_with_global_token(state: &State) -> Option<&str> {
     Some(found.service.service.as_str())
 }
 
-async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body: Body) -> Result<(), Error> {
-    let body = receive_archive(&context, body).await?;
-    if query.has_flag("stale") {
-        return Err(ApiError::server_error("stale not allowed for restore").into());
+async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, mut body: Body) -> Result<(), Error> {
+    if let Err(error) = check_restore_request(&context, &query) {
+        drain_refused_body(&mut body).await;
+        return Err(error.into());
     }
-    if body.is_empty() {
-        return Err(ApiError::server_error("failed to decompress snapshot: EOF").into());
-    }
-    // Restore one at a time. The permit is taken after the body has arrived, so that a slow sender delays no one.
-    let _permit = context.dc.restore_permit.acquire().await;
+    let (contents, _turn) = transfer::receive_archive(body, &context.dc.restore_permit).await?;
+    let ArchiveContents { meta, mut records, consul } = contents;
 
-    // Decoding a large archive takes seconds and would block a runtime thread.
-    let read = tokio::task::spawn_blocking(move || tribune_snapshot::read_archive(body.as_ref())).await;
-    let ArchiveContents { meta, mut records, consul } =
-        read.map_err(|_| ApiError::server_error("restore aborted: the server is shutting down"))??;
+    // Reauthorize: the archive has taken time to arrive, and the leader does not check a restore's token.
+    let state = context.dc.replica.confirmed_state().await?;
+    if !matches!(context.authority, Authority::Bearer(_)) {
+        context.dc.current_authority(&state, &context.authority).await?.require(Resource::Acl, "", Access::Write)?;
+    }
+
     if !query.has_flag("force") {
         // All reasons are reported together, because one flag overrides them all.
         let has_acls = context.dc.authorizer.default_policy().is_some();
         let losses = consul.iter().flat_map(|origin| import_losses(origin, &records, has_acls));
-        let reasons: Vec<_> = datacenter_mismatch(&meta, context.dc.name()).into_iter().chain(losses).collect();
+        let mismatch = origin::origin_mismatch(&context, &state, &meta, &records);
+        let reasons: Vec<_> = mismatch.into_iter().chain(losses).collect();
         if !reasons.is_empty() {
             let text = format!("nothing was restored: {}; use -force to restore anyway", reasons.join("; "));
             return Err(ApiError::bad_request(text).into());
         }
     }
-
-    // Reauthorize: the request may have waited for other restores, and the leader does not check a restore's token.
-    let state = context.dc.replica.confirmed_state().await?;
-    match &context.authority {
-        Authority::Bearer(secret) => bootstrap_from_archive(&context, secret, &records).await?,
-        caller => context.dc.current_authority(&state, caller).await?.require(Resource::Acl, "", Access::Write)?,
+    if let Authority::Bearer(secret) = &context.authority {
+        bootstrap_from_archive(&context, secret, &records).await?;
     }
 
     if consul.is_some() {
@@ -134,22 +133,23 @@ async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body
     if *primary_after_restore(&records, &state, &context.dc.config.primary_datacenter) != context.dc.config.name {
         hash_global_secrets(&mut records);
     }
+    // It would otherwise stay in memory beside the new state and the running one.
+    drop(state);
     // The steps above take long for a large state, and more locks may have been acquired since.
     context.dc.replica.confirmed_state().await?.delay_freed_locks(&mut records);
     context.dc.replica.admin().restore_state_by(Some(context.author()), records).await?;
     Ok(())
 }
 
-/// Returns the archive of a restore. The route layer has buffered it, unless the caller's token is unresolved.
-async fn receive_archive(context: &Authorized<ServerContext>, mut body: Body) -> Result<Bytes, ApiError> {
-    if !matches!(context.authority, Authority::Bearer(_)) {
-        return to_bytes(body, usize::MAX).await.map_err(|error| ApiError::server_error(error.to_string()));
+/// Refuses a restore whose archive is not worth reading.
+fn check_restore_request(context: &Authorized<ServerContext>, query: &Query) -> Result<(), ApiError> {
+    if matches!(context.authority, Authority::Bearer(_)) {
+        check_first_restore(context)?;
     }
-    if let Err(error) = check_first_restore(context) {
-        drain_refused_body(&mut body).await;
-        return Err(error);
+    if query.has_flag("stale") {
+        return Err(ApiError::server_error("stale not allowed for restore"));
     }
-    read_body(body, BodyLimit::SNAPSHOT).await
+    Ok(())
 }
 
 /// Checks that this datacenter may take its first tokens from an archive.
@@ -165,12 +165,6 @@ fn check_first_restore(context: &ServerContext) -> Result<(), ApiError> {
 
 fn not_bootstrapped(reason: &str) -> ApiError {
     ApiError::new(403, format!("Permission denied: ACLs are not bootstrapped, and {reason}"))
-}
-
-/// Describes the mismatch if the archive is known to be of another datacenter than `own`.
-fn datacenter_mismatch(meta: &ArchiveMeta, own: &str) -> Option<String> {
-    let other = meta.datacenter.as_ref().filter(|name| !name.eq_ignore_ascii_case(own))?;
-    Some(format!("the snapshot is of datacenter {other:?}, but this is {own:?} (select another with -datacenter)"))
 }
 
 /// Describes the data that restoring an archive of Consul would drop or expose.
@@ -221,11 +215,5 @@ fn hash_global_secrets(records: &mut [SnapshotRecord]) {
         if let SnapshotRecord::Acl(object) = record {
             object.value = object.value.with_hashed_secret().into_owned();
         }
-    }
-}
-
-impl From<ArchiveError> for Error {
-    fn from(error: ArchiveError) -> Self {
-        ApiError::server_error(error.0).into()
     }
 }

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
+use std::{io, iter};
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -16,6 +17,12 @@ use crate::node::TestNode;
 
 const NODE: &str = r#"{"Node":"web1","Address":"10.0.0.1","Service":{"Service":"web","Port":80}}"#;
 const OTHER: &str = r#"{"Node":"web2","Address":"10.0.0.2","Service":{"Service":"web","Port":80}}"#;
+
+fn archive_of(meta: ArchiveMeta, state: &State) -> Vec<u8> {
+    let mut archive = Vec::new();
+    write_archive(&mut archive, meta, 0, || state.records()).unwrap();
+    archive
+}
 
 #[tokio::test]
 async fn snapshot_is_saved_and_restored() {
@@ -48,6 +55,22 @@ async fn snapshot_is_saved_and_restored() {
     assert_eq!(node.get("/v1/health/service/web").await.json().as_array().unwrap().len(), 1);
     let stale = node.get("/v1/snapshot?stale").await;
     assert!(tribune_snapshot::inspect_archive(stale.body.as_ref()).unwrap().meta.index >= after.index());
+}
+
+#[tokio::test]
+async fn an_upload_has_no_size_limit_but_must_be_complete() {
+    let node = TestNode::start().await;
+    let archive = node.get("/v1/snapshot").await.body;
+    node.put_ok("/v1/catalog/register", NODE).await;
+    // What follows an archive is ignored, so this is one of more than 256 MiB that takes no time to decode.
+    let padding = Bytes::from(vec![0; 1 << 20]);
+    for (end, status, instances) in [(Err(io::Error::other("broken")), 400, 1), (Ok(Bytes::new()), 200, 0)] {
+        let count = if end.is_ok() { 300 } else { 0 };
+        let chunks = iter::once(archive.clone()).chain(iter::repeat_n(padding.clone(), count)).map(Ok).chain([end]);
+        let mut request = Request::put("/v1/snapshot").body(Body::from_stream(stream::iter(chunks))).unwrap();
+        assert_eq!(node.http.handle(&mut request).await.status(), status);
+        assert_eq!(node.get("/v1/catalog/service/web").await.json().as_array().unwrap().len(), instances);
+    }
 }
 
 #[tokio::test]
@@ -98,7 +121,7 @@ async fn snapshot_of_another_datacenter_is_restored_only_by_force() {
     let of_consul = |name| export_archive(&state, name, &ForeignRecords::default(), SystemTime::now().into()).unwrap();
     let instances = async || node.get("/v1/catalog/service/web").await.json().as_array().unwrap().len();
 
-    for archive in [write_archive(meta, 0, state.records()).unwrap(), of_consul("dc2").archive] {
+    for archive in [archive_of(meta, &state), of_consul("dc2").archive] {
         node.put_ok("/v1/catalog/register", OTHER).await;
         let refused = node.request(Request::put("/v1/snapshot"), archive.clone()).await;
         let (status, text) = refused.status_and_text();

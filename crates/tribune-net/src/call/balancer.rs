@@ -43,6 +43,7 @@ use super::endpoint_health::EndpointStatus;
 use super::remote_body::RemoteBody;
 use super::response_markers::{has_no_leader_hint, has_provisional_hint, is_behind, is_leaderless};
 use super::transport::NodeTransport;
+use super::upload_rest::UploadRest;
 use crate::progress::transfer_time_max;
 
 use hedged_read::HedgedRead;
@@ -68,6 +69,9 @@ const HEDGES_MAX: usize = 256;
 const ATTEMPTS_MAX: usize = 3;
 /// A blocking query that is sent within this time of its start keeps its full wait.
 const WAIT_OVERRUN_MAX: Duration = Duration::from_secs(1);
+
+/// The size that a deadline assumes for an upload. One that stalls is ended sooner by the node that receives it.
+const UPLOAD_DEADLINE_BYTES: usize = u32::MAX as usize;
 
 /// The retry semantics of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,7 +121,9 @@ pub struct BalancedRequest {
 impl BalancedRequest {
     /// Returns the deadline of all attempts together. Only a snapshot is large enough to extend it much.
     pub fn deadline(&self) -> Instant {
-        self.started + self.kind.wait_max() + transfer_time_max(self.request.body().len())
+        let is_upload = self.request.extensions().get::<UploadRest>().is_some();
+        let bytes = if is_upload { UPLOAD_DEADLINE_BYTES } else { self.request.body().len() };
+        self.started + self.kind.wait_max() + transfer_time_max(bytes)
     }
 
     /// Returns the request to send now. A retried blocking query waits only for its remaining time.

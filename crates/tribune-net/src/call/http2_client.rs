@@ -1,7 +1,7 @@
 //! Requests and responses on an HTTP/2 connection, and the task that does its I/O. Omits when a connection is opened or
 //! closed.
 //!
-//! It uses h2 directly, because every request is already in memory: the caller queues the headers and the body
+//! It uses h2 directly, because almost every request is already in memory: the caller queues the headers and the body
 //! together, and waits for the response in its own task. hyper's client would pass each request through a channel,
 //! spawn two tasks for it, and write its body only after its headers have been flushed.
 
@@ -13,13 +13,15 @@ use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
 use h2::client::{Builder, Connection, ResponseFuture, SendRequest};
-use h2::{Ping, PingPong, RecvStream};
+use h2::{Ping, PingPong, RecvStream, SendStream};
 use http::{HeaderValue, Method, Request, Response, Version, header};
+use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::{Mutex, Notify};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::connector::IoStream;
+use super::upload_rest::UploadRest;
 
 /// Flow-control windows per stream and per connection, in bytes. The connection window exceeds the budgets for
 /// responses that clients have not read, so that stalled readers cannot block other requests.
@@ -71,24 +73,34 @@ impl Http2Sender {
     /// Queues a request once the peer has room for it. `head` must have an absolute URI and no hop-by-hop headers.
     /// After an error, nothing has been sent, and the connection accepts no more requests.
     pub(super) async fn queue(&self, mut head: Request<()>, body: &Bytes) -> Result<ResponseFuture, h2::Error> {
-        *head.version_mut() = Version::HTTP_2;
         if !body.is_empty() || !matches!(*head.method(), Method::GET | Method::HEAD | Method::DELETE) {
             head.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from(body.len()));
         }
+        let (response, _) = self.queue_start(head, body, true).await?;
+        Ok(response)
+    }
 
+    /// Like [`Self::queue`], for a request whose body may go on after `start`. Also returns the stream for the rest.
+    pub(super) async fn queue_start(
+        &self,
+        mut head: Request<()>,
+        start: &Bytes,
+        is_whole: bool,
+    ) -> Result<(ResponseFuture, SendStream<Bytes>), h2::Error> {
+        *head.version_mut() = Version::HTTP_2;
         let mut streams = self.streams.lock().await;
         poll_fn(|cx| streams.poll_ready(cx)).await?;
         self.request_queued.notify_waiters();
-        let (response, mut upload) = streams.send_request(head, body.is_empty())?;
-        if !body.is_empty() {
+        let (response, mut upload) = streams.send_request(head, is_whole && start.is_empty())?;
+        if !start.is_empty() {
             // h2 keeps one stream beyond the peer's limit even if it is cancelled. With its body, that write would be
             // applied long after its caller gave up. An error does not prove that the stream has ended.
             let _opened = poll_fn(|cx| streams.poll_ready(cx)).await;
             drop(streams);
             // This fails only if the stream has just ended, and then the response has the reason.
-            let _ended = upload.send_data(body.clone(), true);
+            let _ended = upload.send_data(start.clone(), is_whole);
         }
-        Ok(response)
+        Ok((response, upload))
     }
 
     /// Returns whether the connection is known to have ended, or to have received a GOAWAY.
@@ -96,6 +108,38 @@ impl Http2Sender {
         let Ok(mut streams) = self.streams.try_lock() else { return false };
         matches!(streams.poll_ready(&mut Context::from_waker(Waker::noop())), Poll::Ready(Err(_)))
     }
+}
+
+/// The rest of an upload was read by an earlier attempt to send it.
+pub(super) struct SpentUpload;
+
+/// Sends the rest of an upload as fast as the peer reads it. If the stream fails, its response has the reason.
+pub(super) async fn send_rest(mut stream: SendStream<Bytes>, rest: &UploadRest) -> Result<(), SpentUpload> {
+    // A peer that refuses the request before it has read the start leaves the rest to another attempt.
+    if !wait_for_capacity(&mut stream).await {
+        return Ok(());
+    }
+    let mut body = rest.take().ok_or(SpentUpload)?;
+    // A body that breaks is ended, not reset, which would count against the peer. An archive shows that it is incomplete.
+    while let Some(Ok(frame)) = body.frame().await {
+        let Ok(data) = frame.into_data() else { continue };
+        if stream.send_data(data, false).is_err() || !wait_for_capacity(&mut stream).await {
+            return Ok(());
+        }
+    }
+    let _ended = stream.send_data(Bytes::new(), true);
+    Ok(())
+}
+
+/// Waits until the peer has room for more than what is queued. Returns `false` if the stream has ended.
+async fn wait_for_capacity(stream: &mut SendStream<Bytes>) -> bool {
+    stream.reserve_capacity(1);
+    while stream.capacity() == 0 {
+        if !matches!(poll_fn(|cx| stream.poll_capacity(cx)).await, Some(Ok(_))) {
+            return false;
+        }
+    }
+    true
 }
 
 /// The body of a response, without its trailers.

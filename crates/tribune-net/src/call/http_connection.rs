@@ -22,10 +22,11 @@ use tribune_core::CallError;
 
 use super::connect_error::ConnectError;
 use super::connector::IoStream;
-use super::http2_client::{Http2ResponseBody, Http2Sender};
+use super::http2_client::{Http2ResponseBody, Http2Sender, SpentUpload, send_rest};
 use super::protocol_sniffer::{PeerProtocol, ProtocolSniffer};
 use super::remote_body::{RemoteBody, received_body};
 use super::response_markers::STOPPING_HEADER;
+use super::upload_rest::UploadRest;
 use crate::monitored_stream::MonitoredStream;
 use crate::request_counter::{CountedRequest, RequestCounter};
 use crate::request_id_header::insert_request_id;
@@ -149,8 +150,12 @@ impl RequestPermit {
         match &connection.sender {
             HttpSender::Http2(sender) => {
                 let head = outgoing_head(request, connection.origin.absolute_uri(request.uri()));
-                let pending = sender.queue(head, request.body()).await.map_err(|_| SendError::Closed)?;
-                let response = pending.await.map_err(|error| SendError::from_http2(&error))?;
+                let response = if let Some(rest) = request.extensions().get::<UploadRest>() {
+                    Box::pin(send_upload(sender, head, request.body(), rest)).await?
+                } else {
+                    let pending = sender.queue(head, request.body()).await.map_err(|_| SendError::Closed)?;
+                    pending.await.map_err(|error| SendError::from_http2(&error))?
+                };
                 Ok(Http2ResponseBody::wrap(response).map(|body| received_body(body, body_deadline, in_flight)))
             }
             HttpSender::Http1(sender) => {
@@ -177,6 +182,24 @@ impl HttpConnection {
     /// Returns the time since which the connection has been idle, or `None` if a request is in flight.
     pub(crate) fn idle_since(&self) -> Option<Instant> {
         (!self.sent_requests.is_busy()).then(|| self.sent_requests.idle_since())
+    }
+}
+
+/// Sends a request whose body is still arriving. The peer may respond before it has all of it.
+async fn send_upload(
+    sender: &Http2Sender,
+    head: Request<()>,
+    start: &Bytes,
+    rest: &UploadRest,
+) -> Result<Response<h2::RecvStream>, SendError> {
+    let (pending, stream) = sender.queue_start(head, start, false).await.map_err(|_| SendError::Closed)?;
+    tokio::select! {
+        biased;
+        response = pending => response.map_err(|error| SendError::from_http2(&error)),
+        Err(SpentUpload) = send_rest(stream, rest) => {
+            let reason = "the upload was interrupted, and its sender must repeat it";
+            Err(SendError::Failed(CallError::Unknown(reason.to_owned())))
+        }
     }
 }
 

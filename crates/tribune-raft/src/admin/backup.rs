@@ -164,7 +164,7 @@ fn prepare_restore(records: Vec<SnapshotRecord>, index: Index) -> Result<(String
     let invalid = |error: file::SnapshotReadError| {
         ClusterAdminError::Invalid(format!("cannot restore an invalid state: {error}"))
     };
-    file::decode_chunks(chunks.clone()).map_err(invalid)?;
+    file::check_chunks(chunks.clone()).map_err(invalid)?;
     Ok((restore_id(&chunks, index), chunks))
 }
 

@@ -22,7 +22,7 @@ use bytes::{Buf, Bytes};
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::{Deserialize, Serialize};
 use tribune_core::state::SnapshotRecord;
-use tribune_core::{Index, State};
+use tribune_core::{Index, KvValue, State};
 
 use crate::codec::{self, CodecError, LogIdRecord, Positional, StoredMembershipRecord};
 use crate::disk_space::check_log_reserve;
@@ -54,6 +54,8 @@ const RECORD_BYTES_MAX: u32 = 64 << 20;
 /// Number of records per decoded batch, and of batches that decoding may run ahead of building the state.
 const BATCH_RECORDS: usize = 1024;
 const BATCHES_AHEAD: usize = 4;
+/// Encoded size at which a batch ends sooner, because values may be large.
+const BATCH_BYTES: usize = 4 << 20;
 /// Length of a chunk of a snapshot that is sent to another server.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 
@@ -314,6 +316,17 @@ pub(crate) fn decode_chunks(chunks: Vec<Bytes>) -> Result<Snapshot, SnapshotRead
     decode_changed_chunks(chunks, |record| record)
 }
 
+/// Checks that chunks are a valid state. It drops the values of keys, which may take most of the memory. Blocks.
+pub(crate) fn check_chunks(chunks: Vec<Bytes>) -> Result<(), SnapshotReadError> {
+    let without_value = |mut record| {
+        if let SnapshotRecord::Kv(entry) = &mut record {
+            entry.value.value = KvValue::default();
+        }
+        record
+    };
+    decode_changed_chunks(chunks, without_value).map(drop)
+}
+
 /// Decodes and verifies a snapshot while its chunks arrive. Takes two copies of the stream, one to decode and one to
 /// hash. Blocks the thread.
 pub(crate) fn decode_arriving_chunks(twice: [Chunks; 2]) -> Result<Snapshot, SnapshotReadError> {
@@ -417,10 +430,13 @@ fn decode_snapshot(
 /// Decodes all records. Stops early if the receiver is dropped, which means that a record was invalid.
 fn decode_records(input: &mut impl Read, batches: SyncSender<Vec<SnapshotRecord>>) -> Result<(), SnapshotReadError> {
     let mut batch = Vec::with_capacity(BATCH_RECORDS);
+    let mut batch_bytes = 0;
     let mut buffer = Vec::new();
     while let Some(bytes) = read_record(input, &mut buffer)? {
         batch.push(SnapshotRecord::decode(codec::verify(bytes)?).map_err(CodecError::from)?);
-        if batch.len() == BATCH_RECORDS {
+        batch_bytes += bytes.len();
+        if batch.len() == BATCH_RECORDS || batch_bytes >= BATCH_BYTES {
+            batch_bytes = 0;
             let full = std::mem::replace(&mut batch, Vec::with_capacity(BATCH_RECORDS));
             if batches.send(full).is_err() {
                 return Ok(());

@@ -15,10 +15,12 @@ use tribune_net::{BodyError, FAILURE_HEADER, NOT_FEDERATED, RemoteBody};
 
 use crate::forward::error::{DENIAL_HEADER, MISSING_PERMISSION, UNREACHABLE, text_response};
 use crate::forward::request::FROM_HEADER;
-use crate::forward::response_body::STREAMED_BYTES_MAX;
 
 /// Maximum size of a response from a datacenter that is not trusted, in bytes. The transport limits its duration.
 const UNTRUSTED_BYTES_MAX: u64 = 32 << 20;
+/// Maximum size of a body that is inflated for a client: several times the largest list of a large datacenter. Keys and
+/// snapshots are never inflated.
+const INFLATED_BYTES_MAX: u64 = 1 << 30;
 /// The content types of the API. They are compared exactly, because browsers read `text/plain, text/html` as markup.
 const CONTENT_TYPES: [&str; 6] = [
     "application/json",
@@ -39,7 +41,7 @@ pub fn sanitize_response(response: Response<RemoteBody>, uri: &Uri, trust: Datac
         redirect_to_slash(uri, head.status, &head.headers).unwrap_or_else(|| bad_gateway("a redirect"))
     } else if body.size_hint().lower() > bytes_left {
         bad_gateway(&format!("more than {bytes_left} bytes"))
-    } else if inflated_length.is_some_and(|length| length > bytes_left.min(STREAMED_BYTES_MAX)) {
+    } else if inflated_length.is_some_and(|length| length > bytes_left.min(INFLATED_BYTES_MAX)) {
         bad_gateway("a body that is too large to inflate")
     } else if !is_trusted && head.headers.contains_key(CONTENT_ENCODING) {
         // It never gets `Accept-Encoding`, because clients would inflate the body far beyond the size limit.

@@ -20,7 +20,9 @@ use tribune_core::acl::{Resource, TokenSecret};
 use tribune_core::prepared_query::NEAR_AGENT;
 use tribune_core::{Authority, DatacenterName};
 pub use tribune_net::RequestKind;
-use tribune_net::{BODY_STALL_MAX, BalancedRequest, CollectError, RepeatableWait, collect_body, header_bytes};
+use tribune_net::{
+    BODY_STALL_MAX, BalancedRequest, CollectError, RepeatableWait, UploadRest, collect_body, header_bytes,
+};
 
 use crate::calls::{NodeCall, body_with_wait};
 use crate::forward::error::ForwardError;
@@ -51,12 +53,11 @@ const INTERNAL_PREFIX: &str = "x-tribune-";
 const PUBLIC_HEADERS: [&str; 4] =
     [headers::POLICY_WARNINGS, headers::PROVISIONAL, headers::SKIPPED_DATACENTERS, headers::UNREACHABLE];
 
-/// Maximum size of a forwarded request body, in bytes. The destination enforces per-endpoint limits.
+/// Maximum size of a forwarded request body, in bytes. The destination enforces per-endpoint limits. A snapshot has no
+/// limit, and is passed on while it arrives once it has this size.
 pub const REQUEST_BYTES_MAX: usize = 8 << 20;
-/// Maximum size of a forwarded snapshot, in bytes. It matches the HTTP server's limit.
-const SNAPSHOT_BYTES_MAX: usize = 256 << 20;
-/// Time that a server may take to create a snapshot.
-const SNAPSHOT_TIME_MAX: Duration = Duration::from_secs(600);
+/// Time that a server may take to create and send a snapshot: enough for 4 GiB at 2 Mbit/s. A stall ends it sooner.
+const SNAPSHOT_TIME_MAX: Duration = Duration::from_secs(6 * 3600);
 /// Time that a read may spend at servers without a leader: a little more than one of them holds it by default.
 const LEADER_SEARCH_MAX: Duration = Duration::from_secs(10);
 /// The same for resolving a token, which a server without a leader gives up after 1.5 seconds.
@@ -92,8 +93,10 @@ pub struct ForwardedRequest {
     pub query: ForwardedQuery,
     /// The headers to send.
     pub headers: HeaderMap,
-    /// The complete body.
+    /// The body, or the start of a large snapshot.
     pub body: Bytes,
+    /// The rest of that snapshot, which can be sent only once.
+    pub upload_rest: Option<UploadRest>,
     /// Decides whether the request is retried and how long it may take.
     pub kind: RequestKind,
     /// The agent that received the client's request. `None` for node-to-node calls.
@@ -138,7 +141,7 @@ impl ForwardedRequest {
         query.remove(TOKEN_PARAMETER);
         query.shorten_datacenter();
         let hold = hold_policy(target.route(), &head.method);
-        Ok(Self { method: head.method, target, query, headers, body, kind, origin, hold })
+        Ok(Self { method: head.method, target, query, headers, body, upload_rest: None, kind, origin, hold })
     }
 
     /// Creates an internal call to another node.
@@ -151,6 +154,7 @@ impl ForwardedRequest {
             query,
             headers: HeaderMap::new(),
             body,
+            upload_rest: None,
             kind,
             origin: None,
             hold: HoldPolicy::WhilePaused,
@@ -332,6 +336,9 @@ impl ForwardedRequest {
         if let Some(origin) = &self.origin {
             write_origin(request.headers_mut(), origin);
         }
+        if let Some(rest) = self.upload_rest {
+            request.extensions_mut().insert(rest);
+        }
         Ok(request)
     }
 
@@ -399,7 +406,7 @@ pub fn ping_request(own: &DatacenterName) -> Request<Bytes> {
 
 /// Buffers a client's request, within size and time limits. Fails unless it targets the HTTP API.
 pub async fn from_client_request(
-    request: Request<impl Body<Data = Bytes, Error: Error + 'static>>,
+    request: Request<impl Body<Data = Bytes, Error: Error + 'static> + Send + 'static>,
 ) -> Result<ForwardedRequest, ForwardError> {
     match ApiPath::of(&request) {
         Some(path) => Ok(collect_request(RequestTarget::Api(path), request).await?.with_session_node()),
@@ -410,15 +417,19 @@ pub async fn from_client_request(
 /// Buffers a request for `target`, within size and time limits.
 pub async fn collect_request(
     target: RequestTarget,
-    request: Request<impl Body<Data = Bytes, Error: Error + 'static>>,
+    request: Request<impl Body<Data = Bytes, Error: Error + 'static> + Send + 'static>,
 ) -> Result<ForwardedRequest, ForwardError> {
     let (head, body) = request.into_parts();
     let bytes_max = match &target {
         RequestTarget::Call(call) => call.spec().request_bytes_max,
-        RequestTarget::Api(_) if target.is_snapshot_restore(&head.method) => SNAPSHOT_BYTES_MAX,
         RequestTarget::Api(_) => REQUEST_BYTES_MAX,
     };
-    let body = collect_body(body, bytes_max, BODY_STALL_MAX).await.map_err(|error| match error {
+    let collected = if target.is_snapshot_restore(&head.method) {
+        Box::pin(UploadRest::split(body, bytes_max, BODY_STALL_MAX)).await
+    } else {
+        collect_body(body, bytes_max, BODY_STALL_MAX).await.map(|body| (body, None))
+    };
+    let (body, upload_rest) = collected.map_err(|error| match error {
         CollectError::TooLong(_) => {
             let text = format!("Request body too large, max size: {bytes_max} bytes");
             ForwardError::refused(StatusCode::PAYLOAD_TOO_LARGE, text)
@@ -426,11 +437,11 @@ pub async fn collect_request(
         CollectError::TimedOut => ForwardError::refused(StatusCode::REQUEST_TIMEOUT, error.to_string()),
         CollectError::Broken(reason) => ApiError::body_not_received(&reason).into(),
     })?;
-    ForwardedRequest::new(target, head, body)
+    Ok(ForwardedRequest { upload_rest, ..ForwardedRequest::new(target, head, body)? })
 }
 
 /// Returns the size of a request's URL, headers and announced body. A body counts with at most [`REQUEST_BYTES_MAX`]:
-/// a larger one is either refused, or a snapshot whose sender is authorized before it is read.
+/// a larger one is either refused, or a snapshot, of which no more is held.
 pub fn announced_bytes(request: &Request<impl Body>) -> usize {
     let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
     let headers = header_bytes(request.headers());

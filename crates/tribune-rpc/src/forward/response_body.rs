@@ -1,4 +1,4 @@
-//! Streaming of response bodies from other nodes, with size and stall limits and eviction.
+//! Streaming of response bodies from other nodes, with a stall limit and eviction.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -12,9 +12,6 @@ use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 use tribune_net::{BODY_STALL_MAX, BodyError, SharePermit};
 pub use tribune_net::{RemoteBody, remote_body};
-
-/// Maximum size of a streamed response, in bytes: several times the largest list of a large datacenter.
-pub const STREAMED_BYTES_MAX: u64 = 1 << 30;
 
 /// Budget for streamed responses. It is far below a connection's flow-control window, which they therefore cannot fill.
 pub const UNREAD_BYTES_MAX: usize = 192 << 20;
@@ -32,14 +29,13 @@ pub fn full_body(bytes: Bytes) -> RemoteBody {
     remote_body(Full::new(bytes))
 }
 
-/// Wraps a streamed body so that it fails if it stalls or exceeds the size limit.
+/// Wraps a streamed body so that it fails if it stalls. It may be as large as the state, and its deadline ends it.
 pub fn limited_body(body: RemoteBody) -> RemoteBody {
-    LimitedBody { body, bytes_left: STREAMED_BYTES_MAX, stall: stall_timer() }.boxed_unsync()
+    LimitedBody { body, stall: stall_timer() }.boxed_unsync()
 }
 
 struct LimitedBody {
     body: RemoteBody,
-    bytes_left: u64,
     stall: BoxFuture<'static, ()>,
 }
 
@@ -56,11 +52,6 @@ impl Body for LimitedBody {
         match Pin::new(&mut this.body).poll_frame(cx) {
             Poll::Ready(Some(Ok(frame))) => {
                 this.stall = stall_timer();
-                let length = frame.data_ref().map_or(0, |data| data.len() as u64);
-                match this.bytes_left.checked_sub(length) {
-                    Some(left) => this.bytes_left = left,
-                    None => return Poll::Ready(Some(Err(BodyError::new("the response is too large")))),
-                }
                 Poll::Ready(Some(Ok(frame)))
             }
             Poll::Ready(other) => Poll::Ready(other),

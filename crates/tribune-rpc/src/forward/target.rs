@@ -5,7 +5,7 @@ use http::Request;
 use tribune_api::QueryParameters;
 use tribune_api::query_parameters::{decode_path_segment, may_name, routed_path};
 use tribune_api::read_scope::DATACENTER_PARAMETERS;
-use tribune_api::routes::{ApiRoute, BodyClass, OUTSIDE_API, RouteSubject, WanExposure};
+use tribune_api::routes::{ApiRoute, OUTSIDE_API, RouteSubject, WanExposure};
 use tribune_core::{DatacenterName, FoldedName};
 
 use crate::calls::NodeCall;
@@ -45,7 +45,7 @@ impl RequestTarget {
 
     /// Returns whether a request with this method restores a snapshot, and so may be very large.
     pub fn is_snapshot_restore(&self, method: &http::Method) -> bool {
-        *method == http::Method::PUT && self.route().body == BodyClass::Archive
+        self.route().takes_archive(method)
     }
 
     /// Returns the row in the table of routes. A call has that of the paths outside the API.

@@ -1,5 +1,6 @@
 //! `tribune backup`: saves and verifies the files from which `tribune init -restore` rebuilds a datacenter.
 
+mod disk_room;
 pub(super) mod restore;
 mod retention;
 mod save;
@@ -8,15 +9,20 @@ pub(super) mod schedule;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
-use tribune_agent::backup::{BackupSecret, BackupSource, DatacenterBackup, generate_backup_secret, read_backup_secret};
+use tribune_agent::backup::{
+    BackupSecret, BackupSource, DatacenterBackup, generate_backup_secret, read_backup_secret, read_backup_secrets,
+};
 use tribune_agent::data_dir::OPERATOR_SOCKET_FILE;
 use tribune_client::agent::{self, AgentSelf};
 use tribune_client::snapshot;
 use tribune_core::State;
+use tribune_core::state::SnapshotRecord;
 
 use super::connection::ConnectionArguments;
 use super::host_setup::DATA_DIR;
 use super::output::{CommandResult, succeed_with};
+use super::saved_state::{BackupSecretFlag, read_secrets};
+use super::transfer_progress::{file_length, with_progress};
 
 pub(super) use save::open_source;
 
@@ -24,6 +30,10 @@ pub(super) use save::open_source;
 /// and leave the old backups in the one that is copied away.
 pub(super) const SAVE_ADVICE: &str = "On each server, run `sudo systemctl start tribune-backup` or your own backup \
                                       job. Copy the result to another site.";
+
+/// What an operator must know after replacing the secret.
+const EARLIER_SECRETS: &str = "Earlier backups need the old one, which this server has kept: store that too, with \
+                               `tribune backup secret -all`.";
 
 /// Saves and verifies encrypted backups, which restore a datacenter after the loss of all its servers.
 #[derive(Debug, clap::Subcommand)]
@@ -36,9 +46,12 @@ pub(super) enum BackupCommand {
 /// Prints the secret that encrypts this datacenter's backups. Store it apart from them, because a restore needs both.
 #[derive(Debug, clap::Args)]
 pub(super) struct BackupSecretArguments {
-    /// Replaces the secret on all servers with a new one. Earlier backups still need the old one.
+    /// Replaces the secret on all servers with a new one. The servers keep the old one, for earlier backups.
     #[arg(long)]
     new: bool,
+    /// Also prints the secrets that this server had before, newest first. A file with all of them opens every backup.
+    #[arg(long, conflicts_with = "set_file")]
+    all: bool,
     /// Replaces the secret on all servers with the one in this file; - for standard input.
     #[arg(long, value_name = "FILE", conflicts_with = "new")]
     set_file: Option<PathBuf>,
@@ -57,10 +70,14 @@ impl BackupSecretArguments {
         let connection = self.connection.with_operator_socket(socket.exists().then_some(socket));
         let own: AgentSelf = connection.query(FAILURE, agent::info())?;
         let source = BackupSource::open(&self.data_dir, &own.config.node_id)?;
-        if let Some(secret) = replacement.filter(|_| source.has_ca().is_ok_and(|has_ca| has_ca)) {
-            connection
-                .send("Error replacing the backup secret", async |client| client.set_backup_secret(secret).await)?;
+        // Another server may have set the present secret, and this one must have it before it is replaced.
+        let present = source.settle_secret(connection.query(FAILURE, snapshot::backup_secret())?);
+        let Some(secret) = replacement else { return present };
+        // A server's own copy may be unreadable, which a replacement repairs.
+        if !source.has_ca()? {
+            return present;
         }
+        connection.send("Error replacing the backup secret", async |client| client.set_backup_secret(secret).await)?;
         source.settle_secret(connection.query(FAILURE, snapshot::backup_secret())?)
     }
 }
@@ -71,9 +88,8 @@ pub(super) struct BackupVerifyArguments {
     /// The backup; - for standard input.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// File with the secret; - for standard input. Defaults to the secret of the server on this host.
-    #[arg(long, value_name = "FILE")]
-    secret_file: Option<PathBuf>,
+    #[command(flatten)]
+    secret: BackupSecretFlag,
 }
 
 pub(super) fn run(command: &BackupCommand) -> CommandResult {
@@ -86,8 +102,10 @@ pub(super) fn run(command: &BackupCommand) -> CommandResult {
 
 fn show_secret(arguments: &BackupSecretArguments) -> CommandResult {
     if let Some(file) = &arguments.set_file {
-        arguments.ask_server(Some(&read_secret(file)?))?;
-        return succeed_with("Replaced the backup secret on all servers. Earlier backups still need the old one.\n");
+        let secrets = read_secrets(file)?;
+        ensure!(secrets.len() == 1, "-set-file needs a file with one secret, but this one has {}", secrets.len());
+        arguments.ask_server(secrets.first())?;
+        return succeed_with(format!("Replaced the backup secret on all servers. {EARLIER_SECRETS}\n"));
     }
     let replacement = arguments.new.then(generate_backup_secret);
     let secret = match arguments.ask_server(replacement.as_ref()) {
@@ -102,18 +120,24 @@ fn show_secret(arguments: &BackupSecretArguments) -> CommandResult {
         }
     };
     if arguments.new {
-        eprintln!("All servers now use this secret. Store it, and keep the old one for the earlier backups.");
+        eprintln!("All servers now use this secret. Store it. {EARLIER_SECRETS}");
     }
-    succeed_with(format!("{}\n", secret.expose_secret()))
+    let secrets = if arguments.all { read_backup_secrets(&arguments.data_dir)? } else { vec![secret] };
+    succeed_with(secrets.iter().map(|secret| format!("{}\n", secret.expose_secret())).collect::<String>())
 }
 
 fn verify(arguments: &BackupVerifyArguments) -> CommandResult {
-    let secret = match &arguments.secret_file {
-        Some(file) => read_secret_of(&arguments.file, file)?,
-        None => read_backup_secret(Path::new(DATA_DIR)).context("pass the secret with -secret-file")?,
+    let DatacenterBackup { manifest, archive } =
+        open_backup(&arguments.file, &arguments.secret.read(&arguments.file)?)?;
+    // Only the records for the description are kept, so that the size of the state does not matter.
+    let mut records = Vec::new();
+    let mut keep_described = |record| {
+        if matches!(record, SnapshotRecord::Header { .. } | SnapshotRecord::Promotion(_) | SnapshotRecord::Host(_)) {
+            records.push(record);
+        }
     };
-    let DatacenterBackup { manifest, archive } = DatacenterBackup::read(&arguments.file, &secret)?;
-    let state = State::from_records(tribune_snapshot::read_archive(archive.as_slice())?.records)?;
+    tribune_snapshot::visit_archive(archive, &mut keep_described)?;
+    let state = State::from_records(records)?;
     let lines = [
         "The backup is intact, and the secret opens it.\n".to_owned(),
         format!("Datacenter:     {}\n", manifest.datacenter),
@@ -126,18 +150,11 @@ fn verify(arguments: &BackupVerifyArguments) -> CommandResult {
     succeed_with(lines.concat())
 }
 
-/// Reads the secret that opens `backup`.
-fn read_secret_of(backup: &Path, file: &Path) -> anyhow::Result<BackupSecret> {
-    let stdin = Path::new("-");
-    ensure!(backup != stdin || file != stdin, "the backup and its secret cannot both come from standard input");
-    read_secret(file)
-}
-
-fn read_secret(file: &Path) -> anyhow::Result<BackupSecret> {
-    let read = || {
-        let text = tribune_os::read_text(&tribune_os::open_input(file)?, tribune_os::SECRET_FILE_BYTES_MAX)?;
-        anyhow::Ok(BackupSecret::parse(&text)?)
+/// Opens a backup, or standard input for `-`. A terminal shows how much of it has been read.
+fn open_backup(file: &Path, secrets: &[BackupSecret]) -> anyhow::Result<DatacenterBackup> {
+    let open = || {
+        let input = tribune_os::open_input(file)?;
+        DatacenterBackup::open(with_progress("Reading", file_length(&input), input), secrets)
     };
-    // The name is not repeated, because it may be the secret itself.
-    read().context("cannot use the file with the secret")
+    open().with_context(|| format!("cannot use {}", file.display()))
 }

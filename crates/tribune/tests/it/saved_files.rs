@@ -283,7 +283,7 @@ fn archives_are_recognized_and_read_from_a_pipe() {
     let backup = "tribune backup 1\ntruncated";
     place.write("backup", backup);
     for command in ["restore", "inspect", "decode"] {
-        place.check(&format!("snapshot {command} backup"), 1, &["this is a backup", "tribune init -restore"]);
+        place.check(&format!("snapshot {command} backup"), 1, &["this is a backup", "-secret-file"]);
     }
     place.write("secret", format!("{}=", "A".repeat(43)));
     let verified = place.pipe(backup.as_bytes(), "backup verify -secret-file=secret -");

@@ -74,6 +74,8 @@ fn a_lost_secondary_is_invited_again_and_restored() {
 }
 
 fn restore(server: &Machine, archive: Vec<u8>) -> Result<()> {
+    // Only an empty cluster takes the snapshot of another one without `force`.
+    server.run("kv delete ready")?;
     let request = Request::new("PUT", "/v1/snapshot").header("X-Consul-Token", &server.management_token());
     let response = request.body(archive).send(server.http())?;
     ensure!(response.status == 200, "{} {}", response.status, response.text());

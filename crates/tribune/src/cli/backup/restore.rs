@@ -6,10 +6,11 @@ use anyhow::Context as _;
 use tribune_agent::backup::DatacenterBackup;
 use tribune_agent::setup::{HostOutcome, HostSetup, RebuildMode};
 
-use super::read_secret_of;
+use super::open_backup;
 use crate::cli::connection::block_on;
 use crate::cli::host_setup::sudo_prefix;
 use crate::cli::output::OutputFormat;
+use crate::cli::saved_state::read_secrets_of;
 
 /// The flags of `tribune init` for a restore.
 #[derive(Debug, clap::Args)]
@@ -17,7 +18,7 @@ pub(in crate::cli) struct BackupRestoreArguments {
     /// Rebuilds the primary or secondary datacenter in this backup, after the loss of all its servers.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["datacenter", "domain"])]
     pub(in crate::cli) restore: Option<PathBuf>,
-    /// File with the secret of the backup; - for standard input.
+    /// File with the secret of the backup; - for standard input. Of several secrets, the datacenter keeps the first.
     #[arg(long, value_name = "FILE", requires = "restore")]
     secret_file: Option<PathBuf>,
     /// Tests the backup by restoring an isolated copy, which no existing host or datacenter accepts.
@@ -37,9 +38,11 @@ impl BackupRestoreArguments {
         format: &OutputFormat,
     ) -> anyhow::Result<HostOutcome> {
         let missing = "-restore needs -secret-file, with the secret that `tribune backup secret` has printed";
-        let secret = read_secret_of(file, self.secret_file.as_deref().context(missing)?)?;
-        let DatacenterBackup { manifest, archive } = DatacenterBackup::read(file, &secret)?;
-        let records = tribune_snapshot::read_archive(archive.as_slice())?.records;
+        let mut secrets = read_secrets_of(file, self.secret_file.as_deref().context(missing)?)?;
+        let DatacenterBackup { manifest, archive } = open_backup(file, &secrets)?;
+        let records = tribune_snapshot::read_archive(archive)?.records;
+        // The others have been replaced, perhaps because they had leaked.
+        let secret = secrets.swap_remove(0);
         let mode = match (self.rehearse, self.force) {
             (true, _) => RebuildMode::Rehearsal,
             (false, true) => RebuildMode::Forced,

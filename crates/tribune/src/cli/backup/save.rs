@@ -2,28 +2,31 @@
 //!
 //! A server with an external PKI has no CA key to save. Its backup is the plain snapshot.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{self, IsTerminal as _, Write};
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context as _, ensure};
-use futures::StreamExt as _;
 use jiff::Timestamp;
 use serde_json::Value;
-use tribune_agent::backup::{BACKUP_BYTES_MAX, BackupManifest, BackupSource, DatacenterBackup};
+use tribune_agent::backup::{BackupManifest, BackupSecret, BackupSource, DatacenterBackup};
 use tribune_agent::data_dir::create_directory;
+use tribune_api::diagnosis::BackupShortfall;
 use tribune_api::takeover::TakeoverRoute;
 use tribune_client::agent::{self, AgentSelf};
-use tribune_client::{Client, snapshot, takeover};
+use tribune_client::{snapshot, takeover};
 use tribune_core::DatacenterName;
 use tribune_core::takeover::ActiveRegistry;
 use tribune_os::{PRIVATE_MODE, PendingFile};
+use tribune_snapshot::ArchiveMeta;
 
+use super::disk_room::{ReserveKeepingWriter, reserve_bytes};
 use super::retention::BackupSeries;
-use crate::cli::connection::{ConnectionArguments, block_on};
+use crate::cli::connection::ConnectionArguments;
 use crate::cli::incomplete::end_incomplete;
-use crate::cli::output::{CommandResult, request_failed};
+use crate::cli::output::CommandResult;
+use crate::cli::snapshot::download::{ArrivingSnapshot, SnapshotDownload};
 
 const FAILURE: &str = "Error saving backup";
 const NO_ACCESS: &str = "Error saving backup (a server that `init` or `join` has not set up needs operator_socket.path \
@@ -39,7 +42,8 @@ pub(in crate::cli) struct BackupSaveArguments {
     /// Directory for a file with the default name. Defaults to the current one.
     #[arg(long, value_name = "DIRECTORY")]
     dir: Option<PathBuf>,
-    /// Afterward, deletes all but this many backups of this datacenter from that directory.
+    /// Deletes all but this many backups of this datacenter from that directory. If the new one needs their space,
+    /// deletes more of them first, but never the newest.
     #[arg(long, value_name = "NUMBER")]
     keep: Option<NonZeroUsize>,
     /// Saves this server's state even if there is no leader.
@@ -76,48 +80,125 @@ pub(super) fn run(arguments: &BackupSaveArguments) -> CommandResult {
 }
 
 fn save(arguments: &BackupSaveArguments, own: &AgentSelf, source: &BackupSource) -> CommandResult {
-    let client = arguments.connection.build_client()?;
-    let archive = block_on(download_snapshot(&client, arguments.stale))?;
-    let meta = tribune_snapshot::inspect_archive(archive.as_slice()).context(FAILURE)?.meta;
-    let datacenter = own.config.datacenter.as_str();
-    let saved = Timestamp::now();
-    let dir = arguments.dir.as_deref().unwrap_or(Path::new("."));
-
-    let (series, content, manifest) = if source.has_ca()? {
+    let secret = if source.has_ca()? {
         let query = if arguments.stale { snapshot::backup_secret().stale() } else { snapshot::backup_secret() };
-        let secret = source.settle_secret(arguments.connection.query(FAILURE, query)?)?;
-        let manifest = BackupManifest {
-            datacenter: DatacenterName::new(datacenter)?,
-            primary_datacenter: DatacenterName::new(own.config.primary_datacenter.as_str())?,
-            domain: setting(own, "DNSDomain")?.trim_matches('.').to_owned(),
-            servers: meta.configuration.servers.into_iter().map(|server| server.address).collect(),
-            saved,
-            // It is read last, because hosts follow a later CA but reject an earlier one.
-            ca: source.read_ca()?,
-        };
-        let series = BackupSeries::new(dir, datacenter, &manifest.ca.id, "backup");
-        let backup = DatacenterBackup { manifest, archive };
-        (series, backup.encrypt(&secret)?, Some(backup.manifest))
+        Some(source.settle_secret(arguments.connection.query(FAILURE, query)?)?)
     } else {
         eprintln!("Without the built-in CA, the backup is a plain snapshot. It has the tokens and is not encrypted.");
-        (BackupSeries::new(dir, datacenter, &own.config.node_id, "snap"), archive, None)
+        None
     };
+    let client = arguments.connection.build_client()?;
+    let download = SnapshotDownload { client, datacenter: None, stale: arguments.stale, failure: FAILURE };
+    let (backup, has_deleted) = download.run(|snapshot| {
+        let backup = PlannedBackup::new(arguments, own, source, secret, snapshot.peek_meta().context(FAILURE)?)?;
+        let written = backup.write(arguments, source, snapshot);
+        let has_deleted = written.with_context(|| format!("cannot write to {}", describe_destination(&backup.file)))?;
+        Ok((backup, has_deleted))
+    })?;
+    let destination = describe_destination(&backup.file);
+    eprintln!("Saved a backup of {} at index {} to {destination}", own.config.datacenter, backup.meta.index);
 
-    let file = arguments.file.clone().unwrap_or_else(|| series.file_at(saved));
-    if arguments.dir.is_some() {
-        create_directory(dir)?;
-    }
-    let destination = describe_destination(&file);
-    write_backup(&file, &content).with_context(|| format!("cannot write to {destination}"))?;
-    eprintln!("Saved a backup of {datacenter} at index {} to {destination}", meta.index);
-
+    let manifest = backup.encryption.as_ref().map(|(manifest, _)| manifest);
+    let mut recorded = source.record(backup.saved, manifest);
     if let Some(keep) = arguments.keep {
-        series.prune(&file, keep).context("failed to delete earlier backups")?;
+        let kept = backup.series.prune(&backup.file, keep).context("failed to delete earlier backups")?;
+        let mut shortfall = None;
+        if has_deleted && kept < keep.get() {
+            eprintln!("The disk has room for only {kept} of the {keep} backups, so older ones were deleted.");
+            shortfall = Some(BackupShortfall { kept, wanted: keep.get() });
+        }
+        recorded = recorded.and_then(|()| source.record_shortfall(shortfall));
     }
-    if let Err(error) = source.record(saved, manifest.as_ref()) {
+    if let Err(error) = recorded {
         eprintln!("The backup is complete, but `tribune status` will not show it: {error:#}");
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Everything about a backup but its snapshot.
+struct PlannedBackup {
+    meta: ArchiveMeta,
+    saved: Timestamp,
+    /// `None` for a plain snapshot.
+    encryption: Option<(BackupManifest, BackupSecret)>,
+    series: BackupSeries,
+    file: PathBuf,
+}
+
+impl PlannedBackup {
+    /// Plans the backup of a snapshot that has begun to arrive.
+    fn new(
+        arguments: &BackupSaveArguments,
+        own: &AgentSelf,
+        source: &BackupSource,
+        secret: Option<BackupSecret>,
+        meta: ArchiveMeta,
+    ) -> anyhow::Result<Self> {
+        let datacenter = own.config.datacenter.as_str();
+        let saved = Timestamp::now();
+        let dir = arguments.dir.as_deref().unwrap_or(Path::new("."));
+        let (series, encryption) = if let Some(secret) = secret {
+            let manifest = BackupManifest {
+                datacenter: DatacenterName::new(datacenter)?,
+                primary_datacenter: DatacenterName::new(own.config.primary_datacenter.as_str())?,
+                domain: setting(own, "DNSDomain")?.trim_matches('.').to_owned(),
+                servers: meta.configuration.servers.iter().map(|server| server.address.clone()).collect(),
+                saved,
+                // It is read after the state was taken, because hosts follow a later CA but reject an earlier one.
+                ca: source.read_ca()?,
+            };
+            (BackupSeries::new(dir, datacenter, &manifest.ca.id, "backup"), Some((manifest, secret)))
+        } else {
+            (BackupSeries::new(dir, datacenter, &own.config.node_id, "snap"), None)
+        };
+        let file = arguments.file.clone().unwrap_or_else(|| series.file_at(saved));
+        Ok(Self { meta, saved, encryption, series, file })
+    }
+
+    /// Writes the backup to its destination. Returns whether earlier ones were deleted to make room.
+    fn write(
+        &self,
+        arguments: &BackupSaveArguments,
+        source: &BackupSource,
+        snapshot: ArrivingSnapshot<'_>,
+    ) -> anyhow::Result<bool> {
+        if self.file == Path::new("-") {
+            let mut output = io::stdout().lock();
+            ensure!(!output.is_terminal(), "it is a terminal; redirect it to a file");
+            self.write_content(snapshot, &mut output)?;
+            return Ok(false);
+        }
+        let is_special = self.file.symlink_metadata().is_ok_and(|found| !found.is_file());
+        ensure!(!is_special, "it is not a regular file; use -dir for a directory, or - for standard output");
+        let file = std::path::absolute(&self.file)?;
+        let dir = file.parent().context("it has no directory")?;
+        if arguments.dir.is_some() {
+            create_directory(dir)?;
+        }
+        let expendable = arguments.keep.is_some().then_some(&self.series);
+        if let Some(series) = expendable {
+            series.delete_abandoned()?;
+        }
+
+        let pending = PendingFile::create(&file, PRIVATE_MODE)?;
+        let reserve = reserve_bytes(dir, source.data_dir(), self.meta.size)?;
+        let mut output = ReserveKeepingWriter::new(pending.file(), dir, reserve, expendable);
+        self.write_content(snapshot, &mut output)?;
+        let has_deleted = output.has_deleted();
+        pending.commit(&[])?;
+        Ok(has_deleted)
+    }
+
+    fn write_content(&self, snapshot: ArrivingSnapshot<'_>, output: &mut dyn Write) -> anyhow::Result<()> {
+        let Some((manifest, secret)) = &self.encryption else {
+            snapshot.copy_verified(output)?;
+            return Ok(output.flush()?);
+        };
+        let mut encrypted = DatacenterBackup::create(output, manifest, secret)?;
+        snapshot.copy_verified(&mut encrypted)?;
+        // Only now can the backup be opened, so one on standard output never passes for whole after a failure.
+        Ok(encrypted.finish()?)
+    }
 }
 
 /// Opens the data directory of an agent, which must be a server on this host.
@@ -130,32 +211,8 @@ fn setting<'a>(own: &'a AgentSelf, name: &str) -> anyhow::Result<&'a str> {
     own.debug_config.get(name).and_then(Value::as_str).with_context(|| format!("the agent does not report its {name}"))
 }
 
-async fn download_snapshot(client: &Client, stale: bool) -> anyhow::Result<Vec<u8>> {
-    let failed = |error| request_failed(FAILURE, &error);
-    let pieces = client.save_snapshot(None, stale).await.map_err(failed)?;
-    let mut pieces = std::pin::pin!(pieces);
-    let mut archive = Vec::new();
-    while let Some(piece) = pieces.next().await {
-        archive.extend_from_slice(&piece.map_err(failed)?);
-        ensure!(archive.len() <= BACKUP_BYTES_MAX, "the snapshot exceeds {BACKUP_BYTES_MAX} bytes");
-    }
-    Ok(archive)
-}
-
 fn describe_destination(file: &Path) -> String {
     if file == Path::new("-") { "standard output".to_owned() } else { file.display().to_string() }
-}
-
-fn write_backup(file: &Path, content: &[u8]) -> anyhow::Result<()> {
-    if file == Path::new("-") {
-        let mut output = io::stdout().lock();
-        ensure!(!output.is_terminal(), "it is a terminal; redirect it to a file");
-        output.write_all(content)?;
-        return Ok(output.flush()?);
-    }
-    let is_special = file.symlink_metadata().is_ok_and(|found| !found.is_file());
-    ensure!(!is_special, "it is not a regular file; use -dir for a directory, or - for standard output");
-    Ok(PendingFile::create(file, PRIVATE_MODE)?.commit(content)?)
 }
 
 #[cfg(test)]

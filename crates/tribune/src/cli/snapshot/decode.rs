@@ -11,10 +11,11 @@ use serde_json::json;
 use serde_json::value::RawValue;
 use tribune_core::state::SnapshotRecord;
 
-use super::{open_archive, single_file};
+use super::single_file;
 use crate::cli::output::{CommandResult, print};
+use crate::cli::saved_state::{BackupSecretFlag, INVALID, SavedFile};
 
-/// Prints each record of a snapshot file as a line of JSON. The output contains the secrets of tokens.
+/// Prints each record of a snapshot or a backup as a line of JSON. The output contains the secrets of tokens.
 ///
 /// Keys have the type KVS and Consul's fields. The other records are internal, and may change between versions.
 #[derive(Debug, clap::Args)]
@@ -22,17 +23,26 @@ pub(in crate::cli) struct SnapshotDecodeArguments {
     /// The file to decode; - for standard input.
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
+    #[command(flatten)]
+    secret: BackupSecretFlag,
 }
 
 pub(super) fn run(arguments: &SnapshotDecodeArguments) -> CommandResult {
-    let archive = open_archive(single_file(&arguments.files)?)?;
-    let contents = tribune_snapshot::read_archive(archive).context("Error verifying snapshot")?;
-    if contents.consul.is_some() {
+    let saved = SavedFile::open(single_file(&arguments.files)?, &arguments.secret)?.into_rereadable()?;
+    // Nothing is printed of a damaged file.
+    let inspection = tribune_snapshot::inspect_archive(saved.read_archive(Some("Verifying"))?).context(INVALID)?;
+    if inspection.conversion.is_some() {
         eprintln!("Only the records that a restore would import are shown. tribune snapshot inspect counts the rest.");
     }
-    for record in &contents.records {
-        print(format_record(record)?)?;
-    }
+
+    let mut printed = Ok(());
+    let mut print_record = |record| {
+        if printed.is_ok() {
+            printed = format_record(&record).and_then(print);
+        }
+    };
+    tribune_snapshot::visit_archive(saved.read_archive(None)?, &mut print_record).context(INVALID)?;
+    printed?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -4,21 +4,22 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use anyhow::Context;
 use serde_json::{Value, json};
 use tribune_core::state::SnapshotRecord;
 use tribune_snapshot::{ArchiveInspection, RecordKindSize};
 
-use super::{load_archive, single_file};
+use super::single_file;
 use crate::cli::conversion::format_conversion;
 use crate::cli::output::{
     CommandResult, OutputFormat, align_columns, replace_controls, row, succeed_with, succeed_with_json,
 };
+use crate::cli::saved_state::{BackupSecretFlag, SavedFile};
 
 /// The numbers and sizes of records, by their kind or key prefix.
 type SizesByName = BTreeMap<String, RecordKindSize>;
 
-/// Verifies a snapshot file and summarizes its contents. For one of Consul, shows what a restore would import and skip.
+/// Verifies a snapshot or a backup, and summarizes its contents. For a snapshot of Consul, shows what a restore would
+/// import and skip.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct SnapshotInspectArguments {
     /// Also shows the number of keys under each prefix, and the bytes of their names and values.
@@ -32,20 +33,20 @@ pub(in crate::cli) struct SnapshotInspectArguments {
     kvfilter: String,
     #[command(flatten)]
     format: OutputFormat,
+    #[command(flatten)]
+    secret: BackupSecretFlag,
     /// The file to inspect; - for standard input.
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
 }
 
 pub(in crate::cli) fn run(arguments: &SnapshotInspectArguments) -> CommandResult {
-    let archive = load_archive(single_file(&arguments.files)?)?;
-    let failure = "Error verifying snapshot";
-    let inspection = tribune_snapshot::inspect_archive(archive.as_slice()).context(failure)?;
+    let saved = SavedFile::open(single_file(&arguments.files)?, &arguments.secret)?;
+    let mut prefixes = SizesByName::new();
+    let inspection = saved.visit(&mut |record| measure_key(&mut prefixes, &record, arguments))?;
     let mut text = format_text(&inspection);
     let mut document = to_json(&inspection);
     if arguments.kvdetails {
-        let contents = tribune_snapshot::read_archive(archive.as_slice()).context(failure)?;
-        let prefixes = measure_keys(&contents.records, arguments);
         text += &format!("\n{}", format_sizes("Key Name", &prefixes));
         document["StatsKV"] = sizes_to_json(&prefixes);
         document["TotalSizeKV"] = total_bytes(&prefixes).into();
@@ -53,19 +54,16 @@ pub(in crate::cli) fn run(arguments: &SnapshotInspectArguments) -> CommandResult
     if arguments.format.is_json() { succeed_with_json(&document) } else { succeed_with(text) }
 }
 
-fn measure_keys(records: &[SnapshotRecord], arguments: &SnapshotInspectArguments) -> SizesByName {
-    let mut prefixes = SizesByName::new();
-    for record in records {
-        let SnapshotRecord::Kv(entry) = record else { continue };
-        let key = entry.value.key.as_str();
-        if key.starts_with(&arguments.kvfilter) {
-            let segments: Vec<&str> = key.split('/').take(arguments.kvdepth).collect();
-            let size = prefixes.entry(segments.join("/")).or_default();
-            size.count += 1;
-            size.bytes += (key.len() + entry.value.value.as_bytes().len()) as u64;
-        }
+/// Adds a record to its prefix, if it is a key that `-kvdetails` counts.
+fn measure_key(prefixes: &mut SizesByName, record: &SnapshotRecord, arguments: &SnapshotInspectArguments) {
+    let SnapshotRecord::Kv(entry) = record else { return };
+    let key = entry.value.key.as_str();
+    if arguments.kvdetails && key.starts_with(&arguments.kvfilter) {
+        let segments: Vec<&str> = key.split('/').take(arguments.kvdepth).collect();
+        let size = prefixes.entry(segments.join("/")).or_default();
+        size.count += 1;
+        size.bytes += (key.len() + entry.value.value.as_bytes().len()) as u64;
     }
-    prefixes
 }
 
 fn format_text(inspection: &ArchiveInspection) -> String {

@@ -8,17 +8,18 @@ use std::process::ExitCode;
 use std::time::SystemTime;
 
 use anyhow::{Context, ensure};
-use futures::StreamExt;
 use tribune_client::agent;
 use tribune_core::State;
 use tribune_snapshot::ArchiveMeta;
 use tribune_snapshot::consul::{ForeignRecords, export_archive};
 
-use super::{open_archive, single_file};
-use crate::cli::connection::{ScopeArguments, block_on};
+use super::download::SnapshotDownload;
+use super::single_file;
+use crate::cli::connection::ScopeArguments;
 use crate::cli::conversion::format_conversion;
 use crate::cli::incomplete::end_incomplete;
-use crate::cli::output::{CommandResult, request_failed, succeed_with};
+use crate::cli::output::{CommandResult, succeed_with};
+use crate::cli::saved_state::{BackupSecretFlag, SavedFile, open_failed};
 
 /// Saves a verified snapshot of a datacenter's state to a file, standard output, a device or a pipe. A file is renamed
 /// into place only after verification.
@@ -64,12 +65,12 @@ fn save(arguments: &SnapshotSaveArguments) -> CommandResult {
     if fs::symlink_metadata(file).is_ok_and(|found| !found.is_file()) {
         return save_to(arguments, || {
             let opened = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(file);
-            opened.map_err(|error| super::open_failed(file, &error))
+            opened.map_err(|error| open_failed(file, &error))
         });
     }
 
     let unverified = file.with_added_extension("unverified");
-    let saved = download_snapshot(arguments, &unverified).and_then(|()| verify_snapshot(&unverified));
+    let saved = download_snapshot(arguments, &unverified);
     let meta = saved.inspect_err(|_| {
         // Remove the unverified file on a best-effort basis.
         let _ = fs::remove_file(&unverified);
@@ -108,7 +109,7 @@ fn saved_message(meta: &ArchiveMeta) -> String {
 fn save_to<W: Write>(arguments: &SnapshotSaveArguments, open: impl FnOnce() -> anyhow::Result<W>) -> CommandResult {
     let dir = std::env::temp_dir();
     let passing = dir.join(format!("tribune-snapshot-{}.unverified", uuid::Uuid::new_v4()));
-    let saved = download_snapshot(arguments, &passing).and_then(|()| verify_snapshot(&passing)).and_then(|meta| {
+    let saved = download_snapshot(arguments, &passing).and_then(|meta| {
         let mut target = open()?;
         let copied = io::copy(&mut File::open(&passing)?, &mut target);
         copied.and_then(|_| target.flush()).context("Error writing snapshot")?;
@@ -120,30 +121,31 @@ fn save_to<W: Write>(arguments: &SnapshotSaveArguments, open: impl FnOnce() -> a
     Ok(ExitCode::SUCCESS)
 }
 
-fn download_snapshot(arguments: &SnapshotSaveArguments, unverified: &Path) -> anyhow::Result<()> {
+/// Writes a snapshot to a file and verifies it.
+fn download_snapshot(arguments: &SnapshotSaveArguments, unverified: &Path) -> anyhow::Result<ArchiveMeta> {
     let scope = &arguments.scope;
+    let failure = "Error saving snapshot";
     let client = scope.connection.build_client()?;
-    let failed = |error| request_failed("Error saving snapshot", &error);
-    block_on(async {
-        let pieces = client.save_snapshot(scope.datacenter(), scope.stale).await.map_err(failed)?;
-        let mut pieces = std::pin::pin!(pieces);
+    let download = SnapshotDownload { client, datacenter: scope.datacenter(), stale: scope.stale, failure };
+    let (file, mut meta) = download.run(|snapshot| {
         // Snapshots contain secrets, so only the owner may read the file.
-        let mut options = OpenOptions::new();
-        let opened = options.write(true).create(true).truncate(true).mode(0o600).open(unverified);
+        let opened = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(unverified);
         let mut file = opened.context("Error creating unverified snapshot file")?;
-        while let Some(piece) = pieces.next().await {
-            file.write_all(&piece.map_err(failed)?).context("Error writing unverified snapshot file")?;
-        }
-        if arguments.format == "consul" {
-            let datacenter = match scope.datacenter().filter(|name| !name.is_empty()) {
-                Some(name) => name.to_lowercase(),
-                None => client.query(&agent::info()).await.map_err(failed)?.value.config.datacenter,
-            };
-            convert_for_consul(unverified, &datacenter, arguments.keep_from.as_deref())
-                .context("Error converting snapshot")?;
-        }
-        file.sync_all().context("Error writing unverified snapshot file")
-    })
+        let meta = snapshot.copy_verified(&mut file).context(failure)?;
+        Ok((file, meta))
+    })?;
+
+    if arguments.format == "consul" {
+        let datacenter = match scope.datacenter().filter(|name| !name.is_empty()) {
+            Some(name) => name.to_lowercase(),
+            None => scope.connection.query(failure, agent::info())?.config.datacenter,
+        };
+        convert_for_consul(unverified, &datacenter, arguments.keep_from.as_deref())
+            .context("Error converting snapshot")?;
+        meta = verify_snapshot(unverified)?;
+    }
+    file.sync_all().context("Error writing unverified snapshot file")?;
+    Ok(meta)
 }
 
 /// Rewrites a downloaded archive in Consul's format, unless it came from Consul through a proxy.
@@ -167,6 +169,7 @@ fn convert_for_consul(file: &Path, datacenter: &str, keep_from: Option<&Path>) -
 
 /// Reads what Tribune did not import from an archive of Consul.
 fn read_foreign_records(file: &Path, datacenter: &str) -> anyhow::Result<ForeignRecords> {
+    let open_archive = |file| SavedFile::open(file, &BackupSecretFlag::default())?.into_archive();
     let contents = tribune_snapshot::read_archive(open_archive(file)?).context("-keep-from")?;
     let origin = contents.consul.context("-keep-from needs a snapshot that Consul saved, but this one is Tribune's")?;
     ensure!(
