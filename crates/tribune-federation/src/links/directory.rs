@@ -222,6 +222,22 @@ impl DatacenterDirectory {
         }
     }
 
+    /// Returns the entry that [`Self::claim`] would store, if it accepts a cluster that is new under its name.
+    pub(super) fn preview_newcomer(&self, claimed: &DatacenterEntry, time: Timestamp) -> Option<DatacenterEntry> {
+        let name = &claimed.name;
+        let cluster = claimed.cluster.as_ref()?;
+        if *name == self.own || name.as_str() == ALL_DATACENTERS {
+            return None;
+        }
+        let mut entry = self.get(name).cloned().unwrap_or_else(|| DatacenterEntry::new(name.clone()));
+        if entry.cluster.as_ref().is_some_and(|owner| owner.base() == cluster.base()) {
+            return None;
+        }
+        entry.claim(claimed, time).ok()?;
+        entry.servers.retain(|_, server| self.address_rejection(server.address).is_none());
+        entry.is_member().then_some(entry)
+    }
+
     fn rejection(&self, reason: String, conflict: Option<NameConflict>) -> Box<LinkRejection> {
         let servers = self.own_entry().map(DatacenterEntry::addresses).unwrap_or_default();
         Box::new(LinkRejection { reason, conflict, servers })

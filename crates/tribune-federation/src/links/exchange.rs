@@ -80,7 +80,12 @@ impl Links {
         }
 
         match response {
-            LinkResponse::Update(update) => self.apply_update(to, cursor, &update, sent),
+            LinkResponse::Update(update) => {
+                if let Some(claimed) = update.claim_of(&to.datacenter) {
+                    Box::pin(self.record_newcomer(claimed)).await;
+                }
+                self.apply_update(to, cursor, &update, sent)
+            }
             LinkResponse::UnknownCaller => Err(CallError::Refused("the directory is full".to_owned()).into()),
             LinkResponse::Withdrawn(mut reason) => {
                 reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));

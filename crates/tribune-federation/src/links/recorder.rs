@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::RwLockReadGuard;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tribune_core::federation::{
     ClusterId, DatacenterEntry, DatacenterIdentity, DatacenterTrust, FederationChange, NameConflict,
 };
@@ -24,6 +24,8 @@ const LEADER_DELAY: Duration = Duration::from_millis(50);
 const FOLLOWER_DELAY: Duration = Duration::from_millis(400);
 /// Delay after a failed proposal, for example without a quorum.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Maximum time for which the first call of a link waits for the log. The peer gives up after three seconds of silence.
+const NEWCOMER_WAIT: Duration = Duration::from_millis(1500);
 /// Minimum time between recording the drains of untrusted datacenters. Each one wakes all lookups that can fail over.
 const UNTRUSTED_DRAIN_PAUSE: Duration = Duration::from_secs(10);
 /// Maximum number of entries in one proposal, which keeps it far below the size limit of the log.
@@ -108,6 +110,38 @@ impl Links {
         tracing::debug!(rebuild = %conflict.owner, ?outcome, "reclaiming the name because the last restore was here");
     }
 
+    /// Records a datacenter that presents itself for the first time, before its link can be used. A backup has only the
+    /// log, and servers that are restored at new addresses reach no datacenter that it lacks.
+    ///
+    /// Without a quorum the link works nevertheless, and [`Links::record_changes`] records the datacenter later.
+    pub(super) async fn record_newcomer(&self, claimed: &DatacenterEntry) {
+        let changes = self.changes_for_newcomer(claimed);
+        if changes.is_empty() {
+            return;
+        }
+        let recording = async {
+            for change in changes {
+                self.0.log.record(change).await?;
+            }
+            Ok::<_, CallError>(())
+        };
+        let outcome = timeout(NEWCOMER_WAIT, recording).await;
+        tracing::debug!(dc = %claimed.name, ?outcome, "recording a new datacenter before its link is used");
+    }
+
+    fn changes_for_newcomer(&self, claimed: &DatacenterEntry) -> Vec<FederationChange> {
+        let Some(state) = self.state() else { return Vec::new() };
+        let table = self.0.table.read();
+        let newcomer = table.directory.preview_newcomer(claimed, tribune_clock::now().into());
+        let (Some(newcomer), Some(own)) = (newcomer, table.directory.own_entry()) else { return Vec::new() };
+
+        let mut changes = Vec::new();
+        changes.extend(unrecorded_identity(&state, &table));
+        changes.extend(unrecorded_restrictions(&state, &table));
+        changes.push(FederationChange::Merge(vec![own.clone(), newcomer]));
+        changes
+    }
+
     /// Proposes what the log lacks.
     pub(super) async fn record_changes(&self) {
         let mut changes = self.changes();
@@ -136,14 +170,11 @@ impl Links {
         let table = self.0.table.read();
         let is_federated = table.directory.entries_after(0).any(|entry| entry.name != *own);
         if is_federated && state.federation().identity(own).is_none() {
-            let cluster = table.directory.identity()?.clone();
-            return Some(FederationChange::Identify(DatacenterIdentity { datacenter: own.clone(), cluster }));
+            return unrecorded_identity(&state, &table);
         }
-        let mut restrictions = state.federation().restrictions().clone();
-        restrictions.merge(&table.restrictions);
-        if restrictions != *state.federation().restrictions() {
-            // These come first, so that the log never has a datacenter without its restriction.
-            return Some(FederationChange::MergeRestrictions(restrictions));
+        // These come first, so that the log never has a datacenter without its restriction.
+        if let Some(change) = unrecorded_restrictions(&state, &table) {
+            return Some(change);
         }
         let is_untrusted_drain = |entry: &DatacenterEntry| {
             !entry.is_removed
@@ -158,4 +189,20 @@ impl Links {
         }
         (!entries.is_empty()).then_some(FederationChange::Merge(entries))
     }
+}
+
+fn unrecorded_identity(state: &State, table: &LinkTable) -> Option<FederationChange> {
+    let datacenter = table.directory.own.clone();
+    if state.federation().identity(&datacenter).is_some() {
+        return None;
+    }
+    let cluster = table.directory.identity()?.clone();
+    Some(FederationChange::Identify(DatacenterIdentity { datacenter, cluster }))
+}
+
+fn unrecorded_restrictions(state: &State, table: &LinkTable) -> Option<FederationChange> {
+    let recorded = state.federation().restrictions();
+    let mut restrictions = recorded.clone();
+    restrictions.merge(&table.restrictions);
+    (restrictions != *recorded).then_some(FederationChange::MergeRestrictions(restrictions))
 }

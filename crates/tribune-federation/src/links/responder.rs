@@ -31,6 +31,7 @@ impl Links {
                     format!("the caller's description does not match its certificate for {from}, or is too large");
                 return Err(ForwardError::refused(StatusCode::FORBIDDEN, text));
             }
+            Box::pin(self.record_newcomer(own)).await;
             if let Err(rejection) =
                 self.update(|table| table.directory.claim(own, Instant::now(), tribune_clock::now().into()))
             {

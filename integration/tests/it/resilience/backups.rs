@@ -1,10 +1,8 @@
 //! Datacenters that lose all their servers, and are rebuilt from one backup and its secret.
 
 use std::fs;
-use std::io::Read as _;
 
 use anyhow::{Result, ensure};
-use flate2::read::GzDecoder;
 use serde_json::json;
 use tribune_integration::agent::{Agent, contains};
 use tribune_integration::machine::{AGENT_FILE, CA_FILE, Machine, succeeded, tribune};
@@ -177,7 +175,7 @@ fn hosts_and_sites_use_only_the_rebuild_when_a_lost_server_returns() {
     let writers = [(client.with_token(&token), "/v1/kv/local"), (dc2.with_token(&token), "/v1/kv/remote?dc=dc1")];
     let write = || writers.iter().try_for_each(|(agent, target)| agent.ok("PUT", target, &json!(1)).map(drop));
     wait("both write", write);
-    save_knowing(&lost, &dc2);
+    save(&lost);
     lost.kill();
     late.kill();
 
@@ -292,19 +290,6 @@ fn backup_secret(server: &Machine) -> String {
 pub(crate) fn save(server: &Machine) {
     step("save a backup", || server.run(&format!("backup save {}", server.path("backup").display())));
     fs::write(server.path("secret"), backup_secret(server)).unwrap();
-}
-
-/// Saves a backup from which a restored server can call `remote`, a server of another datacenter.
-pub(crate) fn save_knowing(server: &Machine, remote: &Machine) {
-    // A link works a moment before the log has its server, and a backup has only the log. The server's name would prove
-    // nothing, because the certificate of its CA has that since the invitation.
-    wait("the log has the address of the remote server", || {
-        let mut state = Vec::new();
-        GzDecoder::new(&server.operator().get("/v1/snapshot")?.body[..]).read_to_end(&mut state)?;
-        ensure!(String::from_utf8_lossy(&state).contains(&remote.wan().to_string()), "the snapshot lacks it");
-        Ok(())
-    });
-    save(server);
 }
 
 pub(crate) fn restore(host: &Machine, saved: &Machine, flags: &str) -> Result<String> {

@@ -11,7 +11,7 @@ use tribune_integration::machine::{Machine, succeeded, tribune};
 use tribune_integration::step::{hold, step, wait};
 use tribune_integration::{BlockedPort, ShiftedClock};
 
-use super::backups::{restore, save_knowing};
+use super::backups::{restore, save};
 
 #[test]
 #[ignore = "needs root; run .ci/suite resilience"]
@@ -28,12 +28,12 @@ fn a_running_site_is_not_restored_behind_a_firewall() {
     let before = spare.files();
     // Commands connect from this address, and agents from their own.
     let block = |port| step("block the port", || BlockedPort::new(&[Ipv4Addr::LOCALHOST], &[port]));
-    for (site, remote) in [(&primary, &secondary), (&secondary, &primary), (&restricted, &primary)] {
+    for site in [&primary, &secondary, &restricted] {
         let is_refused = |reason: &str| {
             let error = restore(&spare, site, "").unwrap_err().to_string();
             assert!(error.contains(reason) && spare.files() == before, "{}: {error}", site.name);
         };
-        save_knowing(site, remote);
+        save(site);
         let _rpc = block(site.rpc());
         is_refused(&format!("still responds at {}", site.wan()));
         let _wan = block(site.wan());
@@ -58,7 +58,7 @@ fn a_primary_and_a_secondary_win_their_names_back_from_forced_copies() {
         let newer = format!("/v1/kv/newer?dc={name}");
         wait("the sites are linked", || observer.get(&format!("/v1/kv/ready?dc={name}")).map(drop));
         wait("in both directions", || local.get("/v1/kv/ready?dc=dc3").map(drop));
-        save_knowing(original, &dc3);
+        save(original);
         step("write newer data", || local.ok("PUT", "/v1/kv/newer", &json!(1)));
         let mut copy = Machine::new("spare");
         let refusal = restore(&copy, original, "").unwrap_err().to_string();
@@ -105,7 +105,7 @@ fn the_manual_has_a_way_back_from_a_copy_whose_clock_was_ahead() {
         let newer = format!("/v1/kv/newer?dc={name}");
         wait("the sites are linked", || observer.get(&format!("/v1/kv/ready?dc={name}")).map(drop));
         wait("in both directions", || local.get("/v1/kv/ready?dc=dc3").map(drop));
-        save_knowing(original, &dc3);
+        save(original);
         step("write newer data", || local.ok("PUT", "/v1/kv/newer", &json!(1)));
         let mut copy = Machine::new("spare");
         let [backup, secret] = ["backup", "secret"].map(|file| original.path(file).display().to_string());
@@ -136,7 +136,7 @@ fn a_link_notices_that_the_former_owner_responds_at_the_address_of_the_rebuild()
     let observer = dc2.with_token(&original.management_token());
     wait("the sites are linked", || observer.get("/v1/kv/ready?dc=dc1").map(drop));
     wait("in both directions", || original.operator().get("/v1/kv/ready?dc=dc2").map(drop));
-    save_knowing(&original, &dc2);
+    save(&original);
 
     // The operator has copied a configuration that names the site's public address.
     let public = json!({"advertise_addr_wan": original.address});
@@ -158,7 +158,7 @@ fn a_rebuild_at_a_lost_address_is_not_listed_among_the_former_servers() {
     let readers = [(client.with_token(&token), "/v1/kv/newer"), (dc2.with_token(&token), "/v1/kv/newer?dc=dc1")];
     wait("all servers vote", || first.has_voters(3));
     wait("the sites are linked", || first.operator().get("/v1/kv/ready?dc=dc2").map(drop));
-    save_knowing(&first, &dc2);
+    save(&first);
     step("write newer data", || first.operator().ok("PUT", "/v1/kv/newer", &json!(1)));
     for server in [&mut first, &mut second, &mut third] {
         server.kill();
