@@ -24,6 +24,7 @@ pub(crate) mod node_lease;
 pub(crate) mod operator;
 pub(crate) mod peering;
 pub(crate) mod query;
+mod restore_in_federation;
 pub(crate) mod servers;
 pub(crate) mod session;
 pub(crate) mod snapshot;

@@ -22,6 +22,7 @@ mod replaced_state;
 mod request_memory;
 mod restarts;
 mod restored_server;
+mod restored_sites;
 mod returning_quorum;
 mod server_findings;
 mod short_lives;

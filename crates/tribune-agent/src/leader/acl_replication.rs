@@ -18,13 +18,13 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use futures::future::BoxFuture;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use tribune_core::acl::{AclBatch, AclChange, AclReplicationStatus, TokenSecret};
 use tribune_core::federation::{ClusterId, FederationChange};
 use tribune_core::state::{AclCopier, AclStamp, AclTable, InvalidAclDelta};
-use tribune_core::{Authority, Backoff, CallError, Command, CommandOutcome, DatacenterName, Index, State};
+use tribune_core::{Authority, Backoff, CallError, Command, CommandOutcome, DatacenterName, Index, State, Topic};
 use tribune_federation::{AclCopyRequest, AclUpdate, AdmissionWriter, Forwarder, WanTopology};
 use tribune_raft::{RaftRole, Replica};
 use tribune_rpc::CallRequest as _;
@@ -42,7 +42,7 @@ const QUERY_WAIT_MIN: Duration = Duration::from_secs(10);
 /// Time beyond the wait of a call after which replication is reported as stalled.
 const STALL_AFTER: Duration = Duration::from_secs(10);
 
-/// Interval between checks whether the local data has diverged, for example through a restore. They cause no traffic.
+/// Maximum time between checks whether the local data has diverged. They cause no traffic, and a restore causes one.
 const DIVERGENCE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Minimum time between updates that no write is waiting for. More frequent changes are batched.
@@ -178,11 +178,14 @@ impl ReplicationRun<'_> {
 
     async fn wait_for_divergence(&self, synced: &AclStamp) {
         loop {
-            sleep(DIVERGENCE_CHECK_INTERVAL).await;
+            sleep(UPDATE_INTERVAL_MIN).await;
             let state = self.replica.state();
             if is_former_primary(state.acl()) || state.acl_stamp_as_secondary() != *synced {
                 return;
             }
+            let seen = state.index_of(&Topic::GlobalAcl);
+            drop(state);
+            self.replica.changed(&Topic::GlobalAcl, seen, Instant::now() + DIVERGENCE_CHECK_INTERVAL).await;
         }
     }
 

@@ -200,15 +200,24 @@ impl State {
     /// Returns the ID that the datacenter `own` presents to others. `log` is its Raft cluster, once it has one.
     ///
     /// The original cluster presents no number, as in earlier versions, until its own entry says that it needs one to
-    /// win its name back from a rebuild.
+    /// win its name back from a rebuild. A cluster that has a number keeps it on the same terms. A new one for each
+    /// restored snapshot would have the others refuse its requests until they have learned of it.
     pub fn presented_identity(&self, own: &DatacenterName, log: Option<ClusterId>) -> Option<ClusterId> {
-        let described = self.federation.datacenter(own).and_then(|entry| entry.cluster.as_ref());
-        match (self.federation.identity(own), log) {
-            (Some(recorded), Some(log)) if *recorded != log || described.is_some_and(|id| id.supersedes(recorded)) => {
-                Some(recorded.with_rebuild(self.rebuild_number(&log)))
+        let Some(recorded) = self.federation.identity(own) else { return log };
+        let Some(log) = log else { return Some(recorded.clone()) };
+
+        if let Some(entry) = self.federation.datacenter(own)
+            && let Some(described) = &entry.cluster
+            && described.supersedes(recorded)
+        {
+            // After a rebuild or a quorum recovery, the entry still describes the previous Raft cluster.
+            if entry.current_servers().any(|(_, server)| server.log_id.as_ref() == Some(&log)) {
+                return Some(described.clone());
             }
-            (recorded, log) => recorded.cloned().or(log),
+        } else if *recorded == log {
+            return Some(log);
         }
+        Some(recorded.with_rebuild(self.rebuild_number(&log)))
     }
 
     /// Returns the version of the ACLs in this state, which must be that of the primary.
@@ -419,6 +428,24 @@ mod tests {
         rebuilt.merge_entry(&removed);
         assert!(awaited(&rebuilt).is_empty());
         assert_eq!(restore(federated(&["own", "a", "b"]), &rebuilt).datacenters, rebuilt.datacenters);
+    }
+
+    #[test]
+    fn a_rebuilt_datacenter_keeps_its_number_until_its_raft_cluster_changes() {
+        let own = identity("own").datacenter;
+        let presented = |state: &State, log: &str| state.presented_identity(&own, Some(ClusterId(log.into()))).unwrap();
+        let mut state = State { federation: federated(&["own", "other"]), ..State::default() };
+        state.restored.seconds = 100;
+        assert_eq!(presented(&state, "own").0, "own");
+        assert_eq!(presented(&state, "rebuilt").0, "own.100");
+
+        let mut announced = DatacenterEntry { cluster: Some(presented(&state, "rebuilt")), ..member("own") };
+        announced.servers.values_mut().for_each(|server| server.log_id = Some(ClusterId("rebuilt".into())));
+        state.federation.merge_entry(&announced);
+        state.restored.seconds = 200;
+        assert_eq!(presented(&state, "rebuilt").0, "own.100", "a restored snapshot changes nothing");
+        assert_eq!(presented(&state, "rebuilt.1").0, "own.201", "a quorum recovery does");
+        assert_eq!(presented(&state, "rebuilt-again").0, "own.200");
     }
 
     #[test]

@@ -19,6 +19,7 @@ use tribune_raft::StateBackup;
 use tribune_snapshot::consul::ConsulOrigin;
 use tribune_snapshot::{ArchiveContents, ArchiveMeta, ArchiveServer};
 
+use super::restore_in_federation::keep_standing_in_federation;
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::middleware::body_limit::drain_refused_body;
@@ -136,7 +137,9 @@ async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, mut 
     // It would otherwise stay in memory beside the new state and the running one.
     drop(state);
     // The steps above take long for a large state, and more locks may have been acquired since.
-    context.dc.replica.confirmed_state().await?.delay_freed_locks(&mut records);
+    let latest = context.dc.replica.confirmed_state().await?;
+    latest.delay_freed_locks(&mut records);
+    keep_standing_in_federation(&context, &latest, &mut records).await;
     context.dc.replica.admin().restore_state_by(Some(context.author()), records).await?;
     Ok(())
 }

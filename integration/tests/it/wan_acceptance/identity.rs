@@ -61,7 +61,7 @@ fn another_cluster_gets_a_name_only_by_admission_or_from_its_snapshot() {
     let rebuilt_id = own_id(&owner);
     wait("the rebuilt cluster is rejected", || hub.reports(&[&owner_id, &rebuilt_id]));
     hold("its empty catalog is never served", 3, || hub.fails("GET", WEB, 500, ""));
-    step("restore the snapshot", || restore(&owner, "/v1/snapshot", snapshot));
+    step("restore the snapshot", || restore(&owner, "/v1/snapshot", snapshot.clone()));
     wait("it is accepted without an admission", || hub.finds(WEB, &["10.1.0.1"]).and_then(|_| owner.reaches("hub")));
     assert!(own_id(&owner).starts_with(&format!("{owner_id}.")), "it is a rebuild of its old identity");
 
@@ -74,6 +74,10 @@ fn another_cluster_gets_a_name_only_by_admission_or_from_its_snapshot() {
     step("admit it", || hub.run("federation add twin"));
     wait("it serves the name", || hub.resolves("web.service.twin", &["10.3.0.1"]).and_then(|()| owner.reaches("hub")));
     step("it owns the name", || hub.shows("twin", "ClusterID", &rebuilt_id));
+
+    step("restore the snapshot of the lost cluster", || restore(&owner, "/v1/snapshot", snapshot));
+    hold("no request is refused", 2, || owner.reaches("hub").and_then(|()| hub.reaches("twin")));
+    assert_eq!(own_id(&owner), rebuilt_id, "the federation has accepted this ID");
 }
 
 #[test]

@@ -21,7 +21,7 @@ use crate::acl::{AclBatch, AclCheckpoint, AclCursor, AclId, AclJournalEntry, Acl
 use crate::federation::{AclVersion, FederationChange};
 use crate::ids::{DatacenterName, Index};
 use crate::state::catalog::StateChange;
-use crate::state::{State, Topic};
+use crate::state::{SnapshotRecord, State, Topic};
 
 /// Maximum size of the objects in one proposal, unless a single one is larger. It is far below the proposal limit, so
 /// that other writes are not delayed.
@@ -88,6 +88,38 @@ impl State {
             AclDeltaQuery::Page(first) => acl.page(first.clone(), bytes_max),
         };
         AclDelta { version: self.acl_version_as_primary(own), checksum: acl.checksum, objects, extent }
+    }
+
+    /// Replaces the global ACL objects in `records`, which this secondary is about to restore, with its own. Replication
+    /// would bring them back, but until then newer tokens would be refused and deleted ones accepted.
+    ///
+    /// Changes nothing before the first replication, or if replication would not overwrite the archived objects.
+    pub fn keep_replicated_acls(&self, records: &mut Vec<SnapshotRecord>) {
+        let (Some(origin), Some(version)) = (self.federation.acl_origin(), self.federation.acl_version()) else {
+            return;
+        };
+        let mut archived_origin = None;
+        let mut was_bootstrapped = false;
+        for record in records.iter() {
+            if let SnapshotRecord::AclOrigin(archived) = record {
+                archived_origin = Some(archived);
+            }
+            was_bootstrapped |= matches!(record, SnapshotRecord::AclBootstrapped(_));
+        }
+        let is_related = match archived_origin {
+            Some(archived) => archived == origin,
+            None => !was_bootstrapped,
+        };
+        if !is_related {
+            return;
+        }
+
+        records.retain(|record| !is_replicated(record));
+        let objects = self.acl.objects().filter(|object| object.value.is_global());
+        records.extend(objects.map(|object| SnapshotRecord::Acl(Box::new(object.clone()))));
+        records.push(SnapshotRecord::AclOrigin(origin.clone()));
+        records.push(SnapshotRecord::AclVersion(Box::new(version.clone())));
+        records.extend(self.acl.partial_version.clone().map(Box::new).map(SnapshotRecord::AclPartialVersion));
     }
 }
 
@@ -168,6 +200,17 @@ impl AclCopier {
         }
         Ok(packer.batches)
     }
+}
+
+/// Returns whether a secondary has this record from the primary.
+fn is_replicated(record: &SnapshotRecord) -> bool {
+    if let SnapshotRecord::Acl(object) = record {
+        return object.value.is_global();
+    }
+    matches!(
+        record,
+        SnapshotRecord::AclOrigin(_) | SnapshotRecord::AclVersion(_) | SnapshotRecord::AclPartialVersion(_)
+    )
 }
 
 /// Divides writes into batches of limited size.

@@ -5,6 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::acl::{AclChange, AclToken};
+use crate::federation::ClusterId;
 use crate::state::acl::test_site::{AclTestSite, any_change, dc, global_token, id, policy, token};
 use crate::time::Timestamp;
 
@@ -158,4 +159,31 @@ fn invalid_deltas_are_rejected() {
     ] {
         assert_eq!(AclCopier::default().accept(delta, &secondary.0), Err(InvalidAclDelta));
     }
+}
+
+#[test]
+fn a_restore_in_a_secondary_keeps_replicated_acls_of_the_same_origin() {
+    let set_origin = |site: &mut AclTestSite, origin: &str| {
+        site.0.federation.acl_origin = Some(ClusterId(origin.into()));
+    };
+    let restored = |running: &AclTestSite, saved: &AclTestSite| {
+        let mut records = saved.0.records().collect();
+        running.0.keep_replicated_acls(&mut records);
+        AclTestSite(State::from_records(records).unwrap())
+    };
+    let (mut primary, mut secondary) = synced_pair();
+    set_origin(&mut secondary, "primary");
+    let mut saved = AclTestSite(secondary.0.clone());
+    saved.put([AclObject::Token(AclToken { is_local: true, ..token(40, 1) })]);
+    primary.put([global_token(30, 1)]);
+    primary.change(AclChange::Remove(vec![AclKey::Token(id(0))]));
+    secondary.sync(&primary);
+
+    let kept = restored(&secondary, &saved);
+    assert_eq!(global_objects(&kept), global_objects(&primary));
+    assert_eq!(kept.0.acl_stamp_as_secondary(), primary.stamp_as_primary());
+    assert!(kept.0.acl.token(&id(40)).is_some(), "local tokens are restored");
+
+    set_origin(&mut saved, "lost primary");
+    assert_eq!(global_objects(&restored(&secondary, &saved)), global_objects(&saved));
 }
