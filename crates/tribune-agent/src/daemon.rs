@@ -133,6 +133,7 @@ impl Daemon {
                 advertised: &bound.advertised,
                 data_dir: data_dir.as_ref(),
                 probe_credentials: &security.probe_credentials,
+                is_rehearsal: security.is_rehearsal(),
                 request_runtime: &request_runtime,
             };
             let (lan, lan_tasks) = start_lan_pool(&context, &security, gossip).await?;
@@ -428,7 +429,7 @@ impl Daemon {
             .with_client_observer(server.client_observer());
         if let Some(federation) = &federation {
             federation.spawn_tasks(server.local.clone(), &mut self.tasks, &self.stop_leading);
-            if rpc_service.has_access_control() {
+            if rpc_service.has_access_control() && !federation.is_rehearsal {
                 let replica = server.replica.clone();
                 let tokens = self.node.parts.tokens.clone();
                 let token = Arc::new(move || tokens.load().get(AgentTokenPurpose::Replication).cloned());

@@ -41,7 +41,7 @@ use tribune_rpc::ForwardingConfig;
 use tribune_takeover::{ConsulAclReader, ConsulDatacenters, LinkReadiness, WanGate};
 
 use crate::data_dir::FEDERATION_DIR;
-use crate::identity::hosts::enrollment_service::EnrollmentService;
+use crate::identity::hosts::enrollment_service::{EnrollmentService, REHEARSAL_NEVER_FEDERATES};
 use crate::identity::security::NodeSecurity;
 use crate::leader::{
     AclReplicator, ConsulAclSource, ReplicationToken, SharedReplicationStatus, watch_datacenter_links,
@@ -77,6 +77,8 @@ pub(crate) struct Federation {
     pub(crate) acl_replication: SharedReplicationStatus,
     /// The runtime that serves requests from clients and other datacenters.
     pub(crate) request_runtime: Handle,
+    /// Whether this is a rehearsal copy, whose gate stays closed.
+    pub(crate) is_rehearsal: bool,
     describer: Arc<ServerDescriber>,
     gate: WanGate,
     /// The datacenters in `takeover.datacenter`, which need no link while they run Consul.
@@ -109,7 +111,10 @@ impl Federation {
         let client = security.wan_client(tls.clone(), true).with_proxies(proxies.clone());
         let unverified = security.wan_client(tls.clone(), false);
         let transport = TwoWayTransport::new(client.clone());
-        let gate = WanGate::new(own.clone(), replica.clone(), settings.takeover.agent.is_some());
+        let mut gate = WanGate::new(own.clone(), replica.clone(), settings.takeover.agent.is_some());
+        if context.is_rehearsal {
+            gate = gate.isolated(REHEARSAL_NEVER_FEDERATES);
+        }
         let transports = LinkTransports {
             requests: gate.guard(transport.clone()),
             direct: gate.guard(client.clone()),
@@ -144,6 +149,7 @@ impl Federation {
             mirror,
             acl_replication: SharedReplicationStatus::new(settings.primary_datacenter.clone()),
             request_runtime: context.request_runtime.clone(),
+            is_rehearsal: context.is_rehearsal,
             describer,
             gate,
             consul_datacenters: settings.takeover.datacenters.keys().cloned().collect(),

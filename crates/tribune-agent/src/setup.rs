@@ -27,6 +27,7 @@ pub use crate::config::reset_advice::CONFIG_DIR;
 pub use crate::identity::hosts::port_check::own_addresses;
 pub use crate::identity::hosts::redemption::RedemptionError;
 pub use host::restore::RebuildMode;
+pub use host::running_inviter::RunningInviter;
 pub use host::{HostOutcome, HostSetup};
 pub use host_files::{CA_CERTIFICATE_FILE, FileOwner, MANAGEMENT_TOKEN_FILE};
 pub use installed_host::InstalledHost;
@@ -55,6 +56,7 @@ pub fn awaited_enrollment(sources: &ConfigSources) -> Option<(HostSetup, Invitat
         is_unattended: true,
         follows_other_primary: false,
         is_linked_to_inviter: false,
+        running_inviter: None,
     };
     Some((setup, code))
 }

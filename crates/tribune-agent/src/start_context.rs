@@ -15,6 +15,8 @@ pub(crate) struct StartContext<'a> {
     pub(crate) data_dir: Option<&'a DataDir>,
     /// The trusted CAs and the client certificate for health checks.
     pub(crate) probe_credentials: &'a ProbeCredentials,
+    /// Whether this is a server of a rehearsal copy.
+    pub(crate) is_rehearsal: bool,
     /// The runtime that serves client requests.
     pub(crate) request_runtime: &'a Handle,
 }

@@ -1,6 +1,7 @@
 //! The datacenters of the federation: `/v1/tribune/datacenters` and `/v1/tribune/restrictions`.
 
 use http::Method;
+use serde::Deserialize;
 pub use tribune_api::federation::{
     AddDatacenterOutcomeBody, DatacenterBody, DatacenterDetails, DatacenterState, FederationBody,
 };
@@ -10,6 +11,27 @@ use crate::api_query::ApiQuery;
 use crate::client::Client;
 use crate::error::Error;
 use crate::request::ApiRequest;
+
+/// The roots of a datacenter's CA.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct DatacenterRoots {
+    /// The current roots.
+    pub roots: Vec<DatacenterRoot>,
+}
+
+/// One root of a datacenter's CA.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct DatacenterRoot {
+    /// The certificate, as PEM.
+    pub root_cert: String,
+}
+
+/// Reads the roots of the built-in CA. With an external PKI, they are those of `auto_encrypt`, or a placeholder.
+pub fn ca_roots() -> ApiQuery<DatacenterRoots> {
+    ApiQuery::new(ApiRequest::get(&["connect", "ca", "roots"]))
+}
 
 /// Reads the state of each datacenter and the problems of the federation. Details require `operator:read`.
 pub fn status() -> ApiQuery<FederationBody> {

@@ -71,7 +71,7 @@ pub use tls::ca;
 pub use tls::ca_history::{CaHistory, CaVersion};
 pub use tls::certificates::{CertificateBundle, TlsCredentials, TlsError, TlsFiles, TlsVersion};
 pub use tls::datacenter_rules::{DatacenterRules, HostRole, names_host};
-pub use tls::federation_trust::{authorities_hash, authorities_to_pem};
+pub use tls::federation_trust::{authorities_from_pem, authorities_hash, authorities_to_pem};
 pub use tls::host_key::HostKey;
 pub use tls::host_records::HostRecords;
 pub use tls::identity::{PeerIdentity, PeerRole};

@@ -30,6 +30,8 @@ pub struct WanGate {
     own: DatacenterName,
     replica: Replica,
     is_proxy: bool,
+    /// Why this server never connects to another datacenter.
+    isolation: Option<&'static str>,
 }
 
 /// A transport that sends nothing while the gate is closed.
@@ -42,17 +44,26 @@ impl WanGate {
     /// Creates the gate of a server in `own`. `is_proxy` says that it has `takeover.http`, which closes the gate even
     /// before the log has a record of the migration.
     pub fn new(own: DatacenterName, replica: Replica, is_proxy: bool) -> Self {
-        Self { own, replica, is_proxy }
+        Self { own, replica, is_proxy, isolation: None }
+    }
+
+    /// Returns a gate that never lets anything out, whoever is in charge, and gives this reason.
+    #[must_use]
+    pub fn isolated(self, reason: &'static str) -> Self {
+        Self { isolation: Some(reason), ..self }
     }
 
     /// Fails with the reason if this server may not take part in the federation.
     pub fn require_open(&self) -> Result<(), String> {
+        if let Some(reason) = self.isolation {
+            return Err(reason.to_owned());
+        }
         if is_open(self.replica.takeover(), self.is_proxy) { Ok(()) } else { Err(self.reason()) }
     }
 
     /// Waits until this server may take part in the federation.
     pub async fn wait_until_open(&self) {
-        while !is_open(self.replica.takeover(), self.is_proxy) {
+        while self.require_open().is_err() {
             sleep(POLL_INTERVAL).await;
         }
     }

@@ -13,7 +13,7 @@ use crate::federation::FederationState;
 use crate::freshness::{self, DataFreshness};
 use crate::page_request::PageRequest;
 use crate::session::Reader;
-use crate::token_consent;
+use crate::{problems, token_consent};
 
 const NOT_LOGGED_IN: &str = "You are not logged in";
 
@@ -160,6 +160,7 @@ pub(crate) fn document(request: &PageRequest, content: &Content, context: &Layou
                 (header(request, context))
                 (navigation(request, content.tab, context))
                 main #main {
+                    (problems::rehearsal_notice(&context.federation))
                     (freshness::notice(request, content, context))
                     (token_consent::notice(request, content, context))
                     (content.body)

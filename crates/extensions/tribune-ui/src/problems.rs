@@ -8,7 +8,8 @@ use http::{Method, StatusCode};
 use maud::{Markup, html};
 use serde_json::value::RawValue;
 use tribune_api::diagnosis::{
-    ClusterStatus, Problem, ProblemSeverity, QueryFailure, StatusQuery, StatusResponses, StatusSource, diagnose,
+    ClusterStatus, Problem, ProblemKind, ProblemSeverity, QueryFailure, StatusQuery, StatusResponses, StatusSource,
+    diagnose,
 };
 
 use crate::api::{ApiFailure, ApiTarget, decode};
@@ -41,8 +42,17 @@ pub(crate) async fn load(
     (diagnose(&status, request.now), status)
 }
 
-/// Renders each problem with its remedy.
+/// Renders each problem with its remedy, except the one that [`rehearsal_notice`] shows.
 pub(crate) fn render(problems: &[Problem]) -> Markup {
+    render_each(problems.iter().filter(|problem| problem.kind != ProblemKind::Rehearsal))
+}
+
+/// Renders the notice with which every page of a rehearsal copy starts.
+pub(crate) fn rehearsal_notice(federation: &FederationState) -> Markup {
+    render_each(federation.body.problems.iter().filter(|problem| problem.kind == ProblemKind::Rehearsal))
+}
+
+fn render_each<'a>(problems: impl Iterator<Item = &'a Problem>) -> Markup {
     html! {
         @for problem in problems {
             @let condition = match problem.severity {

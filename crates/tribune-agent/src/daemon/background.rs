@@ -177,6 +177,10 @@ impl Daemon {
 
     /// Starts the configured watches.
     fn start_watches(&mut self) {
+        // Their handlers would apply the data of the backup to real systems, such as load balancers.
+        if self.node.parts.security.is_rehearsal() {
+            return;
+        }
         let watches = self.node.parts.watches.clone();
         let agent = self.node.parts.frontend.clone().into_watch_agent();
         let trust = self.node.parts.security.probe_credentials.clone();
@@ -205,6 +209,10 @@ impl Daemon {
                 metrics::gauge!("runtime.num_goroutines").set(tasks as f64);
                 let metrics = telemetry::metrics();
                 metrics.close_interval(SystemTime::now());
+                // The receiver could not tell these metrics from those of the real datacenter.
+                if node.parts.security.is_rehearsal() {
+                    continue;
+                }
                 let settings = node.settings.load().telemetry.clone();
                 stop.run_until_cancelled(sender.send_interval(metrics, &settings)).await;
             }

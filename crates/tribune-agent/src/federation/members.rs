@@ -45,6 +45,7 @@ impl Federation {
                 self.consul_datacenters.contains(name) && self.links.trust(name) != DatacenterTrust::Restricted;
             !(has_api && self.links.route(name).is_ok_and(|route| route.is_withdrawn))
         });
+        status.is_rehearsal = self.is_rehearsal;
         let mut is_alone = self.consul_datacenters.is_empty();
         for other in status.datacenters.iter_mut().filter(|it| it.state != LinkState::Local) {
             other.cache_age = self.mirror.cache_age(&other.entry.name);

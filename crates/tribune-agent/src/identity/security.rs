@@ -104,6 +104,12 @@ impl NodeSecurity {
         Ok(security)
     }
 
+    /// Returns whether this is a server of a copy from `init -restore -rehearse`. It has the data and probably the
+    /// configuration of a datacenter that is still running, so it must not act on anything outside itself.
+    pub(crate) fn is_rehearsal(&self) -> bool {
+        self.builtin_ca.as_ref().is_some_and(|builtin| builtin.is_rehearsal())
+    }
+
     /// Stops trusting the roots that were retired while this node was stopped. It must precede all listeners and all
     /// other calls, which would accept a departed server until then.
     pub(crate) async fn catch_up_with_ca(&self, settings: &Settings) -> anyhow::Result<()> {

@@ -77,6 +77,9 @@ impl RunningNode {
     }
 
     pub(super) async fn post_test_message(&self) -> Result<(), OperationError> {
+        if self.parts.security.is_rehearsal() {
+            return Err(OperationError::BadRequest("this is a rehearsal copy, which posts no alerts".to_owned()));
+        }
         let Some(webhook) = self.parts.local_agent.alert_webhook() else {
             let reason = "this agent has no alerts.webhook: set it, and restart the agent";
             return Err(OperationError::BadRequest(reason.to_owned()));

@@ -8,7 +8,7 @@ use anyhow::{Context as _, bail};
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-use tracing::{debug, info, warn};
+use tracing::{debug, error, info, warn};
 use tribune_api::acl::{NewTokenIds, builtin_policies, management_token};
 use tribune_api::invitation::InvitationCode;
 use tribune_core::acl::{
@@ -17,6 +17,7 @@ use tribune_core::acl::{
 };
 use tribune_core::federation::{FederationChange, InviterNames};
 use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal, LogThrottle, Timestamp};
+use tribune_federation::WanTopology as _;
 use tribune_http::{InvitationEndpoint, OperationError};
 use tribune_net::authorities_hash;
 use tribune_raft::Replica;
@@ -35,6 +36,9 @@ const SETUP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval between checks for a leader, and for the policy that it creates.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Number of looks at the link to the primary after which an invitation with another CA may replace it.
+const LINK_ATTEMPTS: usize = 2;
 
 /// Delay before a configured invitation is presented again to servers that did not respond.
 const REDEMPTION_PAUSE: Duration = Duration::from_secs(5);
@@ -109,7 +113,9 @@ impl RunningNode {
             }
         };
         let redeeming = async {
-            if let Some(code) = &settings.invitation {
+            if let Some(code) = &settings.invitation
+                && !self.parts.security.is_rehearsal()
+            {
                 self.redeem_for_datacenter(code, &data_dir).await;
             }
         };
@@ -171,6 +177,17 @@ impl RunningNode {
         }
 
         if let Some(primary) = &setup.primary {
+            if !primary.is_forced && self.would_replace_running(replica, primary).await? {
+                // The file must not wait for the next outage of the real one.
+                let refused = primary.authorities.clone();
+                edit_setup(data_dir, move |setup| drop(setup.primary.take_if(|it| it.authorities == refused))).await?;
+                error!(
+                    primary = %primary.name,
+                    "ignoring an invitation because the running datacenter of that name has another CA; to replace it, \
+                     run `tribune join -wan -force`"
+                );
+                return Ok(());
+            }
             let admission = DatacenterAdmission::with_authorities(primary.name.clone(), primary.authorities.clone());
             // With the built-in policies, the local management token works before the first replication.
             let policies = builtin_policies().into_iter().filter(|it| replica.state().acl().policy(&it.id).is_none());
@@ -188,6 +205,33 @@ impl RunningNode {
             return edit_setup(data_dir, move |setup| drop(setup.primary.take_if(|it| *it == primary))).await;
         }
         Ok(())
+    }
+
+    /// Returns whether this server has a link to a datacenter of the inviter's name that has none of the inviter's CAs.
+    /// `tribune join` cannot check that while the agent is stopped, and an invitation may also be configured.
+    async fn would_replace_running(&self, replica: &Replica, inviter: &InvitingPrimary) -> anyhow::Result<bool> {
+        let (Some(federation), Some(tls)) = (self.federation(), self.parts.security.wan_tls()) else {
+            return Ok(false);
+        };
+        let state = replica.confirmed_state().await?;
+        let mut trusted = tls.authority_certificates();
+        trusted.extend(state.acl().admission(&inviter.name).into_iter().flat_map(|it| it.authorities.clone()));
+        if inviter.authorities.iter().any(|offered| trusted.contains(offered)) {
+            return Ok(false);
+        }
+        if state.federation().datacenter(&inviter.name).is_none_or(|entry| !entry.is_member()) {
+            return Ok(false);
+        }
+
+        // A server that has just started may have called before it trusted the recorded CA.
+        for _ in 0..LINK_ATTEMPTS {
+            if federation.links.stream_endpoint(&inviter.name, false).await.is_ok() {
+                return Ok(true);
+            }
+            federation.links.retry_link(&inviter.name);
+            sleep(SETUP_INTERVAL).await;
+        }
+        Ok(false)
     }
 
     async fn create_first_tokens(&self, replica: &Replica, tokens: &FirstTokens, is_local: bool) -> anyhow::Result<()> {
@@ -220,7 +264,8 @@ impl RunningNode {
 
     async fn join_primary(&self, primary: &InvitingPrimary) -> anyhow::Result<()> {
         let federation = self.federation().context("this server has no WAN port (ports.serf_wan)")?;
-        if federation.reachability().get(&primary.name) == Some(&true) {
+        // After a forced join, the link may still be that to the datacenter that it replaces.
+        if !primary.is_forced && federation.reachability().get(&primary.name) == Some(&true) {
             return Ok(());
         }
         let mut reason = "the invitation has no address that resolves".to_owned();

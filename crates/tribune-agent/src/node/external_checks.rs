@@ -25,9 +25,13 @@ const DISABLED_ROUND_INTERVAL: Duration = Duration::from_secs(2);
 const PROPOSALS_MAX: usize = 256;
 
 impl RunningNode {
-    /// Monitors the external checks in each term that this server leads. Returns on a client agent, and when Raft stops.
+    /// Monitors the external checks in each term that this server leads. Returns on a client agent, in a rehearsal copy,
+    /// and when Raft stops.
     pub(crate) async fn run_external_checks(&self) {
         let Ok(server) = self.require_server() else { return };
+        if self.parts.security.is_rehearsal() {
+            return;
+        }
         let monitor = |term| self.monitor_until_reconfigured(&server.replica, term);
         repeat_while_leading(&server.replica, monitor, || self.publish_external_summary(ExternalSummary::default()))
             .await;

@@ -25,6 +25,9 @@ impl RunningNode {
     pub(crate) async fn stay_logged_in(&self) {
         let settings = self.settings.load_full();
         let Some(login) = &settings.acl.login else { return };
+        if self.parts.security.is_rehearsal() {
+            return;
+        }
         loop {
             let authorities = self.login_authorities(login);
             let rotated = async {

@@ -214,6 +214,7 @@ impl ServerOperations for RunningNode {
                 let settings = self.settings.load();
                 let mut status = local_status(settings.datacenter.clone(), &self.parts.lan_pool, &self.record.id);
                 status.join_failure = (!settings.cluster.wan.retry_join.is_empty()).then(|| NO_FEDERATION.to_owned());
+                status.is_rehearsal = self.parts.security.is_rehearsal();
                 return status;
             };
             federation.links.check(waits).await;
@@ -224,6 +225,9 @@ impl ServerOperations for RunningNode {
     fn acl_replication(&self) -> Option<AclReplicationStatus> {
         let primary = self.primary_datacenter();
         if primary == self.settings.load().datacenter || self.parts.authorizer.default_policy().is_none() {
+            return None;
+        }
+        if self.parts.security.is_rehearsal() {
             return None;
         }
         let status = self.federation().map(|federation| federation.acl_replication.load());

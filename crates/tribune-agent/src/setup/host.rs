@@ -3,6 +3,7 @@
 
 mod repetition;
 pub(super) mod restore;
+pub(super) mod running_inviter;
 mod running_original;
 
 use std::net::IpAddr;
@@ -15,6 +16,7 @@ use tribune_core::DatacenterName;
 use tribune_core::acl::{EnrollmentRefusal, InvitedRole, SecretHash, TokenSecret};
 use tribune_net::{HostKey, TlsCredentials, authorities_hash};
 
+use self::running_inviter::RunningInviter;
 use super::generated_config::GeneratedConfig;
 use super::host_address::require_own_address;
 use super::host_config::HostConfig;
@@ -27,10 +29,13 @@ use crate::config::reset_advice::reset_command;
 use crate::config::settings::{AgentTokenPurpose, KeptAddress, Settings};
 use crate::config::{ConfigSource, ConfigSources};
 use crate::data_dir::host_file::HostKeyFile;
-use crate::data_dir::{CA_FILE, ENROLLED_CONFIG_FILE, HOST_KEY_FILE, RAFT_DIR, SECRETS_FILE, check_free_for};
+use crate::data_dir::{
+    CA_FILE, ENROLLED_CONFIG_FILE, HOST_KEY_FILE, RAFT_DIR, SECRETS_FILE, check_free_for, read_ca_file,
+};
 use crate::host_port::named_addresses;
 use crate::identity::ca::trusted_roots::read_history;
 use crate::identity::hosts::enrollment_messages::{ApplicantClaims, check_node_labels};
+use crate::identity::hosts::enrollment_service::REHEARSAL_NEVER_FEDERATES;
 use crate::identity::hosts::port_check::PortCheck;
 use crate::identity::hosts::redemption::{JoinChecks, Redemption, RedemptionError, check_and_redeem};
 
@@ -61,6 +66,8 @@ pub struct HostSetup {
     pub follows_other_primary: bool,
     /// Whether the running server has a link of its own to the datacenter that sent the invitation.
     pub is_linked_to_inviter: bool,
+    /// The datacenter of that name, if the running server reaches one in any way.
+    pub running_inviter: Option<RunningInviter>,
 }
 
 /// The result of setting up a host.
@@ -100,7 +107,7 @@ impl HostSetup {
     }
 
     /// Redeems an invitation, unless this host already has its role. `force` lets a client agent move to a datacenter
-    /// with another CA.
+    /// with another CA, and a datacenter replace its running primary.
     ///
     /// # Errors
     ///
@@ -108,12 +115,17 @@ impl HostSetup {
     pub async fn join(&self, code: &InvitationCode, force: bool) -> anyhow::Result<HostOutcome> {
         let generated = GeneratedConfig::read(&self.config_dir)?;
         let current = self.current_settings()?;
-        if is_set_up(&current) && Box::pin(self.has_joined(code, &current)).await? {
+        if matches!(code.role, InvitedRole::Datacenter { .. }) && is_set_up(&current) {
+            ensure!(!is_rehearsal(&current)?, REHEARSAL_NEVER_FEDERATES);
+        }
+        // The inviter counts this datacenter as a member even if its server has ignored the invitation.
+        let replaces_primary = force && self.require_same_inviter(code, &current).is_err();
+        if is_set_up(&current) && !replaces_primary && Box::pin(self.has_joined(code, &current)).await? {
             return self.unchanged(current);
         }
         match (&code.role, is_set_up(&current)) {
             (InvitedRole::Datacenter { name, is_restricted }, true) => {
-                return self.federate_again(code, current, name, *is_restricted).await;
+                return self.federate_again(code, current, name, *is_restricted, force).await;
             }
             (InvitedRole::Datacenter { name, is_restricted }, false) => {
                 return self.join_as_datacenter(code, name, *is_restricted).await;
@@ -261,6 +273,7 @@ impl HostSetup {
         current: Box<Settings>,
         name: &DatacenterName,
         is_restricted: bool,
+        force: bool,
     ) -> anyhow::Result<HostOutcome> {
         let is_invited = current.cluster.is_server() && current.datacenter == *name;
         ensure!(is_invited && current.has_domain(&code.domain), self.already_set_up(&current));
@@ -274,6 +287,10 @@ impl HostSetup {
             code.datacenter
         );
 
+        if !force {
+            self.require_same_inviter(code, &current)?;
+        }
+
         let files = self.files(&current)?;
         let pending = PendingSetup::read(&files.data_dir)?;
         let authorities = read_authorities(&current)?;
@@ -281,7 +298,7 @@ impl HostSetup {
             Ok(ApplicantClaims::Datacenter { name: name.clone(), is_restricted, authorities: authorities.clone() })
         };
         let (_, redemption) = self.redeem_with_secrets(code, &current, claims).await?;
-        let primary = Some(InvitingPrimary::new(code, redemption.authorities));
+        let primary = Some(InvitingPrimary { is_forced: force, ..InvitingPrimary::new(code, redemption.authorities) });
         files.write_setup(&PendingSetup { primary, ..pending })?;
         files.forget_secrets()?;
         Ok(HostOutcome { is_new: true, has_new_address: false, has_management_token: false, settings: current })
@@ -461,6 +478,12 @@ fn is_set_up(settings: &Settings) -> bool {
     settings.tls.files.is_some()
         && (!trust.has_ca_key() || has(CA_FILE))
         && (!trust.is_enrolled() || has(HOST_KEY_FILE))
+}
+
+/// Returns whether a host is a server of a copy from `init -restore -rehearse`.
+fn is_rehearsal(settings: &Settings) -> anyhow::Result<bool> {
+    let Some(data_dir) = &settings.data_dir else { return Ok(false) };
+    Ok(read_ca_file(data_dir)?.is_some_and(|ca| ca.is_rehearsal))
 }
 
 /// Returns a key that the enrollment depends on and that another source overrides.

@@ -36,6 +36,9 @@ pub(crate) struct InvitingPrimary {
     /// Its CA certificates, in DER.
     pub(crate) authorities: Vec<Vec<u8>>,
     pub(crate) addresses: Vec<String>,
+    /// Whether it replaces a datacenter of that name even if that is running.
+    #[serde(default)]
+    pub(crate) is_forced: bool,
 }
 
 impl PendingSetup {
@@ -62,7 +65,7 @@ impl PendingSetup {
 
 impl InvitingPrimary {
     pub(crate) fn new(code: &InvitationCode, authorities: Vec<Vec<u8>>) -> Self {
-        Self { name: code.datacenter.clone(), authorities, addresses: code.addresses.clone() }
+        Self { name: code.datacenter.clone(), authorities, addresses: code.addresses.clone(), is_forced: false }
     }
 }
 

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tribune_core::takeover::ActiveRegistry;
 
-use super::{AgentFinding, IdleConsulStatus, Problem};
+use super::{AgentFinding, IdleConsulStatus, Problem, ProblemKind};
 use crate::agent::ProvisionalSummary;
 use crate::ca::CaStatusBody;
 use crate::federation::DatacenterBody;
@@ -306,6 +306,11 @@ pub struct FailedQuery {
 }
 
 impl ClusterStatus {
+    /// Returns whether the datacenter is known to be a copy from `init -restore -rehearse`.
+    pub fn is_rehearsal(&self) -> bool {
+        self.federation_problems.iter().any(|problem| problem.kind == ProblemKind::Rehearsal)
+    }
+
     /// Returns whether the agent passes requests to Consul, or holds them.
     pub fn is_proxied(&self) -> bool {
         self.takeover.is_some_and(|route| route.paused || route.registry == ActiveRegistry::Consul)

@@ -38,6 +38,8 @@ pub enum ProblemSeverity {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ProblemKind {
+    /// The datacenter is a copy from `init -restore -rehearse`. This comes before all other problems.
+    Rehearsal,
     /// The datacenter has no leader.
     NoLeader,
     /// During a migration, an agent does not know which registry is in charge.

@@ -6,6 +6,7 @@ mod federation;
 mod findings;
 mod health;
 mod kv_replication;
+mod rehearsal;
 mod zones;
 
 use std::cmp::Reverse;
@@ -98,12 +99,13 @@ fn apply_rules(mut diagnosis: Diagnosis<'_>) -> Vec<Problem> {
     diagnosis.check_critical_checks();
     diagnosis.check_unreachable_nodes();
     diagnosis.check_queries();
+    diagnosis.excuse_rehearsal();
     diagnosis.problems
 }
 
 /// Sorts the problems, and shortens each long run of one kind, so that it cannot hide the others.
 fn group(mut problems: Vec<Problem>) -> Vec<Problem> {
-    let key = |problem: &Problem| (Reverse(problem.severity), problem.kind);
+    let key = |problem: &Problem| (problem.kind != Kind::Rehearsal, Reverse(problem.severity), problem.kind);
     problems.sort_by_key(key);
     let mut grouped = Vec::new();
     for run in problems.chunk_by(|one, other| key(one) == key(other)) {

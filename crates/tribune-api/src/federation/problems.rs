@@ -103,6 +103,11 @@ pub(super) fn find(
     primary: Option<&DatacenterName>,
     disclosure: FederationDisclosure,
 ) -> Vec<Problem> {
+    if status.is_rehearsal {
+        // Every other problem here would come with advice to connect it.
+        return vec![describe_rehearsal(status)];
+    }
+
     let members = || status.datacenters.iter().filter(|it| !it.entry.is_removed);
     let others = members().filter(|it| it.state != LinkState::Local && !it.entry.is_awaited).count();
     let cut_off: Vec<_> = members().filter(|it| !it.state.is_reachable() && !it.entry.is_awaited).collect();
@@ -132,6 +137,18 @@ pub(super) fn find(
     problems.extend(members().filter(|it| it.entry.drain.is_drained()).map(|it| describe_drain(&it.entry.name)));
     problems.sort_by_key(|problem| (Reverse(problem.severity), problem.kind));
     problems
+}
+
+fn describe_rehearsal(status: &FederationStatus) -> Problem {
+    let local = status.datacenters.iter().find(|it| it.state == LinkState::Local);
+    let name = local.map_or("", |local| local.entry.name.as_str());
+    let what = format!(
+        "This is a rehearsal copy of {name}, not the real datacenter. Its servers connect to no other datacenter, run \
+         no external checks or watches, post no alerts, and accept no logins."
+    );
+    let next = "To remove it, run `sudo tribune reset -force` on its hosts. To replace a lost datacenter, do that, and \
+                restore the backup without -rehearse.";
+    Problem { severity: ProblemSeverity::Warning, ..Problem::critical(Kind::Rehearsal, name, &what, next) }
 }
 
 /// Describes the datacenters that are known only from a restored snapshot.

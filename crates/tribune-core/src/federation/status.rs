@@ -30,6 +30,8 @@ pub struct FederationStatus {
     pub cache_problems: Vec<(DatacenterName, CacheProblem)>,
     /// Whether this datacenter has the built-in CA. No other shares it, so only invitations can connect them.
     pub has_builtin_ca: bool,
+    /// Whether this datacenter is a copy from `init -restore -rehearse`, which never federates.
+    pub is_rehearsal: bool,
 }
 
 /// The reason that the cached services of another datacenter are incomplete, outdated or not durable.

@@ -59,6 +59,10 @@ pub struct AgentCa {
     /// Set by [`Self::import`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     imported: Option<Box<ImportedChain>>,
+    /// Whether it was generated for a copy from `init -restore -rehearse`. The mark is here and not in the state,
+    /// because it must reach every server and backup of the copy, and no snapshot may remove it or pass it on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rehearsal: bool,
 }
 
 /// The servers of a datacenter at the time when a key was generated.
@@ -88,6 +92,7 @@ impl AgentCa {
             holders: KeyHolders::default(),
             predecessors: Vec::new(),
             imported: None,
+            is_rehearsal: false,
         }
     }
 

@@ -7,6 +7,7 @@ use std::time::SystemTime;
 use base64::Engine as _;
 use rustls::RootCertStore;
 use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject as _;
 use sha2::{Digest, Sha256};
 use tribune_core::DatacenterName;
 
@@ -57,6 +58,11 @@ pub fn authorities_hash(authorities: &[Vec<u8>]) -> [u8; 32] {
     let mut digests: Vec<[u8; 32]> = authorities.iter().map(|der| Sha256::digest(der).into()).collect();
     digests.sort_unstable();
     Sha256::digest(digests.concat()).into()
+}
+
+/// Returns the certificates (DER) in the text of a `ca_file`, or `None` if it is malformed.
+pub fn authorities_from_pem(text: &str) -> Option<Vec<Vec<u8>>> {
+    CertificateDer::pem_slice_iter(text.as_bytes()).map(|found| Some(found.ok()?.to_vec())).collect()
 }
 
 /// Returns CA certificates (DER) as the text of a `ca_file`.

@@ -101,6 +101,7 @@ impl HostArguments {
             is_unattended: false,
             follows_other_primary: false,
             is_linked_to_inviter: false,
+            running_inviter: None,
         })
     }
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use tribune_agent::config::INVITATION_VARIABLE;
-use tribune_agent::setup::{HostSetup, InstalledHost};
+use tribune_agent::setup::{HostSetup, InstalledHost, RunningInviter};
 use tribune_api::invitation::InvitationCode;
 use tribune_client::{agent, federation};
 use tribune_core::acl::InvitedRole;
@@ -30,7 +30,8 @@ pub(super) struct JoinArguments {
     /// File with the invitation, or - for standard input. Defaults to the invitation in TRIBUNE_INVITATION.
     #[arg(long, value_name = "FILE", conflicts_with = "addresses")]
     invite_file: Option<PathBuf>,
-    /// Moves a client agent that has joined before to a datacenter with another CA, such as a rebuilt one.
+    /// Moves a client agent that has joined before to a datacenter with another CA, such as a rebuilt one. With -wan,
+    /// replaces the primary datacenter with that of the invitation even if it is running.
     #[arg(long, conflicts_with = "addresses")]
     force: bool,
     #[command(flatten)]
@@ -64,6 +65,7 @@ fn join_by_invitation(arguments: &JoinArguments, code: &InvitationCode) -> Comma
     }
 
     let mut setup = arguments.host.to_setup()?;
+    let was_running = InstalledHost::find(&setup).ok().flatten().is_some_and(|host| host.is_running());
     if arguments.wan {
         ask_running_server(&mut setup, &arguments.connection, code);
     }
@@ -80,7 +82,14 @@ fn join_by_invitation(arguments: &JoinArguments, code: &InvitationCode) -> Comma
     let unverified = describe(if outcome.is_new { "is set up to join" } else { "is already set up to join" });
     let inviter = arguments.wan.then_some(&code.datacenter);
     let claim = SetupClaim { verified: &verified, unverified: &unverified, inviter };
-    arguments.host.finish(&setup, &outcome, claim, outcome.has_management_token)
+    let exit_code = arguments.host.finish(&setup, &outcome, claim, outcome.has_management_token)?;
+
+    // An agent that was stopped finds out only now that the primary is running, and then ignores the invitation.
+    if arguments.wan && outcome.is_new && !outcome.has_management_token && !was_running && !arguments.force {
+        ask_running_server(&mut setup, &arguments.connection, code);
+        setup.require_same_inviter(code, &outcome.settings)?;
+    }
+    Ok(exit_code)
 }
 
 /// Asks this host's agent for what is in its Raft log and not in the configuration, such as a new primary.
@@ -93,10 +102,17 @@ fn ask_running_server(setup: &mut HostSetup, connection: &ConnectionArguments, c
     }
     setup.follows_other_primary = own.config.primary_datacenter != host.settings.datacenter.as_str();
 
+    // This comes first, because its failure makes the server check its link.
+    let roots = connection
+        .query("Error querying the primary", federation::ca_roots().datacenter(code.datacenter.as_str()).stale());
     let Ok(status) = connection.query("Error querying agent", federation::status()) else { return };
     let inviter = status.datacenters.iter().find(|datacenter| datacenter.name == code.datacenter.as_str());
     // A relay hides that one of the two rejects the CA of the other.
     setup.is_linked_to_inviter = inviter.is_some_and(|it| !it.is_cut_off() && !it.removed && it.relay.is_none());
+    if inviter.is_some_and(|it| !it.is_cut_off() && !it.removed) {
+        let roots = roots.into_iter().flat_map(|reported| reported.roots).map(|root| root.root_cert).collect();
+        setup.running_inviter = Some(RunningInviter { roots });
+    }
 }
 
 fn read_invitation(file: &Path) -> std::io::Result<String> {

@@ -93,6 +93,11 @@ impl BuiltinCa {
         AgentCa::clone(&self.ca.load())
     }
 
+    /// Returns whether the datacenter is a copy from `init -restore -rehearse`. That never changes.
+    pub(crate) fn is_rehearsal(&self) -> bool {
+        self.ca.load().is_rehearsal
+    }
+
     pub(crate) fn domain(&self) -> &str {
         self.rpc.domain()
     }

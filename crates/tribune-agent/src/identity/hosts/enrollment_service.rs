@@ -42,6 +42,11 @@ use crate::identity::known_servers::ConfirmedServer;
 use crate::membership;
 use crate::rpc_message::{RpcRefusal, encode_message, read_message};
 
+/// Why a copy from `init -restore -rehearse` neither invites nor joins another datacenter.
+pub(crate) const REHEARSAL_NEVER_FEDERATES: &str = "this is a rehearsal copy, which never connects to another \
+    datacenter. To replace a lost datacenter, remove the copy with `tribune reset -force`, and restore the backup \
+    without -rehearse";
+
 /// Maximum total size of a datacenter's CA certificates, which every other datacenter stores. An RSA one has 1.5 kB.
 const AUTHORITIES_BYTES_MAX: usize = 8 << 10;
 
@@ -84,6 +89,9 @@ impl EnrollmentService {
         let authorities = self.authorities();
         let primary = self.primary_datacenter();
         let is_host = !matches!(role, InvitedRole::Datacenter { .. });
+        if !is_host && self.builtin_ca.as_ref().is_some_and(|builtin| builtin.is_rehearsal()) {
+            return Err(REHEARSAL_NEVER_FEDERATES.to_owned());
+        }
         let missing = match role {
             _ if !self.settings.acl.enabled => "acl.enabled".to_owned(),
             _ if authorities.is_empty() => "a certificate; `tribune init` sets up a datacenter that has one".to_owned(),

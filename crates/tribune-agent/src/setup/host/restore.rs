@@ -23,8 +23,24 @@ pub enum RebuildMode {
     Checked,
     /// It replaces that one.
     Forced,
-    /// It is a copy with another CA and no addresses of other datacenters, so neither can affect the other.
+    /// It is a copy with another CA, which marks it as one for good, so neither can affect the other.
     Rehearsal,
+}
+
+impl RebuildMode {
+    /// Returns the mode in which a backup is restored. That of a rehearsal copy only ever yields another one.
+    fn for_backup(self, manifest: &BackupManifest) -> anyhow::Result<Self> {
+        if !manifest.ca.is_rehearsal {
+            return Ok(self);
+        }
+        ensure!(
+            self != Self::Checked,
+            "this is a backup of a rehearsal copy, which no host or datacenter accepts, so nothing was changed. To \
+             rebuild {}, use a backup of its real servers. To get another copy, add -rehearse",
+            manifest.datacenter
+        );
+        Ok(Self::Rehearsal)
+    }
 }
 
 impl HostSetup {
@@ -36,6 +52,7 @@ impl HostSetup {
         mut secret: BackupSecret,
         mode: RebuildMode,
     ) -> anyhow::Result<HostOutcome> {
+        let mode = mode.for_backup(manifest)?;
         let current = self.current_settings()?;
         let purpose = if mode == RebuildMode::Rehearsal { "rehearsal" } else { "restore" };
         let backup = format!("a {purpose} of {} as of {}", manifest.datacenter, manifest.saved);
@@ -78,6 +95,7 @@ impl HostSetup {
         if rebuild.is_rehearsal {
             secret = generate_backup_secret();
             ca = HostSecrets::generate(&plan.settings)?.ca;
+            ca.is_rehearsal = true;
             // No expelled server has this key, so it needs no rotation.
             ca.holders.last_expulsion = state.acl().last_server_expulsion();
         }

@@ -139,6 +139,15 @@ impl HostTable {
         }
     }
 
+    /// Removes the tombstones of these hosts.
+    pub(super) fn forget_tombstones(&mut self, ids: &[AclId]) {
+        let forgotten = self.former.values().filter(|former| ids.contains(&former.host.id));
+        let names: Vec<FoldedName> = forgotten.map(|former| former.host.node.folded()).collect();
+        for name in &names {
+            self.former.remove(name);
+        }
+    }
+
     fn insert(&mut self, host: EnrolledHost) {
         self.operators.insert(HostOperator::accessor_of(&host.id), Arc::new(HostOperator::of(&host)));
         self.by_name.insert(host.node.folded(), host.id.clone());

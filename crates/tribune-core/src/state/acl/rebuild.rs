@@ -21,7 +21,8 @@ pub struct DatacenterRebuild {
     pub credential: HostCredential,
     /// The current time.
     pub now: Timestamp,
-    /// Whether to omit the addresses of other datacenters.
+    /// Whether the saved datacenter goes on running. The state then has no addresses of other datacenters, and no
+    /// tombstones of the saved servers.
     pub is_rehearsal: bool,
 }
 
@@ -73,6 +74,10 @@ impl DatacenterRebuild {
         let mut change = StateChange::new(state, at, ChangeRecorder::default());
         for id in &lost {
             change.end_host(id, HostEnd::Revoked);
+        }
+        if self.is_rehearsal {
+            // Restoring a snapshot of the copy in the real datacenter would otherwise revoke its running servers.
+            change.state.acl.hosts.forget_tombstones(&lost);
         }
 
         let host = EnrolledHost::new_server(&self.node, &self.credential.key, at);

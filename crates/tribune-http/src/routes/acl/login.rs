@@ -89,6 +89,11 @@ async fn log_in(
     body: Bytes,
 ) -> Result<JsonBody, Error> {
     let body = LoginBody::decode(&body)?;
+    if is_rehearsal(&context) {
+        // The auth methods are those of the real datacenter, with its credentials for Kubernetes.
+        let text = "Permission denied: this is a rehearsal copy, which accepts no logins; use an existing token";
+        return Err(ApiError::new(403, text).into());
+    }
     let _permit = login_state.admit(client.map_or(Ipv4Addr::UNSPECIFIED.into(), |Extension(client)| client.0))?;
     require_agreed_time().await?;
     let state = context.dc.replica.confirmed_state().await?;
@@ -114,6 +119,11 @@ async fn log_in(
     let stored = acl.object(&key).and_then(|stored| TokenJson::from_stored(stored, acl, true));
     let stored = stored.ok_or_else(super::written_but_unreadable)?;
     Ok(json::to_vec(&stored, query.layout)?.into())
+}
+
+fn is_rehearsal(context: &ServerContext) -> bool {
+    let Some(published) = context.server.agent_ca() else { return false };
+    published.borrow().as_ref().is_some_and(|ca| ca.is_rehearsal)
 }
 
 fn unknown() -> ApiError {

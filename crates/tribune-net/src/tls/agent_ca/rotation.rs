@@ -75,6 +75,7 @@ impl AgentCa {
             holders,
             predecessors,
             imported: None,
+            is_rehearsal: self.is_rehearsal,
         })
     }
 

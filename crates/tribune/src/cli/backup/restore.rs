@@ -58,7 +58,7 @@ impl BackupRestoreArguments {
             "Restored datacenter {} as of {:.0}, with its tokens.\n",
             manifest.datacenter, manifest.saved
         ))?;
-        if self.rehearse {
+        if self.rehearse || manifest.ca.is_rehearsal {
             let sudo = sudo_prefix();
             let dir = setup.config_dir.display();
             format.explain(format!(

@@ -74,12 +74,17 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
     let clock = now.to_zoned(TimeZone::system()).strftime("%H:%M:%S").to_string();
     let faults = problems.iter().filter(|problem| problem.is_critical()).count();
     let has_unreachable = problems.iter().any(|problem| problem.kind == ProblemKind::NodesUnreachable);
+    let name = if status.is_rehearsal() {
+        format!("Rehearsal copy of {}", status.datacenter)
+    } else {
+        status.datacenter.clone()
+    };
     let verdict = match faults {
         // The registry works, but not for the applications on those nodes.
-        0 if has_unreachable => style.colored(YELLOW, &format!("{}: nodes are unreachable", status.datacenter)),
-        0 => style.colored(GREEN, &format!("{}: healthy", status.datacenter)),
-        1 => style.colored(RED, &format!("{}: 1 problem", status.datacenter)),
-        count => style.colored(RED, &format!("{}: {count} problems", status.datacenter)),
+        0 if has_unreachable => style.colored(YELLOW, &format!("{name}: nodes are unreachable")),
+        0 => style.colored(GREEN, &format!("{name}: healthy")),
+        1 => style.colored(RED, &format!("{name}: 1 problem")),
+        count => style.colored(RED, &format!("{name}: {count} problems")),
     };
     let mut text = format!("{verdict} at {clock}, as seen from {}\n", status.node);
     for problem in problems {
@@ -120,7 +125,9 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
 
     text.extend(status.acl_copy.as_ref().map(|copy| acl_copy_line(copy, now, style)));
     text.push_str(&kv_copy_lines(status, style));
-    text.extend(status.backup.as_ref().map(backup_line));
+    if !status.is_rehearsal() {
+        text.extend(status.backup.as_ref().map(backup_line));
+    }
     let sudo = sudo_prefix();
     if let Some(count @ 1..) = status.enrolled_hosts {
         text.push_str(&format!("\n  Enrolled hosts: {count}. To see them: {sudo}tribune invite hosts\n"));
