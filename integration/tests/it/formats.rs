@@ -1,26 +1,27 @@
 //! This build reads the configuration, the data directory, the snapshot, the backup and an invitation of every release.
 //!
 //! Each directory in `integration/releases` has those files, and the responses that the release gave with them.
-//! `UPDATE=1` adds the directory of the current version. That of a published version never changes.
+//! [`fleet`] adds those of hosts in other roles. `UPDATE=1` records what the current version lacks. A file of a
+//! published version never changes.
 //!
 //! 0.1.0 has two: `0.1.0` was recorded when the formats were frozen, and `0.1.0-level3` after feature levels 2 and 3
 //! had been added.
 
 mod alerts;
 mod contents;
+mod coverage;
 mod enums;
+pub(crate) mod fleet;
+pub(crate) mod host_archive;
 mod records;
 mod shared_keys;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use flate2::Compression;
-use flate2::read::GzDecoder;
-use flate2::write::GzEncoder;
 use serde_json::{Value, json};
 use tribune_api::invitation::InvitationCode;
 use tribune_api::takeover::TakeoverRoute;
@@ -30,7 +31,7 @@ use tribune_core::state::SnapshotRecord;
 use tribune_core::takeover::{ActiveRegistry, TakeoverState};
 use tribune_integration::Backend;
 use tribune_integration::agent::{Agent, contains};
-use tribune_integration::machine::{AGENT_FILE, MANAGEMENT_FILE, Machine, OVERRIDES_FILE, succeeded, tribune};
+use tribune_integration::machine::{Machine, succeeded, tribune};
 use tribune_integration::step::{step, wait};
 
 use crate::repository;
@@ -50,18 +51,24 @@ const RECORDS: &str = "records";
 /// Fields of a response that describe the running leader, not what it has stored.
 const UNSTORED_FIELDS: [&str; 2] = ["LagSeconds", "Failure"];
 
-/// What the archived configuration has instead of the host's directory and address.
-const ROOT: &str = "@ROOT@/";
-const ADDRESS: &str = "@ADDRESS@";
+/// Names the directory to record instead of that of this version, for an older build in `TRIBUNE_PROGRAM`.
+const RELEASE_VARIABLE: &str = "TRIBUNE_TEST_RELEASE";
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn the_current_version_has_its_files() {
-    let release = directory().join(env!("CARGO_PKG_VERSION"));
-    if !release.exists() && std::env::var_os("UPDATE").is_some() {
-        step("record the release", || record(&release));
+    let name = std::env::var(RELEASE_VARIABLE).unwrap_or_else(|_| env!("CARGO_PKG_VERSION").to_owned());
+    let release = directory().join(name);
+    let hosts = release.join(fleet::HOSTS_DIR);
+    if std::env::var_os("UPDATE").is_some() {
+        if !release.exists() {
+            step("record the release", || record(&release));
+        }
+        if !hosts.exists() {
+            step("record its other hosts", || fleet::recording::record(&hosts));
+        }
     }
-    assert!(release.exists(), "run UPDATE=1 cargo test --test integration formats::the_current_version");
+    assert!(hosts.exists(), "run UPDATE=1 cargo test --test integration formats::the_current_version");
 }
 
 #[test]
@@ -135,7 +142,7 @@ fn the_invitation_of_every_release_is_parsed() {
     }
 }
 
-/// The files of a release lack these, because recording them would need a running Consul.
+/// No release has a migration in progress, or its log entries, because recording them would need a running Consul.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 fn the_takeover_state_of_the_first_release_is_decoded() {
@@ -150,6 +157,15 @@ fn the_takeover_state_of_the_first_release_is_decoded() {
     let file = r#"{"Registry": "Tribune", "Paused": true, "Finished": true}"#;
     let route: TakeoverRoute = serde_json::from_str(file).unwrap();
     assert_eq!(route, TakeoverRoute { registry, paused: true, finished: true });
+}
+
+#[test]
+fn the_takeover_route_of_every_release_is_decoded() {
+    for fleet in fleet::fleets() {
+        let files = host_archive::read_files(&fleet::archive_of(&fleet, "migrated")).unwrap();
+        let route: TakeoverRoute = serde_json::from_slice(&files[Path::new("data/tribune/takeover.json")]).unwrap();
+        assert_eq!(route, TakeoverRoute { registry: ActiveRegistry::Tribune, paused: false, finished: true });
+    }
 }
 
 fn directory() -> PathBuf {
@@ -179,7 +195,7 @@ fn host() -> Machine {
 
 /// Writes the files of a release. The server has one copy of the contents in its Raft snapshot and another in its log.
 fn record(release: &Path) -> Result<()> {
-    let mut server = host().configured(&json!({"raft_snapshot_threshold": 1, "raft_snapshot_interval": "1s"}));
+    let mut server = host().configured(&snapshot_often());
     let mut webhook = Backend::start("webhook", Ipv4Addr::LOCALHOST)?;
     server = server.configured(&json!({"alerts": {"webhook": format!("http://{}/", webhook.address())}})).initialized();
     let remote = Machine::new("remote").federated(&server.invite("-datacenter=dc2"));
@@ -191,14 +207,7 @@ fn record(release: &Path) -> Result<()> {
     shared_keys::write(&agent, &remote.operator(), "snapshot")?;
     alerts::write(&agent, &mut webhook, "snapshot")?;
     purge_a_key(&server, "purged-in-snapshot")?;
-    let written = raft_index(&agent, "applied_index")?;
-    wait("the Raft snapshot has every write", || {
-        // Only a write starts a snapshot, and only if the interval has passed since the previous one.
-        agent.ok("PUT", "/v1/kv/filler", &json!(raft_index(&agent, "applied_index")?))?;
-        let included = raft_index(&agent, "last_snapshot_index")?;
-        ensure!(included >= written, "it ends at index {included} instead of {written}");
-        Ok(())
-    });
+    wait_for_raft_snapshot(&agent)?;
 
     server.stop();
     server = server.configured(&json!({"raft_snapshot_threshold": 16384}));
@@ -228,7 +237,24 @@ fn record(release: &Path) -> Result<()> {
     ensure!(raft_index(&agent, "last_snapshot_index")? == snapshot_index, "a snapshot has replaced the log");
     ensure!(records::read(&agent)? == responses[RECORDS], "a record has changed meanwhile; record the files again");
     server.kill();
-    pack(&server, release)
+    host_archive::pack(&server, &["config", "data"], &release.join(HOST_FILE))
+}
+
+/// Returns the configuration that [`wait_for_raft_snapshot`] needs.
+fn snapshot_often() -> Value {
+    json!({"raft_snapshot_threshold": 1, "raft_snapshot_interval": "1s"})
+}
+
+fn wait_for_raft_snapshot(agent: &Agent) -> Result<()> {
+    let written = raft_index(agent, "applied_index")?;
+    wait("the Raft snapshot has every write", || {
+        // Only a write starts a snapshot, and only if the interval has passed since the previous one.
+        agent.ok("PUT", "/v1/kv/filler", &json!(raft_index(agent, "applied_index")?))?;
+        let included = raft_index(agent, "last_snapshot_index")?;
+        ensure!(included >= written, "it ends at index {included} instead of {written}");
+        Ok(())
+    });
+    Ok(())
 }
 
 fn raft_index(agent: &Agent, name: &str) -> Result<u64> {
@@ -249,26 +275,8 @@ fn enroll_and_expel(server: &Machine, name: &str) -> Result<()> {
     server.run(&format!("expel {name}")).map(drop)
 }
 
-fn pack(server: &Machine, release: &Path) -> Result<()> {
-    fs::remove_file(server.path(OVERRIDES_FILE))?;
-    // The server was killed, so its socket remains, and an archive cannot hold one.
-    fs::remove_file(server.path("data/operator.sock"))?;
-    let configuration = server.read(AGENT_FILE).replace(&server.path("").display().to_string(), ROOT);
-    fs::write(server.path(AGENT_FILE), configuration.replace(&server.address.to_string(), ADDRESS))?;
-
-    let mut archive = tar::Builder::new(GzEncoder::new(File::create(release.join(HOST_FILE))?, Compression::best()));
-    for name in ["config", "data"] {
-        archive.append_dir_all(name, server.path(name))?;
-    }
-    archive.into_inner()?.finish()?;
-    Ok(())
-}
-
 fn unpack(release: &Path, server: &Machine) -> Result<()> {
-    tar::Archive::new(GzDecoder::new(File::open(release.join(HOST_FILE))?)).unpack(server.path(""))?;
-    ensure!(server.path(MANAGEMENT_FILE).exists(), "{} has no management token", release.display());
-    let configuration = server.read(AGENT_FILE).replace(ROOT, &server.path("").display().to_string());
-    Ok(fs::write(server.path(AGENT_FILE), configuration.replace(ADDRESS, &server.address.to_string()))?)
+    host_archive::unpack(&release.join(HOST_FILE), server)
 }
 
 /// Checks the responses to those of `targets` that the release has recorded, except for the field `ignored`.
@@ -295,7 +303,7 @@ fn recorded_responses(release: &Path) -> Result<Value> {
 }
 
 /// Checks that `found` has everything that `expected` has. Later versions may add fields.
-fn includes(found: &Value, expected: &Value, ignored: &str) -> Result<()> {
+pub(crate) fn includes(found: &Value, expected: &Value, ignored: &str) -> Result<()> {
     match (found, expected) {
         (Value::Object(_), Value::Object(fields)) => {
             let is_compared = |name: &str| name != ignored && !UNSTORED_FIELDS.contains(&name);

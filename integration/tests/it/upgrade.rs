@@ -1,5 +1,7 @@
 //! Old and new servers interoperate during a rolling upgrade and after a rollback.
 
+mod released_hosts;
+
 use std::cell::Cell;
 
 use hickory_proto::op::ResponseCode;

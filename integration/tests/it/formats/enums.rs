@@ -39,7 +39,7 @@ fn decoded_enums_have_the_listed_variants() {
 }
 
 /// Returns the name and the variants, in order, of each top-level enum that derives `Deserialize`.
-fn decoded_enums(source: &str) -> Vec<String> {
+pub(super) fn decoded_enums(source: &str) -> Vec<String> {
     let mut enums = Vec::new();
     for item in source.split("\n#[derive(").skip(1) {
         let (derived, rest) = item.split_once(")]\n").unwrap_or_default();
