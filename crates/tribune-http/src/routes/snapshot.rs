@@ -140,6 +140,7 @@ async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, mut 
     let latest = context.dc.replica.confirmed_state().await?;
     latest.delay_freed_locks(&mut records);
     keep_standing_in_federation(&context, &latest, &mut records).await;
+    drop(latest);
     context.dc.replica.admin().restore_state_by(Some(context.author()), records).await?;
     Ok(())
 }

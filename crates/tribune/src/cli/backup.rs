@@ -138,9 +138,10 @@ fn verify(arguments: &BackupVerifyArguments) -> CommandResult {
     };
     tribune_snapshot::visit_archive(archive, &mut keep_described)?;
     let state = State::from_records(records)?;
+    let role = if manifest.ca.is_rehearsal { " (a rehearsal copy, from which it cannot be rebuilt)" } else { "" };
     let lines = [
         "The backup is intact, and the secret opens it.\n".to_owned(),
-        format!("Datacenter:     {}\n", manifest.datacenter),
+        format!("Datacenter:     {}{role}\n", manifest.datacenter),
         format!("Primary:        {}\n", state.federation().primary(&manifest.primary_datacenter)),
         format!("Saved:          {:.0}\n", manifest.saved),
         format!("Servers:        {}\n", manifest.servers.join(", ")),

@@ -37,6 +37,13 @@ fn a_copy_stays_one_and_its_snapshot_does_not_harm_the_original() {
 
     std::fs::write(second.path("config/management.token"), &token).unwrap();
     save(&second);
+    let saved =
+        step("run its backup job", || second.run(&format!("backup save -dir={}", second.path("job").display())));
+    assert!(saved.contains("job/rehearsal-dc1-"), "{saved}");
+    let [secret, backup] = ["secret", "backup"].map(|file| second.path(file).display().to_string());
+    step("verify says so", || {
+        contains(&second.run(&format!("backup verify -secret-file={secret} {backup}"))?, &["rehearsal copy"])
+    });
     let mut descendant = Machine::new("descendant");
     let refusal = restore(&descendant, &second, "").unwrap_err().to_string();
     assert!(refusal.contains("backup of a rehearsal copy"), "{refusal}");

@@ -75,7 +75,7 @@ fn another_cluster_gets_a_name_only_by_admission_or_from_its_snapshot() {
     wait("it serves the name", || hub.resolves("web.service.twin", &["10.3.0.1"]).and_then(|()| owner.reaches("hub")));
     step("it owns the name", || hub.shows("twin", "ClusterID", &rebuilt_id));
 
-    step("restore the snapshot of the lost cluster", || restore(&owner, "/v1/snapshot", snapshot));
+    step("restore the snapshot of the lost cluster", || restore(&owner, "/v1/snapshot?force", snapshot));
     hold("no request is refused", 2, || owner.reaches("hub").and_then(|()| hub.reaches("twin")));
     assert_eq!(own_id(&owner), rebuilt_id, "the federation has accepted this ID");
 }

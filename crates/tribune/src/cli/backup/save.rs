@@ -147,7 +147,12 @@ impl PlannedBackup {
                 // It is read after the state was taken, because hosts follow a later CA but reject an earlier one.
                 ca: source.read_ca()?,
             };
-            (BackupSeries::new(dir, datacenter, &manifest.ca.id, "backup"), Some((manifest, secret)))
+            // Nobody must take it for the newest backup of the real datacenter.
+            let prefix = if manifest.ca.is_rehearsal { "rehearsal-" } else { "" };
+            (
+                BackupSeries::new(dir, &format!("{prefix}{datacenter}"), &manifest.ca.id, "backup"),
+                Some((manifest, secret)),
+            )
         } else {
             (BackupSeries::new(dir, datacenter, &own.config.node_id, "snap"), None)
         };

@@ -195,7 +195,8 @@ fn restore_with(server: &Machine, operator: &Agent, added: Option<SnapshotRecord
     let mut contents = tribune_snapshot::read_archive(operator.get("/v1/snapshot")?.body.as_slice())?;
     contents.records.extend(added);
     let file = server.path("edited.snap");
-    fs::write(&file, tribune_snapshot::write_archive(contents.meta, 0, contents.records)?)?;
+    let records = contents.records;
+    tribune_snapshot::write_archive(&mut fs::File::create(&file)?, contents.meta, 0, || records.iter().cloned())?;
     operator.run(&format!("snapshot restore {}", file.display())).map(drop)
 }
 
