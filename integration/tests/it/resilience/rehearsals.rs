@@ -63,14 +63,15 @@ fn a_copy_with_the_configuration_of_the_original_connects_to_nothing() {
     let listeners = ["webhook", "watch", "check", "primary"].map(|name| (name, listen()));
     let [webhook, watch, check, primary] = listeners.each_ref().map(|(_, it)| it.local_addr().unwrap());
     let handler = json!({"path": format!("http://{watch}/")});
+    let token = "5a7a0c1e-8b0c-4f0e-9d2e-0d4c3b2a1f00";
     let configuration = json!({
+        "acl": {"tokens": {"initial_management": token}},
         "alerts": {"webhook": format!("http://{webhook}/")},
-        "watches": [{"type": "key", "key": "ready", "handler_type": "http", "http_handler_config": handler}],
+        "watches": [{"type": "nodes", "token": token, "handler_type": "http", "http_handler_config": handler}],
         "external_checks": {"networks": ["127.0.0.1"]},
         "retry_join_wan": [primary],
     });
     let mut real = Machine::new("real").configured(&configuration).initialized();
-    let token = real.management_token();
     let definition = json!({"TCP": check, "Interval": "1s"});
     let external = json!({
         "Node": "db", "Address": "127.0.0.1", "NodeMeta": {"external-node": "true"},
@@ -91,11 +92,11 @@ fn a_copy_with_the_configuration_of_the_original_connects_to_nothing() {
     }
 
     let copy = rehearse(Machine::new("copy").configured(&configuration), &real);
-    wait("it is a copy", || is_copy(&copy, &token));
+    wait("it is a copy", || is_copy(&copy, token));
     let login = json!({"AuthMethod": "sso", "BearerToken": "eyJhbGciOiJSUzI1NiJ9.e30.c2ln"});
     let refusal = step("log in", || copy.agent().send("POST", "/v1/acl/login", &login));
     assert!(refusal.status == 403 && refusal.text().contains("rehearsal copy"), "{}", refusal.text());
-    step("test the webhook", || contains(&copy.with_token(&token).try_run("alerts test")?.1, &["rehearsal copy"]));
+    step("test the webhook", || contains(&copy.with_token(token).try_run("alerts test")?.1, &["rehearsal copy"]));
     hold("nothing is contacted", 20, || {
         for (name, listener) in &listeners {
             ensure!(listener.accept().is_err(), "the copy has connected to the {name}");
