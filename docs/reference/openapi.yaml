@@ -344,6 +344,22 @@ paths:
               schema: {$ref: "#/components/schemas/Servers"}
         default: {$ref: "#/components/responses/Error"}
 
+  /v1/tribune/state-size:
+    get:
+      tags: [Operations]
+      operationId: readStateSize
+      summary: Show what the state of a datacenter consists of
+      description: Needs `operator:read`. Prefixes and services are filtered by `key:read` and `service:read`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+      responses:
+        "200":
+          description: The sizes as the quota counts them, in bytes.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/StateSize"}
+        default: {$ref: "#/components/responses/Error"}
+
   /v1/tribune/takeover:
     get:
       tags: [Operations]
@@ -1306,6 +1322,29 @@ components:
             DataBytes: {type: integer, format: int64, description: The space that the data directory takes.}
             AvailableBytes: {type: integer, format: int64, description: The free space on its file system.}
             TotalBytes: {type: integer, format: int64, description: The size of its file system.}
+
+    StateSize:
+      type: object
+      required: [Bytes, CatalogBytes, KeyBytes, SessionBytes, ACLBytes, OtherBytes, Prefixes, Services]
+      properties:
+        Bytes: {type: integer, format: int64, description: The sum of the five parts.}
+        CatalogBytes: {type: integer, format: int64}
+        KeyBytes: {type: integer, format: int64}
+        SessionBytes: {type: integer, format: int64}
+        ACLBytes: {type: integer, format: int64}
+        OtherBytes: {type: integer, format: int64, description: Prepared queries and configuration entries.}
+        Prefixes:
+          type: array
+          items: {$ref: "#/components/schemas/NamedSize"}
+          description: The five largest. The empty name stands for the keys without a slash.
+        Services: {type: array, items: {$ref: "#/components/schemas/NamedSize"}, description: The five largest.}
+
+    NamedSize:
+      type: object
+      required: [Name, Bytes]
+      properties:
+        Name: {type: string}
+        Bytes: {type: integer, format: int64}
 
     HistoryPage:
       type: object

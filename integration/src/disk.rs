@@ -11,7 +11,7 @@ use tempfile::TempDir;
 /// Large enough for a few thousand small objects, and quick to fill.
 const SIZE: &str = "size=12m";
 /// The size to grow to after the disk was full.
-const LARGER_SIZE: &str = "remount,size=64m";
+const LARGER_MEBIBYTES: u64 = 64;
 /// Write size while filling: the kernel's allocation unit, so that no space is left.
 const PAGE_BYTES: usize = 4096;
 
@@ -57,7 +57,19 @@ impl SmallDisk {
 
     /// Grows the disk, as an operator would resize a volume.
     pub fn enlarge(&self) -> Result<()> {
-        self.run("mount", &["-o", LARGER_SIZE])
+        self.resize(LARGER_MEBIBYTES)
+    }
+
+    /// Sets the size of the disk.
+    pub fn resize(&self, mebibytes: u64) -> Result<()> {
+        self.run("mount", &["-o", &format!("remount,size={mebibytes}m")])
+    }
+
+    /// Fills it with junk, except for this many bytes.
+    pub fn fill_except(&self, bytes: u64) -> Result<()> {
+        self.fill()?;
+        let junk = File::options().write(true).open(self.junk())?;
+        Ok(junk.set_len(junk.metadata()?.len().saturating_sub(bytes))?)
     }
 
     /// Removes the junk.

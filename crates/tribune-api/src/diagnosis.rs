@@ -15,6 +15,7 @@ mod cluster_status;
 mod collect;
 mod idle_consul;
 mod problem;
+mod quota_status;
 mod responses;
 mod rules;
 mod wording;
@@ -27,6 +28,7 @@ pub use cluster_status::{
 pub use collect::{QueryFailure, StatusQuery, StatusSource};
 pub use idle_consul::IdleConsulStatus;
 pub use problem::{Problem, ProblemKind, ProblemSeverity};
+pub use quota_status::QuotaStatus;
 pub use responses::StatusResponses;
 pub use rules::{DISK_HUNG_MS, LEASE_IDLE_SECONDS_MAX, RUN_BACKUP_JOB, diagnose, diagnose_each_subject};
 pub use wording::{format_age, format_seconds, list_names};

@@ -60,6 +60,7 @@ pub mod peering;
 pub mod prepared_query;
 pub mod servers;
 pub mod session;
+pub mod state_size;
 pub mod summary;
 pub mod takeover;
 pub mod txn;

@@ -10,6 +10,7 @@ mod time;
 pub mod duration;
 
 mod backoff;
+mod byte_size;
 mod client_network;
 mod empty_host;
 mod invitation_text;
@@ -32,6 +33,8 @@ mod agent_command;
 pub mod alert;
 mod command;
 mod feature_level;
+pub mod quota;
+mod write_priority;
 
 pub mod acl;
 mod authority;
@@ -84,6 +87,7 @@ pub mod cache_rule;
 pub use agent_command::{AgentCommand, AgentDeregistrationTarget};
 pub use authority::{AccessObserver, Authority, TokenAuthority, TokenSource};
 pub use backoff::Backoff;
+pub use byte_size::{BYTE_UNITS, format_bytes};
 pub use call_error::CallError;
 pub use catalog::{
     AuthorizeError, Authorizer, Catalog, ForeignCatalogs, FoundRecords, NoAccessControl, ReadConsistency,
@@ -124,6 +128,7 @@ pub use txn::{
 };
 pub use wan_address::WanAddressUse;
 pub use watch::{UNKNOWN_INDEX_WAIT_MAX, Watch, WatchOutcome, WatchedTopics, reauthorize_after};
+pub use write_priority::WritePriority;
 
 #[cfg(test)]
 mod fuzzer;

@@ -18,17 +18,21 @@ mod coordinate;
 mod degradation;
 mod departed_nodes;
 mod federation;
+mod growth;
 mod import;
 mod index_shift;
 mod kv;
 mod kv_replication;
+mod measured_map;
 mod prepared_query;
 mod preview;
 mod provisional;
+mod record_footprint;
 mod restored_locks;
 mod service_summary;
 mod session;
 mod session_checks;
+mod size;
 mod size_estimate;
 mod slice;
 mod slice_changes;
@@ -64,6 +68,7 @@ pub use provisional::{
     InvalidProvisionalStatus, ProvisionalCatalog, ProvisionalChanges, ProvisionalOrigin, ProvisionalStatus,
 };
 pub use service_summary::{InstanceCounts, OutlineCounts, ServiceOutline, SummaryChanges};
+pub use size::NamedSize;
 pub use slice_changes::{SliceChanges, SliceCursor, SliceExports, SlicePosition, SliceQuery};
 pub use slice_replica::{SliceError, SliceReplica};
 pub use snapshot::{RestoreMark, SnapshotError, SnapshotRecord};
@@ -75,6 +80,7 @@ use catalog::StateChange;
 use change_journal::ChangeJournal;
 use change_recorder::ChangeRecorder;
 use kv::KvTable;
+use measured_map::MeasuredMap;
 use session::SessionTable;
 use tables::{NodeRow, PersistentMap, ServiceRow};
 use topic::TopicIndexes;
@@ -85,7 +91,7 @@ pub struct State {
     index: Index,
     feature_level: FeatureLevel,
     restored: RestoreMark,
-    nodes: PersistentMap<FoldedName, Arc<NodeRow>>,
+    nodes: MeasuredMap<FoldedName, Arc<NodeRow>>,
     node_ids: PersistentMap<FoldedName, FoldedName>,
     departed_nodes: PersistentMap<FoldedName, DepartedNode>,
     addresses: AddressIndex,

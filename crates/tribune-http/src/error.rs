@@ -78,7 +78,8 @@ impl From<Error> for ApiError {
 /// blindly.
 fn from_replica(error: tribune_raft::Error) -> ApiError {
     use tribune_raft::Error::{
-        Busy, Denied, Deposed, DiskFull, Lags, NoLeader, NotUnderstood, Stopped, TokenDeleted, TooLong, Unknown,
+        Busy, Denied, Deposed, DiskFull, Lags, NoLeader, NotUnderstood, OverQuota, Stopped, TokenDeleted, TooLong,
+        Unknown,
     };
     match error {
         NoLeader(_) | Deposed(_) | Stopped(_) => ApiError::server_error(NO_CLUSTER_LEADER).with_detail(error),
@@ -87,7 +88,7 @@ fn from_replica(error: tribune_raft::Error) -> ApiError {
         TokenDeleted => ApiError::new(403, error.to_string()),
         TooLong(_) => ApiError::new(413, error.to_string()),
         Busy => ApiError::new(429, error.to_string()),
-        Unknown(_) | DiskFull { .. } | NotUnderstood { .. } => ApiError::server_error(error.to_string()),
+        Unknown(_) | DiskFull { .. } | OverQuota(_) | NotUnderstood { .. } => ApiError::server_error(error.to_string()),
     }
 }
 

@@ -28,6 +28,7 @@ mod restore_in_federation;
 pub(crate) mod servers;
 pub(crate) mod session;
 pub(crate) mod snapshot;
+pub(crate) mod state_size;
 pub(crate) mod status;
 pub(crate) mod summary;
 pub(crate) mod txn;

@@ -1,9 +1,16 @@
-//! The size and free space of a file system.
+//! The size and free space of a file system, and the space that a directory takes.
 
-use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::{fs, io};
 
 use nix::sys::statvfs::statvfs;
+
+/// Maximum number of directory entries to visit. A server creates a few hundred at most.
+const ENTRIES_MAX: usize = 16_384;
+
+/// The unit of a file's block count.
+const BLOCK_BYTES: u64 = 512;
 
 /// The space of a file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,6 +35,23 @@ impl FileSystemSpace {
             available_bytes: bytes(space.blocks_available()),
         })
     }
+}
+
+/// Returns the allocated size of everything below a directory. Does not follow links, and skips entries that cannot be
+/// read, such as `lost+found` or a snapshot that has just been deleted.
+pub fn directory_bytes(root: &Path) -> Option<u64> {
+    let mut directories = vec![root.to_owned()];
+    let mut bytes = 0;
+    let mut entries_left = ENTRIES_MAX;
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+            entries_left = entries_left.checked_sub(1)?;
+            let Ok(metadata) = entry.metadata() else { continue };
+            bytes += metadata.blocks() * BLOCK_BYTES;
+            directories.extend(metadata.is_dir().then(|| entry.path()));
+        }
+    }
+    Some(bytes)
 }
 
 #[cfg(test)]

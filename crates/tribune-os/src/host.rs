@@ -29,7 +29,7 @@ pub struct HostMemory {
 impl HostMemory {
     /// Reads the current values.
     pub fn read() -> io::Result<Self> {
-        let mut system = System::new();
+        let mut system = System::new().map_err(io::Error::other)?;
         system.refresh_memory();
         // sysinfo reports a failure as zero.
         if system.total_memory() == 0 {
@@ -67,20 +67,17 @@ pub fn boot_id() -> io::Result<String> {
 
 /// Returns the time since the host has booted, in whole seconds.
 pub fn host_uptime() -> io::Result<Duration> {
-    match System::uptime() {
-        0 => Err(unreported("uptime")),
-        seconds => Ok(Duration::from_secs(seconds)),
-    }
+    System::uptime().map(Duration::from_secs).map_err(io::Error::other)
 }
 
 /// Returns the kernel's release, as `uname -r` prints it.
 pub fn kernel_version() -> io::Result<String> {
-    System::kernel_version().ok_or_else(|| unreported("kernel version"))
+    System::kernel_version().map_err(io::Error::other)
 }
 
 /// Returns the model name of each logical processor.
 pub fn processor_models() -> io::Result<Vec<String>> {
-    let mut system = System::new();
+    let mut system = System::new().map_err(io::Error::other)?;
     system.refresh_cpu_list(CpuRefreshKind::nothing());
     if system.cpus().is_empty() {
         return Err(unreported("processors"));
@@ -89,10 +86,7 @@ pub fn processor_models() -> io::Result<Vec<String>> {
 }
 
 fn portable_boot_id() -> io::Result<String> {
-    match System::boot_time() {
-        0 => Err(unreported("boot time")),
-        seconds => Ok(seconds.to_string()),
-    }
+    System::boot_time().map(|seconds| seconds.to_string()).map_err(io::Error::other)
 }
 
 /// Returns the first word of a field in one of Linux's tables with lines such as `VmRSS:  1024 kB`.

@@ -16,7 +16,7 @@ mod process_tree;
 mod service;
 
 pub use datagram::{BALANCES_DATAGRAM_SOCKETS, DatagramInbox, DatagramOutbox, DatagramPath, prepare_datagram_socket};
-pub use disk::FileSystemSpace;
+pub use disk::{FileSystemSpace, directory_bytes};
 pub use files::{
     DEFAULT_MODE, PRIVATE_MODE, PendingFile, TEMPORARY_EXTENSION, rename_durably, replace_file, replace_file_unsynced,
     sync_directory,
@@ -30,7 +30,7 @@ pub use network::{
     EstablishedConnection, Ipv6AddressState, default_interface, established_connections, ipv6_address_states,
     set_unacknowledged_timeout,
 };
-pub use process::{ProcessUsage, is_signal_ignored, lower_thread_priority, raise_open_file_limit};
+pub use process::{ProcessUsage, is_signal_ignored, lower_thread_priority, memory_limit, raise_open_file_limit};
 pub use process_tree::{end_with_parent, is_or_descends_from, peer_process};
 pub use service::{is_systemd_service, notify_systemd};
 

@@ -5,10 +5,10 @@ use std::{fs, io};
 
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
-use sysinfo::{Pid, ProcessRefreshKind, ProcessesToUpdate, System};
+use sysinfo::{Pid, Process, ProcessRefreshKind, ProcessesToUpdate, System};
 
 use crate::IS_LINUX;
-use crate::host::{table_bytes, table_field, unreported};
+use crate::host::{HostMemory, table_bytes, table_field, unreported};
 
 /// The `nice` value of background threads, so that other work takes precedence.
 const BACKGROUND_NICENESS: i32 = 10;
@@ -54,19 +54,31 @@ impl ProcessUsage {
     }
 
     fn read_portably() -> Self {
-        let pid = Pid::from_u32(process::id());
-        let mut system = System::new();
-        let memory_only = ProcessRefreshKind::nothing().with_memory();
-        system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, memory_only);
-        let process = system.process(pid);
+        let memory = read_own_process(|process| (process.memory(), process.virtual_memory()));
         Self {
-            resident_bytes: process.map(sysinfo::Process::memory),
+            resident_bytes: memory.map(|(resident, _)| resident),
             allocated_bytes: None,
-            virtual_bytes: process.map(sysinfo::Process::virtual_memory),
+            virtual_bytes: memory.map(|(_, mapped)| mapped),
             threads: None,
             open_files: count_entries("/dev/fd"),
         }
     }
+}
+
+/// Returns the most memory that this process can use, in bytes: that of the host, or the lowest limit among its cgroups.
+pub fn memory_limit() -> io::Result<u64> {
+    match read_own_process(Process::cgroup_limits).flatten() {
+        Some(limits) => Ok(limits.total_memory),
+        None => Ok(HostMemory::read()?.total),
+    }
+}
+
+fn read_own_process<T>(read: impl FnOnce(&Process) -> T) -> Option<T> {
+    let pid = Pid::from_u32(process::id());
+    let mut system = System::new().ok()?;
+    let memory_only = ProcessRefreshKind::nothing().without_tasks().with_memory();
+    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, memory_only);
+    system.process(pid).map(read)
 }
 
 /// Raises the open file limit as far as the hard limit allows, and returns the resulting limit.

@@ -77,6 +77,7 @@ impl From<Error> for ClusterAdminError {
             | Error::Busy
             | Error::TooLong(_)
             | Error::NotUnderstood { .. }
+            | Error::OverQuota(_)
             | Error::DiskFull { .. }) => Self::Invalid(other.to_string()),
         }
     }

@@ -74,6 +74,8 @@ pub struct Config {
     pub provisional_catalog: bool,
     /// Retention of the change history. Its directory is derived from the storage.
     pub history: HistoryConfig,
+    /// See [`RaftSettings::state_bytes_max`].
+    pub state_bytes_max: Option<u64>,
 }
 
 /// The replica settings that operators can configure.
@@ -93,6 +95,8 @@ pub struct RaftSettings {
     pub history_age_max: Duration,
     /// Maximum size of the change history, in bytes.
     pub history_bytes_max: u64,
+    /// This server's quota, in place of the one that follows from its memory and its disk.
+    pub state_bytes_max: Option<u64>,
 }
 
 impl Default for RaftSettings {
@@ -106,6 +110,7 @@ impl Default for RaftSettings {
             rpc_hold_timeout: Duration::from_secs(7),
             history_age_max: history.age_max,
             history_bytes_max: history.bytes_max,
+            state_bytes_max: None,
         }
     }
 }
@@ -136,6 +141,7 @@ impl Config {
             rpc_hold_timeout: settings.rpc_hold_timeout,
             hash_interval: 4096,
             provisional_catalog: false,
+            state_bytes_max: settings.state_bytes_max,
             history: HistoryConfig {
                 directory: None,
                 age_max: settings.history_age_max,

@@ -1,12 +1,16 @@
-//! Write admission by memory for pending proposals and by free disk space.
+//! Write admission by free disk space.
 //!
-//! Writes are rejected before the disk is full, because a failed log write stops the replica:
+//! Writes are rejected before the disk is full, because a failed log write stops the replica. Each kind must leave a
+//! certain amount free, so that the last space goes to what ends the shortage:
 //!
-//! ```text
-//!   free ──── clients' writes are accepted ─── reserve and next snapshot ──── half the reserve ──── 0
-//!                                              only other servers' entries    only votes and what a leader must
-//!                                              and snapshots are written      write are written
-//! ```
+//! | What is written | Leaves free |
+//! |---|---|
+//! | [`WritePriority::Data`] | The reserve, and room for the next snapshot |
+//! | [`WritePriority::Discovery`] | The same, but at most [`RESERVE_BYTES_MAX`] |
+//! | A snapshot | Half of the reserve |
+//! | [`WritePriority::Relief`] | Three eighths of it |
+//! | Entries that the leader has accepted | A quarter of it |
+//! | Votes, and what a leader must write | Nothing |
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,8 +19,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::OwnedSemaphorePermit;
-use tribune_os::FileSystemSpace;
+use tribune_core::WritePriority;
+use tribune_core::quota::DISK_FACTOR;
+use tribune_history::HistoryConfig;
+use tribune_os::{FileSystemSpace, directory_bytes};
 
 use crate::error::Error;
 use crate::log::LogGrowth;
@@ -30,12 +36,18 @@ const USAGE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Peak disk usage of an entry as a multiple of its size: pages are up to twice as large, and are rewritten before the
 /// old ones are freed.
 const WRITE_FACTOR: u64 = 4;
+/// The history takes at most the usable disk space divided by this.
+pub(crate) const HISTORY_DISK_DIVISOR: u64 = 8;
+/// The quota that other writers leave, as a percentage of the state. It keeps `tribune status` from warning.
+const WANTED_QUOTA_PERCENT: u64 = 150;
 
-/// Resources that a proposal holds until its outcome is known: memory permits and, if there is a disk, reserved space.
-#[derive(Debug)]
-pub(crate) struct WritePermit {
-    pub(crate) _share: OwnedSemaphorePermit,
-    pub(crate) _reservation: Option<DiskReservation>,
+/// The free space that other writers, such as the backup job, leave on a server's disk.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ServerDiskNeeds {
+    /// With less, the server would soon refuse writes.
+    pub required_bytes: u64,
+    /// With less, its quota would fall toward the size of its state.
+    pub wanted_bytes: u64,
 }
 
 /// Tracks the free space on a data directory's disk.
@@ -69,6 +81,19 @@ struct DiskUsage {
     reserve: u64,
 }
 
+impl ServerDiskNeeds {
+    /// Measures the needs of a server that has its data in `data_dir`, and a state of `state_bytes`. Blocks.
+    pub fn measure(data_dir: &Path, state_bytes: u64) -> io::Result<Self> {
+        let total = FileSystemSpace::read(data_dir)?.total_bytes;
+        let required_bytes = 2 * reserve_bytes(total) + state_bytes;
+
+        let history = HistoryConfig::default().bytes_max.min(total / HISTORY_DISK_DIVISOR);
+        let usable = state_bytes * WANTED_QUOTA_PERCENT / 100 * DISK_FACTOR + history + reserve_bytes(total);
+        let own = directory_bytes(data_dir).unwrap_or_default();
+        Ok(Self { required_bytes, wanted_bytes: usable.saturating_sub(own).max(required_bytes) })
+    }
+}
+
 impl DiskSpace {
     pub(crate) fn new(directory: PathBuf, growth: LogGrowth) -> Self {
         let seen = read_disk_usage(&directory);
@@ -79,15 +104,20 @@ impl DiskSpace {
         &self.directory
     }
 
-    /// Reserves space for a client's entry. Fails if the disk is nearly full.
-    pub(crate) fn reserve(&self, bytes: usize) -> Result<DiskReservation, Error> {
+    /// Reserves space for a client's entry. Fails if the disk is too full for its priority.
+    pub(crate) fn reserve(
+        &self,
+        bytes: usize,
+        priority: WritePriority,
+        state_bytes: u64,
+    ) -> Result<DiskReservation, Error> {
         let taken = bytes as u64 * WRITE_FACTOR;
         let mut seen = self.seen.lock();
-        if seen.at.elapsed() >= USAGE_CHECK_INTERVAL || seen.available < taken + self.required_bytes(&seen) {
+        let needed = taken + self.required_bytes(seen.reserve, priority, state_bytes);
+        if seen.at.elapsed() >= USAGE_CHECK_INTERVAL || seen.available < needed {
             *seen = read_disk_usage(&self.directory);
             seen.available = seen.available.saturating_sub(self.in_flight.load(Ordering::Relaxed));
         }
-        let needed = taken + self.required_bytes(&seen);
         if seen.available < needed {
             return Err(self.disk_full_error(seen.available, needed));
         }
@@ -98,7 +128,9 @@ impl DiskSpace {
 
     /// Fails if there is no space for entries replicated from another server.
     pub(crate) fn check_for_entries(&self, bytes: usize) -> Result<(), Error> {
-        self.check_for_log(bytes as u64 * WRITE_FACTOR)
+        let DiskUsage { available, reserve, .. } = read_disk_usage(&self.directory);
+        let needed = reserve / 4 + bytes as u64 * WRITE_FACTOR;
+        if available < needed { Err(self.disk_full_error(available, needed)) } else { Ok(()) }
     }
 
     /// Fails if writing `bytes` would leave too little space for the log.
@@ -114,13 +146,36 @@ impl DiskSpace {
     }
 
     /// Returns the bytes that must remain free after a client write.
-    fn required_bytes(&self, seen: &DiskUsage) -> u64 {
-        (seen.reserve + self.growth.next_snapshot_bytes_max()).min(RESERVE_BYTES_MAX)
+    fn required_bytes(&self, reserve: u64, priority: WritePriority, state_bytes: u64) -> u64 {
+        let next_snapshot = self.growth.next_snapshot_bytes_max();
+        let for_discovery = (reserve + next_snapshot).min(RESERVE_BYTES_MAX);
+        match priority {
+            // The log's growth overstates the snapshot if the same keys are written again and again.
+            WritePriority::Data => for_discovery.max(reserve + next_snapshot.min(state_bytes)),
+            WritePriority::Discovery => for_discovery,
+            WritePriority::Relief => reserve / 8 * 3,
+        }
     }
 
     fn disk_full_error(&self, available: u64, needed: u64) -> Error {
         Error::DiskFull { directory: self.directory.clone(), available, needed }
     }
+}
+
+/// Returns the space that other programs leave for the files in `directory`, without the reserve, or `None` if it cannot
+/// be measured. Blocks.
+///
+/// A disk that is already full counts with its whole size. Its server is reported and takes no part in writes, and must
+/// not stop the others from accepting them.
+pub(crate) fn usable_bytes(directory: &Path) -> Option<u64> {
+    // Files change during the scan. The smaller of two measurements keeps them from counting as both free and used.
+    let before = FileSystemSpace::read(directory).ok()?;
+    let own = directory_bytes(directory)?;
+    let after = FileSystemSpace::read(directory).ok()?;
+    let available = before.available_bytes.min(after.available_bytes);
+    let reserve = reserve_bytes(after.total_bytes);
+    let usable = if available < reserve { after.total_bytes } else { available + own };
+    Some(usable.saturating_sub(reserve))
 }
 
 /// Fails if writing more of a snapshot would use space reserved for the log.
@@ -135,11 +190,6 @@ pub(crate) fn has_room_to_spare(directory: &Path, bytes: u64) -> bool {
     available.saturating_sub(reserve) / WRITE_FACTOR >= bytes
 }
 
-/// Returns the free space that other writers must leave on a data disk, given the size of an uncompressed snapshot.
-pub fn disk_reserve_bytes(total_bytes: u64, snapshot_bytes: u64) -> u64 {
-    2 * snapshot_bytes + (total_bytes / 8).min(512 << 20)
-}
-
 /// If the free space cannot be read, the disk counts as empty: the write itself will fail if it is full.
 fn read_disk_usage(directory: &Path) -> DiskUsage {
     let (available, total) = match FileSystemSpace::read(directory) {
@@ -149,5 +199,9 @@ fn read_disk_usage(directory: &Path) -> DiskUsage {
             (u64::MAX, u64::MAX)
         }
     };
-    DiskUsage { at: Instant::now(), available, reserve: RESERVE_BYTES_MAX.min(total / RESERVE_PART) }
+    DiskUsage { at: Instant::now(), available, reserve: reserve_bytes(total) }
+}
+
+fn reserve_bytes(total_bytes: u64) -> u64 {
+    RESERVE_BYTES_MAX.min(total_bytes / RESERVE_PART)
 }

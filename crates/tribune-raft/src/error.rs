@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tribune_core::FeatureLevel;
 use tribune_core::acl::PermissionDenied;
+use tribune_core::quota::DatacenterQuota;
 
 /// An error from a read or proposal.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -58,6 +59,12 @@ pub enum Error {
         /// Bytes that must be free before anything is written.
         needed: u64,
     },
+    /// The change would make the state larger than its quota. Nothing was written: delete something, then try again.
+    #[error(
+        "the state has reached its quota of {0}: nothing was written; delete data that `tribune status` names, or {remedy}",
+        remedy = .0.remedy()
+    )]
+    OverQuota(DatacenterQuota),
     /// This replica has stopped for the given reason. Nothing was written, so it is safe to retry on another
     /// server.
     #[error("the replica has stopped: {0}")]

@@ -54,7 +54,7 @@ pub use admin::{ClusterAdmin, ClusterAdminError, ReplicationProgress, StateBacku
 pub use cluster::{ClusterServer, ClusterView, LeaderStatus, LogRecoveryStage, RaftRole};
 pub use config::{Config, DISK_STALL_MAX, RaftSettings, ReplicaStorage, ServerInfo};
 pub use data_directory::{is_directory_unused, read_cluster_id};
-pub use disk_space::disk_reserve_bytes;
+pub use disk_space::ServerDiskNeeds;
 pub use error::{Error, ReplicaStartError};
 pub use leadership::LeadershipWatch;
 pub use recovery::quorum_recovery::{RecoveryReport, recorded_servers, recover_membership};

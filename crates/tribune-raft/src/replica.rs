@@ -9,9 +9,11 @@ mod leader_confirmation;
 mod leader_rpc;
 mod propose;
 mod provisional;
+mod quota;
 mod read;
 mod secret_erasure;
 mod serve;
+mod stalled_restore;
 mod start;
 mod startup_gate;
 mod succession;
@@ -49,6 +51,7 @@ use crate::log::LogStore;
 use crate::network::{NetworkClientFactory, RaftClient};
 use crate::read_index_batcher::ReadIndexBatcher;
 use crate::recovery::log_recovery::LogRecovery;
+use crate::restore::RestoreProgress;
 use crate::snapshot::SnapshotStore;
 use crate::snapshot::incoming::IncomingSnapshot;
 use crate::staleness::StalenessClock;
@@ -57,6 +60,8 @@ use crate::telemetry::raft_calls::ServedCallMetrics;
 use crate::telemetry::writes::WriteMetrics;
 use crate::types::{Raft, ServerNode, TypeConfig};
 use crate::watches::TopicWatches;
+
+pub(crate) use propose::WritePermit;
 
 use background_tasks::RaftBackgroundTasks;
 use features::CommonFeatures;
@@ -132,6 +137,8 @@ pub(crate) struct ReplicaInner {
     /// The servers whose state differed in this leader's last comparison.
     diverged: ArcSwap<Vec<ServerInfo>>,
     vitals: vitals::VitalsTable,
+    quotas: quota::QuotaTable,
+    restore_progress: RestoreProgress,
     #[cfg_attr(not(feature = "testing"), expect(dead_code, reason = "only tests inject this fault"))]
     lapse: Lapse,
     lease_clock: LeaseClock,

@@ -22,12 +22,16 @@ use tokio::sync::OwnedMutexGuard;
 use tribune_core::State;
 
 use crate::blocking_pool::BlockingPool;
+use crate::disk_space::has_room_to_spare;
 use crate::log::LogGrowth;
 use crate::types::{Snapshot, SnapshotMeta, TypeConfig};
 
 use file::Chunks;
 use reception::ReceptionOutcome;
 use throttle::SnapshotPace;
+
+/// A state must shrink by at least the log's budget divided by this to be worth a snapshot.
+const SHRINK_BUDGET_DIVISOR: u64 = 8;
 
 /// Stores the newest snapshot, in memory and on disk.
 #[derive(Debug)]
@@ -69,6 +73,10 @@ impl SnapshotLocation {
         match self {
             Self::Nowhere => Ok(()),
             Self::Directory(directory) => {
+                // The older snapshot is only a spare, and must not take the room for the next one.
+                if !has_room_to_spare(directory, state.size().total()) {
+                    file::remove_spare_snapshots(directory, is_abandoned)?;
+                }
                 let records = SnapshotPace::new(growth, directory).slow_down(state.records());
                 file::write_snapshot(directory, meta, records, is_abandoned)
             }
@@ -145,6 +153,22 @@ impl SnapshotStore {
     /// Makes the next snapshot due at once.
     pub(crate) fn make_due(&self) {
         self.newest.lock().is_forced = true;
+    }
+
+    /// Makes the next snapshot due, and returns `true`, if `state` is less than half as large as the newest. Until then,
+    /// what was deleted still takes memory and disk space.
+    pub(crate) fn make_due_if_shrunk(&self, state: &State) -> bool {
+        // A snapshot that has failed is repeated after the interval.
+        if self.growth.is_snapshot_unfinished() {
+            return false;
+        }
+        let Some(newest) = self.newest_snapshot() else { return false };
+        let bytes_max = 2 * state.size().total() + self.growth.budget() / SHRINK_BUDGET_DIVISOR;
+        let has_shrunk = newest.snapshot.size().total() > bytes_max;
+        if has_shrunk {
+            self.make_due();
+        }
+        has_shrunk
     }
 
     /// Removes every file of a snapshot that ends before the log position `index`. A newer one must exist.

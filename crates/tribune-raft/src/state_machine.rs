@@ -48,7 +48,7 @@ pub(crate) struct StateMachine {
     pub(crate) visible_index: VisibleIndex,
     pub(crate) staleness: Arc<StalenessClock>,
     snapshots: Arc<SnapshotStore>,
-    staging: RestoreStaging,
+    pub(crate) staging: RestoreStaging,
     hashes: Arc<StateHashes>,
     /// Set before anything is applied.
     pub(crate) history: Option<HistoryFeed>,
@@ -295,7 +295,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.state = State::clone(&snapshot);
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        self.staging = RestoreStaging::default();
+        self.staging.clear();
         self.publish_state();
         if let Some(history) = &self.history {
             history.note_replaced_state(self.state.index());

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use tribune_core::{ChangeAuthor, Command, CommandOutcome, NodeName, State};
 
 use crate::config::ServerInfo;
-use crate::disk_space::WritePermit;
+use crate::replica::WritePermit;
 use crate::restore::RestoreStep;
 use crate::state_machine::StateMachine;
 use crate::telemetry::writes::TimedWrite;

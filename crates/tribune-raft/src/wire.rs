@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tribune_core::FeatureLevel;
+use tribune_core::quota::DatacenterQuota;
 use tribune_core::state::{TokenReference, TokenRevoked};
 
 use crate::admin::{ClusterAdminError, ReplicationProgress};
@@ -172,6 +173,7 @@ pub(crate) enum ProposeReply {
     NotUnderstood { needed: FeatureLevel, held_back_by: String },
     Unknown(String),
     Revoked(TokenRevoked),
+    OverQuota(DatacenterQuota),
 }
 
 /// A read index request to the leader.

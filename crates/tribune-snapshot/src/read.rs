@@ -7,8 +7,8 @@ use std::io::{self, ErrorKind, Read};
 use flate2::read::GzDecoder;
 use sha2::{Digest, Sha256};
 use tribune_api::conversion_report::ConversionReport;
+use tribune_core::format_bytes;
 use tribune_core::state::SnapshotRecord;
-use tribune_os::HostMemory;
 
 use super::consul::{self, ConsulOrigin};
 use super::write::to_hex;
@@ -149,11 +149,13 @@ fn read_either_format(
     Ok((meta, imported))
 }
 
-/// Refuses a state that cannot fit into this host's memory. If that is unknown, the attempt decides.
+/// Refuses a state that cannot fit into memory twice, as a restore holds it. If that is unknown, the attempt decides.
 fn require_memory(state_bytes: u64) -> Result<(), ArchiveError> {
-    match HostMemory::read() {
-        Ok(HostMemory { total, .. }) if state_bytes > total => Err(invalid_archive(format!(
-            "the state of {state_bytes} bytes is larger than the {total} bytes of this host's memory"
+    match tribune_os::memory_limit() {
+        Ok(limit) if state_bytes > limit / 2 => Err(invalid_archive(format!(
+            "the state of {} takes more than half of this host's memory, {}; use a host with more memory",
+            format_bytes(state_bytes),
+            format_bytes(limit)
         ))),
         _ => Ok(()),
     }

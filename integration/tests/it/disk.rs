@@ -72,6 +72,30 @@ fn discovery_follows_failures_while_all_disks_are_full() {
     wait_for_instances("&consistent", 0);
 }
 
+#[test]
+#[ignore = "needs root; run .ci/run"]
+fn deletions_and_restores_use_the_reserve() {
+    let disk = SmallDisk::mount().unwrap();
+    let settings = NodeSettings { data_dir: Some(disk.data_dir()), ..NodeSettings::with_access_control() };
+    let node = TestNode::start_with(settings).unwrap();
+    let token = node.put("/v1/acl/token", &json!({})).unwrap().json().unwrap();
+    node.put("/v1/kv/old", &json!(1)).unwrap();
+    let snapshot = node.get("/v1/snapshot").unwrap().body;
+
+    disk.fill_except(600 << 10).unwrap();
+    eventually("writes fail", LIMIT, || Ok(node.put("/v1/kv/probe", &json!(1)).is_err())).unwrap();
+    let revocation = format!("/v1/acl/token/{}", token["AccessorID"].as_str().unwrap());
+    let requests = [
+        Request::new("DELETE", "/v1/kv/old"),
+        Request::new("DELETE", &revocation),
+        Request::new("PUT", "/v1/snapshot").body(snapshot),
+    ];
+    for request in requests {
+        let response = request.send(node.http()).unwrap();
+        assert_eq!(response.status, 200, "{}", response.text());
+    }
+}
+
 fn assert_available_with_one_full_disk(choose: impl FnOnce(&TestCluster) -> usize) {
     let disks: Vec<_> = (0..3).map(|_| SmallDisk::mount().unwrap()).collect();
     let data_dirs = disks.iter().map(SmallDisk::data_dir).collect();

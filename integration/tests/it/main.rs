@@ -44,6 +44,7 @@ mod nacos;
 mod orchestration;
 mod outages;
 mod partitions;
+mod quota;
 mod recorded_commands;
 mod recorded_migration;
 mod reference;

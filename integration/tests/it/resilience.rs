@@ -17,6 +17,7 @@ pub(crate) mod lock_holders;
 mod lone_bootstrap;
 mod missing_hosts;
 mod outage_answers;
+mod quota;
 mod rehearsals;
 pub(crate) mod remote_locks;
 mod replaced_state;

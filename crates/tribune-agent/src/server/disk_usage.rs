@@ -1,23 +1,15 @@
 //! Measures the data directory and its file system, without blocking a runtime.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tribune_api::servers::DiskUsageBody;
-use tribune_os::FileSystemSpace;
+use tribune_os::{FileSystemSpace, directory_bytes};
 
 /// Timeout for a measurement. It is below the time for which another server waits for the result.
 const MEASURE_TIMEOUT: Duration = Duration::from_millis(300);
-
-/// Maximum number of directory entries to visit. A server creates a few hundred at most.
-const ENTRIES_MAX: usize = 16_384;
-
-/// The unit of a file's block count.
-const BLOCK_BYTES: u64 = 512;
 
 /// Allows one measurement at a time, so that a hung disk holds only one thread.
 static MEASUREMENTS: Semaphore = Semaphore::const_new(1);
@@ -38,21 +30,4 @@ pub(crate) async fn measure_disk_usage(data_dir: PathBuf) -> Option<DiskUsageBod
         tokio::task::spawn_blocking(measure).await.ok()?
     };
     timeout(MEASURE_TIMEOUT, measuring).await.ok()?
-}
-
-/// Returns the allocated size of everything below a directory. Does not follow links, and skips entries that cannot be
-/// read, such as `lost+found` or a snapshot that has just been deleted.
-fn directory_bytes(root: &Path) -> Option<u64> {
-    let mut directories = vec![root.to_owned()];
-    let mut bytes = 0;
-    let mut entries_left = ENTRIES_MAX;
-    while let Some(directory) = directories.pop() {
-        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-            entries_left = entries_left.checked_sub(1)?;
-            let Ok(metadata) = entry.metadata() else { continue };
-            bytes += metadata.blocks() * BLOCK_BYTES;
-            directories.extend(metadata.is_dir().then(|| entry.path()));
-        }
-    }
-    Some(bytes)
 }

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tribune_core::takeover::ActiveRegistry;
 
-use super::{AgentFinding, IdleConsulStatus, Problem, ProblemKind};
+use super::{AgentFinding, IdleConsulStatus, Problem, ProblemKind, QuotaStatus};
 use crate::agent::ProvisionalSummary;
 use crate::ca::CaStatusBody;
 use crate::federation::DatacenterBody;
@@ -34,6 +34,9 @@ pub struct ClusterStatus {
     pub expected_servers: usize,
     /// The servers that have not left.
     pub servers: Vec<ServerStatus>,
+    /// The size of the state and its quota, or `None` if they are not known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub quota: Option<QuotaStatus>,
     /// The datacenters, or `None` if the server runs Consul.
     pub datacenters: Option<Vec<DatacenterBody>>,
     /// The problems that the server found in the federation. The JSON output has them among the other problems.

@@ -8,7 +8,7 @@ use serde_json::value::RawValue;
 use tribune_core::membership::{AGENT_META_KEY, KEPT_KIND};
 use tribune_core::state::LIVENESS_CHECK;
 
-use super::{FailedQuery, StatusResponses};
+use super::{FailedQuery, QuotaStatus, StatusResponses};
 use crate::catalog::NodeBody;
 use crate::health::HealthCheck;
 use crate::operator::AutopilotState;
@@ -78,6 +78,7 @@ const LIVENESS: StatusQuery =
     StatusQuery::checks("health/state/any", "the nodes that gossip monitors", ("CheckID", LIVENESS_CHECK));
 const INVITATIONS: StatusQuery = StatusQuery::new("tribune/invitations", "the invitations");
 const HOSTS: StatusQuery = StatusQuery::new("tribune/hosts", "the enrolled hosts");
+const STATE_SIZE: StatusQuery = StatusQuery::new("tribune/state-size", "the size of the state").stale();
 const CA: StatusQuery = StatusQuery::new("tribune/ca", "the CA");
 
 impl StatusQuery {
@@ -149,6 +150,11 @@ impl StatusResponses {
             if self.autopilot.take_if(|report: &mut AutopilotState| report.servers.is_empty()).is_some() {
                 fetched.note(StatusQuery::AUTOPILOT, None, "the new leader has not checked them yet");
             }
+        }
+
+        if self.autopilot.as_ref().and_then(QuotaStatus::of).is_some_and(|quota| quota.is_high()) {
+            fetched.load(source, &[STATE_SIZE]).await;
+            self.state_size = fetched.required(STATE_SIZE);
         }
 
         self.unmonitored = fetched.unmonitored_nodes();

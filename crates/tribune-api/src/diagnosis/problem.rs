@@ -58,6 +58,8 @@ pub enum ProblemKind {
     DiskHung,
     /// The disk of a server is nearly full.
     DiskFull,
+    /// The state approaches its quota, or has reached it.
+    StateQuota,
     /// A server has lost its Raft log.
     ServerRecovering,
     /// A running server lags, or is not a voter yet.

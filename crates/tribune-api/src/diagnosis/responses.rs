@@ -8,7 +8,9 @@ use tribune_core::autopilot::TIE_BREAKER_TAG;
 use tribune_core::membership::{MISSING_NOTES, SyncLag, is_liveness_id};
 
 use super::idle_consul::{IdleConsulStatus, failing_handbacks};
-use super::{AclCopy, AgentFinding, ClusterStatus, CriticalCheck, FailedQuery, MaintenanceStatus, ServerStatus};
+use super::{
+    AclCopy, AgentFinding, ClusterStatus, CriticalCheck, FailedQuery, MaintenanceStatus, QuotaStatus, ServerStatus,
+};
 use crate::GoDuration;
 use crate::agent::{
     AgentFacts, AgentSelf, CERTIFICATE_END_TAG, DISK_FULL_TAG, IMPORTED_CA_END_TAG, MemberBody, RECOVERY_TAG,
@@ -24,6 +26,7 @@ use crate::kv_replication::KvReplicationBody;
 use crate::node_lease::NodeLeaseBody;
 use crate::operator::{AclReplicationBody, AutopilotRole, AutopilotServer, AutopilotState};
 use crate::servers::ServerBody;
+use crate::state_size::StateSizeBody;
 use crate::summary::ServiceSummary;
 
 /// The smallest number of servers that survives the loss of one.
@@ -50,6 +53,8 @@ pub struct StatusResponses {
     pub members: Vec<MemberBody>,
     /// The leader's view of the servers.
     pub autopilot: Option<AutopilotState>,
+    /// What the state consists of, if it approaches its quota.
+    pub state_size: Option<StateSizeBody>,
     /// The servers of a remote datacenter that does not show that view.
     pub listed_servers: Vec<ServerBody>,
     /// The datacenters and their problems, or `None` if the server runs Consul.
@@ -108,6 +113,7 @@ impl From<StatusResponses> for ClusterStatus {
         // Without the leader's report, a server that this agent does not list may still be in Raft.
         let departed = hosts.filter(|_| autopilot.is_some());
         let departed_servers = departed_servers(departed.unwrap_or_default(), &statuses, &missing_hosts);
+        let quota = autopilot.as_ref().and_then(QuotaStatus::of);
         let (datacenters, federation_problems) = federation.map(|body| (body.datacenters, body.problems)).unzip();
         Self {
             datacenter: responses.datacenter,
@@ -118,6 +124,7 @@ impl From<StatusResponses> for ClusterStatus {
             gossip_key: autopilot.as_ref().and_then(|report| report.gossip_key),
             expected_servers: expected_servers(&members),
             servers: statuses,
+            quota: quota.map(|quota| QuotaStatus { contents: responses.state_size, ..quota }),
             datacenters,
             federation_problems: federation_problems.unwrap_or_default(),
             maintenance: maintenance(&checks, &since),

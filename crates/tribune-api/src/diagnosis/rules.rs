@@ -6,6 +6,7 @@ mod federation;
 mod findings;
 mod health;
 mod kv_replication;
+mod quota;
 mod rehearsal;
 mod zones;
 
@@ -81,6 +82,7 @@ fn apply_rules(mut diagnosis: Diagnosis<'_>) -> Vec<Problem> {
         diagnosis.check_certificate(server);
         diagnosis.check_wan_access(server);
     }
+    diagnosis.check_quota();
     diagnosis.check_members();
     diagnosis.check_hosts();
     for invitation in &status.invitations {

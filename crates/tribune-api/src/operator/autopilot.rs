@@ -6,6 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use tribune_core::autopilot::{AutopilotReport, Config, ServerHealth};
 use tribune_core::membership::Liveness;
+use tribune_core::quota::QuotaSource;
 use tribune_core::{Authority, State, Versioned};
 
 use crate::decode::{ObjectDecoder, or_default, parse_body};
@@ -312,6 +313,12 @@ pub struct VitalsBody {
     pub clock_offset_ms: i64,
     /// Whether it has no agreed time, and so cannot tell what has expired.
     pub clock_unconfirmed: bool,
+    /// The size of its state.
+    pub state_bytes: u64,
+    /// The largest state that it can hold. Zero if it has not reported one.
+    pub quota_bytes: u64,
+    /// What limits that size.
+    pub quota_source: QuotaSource,
 }
 
 impl AutopilotState {
@@ -372,6 +379,9 @@ impl AutopilotServer {
                 diverged: server.vitals.has_diverged,
                 clock_offset_ms: server.vitals.clock.and_then(|clock| clock.offset_ms()).unwrap_or_default(),
                 clock_unconfirmed: server.vitals.clock.is_some_and(|clock| clock.agreed.is_none()),
+                state_bytes: server.vitals.state_bytes,
+                quota_bytes: server.vitals.quota.map_or(0, |quota| quota.bytes),
+                quota_source: server.vitals.quota.map(|quota| quota.source).unwrap_or_default(),
             },
         }
     }

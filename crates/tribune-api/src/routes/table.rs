@@ -149,6 +149,7 @@ pub static ROUTES: &[ApiRoute] = rows! {
     "/v1/tribune/lease/{*node}"                 CACHED  [ByName];
     "/v1/tribune/leases"                        CACHED  [ByName] filter: Discovery;
     "/v1/tribune/servers"                       CACHED  [ByName] filter: ByResource(Node);
+    "/v1/tribune/state-size"                    SERVER  [OPERATOR_READ];
     "/v1/tribune/history"                       CACHED  [ByName] kind: History, filter: ByResource(Service);
     "/v1/tribune/history/purge"                 SERVER  [ByName];
     "/v1/tribune/since"                         CACHED  [ByName] filter: Discovery;

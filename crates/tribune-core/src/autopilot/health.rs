@@ -9,6 +9,7 @@ use smol_str::SmolStr;
 use super::{AutopilotInput, AutopilotPeer, ServerHistory};
 use crate::ids::Index;
 use crate::membership::Liveness;
+use crate::quota::ServerQuota;
 use crate::time::{ClockReading, Timestamp};
 
 /// The health of the servers of a datacenter.
@@ -75,6 +76,12 @@ pub struct ServerVitals {
     /// Whether it leads only while no other voter can.
     #[serde(default)]
     pub is_tie_breaker: bool,
+    /// The size of its state.
+    #[serde(default)]
+    pub state_bytes: u64,
+    /// The largest state that it can hold, if it has reported one.
+    #[serde(default)]
+    pub quota: Option<ServerQuota>,
 }
 
 /// Returns whether a server is alive, responds to the leader, keeps up with the log and has lost no entries.

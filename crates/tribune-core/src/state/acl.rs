@@ -23,6 +23,7 @@ use smol_str::SmolStr;
 
 use super::State;
 use super::catalog::StateChange;
+use super::measured_map::MeasuredMap;
 use super::tables::{PersistentMap, PersistentSet};
 use crate::acl::{
     ANONYMOUS_TOKEN, AclChange, AclId, AclJournalEntry, AclKey, AclObject, AclPolicy, AclRefusal, AclRole, AclToken,
@@ -45,7 +46,7 @@ pub use resolution::{TokenReference, TokenRevoked};
 /// The table of all ACL objects.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct AclTable {
-    pub(super) objects: PersistentMap<AclKey, Arc<Versioned<AclObject>>>,
+    pub(super) objects: MeasuredMap<AclKey, Arc<Versioned<AclObject>>>,
     /// Policies and roles by kind and name.
     names: PersistentMap<(NamedKind, FoldedName), AclId>,
     /// Tokens by the hash of their secret, so that lookup time reveals nothing about stored secrets.

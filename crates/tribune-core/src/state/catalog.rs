@@ -189,9 +189,13 @@ impl<'a> StateChange<'a> {
         checks_by_id.sort_by_key(|check| check.value.id.folded());
 
         let instance = self.store_in_service(node_key, InstanceRow { service: stored, checks: checks_by_id.into() });
-        let Some(node) = self.state.nodes.get_mut(node_key).map(Arc::make_mut) else { return };
-        node.checks.extend(instance.checks.iter().map(|check| (check.value.id.folded(), Arc::clone(check))));
-        node.instances.insert(service.id.folded(), instance);
+        self.edit_node(node_key, |node| {
+            for check in &instance.checks {
+                node.checks.insert(check.value.id.folded(), Arc::clone(check));
+            }
+            node.instances.insert(service.id.folded(), instance);
+        });
+        let Some(node) = self.state.nodes.get(node_key) else { return };
         self.state.addresses.put_instance(&node.node.value, service);
         self.recorder.record_put_instance(node, None, service);
 
@@ -338,9 +342,7 @@ impl<'a> StateChange<'a> {
     }
 
     fn edit_node(&mut self, key: &FoldedName, edit: impl FnOnce(&mut NodeRow)) {
-        if let Some(node) = self.state.nodes.get_mut(key) {
-            edit(Arc::make_mut(node));
-        }
+        self.state.nodes.edit(key, |node| edit(Arc::make_mut(node)));
     }
 
     fn edit_instance(
@@ -440,11 +442,8 @@ impl State {
             Topic::Queries => self.queries.index = index,
             Topic::Acl => self.acl.index = index,
             Topic::GlobalAcl => self.acl.global_index = index,
-            Topic::Node(key) => match self.nodes.get_mut(key) {
-                Some(node) => {
-                    Arc::make_mut(node).index = index;
-                    self.topics.node_tombstones.forget(key);
-                }
+            Topic::Node(key) => match self.nodes.edit(key, |node| Arc::make_mut(node).index = index) {
+                Some(()) => self.topics.node_tombstones.forget(key),
                 None => drop(self.topics.node_tombstones.add(key.clone(), index)),
             },
             Topic::Service(key) => match self.services.get_mut(key) {

@@ -2,8 +2,8 @@
 
 use super::State;
 use super::catalog::StateChange;
+use super::measured_map::MeasuredMap;
 use super::snapshot::SnapshotRecord;
-use super::tables::PersistentMap;
 use super::topic::Topic;
 use crate::config_entry::{
     CONFIG_ENTRIES_MAX, ConfigChange, ConfigContent, ConfigEntry, ConfigKind, ConfigRefusal, ExportedServices,
@@ -15,7 +15,7 @@ use crate::model::Versioned;
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct ConfigTable {
-    pub(super) entries: PersistentMap<(ConfigKind, FoldedName), Versioned<ConfigEntry>>,
+    pub(super) entries: MeasuredMap<(ConfigKind, FoldedName), Versioned<ConfigEntry>>,
     pub(super) index: Index,
 }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::View;
 use super::catalog::StateChange;
-use super::tables::PersistentMap;
+use super::measured_map::MeasuredMap;
 use super::topic::{Tombstones, Topic};
 use crate::command::CommandRefusal;
 use crate::ids::Index;
@@ -23,7 +23,7 @@ use prefix_trie::PrefixTrie;
 /// The table of keys.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct KvTable {
-    pub(super) entries: PersistentMap<KvKey, Arc<Versioned<KvEntry>>>,
+    pub(super) entries: MeasuredMap<KvKey, Arc<Versioned<KvEntry>>>,
     /// Deletion indexes of removed keys. The floor applies to prefixes too.
     pub(super) tombstones: Tombstones<KvKey>,
     /// The newest index below each prefix, of keys and tombstones.

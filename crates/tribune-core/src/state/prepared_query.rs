@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::State;
 use super::catalog::StateChange;
+use super::measured_map::MeasuredMap;
 use super::tables::{PersistentMap, PersistentSet};
 use super::topic::Topic;
 use crate::ids::{FoldedName, Index};
@@ -14,7 +15,7 @@ use crate::session::SessionId;
 /// The table of queries.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct PreparedQueryTable {
-    by_id: PersistentMap<FoldedName, Arc<Versioned<PreparedQueryDefinition>>>,
+    by_id: MeasuredMap<FoldedName, Arc<Versioned<PreparedQueryDefinition>>>,
     /// Names of non-template queries.
     names: PersistentMap<FoldedName, FoldedName>,
     /// Names of templates, of which one may be empty.
@@ -26,6 +27,11 @@ pub(super) struct PreparedQueryTable {
 }
 
 impl PreparedQueryTable {
+    /// Returns the size of all queries.
+    pub(super) fn bytes(&self) -> u64 {
+        self.by_id.bytes()
+    }
+
     /// Adds a query to the tables. Its template is not compiled until it is rendered, because servers of different
     /// versions may validate it differently but must have the same state.
     pub(super) fn insert_query(&mut self, stored: Versioned<PreparedQueryDefinition>) {

@@ -11,11 +11,16 @@ use crate::kv_replication::KvReplicationChange;
 impl State {
     /// The outcome if the command were proposed now.
     pub fn preview(&self, command: &Command) -> CommandOutcome {
+        txn::refuse_oversized_results(self.dry_run(command).1)
+    }
+
+    /// Applies the command to a copy of the state.
+    pub(super) fn dry_run(&self, command: &Command) -> (Self, CommandOutcome) {
         let next = Index(self.index.0 + 1);
         let mut copy = self.clone();
         copy.extend_prefix_delays(command);
         let effect = copy.apply_recorded(next, command, ChangeRecorder::default());
-        txn::refuse_oversized_results(effect.outcome)
+        (copy, effect.outcome)
     }
 
     /// Returns `true` if the command definitely changes the state, at a fraction of the cost of [`State::preview`].

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::catalog::StateChange;
+use super::measured_map::MeasuredMap;
 use super::tables::{PersistentMap, PersistentSet};
 use super::topic::{Tombstones, Topic};
 use super::{State, View};
@@ -24,7 +25,7 @@ use crate::session::{LOCK_DELAY_MAX, Session, SessionBehavior, SessionChange, Se
 /// The tables of sessions.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct SessionTable {
-    pub(super) by_id: PersistentMap<SessionId, Arc<Versioned<Session>>>,
+    pub(super) by_id: MeasuredMap<SessionId, Arc<Versioned<Session>>>,
     /// Nodes that have sessions.
     pub(super) by_node: PersistentMap<FoldedName, NodeSessions>,
     /// Index of sessions by the node and check that they depend on.

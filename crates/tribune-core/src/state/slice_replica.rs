@@ -164,9 +164,12 @@ impl State {
 
     fn put_replicated_instance(&mut self, index: Index, node: &FoldedName, id: &FoldedName, new: &Arc<InstanceRow>) {
         let old = self.take_replicated_instance(node, id);
-        let Some(row) = self.nodes.get_mut(node).map(Arc::make_mut) else { return };
-        row.instances.insert(id.clone(), Arc::clone(new));
-        row.replace_checks([], &new.checks);
+        self.nodes.edit(node, |row| {
+            let row = Arc::make_mut(row);
+            row.instances.insert(id.clone(), Arc::clone(new));
+            row.replace_checks([], &new.checks);
+        });
+        let Some(row) = self.nodes.get(node) else { return };
         self.addresses.put_instance(&row.node.value, &new.service.value);
         self.journal.record_instance(index, &row.node.value.name, old.as_deref(), new);
 
@@ -196,9 +199,13 @@ impl State {
 
     /// Removes an instance from all tables, and returns it.
     fn take_replicated_instance(&mut self, node: &FoldedName, id: &FoldedName) -> Option<Arc<InstanceRow>> {
-        let row = Arc::make_mut(self.nodes.get_mut(node)?);
-        let old = row.instances.remove(id)?;
-        row.replace_checks(&old.checks, []);
+        let old = self.nodes.get(node)?.instances.get(id)?.clone();
+        self.nodes.edit(node, |row| {
+            let row = Arc::make_mut(row);
+            row.instances.remove(id);
+            row.replace_checks(&old.checks, []);
+        });
+        let row = self.nodes.get(node)?;
         self.addresses.remove_instance(&row.node.value, &old.service.value);
         self.unlist_instance(node, &old);
         Some(old)

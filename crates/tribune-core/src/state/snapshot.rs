@@ -530,10 +530,10 @@ impl NodeRow {
                 self.own_checks.insert(id.clone(), check.clone());
             }
             Some(owner) => {
-                let Some(instance) = self.instances.get_mut(&owner.folded()) else {
+                let add_check = |instance: &mut Arc<InstanceRow>| Arc::make_mut(instance).put_check(check.clone());
+                if self.instances.edit(&owner.folded(), add_check).is_none() {
                     return Err(SnapshotError::OrphanCheck(check.value.id.to_string()));
-                };
-                Arc::make_mut(instance).put_check(check.clone());
+                }
             }
         }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use smol_str::SmolStr;
 
+use super::measured_map::MeasuredMap;
 use crate::ids::{FoldedName, Index, ServiceName};
 use crate::model::{Check, Node, ServiceInstance, Versioned};
 
@@ -22,9 +23,9 @@ pub(super) struct NodeRow {
     pub(super) node: Versioned<Node>,
     /// Index of the last change to anything on this node.
     pub(super) index: Index,
-    pub(super) instances: PersistentMap<FoldedName, Arc<InstanceRow>>,
+    pub(super) instances: MeasuredMap<FoldedName, Arc<InstanceRow>>,
     /// All checks, those of instances included.
-    pub(super) checks: PersistentMap<FoldedName, Arc<Versioned<Check>>>,
+    pub(super) checks: MeasuredMap<FoldedName, Arc<Versioned<Check>>>,
     /// The checks that belong to no instance.
     pub(super) own_checks: PersistentMap<FoldedName, Arc<Versioned<Check>>>,
 }
@@ -35,8 +36,8 @@ impl NodeRow {
         Self {
             node,
             index,
-            instances: PersistentMap::new(),
-            checks: PersistentMap::new(),
+            instances: MeasuredMap::default(),
+            checks: MeasuredMap::default(),
             own_checks: PersistentMap::new(),
         }
     }

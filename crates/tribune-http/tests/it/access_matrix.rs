@@ -132,6 +132,7 @@ const CATALOG: &[Row] = &[
     ("PUT /v1/tribune/maintenance?node=far&enable=false", "", "node:far w", Refused),
     ("PUT /v1/tribune/maintenance?node=far&service-id=db-1&enable=false", "", "service:db w", Refused),
     ("GET /v1/tribune/servers", "", "operator: r", Redacted("DataBytes")),
+    ("GET /v1/tribune/state-size", "", "operator: r", Refused),
     ("GET /v1/tribune/history?service=db", "", "node:far r, service:db r", Redacted("db-check")),
     ("GET /v1/tribune/history?kind=check&node=ill", "", "node:ill r", Redacted("ill-check")),
     ("GET /v1/tribune/history?key=a/1", "", "key:a/1 r", Redacted("written")),

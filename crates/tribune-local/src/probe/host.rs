@@ -14,7 +14,7 @@ const CPU_SAMPLE_TIME: Duration = Duration::from_secs(1);
 
 pub(super) async fn probe(check: &HostCheck) -> ProbeResult {
     let (name, used) = match &check.resource {
-        HostResource::Cpu => ("cpu".to_owned(), Ok(cpu_percent().await)),
+        HostResource::Cpu => ("cpu".to_owned(), cpu_percent().await),
         HostResource::Memory => {
             ("memory".to_owned(), HostMemory::read().map(|it| it.used_percent()).map_err(|it| it.to_string()))
         }
@@ -36,12 +36,12 @@ fn compare_with_limits(check: &HostCheck, name: &str, percent: f64) -> ProbeResu
     ProbeResult { status, output: format!("{name} {percent:.0} % used") }
 }
 
-async fn cpu_percent() -> f64 {
-    let mut system = System::new();
+async fn cpu_percent() -> Result<f64, String> {
+    let mut system = System::new().map_err(|error| error.to_string())?;
     system.refresh_cpu_usage();
     tokio::time::sleep(CPU_SAMPLE_TIME.max(MINIMUM_CPU_UPDATE_INTERVAL)).await;
     system.refresh_cpu_usage();
-    f64::from(system.global_cpu_usage())
+    Ok(f64::from(system.global_cpu_usage()))
 }
 
 /// Returns used space as a percentage of the space available to unprivileged processes, as `df` computes it. Runs on a

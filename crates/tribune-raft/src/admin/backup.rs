@@ -28,6 +28,14 @@ pub struct StateBackup {
     pub servers: Vec<ClusterServer>,
 }
 
+/// A valid state, encoded for the log.
+struct PreparedRestore {
+    id: String,
+    chunks: Vec<Bytes>,
+    /// Its size once it is decoded.
+    state_bytes: u64,
+}
+
 impl ClusterAdmin {
     /// Returns the state, including every write acknowledged before the call. This is a linearizable read and costs at
     /// most one quorum round trip.
@@ -75,7 +83,7 @@ impl ClusterAdmin {
         let mark = self.prepare_mark(&records).await?;
         let offload = self.0.0.offload;
         let index = self.0.state().index();
-        let (id, chunks) =
+        let PreparedRestore { id, chunks, state_bytes } =
             offload.run_blocking(move || prepare_restore(records, index)).await.map_err(preparation_error)??;
         let length: u64 = chunks.iter().map(|chunk| chunk.len() as u64).sum();
         if length > RESTORE_BYTES_MAX {
@@ -83,6 +91,8 @@ impl ClusterAdmin {
                 "the state has {length} bytes, at most {RESTORE_BYTES_MAX} can be restored"
             )));
         }
+
+        self.0.check_memory_for_restore(length + state_bytes).await.map_err(ClusterAdminError::Invalid)?;
 
         self.propose_step(term, RestoreStep::Begin { id: id.clone() }, None).await?;
         let mut offset = 0;
@@ -115,6 +125,18 @@ impl ClusterAdmin {
         };
         let seconds = tribune_clock::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         Ok(RestoreMark { at, seconds, ..RestoreMark::default() })
+    }
+
+    /// Makes every server drop the chunks that it has staged, as the leader of `term`.
+    pub(crate) async fn abort_restore(&self, term: u64) -> Result<(), Error> {
+        // A restore that begins replaces the staged one, and one whose length is wrong ends without effect.
+        let id = "abort".to_owned();
+        let begin = RestoreStep::Begin { id: id.clone() };
+        let end = RestoreStep::End { id, length: 1, mark: RestoreMark::default() };
+        for step in [begin, end] {
+            self.0.write_entry(None, Some(term), LogProposal::Restore(Arc::new(step), None)).await?;
+        }
+        Ok(())
     }
 
     async fn propose_step(
@@ -158,14 +180,14 @@ fn index_after(saved: Index) -> Result<Index, ClusterAdminError> {
 
 /// Encodes the records as chunks, verifies that they form a valid state, and derives the id of the restore that begins
 /// at `index`. Blocks the thread.
-fn prepare_restore(records: Vec<SnapshotRecord>, index: Index) -> Result<(String, Vec<Bytes>), ClusterAdminError> {
+fn prepare_restore(records: Vec<SnapshotRecord>, index: Index) -> Result<PreparedRestore, ClusterAdminError> {
     // These records have no position in a log.
     let chunks = file::encode_chunks(&SnapshotMeta::default(), records.into_iter()).map_err(preparation_error)?;
     let invalid = |error: file::SnapshotReadError| {
         ClusterAdminError::Invalid(format!("cannot restore an invalid state: {error}"))
     };
-    file::check_chunks(chunks.clone()).map_err(invalid)?;
-    Ok((restore_id(&chunks, index), chunks))
+    let state_bytes = file::check_chunks(chunks.clone()).map_err(invalid)?;
+    Ok(PreparedRestore { id: restore_id(&chunks, index), chunks, state_bytes })
 }
 
 /// Derives a unique restore id from the content and the starting index.

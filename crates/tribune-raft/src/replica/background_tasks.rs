@@ -10,9 +10,11 @@ use openraft::{Instant as _, RaftMetrics, ServerState};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
+use tribune_core::WritePriority;
 
 use super::election_timer::run_election_timer;
 use super::secret_erasure::run_secret_erasure;
+use super::stalled_restore::abort_stalled_restores;
 use super::startup_gate::open_startup_gate;
 use super::succession::FailedTransfers;
 use super::vitals::measure_vitals;
@@ -68,6 +70,7 @@ impl RaftBackgroundTasks {
                 biased;
                 _ = rounds => {}
                 () = snapshot_on_growth(inner.clone(), growth) => {}
+                () = Box::pin(abort_stalled_restores(inner.clone())) => {}
                 () = Box::pin(measure_vitals(inner.clone())) => {}
             }
         }));
@@ -83,14 +86,15 @@ impl RaftBackgroundTasks {
     }
 }
 
-/// Triggers a snapshot whenever the log has grown by too many bytes, and after one has failed. The snapshot store
-/// ignores the trigger until another attempt is due.
+/// Triggers a snapshot whenever the log has grown by too many bytes, the state has shrunk, or a snapshot has failed. The
+/// snapshot store ignores the trigger until another attempt is due.
 async fn snapshot_on_growth(inner: Weak<dyn ErasedReplica>, growth: LogGrowth) {
     loop {
         // Raft drops a trigger while it builds a snapshot, and on a nearly full disk no later write would repeat it.
         let _ = tokio::time::timeout(MAINTENANCE_INTERVAL, growth.wait_exceeded()).await;
         let Some(inner) = inner.upgrade() else { return };
-        if growth.is_exceeded() || growth.is_snapshot_unfinished() {
+        let has_shrunk = inner.snapshots.make_due_if_shrunk(&inner.published.load());
+        if has_shrunk || growth.is_exceeded() || growth.is_snapshot_unfinished() {
             // A replica that has stopped needs no snapshot.
             let _ = inner.raft.trigger().snapshot().await;
         }
@@ -198,7 +202,10 @@ impl Replica {
         let Some(space) = &self.0.space else { return };
         let purged = self.0.metrics.borrow_watched().purged.map(|id| id.index);
         let moved = self.0.log.with_sizes(|sizes| sizes.sum_bytes(0..u64::MAX));
-        if (purged > *compacted || is_turn) && self.check_disk_space().is_err() && space.check_for_log(moved).is_ok() {
+        if (purged > *compacted || is_turn)
+            && self.lacks_disk_space(WritePriority::Data)
+            && space.check_for_log(moved).is_ok()
+        {
             self.0.log.queue_compaction();
             *compacted = purged;
         }

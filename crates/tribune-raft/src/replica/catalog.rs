@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::time::Instant;
+use tracing::debug;
 use tribune_core::acl::{Access, Resource};
 use tribune_core::check::is_maintenance_check;
 use tribune_core::{
@@ -70,20 +71,26 @@ impl Catalog for Replica {
         authority: &'a Authority,
     ) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
         Box::pin(async move {
-            let failing = match &command {
-                AgentCommand::Register(registration) if registration.has_only_failing_checks() => {
-                    Some(registration.clone())
-                }
+            let with_checks = match &command {
+                AgentCommand::Register(registration) if !registration.checks.is_empty() => Some(registration.clone()),
                 _ => None,
             };
             let author = command_author(&command, authority);
             let outcome = self.propose_by(author, authority, command.into()).await;
+            let Some(registration) = with_checks else { return Ok(outcome?) };
             // An agent that may not write a service may still report that it fails, so that it leaves DNS.
             if let Err(Error::Denied(_)) = &outcome
-                && let Some(failing) = failing
-                && may_degrade(&self.state(), authority, &failing)
+                && registration.has_only_failing_checks()
+                && may_degrade(&self.state(), authority, &registration)
             {
-                return Ok(self.propose(authority, Command::Degrade(failing)).await?);
+                return Ok(self.propose(authority, Command::Degrade(registration)).await?);
+            }
+            // An agent sends the results of checks along with a changed service for as long as that is refused.
+            if let Err(Error::OverQuota(_)) = &outcome
+                && let Some(updates) = self.state().check_updates_of(&registration)
+            {
+                let updated = self.propose(authority, updates.into()).await;
+                debug!(?updated, "wrote only the checks of a registration because the state has reached its quota");
             }
             Ok(outcome?)
         })
@@ -133,9 +140,11 @@ impl From<Error> for CallError {
             }
             Error::Unknown(reason) => Self::Unknown(reason),
             Error::Denied(_) | Error::TokenDeleted => Self::Denied(error.to_string()),
-            Error::Busy | Error::TooLong(_) | Error::NotUnderstood { .. } | Error::DiskFull { .. } => {
-                Self::Refused(error.to_string())
-            }
+            Error::Busy
+            | Error::TooLong(_)
+            | Error::NotUnderstood { .. }
+            | Error::DiskFull { .. }
+            | Error::OverQuota(_) => Self::Refused(error.to_string()),
         }
     }
 }

@@ -6,8 +6,7 @@ use arc_swap::ArcSwapOption;
 use tribune_core::{Command, CommonFeatureLevel, FeatureLevel};
 
 use super::Replica;
-use super::propose::ProposeAttempt;
-use crate::disk_space::WritePermit;
+use super::propose::{ProposeAttempt, WritePermit};
 use crate::error::Error;
 use crate::types::LogProposal;
 
@@ -45,7 +44,7 @@ impl Replica {
         }
 
         let raise = LogProposal::Command(Arc::new(Command::RaiseFeatureLevel(needed)), None);
-        let permit = self.acquire_permit(&raise).map_err(ProposeAttempt::Failed)?;
+        let permit = self.acquire_permit(&raise, None).map_err(ProposeAttempt::Failed)?;
         Ok(Some((raise, permit)))
     }
 }

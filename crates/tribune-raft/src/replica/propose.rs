@@ -18,13 +18,15 @@ use tokio::time::Instant;
 use tracing::{debug, warn};
 use tribune_core::state::{TokenReference, TokenRevoked};
 use tribune_core::{
-    Authority, CallError, ChangeAuthor, Command, CommandOutcome, CommandRefusal, ReadConsistency, SessionRefusal, State,
+    Authority, CallError, ChangeAuthor, Command, CommandOutcome, CommandRefusal, ReadConsistency, SessionRefusal,
+    State, WritePriority,
 };
 
 use super::Replica;
+use super::quota::GrowthReservation;
 use crate::codec::{self, CodecError};
 use crate::config::ServerInfo;
-use crate::disk_space::WritePermit;
+use crate::disk_space::DiskReservation;
 use crate::error::Error;
 use crate::faults::Fault;
 use crate::transport::RaftMethod;
@@ -40,6 +42,14 @@ const BYTES_PER_SHARE: usize = 8 << 10;
 
 /// Added to the leader's own timeout so that its response can still arrive.
 const RESPONSE_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
+
+/// Resources that a proposal holds until its outcome is known: memory, disk space and its part of the quota.
+#[derive(Debug)]
+pub(crate) struct WritePermit {
+    _share: OwnedSemaphorePermit,
+    _disk: Option<DiskReservation>,
+    _growth: Option<GrowthReservation>,
+}
 
 /// The outcome of one attempt to write.
 pub(super) enum ProposeAttempt {
@@ -239,7 +249,13 @@ impl Replica {
         if let Err(error) = self.check_running() {
             return ProposeAttempt::Failed(error);
         }
-        let permit = match self.acquire_permit(&proposal) {
+        // A server that does not lead must not refuse by its own state and quota.
+        let (proposal, growth) = match self.admit_growth(proposal) {
+            Ok(admitted) => admitted,
+            Err(_) if !self.is_leader_now() => return ProposeAttempt::NotLeader,
+            Err(error) => return ProposeAttempt::Failed(error),
+        };
+        let permit = match self.acquire_permit(&proposal, growth) {
             Ok(permit) => permit,
             Err(error) => return ProposeAttempt::Failed(error),
         };
@@ -292,14 +308,24 @@ impl Replica {
     }
 
     /// Reserves memory and disk space for the proposal, or rejects it.
-    pub(super) fn acquire_permit(&self, proposal: &LogProposal) -> Result<WritePermit, Error> {
+    pub(super) fn acquire_permit(
+        &self,
+        proposal: &LogProposal,
+        growth: Option<GrowthReservation>,
+    ) -> Result<WritePermit, Error> {
         let length = encoded_length(proposal)?;
         let share = acquire_share(&self.0.proposals, length)?;
-        let reservation = match &self.0.space {
-            Some(space) => Some(space.reserve(length)?),
-            None => None,
+        let priority = match proposal {
+            LogProposal::Command(command, _) => command.write_priority(),
+            LogProposal::Restore(step, _) => step.write_priority(),
         };
-        Ok(WritePermit { _share: share, _reservation: reservation })
+        let disk = self.reserve_disk_space(length, priority)?;
+        Ok(WritePermit { _share: share, _disk: disk, _growth: growth })
+    }
+
+    fn reserve_disk_space(&self, bytes: usize, priority: WritePriority) -> Result<Option<DiskReservation>, Error> {
+        let Some(space) = &self.0.space else { return Ok(None) };
+        space.reserve(bytes, priority, self.state().size().total()).map(Some)
     }
 
     /// Appends an entry, only in `term` if given, and waits until it is committed and applied.
@@ -373,6 +399,7 @@ impl Replica {
             Ok(ProposeReply::DiskFull { directory, available, needed }) => {
                 ProposeAttempt::Failed(Error::DiskFull { directory: directory.into(), available, needed })
             }
+            Ok(ProposeReply::OverQuota(quota)) => ProposeAttempt::Failed(Error::OverQuota(quota)),
             Ok(ProposeReply::NotUnderstood { needed, held_back_by }) => {
                 ProposeAttempt::Failed(Error::NotUnderstood { needed, held_back_by })
             }
@@ -404,12 +431,9 @@ impl Replica {
         }
     }
 
-    /// Fails if the disk is nearly full.
-    pub(super) fn check_disk_space(&self) -> Result<(), Error> {
-        if let Some(space) = &self.0.space {
-            drop(space.reserve(0)?);
-        }
-        Ok(())
+    /// Returns whether the disk is too full for writes of this priority.
+    pub(super) fn lacks_disk_space(&self, priority: WritePriority) -> bool {
+        self.reserve_disk_space(0, priority).is_err()
     }
 
     fn check_running(&self) -> Result<(), Error> {

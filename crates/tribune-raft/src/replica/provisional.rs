@@ -202,7 +202,7 @@ impl Replica {
     /// Returns whether the leader rejects writes for lack of space. It hands over to any server that has some, so only a
     /// server without needs to ask.
     async fn is_leader_full(&self) -> bool {
-        if self.check_disk_space().is_ok() {
+        if !self.is_disk_full() {
             return false;
         }
         match self.cluster().leader {

@@ -342,6 +342,7 @@ impl Replica {
             ProposeAttempt::Failed(Error::DiskFull { directory, available, needed }) => {
                 ProposeReply::DiskFull { directory: directory.display().to_string(), available, needed }
             }
+            ProposeAttempt::Failed(Error::OverQuota(quota)) => ProposeReply::OverQuota(quota),
             ProposeAttempt::Failed(Error::NotUnderstood { needed, held_back_by }) => {
                 ProposeReply::NotUnderstood { needed, held_back_by }
             }

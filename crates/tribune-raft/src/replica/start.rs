@@ -22,6 +22,7 @@ use super::background_tasks::RaftBackgroundTasks;
 use super::features::CommonFeatures;
 use super::propose::PROPOSALS_MAX;
 use super::provisional::ProvisionalSlot;
+use super::quota::{QuotaTable, fit_history_to_disk};
 use super::startup_gate::StartupGate;
 use super::{Replica, ReplicaInner};
 use crate::blocking_pool::BlockingPool;
@@ -70,11 +71,16 @@ impl Replica {
 
     /// Builds a replica from its parts and starts it.
     async fn assemble(
-        config: Config,
+        mut config: Config,
         consensus: Arc<openraft::Config>,
         parts: ReplicaParts,
     ) -> Result<Self, ReplicaStartError> {
         let ReplicaParts { log, notes, space, snapshots, history, offload } = parts;
+        let measure = move || {
+            fit_history_to_disk(&mut config);
+            (QuotaTable::new(&config), config)
+        };
+        let (quotas, config) = offload.run_blocking(measure).await.map_err(consensus_error)?;
         let hashes = Arc::new(StateHashes::new(config.hash_interval, offload));
         let snapshots = Arc::new(snapshots);
         let mut machine = StateMachine::new(snapshots.clone(), hashes.clone(), offload);
@@ -87,6 +93,7 @@ impl Replica {
         let watches = machine.watches.clone();
         let staleness = machine.staleness.clone();
         let lapse = machine.lapse.clone();
+        let restore_progress = machine.staging.progress.clone();
         let applied_term = machine.applied_term.subscribe();
         let applied = machine.applied_index.subscribe();
         let id = consensus_id(&config.server.id);
@@ -133,6 +140,8 @@ impl Replica {
             history,
             diverged: ArcSwap::default(),
             vitals: Default::default(),
+            quotas,
+            restore_progress,
             lapse,
             lease_clock: LeaseClock::default(),
             leader_service: OnceLock::new(),

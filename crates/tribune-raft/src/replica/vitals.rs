@@ -2,7 +2,7 @@
 //! causes an election. No decision of Raft depends on these latencies.
 //!
 //! Each server times an fsync of a small file, because an idle log writes nothing. The leader collects the results, and
-//! times that call.
+//! times that call. The same rounds keep the quotas current.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -14,8 +14,10 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use futures::future::join_all;
+use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
+use tribune_core::WritePriority;
 use tribune_core::autopilot::ServerVitals;
 
 use super::{ErasedReplica, Replica};
@@ -58,12 +60,26 @@ pub(super) async fn measure_vitals(inner: Weak<dyn ErasedReplica>) {
             replica.measure_disk().await;
         }
     };
-    let followers = async {
-        while let Some(replica) = next_round(&inner).await {
-            replica.poll_followers().await;
+    let quota = async {
+        while let Some(replica) = inner.upgrade().map(Replica) {
+            replica.measure_quota().await;
+            replica.export_size();
+            drop(replica);
+            sleep(INTERVAL).await;
         }
     };
-    tokio::join!(disk, followers);
+    let followers = async {
+        let Some(mut servers) = inner.upgrade().map(|inner| inner.raft.server_metrics()) else { return };
+        while let Some(replica) = inner.upgrade().map(Replica) {
+            replica.poll_followers().await;
+            drop(replica);
+            // A new leader, or one with a new follower, must learn of a smaller quota before writes exceed it.
+            if let Ok(Err(_stopped)) = timeout(INTERVAL, servers.changed()).await {
+                return;
+            }
+        }
+    };
+    tokio::join!(disk, quota, followers);
 }
 
 async fn next_round(inner: &Weak<dyn ErasedReplica>) -> Option<Replica> {
@@ -72,17 +88,22 @@ async fn next_round(inner: &Weak<dyn ErasedReplica>) -> Option<Replica> {
 }
 
 impl Replica {
-    /// Returns whether this server's disk has no room for clients' writes.
+    /// Returns whether this server's disk has no room for registrations.
     pub fn is_disk_full(&self) -> bool {
-        self.check_disk_space().is_err()
+        self.lacks_disk_space(WritePriority::Discovery)
     }
 
     /// Returns what this server knows about its own disk and clock.
     pub(crate) fn own_vitals(&self) -> ServerVitals {
-        let fsync = self.0.vitals.fsync.lock().minimum();
-        let clock = tribune_clock::own_reading();
-        let is_tie_breaker = self.0.config.is_tie_breaker;
-        ServerVitals { fsync, clock, is_tie_breaker, is_disk_full: self.is_disk_full(), ..ServerVitals::default() }
+        ServerVitals {
+            fsync: self.0.vitals.fsync.lock().minimum(),
+            clock: tribune_clock::own_reading(),
+            is_tie_breaker: self.0.config.is_tie_breaker,
+            is_disk_full: self.is_disk_full(),
+            state_bytes: self.state().size().total(),
+            quota: Some(self.0.quotas.own()),
+            ..ServerVitals::default()
+        }
     }
 
     /// Returns what the leader knows about a server.
@@ -92,7 +113,8 @@ impl Replica {
             false => self.0.vitals.followers.lock().get(id).copied().unwrap_or_default(),
         };
         let has_diverged = self.0.diverged.load().iter().any(|server| server.id == id);
-        ServerVitals { round_trip: round_trip.minimum(), has_diverged, ..reported }
+        let quota = reported.quota.or_else(|| self.0.quotas.of_follower(id));
+        ServerVitals { round_trip: round_trip.minimum(), has_diverged, quota, ..reported }
     }
 
     /// Returns a server's own report, or `None` if it does not respond.
@@ -120,11 +142,14 @@ impl Replica {
         let poll = |server: ServerInfo| async move {
             let started = Instant::now();
             let reported = self.fetch_vitals(&server).await?;
+            self.0.quotas.record_follower(&server, reported.quota);
             let (_, mut round_trip) = self.0.vitals.followers.lock().get(&server.id).copied().unwrap_or_default();
             round_trip.record(started.elapsed());
             Some((server.id, (reported, round_trip)))
         };
-        let reports = join_all(self.followers().into_iter().map(poll)).await;
+        let followers = self.followers();
+        self.0.quotas.retain_followers(&followers);
+        let reports = join_all(followers.into_iter().map(poll)).await;
         *self.0.vitals.followers.lock() = reports.into_iter().flatten().collect();
     }
 }

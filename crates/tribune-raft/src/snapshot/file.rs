@@ -9,6 +9,7 @@
 //! is written under a temporary name and renamed once it is durable, so a file with its final name is either complete
 //! or was damaged later.
 
+use std::cell::Cell;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::MetadataExt;
@@ -138,6 +139,11 @@ fn write_file(
 fn finish_file(directory: &Path, name: &str, meta: &SnapshotMeta, is_abandoned: &AtomicBool) -> Result<(), io::Error> {
     tribune_os::rename_durably(&directory.join(name), &snapshot_path(directory, meta))?;
     list_snapshots(directory)?.iter().skip(SNAPSHOTS_KEPT).try_for_each(|path| remove_snapshot(path, is_abandoned))
+}
+
+/// Removes all snapshots but the newest. Blocks.
+pub(crate) fn remove_spare_snapshots(directory: &Path, is_abandoned: &AtomicBool) -> Result<(), io::Error> {
+    list_snapshots(directory)?.iter().skip(1).try_for_each(|path| remove_snapshot(path, is_abandoned))
 }
 
 /// Removes all snapshots that end before the log position `index`, and those that are damaged or unfinished. Blocks.
@@ -316,15 +322,19 @@ pub(crate) fn decode_chunks(chunks: Vec<Bytes>) -> Result<Snapshot, SnapshotRead
     decode_changed_chunks(chunks, |record| record)
 }
 
-/// Checks that chunks are a valid state. It drops the values of keys, which may take most of the memory. Blocks.
-pub(crate) fn check_chunks(chunks: Vec<Bytes>) -> Result<(), SnapshotReadError> {
+/// Checks that chunks are a valid state, and returns its size. It drops the values of keys, which may take most of the
+/// memory. Blocks.
+pub(crate) fn check_chunks(chunks: Vec<Bytes>) -> Result<u64, SnapshotReadError> {
+    let value_bytes = Cell::new(0);
     let without_value = |mut record| {
         if let SnapshotRecord::Kv(entry) = &mut record {
+            value_bytes.update(|bytes| bytes + entry.value.value.as_bytes().len() as u64);
             entry.value.value = KvValue::default();
         }
         record
     };
-    decode_changed_chunks(chunks, without_value).map(drop)
+    let decoded = decode_changed_chunks(chunks, without_value)?;
+    Ok(decoded.snapshot.size().total() + value_bytes.get())
 }
 
 /// Decodes and verifies a snapshot while its chunks arrive. Takes two copies of the stream, one to decode and one to

@@ -15,6 +15,7 @@ mod leases;
 mod lost_log;
 mod members;
 mod provisional;
+mod quota;
 mod recovery;
 mod replica;
 mod revocation;

@@ -91,7 +91,7 @@ impl Drop for Demo {
 /// Returns the number of processes with this path in their command line.
 fn processes_matching(path: &Path) -> usize {
     let text = path.to_str().unwrap();
-    let mut system = System::new();
+    let mut system = System::new().unwrap();
     let details = ProcessRefreshKind::nothing().without_tasks().with_cmd(UpdateKind::Always);
     system.refresh_processes_specifics(ProcessesToUpdate::All, true, details);
     let lines = system.processes().values().map(sysinfo::Process::cmd);

@@ -62,7 +62,7 @@ fn tour_survives_a_pause_of_all_agents_in_every_step() {
 
 /// Freezes the children of a process for [`PAUSE`].
 fn pause_children(parent: u32) {
-    let mut system = System::new();
+    let mut system = System::new().unwrap();
     system.refresh_processes_specifics(ProcessesToUpdate::All, true, ProcessRefreshKind::nothing().without_tasks());
     let mut children = Vec::new();
     for (id, process) in system.processes() {

@@ -118,7 +118,7 @@ fn a_state_of_more_than_a_gibibyte_is_written_and_verified() {
 #[ignore = "needs root; run .ci/suite resilience"]
 fn backups_on_the_data_disk_make_room_and_leave_it_writable() {
     let server = Machine::new("server").with_small_disk().initialized();
-    fill(&server, 4);
+    fill(&server, 2);
     let dir = server.path("data/backups");
     let job = |keep: usize| {
         let before = fs::read_dir(&dir).into_iter().flatten().map(|entry| entry.unwrap().path()).max();
@@ -131,8 +131,8 @@ fn backups_on_the_data_disk_make_room_and_leave_it_writable() {
         });
     };
 
-    // These would be more than the whole disk.
-    for _ in 0..17 {
+    // These would leave a quota that is smaller than the state.
+    for _ in 0..22 {
         job(48);
     }
     let kept = fs::read_dir(&dir).unwrap().count();
@@ -140,6 +140,7 @@ fn backups_on_the_data_disk_make_room_and_leave_it_writable() {
     step("a write is accepted", || server.operator().ok("PUT", "/v1/kv/after", &json!(1)));
     let status = step("status", || server.operator().try_run("status")).1;
     assert!(status.contains(&format!("only {kept} of 48 backups")), "{status}");
+    assert!(!status.contains("of its quota"), "{status}");
 
     job(2);
     let status = step("status", || server.operator().try_run("status")).1;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tribune_core::autopilot;
+use tribune_core::quota::{QUOTA_BYTES_MAX, QUOTA_SETTING};
 use tribune_raft::RaftSettings;
 
 use crate::config::Config;
@@ -21,7 +22,16 @@ pub(super) fn resolve_raft(config: &mut Config) -> RaftSettings {
     config.read("history_max_age", &mut raft.history_age_max, "how long servers retain the change history");
     let description = "maximum size of each server's change history, in bytes; the oldest entries are dropped first";
     config.read("history_max_bytes", &mut raft.history_bytes_max, description);
+    raft.state_bytes_max = read_quota(config);
     raft
+}
+
+fn read_quota(config: &mut Config) -> Option<u64> {
+    let mut bytes = 0;
+    let description =
+        "the size up to which the state may grow, in bytes; 0 derives it from the server's memory and disk";
+    config.read_within(QUOTA_SETTING, 0..=QUOTA_BYTES_MAX.cast_signed(), &mut bytes, description);
+    (bytes > 0).then_some(bytes)
 }
 
 /// Reads a number of log entries. As in Consul, zero keeps the default.

@@ -8,7 +8,9 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use tribune_core::format_bytes;
 use tribune_os::FileSystemSpace;
+use tribune_raft::ServerDiskNeeds;
 
 use super::retention::BackupSeries;
 
@@ -22,7 +24,7 @@ const SLACK_BYTES: u64 = 64 << 10;
 pub(super) struct ReserveKeepingWriter<'a> {
     file: &'a File,
     dir: &'a Path,
-    reserve_bytes: u64,
+    needs: ServerDiskNeeds,
     /// The backups that may be deleted to make room.
     expendable: Option<&'a BackupSeries>,
     has_deleted: bool,
@@ -31,8 +33,13 @@ pub(super) struct ReserveKeepingWriter<'a> {
 
 impl<'a> ReserveKeepingWriter<'a> {
     /// Creates a writer for a `file` in `dir`.
-    pub(super) fn new(file: &'a File, dir: &'a Path, reserve_bytes: u64, expendable: Option<&'a BackupSeries>) -> Self {
-        Self { file, dir, reserve_bytes, expendable, has_deleted: false, unsynced_bytes: 0 }
+    pub(super) fn new(
+        file: &'a File,
+        dir: &'a Path,
+        needs: ServerDiskNeeds,
+        expendable: Option<&'a BackupSeries>,
+    ) -> Self {
+        Self { file, dir, needs, expendable, has_deleted: false, unsynced_bytes: 0 }
     }
 
     /// Returns whether backups have been deleted for lack of room.
@@ -41,20 +48,27 @@ impl<'a> ReserveKeepingWriter<'a> {
     }
 
     fn make_room(&mut self, bytes: usize) -> io::Result<()> {
-        while FileSystemSpace::read(self.dir)?.available_bytes < self.reserve_bytes + SLACK_BYTES + bytes as u64 {
-            let Some(series) = self.expendable else { return Err(self.no_room()) };
-            if !series.delete_oldest()? {
-                return Err(self.no_room());
+        loop {
+            let available = FileSystemSpace::read(self.dir)?.available_bytes;
+            let taken = SLACK_BYTES + bytes as u64;
+            if available >= self.needs.wanted_bytes + taken {
+                return Ok(());
             }
-            self.has_deleted = true;
+            if let Some(series) = self.expendable
+                && series.delete_oldest()?
+            {
+                self.has_deleted = true;
+                continue;
+            }
+            // A current backup matters more than room to grow, but less than the server's writes.
+            return if available >= self.needs.required_bytes + taken { Ok(()) } else { Err(self.no_room()) };
         }
-        Ok(())
     }
 
     fn no_room(&self) -> io::Error {
-        let reason = match self.reserve_bytes {
+        let reason = match self.needs.required_bytes {
             0 => "the disk is full".to_owned(),
-            reserve => format!("the server needs the last {} MiB of this disk", reserve.div_ceil(1 << 20)),
+            reserve => format!("the server needs the last {} of this disk", format_bytes(reserve)),
         };
         io::Error::new(io::ErrorKind::StorageFull, format!("{reason}; free space on it, or save to another disk"))
     }
@@ -78,16 +92,18 @@ impl Write for ReserveKeepingWriter<'_> {
 }
 
 /// Returns the space to leave free in `dir` for a server whose state has `state_bytes`. It is zero on another disk.
-pub(super) fn reserve_bytes(dir: &Path, data_dir: &Path, state_bytes: u64) -> io::Result<u64> {
+pub(super) fn server_needs(dir: &Path, data_dir: &Path, state_bytes: u64) -> io::Result<ServerDiskNeeds> {
     let total_bytes = FileSystemSpace::read(data_dir)?.total_bytes;
     // The subvolumes of Btrfs share their space, but each has its own device number.
     let is_data_disk =
         dir.metadata()?.dev() == data_dir.metadata()?.dev() || FileSystemSpace::read(dir)?.total_bytes == total_bytes;
-    Ok(if is_data_disk { tribune_raft::disk_reserve_bytes(total_bytes, state_bytes) } else { 0 })
+    if is_data_disk { ServerDiskNeeds::measure(data_dir, state_bytes) } else { Ok(ServerDiskNeeds::default()) }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use jiff::Timestamp;
 
     use super::*;
@@ -101,12 +117,35 @@ mod tests {
             std::fs::write(file, "").unwrap();
         }
         let file = tempfile::tempfile().unwrap();
-        let write = |reserve, series| ReserveKeepingWriter::new(&file, dir.path(), reserve, series).write(b"backup");
+        let write = |reserve, series| {
+            ReserveKeepingWriter::new(
+                &file,
+                dir.path(),
+                ServerDiskNeeds { required_bytes: reserve, wanted_bytes: reserve },
+                series,
+            )
+            .write(b"backup")
+        };
 
         assert!(write(0, Some(&series)).is_ok());
         assert_eq!(write(1 << 60, None).unwrap_err().kind(), io::ErrorKind::StorageFull);
         assert_eq!(earlier.each_ref().map(|file| file.exists()), [true; 3]);
         assert_eq!(write(1 << 60, Some(&series)).unwrap_err().kind(), io::ErrorKind::StorageFull);
         assert_eq!(earlier.each_ref().map(|file| file.exists()), [false, false, true]);
+    }
+
+    #[test]
+    fn older_backups_give_way_to_the_quota_but_a_new_one_does_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let series = BackupSeries::new(dir.path(), "dc1", "a", "backup");
+        let earlier = [1, 2].map(|second| series.file_at(Timestamp::from_second(second).unwrap()));
+        for file in &earlier {
+            fs::write(file, "").unwrap();
+        }
+        let file = tempfile::tempfile().unwrap();
+        let needs = ServerDiskNeeds { required_bytes: 0, wanted_bytes: u64::MAX / 2 };
+
+        ReserveKeepingWriter::new(&file, dir.path(), needs, Some(&series)).write_all(b"backup").unwrap();
+        assert_eq!(earlier.map(|file| file.exists()), [false, true]);
     }
 }

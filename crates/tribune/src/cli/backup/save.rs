@@ -21,7 +21,7 @@ use tribune_core::takeover::ActiveRegistry;
 use tribune_os::{PRIVATE_MODE, PendingFile};
 use tribune_snapshot::ArchiveMeta;
 
-use super::disk_room::{ReserveKeepingWriter, reserve_bytes};
+use super::disk_room::{ReserveKeepingWriter, server_needs};
 use super::retention::BackupSeries;
 use crate::cli::connection::ConnectionArguments;
 use crate::cli::incomplete::end_incomplete;
@@ -186,8 +186,8 @@ impl PlannedBackup {
         }
 
         let pending = PendingFile::create(&file, PRIVATE_MODE)?;
-        let reserve = reserve_bytes(dir, source.data_dir(), self.meta.size)?;
-        let mut output = ReserveKeepingWriter::new(pending.file(), dir, reserve, expendable);
+        let needs = server_needs(dir, source.data_dir(), self.meta.size)?;
+        let mut output = ReserveKeepingWriter::new(pending.file(), dir, needs, expendable);
         self.write_content(snapshot, &mut output)?;
         let has_deleted = output.has_deleted();
         pending.commit(&[])?;

@@ -6,10 +6,11 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use tribune_api::diagnosis::{
     AclCopy, AgentFinding, BackupStatus, ClusterStatus, CriticalCheck, MaintenanceStatus, NacosStatus, Problem,
-    ProblemKind, RUN_BACKUP_JOB, ServerStatus, XdsStatus, format_age,
+    ProblemKind, QuotaStatus, RUN_BACKUP_JOB, ServerStatus, XdsStatus, format_age,
 };
 use tribune_client::federation::DatacenterBody;
 use tribune_client::operator::AutopilotRole;
+use tribune_core::format_bytes;
 
 use crate::cli::federation::{STATUS_UNSUPPORTED, table};
 use crate::cli::host_setup::sudo_prefix;
@@ -125,6 +126,7 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
 
     text.extend(status.acl_copy.as_ref().map(|copy| acl_copy_line(copy, now, style)));
     text.push_str(&kv_copy_lines(status, style));
+    text.extend(status.quota.as_ref().map(|quota| quota_line(quota, style)));
     if !status.is_rehearsal() {
         text.extend(status.backup.as_ref().map(backup_line));
     }
@@ -258,6 +260,11 @@ fn datacenter_rows(datacenters: &[DatacenterBody], now: Timestamp, columns: usiz
         }
         shown.pop();
     }
+}
+
+fn quota_line(usage: &QuotaStatus, style: ReportStyle) -> String {
+    let line = format!("State: {}, {}% of {}", format_bytes(usage.state_bytes), usage.percent(), usage.quota());
+    format!("\n{}\n", paragraph("  ", &replace_controls(&line), style))
 }
 
 fn backup_line(backup: &BackupStatus) -> String {
@@ -411,6 +418,7 @@ mod tests {
 
     fn healthy_status() -> ClusterStatus {
         ClusterStatus {
+            quota: None,
             alerts: None,
             down_services: Vec::new(),
             reload_failed: false,
