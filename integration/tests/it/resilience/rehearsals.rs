@@ -91,7 +91,9 @@ fn a_copy_with_the_configuration_of_the_original_connects_to_nothing() {
         while listener.accept().is_ok() {}
     }
 
-    let copy = rehearse(Machine::new("copy").configured(&configuration), &real);
+    let mut copy = Machine::new("copy").configured(&configuration);
+    step("rehearse", || restore(&copy, &real, "-rehearse"));
+    copy.start();
     wait("it is a copy", || is_copy(&copy, token));
     let login = json!({"AuthMethod": "sso", "BearerToken": "eyJhbGciOiJSUzI1NiJ9.e30.c2ln"});
     let refusal = step("log in", || copy.agent().send("POST", "/v1/acl/login", &login));
